@@ -144,4 +144,4 @@ cover: setup ## run the core tests and require 100% branch coverage
 	@$(BIN)/coverage report --fail-under=100
 
 rewrite: setup ## regenerate the traces in tests/scenarios and the reference pages; review the diff
-	@REWRITE=1 $(PYTEST) -q tests/scenarios tests/metrics/test_reference.py tests/docs/test_api.py tests/docs/test_configuration.py tests/docs/test_cli.py tests/client/cli/test_operations_page.py
+	@REWRITE=1 $(PYTEST) -q tests/scenarios tests/metrics/test_reference.py tests/metrics/test_conditions.py tests/docs/test_api.py tests/docs/test_configuration.py tests/docs/test_cli.py tests/client/cli/test_operations_page.py

@@ -111,6 +111,8 @@ class Heartbeat(Struct, frozen=True, omit_defaults=True):
     traffic: Traffic | UnsetType = UNSET
     failing: dict[str, Failures] | UnsetType = UNSET  # by key in `shards`, and sent only with it
     warning: str = ""  # for operators, in every heartbeat while it holds
+    notice: str = ""  # like `warning`, but `cluster check` does not fail for it
+    job_ages: dict[str, float] = {}  # by key, the seconds that its oldest job has run
 
 
 class EpochRef(Struct, frozen=True):
@@ -180,6 +182,7 @@ class HeartbeatAnswer(Struct, frozen=True):
     accepts_failing: bool = False  # older nodes reject `failing`, `warning` and `fence_epoch`
     give_up: list[EpochRef] = []  # failing shards to stop, and then to acknowledge as `failed`
     accepts_store: bool = False  # older nodes reject the `store_*` fields of `Traffic`
+    accepts_notice: bool = False  # older nodes reject `notice` and `job_ages`
 
 
 class Assignment(Struct, frozen=True):

@@ -338,6 +338,7 @@ class ShardView(Struct, frozen=True):
     health: str | None = None  # starting, running or failing; None if unknown or not meant to run
     failures: int = 0  # consecutive failures of its task on the current owner
     last_error: ShardErrorView | None = None  # it stays after the shard has recovered
+    oldest_job_s: float | None = None  # the age of its oldest job, if its owner reports one
 
 
 class ShardsPage(Struct, frozen=True):
@@ -458,6 +459,7 @@ class ClusterView(Struct, frozen=True):
     has_fast_path: bool = True  # false with an untested aiohttp release
     config_notes: list[str] = []  # differences between `node.peers` and the members
     warnings: list[str] = []  # lasting trouble, such as slow commits or failing requests
+    notices: list[str] = []  # what will become a fault, such as a certificate that expires soon
 
 
 # Balancing and previews
@@ -502,7 +504,7 @@ class PauseView(Struct, frozen=True):
 
 
 class HoldView(Struct, frozen=True):
-    """A condition that delays placement, failover or balancing."""
+    """A fault, or a condition that delays placement, failover or balancing."""
 
     namespace: str
     kind: str = ""
@@ -511,6 +513,7 @@ class HoldView(Struct, frozen=True):
     remedy: str = ""  # the setting or command that ends it
     needs_attention: bool = False
     retry_in_s: float | None = None
+    severity: str = ""  # info, notice, warning or blocking; empty from nodes before 0.6.0
 
 
 class HoldsPage(Struct, frozen=True):

@@ -2,6 +2,7 @@
 #
 # Severity "page": users are affected now or within minutes. Severity "ticket": act within days.
 # Leader-only series are aggregated over all nodes, so the rules keep working after an election.
+# A rule that reads `hold` fires for exactly what `shardctl cluster check` prints.
 #
 # A rate stays high for its whole window after a fault. So that a repaired fault fires nothing, `for`
 # is longer than the window, or the rule also needs an error in the last minute. (`irate` stands in
@@ -173,7 +174,7 @@ groups:
           summary: "Shards in {{ $labels.namespace }} stopped without a complete save, so state may be lost."
           runbook: docs/runbook.md#shardcoordinatorstopfailed
       - alert: ShardCoordinatorHeldAstray
-        expr: max by (job, cluster, namespace) (shard_coordinator_shards_held_astray) > 0
+        expr: max by (job, cluster, namespace) (shard_coordinator_hold{kind="stray"}) == 1
         for: 2m
         labels: { severity: ticket }
         annotations:
@@ -217,10 +218,10 @@ groups:
           summary: "Many executors in {{ $labels.namespace }} are unresponsive, and failover is held. Run `shardctl cluster check`."
           runbook: docs/runbook.md#shardcoordinatormassfailure
       - alert: ShardCoordinatorExecutorsLost
-        expr: sum by (job, cluster, namespace) (increase(shard_coordinator_executor_crashes_total[15m])) > 2
+        expr: max by (job, cluster, namespace) (shard_coordinator_hold{kind="executors_lost"}) == 1
         labels: { severity: ticket }
         annotations:
-          summary: "{{ $value | humanize }} executors in {{ $labels.namespace }} crashed or lost their leases in 15 minutes."
+          summary: "Executors in {{ $labels.namespace }} keep crashing or losing their leases. `shardctl cluster check` names them."
           runbook: docs/runbook.md#shardcoordinatorexecutorslost
       - alert: ShardCoordinatorHeartbeatsLate
         expr: min by (job, cluster, namespace) (shard_coordinator_lease_left_min_ratio) < 0.4
@@ -230,16 +231,16 @@ groups:
           summary: "An executor in {{ $labels.namespace }} has less than 40% of its lease left."
           runbook: docs/runbook.md#shardcoordinatorheartbeatslate
       - alert: ShardCoordinatorHandoffStuck
-        expr: max by (job, cluster, namespace) (shard_coordinator_handoff_oldest_seconds) > 120
+        expr: max by (job, cluster, namespace) (shard_coordinator_hold{kind="handoff_stuck"}) == 1
         labels: { severity: ticket }
         annotations:
-          summary: "A handoff in {{ $labels.namespace }} has been in progress for {{ $value | humanizeDuration }}."
+          summary: "A handoff in {{ $labels.namespace }} is stuck. `shardctl shard list --state releasing` shows it."
           runbook: docs/runbook.md#shardcoordinatorhandoffstuck
       - alert: ShardCoordinatorPoison
-        expr: max by (job, cluster, namespace) (shard_coordinator_shards_parked_for_poison) > 0
+        expr: max by (job, cluster, namespace) (shard_coordinator_hold{kind="parked"}) == 1
         labels: { severity: ticket }
         annotations:
-          summary: "{{ $value | humanize }} shards in {{ $labels.namespace }} are parked after crashes or failed starts. They are retried with backoff."
+          summary: "Some shards in {{ $labels.namespace }} fail on any executor, and are retried ever more rarely. `shardctl shard list --health failing` shows their errors."
           runbook: docs/runbook.md#shardcoordinatorpoison
       - alert: ShardCoordinatorDrainLeftOver
         expr: max by (job, cluster, namespace) (shard_coordinator_drains) > 0
@@ -329,25 +330,25 @@ groups:
           summary: "The hottest executor in {{ $labels.namespace }} has a shard that would make any other executor as hot. More executors of the same size will not relieve it."
           runbook: docs/runbook.md#shardcoordinatorblockedbyfloor
       - alert: ShardCoordinatorBlocked
-        expr: max by (job, cluster, namespace, reason) (shard_coordinator_balance_blocked{reason=~"pinned|no_target|stale_data"}) == 1
+        expr: max by (job, cluster, namespace, reason) (shard_coordinator_balance_blocked{reason=~"pinned|no_target|stale_data|ceiling"}) == 1
         for: 30m
         labels: { severity: ticket }
         annotations:
           summary: "No move can relieve the hottest executor in {{ $labels.namespace }}: {{ $labels.reason }}."
           runbook: docs/runbook.md#shardcoordinatorblocked
       - alert: ShardCoordinatorCapacityShort
-        expr: max by (job, cluster, namespace) (shard_coordinator_executors_needed) > sum by (job, cluster, namespace) (max by (job, cluster, namespace, state) (shard_coordinator_executors{state="active"}))
+        expr: max by (job, cluster, namespace) (shard_coordinator_hold{kind="capacity"}) == 1
         for: 15m
         labels: { severity: ticket }
         annotations:
-          summary: "{{ $labels.namespace }} needs {{ $value | humanize }} executors to stay under its high mark and ceilings."
+          summary: "{{ $labels.namespace }} needs more executors to stay under its high mark and ceilings. `shardctl balance capacity` says how many."
           runbook: docs/runbook.md#shardcoordinatorcapacityshort
       - alert: ShardCoordinatorExecutorsSaturated
-        expr: max by (job, cluster, namespace) (shard_coordinator_executors_saturated) > 0
+        expr: max by (job, cluster, namespace) (shard_coordinator_hold{kind="saturated"}) == 1
         for: 15m
         labels: { severity: ticket }
         annotations:
-          summary: "{{ $value | humanize }} executors in {{ $labels.namespace }} are saturated. Demand may exceed the reported load."
+          summary: "Executors in {{ $labels.namespace }} are saturated. Demand may exceed the reported load."
           runbook: docs/runbook.md#shardcoordinatorexecutorssaturated
       - alert: ShardCoordinatorUneven
         expr: max by (job, cluster, namespace) (shard_coordinator_fleet_spread_gap_ratio) > 0.3 unless max by (job, cluster, namespace) (shard_coordinator_balance_paused) == 1

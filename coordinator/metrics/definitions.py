@@ -125,6 +125,7 @@ LEADER_GAUGES: Final[Definitions] = {
         ("namespace", "health"),
     ),
     "start_oldest_seconds": ("Age of the oldest start that has not completed", _BY_NAMESPACE),
+    "job_oldest_seconds": ("Age of the oldest job that a shard is running", _BY_NAMESPACE),
     "shards_unmeasured": ("Shards with no load measurement yet", _BY_NAMESPACE),
     "shards_double_owned": ("Shards that two live executors report holding", _BY_NAMESPACE),
     "shards_held_astray": (
@@ -159,7 +160,7 @@ LEADER_GAUGES: Final[Definitions] = {
         ("namespace", "rule"),
     ),
     "hold": (
-        "1 while a hold needs attention; `shardctl balance status` says how to end it",
+        "1 while `shardctl cluster check` prints a hold of this kind",
         ("namespace", "kind"),
     ),
     "balance_blocked": (

@@ -12,7 +12,9 @@ from coordinator.core.controller.strays import find_strays
 from coordinator.core.model.eligibility import Obstacle
 from coordinator.core.model.shard import ShardState
 from coordinator.core.planner import BlockedReason
-from coordinator.core.queries.holds import HoldKind, list_holds
+from coordinator.core.queries.conditions.model import Severity
+from coordinator.core.queries.conditions.table import CONDITIONS
+from coordinator.core.queries.holds import list_holds
 from coordinator.core.queries.pools import executors_needed, pool_statuses
 from coordinator.core.queries.shard_health import namespace_health
 from coordinator.core.queries.traffic import NAMES_MAX, list_names, unreachable_hosts
@@ -120,21 +122,23 @@ def add_soft_state(
 
 
 def add_holds(families: MetricFamilies, view: LeaderView, at_ms: int) -> None:
-    """Add a flag for each kind of hold, set if the hold needs attention."""
+    """Add a flag for each kind of hold, set while `cluster check` prints such a hold."""
     holds = list_holds(view.namespace, view.soft, view.fleet, view.now, at_ms)
-    active = {hold.kind for hold in holds if hold.needs_attention}
+    active = {hold.kind for hold in holds if hold.severity is not Severity.INFO}
     families.add_by_label(
-        "hold", {kind: kind in active for kind in HoldKind}, view.namespace.info.name
+        "hold", {row.kind: row.kind in active for row in CONDITIONS}, view.namespace.info.name
     )
 
 
 def add_health(families: MetricFamilies, view: LeaderView, at_ms: int) -> None:
-    """Add the shards by health, and the age of the oldest start."""
+    """Add the shards by health, and the ages of the oldest start and job."""
     name, oldest_ms = view.namespace.info.name, view.soft.unstarted.oldest_ms()
     counts = namespace_health(view.namespace, view.soft, view.now)
     families.add_by_label("shard_health", {health.value: n for health, n in counts.items()}, name)
     age_ms = 0 if oldest_ms is None else max(0, at_ms - oldest_ms)
     families.add("start_oldest_seconds", age_ms / 1000, name)
+    job_ages = (age_s for _, age_s in view.soft.work.job_ages())
+    families.add("job_oldest_seconds", max(job_ages, default=0.0), name)
 
 
 def _add_leases(

@@ -19,7 +19,6 @@ from coordinator.core.model.actions import Cordon, Drain
 from coordinator.core.model.policy import InitialPlacement, Policy
 from coordinator.core.model.shard import Cause, ShardState
 from coordinator.core.model.types import NamespaceKind, Pause, TargetKind
-from coordinator.core.queries.holds import HoldKind
 from coordinator.core.rules import admin
 from coordinator.store.codec import FORMATS, NotReadableYetError
 from tests.core import command_builders as cmd
@@ -55,7 +54,7 @@ def restore_command(*rows, drains=(), cordons=()):
 
 def import_hold_reasons(world: World) -> list[str]:
     """The reasons for which operators are shown that an import or restore delays assignment."""
-    return [hold.reason for hold in current_holds(world) if hold.kind is HoldKind.IMPORT]
+    return [hold.reason for hold in current_holds(world) if hold.kind == "import"]
 
 
 @pytest.mark.parametrize(

@@ -47,6 +47,12 @@ ORDERS_LABELS: Final = {"namespace": "orders"}
 N1_LABELS: Final = {"instance": "n1"}
 N1_SELECTOR: Final = '{instance="n1"}'
 
+
+def hold(kind: str, fires_after_minutes: int) -> Scenario:
+    series = f'{P}hold{{namespace="orders",kind="{kind}"}}'
+    return Scenario(fires_after_minutes, constant={series: 1}, labels=ORDERS_LABELS)
+
+
 SCENARIOS: Final = {
     "NoLeader": Scenario(
         fires_after_minutes=1,
@@ -158,11 +164,7 @@ SCENARIOS: Final = {
         increase_per_minute={f"{P}stops_failed_total{ORDERS_SELECTOR}": 1},
         labels=ORDERS_LABELS,
     ),
-    "HeldAstray": Scenario(
-        fires_after_minutes=2,
-        constant={f"{P}shards_held_astray{ORDERS_SELECTOR}": 1},
-        labels=ORDERS_LABELS,
-    ),
+    "HeldAstray": hold("stray", fires_after_minutes=2),
     "Unassigned": Scenario(
         fires_after_minutes=2,
         constant={
@@ -171,46 +173,22 @@ SCENARIOS: Final = {
         },
         labels=ORDERS_LABELS,
     ),
-    "ShardsFailing": Scenario(
-        fires_after_minutes=1,
-        constant={f'{P}hold{{namespace="orders",kind="failing"}}': 1},
-        labels=ORDERS_LABELS,
-    ),
-    "StartSlow": Scenario(
-        fires_after_minutes=0,
-        constant={f'{P}hold{{namespace="orders",kind="slow_start"}}': 1},
-        labels=ORDERS_LABELS,
-    ),
-    "ExecutorWarning": Scenario(
-        fires_after_minutes=5,
-        constant={f'{P}hold{{namespace="orders",kind="executor_warning"}}': 1},
-        labels=ORDERS_LABELS,
-    ),
+    "ShardsFailing": hold("failing", fires_after_minutes=1),
+    "StartSlow": hold("slow_start", fires_after_minutes=0),
+    "ExecutorWarning": hold("executor_warning", fires_after_minutes=5),
     "MassFailure": Scenario(
         fires_after_minutes=0,
         constant={f"{P}mass_failure{ORDERS_SELECTOR}": 1},
         labels=ORDERS_LABELS,
     ),
-    "ExecutorsLost": Scenario(
-        fires_after_minutes=3,
-        increase_per_minute={f"{P}executor_crashes_total{ORDERS_SELECTOR}": 1},
-        labels=ORDERS_LABELS,
-    ),
+    "ExecutorsLost": hold("executors_lost", fires_after_minutes=0),
     "HeartbeatsLate": Scenario(
         fires_after_minutes=2,
         constant={f"{P}lease_left_min_ratio{ORDERS_SELECTOR}": 0.39},
         labels=ORDERS_LABELS,
     ),
-    "HandoffStuck": Scenario(
-        fires_after_minutes=3,
-        increase_per_minute={f"{P}handoff_oldest_seconds{ORDERS_SELECTOR}": 60},
-        labels=ORDERS_LABELS,
-    ),
-    "Poison": Scenario(
-        fires_after_minutes=0,
-        constant={f"{P}shards_parked_for_poison{ORDERS_SELECTOR}": 1},
-        labels=ORDERS_LABELS,
-    ),
+    "HandoffStuck": hold("handoff_stuck", fires_after_minutes=0),
+    "Poison": hold("parked", fires_after_minutes=0),
     "DrainLeftOver": Scenario(
         fires_after_minutes=24 * 60,
         constant={f"{P}drains{ORDERS_SELECTOR}": 1},
@@ -235,41 +213,21 @@ SCENARIOS: Final = {
         },
         labels=ORDERS_LABELS | {"cause": "timeout"},
     ),
-    "StoreFailing": Scenario(
-        fires_after_minutes=1,
-        constant={f'{P}hold{{namespace="orders",kind="store_failing"}}': 1},
-        labels=ORDERS_LABELS,
-    ),
+    "StoreFailing": hold("store_failing", fires_after_minutes=1),
     "ChangesUnsaved": Scenario(
         fires_after_minutes=1,
         increase_per_minute={f'{P}worker_unsaved_seconds{{namespace="orders",executor="e1"}}': 60},
         labels=ORDERS_LABELS | {"executor": "e1"},
     ),
-    "StartsFailing": Scenario(
-        fires_after_minutes=5,
-        constant={f'{P}hold{{namespace="orders",kind="starts_failing"}}': 1},
-        labels=ORDERS_LABELS,
-    ),
-    "ExecutorBackedOff": Scenario(
-        fires_after_minutes=10,
-        constant={f'{P}hold{{namespace="orders",kind="backed_off"}}': 1},
-        labels=ORDERS_LABELS,
-    ),
+    "StartsFailing": hold("starts_failing", fires_after_minutes=5),
+    "ExecutorBackedOff": hold("backed_off", fires_after_minutes=10),
     "ShardsWaiting": Scenario(
         fires_after_minutes=2,
         constant={f'{P}shards_waiting{{namespace="orders",reason="pool"}}': 3},
         labels=ORDERS_LABELS | {"reason": "pool"},
     ),
-    "ShardsMisplaced": Scenario(
-        fires_after_minutes=15,
-        constant={f'{P}hold{{namespace="orders",kind="misplaced"}}': 1},
-        labels=ORDERS_LABELS,
-    ),
-    "BalanceSkipped": Scenario(
-        fires_after_minutes=15,
-        constant={f'{P}hold{{namespace="orders",kind="skipped"}}': 1},
-        labels=ORDERS_LABELS,
-    ),
+    "ShardsMisplaced": hold("misplaced", fires_after_minutes=15),
+    "BalanceSkipped": hold("skipped", fires_after_minutes=15),
     "BlockedByFloor": Scenario(
         fires_after_minutes=15,
         constant={f'{P}balance_blocked{{namespace="orders",reason="floor"}}': 1},
@@ -280,23 +238,8 @@ SCENARIOS: Final = {
         constant={f'{P}balance_blocked{{namespace="orders",reason="pinned"}}': 1},
         labels={**ORDERS_LABELS, "reason": "pinned"},
     ),
-    "CapacityShort": Scenario(
-        fires_after_minutes=15,
-        constant={
-            # Two nodes report the same 8 active executors, which must not add up to 16. The
-            # draining ones must not count either.
-            f"{P}executors_needed{ORDERS_SELECTOR}": 9,
-            f'{P}executors{{namespace="orders",state="active",instance="n1"}}': 8,
-            f'{P}executors{{namespace="orders",state="active",instance="n2"}}': 8,
-            f'{P}executors{{namespace="orders",state="draining",instance="n1"}}': 4,
-        },
-        labels=ORDERS_LABELS,
-    ),
-    "ExecutorsSaturated": Scenario(
-        fires_after_minutes=15,
-        constant={f"{P}executors_saturated{ORDERS_SELECTOR}": 1},
-        labels=ORDERS_LABELS,
-    ),
+    "CapacityShort": hold("capacity", fires_after_minutes=15),
+    "ExecutorsSaturated": hold("saturated", fires_after_minutes=15),
     "Uneven": Scenario(
         fires_after_minutes=120,
         constant={

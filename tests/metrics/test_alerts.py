@@ -13,7 +13,7 @@ import pytest
 
 from coordinator.core.commands import Reason
 from coordinator.core.planner import BlockedReason
-from coordinator.core.queries.holds import HoldKind
+from coordinator.core.queries.conditions.table import CONDITIONS
 from coordinator.core.tracking.heartbeat import ERROR_CAUSES
 from coordinator.metrics.definitions import PREFIX
 from tests.metrics.configs import ALERT_PREFIX, ALERTS_FILE, CONFIGS, RULES, RUNBOOK, served_names
@@ -36,7 +36,7 @@ def test_referenced_label_values_exist() -> None:
     # The values that a rule may use for each label. Those of `job` and `code` are patterns.
     known = {
         "reason": {reason.value for reason in BlockedReason},
-        "kind": set(HoldKind),
+        "kind": {condition.kind for condition in CONDITIONS},
         "cause": set(ERROR_CAUSES),
         "state": {"active"},
         "outcome": {"ok", *(reason.value for reason in Reason)},

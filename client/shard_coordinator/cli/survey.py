@@ -7,12 +7,17 @@ from typing import Final
 from shard_coordinator import calls, errors
 from shard_coordinator.connection import ATTEMPT_TIMEOUT_S, Connection
 from shard_coordinator.discovery import OTHER_CLUSTER
-from shard_coordinator.views import ClusterView, NodeView
+from shard_coordinator.views import ClusterView, HoldView, NodeView
 
 _ELECTION_S: Final = 3.0  # an election is not an outage, so wait this long for a leader
 _RETRY_S: Final = 0.25
 # Requests per member through a load balancer. A random one misses a node once in 20,000 checks.
 _ROUNDS_PER_NODE: Final = 10
+
+
+def describe_hold(hold: HoldView) -> str:
+    """Return a hold and its remedy as one line."""
+    return f"{hold.namespace}: {hold.message} {hold.remedy}"
 
 
 def lost_namespace_warnings(views: Collection[ClusterView]) -> list[str]:
@@ -80,6 +85,11 @@ class Survey:
             if error.reason == OTHER_CLUSTER and url in endpoints
         ]
         return warnings
+
+    def node_notices(self) -> list[str]:
+        """Describe what nodes expect to become a fault."""
+        views = sorted(self.views.items())
+        return [f"{name}: {notice}" for name, view in views for notice in view.notices]
 
     def divergence(self) -> list[str]:
         """Describe the nodes whose states differ."""

@@ -32,7 +32,8 @@ from coordinator.api.schemas.balance import (
 from coordinator.core.commands import PauseBalancer, ResumeBalancer
 from coordinator.core.controller import messages
 from coordinator.core.model.policy import BalancerMode
-from coordinator.core.queries.holds import remedy, why_no_rebalance
+from coordinator.core.queries.conditions.balancing import why_no_rebalance
+from coordinator.core.queries.holds import remedy
 from coordinator.core.queries.status import BalanceStatus
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.capacity import has_known_capacity

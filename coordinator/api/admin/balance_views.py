@@ -29,6 +29,7 @@ from coordinator.core.planner import (
     StopReason,
 )
 from coordinator.core.planner.capacity import is_within
+from coordinator.core.queries.conditions.model import Severity
 from coordinator.core.queries.holds import list_holds, remedy
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.balancer import BalancePass
@@ -54,11 +55,12 @@ def hold_views(namespace: NamespaceState, soft: SoftState, app: AppContext) -> l
     return _restart_holds(name, app.leader.restart_checks.restart_hold_s(name)) + [
         HoldView(
             namespace=name,
-            kind=hold.kind.value,
+            kind=hold.kind,
             reason=hold.reason,
             message=hold.message,
             remedy=remedy(name, hold.reason),
             needs_attention=hold.needs_attention,
+            severity=hold.severity,
             retry_in_s=hold.retry_in_s,
         )
         for hold in list_holds(namespace, soft, fleet, now, app.clock.wall_ms())
@@ -75,6 +77,7 @@ def _restart_holds(namespace: str, left_s: float) -> list[HoldView]:
         message=f"All nodes restarted, so starts, moves and drains wait {ceil(left_s)} s more.",
         remedy="It ends by itself, one lease after the restart.",
         needs_attention=False,
+        severity=Severity.INFO,
         retry_in_s=left_s,
     )
     return [hold]

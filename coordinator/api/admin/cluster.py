@@ -185,6 +185,7 @@ def _respond(ctx: RequestContext[Any], status: Status, digest: str | None = None
         is_outvoted=comparison.is_outvoted,
         config_faults=_config_faults(ctx),
         warnings=ctx.app.store.stats.warnings,
+        notices=[],
         config_notes=ctx.app.store.stats.config_notes(),
         tokens_id=ctx.app.store.stats.tokens_id(),
         has_fast_path=ctx.app.store.stats.has_fast_path(),

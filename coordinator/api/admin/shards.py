@@ -210,6 +210,7 @@ def _shard_view(
         state=shard.state,
         health=None if soft is None else health_of(namespace, soft, shard, now),
         failures=0 if series is None else series.count,
+        oldest_job_s=None if soft is None else soft.work.oldest_job_s(shard),
         last_error=None if soft is None else _error_view(soft, shard),
         executor=shard.executor,
         host=owner.profile.host if owner else None,

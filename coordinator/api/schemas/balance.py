@@ -6,6 +6,7 @@ from msgspec import Struct
 
 from coordinator.api.schemas.actions import Lifetime, Reason
 from coordinator.core.model.policy import BalancerMode
+from coordinator.core.queries.conditions.model import Severity
 
 
 class PauseRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -74,18 +75,17 @@ class PassView(Struct, frozen=True, kw_only=True):
 
 
 class HoldView(Struct, frozen=True, kw_only=True):
-    """A condition that delays failover, assignment or balancing."""
+    """A fault, or a condition that delays failover, assignment or balancing."""
 
     namespace: str  #: Namespace name.
-    kind: str
-    """`failover`, `starts_failing`, `skipped`, `blocked`, `parked`, `backed_off`, `saturated`,
-    `capacity`, `no_room`, `misplaced`, `import`, `join_refused`, `unreachable`, `unsaved`,
-    `store_failing`, `requests_failing`, `unassigned`, `stray`, `stop_failed`, `handoff_stuck`,
-    `failing`, `slow_start`, `executor_warning`, `executors_lost` or `restart`."""
+    kind: str  #: The condition, such as `failing`. The operations reference lists them.
     reason: str  #: Machine-readable cause.
     message: str  #: Explanation of the hold.
     remedy: str  #: The setting or command that ends it.
     needs_attention: bool  #: False if it is brief, harmless, or an operator's choice.
+    severity: Severity
+    """`shardctl cluster check` omits `info`, prints a `notice`, and fails for a `warning`. With
+    `--for-restart`, it fails only for `blocking`."""
     retry_in_s: float | None  #: Seconds until the leader acts by itself, if that is scheduled.
 
 

@@ -138,6 +138,12 @@ class HeartbeatRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     warning: str = ""
     """A problem that needs an operator, in every heartbeat while it lasts. The first 256 characters
     are kept. It needs `accepts_failing`."""
+    notice: str = ""
+    """Like `warning`, but `shardctl cluster check` only prints it. Send it only after a response
+    with `accepts_notice`: older nodes reject the field."""
+    job_ages: Annotated[dict[str, Measurement], Meta(max_length=100)] = {}
+    """By key, the seconds that the shard's oldest job has run, for the 100 oldest. It needs
+    `accepts_notice`, does not depend on `shards`, and is empty if omitted."""
     last_held: dict[ShardKey, Epoch] = {}  #: Epochs of shards stopped because the lease expired.
     lease_ttl_s: LeaseSeconds | None = None
     """The value from the last response. A cluster that lost its state waits this long before it
@@ -178,6 +184,8 @@ class HeartbeatResponse(Struct, frozen=True, kw_only=True):
     give_up: list[ClaimRecord] | UnsetType = UNSET
     """Failing shards to try elsewhere. Stop each, and then acknowledge it as `failed`."""
     accepts_store: bool = False  #: `traffic` may include `store_*`. Older nodes omit this.
+    accepts_notice: bool = False
+    """Heartbeats may include `notice` and `job_ages`. Older nodes omit this."""
     is_cut_off: bool | UnsetType = UNSET
     """True if the executor's shards move away, because it and other executors cannot reach each
     other, or because it cannot use its store while they can. It should then fail its readiness

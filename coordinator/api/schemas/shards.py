@@ -88,6 +88,7 @@ class ShardView(Struct, frozen=True, kw_only=True):
     """Whether its work runs. `failing` also covers a shard that waits for another attempt. Null if
     it is parked or otherwise unassigned, if its owner is silent, and without a leader."""
     failures: int  #: Consecutive failures of its task on the current owner.
+    oldest_job_s: float | None  #: The age of its oldest job, if its owner reports one.
     last_error: ShardErrorView | None  #: The last error that this leader saw, even if it runs now.
     executor: str | None  #: The current owner.
     host: str | None  #: The owner's host.

@@ -29,7 +29,7 @@ from coordinator.core.planner import (
     ShardHold,
     by_pool,
 )
-from coordinator.core.queries.holds import why_idle
+from coordinator.core.queries.conditions.balancing import why_idle
 from coordinator.core.state.limits import current_room, describe_wait
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.decisions import Decision

@@ -7,12 +7,9 @@ from itertools import islice
 from typing import Final
 
 from coordinator.core.model.shard import Shard
-from coordinator.core.queries.traffic import NAMES_MAX, list_names
+from coordinator.core.queries.traffic import list_names
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.soft_state import SoftState
-
-SLOW_START_S: Final = 300
-"""A start that has run this long needs attention. It is not interrupted."""
 
 EXAMINED_MAX: Final = 5_000
 """Failing shards read for one description, so that an outage does not slow every scrape."""
@@ -109,23 +106,3 @@ def describe_error(soft: SoftState, keys: Collection[str]) -> str:
     if error is None:
         return ""
     return f" Last error of {key}, on {error.executor}: {error.text.rstrip('.')}."
-
-
-def describe_slow_starts(soft: SoftState, at_ms: int) -> str:
-    """Name the shards that have been starting for long. Empty if there are none."""
-    keys = list(soft.unstarted.begun_before(at_ms - 1000 * SLOW_START_S))
-    if not keys:
-        return ""
-    minutes = SLOW_START_S // 60
-    return f"{len(keys)} shard(s) have been starting for over {minutes} min: {list_names(keys)}."
-
-
-def describe_warnings(soft: SoftState) -> str:
-    """Quote the first few distinct warnings of executors. Empty if there are none."""
-    senders: dict[str, list[str]] = {}
-    for executor, warning in soft.reports.warnings.items():
-        senders.setdefault(warning, []).append(executor)
-    return " ".join(
-        f"Warning from {list_names(senders[warning])}: {warning.rstrip('.')}."
-        for warning in sorted(senders)[:NAMES_MAX]
-    )

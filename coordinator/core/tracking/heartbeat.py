@@ -133,6 +133,10 @@ class Heartbeat:
     traffic: Traffic | None = None
     warning: str = ""
     """A problem of the executor that needs an operator."""
+    notice: str = ""
+    """Something that an operator should know, although nothing fails."""
+    job_ages: Mapping[str, float] = field(default_factory=dict)
+    """By key, the seconds that the shard's oldest job has run."""
     memory: Mapping[str, int] | None = None
     """The memory of the shards that report it, by key."""
     declares_capacity: bool = False

@@ -47,6 +47,8 @@ class ExecutorReports:
         """By executor, the shards that had open connections in its last report."""
         self.warnings: dict[str, str] = {}
         """`Heartbeat.warning` of the executors that have one."""
+        self.notices: dict[str, str] = {}
+        """Likewise, `Heartbeat.notice`."""
         self.unused: dict[str, UnusedShards] = {}
         self._recorded_at: dict[str, float] = {}
         """When the last report arrived that was not skipped, by executor."""
@@ -64,6 +66,10 @@ class ExecutorReports:
             self.warnings[heartbeat.executor] = heartbeat.warning
         else:
             self.warnings.pop(heartbeat.executor, None)
+        if heartbeat.notice:
+            self.notices[heartbeat.executor] = heartbeat.notice
+        else:
+            self.notices.pop(heartbeat.executor, None)
         if heartbeat.profile.status is ExecutorStatus.LEAVING:
             self.leaving.add(name)
         if heartbeat.process is not None:
@@ -116,6 +122,7 @@ class ExecutorReports:
         self.stopping.pop(executor, None)
         self.connected.pop(executor, None)
         self.warnings.pop(executor, None)
+        self.notices.pop(executor, None)
         self.unused.pop(executor, None)
         self._recorded_at.pop(executor, None)
         self._unread.discard(executor)

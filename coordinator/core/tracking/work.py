@@ -21,6 +21,7 @@ class _Report:
     busy: frozenset[str]
     waiting: dict[str, Work]
     other: Work | None
+    job_ages: dict[str, float]
     at: float
     drain: str | None
     """The ID of the drain that covered the executor when the heartbeat arrived."""
@@ -41,7 +42,7 @@ class WorkTracker:
     def record(self, namespace: NamespaceState, heartbeat: Heartbeat) -> None:
         """Replace the executor's report. Keys that it does not own are dropped."""
         name = heartbeat.executor
-        if not (heartbeat.busy or heartbeat.waiting or heartbeat.other_work):
+        if not (heartbeat.busy or heartbeat.waiting or heartbeat.other_work or heartbeat.job_ages):
             self._reports.pop(name, None)
             return
         owned = namespace.owned(name)
@@ -50,6 +51,7 @@ class WorkTracker:
             busy=frozenset(filter(owned.__contains__, heartbeat.busy)),
             waiting={key: work for key, work in heartbeat.waiting.items() if key in owned},
             other=heartbeat.other_work,
+            job_ages={key: age_s for key, age_s in heartbeat.job_ages.items() if key in owned},
             at=heartbeat.received_at,
             drain=None if drain is None else drain.id,
         )
@@ -77,6 +79,16 @@ class WorkTracker:
         report = self._reports.get(shard.executor or "")
         is_reported = report is not None and shard.key in report.busy
         return is_reported or self._withdrawn_until.get(shard.key, now) > now
+
+    def job_ages(self) -> Iterator[tuple[str, float]]:
+        """Yield shard keys with the reported age of their oldest job."""
+        for report in self._reports.values():
+            yield from report.job_ages.items()
+
+    def oldest_job_s(self, shard: Shard) -> float | None:
+        """The age of the shard's oldest job, if its owner's last heartbeat had one."""
+        report = self._reports.get(shard.executor or "")
+        return None if report is None else report.job_ages.get(shard.key)
 
     def waiting_for(self, shard: Shard, now: float) -> Work | None:
         """The work that the shard's move waits for, if any."""

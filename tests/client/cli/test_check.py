@@ -8,7 +8,6 @@ import pytest
 from msgspec.structs import replace
 
 from coordinator.config.settings import StorageSettings
-from coordinator.core.queries.holds import HoldKind
 from shard_coordinator import Executor, Operator, errors
 from tests.api.nodes import cluster_settings, running_nodes
 from tests.client.callback_log import noop
@@ -105,13 +104,13 @@ async def test_a_node_without_a_known_url_is_reported_by_its_name_alone():
 @pytest.mark.parametrize(
     ("kinds", "is_node_down", "status"),
     [
-        ([HoldKind.FAILING, HoldKind.SLOW_START, HoldKind.EXECUTOR_WARNING], False, 0),
-        ([HoldKind.STOP_FAILED, HoldKind.EXECUTORS_LOST, HoldKind.HANDOFF_STUCK], False, 0),
-        ([HoldKind.CAPACITY, HoldKind.UNASSIGNED, HoldKind.REQUESTS_FAILING], False, 0),
-        ([HoldKind.CAPACITY], True, 1),
-        ([HoldKind.CAPACITY, HoldKind.FAILOVER], False, 1),
-        ([HoldKind.STRAY], False, 1),
-        ([HoldKind.STORE_FAILING], False, 1),
+        (["failing", "slow_start", "executor_warning"], False, 0),
+        (["stop_failed", "executors_lost", "handoff_stuck"], False, 0),
+        (["capacity", "unassigned", "requests_failing"], False, 0),
+        (["capacity"], True, 1),
+        (["capacity", "failover"], False, 1),
+        (["stray"], False, 1),
+        (["store_failing"], False, 1),
     ],
 )
 async def test_an_applications_lasting_fault_warns_but_blocks_no_restart_loop(
@@ -126,6 +125,29 @@ async def test_an_applications_lasting_fault_warns_but_blocks_no_restart_loop(
         assert result.status == expected
         assert result.out.startswith("WARNING: ")
         assert all(f"{kind} hold in jobs" in result.out for kind in kinds)
+
+
+@pytest.mark.parametrize(
+    ("severity", "is_printed", "status", "restart_status"),
+    [
+        ("info", False, 0, 0),
+        ("notice", True, 0, 0),
+        ("warning", True, 1, 0),
+        ("blocking", True, 1, 1),
+    ],
+)
+async def test_the_nodes_severity_decides_the_exit_code(
+    severity, is_printed, status, restart_status
+):
+    cluster = ok({"node": "a", "leader": "a", "nodes": [{"node": "a"}], "notices": ["renew soon"]})
+    hold = {"namespace": "jobs", "kind": "new", "message": "Look here.", "severity": severity}
+    holds = ok({"holds": [hold | {"needs_attention": status == 1}]})
+    for option, expected in (("", status), ("--for-restart", restart_status)):
+        async with scripted_server(cluster, holds) as a:
+            result = await shardctl_at(a.url, f"cluster check {option}")
+        assert result.status == expected
+        assert ("jobs: Look here." in result.out) is is_printed
+        assert "\nnotice: a: renew soon" in result.out
 
 
 async def test_check_is_critical_when_no_node_responds():

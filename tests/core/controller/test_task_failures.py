@@ -11,15 +11,13 @@ import pytest
 from coordinator.core import commands
 from coordinator.core.controller.health import backed_off
 from coordinator.core.model.shard import ShardState
+from coordinator.core.queries.conditions.balancing import why_idle
+from coordinator.core.queries.conditions.executors import SLOW_START_S
 from coordinator.core.queries.explain import explain
-from coordinator.core.queries.holds import why_idle
 from coordinator.core.queries.shard_health import (
-    SLOW_START_S,
     Health,
     describe_error,
     describe_failing,
-    describe_slow_starts,
-    describe_warnings,
     failing_keys,
     health_of,
     namespace_health,
@@ -30,6 +28,7 @@ from coordinator.core.tracking.intake import record_heartbeat
 from tests.core import command_builders as cmd
 from tests.core.controller_world import NO_BALANCING, World, fast_balancing_policy
 from tests.core.heartbeats import reported_epochs
+from tests.core.queries.test_faults import warning
 
 ERROR = "OperationalError: no such table"
 
@@ -338,7 +337,7 @@ def test_a_slow_start_is_shown_and_reported_also_after_an_election():
     world.elect_leader()
     assert world.health(key) is None
     world.run_for(5)
-    assert describe_slow_starts(world.soft_state, world.wall_ms + 1000 * SLOW_START_S) == (
+    assert warning(world.run_for(SLOW_START_S), "slow_start") == (
         f"1 shard(s) have been starting for over 5 min: {key}."
     )
     world.executors["e2"].starts_slowly = set()
@@ -350,7 +349,7 @@ def test_a_shard_that_ran_and_starts_again_is_timed_from_then():
     world = TaskWorld().run_for(SLOW_START_S)
     world.executors["e1"].starts_slowly = set(world.owners)
     assert world.run_for(5).counts[Health.STARTING] == 4
-    assert describe_slow_starts(world.soft_state, world.wall_ms) == ""
+    assert warning(world, "slow_start") == ""
 
 
 def test_a_stopped_shard_is_not_shown_as_starting():
@@ -373,16 +372,6 @@ def test_the_shards_of_a_silent_or_restarted_executor_are_not_shown_as_running()
     assert world.run_for(1).health(key) is Health.STARTING
     assert world.counts == {Health.RUNNING: 8, Health.STARTING: 4}
     assert world.soft_state.unstarted.oldest_ms() is None
-
-
-def test_executors_warnings_are_grouped_and_last_as_long_as_they_are_sent():
-    world = TaskWorld()
-    for name, warning in [("e1", "No table."), ("e2", "No table."), ("e3", "403")]:
-        heartbeat = replace(world._next_heartbeat(world.executors[name]), warning=warning)
-        record_heartbeat(world.namespace, world.soft_state, heartbeat)
-    expected = "Warning from e3: 403. Warning from e1, e2: No table."
-    assert describe_warnings(world.soft_state) == expected
-    assert describe_warnings(world.run_for(3).soft_state) == ""
 
 
 def test_shards_without_a_recorded_failure_are_not_blamed():

@@ -7,6 +7,9 @@ import pytest
 from coordinator.core import commands
 from coordinator.core.model.events import StopFailure
 from coordinator.core.model.policy import HandoffPolicy
+from coordinator.core.model.types import CloseCause
+from coordinator.core.queries.conditions.model import Severity
+from coordinator.core.tracking.intake import record_heartbeat
 from tests.core import command_builders as cmd
 from tests.core.controller_world import NO_BALANCING, World
 from tests.core.queries.test_holds import holds_by_name
@@ -17,6 +20,17 @@ def warning(world: World, kind: str) -> str:
     hold = holds_by_name(world).get(f"{kind}/{kind}")
     assert hold is None or hold.needs_attention
     return "" if hold is None else hold.message
+
+
+def notice(world: World, name: str) -> str:
+    hold = holds_by_name(world).get(name)
+    assert hold is None or hold.severity is Severity.NOTICE
+    return "" if hold is None else hold.message
+
+
+def send_heartbeat(world: World, executor: str, **fields) -> None:
+    heartbeat = replace(world._next_heartbeat(world.executors[executor]), **fields)
+    record_heartbeat(world.namespace, world.soft_state, heartbeat)
 
 
 def settled_world(executors=3, policy=NO_BALANCING) -> World:
@@ -34,6 +48,38 @@ def test_shards_without_an_owner_are_a_fault_after_a_minute():
 
 def test_a_namespace_that_never_had_an_executor_has_no_fault():
     assert not warning(World(executors=0, shards=12).run_for(seconds=120), "unassigned")
+
+
+def test_executors_that_all_left_cleanly_are_only_a_notice():
+    world = settled_world(executors=1)
+    incarnation = world.namespace.executors["e1"].incarnation
+    del world.executors["e1"]
+    world.apply_command(cmd.close_incarnation("e1", incarnation=incarnation, cause=CloseCause.LEFT))
+    assert "No executor is running" in notice(world.run_for(seconds=70), "unassigned/not_running")
+    assert not any(hold.needs_attention for hold in holds_by_name(world).values())
+
+
+@pytest.mark.parametrize("field", ["warning", "notice"])
+def test_executors_texts_are_grouped_and_last_as_long_as_they_are_sent(field):
+    world, name, title = settled_world(), f"executor_{field}/executor_{field}", field.title()
+    for executor, text in [("e1", "No table."), ("e2", "No table."), ("e3", "403")]:
+        send_heartbeat(world, executor, **{field: text})
+    hold = holds_by_name(world)[name]
+    assert hold.message == f"{title} from e3: 403. {title} from e1, e2: No table."
+    assert hold.severity == field
+    assert name not in holds_by_name(world.run_for(3))
+
+
+def test_a_long_job_is_named_while_the_shards_owner_reports_it():
+    world = settled_world()
+    short, hung, *_ = world.keys_owned_by("e1")
+    foreign = world.keys_owned_by("e2")[0]
+    send_heartbeat(world, "e1", job_ages={short: 20.0, hung: 1800.0, foreign: 9000.0})
+    assert notice(world, "long_job/long_job") == (
+        f"1 shard(s) have a job that has run for over 15 min. The oldest is in {hung}: 30 min."
+    )
+    assert world.soft_state.work.oldest_job_s(world.namespace.shards[short]) == 20.0
+    assert not notice(world.run_for(3), "long_job/long_job")
 
 
 def test_a_shard_that_runs_on_its_former_owner_is_a_fault():
@@ -68,7 +114,8 @@ def test_the_third_crash_within_five_minutes_is_a_fault():
         world.crash(name)
         world.run_for(seconds=20)
     assert warning(world, "executors_lost").endswith("3 times in the last 5 minutes: e1, e2, e3.")
-    assert not warning(world.run_for(seconds=260), "executors_lost")
+    assert "last 15 minutes" in notice(world.run_for(seconds=260), "executors_lost/executors_lost")
+    assert not warning(world.run_for(seconds=600), "executors_lost")
 
 
 def test_a_handoff_is_stuck_after_two_minutes():

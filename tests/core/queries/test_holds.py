@@ -24,7 +24,8 @@ import pytest
 from coordinator.core import commands
 from coordinator.core.controller import messages
 from coordinator.core.model.policy import BalanceBy, BalancerMode, LeaseLoss, Policy
-from coordinator.core.queries.holds import REFUSED_JOIN_S, remedy
+from coordinator.core.queries.conditions.assignment import REFUSED_JOIN_S
+from coordinator.core.queries.holds import remedy
 from coordinator.core.tracking.capacity import is_saturated
 from coordinator.core.tracking.failures.start_failures import MEMORY_S, fenced_epoch
 from coordinator.core.tracking.urgency import CHANGE_WINDOW_S
@@ -260,7 +261,7 @@ def test_an_undeclared_capacity_is_never_full():
 
 
 @pytest.mark.parametrize("by", [BalanceBy.AUTO, BalanceBy.COUNT])
-def test_one_saturated_executor_is_a_hold_only_if_loads_are_ignored(by):
+def test_one_saturated_executor_is_a_fault_only_if_loads_are_ignored(by):
     policy = fast_balancing_policy(by=by, mode=BalancerMode.OFF)
     world = running_world(policy=policy, capacity=100.0)
     # The four shards of e1 rise to a total load of 120.
@@ -268,5 +269,5 @@ def test_one_saturated_executor_is_a_hold_only_if_loads_are_ignored(by):
     world.load_of = lambda key: 30.0 if key in keys else 1.0
     world.run_until(lambda _: is_saturated(world.namespace, world.soft_state, "e1"), within_s=60)
     # Balancing by load could relieve e1, so its saturation is then no hold.
-    expected = {"saturated/by_count"} if by is BalanceBy.COUNT else set()
+    expected = {"saturated/by_count"} if by is BalanceBy.COUNT else {"saturated/relievable"}
     assert holds_by_name(world).keys() - {"skipped/off"} == expected

@@ -5,8 +5,9 @@ to each query, so that the tests of explanations and holds need not.
 """
 
 from coordinator.core.controller.fleet import build_fleet
+from coordinator.core.queries.conditions.balancing import why_no_rebalance
 from coordinator.core.queries.explain import Explanation, explain
-from coordinator.core.queries.holds import NamespaceHold, list_holds, why_no_rebalance
+from coordinator.core.queries.holds import NamespaceHold, list_holds
 from tests.core.controller_world import World
 
 

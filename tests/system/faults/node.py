@@ -14,7 +14,7 @@ from coordinator.consensus.storage.disk import DiskUnwritable
 from coordinator.consensus.storage.sqlite import JournalFile
 from coordinator.core.commands import StartCordon
 from coordinator.core.controller.balancing import passes
-from coordinator.core.queries import faults, holds, shard_health
+from coordinator.core.queries.conditions import assignment, balancing, executors
 from coordinator.core.rules import RULES
 from coordinator.leader import divergence
 from coordinator.metrics import definitions
@@ -23,9 +23,9 @@ from coordinator.store import symptoms
 
 def shorten_delays():
     symptoms.PERIOD_S, symptoms.PERIODS = 2.0, 3
-    faults.UNASSIGNED_S = faults.HANDOFF_STUCK_S = faults.UNSAVED_S = 8.0
-    shard_health.SLOW_START_S = 8
-    holds.BRIEF_MS = 5000
+    assignment.UNASSIGNED_S = assignment.HANDOFF_STUCK_S = executors.UNSAVED_S = 8.0
+    executors.SLOW_START_S = executors.LONG_JOB_S = 8
+    balancing.BRIEF_MS = 5000
     divergence.INTERVAL_S, divergence.RETRY_S, divergence.POLL_S = 3.0, 1.0, 0.5
 
 

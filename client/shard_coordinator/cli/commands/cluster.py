@@ -6,12 +6,12 @@ from shard_coordinator import calls, errors, members, views
 from shard_coordinator.cli import output
 from shard_coordinator.cli.errors import printable
 from shard_coordinator.cli.session import Session, command, print_data, print_status
-from shard_coordinator.cli.survey import Survey, lost_namespace_warnings
+from shard_coordinator.cli.survey import Survey, describe_hold, lost_namespace_warnings
 
 # Exit codes of the Nagios plugin convention.
 _OK, _WARNING, _CRITICAL = 0, 1, 2
 
-# These faults of an application can last, and they do not make a node's restart unsafe.
+# Nodes before 0.6.0 send no severity. These kinds of hold are their warnings.
 _APPLICATION_FAULTS = frozenset(
     {
         "capacity",
@@ -104,7 +104,7 @@ async def check(session: Session, *, for_restart: bool) -> int:
 
     Asks every node. Exits with 0 if healthy, 1 if a node is unreachable or faulty or a namespace is
     missing or needs attention, and 2 if there is no quorum, no node responds or the nodes' states
-    differ.
+    differ. Lines that start with "notice:" do not change the exit code.
     """
     survey = Survey(session.operator.connection, session.settings.timeout_s)
     await survey.run()
@@ -127,21 +127,33 @@ async def check(session: Session, *, for_restart: bool) -> int:
     warnings += lost_namespace_warnings(survey.views.values())
     warnings += [_describe_alarm(alarm) for alarm in view.alarms]
     try:
-        holds = [hold for hold in await session.operator.holds() if hold.needs_attention]
+        holds = await session.operator.holds()
     except errors.NotFound:  # a 0.1.0 node does not have the route
         holds = []
     except errors.ShardCoordinatorError as error:
         holds = []
         warnings.append(f"cannot read holds: {error}")
-    may_restart = not warnings and all(hold.kind in _APPLICATION_FAULTS for hold in holds)
-    warnings += [f"{hold.kind} hold in {hold.namespace}" for hold in holds]
+    faults = [hold for hold in holds if hold.needs_attention]
+    may_restart = not warnings and not any(map(_blocks_restart, faults))
+    warnings += [f"{hold.kind} hold in {hold.namespace}" for hold in faults]
     if warnings:
         print_data(printable(f"WARNING: {'; '.join(warnings)}; leader {view.leader}"))
-        for hold in holds:
-            print_data(printable(f"{hold.namespace}: {hold.message} {hold.remedy}"))
-        return _OK if for_restart and may_restart else _WARNING
-    print_data(f"OK: {len(view.nodes)} nodes, leader {view.leader}, term {view.term}")
-    return _OK
+    else:
+        print_data(f"OK: {len(view.nodes)} nodes, leader {view.leader}, term {view.term}")
+    for hold in faults:
+        print_data(printable(describe_hold(hold)))
+    notices = [describe_hold(hold) for hold in holds if hold.severity == "notice"]
+    for notice in survey.node_notices() + notices:
+        print_data(printable(f"notice: {notice}"))
+    if for_restart and may_restart:
+        return _OK
+    return _WARNING if warnings else _OK
+
+
+def _blocks_restart(hold: views.HoldView) -> bool:
+    if hold.severity:
+        return hold.severity == "blocking"
+    return hold.kind not in _APPLICATION_FAULTS
 
 
 def _print_notes(survey: Survey) -> None:

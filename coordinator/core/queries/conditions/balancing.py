@@ -1,0 +1,150 @@
+"""Detects what keeps the balancer from evening out the load."""
+
+from collections.abc import Iterator
+from typing import Final
+
+from coordinator.core.controller import messages
+from coordinator.core.controller.balancing.passes import (
+    LISTENING,
+    STALE_DATA,
+    STARTS_FAILING,
+    why_held_up,
+    why_stopped,
+)
+from coordinator.core.controller.balancing.quiet import is_quiet
+from coordinator.core.controller.balancing.urgent import find_relievable
+from coordinator.core.controller.fleet import Fleet, counts_shards, load_distribution
+from coordinator.core.model.policy import BalancerMode
+from coordinator.core.planner import BlockedReason, Plan, StopReason
+from coordinator.core.planner.capacity import is_within
+from coordinator.core.queries.conditions.model import Finding, Observation, Severity
+from coordinator.core.queries.pools import executors_needed
+from coordinator.core.queries.traffic import list_names
+from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.tracking.capacity import is_saturated
+from coordinator.core.tracking.loads.tracker import RecentLoad
+from coordinator.core.tracking.soft_state import SoftState
+
+BRIEF_MS: Final = 60_000
+"""How long passes must be skipped before that needs attention. Shorter periods are routine after a
+join, a loss or an election."""
+
+_LEFT_UNEVEN: Final = (StopReason.QUIET, StopReason.BELOW_HIGH_MARK)
+
+LASTING_BLOCKS: Final = (
+    BlockedReason.PINNED,
+    BlockedReason.NO_TARGET,
+    BlockedReason.STALE_DATA,
+    BlockedReason.CEILING,
+)
+
+
+def why_no_rebalance(namespace: NamespaceState, soft: SoftState, now: float, at_ms: int) -> str:
+    """Why a requested rebalance would move nothing; empty if it can start."""
+    return why_stopped(namespace, soft, now, at_ms) or _dry_run(namespace)
+
+
+def why_idle(namespace: NamespaceState, soft: SoftState, now: float, at_ms: int) -> str:
+    """Why the balancer moves nothing. Reasons that depend on loads come from the last pass."""
+    last = (
+        soft.balancer.last_pass.skipped
+        if soft.balancer.last_pass and soft.balancer.urgency.trigger is None
+        else ""
+    )
+    return (
+        why_held_up(namespace, soft, now, at_ms)
+        or _dry_run(namespace)
+        or (last if last in (STALE_DATA, LISTENING) else "")
+    )
+
+
+def _dry_run(namespace: NamespaceState) -> str:
+    return "dry_run" if namespace.info.policy.balancer.mode is BalancerMode.DRY_RUN else ""
+
+
+def skipped(seen: Observation) -> Iterator[Finding]:
+    """Passes that do not run, or that leave the load uneven on purpose."""
+    namespace, soft = seen.namespace, seen.soft
+    reason = why_idle(namespace, soft, seen.now, seen.at_ms)
+    if reason in (STARTS_FAILING, "store_failing"):  # these are conditions of their own
+        return
+    if reason:
+        message = f"Balancing is skipped: {messages.SKIPS[reason]}."
+        is_fault = _has_lasted(seen, reason) and _is_harmful(namespace, soft, seen.fleet, reason)
+        yield Finding(message, reason, None if is_fault else Severity.INFO)
+        return
+    plan = _last_plan(soft)
+    if plan is None or plan.blocked is not None:
+        return
+    if plan.stop in _LEFT_UNEVEN and _is_uneven(namespace, seen.fleet):
+        message = f"Load is left uneven: {messages.STOPS[plan.stop]}."
+        yield Finding(message, plan.stop.value, Severity.INFO)
+
+
+def blocked(seen: Observation) -> Iterator[Finding]:
+    """A hot executor that the last pass could not relieve."""
+    plan = _last_plan(seen.soft)
+    if plan is None or plan.blocked is None:
+        return
+    if why_idle(seen.namespace, seen.soft, seen.now, seen.at_ms):
+        return
+    reason = plan.blocked.reason
+    message = f"Executor {plan.blocked.executor} is not relieved: {messages.BLOCKS[reason]}."
+    yield Finding(message, reason.value, None if reason in LASTING_BLOCKS else Severity.INFO)
+
+
+def too_few_executors(seen: Observation) -> Iterator[Finding]:
+    """A fleet that is smaller than its high mark or its ceilings require."""
+    needed = executors_needed(seen.namespace, seen.soft, seen.fleet)
+    available = len(seen.fleet.open_executors)
+    if needed is None or needed <= available:
+        return
+    mark = seen.namespace.info.policy.balancer.high_mark
+    hottest = load_distribution(seen.fleet).figures.hottest_utilisation
+    size = f"{needed} executors (now {available})"
+    if mark is None or is_within(hottest, mark):
+        yield Finding(f"The policy's limits call for {size}.", "too_few", Severity.NOTICE)
+    else:
+        yield Finding(f"Staying within the high mark of {mark:g} takes {size}.", "too_few")
+
+
+def saturation(seen: Observation) -> Iterator[Finding]:
+    """Executors that are at their capacity, lag or have a backlog."""
+    fleet = seen.fleet
+    saturated = [s for s in fleet.executors if is_saturated(seen.namespace, seen.soft, s.name)]
+    if not saturated or not fleet.open_executors:
+        return
+    policy = seen.namespace.info.policy
+    recent = {
+        name: (seen.soft.loads.recent(name) if count else None)
+        or RecentLoad(fleet.loads[name], 0.0)
+        for name, count in fleet.counts.items()
+    }
+    by_count = counts_shards(policy, fleet)
+    relievable = set(() if by_count else find_relievable(policy.balancer, fleet.executors, recent))
+    if names := [executor.name for executor in saturated if executor.name not in relievable]:
+        message = f"Saturated executors that moves cannot relieve: {list_names(names)}."
+        yield Finding(message, "by_count" if by_count else "no_relief")
+    else:
+        message = f"Saturated executors: {list_names([executor.name for executor in saturated])}."
+        yield Finding(message, "relievable", Severity.NOTICE)
+
+
+def _last_plan(soft: SoftState) -> Plan | None:
+    return soft.balancer.last_pass.plan if soft.balancer.last_pass else None
+
+
+def _has_lasted(seen: Observation, reason: str) -> bool:
+    last = next(reversed(seen.soft.balancer.decisions.history), None)
+    return last is not None and last.outcome == reason and seen.at_ms - last.first_ms >= BRIEF_MS
+
+
+def _is_uneven(namespace: NamespaceState, fleet: Fleet) -> bool:
+    gap = namespace.info.policy.balancer.start_gap
+    return load_distribution(fleet).figures.max_over_mean > 1.0 + gap
+
+
+def _is_harmful(namespace: NamespaceState, soft: SoftState, fleet: Fleet, reason: str) -> bool:
+    if reason in (LISTENING, "mixed_versions"):
+        return _is_uneven(namespace, fleet) and not is_quiet(namespace, soft, fleet)
+    return reason in (STALE_DATA, "suspect_executor")

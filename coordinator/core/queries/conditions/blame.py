@@ -1,0 +1,102 @@
+"""Describes the shards and executors that the leader holds responsible for failures."""
+
+from collections.abc import Iterator
+from math import ceil
+from typing import Final
+
+from coordinator.core.controller.balancing.passes import STARTS_FAILING
+from coordinator.core.controller.health import backed_off
+from coordinator.core.queries.conditions.model import Finding, Observation, Severity
+from coordinator.core.queries.shard_health import describe_failing
+from coordinator.core.queries.traffic import describe_unreachable, list_names, unreachable_hosts
+from coordinator.core.tracking.failures.backoff import BackoffReason
+
+STORE_FAILING_S: Final = 10.0
+"""How long a store must fail before that needs attention. A database restarts faster."""
+
+
+def failing_shards(seen: Observation) -> Iterator[Finding]:
+    """Shards whose task or start keeps failing."""
+    if message := describe_failing(seen.namespace, seen.soft):
+        yield Finding(message)
+
+
+def failing_starts(seen: Observation) -> Iterator[Finding]:
+    """Failed starts that no shard or executor is blamed for."""
+    if fence := seen.soft.failures.fence_ahead(seen.namespace, seen.now):
+        message = (
+            f"Shard {fence.key!r} is fenced out: its store has epoch {fence.epoch},"
+            " which another cluster issued."
+        )
+        yield Finding(message, "fenced_out")
+    if count := seen.soft.failures.unexplained():
+        message = f"Balancing is stopped: {count} shard(s) failed to start, and none started since."
+        yield Finding(message, STARTS_FAILING)
+
+
+def parked_shards(seen: Observation) -> Iterator[Finding]:
+    """Shards that the leader has parked."""
+    if keys := seen.namespace.strikes.auto_parked:
+        left_s = _soonest(map(seen.soft.parks.retry_at, keys), seen.now)
+        retry = "" if left_s is None else f" Next retry in {ceil(left_s)} s."
+        message = f"Shards parked after crashes or failed starts: {list_names(keys)}.{retry}"
+        yield Finding(message, "poison", retry_in_s=left_s)
+
+
+def backed_off_executors(seen: Observation) -> Iterator[Finding]:
+    """Executors that get no shards after failures."""
+    excluded = backed_off(seen.namespace, seen.soft, seen.now)
+    for reason in BackoffReason:
+        if names := [name for name, why in excluded.items() if why is reason]:
+            left_s = _soonest(map(seen.soft.backoff.probe_at, names), seen.now)
+            probe = "A probe is running." if left_s is None else f"Next probe in {ceil(left_s)} s."
+            cause = reason.replace("_", " ")
+            message = f"Executors that get no shards after {cause}: {list_names(names)}. {probe}"
+            yield Finding(message, reason.value, retry_in_s=left_s)
+
+
+def unreachable_workers(seen: Observation) -> Iterator[Finding]:
+    """Workers that get no response from each other."""
+    soft = seen.soft
+    hosts = unreachable_hosts(seen.namespace, soft)
+    names = soft.cut_offs.workers.keys() & seen.namespace.executors.keys()
+    cut_off = list_names(names - soft.cut_offs.without_store)
+    if hosts:
+        message, reason = describe_unreachable(hosts), "no_response"
+        if cut_off:
+            message += f" Cut off, so that other workers take their shards: {cut_off}."
+        if soft.cut_offs.is_too_wide:
+            message += " Requests fail, because too few workers would be left to take the shards."
+            reason = "too_wide"
+        yield Finding(message, reason)
+    elif cut_off:
+        message = f"Cut-off workers return once no fault is reported for a while: {cut_off}."
+        yield Finding(message, "returning", Severity.INFO)
+
+
+def failing_stores(seen: Observation) -> Iterator[Finding]:
+    """Executors that cannot use their store."""
+    soft = seen.soft
+    silent = soft.leases.silent(seen.namespace.info.policy.lease_ttl_s, seen.now)
+    reports = {name: traffic for name, traffic in soft.traffic.reports() if name not in silent}
+    cut_off = soft.cut_offs.without_store
+    ages = {
+        name: traffic.store_failing_s
+        for name, traffic in reports.items()
+        if traffic.store_failing_s is not None
+        and (traffic.store_failing_s >= STORE_FAILING_S or name in cut_off)
+    }
+    if not ages:
+        return
+    longest = max(sorted(ages), key=ages.__getitem__)
+    message = (
+        f"{len(ages)} of {len(reports)} workers cannot use their store: {list_names(ages)}."
+        f" {longest} has failed for {ages[longest]:.0f} s: {reports[longest].store_error!r}."
+    )
+    if cut_off:
+        message += f" Cut off, so that others take their saved shards: {list_names(cut_off)}."
+    yield Finding(message)
+
+
+def _soonest(times: Iterator[float | None], now: float) -> float | None:
+    return min((max(0.0, at - now) for at in times if at is not None), default=None)

@@ -1,0 +1,288 @@
+"""The conditions of a namespace. The check, `status`, the dashboard and the alerts derive from it.
+
+A new row must be a notice at most: a released `shardctl` fails every check, and so blocks restart
+loops, for a warning whose kind it does not know.
+"""
+
+from typing import Final
+
+from coordinator.core.queries.conditions import assignment, balancing, blame, executors
+from coordinator.core.queries.conditions.model import Alert, Condition, Severity
+
+CONDITIONS: Final = (
+    Condition(
+        "failover",
+        assignment.paused_failover,
+        Severity.BLOCKING,
+        Alert("MassFailure", "page", reads_hold=False),
+        {
+            "waiting": "Start replacements, wait for mass_failure_hold_s, or run `{proceed}`.",
+            "lacks_room": "Start more executors, or accept the overload with `{proceed}`.",
+            "indefinite": "If the silent executors are dead, run `{proceed}`.",
+        },
+    ),
+    Condition(
+        "unreachable",
+        blame.unreachable_workers,
+        Severity.BLOCKING,
+        Alert("WorkersUnreachable", "page", reads_hold=False),
+        {
+            "no_response": "Allow these TCP connections: check the firewalls at both ends, and"
+            " the routes. Workers return by themselves after the repair.",
+            "too_wide": "Allow TCP connections between all workers: check firewalls, routes and"
+            " the addresses that the workers advertise.",
+            "returning": "No action is needed.",
+        },
+    ),
+    Condition(
+        "failing",
+        blame.failing_shards,
+        Severity.WARNING,
+        Alert("ShardsFailing", "page", for_minutes=1),
+        {"failing": "Fix the error: see `{ctl} shard list --health failing`. Tasks are retried."},
+    ),
+    Condition(
+        "slow_start",
+        executors.slow_starts,
+        Severity.WARNING,
+        Alert("StartSlow", "ticket"),
+        {
+            "slow_start": "Find out what the start waits for: see `{ctl} shard list --health"
+            " starting` and the owner's log."
+        },
+    ),
+    Condition(
+        "long_job",
+        executors.long_jobs,
+        Severity.NOTICE,
+        alert=None,
+        remedies={
+            "long_job": "See `{ctl} shard show KEY`. If the job hangs, give its calls a timeout,"
+            " and restart its executor."
+        },
+    ),
+    Condition(
+        "executor_warning",
+        executors.warnings,
+        Severity.WARNING,
+        Alert("ExecutorWarning", "ticket", for_minutes=5),
+        {"executor_warning": "See that executor's log."},
+    ),
+    Condition(
+        "executor_notice",
+        executors.notices,
+        Severity.NOTICE,
+        alert=None,
+        remedies={"executor_notice": "See that executor's log."},
+    ),
+    Condition(
+        "store_failing",
+        blame.failing_stores,
+        Severity.BLOCKING,
+        Alert("StoreFailing", "page", for_minutes=1),
+        {
+            "store_failing": "Repair the database, or those workers' settings or connection to"
+            " it. Do not restart a worker with unsaved changes. Cut-off workers return by"
+            " themselves."
+        },
+    ),
+    Condition(
+        "unsaved",
+        executors.unsaved_changes,
+        Severity.BLOCKING,
+        Alert("ChangesUnsaved", "page", reads_hold=False),
+        {
+            "unsaved": "Fix the save error in the worker's log. Do not restart it before the save"
+            " succeeds: the changes would be lost."
+        },
+    ),
+    Condition(
+        "requests_failing",
+        executors.failing_requests,
+        Severity.WARNING,
+        Alert("WorkerRequestsFailing", "page", for_minutes=3, reads_hold=False),
+        {
+            "requests_failing": "See `{ctl} executor list -o wide`, and the causes under"
+            " ShardCoordinatorWorkerRequestsFailing in the runbook."
+        },
+    ),
+    Condition(
+        "stray",
+        executors.stray_shards,
+        Severity.BLOCKING,
+        Alert("HeldAstray", "ticket", for_minutes=2),
+        {"stray": "Restart those executors."},
+    ),
+    Condition(
+        "stop_failed",
+        executors.failed_stops,
+        Severity.WARNING,
+        Alert("StopFailed", "page", reads_hold=False),
+        {
+            "stop_failed": "See `{ctl} events list --kind stop_failed -o wide`, and repair those"
+            " shards' data."
+        },
+    ),
+    Condition(
+        "executors_lost",
+        executors.crashes,
+        Severity.WARNING,
+        Alert("ExecutorsLost", "ticket"),
+        {"executors_lost": "See `{ctl} executor list` and those executors' logs."},
+    ),
+    Condition(
+        "unassigned",
+        assignment.unassigned,
+        Severity.WARNING,
+        Alert("Unassigned", "page", for_minutes=2, reads_hold=False),
+        {
+            "unassigned": "Start, undrain or uncordon executors. `{ctl} shard show KEY` gives the"
+            " reason.",
+            "not_running": "Start an executor, unless that is intended.",
+        },
+    ),
+    Condition(
+        "handoff_stuck",
+        assignment.stuck_handoff,
+        Severity.WARNING,
+        Alert("HandoffStuck", "ticket"),
+        {
+            "handoff_stuck": "See `{ctl} shard list --state releasing -o wide`. If a stop hangs,"
+            " restart its executor."
+        },
+    ),
+    Condition(
+        "import",
+        assignment.unfinished_import,
+        Severity.BLOCKING,
+        alert=None,
+        remedies={
+            "restoring": "If `shardctl backup restore` was interrupted, run it again. To continue"
+            " without the rest of the backup, run `{ctl} backup abandon`.",
+            "not_joined": "Start those executors, or import again with `--join-timeout 1s`.",
+        },
+    ),
+    Condition(
+        "join_refused",
+        assignment.refused_join,
+        Severity.BLOCKING,
+        alert=None,
+        remedies={
+            "join_refused": "Remove that cause, or start fewer executors. Refused executors retry."
+        },
+    ),
+    Condition(
+        "no_room",
+        assignment.no_room,
+        Severity.BLOCKING,
+        Alert("ShardsWaiting", "ticket", for_minutes=2, reads_hold=False),
+        {
+            "pool": "Start, undrain or uncordon an executor of the pool: see `{ctl} pool list`.",
+            "max_shards": "Add executors, or raise max_shards_per_executor or the executors'"
+            " max_shards.",
+            "max_memory": "Add executors, or raise max_memory_per_executor or the executors'"
+            " max_memory. If a shard is smaller at its start, run `{ctl} shard drain KEY` and"
+            " `undrain` it.",
+        },
+    ),
+    Condition(
+        "misplaced",
+        assignment.misplaced,
+        Severity.BLOCKING,
+        Alert("ShardsMisplaced", "ticket", for_minutes=15),
+        {"misplaced": "They move when an eligible executor has room: see `{ctl} pool list`."},
+    ),
+    Condition(
+        "starts_failing",
+        blame.failing_starts,
+        Severity.BLOCKING,
+        Alert("StartsFailing", "ticket", for_minutes=5),
+        {
+            "starts_failing": "Fix the start error in the executors' logs. Starts are retried,"
+            " and the first success ends the hold.",
+            "fenced_out": "Make sure that the other cluster's executors have stopped. Then run"
+            " `shardctl cluster raise-epoch-floor EPOCH` with the highest epoch in the store.",
+        },
+    ),
+    Condition(
+        "skipped",
+        balancing.skipped,
+        Severity.BLOCKING,
+        Alert("BalanceSkipped", "ticket", for_minutes=15),
+        {
+            "recovering": "Wait one lease. This is normal in a new namespace.",
+            "off": "Run `{set} balancer.mode=on`.",
+            "dry_run": "Run `{set} balancer.mode=on`.",
+            "paused": "Run `{ctl} balance resume`.",
+            "no_executors": "Start an executor.",
+            "mass_failure": "It ends when the silent executors return or are failed over: see"
+            " `{ctl} mass-failure status`.",
+            "suspect_executor": "It ends with the executor's next heartbeat or when its lease"
+            " expires: see `{ctl} executor list`.",
+            "mixed_versions": "Finish the deploy, wait for mixed_version_hold_s, or run `{ctl}"
+            " balance now`.",
+            "restarting": "It ends by itself, soon after the last executor has joined.",
+            "stale_data": "Report load from every executor, or run `{set} balancer.by=count`.",
+            "listening": "It ends by itself. To balance at once, run `{ctl} balance now`.",
+            "quiet": "No action is needed: moves start when load rises. To level it anyway, run"
+            " `{set} balancer.quiet_mark=0.001`.",
+            "below_high_mark": "No action is needed: moves start when an executor passes"
+            " balancer.high_mark. To level the load once, run `{ctl} balance now`.",
+        },
+    ),
+    Condition(
+        "blocked",
+        balancing.blocked,
+        Severity.BLOCKING,
+        Alert("Blocked", "ticket", for_minutes=30, reads_hold=False),
+        {
+            "floor": "Split the dominant shards in `{ctl} balance status`, or add a larger"
+            " executor.",
+            "capacity": "If it is too busy, add an executor: see `{ctl} balance capacity`.",
+            "pinned": "Run `{ctl} shard unpin KEY`.",
+            "cooldown": "Wait, or lower balancer.cooldown_s.",
+            "busy": "Wait for the work to end. `{ctl} shard move` moves a shard even if it is"
+            " busy.",
+            "budget": "Wait, or raise balancer.move_budget_ratio or balancer.max_in_flight.",
+            "no_target": "Add, undrain or uncordon an executor: see `{ctl} executor list`.",
+            "ceiling": "Add executors or raise the ceilings: see `{ctl} pool list`.",
+        },
+    ),
+    Condition(
+        "capacity",
+        balancing.too_few_executors,
+        Severity.WARNING,
+        Alert("CapacityShort", "ticket", for_minutes=15),
+        {"too_few": "Add executors: see `{ctl} balance capacity`."},
+    ),
+    Condition(
+        "parked",
+        blame.parked_shards,
+        Severity.BLOCKING,
+        Alert("Poison", "ticket"),
+        {"poison": "Fix the cause. To retry at once, run `{ctl} shard undrain KEY`."},
+    ),
+    Condition(
+        "backed_off",
+        blame.backed_off_executors,
+        Severity.BLOCKING,
+        Alert("ExecutorBackedOff", "ticket", for_minutes=10),
+        {
+            "failed_starts": "Fix the error in the executor's log. A successful probe ends the"
+            " hold.",
+            "crashes": "Fix the crash in the executor's log. A successful probe ends the hold.",
+        },
+    ),
+    Condition(
+        "saturated",
+        balancing.saturation,
+        Severity.BLOCKING,
+        Alert("ExecutorsSaturated", "ticket", for_minutes=15),
+        {
+            "no_relief": "Add executors or split the heaviest shards: see `{ctl} balance"
+            " capacity`.",
+            "by_count": "Report loads and run `{set} balancer.by=auto`, or add executors.",
+            "relievable": "Moves can relieve them. If this lasts, see `{ctl} balance status`.",
+        },
+    ),
+)
