@@ -1,0 +1,82 @@
+"""Removes credentials from text that an executor sends to the coordinator.
+
+Libraries quote URLs, headers and command lines in their errors, and anyone with a viewer token can
+read what the coordinator has. Removing too much costs little: the executor's log has the original.
+"""
+
+import re
+from typing import Final
+
+TEXT_CHARS_MAX: Final = 256
+"""Nodes keep no more. It also keeps batches of acknowledgements small."""
+
+_READ_CHARS_MAX: Final = 4 * TEXT_CHARS_MAX  # an error may quote a whole response
+_MASK: Final = "***"
+
+_CREDENTIAL: Final = (
+    r"(?:password|passwd|passphrase|pwd|secret|token|signature|credentials?|authorization|cookie"
+    r"|(?:api|access|account|secret|private)[-_ ]?key|\bauth|\bpass)"
+)
+_CREDENTIAL_HINTS: Final = "pass pwd secret token signature credential auth cookie key"
+# A quoted or bracketed value may have lost its end, if a library shortened the text.
+_VALUE: Final = r"""(?:b?'(?:\\.|[^'])*'?|"(?:\\.|[^"])*"?|\{[^}]*\}?|\([^)]*\)?|\S+)"""
+_NO_WORD: Final = r"(?!(?-i:[A-Z]?[a-z]{1,15})[.,:;]?(?:\s|$))"
+
+# Each pattern keeps its first group, and the rest of its match is masked. It runs only if the text
+# has one of its hints, because thousands of tasks can fail at once on one event loop.
+_RULES: Final = tuple(
+    (hints.split(), re.compile(pattern, re.IGNORECASE | re.DOTALL))
+    for hints, pattern in (
+        # A URL's user and password, which may contain "@" and "/". A web URL's path may have "@".
+        ("@", r"(\b(?!https?://[\w.-]+(?::\d+)?[/?])\w+://)\S*(?=@)"),
+        # A URL's whole query or fragment, because a key can have any name.
+        ("? #", r"""(/[^\s/?#]*[?#])\S*[^\s'"),.>]"""),
+        # HTTP headers
+        ("authorization cookie", r"((?:authorization|cookie): )[^\r\n]+"),
+        ("bearer basic", rf"(\b(?:bearer|basic) ){_NO_WORD}[^\s'\"]+"),
+        # password=x and 'password': 'x'
+        (_CREDENTIAL_HINTS, rf"({_CREDENTIAL}(?: ?= ?|['\"]: ?)){_VALUE}"),
+        # "token: x", but not "InvalidToken: it has expired" or MySQL's "using password: YES".
+        (_CREDENTIAL_HINTS, rf"((?<!using ){_CREDENTIAL}: ){_NO_WORD}{_VALUE}"),
+        # --password x
+        ("--", rf"((?<!-)--[\w-]{{0,20}}{_CREDENTIAL} ){_VALUE}"),
+        # The arguments in the errors of `subprocess`.
+        ("command", r"(\bCommand '[^\s']*(?:'[^']*',)? )(?:.*(?=' (?:returned|died|timed) )|'.*)"),
+        # The values in SQLAlchemy's and Pydantic's errors.
+        ("parameters input_value", r"(\[parameters: |\binput_value=)[^\n]*"),
+        ("-----", r"(PRIVATE KEY-----).*"),
+    )
+)
+
+# Webhooks and bot APIs have their token in the path. Host names, after "//", are kept.
+_LONG_PATH_SEGMENT: Final = re.compile(r"(?<=/)(?<!//)[\w:%=+~-]{16,}")
+_LONG_NAME: Final = re.compile(r"[A-Za-z0-9_+-]{20,}")
+_WORDS: Final = re.compile(r"(?:[A-Z]?[a-z]{2,15}+(?![a-z])|[-_:])+")
+_UUID: Final = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
+_CHANGE_OF_KIND: Final = re.compile(r"[a-z](?=[A-Z0-9])|[A-Z](?=[0-9])|[0-9](?=[A-Za-z])")
+# Random text changes between digits, small letters and capitals at about every second character.
+_RANDOM_CHANGES_RATIO: Final = 0.2
+
+
+def redacted(text: str) -> str:
+    """Mask credentials and shorten the text. Pass it whole: a cut URL is not recognised."""
+    text = text[:_READ_CHARS_MAX]
+    for hints, pattern in _RULES:
+        lowered = text.lower()
+        if any(hint in lowered for hint in hints):
+            text = pattern.sub(rf"\1{_MASK}", text)
+    text = _LONG_PATH_SEGMENT.sub(_mask_unless_words, text)
+    text = _LONG_NAME.sub(_mask_if_random, text)
+    return text[:TEXT_CHARS_MAX]
+
+
+def _mask_unless_words(match: re.Match[str]) -> str:
+    return match[0] if _WORDS.fullmatch(match[0]) else _MASK
+
+
+def _mask_if_random(match: re.Match[str]) -> str:
+    name = _UUID.sub("", match[0])  # outside a URL, a UUID usually names a tenant or a record
+    changes = len(_CHANGE_OF_KIND.findall(name))
+    if changes < _RANDOM_CHANGES_RATIO * len(match[0]):
+        return match[0]
+    return _mask_unless_words(match)
