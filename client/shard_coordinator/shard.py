@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Final
 
+from shard_coordinator._support.store_reports import StoreReports
 from shard_coordinator.activity import STATE_USE, Activity, Block
 from shard_coordinator.errors import LeaseLost, Misdirected
 from shard_coordinator.lease import Lease
@@ -102,6 +103,7 @@ class HandleState:
         "meter",
         "on_failure",
         "on_finish",
+        "stores",
         "was_prepared",
     )
 
@@ -116,6 +118,7 @@ class HandleState:
         self.meter = LoadMeter(now)
         self.memory: int | None = None
         self.handle: Shard | None = None
+        self.stores: StoreReports | None = None
         self.on_finish: Callable[[Shard], object] | None = None  # called from any thread
         self.on_failure: Callable[[Shard, str, BaseException | None], object] | None = None
 
@@ -321,6 +324,11 @@ class Shard:
         if not 0 <= amount <= MEMORY_MAX:
             raise ValueError(f"memory must be between 0 and {MEMORY_MAX}, got {amount!r}")
         self._state.memory = math.ceil(amount)
+
+
+def store_reports(shard: Shard) -> StoreReports | None:
+    """Return where the shard's stores report their health. None without an executor."""
+    return shard._state.stores  # noqa: SLF001 - a method would be a public name
 
 
 def _is_on_event_loop() -> bool:

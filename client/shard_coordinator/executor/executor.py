@@ -403,6 +403,7 @@ class Executor:
                 await self._cancel_tasks(closes=False)
                 await self._shutdown.deregister()
         finally:
+            self._components.runner.stores.close()
             await self._cancel_tasks()
 
     async def run_until_signalled(

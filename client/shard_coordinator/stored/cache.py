@@ -9,35 +9,62 @@ from shard_coordinator.errors import FencedOut, Misdirected, OutcomeUnknown, Una
 from shard_coordinator.shard import Shard
 from shard_coordinator.stored.backends import Backend, Limits, start_task
 from shard_coordinator.stored.entries import Entry, OpenShard, Phase
-from shard_coordinator.stored.health import HealthTracker
+from shard_coordinator.stored.health import InferredHealth, ProbedHealth
 from shard_coordinator.stored.late_saves import LateSaves
 from shard_coordinator.stored.loader import Loader, load_timeout
 from shard_coordinator.stored.memory import Memory
 from shard_coordinator.stored.saver import TICK_S
 from shard_coordinator.stored.stop import Stop
 from shard_coordinator.stored.uses import KeyUse
+from shard_coordinator.traffic import Traffic
 
 _READING: Final = (Phase.LOADING, Phase.CHECKING)
 
 
 class Cache:
-    """The keys of all shards that are open on one event loop."""
+    """The keys of all shards that are open on one event loop.
 
-    def __init__(self, backend: Backend, limits: Limits) -> None:
+    It closes itself, and calls `on_close`, once it has no open shard and nobody watches it.
+    """
+
+    def __init__(self, backend: Backend, limits: Limits, on_close: Callable[[], object]) -> None:
         self.backend: Final = backend
         self.limits: Final = limits
         self.loop: Final = asyncio.get_running_loop()
         self.shards: Final[dict[Shard, OpenShard]] = {}
-        self.watchers = 0
-        """How many callers want the store to be probed."""
-        self.health: Final = HealthTracker(backend.probe)
+        self.health: Final = ProbedHealth(backend.probe) if backend.probe else InferredHealth()
         self.memory: Final = Memory(backend, limits, self.health)
         self.saver: Final = self.memory.saver
         self.loader: Final = Loader(backend, limits, self.memory, self.health)
+        self._watchers = 0
+        self._on_close: Final = on_close
         self._ticker: Final = start_task(self._tick)
 
-    def close(self) -> None:
-        """Release everything. All shards must be closed."""
+    def watch(self) -> None:
+        """Stay open, and keep probing the store, until `unwatch`."""
+        self._watchers += 1
+
+    def unwatch(self) -> None:
+        """Undo one `watch`."""
+        self._watchers -= 1
+        self._close_if_unused()
+
+    def report(self) -> Traffic:
+        """Return the store's health and the figures of its keys."""
+        health, now = self.health.health(), self.loop.time()
+        unsaved_since = next(iter(self.saver.unsaved.values()), now)
+        return Traffic(
+            keys=len(self.memory.entries),
+            unsaved_s=now - unsaved_since,
+            store_worked_s=health.worked_s,
+            store_failing_s=health.failing_s if health.works is False else None,
+            store_error=health.error,
+        )
+
+    def _close_if_unused(self) -> None:
+        if self.shards or self._watchers:
+            return
+        self._on_close()
         self._ticker.cancel()
         self.health.close()
         self.saver.queue.close()
@@ -45,8 +72,7 @@ class Cache:
 
     async def _tick(self) -> None:
         while True:
-            if self.watchers:
-                self.health.probe_if_due()
+            self.health.tick(is_watched=self._watchers > 0)
             await asyncio.sleep(TICK_S)
             await self.memory.tick()
 
@@ -132,7 +158,7 @@ class Cache:
         await asyncio.wait({outcome}, timeout=deadline - self.loop.time())
         if not outcome.done():
             timeout = load_timeout(entry.key, self.limits.timeout_s)
-            self.health.record_failed_load(entry.key, timeout)
+            self.health.record_failure(entry.key, timeout, is_load=True)
             raise timeout
         # A deletion ends a comparison, but the uses that waited for it can go on.
         if (error := outcome.result()) is not None and entry.phase is not Phase.DELETING:
@@ -255,3 +281,4 @@ class Cache:
             await Stop(self.shards[shard], self.memory, self.loader, self.limits).run()
         finally:
             del self.shards[shard]
+            self._close_if_unused()

@@ -68,7 +68,7 @@ class Loader:
             if isinstance(error, FencedOut) or self.is_rejection(error):
                 self._health.record_load()
             else:
-                self._health.record_failed_load(entry.key, error)
+                self._health.record_failure(entry.key, error, is_load=True)
             return load_timeout(entry.key, timeout_s) if timeout.expired() else error
         self._health.record_load()
         return loaded

@@ -1,40 +1,35 @@
 """`Stored` and `SqlStore`, which hold the settings and create a cache for each event loop."""
 
-# ruff: noqa: SLF001 - these functions would become public names if they were methods
-
 import asyncio
 import contextlib
 import functools
-import logging
 import os
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any, Final, Generic, TypedDict, TypeVar, Unpack
 
 from shard_coordinator._support.parsing.keys import Key, key_text
+from shard_coordinator._support.store_reports import StoreReports
 from shard_coordinator.activity import STATE_USE
 from shard_coordinator.errors import Misdirected
 from shard_coordinator.hashing import shard_for
-from shard_coordinator.shard import Shard
+from shard_coordinator.shard import Shard, store_reports
 from shard_coordinator.stored import codecs
 from shard_coordinator.stored.backends import Backend, Limits
 from shard_coordinator.stored.cache import Cache
 from shard_coordinator.stored.entries import OpenShard
 from shard_coordinator.stored.functions import Change, Functions
 from shard_coordinator.stored.jobs import KeyShard
+from shard_coordinator.stored.shared_tables import TableUser
 from shard_coordinator.stored.sql import SqlBackend
 from shard_coordinator.stored.table import schema
 from shard_coordinator.stored.urls import find_database
 from shard_coordinator.stored.values import ForeignValue, StoredValue, keeping_for_jobs
 
-_log: Final = logging.getLogger("client.stored")
-
 T = TypeVar("T")
 
-_SHARED_KEYS_MAX: Final = 10_000  # remembered for each shard that two stores have on one table
 _PUNCTUATION: Final = re.compile(r"[\W_]")
-_OWN_TABLE: Final = "give each store its own `table`"
 
 
 class LimitOptions(TypedDict, total=False):
@@ -88,6 +83,8 @@ class Stored(Generic[T]):
             long refuses new uses. Defaults to 10.
 
     """
+
+    _table_user: TableUser | None = None
 
     def __init__(
         self,
@@ -146,28 +143,43 @@ class Stored(Generic[T]):
         if shard_count is not None:
             shard_for("", shard_count)  # rejects a wrong count
             shard_of = functools.partial(shard_for, shard_count=shard_count)
-        return open_shard(self, _real(shard), ends_when_idle=ends_when_idle, shard_of=shard_of)
+        shard = _real(shard)
+        return self._opening(shard, shard_of, store_reports(shard), ends_when_idle=ends_when_idle)
 
-    def _open(
-        self, shard: Shard, *, ends_when_idle: bool, shard_of: Callable[[str], str] | None
-    ) -> None:
-        self._cache().open_shard(shard, ends_when_idle=ends_when_idle, shard_of=shard_of)
+    def _opening(
+        self,
+        shard: Shard,
+        shard_of: Callable[[str], str] | None,
+        reports: StoreReports | None,
+        *,
+        ends_when_idle: bool,
+    ) -> _Opening:
+        def enter() -> None:
+            cache = self._cache()
+            cache.open_shard(shard, ends_when_idle=ends_when_idle, shard_of=shard_of)
+            if self._table_user is not None:
+                self._table_user.open(shard, cache.shards[shard].entries)
+            # Without a probe, an outage looks the same as a `load` that raises for unknown keys.
+            if reports is not None and cache.health.has_probe:
+                reports.add(cache, shard.key)
 
-    async def _close(self, shard: Shard) -> None:
-        cache = self._cache()
-        try:
-            await cache.close_shard(shard)
-        finally:
-            self._release(cache)
+        async def leave() -> None:
+            cache = self._cache()
+            try:
+                await cache.close_shard(shard)
+            finally:
+                if self._table_user is not None:
+                    self._table_user.close(shard)
+                if reports is not None:
+                    reports.remove(cache, shard.key)
+
+        return _Opening(enter, leave)
 
     def _cache(self) -> Cache:
         if (loop := asyncio.get_running_loop()) not in self._caches:
-            self._caches[loop] = Cache(self._create_backend(), self._limits)
+            forget = functools.partial(self._caches.pop, loop)
+            self._caches[loop] = Cache(self._create_backend(), self._limits, on_close=forget)
         return self._caches[loop]
-
-    def _release(self, cache: Cache) -> None:
-        if not (cache.shards or cache.watchers):
-            self._caches.pop(cache.loop).close()
 
     def _open_cache(self, shard: Shard) -> Cache:
         if (cache := self._caches.get(asyncio.get_running_loop())) is None:
@@ -199,20 +211,22 @@ class Stored(Generic[T]):
             async with self.borrow(shard, name) as value:
                 with keeping_for_jobs(cache, value):
                     yield value
-                entry = value._use.entry
+                entry = value._use.entry  # noqa: SLF001 - not a public name
                 if is_shared and not entry.is_deleted and cache.saver.differs(entry):
                     await value.save()
 
     def borrow(self, shard: Shard, key: str) -> StoredValue[T]:
         """`use` for a caller that counts the shard's work itself, as the middleware does."""
+        if self._table_user is not None:
+            self._table_user.claim(shard, key)
         return StoredValue(self._open_cache(shard), shard, key)
 
     def memory(self) -> tuple[int, float]:
         """Return this event loop's number of keys, and the age of its oldest unsaved change."""
         if (cache := self._caches.get(asyncio.get_running_loop())) is None:
             return 0, 0.0
-        now = cache.loop.time()
-        return len(cache.memory.entries), now - next(iter(cache.saver.unsaved.values()), now)
+        report = cache.report()
+        return report.keys, report.unsaved_s
 
 
 def open_shard(
@@ -222,23 +236,19 @@ def open_shard(
     ends_when_idle: bool,
     shard_of: Callable[[str], str] | None,
 ) -> contextlib.AbstractAsyncContextManager[None]:
-    """`Stored.open` for a caller that knows the shard of each key."""
-    return _Opening(
-        functools.partial(stored._open, shard, ends_when_idle=ends_when_idle, shard_of=shard_of),
-        functools.partial(stored._close, shard),
-    )
+    """`Stored.open` for the middleware, which knows each key's shard and reports health itself."""
+    return stored._opening(shard, shard_of, None, ends_when_idle=ends_when_idle)  # noqa: SLF001 - a method would be a public name
 
 
 @contextlib.asynccontextmanager
 async def watched_cache(stored: Stored[Any]) -> AsyncIterator[Cache]:
     """Keep this event loop's cache, and probe its store, even while no shard is open."""
-    cache = stored._cache()
-    cache.watchers += 1
+    cache = stored._cache()  # noqa: SLF001 - as above
+    cache.watch()
     try:
         yield cache
     finally:
-        cache.watchers -= 1
-        stored._release(cache)
+        cache.unwatch()
 
 
 def _is_own(owner: OpenShard, key: str, parents: set[str]) -> bool:
@@ -267,17 +277,6 @@ def _require_functions(**functions: object) -> None:
     for name, function in functions.items():
         if function is not None and not callable(function):
             raise TypeError(f"`{name}` must be a function, got {type(function).__name__}")
-
-
-@dataclass(slots=True)
-class _TableUsers:
-    """The stores that have opened one shard on one table."""
-
-    stores: list["SqlStore"] = field(default_factory=list)
-    store_of_key: dict[str, "SqlStore"] = field(default_factory=dict)  # only if there are several
-
-
-_table_users: Final[dict[tuple[Shard, object], _TableUsers]] = {}
 
 
 class SqlStore(Stored[Any]):
@@ -312,41 +311,7 @@ class SqlStore(Stored[Any]):
         database = find_database(url)
         self.schema: Final = schema(database, table).strip()
         """The statement that creates the table."""
-        self._table: Final = (database.identity, table)
-        self._has_warned = False
+        self._table_user = TableUser(database.identity, table)
         _require_functions(encode=encode, decode=decode)
         codec, new_value = codecs.for_table(default, type, encode, decode)
         self._configure(lambda: SqlBackend(database, table, codec, new_value, self._limits), limits)
-
-    def _open(
-        self, shard: Shard, *, ends_when_idle: bool, shard_of: Callable[[str], str] | None
-    ) -> None:
-        super()._open(shard, ends_when_idle=ends_when_idle, shard_of=shard_of)
-        users = _table_users.setdefault((shard, self._table), _TableUsers())
-        if users.stores and not self._has_warned:
-            self._has_warned = True
-            _log.warning("stores_share_a_table table=%s hint=%r", self._table[1], _OWN_TABLE)
-        for other in users.stores:
-            users.store_of_key |= dict.fromkeys(other._cache().shards[shard].entries, other)
-        users.stores.append(self)
-
-    async def _close(self, shard: Shard) -> None:
-        try:
-            await super()._close(shard)
-        finally:
-            stores = _table_users[shard, self._table].stores
-            stores.remove(self)
-            if not stores:
-                del _table_users[shard, self._table]
-
-    def borrow(self, shard: Shard, key: str) -> StoredValue[Any]:
-        """See `Stored.borrow`. Raises ValueError if another store has used the key's row."""
-        users = _table_users.get((shard, self._table))
-        if users is not None and len(users.stores) > 1:
-            user = users.store_of_key.pop(key, self)
-            users.store_of_key[key] = user
-            if len(users.store_of_key) > _SHARED_KEYS_MAX:
-                del users.store_of_key[next(iter(users.store_of_key))]
-            if user is not self and user in users.stores:
-                raise ValueError(f"two SqlStores would keep key {key!r} in one row; {_OWN_TABLE}")
-        return StoredValue(self._open_cache(shard), shard, key)

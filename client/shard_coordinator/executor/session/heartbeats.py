@@ -84,7 +84,7 @@ class HeartbeatSender:
         self._reports: Final = ReportSchedule()
         self._recorded_loads: Final = recorded_loads
         self._other_work: Final = other_work
-        self._traffic: Final = traffic
+        self._traffic: Final = traffic or runner.stores.traffic
         self._on_rejoin: Final = on_rejoin
         self._lease_ttl_s = _LEASE_TTL_S
         self._sequence = 0
@@ -280,7 +280,7 @@ class HeartbeatSender:
             memory=self._runner.memory() if self._sends_starting else {},
             process=self._monitor.read(now),
             traffic=self._read_traffic(),
-            warning=self.warning()[:ERROR_TEXT_MAX] if self.reports_failures else "",
+            warning=self._warnings()[:ERROR_TEXT_MAX] if self.reports_failures else "",
         )
         failing = self._runner.failures.report(now)
         # An empty report tells the leader that tasks work here. Plain callbacks cannot tell that.
@@ -289,11 +289,16 @@ class HeartbeatSender:
             heartbeat = replace(heartbeat, failing={k: v for k, v in failing.items() if k in held})
         return self._with_work(heartbeat, now) if self._sends_waiting else heartbeat
 
+    def _warnings(self) -> str:
+        return "; ".join(filter(None, [self.warning(), self._runner.stores.warning()]))
+
     def _read_traffic(self) -> Traffic | UnsetType:
-        if self._traffic is None or not self._sends_traffic:
+        if not self._sends_traffic:
             return UNSET
         try:
-            traffic = bounded(self._traffic())
+            if (traffic := self._traffic()) is None:
+                return UNSET
+            traffic = bounded(traffic)
             return traffic if self._sends_store else without_store(traffic)
         except Exception:  # noqa: BLE001 - user code must not cost the lease
             _log.exception("callback_failed callback=traffic")

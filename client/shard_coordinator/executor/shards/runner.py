@@ -11,6 +11,7 @@ from functools import partial
 from typing import Final, assert_never
 
 from shard_coordinator._support.forks import register_after_fork
+from shard_coordinator._support.store_reports import StoreReports
 from shard_coordinator._support.user_code.callbacks import (
     cancel_tasks,
     catch_callback,
@@ -115,6 +116,7 @@ class ShardRunner:
         self.assignment_awaited: Final = asyncio.Event()  # lets the poller skip its rate limit
         self.idle_ttl_s = self._own_idle_ttl_s = idle_timeout_s
         self.retirement_due: Final = asyncio.Event()  # wakes the retirement reporter
+        self.stores: Final = StoreReports()
         self.finished: Final[deque[Shard]] = deque()  # any thread appends to it
         self._namespace: Final = namespace
         self._callbacks: Final = callbacks
@@ -488,6 +490,7 @@ class ShardRunner:
             shard.handle = Shard(self._namespace, shard, self._clock)
             shard.on_finish = partial(self._queue_finished, asyncio.get_running_loop())
             shard.on_failure = self._report_crash
+            shard.stores = self.stores
         return shard.handle
 
     def _report_crash(self, handle: Shard, error: str, exception: BaseException | None) -> None:

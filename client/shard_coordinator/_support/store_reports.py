@@ -1,0 +1,99 @@
+"""Tells the coordinator whether an executor can use the stores that its shards have opened.
+
+A store that most shards share is the executor's own. Its failure is reported as a web worker's is,
+so that the shards move to executors that can reach it. Any other store may be one tenant's
+database, which says nothing about the executor. Its failure is only a warning.
+"""
+
+import math
+from typing import Final, Protocol
+
+from shard_coordinator.traffic import Traffic
+
+_WARN_AFTER_S: Final = 10.0  # a database's restart or switchover usually takes less
+
+
+class Store(Protocol):
+    """What an executor needs of a store."""
+
+    def watch(self) -> None:
+        """Keep testing the store until `unwatch`, even while no shard has it open."""
+
+    def unwatch(self) -> None:
+        """Undo one `watch`."""
+
+    def report(self) -> Traffic:
+        """Return the store's health and the figures of its keys."""
+
+
+class StoreReports:
+    """The stores of one executor."""
+
+    def __init__(self) -> None:
+        self._shards: Final[dict[Store, set[str]]] = {}
+        self._shared: list[Store] = []
+        self._has_had_several_shards = False
+
+    def add(self, store: Store, shard: str) -> None:
+        """Record that a shard has opened the store."""
+        self._shards.setdefault(store, set()).add(shard)
+
+    def remove(self, store: Store, shard: str) -> None:
+        """Record that a shard has closed the store."""
+        shards = self._shards.get(store, set())
+        shards.discard(shard)
+        if not shards:
+            self._shards.pop(store, None)
+
+    def traffic(self) -> Traffic | None:
+        """Return the report on the shared stores, or None if there are none."""
+        self._find_shared()
+        reports = [store.report() for store in self._shared]
+        if not reports:
+            return None
+        worst = max(reports, key=_severity)
+        return Traffic(
+            keys=sum(report.keys for report in reports),
+            unsaved_s=max(report.unsaved_s for report in reports),
+            store_worked_s=worst.store_worked_s,
+            store_failing_s=worst.store_failing_s,
+            store_error=worst.store_error,
+        )
+
+    def warning(self) -> str:
+        """Describe the first failing store that `traffic` leaves out. Empty if there is none."""
+        for store, shards in self._shards.items():
+            report = store.report()
+            if store not in self._shared and (report.store_failing_s or 0.0) >= _WARN_AFTER_S:
+                return f"shard {min(shards)!r} cannot use its store: {report.store_error}"
+        return ""
+
+    def close(self) -> None:
+        """Stop watching the shared stores."""
+        self._set_shared([])
+
+    def _find_shared(self) -> None:
+        shard_count = len(set().union(*self._shards.values()))
+        if shard_count > 1:
+            self._has_had_several_shards = True
+            shared = [store for store in self._shards if len(self._shards[store]) > shard_count / 2]
+        elif self._has_had_several_shards:
+            return  # its shards may have left because of a store, whose repair it must report
+        else:
+            # The store of a single shard may be that tenant's own, so it counts only if it works.
+            shared = [store for store in self._shards if store.report().store_failing_s is None]
+        self._set_shared(shared)
+
+    def _set_shared(self, stores: list[Store]) -> None:
+        for store in stores:
+            store.watch()
+        for store in self._shared:
+            store.unwatch()
+        self._shared = stores
+
+
+def _severity(report: Traffic) -> tuple[float, float]:
+    """Order reports by how long the store has failed, and then by how long ago it worked."""
+    failing_s = -math.inf if report.store_failing_s is None else report.store_failing_s
+    worked_s = math.inf if report.store_worked_s is None else report.store_worked_s
+    return failing_s, worked_s
