@@ -79,6 +79,7 @@ def test_every_command_has_help(name, capsys):
         ("writes --rounds=0", "above 0"),
         ("scale --shards=5", "at most --shards"),
         ("web nothing", "unknown part"),
+        ("tenants nothing", "unknown part"),
         ("all nothing", "unknown benchmark"),
     ],
 )

@@ -1,0 +1,1 @@
+"""One task per tenant, compared with locks in PostgreSQL and Redis."""

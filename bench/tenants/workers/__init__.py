@@ -1,0 +1,1 @@
+"""The compared worker programs, and the application that they all run."""
