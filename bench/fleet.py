@@ -24,7 +24,7 @@ from typing import Final
 
 from bench.cli import Result, make_parser, print_result
 from bench.samples import Samples
-from tests.fleet.harness import RunParameters, run_scenario
+from tests.fleet.harness import ORDINARY_FLEET, RunParameters, run_scenario
 from tests.fleet.loads import LOAD_FILES
 from tests.fleet.mixed import mixed
 from tests.fleet.scenarios import RECOVERY_SCENARIOS
@@ -36,13 +36,19 @@ SCENARIOS: Final = {
 }
 
 
+def _parameters(args: argparse.Namespace, seed: int) -> RunParameters:
+    if args.tenants:
+        size = args.size or ORDINARY_FLEET.size
+        return RunParameters(seed, size, args.loads or ORDINARY_FLEET.load_file, args.tenants)
+    # Unless `--loads` names a file, consecutive seeds take the files in turn.
+    return RunParameters(seed, args.size, args.loads or list(LOAD_FILES)[seed % len(LOAD_FILES)])
+
+
 def measure(args: argparse.Namespace) -> Result:
     """Run each selected scenario with each seed."""
     samples, failures = Samples(), []
     for name, seed in itertools.product(args.names or SCENARIOS, args.seeds):
-        # Unless `--loads` names a file, consecutive seeds take the files in turn.
-        load_file = args.loads or list(LOAD_FILES)[seed % len(LOAD_FILES)]
-        parameters = RunParameters(seed=seed, size=args.size, load_file=load_file)
+        parameters = _parameters(args, seed)
         result = run_scenario(
             SCENARIOS[name], parameters, trace=print_progress if args.trace else None
         )
@@ -53,6 +59,9 @@ def measure(args: argparse.Namespace) -> Result:
         samples.add(row, "Seconds until level", seconds)
         samples.add(row, "Moves", result.move_count)
         samples.add(row, "Shard-seconds without an owner", round(result.downtime_s))
+        if args.tenants:
+            samples.add(row, "Jobs cut", result.cut_job_count)
+            samples.add(row, "Jobs run twice", result.repeated_job_count)
         failures += [f"{name}, seed {seed}: {unmet}" for unmet in result.unmet_requirements]
     return Result({"fleet": samples.to_table(heading="Scenario")}, failures)
 
@@ -82,6 +91,11 @@ def main(argv: Sequence[str]) -> int:
         "--loads", choices=LOAD_FILES, help="load file; default: each in turn, by seed"
     )
     parser.add_argument(
+        "--tenants",
+        type=int,
+        help="use the ordinary fleet: a task for each of this many tenants, usually 1000",
+    )
+    parser.add_argument(
         "--trace", action="store_true", help="print events and each executor's load and shards"
     )
     args = parser.parse_args(argv)
@@ -89,6 +103,8 @@ def main(argv: Sequence[str]) -> int:
         parser.error(f"unknown scenario {', '.join(unknown)}; --help lists them")
     if args.size is not None and args.size < 3:
         parser.error("--size must be at least 3")
+    if args.tenants is not None and args.tenants < 20:
+        parser.error("--tenants must be at least 20")
     logging.basicConfig(level=logging.ERROR)
     gc.set_threshold(50_000)  # the simulation creates many short-lived objects
     return print_result(measure(args), as_json=args.json)

@@ -26,6 +26,7 @@ from shard_coordinator.testing import LocalCluster
 from tests.fleet.ledger import Ledger
 from tests.fleet.loads import SHARD_LOAD_MAX, draw_loads
 from tests.fleet.monitor import HANDOFF_S, ROUNDING, BalanceMonitor
+from tests.fleet.ordinary import TenantWorker, choose_tenant_kinds
 from tests.fleet.process import NAMESPACE, ExecutorProcess, Workload
 
 SAMPLE_INTERVAL_S: Final = 1.0
@@ -50,6 +51,11 @@ class RunParameters:
     """The number of executors; None for the scenario's own. Shards and load scale with it."""
     load_file: str = "flights"
     """The data file that shard loads are drawn from: a key of `loads.LOAD_FILES`."""
+    tenant_count: int | None = None
+    """Runs the scenario on the ordinary fleet of `ordinary.py`, with this many tenants."""
+
+
+ORDINARY_FLEET: Final = RunParameters(size=4, load_file="mergify", tenant_count=1000)
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,7 +66,9 @@ class ScenarioResult:
     """From the last event until the fleet became balanced and stayed so; None if it did not."""
     move_count: int
     downtime_s: float
-    """The time for which shards did not run, summed over all shards."""
+    """The time for which shards did not run, summed over all but those that fail everywhere."""
+    cut_job_count: int
+    repeated_job_count: int
     peak_imbalance: float
     """The highest load that an executor reached by receiving shards, divided by the best possible
     load of the hottest executor."""
@@ -118,8 +126,15 @@ class SimulatedFleet:
     async def declare_shards(
         self, count: int, total_load: float, shard_load_max: float = SHARD_LOAD_MAX
     ) -> list[str]:
-        """Add shards and return their keys. Their loads are equal if executors report none."""
-        demand = self.workload.demand_by_shard
+        """Add shards and return their keys. Their loads are equal if executors report none.
+
+        On the ordinary fleet, the first call fills the table, whatever the `count`. Its result
+        omits the tenants that always fail.
+        """
+        demand, tenant_count = self.workload.demand_by_shard, self.parameters.tenant_count
+        is_first_call = not demand
+        if tenant_count and is_first_call:
+            count = tenant_count
         keys = [f"s{len(demand) + index}" for index in range(count)]
         if self.workload.load_reporting == "none":
             loads = [total_load / count] * count
@@ -128,14 +143,19 @@ class SimulatedFleet:
                 self.parameters.load_file, count, total_load, self.rng, shard_load_max
             )
         demand.update(zip(keys, loads, strict=True))
+        if tenant_count and is_first_call:
+            choose_tenant_kinds(self.workload, keys, self.rng)
+            keys = [key for key in keys if key not in self.workload.revoked_tenants]
         for key in keys:
             self.ledger.record_down(key, self.cluster.now())
-        await self.operator.declare_shards(NAMESPACE, keys)
+        if not tenant_count:  # else the workers find the keys in their table
+            await self.operator.declare_shards(NAMESPACE, keys)
         return keys
 
     def launch_executor(self, name: str | None = None, version: str = "") -> ExecutorProcess:
         """Start a process, by default under a new name. An empty `version` declares none."""
-        process = ExecutorProcess(
+        process_class = TenantWorker if self.parameters.tenant_count else ExecutorProcess
+        process = process_class(
             self.cluster,
             self.workload,
             self.ledger,
@@ -264,6 +284,8 @@ class SimulatedFleet:
         try:
             await scenario(self)
             self.require_at_most("double owners", self.ledger.double_owner_count, limit=0)
+            self.require_at_most("jobs cut", self.ledger.cut_job_count, limit=0)
+            self.require_at_most("jobs run twice", self.ledger.repeated_job_count, limit=0)
             return self._result()
         finally:
             for process in self._processes:
@@ -281,7 +303,9 @@ class SimulatedFleet:
         return ScenarioResult(
             balanced_after_s=balanced_after_s,
             move_count=ledger.moves_by_shard.total(),
-            downtime_s=ledger.downtime_s(self.cluster.now()),
+            downtime_s=ledger.downtime_s(self.cluster.now(), self.workload.failing_shards),
+            cut_job_count=ledger.cut_job_count,
+            repeated_job_count=ledger.repeated_job_count,
             peak_imbalance=max(self.monitor.peak_imbalance_by_executor.values(), default=0.0),
             peak_load=self.monitor.peak_load,
             failed_start_count=len(ledger.failed_starts),
@@ -318,7 +342,8 @@ class SimulatedFleet:
         kinds = ("shard_parked",) if self._trace is None else ()
         async for page in self.operator.watch_events(NAMESPACE, kinds=kinds):
             for event in page.events:
-                if event.kind == "shard_parked":
+                is_expected = event.shard in self.workload.revoked_tenants
+                if event.kind == "shard_parked" and not is_expected:
                     self.parked_shards.extend([event.shard or ""] * event.count)
                 names = ("shard", "executor", "target", "cause", "reason", "detail")
                 fields = [

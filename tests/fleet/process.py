@@ -7,9 +7,12 @@ The process records their starts and stops in the `Ledger`, which all processes 
 """
 
 import asyncio
+import contextlib
 import itertools
 import math
 import random
+import sys
+from collections import Counter
 from collections.abc import AsyncGenerator, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final, Literal
@@ -47,6 +50,24 @@ class Workload:
     """The executors on which every start fails."""
     failing_shards: set[str] = field(default_factory=set)
     """The shards whose start fails on every executor."""
+
+    # Only for the ordinary fleet, where the faults above also end running tasks.
+    revoked_tenants: set[str] = field(default_factory=set)
+    """The `failing_shards` that have never worked. Their parks and failed starts do not count."""
+    reconnecting_tenants: set[str] = field(default_factory=set)
+    """Healthy tenants whose task raises once a minute."""
+    backlog_tenants: set[str] = field(default_factory=set)
+    """Tenants whose workers begin a long job as soon as they have finished one."""
+    saved_positions: Counter[tuple[str, int]] = field(default_factory=Counter)
+    """The next job, by tenant and queue."""
+
+    def fails(self, executor: str, key: str) -> bool:
+        """Whether this shard cannot work on this executor now."""
+        return (
+            self.is_database_down
+            or executor in self.failing_executors
+            or key in self.failing_shards
+        )
 
 
 class SwitchableTransport:
@@ -110,14 +131,9 @@ class ExecutorProcess:
         self._terminated: Final = asyncio.Event()
         self._backlog_s = 0.0
         self._last_set_loads: dict[str, float] = {}
-        options: dict[str, Any] = {}
-        if workload.load_reporting != "none":
-            options["backlog"] = lambda: self._backlog_s
-            if workload.declares_capacity:
-                options["capacity"] = workload.reported_full_load
         incarnations = itertools.count()
-        executor = Executor(
-            cluster.endpoints,
+        executor = self._create_executor(
+            endpoints=cluster.endpoints,
             namespace=NAMESPACE,
             name=name,
             host=f"host-{name}",
@@ -125,9 +141,7 @@ class ExecutorProcess:
             transport=self._transport,
             rng=random.Random(seed + 1),
             mint=lambda: f"{seed:x}-{next(incarnations)}",  # reproducible incarnation ids
-            **options,
         )
-        executor.shard(self._run_shard)  # registers what to run for each assigned shard
         self.task: Final = asyncio.create_task(self._run(executor))
 
     @property
@@ -191,8 +205,24 @@ class ExecutorProcess:
             if not self.is_killed:  # else it was killed before it had joined
                 raise
 
+    def _create_executor(self, **options: Any) -> Executor:
+        workload = self._workload
+        if workload.load_reporting != "none":
+            options["backlog"] = lambda: self._backlog_s
+            if workload.declares_capacity:
+                options["capacity"] = workload.reported_full_load
+        executor = Executor(**options)
+        executor.shard(self._run_shard)  # registers what to run for each assigned shard
+        return executor
+
     async def _run_shard(self, shard: Shard) -> AsyncGenerator[None, None]:
         """The kit runs this up to `yield` to start a shard, and to its end to stop it."""
+        async with self._running(shard):
+            yield
+
+    @contextlib.asynccontextmanager
+    async def _running(self, shard: Shard) -> AsyncGenerator[None, None]:
+        """Start the shard, record it as running during the block, and stop it."""
         ledger, key = self._ledger, shard.key
         ledger.record_acquired(self, shard)
         try:
@@ -201,23 +231,29 @@ class ExecutorProcess:
             if self._transport.is_up:
                 self.start_count += 1
                 ledger.record_up(self, key, self._now())
-            yield
-            del self.running_shards[key]
-            self._last_set_loads.pop(key, None)
-            if self._transport.is_up:
-                ledger.stop_count += 1
-                ledger.record_down(key, self._now())
+            try:
+                yield
+            finally:
+                del self.running_shards[key]
+                self._last_set_loads.pop(key, None)
+                if self._transport.is_up:
+                    ledger.record_down(key, self._now())
+                    has_failed = isinstance(sys.exception(), Exception)
+                    if not has_failed:
+                        ledger.stop_count += 1
             await asyncio.sleep(SHARD_STOP_S)
         finally:
             ledger.record_released(self, key)
 
     async def _start_or_fail(self, shard: Shard) -> None:
-        workload = self._workload
+        workload, key = self._workload, shard.key
         await asyncio.sleep(workload.shard_start_s)
-        if (
-            workload.is_database_down
-            or self.name in workload.failing_executors
-            or shard.key in workload.failing_shards
-        ):
-            self._ledger.failed_starts.add(FailedStart(shard.key, shard.epoch))
+        if workload.fails(self.name, key) and key not in workload.revoked_tenants:
+            self._ledger.failed_starts.add(FailedStart(key, shard.epoch))
+        self._raise_if_failing(key)
+
+    def _raise_if_failing(self, key: str) -> None:
+        if key in self._workload.revoked_tenants:
+            raise PermissionError("the tenant's token is revoked")
+        if self._workload.fails(self.name, key):
             raise ConnectionError("cannot connect to the database")

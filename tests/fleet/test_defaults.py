@@ -25,6 +25,8 @@ def assert_requirements_met(scenario, parameters):
     arguments = (
         f"{scenario.__name__} --seeds {parameters.seed} --loads {parameters.load_file}{size}"
     )
+    if parameters.tenant_count:
+        arguments += f" --tenants {parameters.tenant_count}"
     result = run_scenario(scenario, parameters)
     assert result.unmet_requirements == (), f"python -m bench fleet {arguments} --trace"
 

@@ -97,3 +97,36 @@ def test_the_seed_determines_the_trace():
     trace = trace_of(seed=1)
     assert trace_of(seed=1) == trace
     assert trace_of(seed=2) != trace
+
+
+SMALL_ORDINARY_FLEET = RunParameters(tenant_count=20)
+
+
+def test_only_the_healthy_tenants_of_the_ordinary_fleet_run_and_count_as_down():
+    async def scenario(fleet: SimulatedFleet):
+        await fleet.start_and_warm_up(executor_count=2, warm_up_s=20)
+        fleet.mark_event("start")
+        assert sum(len(process.running_shards) for process in fleet.live_executors) == 19
+        await asyncio.sleep(80)  # one tenant loses its connection once
+
+    assert 0 < run_scenario(scenario, SMALL_ORDINARY_FLEET).downtime_s < 10
+
+
+def test_cut_and_repeated_jobs_fail_a_run():
+    async def scenario(fleet: SimulatedFleet):
+        await fleet.start_and_warm_up(executor_count=1, warm_up_s=40)
+        (process,) = fleet.live_executors
+        process.terminate()
+        await process.task
+        fleet.mark_event("a queue loses its position")
+        key, queue = min(fleet.workload.saved_positions)
+        fleet.workload.saved_positions[key, queue] -= 1
+        fleet.launch_executor()
+        await asyncio.sleep(40)
+        fleet.cluster.down()  # the end of a lease waits for no job
+        await asyncio.sleep(15)
+
+    result = run_scenario(scenario, SMALL_ORDINARY_FLEET)
+    assert result.repeated_job_count == 1
+    assert result.cut_job_count > 0
+    assert len(result.unmet_requirements) == 2
