@@ -17,6 +17,7 @@ from tests.client.handles import running_shard
 from tests.compat.release import read_fixture_of_each_release
 from tests.compat.released_programs import script_command
 from tests.compat.sql_script import EPOCH, KINDS, VALUES, database_login, empty_database
+from tests.compat.typed_script import TYPED_VALUES
 from tests.ports import free_port
 from tests.waiting import until
 
@@ -60,9 +61,9 @@ def released_url(empty, release_version):
     return url
 
 
-async def replace_values(url, epoch, new_values):
+async def replace_values(url, epoch, new_values, **options):
     """Save the values as the owner at this epoch, and return those that they replaced."""
-    store, shard = SqlStore(url, timeout_s=60), running_shard(epoch=epoch).shard
+    store, shard = SqlStore(url, timeout_s=60, **options), running_shard(epoch=epoch).shard
     loaded = {}
     async with store.open(shard):
         for key, value in new_values.items():
@@ -76,6 +77,13 @@ async def test_released_rows_are_loaded_whole_and_can_be_replaced(released_url):
     changed = {key: [value] for key, value in VALUES.items()}
     assert await replace_values(released_url, EPOCH + 1, changed) == VALUES
     assert await replace_values(released_url, EPOCH + 2, VALUES) == changed
+
+
+@pytest.mark.parametrize("release_version", [v for v in TABLES if v != "0.4.0"], indirect=True)
+@pytest.mark.parametrize("key", TYPED_VALUES)
+async def test_released_typed_and_encoded_values_are_loaded_as_they_were_saved(released_url, key):
+    options, value = TYPED_VALUES[key]
+    assert await replace_values(released_url, EPOCH + 1, {key: value}, **options) == {key: value}
 
 
 async def test_a_released_fence_keeps_an_earlier_owner_out(released_url):

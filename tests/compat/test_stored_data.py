@@ -12,6 +12,7 @@ import msgspec
 import pytest
 
 from coordinator.consensus import ConsensusConfig, ConsensusNode
+from coordinator.consensus.storage.sqlite import JournalRefused, open_journal
 from coordinator.core.model.load_checkpoint import unpack_chunk
 from coordinator.core.planner import run_to_completion
 from coordinator.store.codec import FORMATS, encode_snapshot
@@ -169,6 +170,15 @@ async def test_journal_restores_the_recorded_state(tmp_path, version, ending):
         assert_replayed_state(version, JOURNALS[version]["state"], machine)
     finally:
         await node.stop()
+
+
+@pytest.mark.parametrize("version", VERSIONS[VERSIONS.index("0.5.0") :])
+def test_the_released_commit_record_reveals_lost_entries(tmp_path, version):
+    restore_journal(version, tmp_path, "crashed")
+    write_ahead_log = tmp_path / "journal.sqlite-wal"
+    write_ahead_log.write_bytes(write_ahead_log.read_bytes()[:4096])
+    with pytest.raises(JournalRefused, match="are lost"):
+        open_journal(str(tmp_path), "n1")
 
 
 @each_release

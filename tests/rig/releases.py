@@ -9,6 +9,7 @@ RELEASE_COMMITS: Final = {
     "0.2.0": "78666a02ef7a4a495e274d61a4ed71f321e734f2",
     "0.3.0": "b1cf4be9a07e5681f4efbd28481520fa70a94725",
     "0.4.0": "d4d40a171a895da1472435c2dea600498ac60823",
+    "0.5.0": "50a2b94d8bd0aadfa156598128dbc1a2c9800200",
 }
 ROOT: Final = Path(__file__).parents[2]
 

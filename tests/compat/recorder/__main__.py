@@ -9,7 +9,6 @@ release's code.
 
 import asyncio
 import gzip
-import json
 import sys
 from pathlib import Path
 
@@ -27,13 +26,14 @@ from tests.compat.recorder import (
     sticky,
     transfer,
 )
+from tests.compat.recorder.json_lines import format_json
 from tests.compat.socket_link_script import SOCKET_EXCHANGES, exchange_messages, link_names
 
 
 def write(name, value):
     """Write a .json file as text, and any other as gzipped bytes or MessagePack."""
     if name.endswith(".json"):
-        data = f"{json.dumps(value, indent=1, sort_keys=True)}\n".encode()
+        data = f"{format_json(value, [name])}\n".encode()
     else:
         # A fixed `mtime` makes equal contents give equal files.
         data = gzip.compress(

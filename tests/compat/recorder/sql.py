@@ -9,15 +9,23 @@ from shard_coordinator import SqlStore
 from shard_coordinator.fencing import SqlFence
 from tests.client.handles import running_shard
 from tests.compat.sql_script import EPOCH, KINDS, VALUES, database_login, empty_database
+from tests.compat.typed_script import TYPED_VALUES
 
 
-async def _record_tables(database, url):
-    store, shard = SqlStore(url), running_shard(epoch=EPOCH).shard
+async def _save(store, items):
+    shard = running_shard(epoch=EPOCH).shard
     async with store.open(shard):
-        for key, value in [("counter", {"count": 1}), *VALUES.items()]:
+        for key, value in items:
             async with store.use(shard, key) as stored:
                 stored.value = value
                 await stored.save()
+
+
+async def _record_tables(database, url):
+    store = SqlStore(url)
+    await _save(store, [("counter", {"count": 1}), *VALUES.items()])
+    for key, (options, value) in TYPED_VALUES.items():
+        await _save(SqlStore(url, **options), [(key, value)])
     schemas = {"shard_fence": SqlFence().schema, "shard_state": store.schema}
     return {
         name: {"schema": schema, "rows": sorted(database.execute(f"SELECT * FROM {name}"))}  # noqa: S608 - our names

@@ -5,29 +5,12 @@ This runs inside an unpacked release. `test_sticky.py` presents the ids to the c
 
 import msgspec
 
-from shard_coordinator.asgi import Sticky, sessions
+from shard_coordinator.asgi import Sticky
+from shard_coordinator.asgi.link.control import Control
+from shard_coordinator.asgi.sessions.ids import SessionReader, tag_of
+from shard_coordinator.asgi.sessions.placement import Load
 
-if hasattr(sessions, "__path__"):  # a package
-    from shard_coordinator.asgi.link.control import Control
-    from shard_coordinator.asgi.sessions.ids import SessionReader, tag_of
-    from shard_coordinator.asgi.sessions.placement import Load
-
-    LINK_KEYS = [Control.NEW_SESSION, Control.EXISTING_SESSION, Control.LOAD]
-
-    def _new_session(sticky):
-        # The namespace is part of a cookie's name, so `test_sticky.py` uses the same one.
-        return SessionReader(sticky, "shop").take_session({"headers": []})
-
-else:  # 0.3.0 and 0.4.0
-    from shard_coordinator.asgi.sessions import Load
-    from shard_coordinator.asgi.sticky import SessionId, tag_of
-
-    LINK_KEYS = [sessions.NEW, sessions.EXISTING, sessions.LOAD]
-
-    def _new_session(sticky):
-        return SessionId(sticky, {"headers": []})
-
-
+LINK_KEYS = [Control.NEW_SESSION, Control.EXISTING_SESSION, Control.LOAD]
 ADDRESS = "10.0.0.1:7000"
 # By name: the arguments of `Sticky`, and the headers of the application's response.
 RESPONSES = {
@@ -35,6 +18,7 @@ RESPONSES = {
     "cookie": ({"cookie": "sid"}, [("set-cookie", "sid=abc; Path=/")]),
     "quoted cookie": ({"cookie": "sid"}, [("set-cookie", 'sid="a b"; HttpOnly')]),
     "no cookie": ({"cookie": "sid"}, []),
+    "partitioned": ({"cookie": "sid", "secure": True}, []),
 }
 
 
@@ -44,7 +28,8 @@ async def _sent_to_client(arguments, headers):
     async def send(message):
         sent.extend((name.decode(), value.decode()) for name, value in message["headers"])
 
-    session = _new_session(Sticky(**arguments))
+    # The namespace is part of a cookie's name, so `test_sticky.py` uses the same one.
+    session = SessionReader(Sticky(**arguments), "shop").take_session({"headers": []})
     session.worker = tag_of(ADDRESS)
     encoded = [(name.encode(), value.encode()) for name, value in headers]
     await session.tagging(send)({"type": "http.response.start", "headers": encoded})
