@@ -83,6 +83,8 @@ class Activity:
         "has_only_refused",
         "is_restarting",
         "is_wanted",
+        "jobs_done",
+        "jobs_failed",
         "last_worker",
         "on_paused_end",
         "saves",
@@ -104,6 +106,8 @@ class Activity:
         """Whether every request so far ended in a client error. None before the first."""
         self.is_wanted = False
         """Whether the shard has to stop here, now or when its work has ended."""
+        self.jobs_done = self.jobs_failed = 0
+        """How many `in_use` blocks have ended without an exception, and with an error."""
         self.last_worker: object = None
         """Identifies the task or thread that last left a `Block`."""
         self.finished_at: float | None = None
@@ -319,6 +323,9 @@ class Block(Use):
     def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
         task, self._task = self._task, None
         self._activity.last_worker = self.worker
+        if self._what != STATE_USE:
+            self._activity.jobs_done += error is None
+            self._activity.jobs_failed += isinstance(error, Exception)
         self._activity.end(self)
         is_only_cancellation = task is not None and self._is_cancelled and not task.uncancel()
         if is_only_cancellation and isinstance(error, asyncio.CancelledError):

@@ -597,3 +597,18 @@ async def test_a_task_that_a_library_starts_for_all_shards_outlives_the_run():
     async with LocalCluster(shard_count=1) as cluster, task_executor(cluster, run):
         await cluster.until(lambda: shared)
     assert shared[0].cancel()
+
+
+async def test_a_restart_waits_for_the_job_and_the_clean_up():
+    log = []
+    run = functools.partial(job_loop, log=log)
+    async with LocalCluster(shard_count=1) as cluster, task_executor(cluster, run) as a:
+        await cluster.until(lambda: log)
+        runner, epochs = a._components.runner, a.running()
+        await cluster.advance(2)
+        assert runner.oldest_jobs(runner._clock()) == {"0": pytest.approx(2, abs=0.5)}
+        runner.restart("0")
+        runner.restart("unknown")
+        await cluster.until(lambda: len(log) == 4, within_s=9)
+        assert log == ["job began", "job ended", "saved", "job began"]
+        assert a.running() == epochs

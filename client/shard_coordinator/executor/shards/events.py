@@ -84,6 +84,13 @@ class CallbackEnded:
 
 
 @dataclass(frozen=True, slots=True)
+class RestartRequested:
+    """A running shard must stop, and start again under the same epoch."""
+
+    key: str
+
+
+@dataclass(frozen=True, slots=True)
 class GivenUp:
     """The coordinator wants a shard whose task keeps failing to be stopped and reported."""
 
@@ -113,6 +120,7 @@ Event = (
     | SetArrived
     | CallbackEnded
     | GivenUp
+    | RestartRequested
     | Leaving
     | TimePassed
 )

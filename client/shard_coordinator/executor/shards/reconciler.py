@@ -36,6 +36,7 @@ from shard_coordinator.executor.shards.events import (
     Outcome,
     Prepare,
     Renewed,
+    RestartRequested,
     Resume,
     Revoke,
     SetArrived,
@@ -191,7 +192,7 @@ class Reconciler:
             return key in self._withheld
         return state == "release" and self._shards[key].was_withheld
 
-    def step(self, event: Event, now: float) -> list[Action]:
+    def step(self, event: Event, now: float) -> list[Action]:  # noqa: C901, PLR0911 - a table
         """Apply an event and return the actions to perform, in order."""
         match event:
             case Renewed():
@@ -210,6 +211,8 @@ class Reconciler:
                 return self._callback_skipped(key, now, was_cancelled=error is not None)
             case GivenUp():
                 return self._given_up(event, now)
+            case RestartRequested(key):
+                return self._restart(key)
             case CallbackEnded(key, error):
                 return self._callback_ended(key, error, event.fence_epoch, now)
             case Leaving(stops_all):
@@ -272,6 +275,12 @@ class Reconciler:
             return []
         shard.is_given_up, shard.error, shard.fence_epoch = True, event.error, event.fence_epoch
         return self._converge(event.key, now)
+
+    def _restart(self, key: str) -> list[Action]:
+        shard = self._shards.get(key)
+        if shard is None or shard.phase is not Phase.RUNNING:
+            return []
+        return self._stop(shard)  # it is still assigned, so it starts again afterwards
 
     def _callback_skipped(self, key: str, now: float, *, was_cancelled: bool) -> list[Action]:
         shard = self._shards.get(key)

@@ -32,6 +32,7 @@ from shard_coordinator.executor.shards.events import (
     Lost,
     Prepare,
     Renewed,
+    RestartRequested,
     Resume,
     Revoke,
     SetArrived,
@@ -237,6 +238,15 @@ class ShardRunner:
             if shard is not None and shard.handle is not None:
                 error, epoch = self.failures.last_error(shard.handle) or ("its task failed", 0)
                 self.feed(GivenUp(ref.key, ref.epoch, error, epoch))
+
+    def restart(self, key: str) -> None:
+        """Stop a running shard as for a drain, and start it again here without a delay."""
+        self.feed(RestartRequested(key))
+
+    def oldest_jobs(self, now: float) -> dict[str, float]:
+        """Return the age in seconds of the oldest running work of each shard that has any."""
+        work = {shard.key: shard.activity.work() for shard in self.started()}
+        return {key: max(0.0, now - min(began.values())) for key, began in work.items() if began}
 
     def end_lease(self) -> None:
         """Stop running on an expired lease (CONTINUED), because a node rejected a heartbeat."""
