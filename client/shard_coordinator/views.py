@@ -276,6 +276,7 @@ class ShardErrorView(Struct, frozen=True):
     error: str = ""
     executor: str = ""
     at: str = ""
+    pattern: str = ""  # the error without identifiers, to group errors by
 
 
 class NotThere(Struct, frozen=True):

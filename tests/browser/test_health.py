@@ -42,7 +42,7 @@ async def test_failures_crashes_and_marks_are_shown_for_the_namespace_in_use(
         assert tab.page.url.endswith(f"#ns={namespace_name(path)}")
         assert "1 failing" in await read_text(tab, "#tile-shards-more")
         assert await read_table(tab, "failing") == {
-            "bad": {"Shard": "bad", "Executor": "e1", "Failures": "4", "Last error": ERROR}
+            ERROR: {"Last error": ERROR, "Shards": "1", "Examples": "bad"}
         }
         executors = await read_table(tab, "executors")
         assert executors["e1"]["Shards"] == "2 (1 failing)"

@@ -6,7 +6,7 @@ from operator import itemgetter
 from typing import Any, Final, Literal
 
 import msgspec
-from rich.cells import cell_len
+from rich.cells import cell_len, set_cell_size
 
 from shard_coordinator.cli.errors import printable
 
@@ -15,6 +15,7 @@ FORMATS: Final = ("table", "wide", "json", "jsonl", "name")
 _EMPTY: Final = "-"
 _GAP: Final = "  "
 _ERROR_CHARS_MAX: Final = 60
+_ERROR_CHARS_MIN: Final = 16
 
 Row = Mapping[str, Any]  # one decoded JSON object
 
@@ -79,8 +80,14 @@ def _last_error(row: Row) -> object:
     is_owner_silent = row.get("state") == "owned" and not row.get("health")
     if not row.get("last_error") or row.get("health") == "running" or is_owner_silent:
         return None
-    text: str = row["last_error"]["error"]
-    return text if len(text) <= _ERROR_CHARS_MAX else text[: _ERROR_CHARS_MAX - 3] + "..."
+    return _shortened(row["last_error"]["error"], _ERROR_CHARS_MAX)
+
+
+def _oldest_job(row: Row) -> object:
+    age_s = row.get("oldest_job_s")
+    if age_s is None:
+        return None
+    return f"{age_s:.0f}s" if age_s < 120 else f"{age_s / 60:.0f}m"
 
 
 def _traffic_column(title: str, cell: Callable[[Row], object], *, wide: bool = False) -> Column:
@@ -154,6 +161,7 @@ SHARDS: Final = TableLayout(
         field_column("pinned"),
         field_column("next"),
         Column("HEALTH", lambda row: row.get("health"), needs="health"),
+        Column("OLDEST-JOB", _oldest_job, needs="oldest_job_s"),
         field_column("host", wide=True),
         Column("WAITS-FOR", lambda row: (row.get("waiting") or {}).get("what"), is_wide=True),
         Column("COOLDOWN", _seconds("cooldown_left_s"), is_wide=True),
@@ -229,8 +237,10 @@ NODES: Final = TableLayout(
 )
 
 
-def format_list(body: bytes, layout: TableLayout, output: Format, *, has_header: bool) -> str:
-    """Format the list of items in a response."""
+def format_list(
+    body: bytes, layout: TableLayout, output: Format, *, has_header: bool, width: int = 0
+) -> str:
+    """Format the list of items in a response. `width` is that of the terminal, if there is one."""
     rows: list[Row] = msgspec.json.decode(body).get(layout.field, [])
     match output:
         case "jsonl":
@@ -244,9 +254,29 @@ def format_list(body: bytes, layout: TableLayout, output: Format, *, has_header:
                 if (output == "wide" or not column.is_wide)
                 and (not column.needs or any(row.get(column.needs) for row in rows))
             ]
-            titles = [[column.title for column in columns]] if has_header and rows else []
-            cells = [[_format_value(column.cell(row)) for column in columns] for row in rows]
-            return align_columns(titles + cells)
+            table = [[c.title, *(_format_value(c.cell(row)) for row in rows)] for c in columns]
+            if width and output == "table":
+                table = _fitted(table, width)
+            lines = list(zip(*table, strict=True))
+            return align_columns(lines if has_header and rows else lines[1:])
+
+
+def _fitted(columns: list[list[str]], width: int) -> list[list[str]]:
+    """Fit a table that ends in errors into the terminal. Each column starts with its title."""
+    *others, errors = columns
+    if errors[0] != "LAST-ERROR" or _width_of(columns) <= width:
+        return columns
+    others = [cells for cells in others if cells[0] != "EPOCH" and set(cells[1:]) != {_EMPTY}]
+    room = max(_ERROR_CHARS_MIN, width - _width_of(others) - len(_GAP))
+    return [*others, [_shortened(error, room) for error in errors]]
+
+
+def _width_of(columns: list[list[str]]) -> int:
+    return sum(max(map(cell_len, cells)) + len(_GAP) for cells in columns) - len(_GAP)
+
+
+def _shortened(text: str, width: int) -> str:
+    return text if cell_len(text) <= width else set_cell_size(text, width - 3) + "..."
 
 
 def format_item(body: bytes, name: str, output: Format, *, without: Sequence[str] = ()) -> str:

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import functools
 import os
+import shutil
 import ssl
 import sys
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
@@ -93,7 +94,9 @@ class Session:
             print_raw(body)
             return
         has_header = has_header and settings.has_header
-        text = output.format_list(body, layout, settings.output, has_header=has_header)
+        # A script that reads a pipe gets every column.
+        width = shutil.get_terminal_size().columns if sys.stdout.isatty() else 0
+        text = output.format_list(body, layout, settings.output, has_header=has_header, width=width)
         print_data(before + text if text else "")
 
     def print_item(self, body: bytes, name: str, *, without: Sequence[str] = ()) -> None:

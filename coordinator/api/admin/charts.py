@@ -3,7 +3,7 @@
 from collections import Counter
 from collections.abc import Mapping
 from heapq import nsmallest
-from itertools import islice
+from itertools import chain, islice
 from math import inf
 from typing import Final
 
@@ -23,6 +23,7 @@ from coordinator.api.http.query import INSTANT_PATTERN, instant_ms
 from coordinator.api.schemas.charts import (
     Cell,
     CrashPoint,
+    ErrorCount,
     ExecutorColumn,
     FailingShard,
     HeavyShard,
@@ -36,14 +37,18 @@ from coordinator.core.controller.balancing.planner_input import PlannerInput
 from coordinator.core.controller.balancing.sampling import BOUND_MAX
 from coordinator.core.controller.health import backed_off
 from coordinator.core.model.balance_series import BalancePoint
+from coordinator.core.model.shard import Shard
 from coordinator.core.planner import Incremental, ShardHold, ShardLoads, fleet_stats
 from coordinator.core.planner.incremental import EXECUTOR_WORK
 from coordinator.core.planner.pools import pooled_bound
+from coordinator.core.queries.failures import group_by_error, last_error
 from coordinator.core.queries.restarts import restart_times, unclean_ends
 from coordinator.core.queries.shard_health import (
+    EXAMINED_MAX,
     Health,
     executor_health,
     failing_keys,
+    health_of,
     namespace_health,
 )
 from coordinator.core.queries.status import current_baseline
@@ -58,6 +63,7 @@ CELLS_MAX: Final = 3_000  # Shards listed individually: about 100 KB, and more t
 CELLS_PER_EXECUTOR_MAX: Final = 400
 HEAVIEST_MAX: Final = 100
 FAILING_MAX: Final = 100
+KEYS_PER_ERROR_MAX: Final = 3
 CRASHES_MAX: Final = 100
 SERIES_MS: Final = 12 * 3600 * 1000
 _SORT_WORK: Final = 4  # Cost of sorting a shard by load, relative to counting it.
@@ -107,7 +113,12 @@ async def show_series(ctx: RequestContext[None]) -> web.Response:
         CrashPoint(at=timestamp(end.at_ms), executor=end.executor or "", shards=end.count)
         for end in ends
     ]
-    response = SeriesResponse(points=list(map(_point_view, points)), crashes=crashes)
+    counts = [] if soft is None else soft.samples.counts.merged_with((), since_ms)
+    response = SeriesResponse(
+        points=list(map(_point_view, points)),
+        shard_counts=list(map(_point_view, counts)),
+        crashes=crashes,
+    )
     return ctx.respond_read(response, namespace)
 
 
@@ -152,6 +163,8 @@ def _build_placement(
     unassigned = namespace.unassigned_count + reserved
     owned = sum(len(namespace.owned(name)) for name in namespace.executors)
     health = namespace_health(namespace, soft, now)
+    not_working = chain(failing_keys(namespace, soft), namespace.strikes.auto_parked)
+    failing = [namespace.shards[key] for key in islice(not_working, EXAMINED_MAX)]
     return PlacementResponse(
         at=timestamp(at_ms),
         hottest=stats.hottest_utilisation,
@@ -180,7 +193,11 @@ def _build_placement(
         parked=len(namespace.shards) - owned - unassigned,
         starting=health[Health.STARTING],
         failing=health[Health.FAILING],
-        failing_shards=_failing_shards(namespace, soft),
+        failing_shards=_failing_views(soft, failing),
+        errors=[
+            ErrorCount(error=error, shards=len(keys), keys=keys[:KEYS_PER_ERROR_MAX])
+            for error, keys in group_by_error(soft, failing)[:FAILING_MAX]
+        ],
         pinned=len(namespace.pinned),
         in_flight=len(namespace.in_flight),
         cooling=holds.count(ShardHold.COOLDOWN),
@@ -192,14 +209,14 @@ def _build_placement(
     )
 
 
-def _failing_shards(namespace: NamespaceState, soft: SoftState) -> list[FailingShard]:
+def _failing_views(soft: SoftState, shards: list[Shard]) -> list[FailingShard]:
     views = []
-    for key in sorted(islice(failing_keys(namespace, soft), FAILING_MAX)):
-        shard, error = namespace.shards[key], soft.errors.get(key)
+    for shard in sorted(shards[:FAILING_MAX], key=lambda shard: shard.key):
+        error = last_error(soft, shard)
         series = soft.tasks.of_shard(shard)
         views.append(
             FailingShard(
-                key=key,
+                key=shard.key,
                 executor=shard.executor,
                 failures=0 if series is None else series.count,
                 error="" if error is None else error.text,
@@ -249,12 +266,20 @@ def _build_columns(
             traffic=traffic_view(namespace, soft, name),
             has_capacity=has_known_capacity(namespace, soft, name),
             cells=cells,
+            failing_cells=_failing_cells(namespace, soft, cells, now),
             rest=len(shards.keys) - len(cells),
             rest_load=max(0.0, shards.total - sum(load for _, load, _ in cells)),
         )
         columns.append(column)
         yield _SORT_WORK * len(shards.keys) + EXECUTOR_WORK
     return columns
+
+
+def _failing_cells(
+    namespace: NamespaceState, soft: SoftState, cells: list[Cell], now: float
+) -> list[str]:
+    shards = filter(None, (namespace.shards.get(key) for key, _, _ in cells))
+    return [s.key for s in shards if health_of(namespace, soft, s, now) is Health.FAILING]
 
 
 def _heaviest_shards(

@@ -35,6 +35,7 @@ from coordinator.core.commands import Applied, UndoAction
 from coordinator.core.controller.messages import COORDINATOR
 from coordinator.core.model.events import Event, EventKind, position_at, revision_of
 from coordinator.core.model.types import TargetKind
+from coordinator.core.queries.failures import shown_note
 from coordinator.core.rules.handoffs import ABORTED_BY_LEADER
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.store.watches import EVENTS
@@ -248,8 +249,17 @@ def event_view(event: Event) -> EventView:
         cause=event.cause,
         by=event.by,
         reason=event.reason,
-        detail=_ABORTED if event.detail == ABORTED_BY_LEADER else event.detail,
+        detail=_detail(event),
         count=event.count,
         undoes=event.undoes or None,
         can_undo=event.former is not None,
     )
+
+
+def _detail(event: Event) -> str:
+    """Reword the details whose stored form would mislead."""
+    if event.kind is EventKind.START_FAILED:
+        return "its task or its start raised an error"
+    if event.kind is EventKind.SHARD_PARKED:
+        return shown_note(event.detail)
+    return _ABORTED if event.detail == ABORTED_BY_LEADER else event.detail

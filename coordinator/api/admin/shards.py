@@ -31,6 +31,7 @@ from coordinator.api.schemas.shards import (
 from coordinator.core.model.ownership_history import OwnerAtTime
 from coordinator.core.model.shard import Fate, Shard, ShardState
 from coordinator.core.queries.explain import explain
+from coordinator.core.queries.failures import error_pattern, last_error, shown_note
 from coordinator.core.queries.shard_health import Health, health_of
 from coordinator.core.queries.status import shard_stats
 from coordinator.core.state.namespace import NamespaceState
@@ -222,7 +223,7 @@ def _shard_view(
         pinned=shard.pin,
         pinned_until=_optional_timestamp(shard.pin_until_ms),
         pin_reason=shard.pin_note,
-        parked=shard.note if shard.fate is Fate.PARKED else None,
+        parked=shown_note(shard.note) if shard.fate is Fate.PARKED else None,
         strikes=[
             StrikeView(kind=strike.kind, executor=strike.executor, at=timestamp(strike.at_ms))
             for strike in shard.strikes
@@ -241,10 +242,15 @@ def _shard_view(
 
 
 def _error_view(soft: SoftState, shard: Shard) -> ShardErrorView | None:
-    error = soft.errors.get(shard.key)
+    error = last_error(soft, shard)
     if error is None:
         return None
-    return ShardErrorView(error=error.text, executor=error.executor, at=timestamp(error.at_ms))
+    return ShardErrorView(
+        error=error.text,
+        pattern=error_pattern(shard.key, error.text),
+        executor=error.executor,
+        at=timestamp(error.at_ms),
+    )
 
 
 def _past_owner_view(owner: OwnerAtTime, at_ms: int) -> PastOwner:

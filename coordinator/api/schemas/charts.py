@@ -39,6 +39,7 @@ class ExecutorColumn(Struct, frozen=True, kw_only=True):
     cells: list[Cell]
     """Its heaviest shards in descending order, as `[key, load, hold]`. The hold says why a shard
     cannot move: `pinned`, `in_flight`, `busy`, `cooldown`, `unmeasured`, or empty if it can."""
+    failing_cells: list[str]  #: The keys in `cells` whose shards are failing.
     rest: int  #: Number of its shards that are not in `cells`.
     rest_load: float  #: Total load of the shards that are not in `cells`.
 
@@ -53,12 +54,20 @@ class HeavyShard(Struct, frozen=True, kw_only=True):
 
 
 class FailingShard(Struct, frozen=True, kw_only=True):
-    """A shard whose task is failing, or that waits for another attempt to start."""
+    """A shard whose task is failing, or that waits for another attempt."""
 
     key: str  #: Shard key.
     executor: str | None  #: Its owner; null between attempts.
     failures: int  #: Consecutive failures of its task on that owner.
     error: str  #: Its last error; empty if this leader has seen none.
+
+
+class ErrorCount(Struct, frozen=True, kw_only=True):
+    """The failing shards that have the same error, apart from identifiers."""
+
+    error: str  #: The error of the first key; empty if it is unknown.
+    shards: int  #: Number of shards.
+    keys: list[str]  #: Up to three of them.
 
 
 class PlacementResponse(Struct, frozen=True, kw_only=True):
@@ -92,6 +101,7 @@ class PlacementResponse(Struct, frozen=True, kw_only=True):
     starting: int  #: Number of assigned shards that have not started.
     failing: int  #: Number of failing shards.
     failing_shards: list[FailingShard]  #: Up to 100 of them, sorted by key.
+    errors: list[ErrorCount]  #: The 100 commonest errors of up to 5,000 of them, commonest first.
     pinned: int  #: Number of pinned shards.
     in_flight: int  #: Number of handoffs in progress.
     cooling: int  #: Number of shards in cooldown after a move.
@@ -131,4 +141,6 @@ class SeriesResponse(Struct, frozen=True, kw_only=True):
     """
 
     points: list[SeriesPoint]  #: Up to 1,440 points, oldest first.
+    shard_counts: list[SeriesPoint]
+    """While no load is reported, points of shards per executor. The leader keeps an hour's."""
     crashes: list[CrashPoint]  #: The last 100 in 12 hours, oldest first. `since` does not apply.

@@ -43,7 +43,7 @@ class DeclareResponse(Struct, frozen=True, kw_only=True):
 
 
 class StrikeView(Struct, frozen=True, kw_only=True):
-    """A crash or failed start that a shard may have caused."""
+    """A crash, or a failed start or task, that a shard may have caused."""
 
     kind: StrikeKind  #: The kind of failure.
     executor: str  #: The executor that held the shard.
@@ -54,6 +54,7 @@ class ShardErrorView(Struct, frozen=True, kw_only=True):
     """The error of a failed start or task."""
 
     error: str  #: The executor's message, up to 256 characters.
+    pattern: str  #: The message without the shard's key and other identifiers, to group errors by.
     executor: str  #: Where it happened.
     at: str  #: When it happened.
 

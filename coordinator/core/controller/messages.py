@@ -68,7 +68,7 @@ _REJECTIONS: Final[Mapping[RejectionRule, str]] = {
     " it passes the high mark",
     RejectionRule.NOT_OPEN: "{target} cannot receive shards: it is drained, cordoned, leaving,"
     " unresponsive or backed off",
-    RejectionRule.BANNED: "it recently failed to start on {target}",
+    RejectionRule.BANNED: "it recently failed on {target}",
     RejectionRule.NO_ROOM: "a ceiling or pool does not allow it on {target}",
     RejectionRule.NOT_COLDER: "{target} is not less loaded: it has weight {target_before}, {source}"
     " has {source_before}",
@@ -92,7 +92,7 @@ _CAUSES: Final[Mapping[Cause, str]] = {
     Cause.PIN: "it was moved to the executor that it is pinned to",
     Cause.OPERATOR: "an operator moved it here from {previous}",
     Cause.RESTART: "{executor} restarted and got its shards back",
-    Cause.FAILED: "it was placed here because it could not be started on {previous}",
+    Cause.FAILED: "it was placed here because it failed on {previous}",
     Cause.LIMIT: "it was moved here from {previous} because of a pool or ceiling",
     Cause.CLAIM: "it was already running here when the cluster lost its state",
 }

@@ -30,6 +30,7 @@ from coordinator.core.planner import (
     by_pool,
 )
 from coordinator.core.queries.conditions.balancing import why_idle
+from coordinator.core.queries.failures import shown_note
 from coordinator.core.state.limits import current_room, describe_wait
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.decisions import Decision
@@ -155,7 +156,7 @@ def _describe_owner(
     """Explain why the shard has its current owner, or why it has none."""
     match shard.state:
         case ShardState.PARKED:
-            return f"it is parked{_because(shard.note)}"
+            return f"it is parked{_because(shown_note(shard.note))}"
         case ShardState.VACANT if shard.reserved is not None:
             return f"{shard.reserved} is restarting, and the shard is reserved for it"
         case ShardState.VACANT if shard.cause is Cause.FAILED:
@@ -242,7 +243,7 @@ def _assignment_wait(namespace: NamespaceState, soft: SoftState, shard: Shard, n
     if shard.reserved is None and (wait := describe_wait(namespace, shard.key)):
         return wait
     if namespace.executors and shard.cause is Cause.FAILED:
-        return "its start is retried automatically, with backoff"
+        return "it is retried automatically, with backoff"
     return "it will be assigned as soon as an executor is available"
 
 

@@ -1,13 +1,13 @@
 """Tells operators whether assigned shards are starting, running or failing."""
 
 from collections import Counter
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator
 from enum import StrEnum
 from itertools import islice
 from typing import Final
 
 from coordinator.core.model.shard import Shard
-from coordinator.core.queries.traffic import list_names
+from coordinator.core.queries.failures import describe_errors
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.soft_state import SoftState
 
@@ -28,7 +28,8 @@ def health_of(
 ) -> Health | None:
     """The shard's health. None if its owner's reports are missing, or it is not meant to run."""
     if shard.executor is None:
-        return Health.FAILING if shard.key in namespace.strikes.failed else None
+        awaits_retry = shard.is_auto_parked or shard.key in namespace.strikes.failed
+        return Health.FAILING if awaits_retry else None
     if not _has_current_report(namespace, soft, shard.executor, now):
         return None
     if namespace.executors[shard.executor].predecessor is not None:
@@ -57,7 +58,7 @@ def executor_health(
 def namespace_health(namespace: NamespaceState, soft: SoftState, now: float) -> Counter[Health]:
     """Count the shards whose health is known."""
     counts = Counter(dict.fromkeys(Health, 0))
-    counts[Health.FAILING] = len(namespace.strikes.failed)
+    counts[Health.FAILING] = len(namespace.strikes.failed) + len(namespace.strikes.auto_parked)
     for executor in namespace.executors:
         counts.update(executor_health(namespace, soft, executor, now))
     return counts
@@ -80,7 +81,7 @@ def _has_current_report(
 
 
 def describe_failing(namespace: NamespaceState, soft: SoftState) -> str:
-    """Name the shards that keep failing, with one of their errors. Empty if there are none."""
+    """Name the shards that keep failing, with their errors. Empty if there are none."""
     examined = list(islice(failing_keys(namespace, soft), EXAMINED_MAX))
     keys = [key for key in examined if _keeps_failing(soft, namespace.shards[key])]
     if not keys:
@@ -88,7 +89,7 @@ def describe_failing(namespace: NamespaceState, soft: SoftState) -> str:
     count = f"{len(keys)} of {len(namespace.shards)} shard(s)"
     if len(examined) == EXAMINED_MAX:
         count = f"At least {count}"
-    return f"{count} keep failing: {list_names(keys)}.{describe_error(soft, keys)}"
+    return f"{count} keep failing. {describe_errors(soft, [namespace.shards[k] for k in keys])}"
 
 
 def _keeps_failing(soft: SoftState, shard: Shard) -> bool:
@@ -97,12 +98,3 @@ def _keeps_failing(soft: SoftState, shard: Shard) -> bool:
         return soft.failures.is_at_fault(shard.key)
     has_failed_before = shard.key in soft.failures or soft.parks.retry_at(shard.key) is not None
     return series.keeps_failing or has_failed_before
-
-
-def describe_error(soft: SoftState, keys: Collection[str]) -> str:
-    """A sentence, with a leading space, that quotes one of these shards' errors. May be empty."""
-    key = min((key for key in keys if soft.errors.get(key)), default="")
-    error = soft.errors.get(key)
-    if error is None:
-        return ""
-    return f" Last error of {key}, on {error.executor}: {error.text.rstrip('.')}."

@@ -92,6 +92,9 @@ class BalanceSamples:
 
     recent: RecentPoints = field(default_factory=RecentPoints)
     sampled_at: float = -inf
+    counts: RecentPoints = field(default_factory=RecentPoints)
+    """Shards per executor, sampled while there is no load to draw."""
+    counted_at: float = -inf
     baseline: HashBaseline | None = None
     """The balance that static hashing would give, as last measured."""
     baseline_at: float = -inf

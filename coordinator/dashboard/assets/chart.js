@@ -24,6 +24,8 @@ const LINES = [
   ["hottest", "Hottest", "utilisation of the hottest executor"],
 ];
 
+const COUNT_TITLES = { hottest: "Most", mean: "Mean", coldest: "Fewest" };
+
 export class Chart {
   #svg = byId("chart");
   #readout = byId("chart-readout");
@@ -31,6 +33,7 @@ export class Chart {
   #moves = [];
   #crashes = [];
   #thresholds = {};
+  #isByCount = false;
   #spanMs = 15 * 60000;
   #nowMs = Date.now();
   #cursor = null;
@@ -41,11 +44,11 @@ export class Chart {
     this.#svg.addEventListener("keydown", (event) => this.#onKey(event));
     new ResizeObserver(() => this.draw()).observe(this.#svg.parentElement);
     const legend = byId("chart-legend");
-    for (const [name, title, description] of [...LINES].reverse()) {
+    for (const [name] of [...LINES].reverse()) {
       legend.append(
-        el("div", { class: "legend", title: description },
+        el("div", { class: "legend" },
           el("span", { class: `swatch ${name}`, "aria-hidden": "true" }),
-          el("dt", {}, title),
+          el("dt"),
           el("dd", { id: `now-${name}` }, "–")),
       );
     }
@@ -64,7 +67,8 @@ export class Chart {
   }
 
   /** Replace the data. `points` are sorted by time, `moves` are `{ms, count}`, and `crashes` have `ms`. */
-  show({ points, moves, crashes }, thresholds, nowMs) {
+  show({ points, moves, crashes, isByCount }, thresholds, nowMs) {
+    this.#isByCount = isByCount;
     [this.#points, this.#moves, this.#crashes] = [points, moves, crashes];
     [this.#thresholds, this.#nowMs] = [thresholds, nowMs];
     this.draw();
@@ -83,7 +87,7 @@ export class Chart {
     const fromMs = this.#nowMs - spanMs;
     const visible = this.#points.filter((point) => point.ms >= fromMs);
     const newest = this.#points.at(-1);
-    for (const [name] of LINES) setText(byId(`now-${name}`), formatNumber(newest?.[name]));
+    this.#drawLegend(newest);
     const crashes = this.#crashes.filter((crash) => crash.ms >= fromMs && crash.ms <= this.#nowMs);
     setVisible(byId("chart-crashes"), crashes.length > 0);
     setText(byId("chart-crashes").lastChild, crashes.length);
@@ -91,7 +95,7 @@ export class Chart {
     const x = (ms) => LEFT + ((ms - fromMs) / spanMs) * (width - LEFT - RIGHT);
     const y = (value) => TOP + (1 - value / upper) * (HEIGHT - TOP - BOTTOM);
     this.#svg.replaceChildren(
-      svg("title", { id: "chart-title" }, "Load over time"),
+      svg("title", { id: "chart-title" }, this.#isByCount ? "Shards over time" : "Load over time"),
       svg("desc", { id: "chart-text" }, describe(visible, this.#moves, fromMs) + describeCrashes(crashes)),
       ...drawGrid(upper, fromMs, spanMs, x, y),
       ...drawThresholds(this.#thresholds, newest, x, y, fromMs, this.#nowMs),
@@ -100,11 +104,22 @@ export class Chart {
       ...drawMoves(this.#moves, fromMs, spanMs, x),
       svg("g", { id: "chart-cursor" }),
       ...(newest?.hottest ? [] : [svg("text", { class: "axis", x: width / 2, y: HEIGHT / 2,
-        "text-anchor": "middle" }, "No load reported yet.")]),
+        "text-anchor": "middle" }, "No shard has an owner.")]),
     );
     this.#drawTable(visible);
     this.#setCursor(this.#cursor);
     this.x = x;
+  }
+
+  #drawLegend(newest) {
+    for (const [name, loadTitle, description] of LINES) {
+      const value = byId(`now-${name}`);
+      const title = this.#isByCount ? COUNT_TITLES[name] : loadTitle;
+      setVisible(value.parentElement, title !== undefined);
+      value.parentElement.title = this.#isByCount ? "shards per executor" : description;
+      setText(value.previousSibling, title ?? "");
+      setText(value, this.#isByCount ? formatTick(newest?.[name] ?? 0) : formatNumber(newest?.[name]));
+    }
   }
 
   // The chart's text alternative.
@@ -152,9 +167,11 @@ export class Chart {
     }
     const left = this.x?.(point.ms) ?? 0;
     group.append(svg("line", { class: "cursor", x1: left, x2: left, y1: TOP, y2: HEIGHT - BOTTOM }));
-    setText(this.#readout, `${formatTime(new Date(point.ms))} — hottest ${formatNumber(point.hottest)}, ` +
-      `mean ${formatNumber(point.mean)}, coldest ${formatNumber(point.coldest)}, ` +
-      `best possible ${formatNumber(point.best_possible)}, ${formatCount(point.executors, "executor")}`);
+    const values = this.#isByCount
+      ? `${formatTick(point.coldest)} to ${formatTick(point.hottest)} shards each`
+      : `hottest ${formatNumber(point.hottest)}, mean ${formatNumber(point.mean)}, ` +
+        `coldest ${formatNumber(point.coldest)}, best possible ${formatNumber(point.best_possible)}`;
+    setText(this.#readout, `${formatTime(new Date(point.ms))} — ${values}, ${formatCount(point.executors, "executor")}`);
   }
 }
 
@@ -272,7 +289,7 @@ function nearest(points, ms) {
 function describe(points, moves, fromMs) {
   const first = points[0];
   const last = points.at(-1);
-  if (!last) return "No load reported yet.";
+  if (!last) return "No data yet.";
   const moveCount = moves.filter((move) => move.ms >= fromMs).reduce((sum, move) => sum + move.count, 0);
   return `From ${formatTime(new Date(first.ms))} to ${formatTime(new Date(last.ms))} the hottest executor went ` +
     `from ${formatNumber(first.hottest)} to ${formatNumber(last.hottest)}, ` +

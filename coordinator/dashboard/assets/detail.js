@@ -1,7 +1,7 @@
 // The dialog that describes one shard or executor and offers `shardctl` commands to copy.
 
 import {
-  formatCount, formatDuration, formatInteger, formatNumber, formatPlacedWork, formatTime, formatUse, formatWork,
+  formatCount, formatDuration, formatEventWord, formatInteger, formatNumber, formatPlacedWork, formatTime, formatUse, formatWork,
   humanize, shellQuote,
 } from "./format.js";
 import { byId, el, setText } from "./dom.js";
@@ -57,6 +57,7 @@ function renderShard(shard, pool) {
       ["Pool", pool],
       ["State", humanize(shard.state)],
       ["Health", shard.health],
+      ["Oldest job", shard.oldest_job_s ? formatDuration(shard.oldest_job_s) : null],
       ["Failures in a row", shard.failures || null],
       ["Last error", shard.last_error &&
         `${shard.last_error.error} (on ${shard.last_error.executor} at ${formatTime(new Date(shard.last_error.at))})`],
@@ -77,7 +78,7 @@ function renderShard(shard, pool) {
       : null,
     shard.history?.length
       ? renderSection("History", shard.history.map((event) =>
-        `${formatTime(new Date(event.at))} ${humanize(event.kind)}` +
+        `${formatTime(new Date(event.at))} ${formatEventWord(event.kind)}` +
         `${event.target ? ` → ${event.target}` : ""}${event.detail ? ` — ${event.detail}` : ""}`))
       : null,
   ].filter(Boolean);

@@ -184,7 +184,7 @@ export class Feed {
     const { body } = await this.#api.get(paths.series(this.#namespace, this.#since), { signal });
     if (signal.aborted) return;
     this.#seriesAt = performance.now();
-    this.#since = body.points.at(-1)?.at ?? this.#since;
+    this.#since = body.points.at(-1)?.at ?? body.shard_counts?.at(-1)?.at ?? this.#since;
     this.#emit("series", body);
   }
 

@@ -59,6 +59,12 @@ export const formatMinute = (date) => `${pad(date.getHours())}:${pad(date.getMin
 /** Turn `handoff_started` into "handoff started". */
 export const humanize = (name) => name.replaceAll("_", " ");
 
+// The API's names for these also cover a task that failed long after its start.
+const EVENT_WORDS = new Map([["start_failed", "shard failed"], ["poison", "automatic"]]);
+
+/** An event's kind or cause. */
+export const formatEventWord = (name) => EVENT_WORDS.get(name) ?? humanize(name);
+
 /** Quote text as a single shell argument. */
 export function shellQuote(text) {
   return /^[\w.:@%+=/-]+$/.test(text) ? text : `'${text.replaceAll("'", "'\\''")}'`;

@@ -2,6 +2,7 @@
 
 import { Api, ApiError, PAGE_URL, UnreachableError } from "./api.js";
 import { Chart } from "./chart.js";
+import { asCounts, hasLoads } from "./counts.js";
 import { Detail } from "./detail.js";
 import { byId, el, renderList, setText, setTextWithCode, setVisible } from "./dom.js";
 import { showFailing } from "./failing.js";
@@ -23,7 +24,7 @@ const HISTORY_MS = 13 * 3600000;
 const REPORT_KEPT_MS = 60000; // behind a load balancer, a node responds only now and then
 
 const state = {
-  points: new Map(), crashes: [], events: [], placement: null, cluster: null, reports: new Map(),
+  points: new Map(), counts: new Map(), crashes: [], events: [], placement: null, cluster: null, reports: new Map(),
   updatedAt: 0, leaderContactAt: 0, error: null,
 };
 
@@ -48,25 +49,28 @@ const handlers = {
   placement(placement) {
     placement.pools ??= []; // a leader of an older version sends none
     placement.heaviest ??= [];
-    placement.failing_shards ??= [];
-    state.placement = placement;
+    placement.errors ??= [];
+    const drawn = hasLoads(placement) ? placement : asCounts(placement);
+    byId("fleet").classList.toggle("by-count", Boolean(drawn.isByCount));
+    state.placement = drawn;
     state.updatedAt = Date.now();
     state.error = null;
-    addPoints([{ ...placement, isLive: true, best_possible: placement.best_possible_hottest,
-      static_hash: placement.static_hash_hottest, executors: placement.executors.length }]);
-    map.show(placement);
-    executors.show(placement);
+    addPoints(shownSeries(), [{ ...drawn, isLive: true, best_possible: drawn.best_possible_hottest,
+      static_hash: drawn.static_hash_hottest, executors: drawn.executors.length }]);
+    map.show(drawn);
+    executors.show(drawn);
     heaviest.show(placement);
-    showTiles(placement);
+    showTiles(drawn);
     showHolds(placement.holds ?? []);
     showFailing(placement, open);
     showPools(placement.pools, open);
     showStatus();
     drawChart();
   },
-  series({ points, crashes = [] }) {
+  series({ points, shard_counts: counts = [], crashes = [] }) {
     state.crashes = crashes.map((crash) => ({ ...crash, ms: Date.parse(crash.at) }));
-    addPoints(points);
+    addPoints(state.points, points);
+    addPoints(state.counts, counts);
     drawChart();
   },
   events(all) {
@@ -124,6 +128,7 @@ function busiest(namespaces) {
 
 function switchNamespace() {
   state.points.clear();
+  state.counts.clear();
   Object.assign(state, { crashes: [], events: [], placement: null });
   document.title = namespace() ? `${namespace()} – Shard Coordinator` : "Shard Coordinator";
   feed.follow(namespace());
@@ -131,23 +136,26 @@ function switchNamespace() {
 
 // Chart, tiles and holds
 
-function addPoints(points) {
-  for (const point of points) state.points.set(Date.parse(point.at), point);
-  if (state.points.size > POINTS_KEPT) {
-    for (const ms of [...state.points.keys()].sort((a, b) => a - b).slice(0, -POINTS_KEPT)) {
-      state.points.delete(ms);
-    }
+function shownSeries() {
+  return state.placement?.isByCount ? state.counts : state.points;
+}
+
+function addPoints(series, points) {
+  for (const point of points) series.set(Date.parse(point.at), point);
+  if (series.size > POINTS_KEPT) {
+    for (const ms of [...series.keys()].sort((a, b) => a - b).slice(0, -POINTS_KEPT)) series.delete(ms);
   }
 }
 
 function drawChart() {
-  const nowMs = Math.max(Date.parse(state.placement?.at ?? 0) || 0, ...state.points.keys());
-  const points = [...state.points].filter(([ms]) => ms > nowMs - HISTORY_MS).sort(([a], [b]) => a - b)
+  const nowMs = Math.max(Date.parse(state.placement?.at ?? 0) || 0, ...shownSeries().keys());
+  const points = [...shownSeries()].filter(([ms]) => ms > nowMs - HISTORY_MS).sort(([a], [b]) => a - b)
     .map(([ms, point]) => ({ ...point, ms }));
   const moves = state.events.filter((event) => MOVES.has(event.kind))
     .map((event) => ({ ms: Date.parse(event.at), count: event.count }));
   const { high_mark: high, low_mark: low, quiet_mark: quiet, start_gap: startGap } = state.placement ?? {};
-  chart.show({ points, moves, crashes: state.crashes }, { high, low, quiet, startGap }, nowMs || Date.now());
+  const isByCount = Boolean(state.placement?.isByCount);
+  chart.show({ points, moves, crashes: state.crashes, isByCount }, { high, low, quiet, startGap }, nowMs || Date.now());
 }
 
 function showTiles(placement) {
@@ -169,7 +177,8 @@ function showTiles(placement) {
   ].filter(Boolean).join(", "));
   byId("tile-shards-more").classList.toggle("bad", placement.vacant > 0 || placement.failing > 0);
   setText(byId("tile-spread"), formatPercent(placement.spread));
-  setText(byId("tile-spread-more"), `best possible ${formatPercent(placement.best_possible)}`);
+  setText(byId("tile-spread-more"),
+    placement.isByCount ? "of shard counts" : `best possible ${formatPercent(placement.best_possible)}`);
   const held = placement.skipped ?? placement.blocked;
   const label = placement.mode === "on" && placement.skipped ? "waiting" : humanize(placement.mode);
   setText(byId("tile-balancer"), placement.pause ? "paused" : placement.blocked ? "blocked" : label);

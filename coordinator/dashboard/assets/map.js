@@ -4,7 +4,7 @@
 // It uses a canvas to stay fast with a thousand executors. A readout describes the selected cell,
 // and Enter or a click opens it.
 
-import { formatCount, formatNumber, formatPercent, humanize } from "./format.js";
+import { formatCount, formatInteger, formatNumber, formatPercent, humanize } from "./format.js";
 import { byId, el, renderList, setText } from "./dom.js";
 import { hasPools } from "./pools.js";
 
@@ -38,7 +38,7 @@ export class PlacementMap {
 
   show(placement) {
     this.#placement = placement;
-    this.#failing = new Set(placement.failing_shards.map((shard) => shard.key));
+    this.#failing = new Set(placement.executors.flatMap((executor) => executor.failing_cells ?? []));
     setText(byId("map-warm"), placement.high_mark === null ? "over 10 % above the best possible" : "above the high mark");
     this.#columns = [...placement.executors].sort((a, b) =>
       compare(a.pool, b.pool) || b.utilisation - a.utilisation || compare(a.executor, b.executor));
@@ -99,7 +99,7 @@ export class PlacementMap {
         drawLevel(mean, palette.mean, [], left, right);
         if (hasPools(this.#placement)) drawPoolLabel(ctx, palette, pool, left, right);
       }
-      drawLevel(this.#placement.best_possible_hottest, palette.best, [5, 4]);
+      if (!this.#placement.isByCount) drawLevel(this.#placement.best_possible_hottest, palette.best, [5, 4]);
     }
     this.#drawSelection(ctx, palette);
     this.#drawNames(ctx, step, gap);
@@ -109,9 +109,10 @@ export class PlacementMap {
   #drawNames(ctx, step, gap) {
     const list = byId("map-names");
     const every = Math.ceil(NAME_PX / Math.max(step, 0.01));
+    const format = this.#placement.isByCount ? formatInteger : formatNumber;
     const labels = this.#columns.filter((_, index) => index % every === 0).map((executor) => ({
       name: shorten(executor.executor),
-      value: executor.status === "active" ? formatNumber(executor.utilisation) : executor.status,
+      value: executor.status === "active" ? format(executor.utilisation) : executor.status,
       status: executor.status,
     }));
     ctx.font = `12px ${getComputedStyle(list).fontFamily}`;
@@ -147,20 +148,16 @@ export class PlacementMap {
       bottom -= height;
     };
     executor.cells.forEach(([key, load, mark], index) =>
-      drawCell(key, load, this.#isFailing(executor, key) ? "failing" : mark, index));
+      drawCell(key, load, this.#failing.has(key) ? "failing" : mark, index));
     // An empty executor gets an empty cell, so that it can be selected.
     if (executor.rest > 0 || executor.shards === 0) drawCell(null, executor.rest_load, "", executor.rest);
     if (isClosed && width > CELL_MIN_PX) hatch(ctx, palette.paper, left, bottom, width, HEIGHT - bottom);
   }
 
-  // The leader names only some of many failing shards, so also compare the executor's counts.
-  #isFailing(executor, key) {
-    return this.#failing.has(key) || executor.failing >= executor.shards;
-  }
-
   // Warm is above the high mark, or without one above the best possible. Cool is below the mean.
   // Adjacent cells alternate shades.
   #cellColour(palette, executor, index) {
+    if (this.#placement.isByCount) return palette.even[index % 2];
     const { high_mark: highMark, best_possible_hottest: best } = this.#placement;
     const isHot = executor.utilisation > (highMark ?? 1.1 * best);
     const isCold = executor.utilisation < 0.9 * this.#groups.get(executor.pool).mean;
@@ -213,16 +210,18 @@ export class PlacementMap {
       return;
     }
     const executor = this.#columns[cell.columnIndex];
+    const { isByCount } = this.#placement;
+    const join = (...parts) => parts.filter(Boolean).join(", ");
     const used = executor.has_capacity
       ? `${formatNumber(executor.utilisation)} of its capacity`
       : `load ${formatNumber(executor.load)}`;
     const pool = hasPools(this.#placement) ? ` in pool ${executor.pool}` : "";
-    const executorText = `${executor.executor}${pool} — ${used}, ` +
-      `${formatCount(executor.shards, "shard")}${executor.status === "active" ? "" : `, ${executor.status}`}`;
+    const executorText = `${executor.executor}${pool} — ` +
+      join(!isByCount && used, formatCount(executor.shards, "shard"), executor.status !== "active" && executor.status);
     const share = executor.load > 0 ? ` (${formatPercent(cell.load / executor.load)} of the executor's load)` : "";
     const shardText = cell.key === null
-      ? `${formatCount(cell.shards, "lighter shard")}, ${formatNumber(cell.load)}`
-      : `${cell.key}, load ${formatNumber(cell.load)}${share}${cell.mark ? `, ${humanize(cell.mark)}` : ""}`;
+      ? join(formatCount(cell.shards, isByCount ? "more shard" : "lighter shard"), !isByCount && formatNumber(cell.load))
+      : join(cell.key, !isByCount && `load ${formatNumber(cell.load)}${share}`, humanize(cell.mark));
     setText(this.#readout, executor.shards === 0 ? executorText : `${executorText} · ${shardText}`);
   }
 

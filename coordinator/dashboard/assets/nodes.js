@@ -17,6 +17,7 @@ export function faultsOf(name, reports) {
     otherState.length > 0 && `has a different state than ${otherState.join(", ")}`,
     own?.storage_fault && `cannot write its journal: ${own.storage_fault}`,
     ...own?.config_faults ?? [],
+    ...own?.warnings ?? [],
     otherTokens.length > 0 && `lists different tokens than ${otherTokens.map((report) => report.node).join(", ")}`,
     missing.length > 0 && `clients use missing namespaces: ${missing.join(", ")} ` +
       "(state in memory is lost when all nodes restart)",
@@ -41,7 +42,7 @@ export function showNodes(cluster, reports, api) {
     else link.removeAttribute("href");
     const faults = faultsOf(node.node, reports);
     const lines = faults.length > 0 ? faults : [reports.has(node.node) && !isLost ? "no faults" : "unknown"];
-    renderList(health, lines, () => el("div"), setText);
+    renderList(health, [...lines, ...reports.get(node.node)?.notices ?? []], () => el("div"), setText);
     health.classList.toggle("bad", faults.length > 0);
   });
 }

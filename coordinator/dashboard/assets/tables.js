@@ -1,15 +1,14 @@
 // Renders API responses as tables: executors, events, drains, plan and capacity.
 
 import {
-  formatCount, formatDuration, formatInteger, formatNumber, formatPercent, formatPlacedWork, formatTime,
-  formatUse, humanize,
+  formatCount, formatDuration, formatEventWord, formatInteger, formatNumber, formatPercent, formatPlacedWork,
+  formatTime, formatUse, humanize,
 } from "./format.js";
 import { blankRow, byId, el, renderList, setText, setVisible, setWidth } from "./dom.js";
 import { hasPools } from "./pools.js";
 
 const PAGE_SIZE = 25;
 const EVENTS_SHOWN = 40;
-const UNSAVED_S = 60; // as in the alert
 
 /** An executor's most serious health problem, or else its status. */
 export function displayStatus(executor) {
@@ -39,6 +38,7 @@ export class ExecutorsTable {
     this.hasMemory = placement.executors.some((executor) => executor.max_memory);
     this.hasTraffic = placement.executors.some((executor) => executor.traffic);
     for (const heading of document.querySelectorAll("[data-traffic]")) setVisible(heading, this.hasTraffic);
+    this.hasUnsavedHold = placement.holds?.some((hold) => hold.kind === "unsaved") ?? false;
     this.hasRestarts = placement.executors.some((executor) => executor.restarts);
     setVisible(byId("executors-restarts"), this.hasRestarts);
     setVisible(byId("executors-pool"), this.hasPools);
@@ -76,6 +76,7 @@ export class ExecutorsTable {
       type: "button", class: "link", onclick: () => this.#open("executor", row.dataset.executor),
     }));
     row.cells[3].append(el("span", { class: "badge" }));
+    for (const cell of [row.cells[4], row.cells[5]]) cell.toggleAttribute("data-loads");
     row.cells[4].append(el("span", { class: "bar", "aria-hidden": "true" }, el("span")), el("span"));
     return row;
   }
@@ -106,18 +107,18 @@ export class ExecutorsTable {
     setText(restarts, formatInteger(executor.restarts));
     restarts.classList.toggle("bad", executor.restarts > 0);
     for (const cell of traffic) setVisible(cell, this.hasTraffic);
-    showTraffic(traffic, executor.traffic);
+    showTraffic(traffic, executor.traffic, this.hasUnsavedHold);
   }
 }
 
-function showTraffic([local, forwarded, errors, keys, unsaved], traffic) {
+function showTraffic([local, forwarded, errors, keys, unsaved], traffic, hasUnsavedHold) {
   setText(local, formatNumber(traffic?.local_per_s));
   setText(forwarded, formatNumber(traffic?.forwarded_per_s));
   setText(errors, formatNumber(traffic?.errors_per_s));
   errors.classList.toggle("bad", traffic?.errors_per_s > 0);
   setText(keys, traffic ? formatInteger(traffic.keys) : "–");
   setText(unsaved, formatDuration(traffic?.unsaved_s || null));
-  unsaved.classList.toggle("bad", traffic?.unsaved_s >= UNSAVED_S);
+  unsaved.classList.toggle("bad", hasUnsavedHold && traffic?.unsaved_s > 0);
 }
 
 function showShards(cell, { shards, max_shards: ceiling, failing, starting }) {
@@ -158,13 +159,13 @@ export class EventsTable {
 
   #updateRow(row, event) {
     setText(row.cells[0], formatTime(new Date(event.at)));
-    setText(row.cells[1], humanize(event.kind));
+    setText(row.cells[1], formatEventWord(event.kind));
     row.dataset.shard = event.shard ?? "";
     const link = row.cells[2].firstChild;
     setVisible(link, event.shard !== null);
     setText(link, event.shard ?? "");
     setText(row.cells[3], formatRoute(event));
-    const reason = [event.cause && humanize(event.cause), event.reason, event.detail].filter(Boolean).join(" — ");
+    const reason = [event.cause && formatEventWord(event.cause), event.reason, event.detail].filter(Boolean).join(" — ");
     const shardCount = event.count > 1 ? `${formatCount(event.count, "shard")}` : "";
     setText(row.cells[4], [shardCount, reason, event.by && `by ${event.by}`].filter(Boolean).join(" · "));
   }
@@ -233,9 +234,10 @@ export function showCapacity(report, hasLimits) {
   const caveat = report.lower_bound
     ? ` Real demand is higher, because of saturation on ${report.saturated.join(", ")}.` : "";
   const capacity = report.has_capacity ? `, capacity ${formatNumber(report.capacity)}` : "; no capacity is declared";
-  setText(byId("capacity-text"), `Demand ${formatNumber(report.demand)}${capacity}. ` +
-    `${describeNeed(report, hasLimits)}${caveat}${describeZoneLoss(report.zone_loss)}`);
+  const demand = report.demand > 0 ? `Demand ${formatNumber(report.demand)}${capacity}.` : "No load is reported.";
+  setText(byId("capacity-text"), `${demand} ${describeNeed(report, hasLimits)}${caveat}${describeZoneLoss(report.zone_loss)}`);
   const hasWaiting = report.table.some((line) => line.unplaced > 0);
+  setVisible(byId("capacity-table"), report.demand > 0 || hasWaiting);
   setVisible(byId("capacity-waiting"), hasWaiting);
   renderList(byId("capacity"), report.table, () => blankRow(...Array(7).fill("number")),
     (row, line) => {
@@ -252,7 +254,7 @@ function describeNeed(report, hasLimits) {
   const mark = `the high mark of ${formatNumber(report.high_mark)}`;
   if (report.needed === null) {
     return report.high_mark === null
-      ? "Set balancer.high_mark to see how many executors are needed."
+      ? `${report.demand > 0 ? "Set" : "Report loads and set"} balancer.high_mark to see how many executors are needed.`
       : `No number of executors stays within ${mark}: see the heaviest and the pinned shards.`;
   }
   const limits = [report.high_mark !== null && mark, hasLimits && "the pools and ceilings"].filter(Boolean);

@@ -5,14 +5,18 @@ creates a real executor there.
 """
 
 import asyncio
+import json
+from uuid import UUID
 
 import aiohttp
 import pytest
+from rich.cells import cell_len
 
 from shard_coordinator import Executor
 from shard_coordinator.cli import errors as cli_errors
-from shard_coordinator.cli.output import SHARDS
+from shard_coordinator.cli.output import SHARDS, format_list
 from tests.client.cli.running import shardctl_at
+from tests.client.scripted import ok, scripted_server
 from tests.waiting import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
@@ -166,3 +170,27 @@ async def test_the_dashboards_url_names_the_namespace():
     url = "http://127.0.0.1:1"  # it is only printed
     assert (await shardctl_at(url, "-n jobs dashboard")).out == f"{url}/#ns=jobs\n"
     assert (await shardctl_at(url, "dashboard")).out == f"{url}/\n"
+
+
+def failing_rows():
+    errors = {str(UUID(int=n)): f"{'Rare' if n == 0 else 'Common'}: {'界' * 80}" for n in range(3)}
+    row = {"state": "owned", "executor": "worker-7d9f8b6c5d-x2k4p", "epoch": 10**15}
+    return [
+        row | {"key": key, "health": "failing", "last_error": {"error": error}}
+        for key, error in errors.items()
+    ]
+
+
+async def test_failing_shards_are_listed_by_error_with_the_commonest_first():
+    async with scripted_server(ok({"shards": failing_rows()})) as node:
+        result = await shardctl_at(node.url, "-n jobs shard list --health failing")
+    assert [row[0][-1] for row in result.rows[1:]] == ["1", "2", "0"]
+    assert result.err == f"2 shard(s): Common: {'界' * 80}\n1 shard(s): Rare: {'界' * 80}\n"
+
+
+async def test_failing_shards_with_long_keys_fit_into_100_columns():
+    body = json.dumps({"shards": failing_rows()}).encode()
+    lines = format_list(body, SHARDS, "table", has_header=True, width=100).splitlines()
+    assert max(map(cell_len, lines)) == 100
+    assert lines[0].split() == ["KEY", "STATE", "EXECUTOR", "HEALTH", "LAST-ERROR"]
+    assert lines[1].startswith(str(UUID(int=0)))

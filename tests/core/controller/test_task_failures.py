@@ -16,7 +16,6 @@ from coordinator.core.queries.conditions.executors import SLOW_START_S
 from coordinator.core.queries.explain import explain
 from coordinator.core.queries.shard_health import (
     Health,
-    describe_error,
     describe_failing,
     failing_keys,
     health_of,
@@ -167,9 +166,7 @@ def test_the_warning_lasts_while_a_failing_shard_is_tried_elsewhere_and_after_a_
     world.fails = lambda _executor, key: key == "0"
     world.run_until(lambda w: w.warning, within_s=40)
     owner = world.owners["0"]
-    assert world.warning == (
-        f"1 of 12 shard(s) keep failing: 0. Last error of 0, on {owner}: {ERROR}."
-    )
+    assert world.warning == (f"1 of 12 shard(s) keep failing. 0: {ERROR}.")
     world.run_until(lambda w: w.owners["0"] not in (owner, None), within_s=10)
     assert world.run_for(5).warning
     world.run_until(lambda w: w.is_parked("0"), within_s=100)
@@ -184,7 +181,7 @@ def test_a_lone_executor_retries_a_failing_shard_after_a_delay_and_then_parks_it
     world.fails = lambda _executor, key: key == "0"
     world.run_until(lambda w: w.owners["0"] is None, within_s=45)
     assert world.run_for(1).health("0") is Health.FAILING
-    assert "keep failing: 0" in world.warning
+    assert "keep failing. 0:" in world.warning
     world.run_until(lambda w: w.is_parked("0"), within_s=120)
 
 
@@ -377,7 +374,6 @@ def test_the_shards_of_a_silent_or_restarted_executor_are_not_shown_as_running()
 def test_shards_without_a_recorded_failure_are_not_blamed():
     soft = TaskWorld().soft_state
     assert not soft.failures.is_at_fault("0")
-    assert describe_error(soft, ["0"]) == ""
 
 
 def test_a_task_may_fail_while_another_executor_waits_for_its_predecessor():

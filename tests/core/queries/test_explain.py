@@ -157,7 +157,7 @@ def test_an_unassigned_shard_reports_its_failed_start() -> None:
     world.executors["e1"].fails_to_start.add("0")
     explanation = explain_shard(world.run_for(seconds=30), "0")
     assert explanation.here == "it failed on e1; see `last_error` and that executor's log"
-    assert explanation.stays == "its start is retried automatically, with backoff"
+    assert explanation.stays == "it is retried automatically, with backoff"
 
 
 def test_a_reserved_shard_is_explained() -> None:

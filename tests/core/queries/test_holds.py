@@ -217,7 +217,7 @@ def test_an_automatic_park_announces_its_retry():
     run_until_hold(world, "parked/poison")
     world.run_for(seconds=2)
     hold = holds_by_name(world)["parked/poison"]
-    assert ": 7. Next retry in" in hold.message
+    assert "7: no error is known. Next retry in" in hold.message
     # An explanation's `stays` says why the shard is not moving.
     assert "retried automatically" in explain_shard(world, "7").stays
     # Once the shard can start, the announced retry ends the hold.

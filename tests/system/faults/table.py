@@ -297,7 +297,7 @@ async def stop_hangs(site):
     site.set_behaviour("e1", Behaviour())
 
 
-@fault("Poison", warning="parked after crashes or failed starts: 3")
+@fault("Poison", warning="3: ConnectionError: the tenant's database")
 async def one_shard_never_starts(site):
     await site.create_namespace()
     for name in ("e1", "e2", "e3"):

@@ -37,6 +37,7 @@ LOOKUPS: Final = output.TableLayout(
     "keys", "shard", tuple(map(output.field_column, ("key", "shard", "state", "executor")))
 )
 STDIN_CHARACTERS_MAX: Final = 1 << 20  # the node's limit for a list of keys
+_ERRORS_MAX: Final = 10
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -76,7 +77,7 @@ def _resolve_key(key: str | None, key_option: str | None) -> str:
 @click.option(
     "--health",
     type=click.Choice(["starting", "running", "failing"], case_sensitive=False),
-    help="Only shards with this health.",
+    help="Only shards with this health. Failing shards are grouped by error.",
 )
 @click.option(
     "--sort",
@@ -120,7 +121,30 @@ async def list_(
             break
     if sort != "load":
         rows.sort(key=lambda row: _natural_order(row["key"]))
+    groups = _group_by_error(rows) if health == "failing" and session.is_table else []
+    if groups and sort is None:
+        rows = [row for group in groups for row in group]
     session.print_list(msgspec.json.encode({"shards": rows}), output.SHARDS)
+    _print_errors(groups)
+
+
+def _group_by_error(rows: list[output.Row]) -> list[list[output.Row]]:
+    """Group the shards, commonest error first."""
+    groups: dict[str, list[output.Row]] = {}
+    for row in rows:
+        error = row.get("last_error") or {}
+        pattern = error.get("pattern") or error.get("error", "")  # 0.5.0 sends no pattern
+        groups.setdefault(pattern, []).append(row)
+    return sorted(groups.values(), key=len, reverse=True)
+
+
+def _print_errors(groups: list[list[output.Row]]) -> None:
+    """Print each group's whole error. This comes last, so that it stays on the screen."""
+    for group in groups[:_ERRORS_MAX]:
+        error = (group[0].get("last_error") or {}).get("error", "no error is known")
+        print_status(f"{len(group)} shard(s): {error}")
+    if others := sum(map(len, groups[_ERRORS_MAX:])):
+        print_status(f"{others} shard(s) have other errors")
 
 
 def _natural_order(key: str) -> list[int | str]:
@@ -142,6 +166,7 @@ async def show(session: Session, key: str | None, key_option: str | None, at: st
     shard_view = msgspec.json.decode(body)
     if "then" in shard_view:
         print_data(output.align_columns([["THEN", shard_view["then"]["told"]]]) + "\n")
+    body = msgspec.json.encode(_reworded(shard_view))
     session.print_item(body, "key", without=_EXPLANATION_FIELDS)
     if "why_here" in shard_view:
         print_data("\n" + _format_explanation(shard_view))
@@ -149,6 +174,16 @@ async def show(session: Session, key: str | None, key_option: str | None, at: st
 
 
 _EXPLANATION_FIELDS: Final = ("then", "why_here", "why_no_move", "why_not_there", "history")
+
+
+def _reworded(view: dict[str, Any]) -> dict[str, Any]:
+    """Replace the API's names for failed starts, which also stand for failed tasks."""
+    words = {"failed_start": "failure", "start_failed": "failed", "poison": "automatic"}
+    for item in (*view.get("strikes", ()), *view.get("history", ())):
+        for field in item.keys() & {"kind", "cause"}:
+            item[field] = words.get(item[field], item[field])
+    (view.get("last_error") or {}).pop("pattern", None)  # it nearly repeats the error
+    return view
 
 
 def _format_explanation(view: Mapping[str, Any]) -> str:

@@ -8,9 +8,10 @@ from shard_coordinator import errors, views
 from shard_coordinator.cli import errors as cli_errors
 from shard_coordinator.cli import output
 from shard_coordinator.cli.session import Session, print_data, print_status
-from shard_coordinator.cli.survey import lost_namespace_warnings
+from shard_coordinator.cli.survey import Survey, describe_hold, lost_namespace_warnings
 
 ROWS_MAX: Final = 8
+_NODE_TIMEOUT_S: Final = 1.0  # a node that is down must not hold up the summary
 _LAYOUT: Final = output.TableLayout(
     "namespaces",
     "namespace",
@@ -41,9 +42,9 @@ async def status(session: Session) -> int:
     body = msgspec.json.encode({"cluster": cluster, "namespaces": rows, "holds": holds})
     session.print_list(body, _LAYOUT, before="\n" if session.is_table else "")
     if session.is_table:
-        notes = [] if session.settings.namespace else lost_namespace_warnings([cluster])
+        notes = await _node_notes(session)
         notes += [f"{alarm.namespace}: {alarm.alarm} ({alarm.state})" for alarm in cluster.alarms]
-        notes += [f"{hold.namespace}: {hold.message} {hold.remedy}" for hold in holds]
+        notes += map(describe_hold, holds)
         for note in notes[:limit]:
             print_data(cli_errors.printable(note))
         if hidden := len(namespaces) - len(rows) + len(notes) - len(notes[:limit]):
@@ -51,6 +52,16 @@ async def status(session: Session) -> int:
         if not namespaces:
             print_status("no namespaces")
     return cli_errors.DONE
+
+
+async def _node_notes(session: Session) -> list[str]:
+    """What `cluster check` says about the nodes that respond promptly."""
+    survey = Survey(session.operator.connection, _NODE_TIMEOUT_S)
+    await survey.run()
+    notes = survey.divergence() + survey.node_warnings() + survey.node_notices()
+    if not session.settings.namespace:
+        notes += lost_namespace_warnings(survey.views.values())
+    return notes
 
 
 def _describe_cluster(cluster: views.ClusterView) -> str:

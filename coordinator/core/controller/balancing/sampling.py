@@ -1,10 +1,11 @@
 """Samples the fleet's balance every few seconds for the dashboard's charts."""
 
+from dataclasses import replace
 from typing import Final
 
 from coordinator.core.controller.fleet import Fleet, build_fleet, load_distribution
 from coordinator.core.model.balance_series import BalancePoint
-from coordinator.core.planner import FleetStats, ShardLoads, run_to_completion
+from coordinator.core.planner import FleetStats, ShardLoads, fleet_stats, run_to_completion
 from coordinator.core.planner.pools import pooled_bound
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.loads.totals import held_keys, moving_out
@@ -23,7 +24,24 @@ namespaces reuse the last pass's result."""
 
 
 def take_sample(namespace: NamespaceState, soft: SoftState, now: float, at_ms: int) -> None:
-    """Record a sample if one is due and any load is known."""
+    """Record a sample if one is due: of the loads, or without any, of the shard counts."""
+    _sample_loads(namespace, soft, now, at_ms)
+    loads = soft.samples.recent.newest
+    if loads is None or loads.hottest == 0 or not len(soft.loads):
+        _sample_counts(namespace, soft, now, at_ms)
+
+
+def _sample_counts(namespace: NamespaceState, soft: SoftState, now: float, at_ms: int) -> None:
+    if now - soft.samples.counted_at < SAMPLE_S or not namespace.executors:
+        return
+    counts = {name: len(namespace.owned(name)) for name in namespace.executors}
+    figures = fleet_stats(counts, dict.fromkeys(counts, 1.0))
+    point = _point(namespace, soft, figures, None, at_ms)
+    soft.samples.counted_at = now
+    soft.samples.counts.add(replace(point, static_hash=None))
+
+
+def _sample_loads(namespace: NamespaceState, soft: SoftState, now: float, at_ms: int) -> None:
     if now - soft.samples.sampled_at < SAMPLE_S or not namespace.executors or not len(soft.loads):
         return
     last = soft.balancer.last_pass

@@ -1,13 +1,15 @@
 """Describes the shards and executors that the leader holds responsible for failures."""
 
 from collections.abc import Iterator
+from itertools import islice
 from math import ceil
 from typing import Final
 
 from coordinator.core.controller.balancing.passes import STARTS_FAILING
 from coordinator.core.controller.health import backed_off
 from coordinator.core.queries.conditions.model import Finding, Observation, Severity
-from coordinator.core.queries.shard_health import describe_failing
+from coordinator.core.queries.failures import describe_errors
+from coordinator.core.queries.shard_health import EXAMINED_MAX, describe_failing
 from coordinator.core.queries.traffic import describe_unreachable, list_names, unreachable_hosts
 from coordinator.core.tracking.failures.backoff import BackoffReason
 
@@ -39,7 +41,9 @@ def parked_shards(seen: Observation) -> Iterator[Finding]:
     if keys := seen.namespace.strikes.auto_parked:
         left_s = _soonest(map(seen.soft.parks.retry_at, keys), seen.now)
         retry = "" if left_s is None else f" Next retry in {ceil(left_s)} s."
-        message = f"Shards parked after crashes or failed starts: {list_names(keys)}.{retry}"
+        shards = [seen.namespace.shards[key] for key in islice(keys, EXAMINED_MAX)]
+        errors = describe_errors(seen.soft, shards)
+        message = f"{len(keys)} shard(s) are parked after failures or crashes. {errors}{retry}"
         yield Finding(message, "poison", retry_in_s=left_s)
 
 

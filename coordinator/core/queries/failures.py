@@ -1,0 +1,80 @@
+"""Describes failing shards to operators: their errors, grouped, and why they are parked."""
+
+import re
+from collections.abc import Collection, Iterable
+from functools import lru_cache
+from typing import Final, NamedTuple
+
+from coordinator.core.model.shard import Shard, StrikeKind
+from coordinator.core.tracking.failures.last_errors import ERRORS_MAX, ShardError
+from coordinator.core.tracking.soft_state import SoftState
+
+GROUPS_NAMED_MAX: Final = 3
+
+_ERROR_IN_NOTE: Final = "; last error: "
+_KEY_CHARS_MIN: Final = 4  # a shorter key is more likely a part of a word, or a status code
+# UUIDs, addresses of objects, times of day, and numbers that are too long to be an error code.
+_IDENTIFIER: Final = re.compile(
+    r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}|0x[0-9a-f]+|\d\d:\d\d:[\d.]+|\d{5,}"
+)
+
+
+class ErrorGroup(NamedTuple):
+    """The shards that fail with the same error."""
+
+    error: str
+    """Empty if it is unknown."""
+    keys: list[str]
+
+
+def last_error(soft: SoftState, shard: Shard) -> ShardError | None:
+    """The shard's last error. After an election, a parked shard's comes from its note."""
+    error = soft.errors.get(shard.key)
+    if error is not None or not shard.is_auto_parked:
+        return error
+    strike = shard.strikes[-1]
+    if strike.kind is StrikeKind.CRASH:
+        return ShardError("its executors keep crashing", strike.executor, strike.at_ms)
+    text = shard.note.partition(_ERROR_IN_NOTE)[2]
+    return ShardError(text, strike.executor, strike.at_ms) if text else None
+
+
+@lru_cache(maxsize=ERRORS_MAX)  # every scrape groups the same errors again
+def error_pattern(key: str, error: str) -> str:
+    """The error without the parts that differ between shards that fail for the same reason."""
+    if len(key) >= _KEY_CHARS_MIN:
+        error = error.replace(key, "<key>")
+    return _IDENTIFIER.sub("<id>", error)
+
+
+def group_by_error(soft: SoftState, shards: Iterable[Shard]) -> list[ErrorGroup]:
+    """Group the shards, commonest error first. Each group quotes the error of its first key."""
+    groups: dict[str, ErrorGroup] = {}
+    for shard in sorted(shards, key=lambda shard: shard.key):
+        error = last_error(soft, shard)
+        text = "" if error is None else error.text
+        group = groups.setdefault(error_pattern(shard.key, text), ErrorGroup(text, []))
+        group.keys.append(shard.key)
+    return sorted(groups.values(), key=lambda group: -len(group.keys))
+
+
+def describe_errors(soft: SoftState, shards: Collection[Shard]) -> str:
+    """Quote the commonest errors of these shards, each with its count and one of its shards."""
+    groups = group_by_error(soft, shards)
+    sentences = []
+    for error, keys in groups[:GROUPS_NAMED_MAX]:
+        who = keys[0] if len(keys) == 1 else f"{len(keys)} shards, such as {keys[0]}"
+        sentences.append(f"{who}: {error.rstrip('.') or 'no error is known'}.")
+    if others := sum(len(group.keys) for group in groups[GROUPS_NAMED_MAX:]):
+        sentences.append(f"{others} shard(s) have other errors.")
+    return " ".join(sentences)
+
+
+def shown_note(note: str) -> str:
+    """Reword an automatic park's note, whose stored form calls a failed task a failed start."""
+    cause, separator, error = note.partition(_ERROR_IN_NOTE)
+    failed = re.fullmatch(r"poison: present at (?P<count>\d+) failed starts, (?P<where>.*)", cause)
+    if failed is None:
+        return note
+    where = failed["where"].replace(" (failed start)", "")
+    return f"it failed after {failed['count']} assignment(s), {where}{separator}{error}"
