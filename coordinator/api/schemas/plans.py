@@ -127,8 +127,8 @@ class CapacityResponse(Struct, frozen=True, kw_only=True):
     high_mark: float | None  #: The policy's `balancer.high_mark`.
     needed: int | None
     """The smallest fleet that the balancer keeps within `high_mark` and the ceilings; null if
-    neither is set. Without pools and ceilings, also null if no fleet would do, as when one shard
-    alone exceeds the mark."""
+    neither is set. Without pools and ceilings, also null if no fleet would do, as when most shards
+    exceed the mark. Otherwise each such shard counts as one executor."""
     needed_planned: int | None  #: The smallest fleet in `table` that stays within `high_mark`.
     lower_bound: bool  #: An executor is saturated, so real demand is higher than measured.
     saturated: list[str]  #: Names of the saturated executors.

@@ -7,13 +7,13 @@ accepts small gaps. Each fleet size is therefore tested by planning the moves th
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from math import ceil, fsum
-from typing import Final
+from typing import Final, NamedTuple
 
 from coordinator.core.model.policy import SHARDS_MAX
 from coordinator.core.planner.hash_baseline import compute_hash_baseline
 from coordinator.core.planner.incremental import Incremental, run_to_completion
 from coordinator.core.planner.marks import find_shedding
-from coordinator.core.planner.model import Move, Plan, PlanOptions, ShardHold
+from coordinator.core.planner.model import Move, Plan, PlanOptions, ShardHold, ShardLoads
 from coordinator.core.planner.rebalance import plan_incrementally
 from coordinator.core.planner.whatif import (
     PASSES_MAX,
@@ -25,6 +25,7 @@ from coordinator.core.planner.whatif import (
     median,
     resized,
     typical_ceilings,
+    without_executors,
     without_temporary_holds,
 )
 
@@ -40,6 +41,13 @@ _SHARD_WORK: Final = 10
 """Work (see incremental.py) per shard of resizing a scenario."""
 
 
+class _Oversized(NamedTuple):
+    """Shards that cannot be separated, and that exceed the mark together."""
+
+    executor: str | None
+    keys: list[str]
+
+
 def is_within(utilisation: float, mark: float) -> bool:
     """Whether a utilisation is at most the mark, apart from rounding errors."""
     return utilisation <= mark * _ROUNDING
@@ -50,13 +58,31 @@ def executors_needed(
 ) -> Incremental[int | None]:
     """Return the fewest executors with which one pool gets within `mark`; None if none would do.
 
+    A shard that exceeds the mark by itself counts as one executor, and so do the shards pinned to
+    one executor if they do. The mark then applies to the other executors.
+    """
+    scenario = without_temporary_holds(scenario)
+    oversized = _oversized(scenario, mark)
+    if not oversized:
+        return (yield from _search(scenario, pool, options, mark))
+    if 2 * len(oversized) > scenario.shards + scenario.unplaced:
+        return None  # the mark is probably in the wrong unit, which an autoscaler must not act on
+    rest = _without(scenario, oversized)
+    if not rest.shards and not rest.waiting:
+        return len(oversized)
+    needed = yield from _search(rest, pool, options, mark)
+    return None if needed is None else needed + len(oversized)
+
+
+def _search(
+    scenario: Scenario, pool: str, options: PlanOptions, mark: float
+) -> Incremental[int | None]:
+    """Try growing fleet sizes.
+
     If the current executors are too few, the result is higher than their number, even if a smaller
     fleet happened to be placed better.
     """
-    scenario = without_temporary_holds(scenario)
     capacities = sorted((one.capacity for one in scenario.open_executors), reverse=True)
-    if _exceeds_any_fleet(scenario, mark):
-        return None
 
     def is_enough(size: int) -> Incremental[bool]:
         changed = resized(scenario, size, pool)
@@ -92,17 +118,44 @@ def executors_for_capacity(needed: float, capacities: Sequence[float]) -> int:
     return max(1, len(capacities) + ceil(added))
 
 
-def _exceeds_any_fleet(scenario: Scenario, mark: float) -> bool:
-    """Whether one shard, or the shards pinned to one executor, exceed the mark."""
+def _oversized(scenario: Scenario, mark: float) -> list[_Oversized]:
     largest = max((one.capacity for one in scenario.open_executors), default=1.0)
-    holds = scenario.holdings.holds
-    for executor in scenario.open_executors if holds else ():
+    found = [
+        _Oversized(None, [shard.key])
+        for shard in scenario.waiting
+        if not is_within(shard.load / largest, mark)
+    ]
+    for executor in scenario.executors:
         owned = scenario.holdings.by_executor[executor.name]
-        shards = zip(owned.keys, owned.loads, strict=True)
-        pinned = fsum(load for key, load in shards if holds.get(key) is ShardHold.PINNED)
-        if not is_within(pinned / executor.capacity, mark):
-            return True
-    return not is_within(scenario.heaviest / largest, mark)
+        loads = dict(zip(owned.keys, owned.loads, strict=True))
+        pinned = [key for key in loads if scenario.holdings.holds.get(key) is ShardHold.PINNED]
+        pinned_load = fsum(loads.pop(key) for key in pinned)
+        if not is_within(pinned_load / executor.capacity, mark):
+            found.append(_Oversized(executor.name, pinned))
+        heavy = (key for key, load in loads.items() if not is_within(load / largest, mark))
+        found += [_Oversized(executor.name, [key]) for key in heavy]
+    return found
+
+
+def _without(scenario: Scenario, oversized: list[_Oversized]) -> Scenario:
+    """Remove these shards and their owners, whose other shards go to the remaining executors."""
+    keys = {key for one in oversized for key in one.keys}
+    owners = {one.executor for one in oversized if one.executor is not None}
+    by_executor = dict(scenario.holdings.by_executor)
+    for name in owners:
+        owned = zip(by_executor[name].keys, by_executor[name].loads, strict=True)
+        kept = {key: load for key, load in owned if key not in keys}
+        by_executor[name] = ShardLoads.of([*kept], [*kept.values()])
+    holds = {key: hold for key, hold in scenario.holdings.holds.items() if key not in keys}
+    rest = Scenario(
+        scenario.executors,
+        replace(scenario.holdings, by_executor=by_executor, holds=holds),
+        tuple(shard for shard in scenario.waiting if shard.key not in keys),
+    )
+    if all(executor.name in owners for executor in scenario.open_executors):
+        # Added executors copy the size of existing ones, so keep these, and recount their limits.
+        return without_temporary_holds(rest)
+    return without_executors(rest, owners)
 
 
 def _fewest_for_ceilings(scenario: Scenario) -> int:

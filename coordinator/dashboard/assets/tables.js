@@ -255,7 +255,7 @@ function describeNeed(report, hasLimits) {
   if (report.needed === null) {
     return report.high_mark === null
       ? `${report.demand > 0 ? "Set" : "Report loads and set"} balancer.high_mark to see how many executors are needed.`
-      : `No number of executors stays within ${mark}: see the heaviest and the pinned shards.`;
+      : `No number of executors stays within ${mark}: see the heaviest shards.`;
   }
   const limits = [report.high_mark !== null && mark, hasLimits && "the pools and ceilings"].filter(Boolean);
   return `Staying within ${limits.join(" and ")} takes ` +

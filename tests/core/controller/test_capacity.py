@@ -44,6 +44,13 @@ def hottest(world):
     return round(max(world.fleet_totals().loads.values()), 6)
 
 
+def hottest_of_the_rest(world):
+    """The highest load among the executors that have no shard above the mark."""
+    loads = world.fleet_totals().loads
+    oversized = {owner for key, owner in world.owners.items() if world.load_of(key) > HIGH}
+    return round(max((loads[name] for name in loads.keys() - oversized), default=0.0), 6)
+
+
 def blocked(world):
     executor = world.soft_state.stats.plan.blocked
     return executor and executor.reason
@@ -61,9 +68,10 @@ def resize(world, size):
 def check_advice(world):
     size, before, reason = needed(world), hottest(world), blocked(world)
     if size is not None:
-        assert (size > len(world.executors)) == (before > HIGH)
+        if before == hottest_of_the_rest(world):
+            assert (size > len(world.executors)) == (before > HIGH)
         resize(world, size)
-        world.run_until(lambda w: hottest(w) <= HIGH, within_s=60)
+        world.run_until(lambda w: hottest_of_the_rest(w) <= HIGH, within_s=60)
     if size is None or reason is BlockedReason.FLOOR:
         resize(world, 2 * len(world.executors))
         after = hottest(world.run_for(seconds=25))
@@ -116,18 +124,33 @@ def test_a_full_fleet_whose_mean_is_under_the_mark_needs_another_executor():
 
 
 @WITH_AND_WITHOUT_LOW_MARK
-def test_no_fleet_is_enough_for_a_shard_above_the_mark(low_mark):
+def test_a_shard_above_the_mark_counts_as_one_executor(low_mark):
     world = world_with([0.9, 0.1, 0.1], 3, low_mark=low_mark)
-    assert (needed(world), blocked(world)) == (None, BlockedReason.FLOOR)
+    assert (needed(world), blocked(world)) == (2, BlockedReason.FLOOR)
     check_advice(world)
 
 
-def test_no_fleet_is_enough_for_pinned_shards_above_the_mark():
+@WITH_AND_WITHOUT_LOW_MARK
+@pytest.mark.parametrize("simulated_max", [0, capacity.SIMULATED_SHARDS_MAX])
+@pytest.mark.parametrize("big", [0.78, 2.5])
+def test_a_shard_above_the_mark_hides_no_shortage(big, simulated_max, low_mark, monkeypatch):
+    monkeypatch.setattr(capacity, "SIMULATED_SHARDS_MAX", simulated_max)
+    world = world_with([big] + [0.03] * 90, 4, low_mark=low_mark)
+    assert needed(world) == 5
+    assert attention_by_hold(world)["too_few"]
+    resize(world, 5)
+    world.run_until(lambda w: hottest_of_the_rest(w) <= HIGH, within_s=60)
+    assert needed(world.run_for(seconds=10)) == 5
+
+
+def test_pinned_shards_above_the_mark_count_as_one_executor():
     world = world_with([0.4] * 3, 3)
     world.apply_command(cmd.pin("0", "e1"))
     assert needed(world.run_for(seconds=5)) == 3
     world.apply_command(cmd.pin("1", "e1"))
-    assert needed(world.run_for(seconds=5)) is None
+    assert needed(world.run_for(seconds=5)) == 2
+    world.apply_command(cmd.pin("2", "e1"))
+    assert needed(world.run_for(seconds=5)) == 1
 
 
 def test_each_pool_needs_its_own_executors():
@@ -166,7 +189,8 @@ def test_the_reserved_shards_of_a_restarting_executor_count():
         ([0.01] * 222, 3),  # too close to the mark for a new placement, but it fits now
         ([0.01] * 295, 5),
         ([0.4] * 4, 4),
-        ([0.9, 0.1], None),
+        ([0.9, 0.1], 2),
+        ([50.0] * 9, None),
         ([0.0] * 3, 1),
     ],
 )

@@ -1,5 +1,7 @@
 """Limits of the search for a fleet size. tests/core/controller/test_capacity.py tests its truth."""
 
+from dataclasses import replace
+
 from coordinator.core.model.pools import DEFAULT_POOL
 from coordinator.core.planner import (
     PlanOptions,
@@ -38,3 +40,15 @@ def test_no_huge_fleet_is_simulated_for_a_waiting_shard_far_above_the_mark():
     scenario = Scenario(fleet.executors, fleet.holdings, waiting=(PlanShard("heavy", 1e12),))
     search = capacity.executors_needed(scenario, DEFAULT_POOL, OPTIONS, 5e-324)
     assert run_to_completion(search) is None
+
+
+def test_each_shard_above_the_mark_needs_an_executor_unless_most_shards_are():
+    assert needed(fleet_with_loads(a=[0.9, 0.9, 0.4, 0.4])) == 4
+    assert needed(fleet_with_loads(a=[0.9, 0.9, 0.4])) is None
+
+
+def test_no_huge_fleet_is_simulated_if_most_executors_are_tiny():
+    fleet = fleet_with_loads(a=[0.6, 0.6], b=[], c=[])
+    large, *others = fleet.executors
+    executors = (large, *(replace(one, capacity=1e-6) for one in others))
+    assert needed(Scenario(executors, fleet.holdings)) is None

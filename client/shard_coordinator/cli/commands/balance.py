@@ -267,8 +267,8 @@ async def capacity(session: Session, executors: str | None) -> None:
         )
     elif estimate.needed is None:
         print_status(
-            "no number of executors stays within balancer.high_mark: split the heaviest shard,"
-            " unpin shards, or use larger executors"
+            "no number of executors stays within balancer.high_mark: check its unit, split the"
+            " heaviest shards, or use larger executors"
         )
 
 

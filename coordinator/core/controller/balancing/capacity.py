@@ -107,13 +107,20 @@ def _from_totals(
         load += absent and absent * soft.loads.mean()
         if not load:
             continue
-        size = executors_for_capacity(load * tolerance / mark, capacities)
-        hottest = max(fleet.loads[one.name] / one.capacity for one in executors)
-        if not is_within(hottest, mark):
+        largest = max(capacities, default=1.0)
+        shards = sum(fleet.counts[one.name] for one in executors) + absent
+        oversized = [
+            one
+            for one in dominant
+            if namespace.pools.of_key(one.key) == pool and not is_within(one.load / largest, mark)
+        ]
+        # Each oversized shard takes one executor, which stays above the mark.
+        load -= fsum(one.load for one in oversized)
+        size = len(oversized) + executors_for_capacity(load * tolerance / mark, capacities)
+        hot = sum(not is_within(fleet.loads[one.name] / one.capacity, mark) for one in executors)
+        if hot > len(oversized):
             size = max(size, len(capacities) + 1) if is_at_rest else size
         elif not absent and len(capacities) == len(executors):
             size = min(size, len(capacities))
-        heavy = (one.load for one in dominant if namespace.pools.of_key(one.key) == pool)
-        fits = is_within(max(heavy, default=0.0) / max(capacities, default=1.0), mark)
-        needed[pool] = size if fits else None
+        needed[pool] = size if size <= max(shards, len(capacities)) else None
     return needed
