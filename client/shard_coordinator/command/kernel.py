@@ -63,7 +63,7 @@ def descendants() -> list[int]:
     """Return the IDs of this process's descendants, parents first."""
     family = [os.getpid()]
     for pid in family:  # grows meanwhile
-        family.extend(_children(pid))
+        family.extend(children(pid))
     return family[1:]
 
 
@@ -77,12 +77,21 @@ def descendants_cpu_s() -> float:
     return ticks / os.sysconf("SC_CLK_TCK") + ended.children_user + ended.children_system
 
 
-def _children(pid: int) -> list[int]:
-    children: list[int] = []
+def children(pid: int) -> list[int]:
+    """Return the IDs of a process's children."""
+    pids: list[int] = []
     with contextlib.suppress(OSError):
         for thread in os.listdir(f"/proc/{pid}/task"):  # noqa: PTH208 - pathlib is a slow import
-            children.extend(map(int, _read(f"/proc/{pid}/task/{thread}/children").split()))
-    return children
+            pids.extend(map(int, _read(f"/proc/{pid}/task/{thread}/children").split()))
+    return pids
+
+
+def program_name(pid: int) -> str:
+    """Return the file name of a process's program, which for a script is its interpreter."""
+    try:
+        return os.readlink(f"/proc/{pid}/exe").rpartition("/")[2]  # noqa: PTH115
+    except OSError:
+        return ""
 
 
 def _read(path: str) -> bytes:

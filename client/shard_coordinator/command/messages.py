@@ -6,13 +6,14 @@ import socket
 # From the executor. Times are those of `system_now_s`.
 KILL_AT = "kill_at"  # replaces the previous deadline
 TIMER_AT = "timer_at"  # when the kernel steps in, in case the supervisor is frozen
-TERMINATE = "terminate"
+TERMINATE = "terminate"  # with the number of the signal
 # From the supervisor.
 STARTED = "started"  # with the ID of the process group
 NOT_STARTED = "not_started"  # with an errno
 CPU = "cpu"  # with the seconds used so far
 KILLED = "killed"  # the deadline came before the command's first process had ended
 EXITED = "exited"  # with the first process's return code
+OUTLIVED = "outlived"  # other processes were left when the first had exited
 ENDED = "ended"  # no process is left
 
 

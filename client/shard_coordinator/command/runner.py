@@ -12,7 +12,7 @@ import sys
 import weakref
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import IO, Any, Final, TypedDict, Unpack
+from typing import IO, Any, Final, NamedTuple, TypedDict, Unpack
 
 from shard_coordinator._support.clock import system_now_s
 from shard_coordinator._support.forks import close_in_children
@@ -49,6 +49,13 @@ class ProcessOptions(TypedDict, total=False):
     cwd: str | os.PathLike[str] | None
     stdout: int | IO[Any] | None
     stderr: int | IO[Any] | None
+
+
+class StopOptions(NamedTuple):
+    """The signal that asks a command to stop, and the time from then until SIGKILL."""
+
+    signum: signal.Signals
+    timeout_s: float
 
 
 async def run_command(
@@ -89,16 +96,23 @@ async def run_command(
     if subprocess.PIPE in (options.get("stdout"), options.get("stderr")):
         raise ValueError("nothing would read subprocess.PIPE: pass an open file instead")
     arguments = [os.fspath(argument) for argument in command]
+    await run_supervised(shard, arguments, StopOptions(signal.SIGTERM, stop_timeout_s), options)
+
+
+async def run_supervised(
+    shard: Shard, command: list[str], stop: StopOptions, options: ProcessOptions
+) -> bool:
+    """Like `run_command`. Return whether other processes outlived the first, and were ended."""
     while True:
         # One per turn of the event loop, or hundreds of starts would delay the heartbeats.
         async with _spawn_locks.setdefault(asyncio.get_running_loop(), asyncio.Lock()):
             await asyncio.sleep(0)
             if not _is_owned(shard):
                 raise LeaseLost(f"{shard!r} is not owned: its lease expired or it was released")
-            run = _Run(shard, arguments, stop_timeout_s, options)
+            run = _Run(shard, command, stop, options)
         await run.wait()
         if not run.was_stopped:
-            return
+            return run.was_outlived
 
 
 def _is_owned(shard: Shard) -> bool:
@@ -121,16 +135,16 @@ class _Run:
     """One run of a command, under one epoch."""
 
     def __init__(
-        self, shard: Shard, command: list[str], stop_timeout_s: float, options: ProcessOptions
+        self, shard: Shard, command: list[str], stop: StopOptions, options: ProcessOptions
     ) -> None:
         self._shard: Final = shard
         self._epoch: Final = shard.epoch
         self._command: Final = command
-        self._stop_timeout_s: Final = stop_timeout_s
+        self._stop_options: Final = stop
         self._reported: dict[str, float] = {}  # the supervisor's latest messages
         self._cpu_s = 0.0
         self._kill_at = self._timer_at = -math.inf
-        self._terminated_at = math.inf  # when the processes got SIGTERM
+        self._terminated_at = math.inf  # when the stop began
         self.was_stopped = False  # asked to stop before it exited by itself
         self._is_abandoned = False  # cancelled twice, so the command gets no more time
         self._readable: Final = asyncio.Event()
@@ -146,6 +160,11 @@ class _Run:
             self._send_deadlines()
             self._supervisor: Final = self._spawn((other.fileno(), reader, writer), options)
             self._own_ends: Final = own_ends.pop_all()
+
+    @property
+    def was_outlived(self) -> bool:
+        """Whether other processes were left when the first had exited."""
+        return messages.OUTLIVED in self._reported
 
     def _spawn(self, files: tuple[int, ...], options: ProcessOptions) -> subprocess.Popen[bytes]:
         environment = options.get("env")
@@ -233,13 +252,13 @@ class _Run:
         if self._terminated_at == math.inf:
             self._terminated_at = system_now_s()
             self.was_stopped = messages.EXITED not in self._reported
-            self._channel.send(messages.TERMINATE)
+            self._channel.send(messages.TERMINATE, int(self._stop_options.signum))
 
     def _send_deadlines(self) -> None:
         now = system_now_s()  # first, so that a pause here cannot make a deadline later
         left_s, margin_s = _lease_left_and_margin_s(self._shard)
         lease_kill_at = now + max(0.0, left_s - margin_s)
-        kill_at = min(lease_kill_at, self._terminated_at + self._stop_timeout_s)
+        kill_at = min(lease_kill_at, self._terminated_at + self._stop_options.timeout_s)
         if self._is_abandoned:
             kill_at = now
         if max(kill_at, self._kill_at) <= now and self._kill_at > -math.inf:

@@ -15,6 +15,7 @@ import time
 from shard_coordinator._support.clock import system_now_s
 from shard_coordinator.command import kernel, messages
 from shard_coordinator.command.messages import Channel
+from shard_coordinator.command.stop_order import StopOrder
 
 # The longest wait. Waits pause while the machine sleeps, but the lease keeps running out.
 _CHECK_INTERVAL_S = 0.5
@@ -45,7 +46,8 @@ class Supervisor:
         self._channel = channel
         self._timer = kernel.KillTimer()
         self._kill_at = self._timer_at = 0.0
-        self._must_terminate = False
+        self._stop_signal = 0  # set once the executor asks for a stop
+        self._stop: StopOrder | None = None
         self._group = 0  # also the ID of the command's first process
         self._has_exited = False  # that process
         self._signals, self._signal_writer = socket.socketpair()
@@ -56,7 +58,7 @@ class Supervisor:
         self._handle_signals()
         kernel.adopt_orphans()
         self._receive()  # the executor sent the first deadline before it started this process
-        if self._must_terminate or self._time_left_s() <= 0.0:
+        if self._stop_signal or self._time_left_s() <= 0.0:
             self._channel.send(messages.NOT_STARTED, errno.ECANCELED)
             return
         try:
@@ -90,16 +92,16 @@ class Supervisor:
 
     def _watch(self) -> None:
         """Return when no process is left, the deadline has come, or the executor has died."""
-        has_terminated, measure_at = False, 0.0
+        measure_at = 0.0
         while self._reap():
             if (left_s := self._time_left_s()) <= 0.0:
                 if not self._has_exited:
                     self._channel.send(messages.KILLED)
                 return
-            if not has_terminated and (self._must_terminate or self._has_exited):
-                has_terminated = True
-                self._signal_all(signal.SIGTERM)
-                self._signal_all(signal.SIGCONT)  # a stopped process could not handle it
+            if self._has_exited:
+                self._channel.send(messages.OUTLIVED)
+            if self._stop_signal:
+                left_s = min(left_s, self._advance_stop())
             if system_now_s() >= measure_at:
                 measure_at = system_now_s() + _CPU_INTERVAL_S
                 self._channel.send(messages.CPU, kernel.descendants_cpu_s())
@@ -108,10 +110,18 @@ class Supervisor:
                     self._signals.recv(4096)
             self._receive()
 
+    def _advance_stop(self) -> float:
+        """Send the stop's signals that are due, and return the time until the next ones."""
+        now = system_now_s()
+        if self._stop is None:
+            self._stop = StopOrder(self._group, self._stop_signal, now)
+            self._signal_all(signal.SIGCONT)  # a stopped process could not handle a signal
+        return self._stop.advance(now, self._kill_at, has_first_exited=self._has_exited) - now
+
     def _receive(self) -> None:
         received = self._channel.receive()
         self._kill_at = received.get(messages.KILL_AT, self._kill_at)
-        self._must_terminate |= messages.TERMINATE in received
+        self._stop_signal = int(received.get(messages.TERMINATE, self._stop_signal))
         self._timer_at = received.get(messages.TIMER_AT, self._timer_at)
         if (delay_s := self._timer_at - system_now_s()) > 0.0:
             self._timer.set(delay_s)

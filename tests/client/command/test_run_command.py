@@ -125,6 +125,44 @@ async def test_a_stop_waits_for_the_commands_own_clean_up(is_cancelled):
     assert not alive([supervisor, *pids])
 
 
+# Notes each SIGTERM, and ends some time after the first, or after its parent has asked in a file.
+CHILD = """
+trap 'echo signal >> log; touch asked' TERM
+echo $PPID $$ > pids
+for _ in $(seq 1000); do [ -e asked ] || sleep 0.1; done
+sleep 0.5; echo done >> log
+"""
+PARENT = """
+import pathlib, signal, subprocess, sys
+signal.signal(signal.SIGTERM, lambda *_: pathlib.Path(sys.argv[1]).touch())
+subprocess.run(["sh", "child"])
+"""
+
+
+@pytest.mark.parametrize(
+    ("script", "timeout_s", "signals"),
+    [
+        ("exec $PYTHON parent asked", 100, 0),  # like a Celery worker
+        ("$PYTHON parent asked; true", 100, 0),  # below a shell that dies
+        ("trap 'sleep 0.2; kill $!; wait' TERM; sh child & wait", 100, 1),
+        ("sh child; true", 100, 1),
+        ("trap true TERM; sh child; true", 8, 1),
+        ("trap wait TERM; sh child & wait", 8, 1),
+        ("exec $PYTHON parent ignored", 20, 1),
+    ],
+)
+async def test_a_child_is_signalled_only_if_its_parent_does_not_end_it(script, timeout_s, signals):
+    Path("child").write_text(CHILD)  # noqa: ASYNC240
+    Path("parent").write_text(PARENT)  # noqa: ASYNC240
+    environment = {**os.environ, "PYTHON": sys.executable}
+    task = start(held_shard()[0], script, stop_timeout_s=timeout_s, env=environment)
+    await started()
+    task.cancel()
+    await asyncio.wait([task])
+    assert task.cancelled()
+    assert words("log") == ["signal"] * signals + ["done"]
+
+
 @pytest.mark.parametrize("turns", range(1, 5))
 async def test_a_cancellation_during_the_start_leaves_no_process(turns):
     task = start(held_shard()[0], SLEEPS)
