@@ -81,6 +81,7 @@ class Activity:
         "_used_at",
         "finished_at",
         "has_only_refused",
+        "is_kept",
         "is_restarting",
         "is_wanted",
         "jobs_done",
@@ -118,8 +119,10 @@ class Activity:
         """The current run of the shard's task, if it has one."""
         self.is_restarting = False
         """Whether the shard's generator has failed, and no new one has reached its `yield`."""
+        self.is_kept: Callable[[], bool] = bool
+        """Whether a list of keys keeps the shard, however long it is idle."""
         self.was_unlisted = False
-        """Whether a `KeyList` has finished the shard. If that is refused, its task must go on."""
+        """Whether a list of keys finished the shard. If that is refused, its task must go on."""
         self.was_requested = False
         """Whether `Executor.owned` has ever returned the shard."""
 

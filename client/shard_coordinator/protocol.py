@@ -79,6 +79,15 @@ class Failures(Struct, frozen=True, omit_defaults=True):
     fence_epoch: int = 0  # the store's epoch, if the error is a `FencedOut`
 
 
+class KeyListReport(Struct, frozen=True, omit_defaults=True):
+    """How an executor's list of keys differs from the namespace's shards."""
+
+    digest: str
+    unlisted: list[str] = []  # existing shards that the list lacks
+    declined: list[str] = []  # own shards to move to an executor that lists them
+    updated: list[str] = []  # keys with a new version
+
+
 class Heartbeat(Struct, frozen=True, omit_defaults=True):
     """The request that renews a lease and reports the executor's shards."""
 
@@ -113,6 +122,7 @@ class Heartbeat(Struct, frozen=True, omit_defaults=True):
     warning: str = ""  # for operators, in every heartbeat while it holds
     notice: str = ""  # like `warning`, but `cluster check` does not fail for it
     job_ages: dict[str, float] = {}  # by key, the seconds that its oldest job has run
+    key_list: KeyListReport | UnsetType = UNSET
 
 
 class EpochRef(Struct, frozen=True):
@@ -182,7 +192,8 @@ class HeartbeatAnswer(Struct, frozen=True):
     accepts_failing: bool = False  # older nodes reject `failing`, `warning` and `fence_epoch`
     give_up: list[EpochRef] = []  # failing shards to stop, and then to acknowledge as `failed`
     accepts_store: bool = False  # older nodes reject the `store_*` fields of `Traffic`
-    accepts_notice: bool = False  # older nodes reject `notice` and `job_ages`
+    accepts_notice: bool = False  # older nodes reject `notice`, `job_ages` and `key_list`
+    listed_elsewhere: list[str] = []  # of `key_list.unlisted`
 
 
 class Assignment(Struct, frozen=True):

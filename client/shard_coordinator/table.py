@@ -1,9 +1,9 @@
 """The router's in-memory table. One thread applies updates, and any thread may look up owners."""
 
 import threading
-from collections.abc import Mapping
+from collections.abc import Container, Iterable, Mapping
 from dataclasses import dataclass
-from itertools import islice
+from itertools import filterfalse, islice
 from typing import Final
 
 from shard_coordinator._support.parsing.keys import Key, optional_key_text
@@ -78,6 +78,14 @@ class RoutingTable:
     def has_entry(self, key: str) -> bool:
         """Whether the updates so far give the shard an owner."""
         return key in self._owners
+
+    def unowned(self, keys: Iterable[str]) -> list[str]:
+        """Return the keys without an entry."""
+        return list(filterfalse(self._owners.__contains__, keys))
+
+    def owned_except(self, keys: Container[str]) -> set[str]:
+        """Return all other keys with an entry. Only for the thread that applies the updates."""
+        return set(filterfalse(keys.__contains__, self._owners))
 
     def add_looked_up(self, owner: Owner, cursor: Cursor) -> bool:
         """Use a lookup's result until an update has the shard. Return whether it was added."""

@@ -20,6 +20,7 @@ from coordinator.core.commands import (
     UpdateExecutor,
 )
 from coordinator.core.controller.controller import Controller
+from coordinator.core.controller.key_lists import listed_elsewhere
 from coordinator.core.controller.membership import arrival_floor, join_command
 from coordinator.core.model.policy import LeaseLoss
 from coordinator.core.model.types import ExecutorStatus
@@ -63,6 +64,7 @@ class HeartbeatResult(NamedTuple):
     report_interval_s: float
     release_timeout_s: float
     can_hand_off: bool
+    listed_elsewhere: list[str]
     is_cut_off: bool
     give_up: list[tuple[str, int]]
 
@@ -321,6 +323,7 @@ def _heartbeat_result(
         not_renewed=(*state.overdue_of(heartbeat.executor), *strays),
         idle_shard_ttl_s=policy.idle_shard_ttl_s,
         report_interval_s=soft.reports.interval_s(state, heartbeat.executor),
+        listed_elsewhere=listed_elsewhere(state, soft, heartbeat),
         release_timeout_s=policy.handoff.release_timeout_s,
         can_hand_off=heartbeat.profile.status is not ExecutorStatus.LEAVING
         or any(map(state.accepts, state.executors.values())),

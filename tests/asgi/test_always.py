@@ -12,7 +12,7 @@ import pytest
 
 from shard_coordinator import SqlStore
 from shard_coordinator.asgi import ShardMiddleware
-from shard_coordinator.executor import key_list
+from shard_coordinator.executor.key_lists import follower
 from tests.asgi.workers import WebWorkers
 from tests.client.cluster import NAMESPACE
 from tests.waiting import until
@@ -20,7 +20,7 @@ from tests.waiting import until
 
 @pytest.fixture(autouse=True)
 def frequent_reads(monkeypatch):
-    monkeypatch.setattr(key_list, "READ_EVERY_S", 0.2)
+    monkeypatch.setattr(follower, "READ_EVERY_S", 0.2)
 
 
 @pytest.mark.long

@@ -1,9 +1,13 @@
 """`shardctl run` as real processes, with real `celery beat` and the signals of a machine."""
 
+import asyncio
 import contextlib
 import os
+import shutil
 import signal
+import subprocess
 import sys
+from itertools import groupby
 from pathlib import Path
 
 import pytest
@@ -33,6 +37,31 @@ def note(**_):
     with open("ticks", "a") as ticks:
         ticks.write(f"{os.environ['REPLICA']} {os.environ['SHARD_EPOCH']}\\n")
 """
+# Each worker sends itself one job, which lasts until a second after the shutdown has begun.
+CELERY_WORKER = """
+import os, pathlib, time
+from celery import Celery, signals
+
+NAME = os.environ["REPLICA"]
+app = Celery(broker="memory://")
+stopping = pathlib.Path(NAME + ".stopping")
+
+def note(what):
+    with open("notes", "a") as notes:
+        notes.write(f"{NAME} {what}\\n")
+
+@app.task
+def job():
+    for _ in range(3000):
+        note("works")
+        time.sleep(0.1)
+        if stopping.exists():
+            time.sleep(1)
+            return note("done")
+
+signals.worker_ready.connect(lambda **_: job.delay(), weak=False)
+signals.worker_shutting_down.connect(lambda **_: stopping.touch(), weak=False)
+"""
 # Notes its start, and the end of a clean-up that takes some time.
 SERVICE = """
 trap 'sleep 0.3; echo "$SHARD_KEY stop" >> notes; exit' TERM
@@ -48,8 +77,8 @@ class Replicas:
     def __init__(self, processes, urls, operator):
         self.processes, self.urls, self.operator = processes, urls, operator
 
-    async def start(self, name, *arguments):
-        shardctl = [sys.executable, "-m", "shard_coordinator.cli.main"]
+    async def start(self, name, *arguments, under=()):
+        shardctl = [*under, sys.executable, "-m", "shard_coordinator.cli.main"]
         options = ["--endpoints", ",".join(self.urls), "run", "-n", NAMESPACE, "--name", name]
         return await self.processes.start(
             name, ["/usr/bin/env", f"REPLICA={name}", *shardctl, *options, *arguments]
@@ -123,6 +152,72 @@ async def test_celery_beat_runs_once_through_sigterm_sigkill_and_sigstop(replica
     assert len(set(ticks)) == len({epoch for epoch, _ in ticks}) >= 4
 
 
+async def test_a_celery_workers_job_survives_a_drain_and_an_exit_but_not_a_freeze(
+    replicas, tmp_path
+):
+    pytest.importorskip("celery")
+    (tmp_path / "shop.py").write_text(CELERY_WORKER)
+    worker = [sys.executable, "-m", "celery", "-A", "shop", "worker", "-c", "1"]
+    running = replicas.processes.running
+    for name in "abcd":
+        await replicas.start(name, "--shard", "acme", "--stop-timeout", "30", "--", *worker)
+        await until(lambda name=name: replicas.have_joined(name), PATIENCE_S)
+        if name == "b":
+            await replicas.operator.drain_executor(NAMESPACE, "a", reason="deploy")
+        elif name == "c":
+            running["b"].terminate()
+        elif name == "d":
+            running["c"].send_signal(signal.SIGSTOP)
+        await until(lambda name=name: lines("notes").count(f"{name} works") > 5, PATIENCE_S)
+    steps = [line for line, _ in groupby(lines("notes"))]
+    running["c"].kill()
+    assert steps == ["a works", "a done", "b works", "b done", "c works", "d works"]
+
+
+async def test_the_options_for_containers(replicas):
+    script = "trap 'echo quit >&2; kill $!' QUIT; sleep 300 & printf '1\\n2'; echo > notes; wait"
+    options = ["--host=node-7", "--prefix-output", "--stop-signal=sigquit", "--stop-timeout=2m"]
+    redirect = ["sh", "-c", 'exec "$@" > out', "sh"]
+    process = await replicas.start(
+        "a", "--shard=%s é", *options, "sh", "-c", script, under=redirect
+    )
+    await until(lambda: lines("notes"), PATIENCE_S)
+    assert (await replicas.operator.executor(NAMESPACE, "a")).host == "node-7"
+    process.send_signal(signal.SIGUSR1)
+    await until(lambda: "signal_ignored" in "".join(lines("a.log")), PATIENCE_S)
+    process.terminate()
+    assert await process.wait() == 0
+    assert lines("out") == ["%s é | 1", "%s é | 2"]
+    assert "%s é | quit" in lines("a.log")
+    assert "stop_timeout_s=120 killed_after_s=35" in "".join(lines("a.log"))
+
+
+async def test_as_pid_1_it_reaps_orphans_and_stops_cleanly(replicas):
+    unshare = ["unshare", "--pid", "--fork", "--kill-child", "--mount-proc"]
+    if not shutil.which("unshare") or await asyncio.to_thread(subprocess.call, [*unshare, "true"]):
+        pytest.skip("cannot create a PID namespace")
+    listing = ["--shards-from", "(true &); echo >> reads; echo x", "--shards-interval", "0.1"]
+    process = await replicas.start("a", *listing, "sh", "-c", SERVICE, under=unshare)
+    await until(lambda: lines("notes") and len(lines("reads")) > 20, PATIENCE_S)
+    _, init, *others = with_descendants(process.pid)
+    assert len(others) < 15
+    os.kill(init, signal.SIGTERM)
+    assert await process.wait() == 0
+    assert lines("notes") == ["x start", "x stop"]
+
+
+async def test_a_log_that_nobody_reads_stops_only_the_commands_that_write_to_it(replicas):
+    os.mkfifo("pipe")
+    redirect = ["sh", "-c", 'exec "$@" 1<>pipe 2>&1', "sh"]
+    script = '[ "$SHARD_KEY" = quiet ] || exec yes; echo "$SHARD_EPOCH" >> notes'
+    options = ["--shard", "quiet", "--shard", "loud", "--prefix-output"]
+    process = await replicas.start("a", *options, "sh", "-c", script, under=redirect)
+    await until(lambda: len(lines("notes")) > 7, PATIENCE_S)  # each restart is logged
+    assert len(set(lines("notes"))) == 1
+    process.terminate()
+    assert await process.wait() == 0
+
+
 @pytest.mark.parametrize("signum", [signal.SIGINT, signal.SIGHUP])
 async def test_a_terminals_signal_stops_all_commands_in_order(replicas, signum):
     keys = [f"tenant {number}" for number in range(20)]
@@ -167,20 +262,28 @@ async def test_a_refused_join_is_explained(replicas):
 async def test_only_the_listed_shard_runs_the_command(replicas):
     await replicas.operator.declare_shards(NAMESPACE, ["other"])
     await replicas.start("a", "--shard", "beat", "--", "sh", "-c", SERVICE)
-    await until(lambda: lines("notes") and "not in --shard" in "".join(lines("a.log")), PATIENCE_S)
+
+    async def is_only_shard():
+        return [view.key async for view in replicas.operator.shards(NAMESPACE)] == ["beat"]
+
+    await until(is_only_shard, PATIENCE_S)
+    await until(lambda: lines("notes"), PATIENCE_S)
     assert lines("notes") == ["beat start"]
 
 
-async def test_a_command_that_exits_is_restarted_and_shown_as_failing(replicas):
-    script = 'echo "$SHARD_KEY" >> notes; exit "$SHARD_KEY"'
-    await replicas.start("a", "--shard", "0", "--shard", "3", "--", "sh", "-c", script)
-    await until(lambda: min(map(lines("notes").count, "03")) >= 2, PATIENCE_S)
+async def test_an_exit_is_a_failure_only_with_an_error_or_a_daemon(replicas):
+    script = "echo $SHARD_KEY >> notes; case $SHARD_KEY in error) exit 3;; daemon) sleep 9 & esac"
+    await replicas.start(
+        "a", "--shard=clean", "--shard=error", "--shard=daemon", "sh", "-c", script
+    )
+    await until(lambda: lines("notes").count("clean") >= 4, PATIENCE_S)
 
-    async def are_errors_shown():
-        views = [await replicas.operator.shard(NAMESPACE, key) for key in "03"]
-        return all(f"status {view.key}" in str(view.last_error) for view in views)
+    async def error_of(key):
+        return (await replicas.operator.shard(NAMESPACE, key)).last_error
 
-    await until(are_errors_shown, PATIENCE_S)
+    assert "status 3" in str(await until(lambda: error_of("error"), PATIENCE_S))
+    assert "foreground" in str(await until(lambda: error_of("daemon"), PATIENCE_S))
+    assert not await error_of("clean")
     assert "Traceback" not in "".join(lines("a.log"))
 
 

@@ -8,7 +8,8 @@ from enum import EnumType
 from typing import Final
 
 from shard_coordinator._support.parsing.keys import Key, is_valid_key, key_text
-from shard_coordinator.executor.key_list import KeyList, KeySource
+from shard_coordinator.executor.key_lists.partial import PartialList
+from shard_coordinator.executor.key_lists.source import KeySource
 from shard_coordinator.router import Router
 from shard_coordinator.shard import Shard
 
@@ -27,7 +28,7 @@ class Always:
             source = list(source)
         self._constant: Final = () if callable(source) else _read_constant(source)
         self._source: Final = source if callable(source) else self._constant
-        self._followed: KeyList | None = None
+        self._followed: PartialList | None = None
         self.is_used: Final = callable(source) or bool(self._constant)
         if self.is_used and shard_count is not None:
             raise ValueError(
@@ -37,10 +38,13 @@ class Always:
     def __contains__(self, key: object) -> bool:
         return key in self._constant or (self._followed is not None and key in self._followed)
 
+    def keeps(self, key: str) -> bool:
+        """Whether the shard must not end for being idle."""
+        return key in self._constant or (self._followed is not None and self._followed.keeps(key))
+
     async def follow(self, router: Router, local_shards: Callable[[], Iterable[Shard]]) -> None:
-        """Create the listed shards, keep them from being idle, and end the removed ones."""
-        # Requests create shards too, so the list does not name all of them.
-        self._followed = KeyList(self._source, router, local_shards, is_complete=False)
+        """Create the listed shards, and end the removed ones."""
+        self._followed = PartialList(self._source, router, local_shards)
         await self._followed.run()
 
 

@@ -52,7 +52,7 @@ from shard_coordinator.asgi.sessions.sticky import Sticky
 from shard_coordinator.asgi.stored import StoredKeys
 from shard_coordinator.asgi.worker import Worker, WorkerSettings
 from shard_coordinator.executor.executor import CONCURRENT_CALLBACKS_MAX
-from shard_coordinator.executor.key_list import KeySource
+from shard_coordinator.executor.key_lists.source import KeySource
 from shard_coordinator.hashing import shard_for
 from shard_coordinator.load import LoadRecorder
 from shard_coordinator.stored import Stored

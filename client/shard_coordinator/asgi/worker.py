@@ -39,7 +39,7 @@ from shard_coordinator.asgi.servers.listeners import Listener, find_listeners
 from shard_coordinator.asgi.servers.signals import ExitSignals
 from shard_coordinator.asgi.sessions.placement import Sessions
 from shard_coordinator.executor.executor import Executor
-from shard_coordinator.executor.key_list import router_access
+from shard_coordinator.executor.key_lists.creation import router_access
 from shard_coordinator.lease import LeaseState
 from shard_coordinator.local_node import LocalTransport
 from shard_coordinator.router import Router
@@ -114,6 +114,7 @@ class Worker:
         self.executor: Executor | None = None  # the last one that joined
         self.switchboard: Switchboard | None = None  # of that executor
         self._listeners: list[Listener] | None = None
+        self._always: Always | None = None
         self._is_member = False
         self._is_worse_off = False  # than the other workers, while it has no lease
         self._ticks_without_lease = 0
@@ -236,9 +237,13 @@ class Worker:
             return continues and self.is_connected and self.router.is_ready and not self.is_leaving
 
         if always.is_used:
+            self._always = always
             self._spawn(always.follow(self.router, self.shards.running))
         if shard_count is not None:
             self._spawn(start_all(shard_count, self.router, needs_all))
+
+    def _is_kept(self, key: str) -> bool:
+        return self._always is not None and self._always.keeps(key)
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
         self._resources.push_async_callback(cancel_tasks, [asyncio.create_task(work)])
@@ -441,6 +446,7 @@ class Worker:
             traffic=self._traffic,
             **options,
         )
+        executor._components.runner.is_kept = self._is_kept  # noqa: SLF001 - part of the kit
         executor.shard(self.shards.run_shard)
         if header := self._settings.owner_header:
             self.shards.owner_header = header.lower().encode(), quote(self.name).encode()

@@ -21,7 +21,10 @@ from shard_coordinator._support.user_code.callbacks import cancel_tasks, is_asyn
 from shard_coordinator.activity import Activity
 from shard_coordinator.connection import Access, Connection
 from shard_coordinator.executor.components import LoadSources, build_components
-from shard_coordinator.executor.key_list import KeyList, KeySource, router_access
+from shard_coordinator.executor.key_lists.complete import CompleteList
+from shard_coordinator.executor.key_lists.creation import router_access
+from shard_coordinator.executor.key_lists.follower import READ_EVERY_S
+from shard_coordinator.executor.key_lists.source import KeySource
 from shard_coordinator.executor.session.name_lock import MachineLock, NameLock
 from shard_coordinator.executor.session.process_monitor import BacklogCallback
 from shard_coordinator.executor.session.profile import ExecutorProfile
@@ -77,9 +80,11 @@ class Executor:
         endpoints: The nodes' addresses, as a list or comma-separated. See `Access` for the default.
         namespace: The namespace to join.
         name: Identifies the executor across restarts. Only one live process may use it.
-        keys: The keys of all shards of an open namespace, or a function that returns them or rows
-            with one column. It is called every 3 s. New keys get a shard, and other shards end. An
-            error changes nothing, and neither does the removal of most keys.
+        keys: The keys that this executor may run in an open namespace, or a function that returns
+            them, or rows of a key and a version. New keys get a shard, a new version restarts it,
+            and shards that no executor lists end. An error changes nothing, and neither does the
+            removal of most keys.
+        keys_interval_s: The time between the calls of `keys`.
         router_token_file: With `keys`, a token with the router role, which may create shards.
             Without `endpoints`, it defaults to `SHARDCTL_ROUTER_TOKEN_FILE`.
         on_start: Starts a shard. If it raises it must clean up, because no `on_stop` follows.
@@ -134,6 +139,7 @@ class Executor:
         namespace: str,
         name: str,
         keys: KeySource | None = None,
+        keys_interval_s: float = READ_EVERY_S,
         router_token_file: str | os.PathLike[str] | None = None,
         on_start: ShardCallback | None = None,
         on_stop: ShardCallback | None = None,
@@ -210,13 +216,13 @@ class Executor:
             on_lease_state=self._notify_lease_state,
             on_error=self._fail,
         )
-        self._key_list: KeyList | None = None
+        self._key_list: CompleteList | None = None
         if keys is not None:
             access = router_access(access, router_token_file, reads_environment=endpoints is None)
             self._router = Router(
                 endpoints, namespace=namespace, transport=transport, rng=rng, clock=clock, **access
             )
-            self._key_list = self._create_key_list(keys)
+            self._key_list = CompleteList(keys, self._router, keys_interval_s, self._components)
         self._on_lease: Final = _require_sync(on_lease)
         self._tasks: list[asyncio.Task[None]] = []
         self._has_failed, self._has_left = asyncio.Event(), asyncio.Event()
@@ -227,11 +233,6 @@ class Executor:
             timeout_s=leave_timeout_s,
             has_failed=self._has_failed,
         )
-
-    def _create_key_list(self, keys: KeySource) -> KeyList:
-        key_list = KeyList(keys, self._router, self._components.runner.granted, is_complete=True)
-        self._components.heartbeats.warning = lambda: key_list.problem
-        return key_list
 
     @property
     def name(self) -> str:
@@ -348,7 +349,7 @@ class Executor:
         self._is_entered = True
         return self
 
-    async def _follow_keys(self, key_list: KeyList) -> None:
+    async def _follow_keys(self, key_list: CompleteList) -> None:
         async with self._router:
             await key_list.run()
 

@@ -182,7 +182,7 @@ class Memory:
         # Without a lease, the coordinator could not retire the shard, which would stay closed.
         if owner.shard.activity.idle_s < _LINGER_S or not owner.shard.lease_left_s:
             self.end_if_empty(owner, _LINGER_S)
-        elif not owner.entries:
+        elif not owner.entries and not owner.shard.activity.is_kept():
             owner.shard.finish()
 
 

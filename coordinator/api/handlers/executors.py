@@ -8,7 +8,7 @@ from typing import Any, Final, cast
 
 from aiohttp import web
 from msgspec import UNSET, Raw
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from coordinator.api.auth.permissions import Caller
 from coordinator.api.dispatch.context import AppContext, BaseContext, RequestContext
@@ -43,7 +43,13 @@ from coordinator.core.rules.retirement import is_kept
 from coordinator.core.state.assignments import release_cause
 from coordinator.core.state.namespace import ExecutorView, NamespaceState
 from coordinator.core.tracking.failures.last_errors import ERROR_CHARS_MAX, one_line
-from coordinator.core.tracking.heartbeat import ERROR_CAUSES, Heartbeat, Traffic, Work
+from coordinator.core.tracking.heartbeat import (
+    ERROR_CAUSES,
+    Heartbeat,
+    KeyListReport,
+    Traffic,
+    Work,
+)
 from coordinator.core.tracking.loads.tracker import ProcessSignals
 from coordinator.leader.heartbeats import ConfirmedTerm, HeartbeatResult
 from coordinator.store.watches import DELTA
@@ -172,6 +178,7 @@ def _authorized_heartbeat(ctx: BaseContext, body: HeartbeatRequest) -> Heartbeat
         notice=body.notice and one_line(body.notice, ERROR_CHARS_MAX),
         job_ages=body.job_ages,
         memory=body.memory,
+        key_list=None if body.key_list is None else KeyListReport(**asdict(body.key_list)),
         declares_capacity=body.capacity is not UNSET,
         process=_signals(body),
         predecessor_dead=body.predecessor_dead,
@@ -224,6 +231,7 @@ def _heartbeat_response(app: AppContext, result: HeartbeatResult) -> HeartbeatRe
         report_interval_s=result.report_interval_s,
         release_timeout_s=result.release_timeout_s,
         can_hand_off=UNSET if result.can_hand_off else False,
+        listed_elsewhere=result.listed_elsewhere or UNSET,
         is_cut_off=result.is_cut_off or UNSET,
         give_up=[*starmap(ClaimRecord, result.give_up)] if result.give_up else UNSET,
     )

@@ -14,6 +14,7 @@ Measurement = Annotated[float, Meta(ge=0, le=1_000_000_000_000)]
 Epoch = Annotated[int, Meta(ge=0, le=EPOCH_MAX)]
 Count = Annotated[int, Meta(ge=0, le=EPOCH_MAX)]
 ShardKey = Annotated[str, Meta(min_length=1, max_length=256)]
+ReportedKeys = Annotated[tuple[ShardKey, ...], Meta(max_length=16_384)]
 Capacity = Annotated[float, Meta(gt=0, le=1_000_000_000_000)]
 HostName = Annotated[str, Meta(pattern=r"^([A-Za-z0-9][A-Za-z0-9._:@-]{0,127})?$(?!\n)")]
 ShortText = Annotated[str, Meta(pattern=r"^[^\x00-\x1f\x7f-\x9f]{0,256}$(?!\n)")]
@@ -76,6 +77,18 @@ class TrafficReport(Struct, frozen=True, forbid_unknown_fields=True):
     store_failing_s: Measurement | None = None
     """For how many seconds it has been unable to use its store; null if it can."""
     store_error: str = ""  #: The store's last error. The first 256 characters are kept.
+
+
+class KeyListRecord(Struct, frozen=True, forbid_unknown_fields=True):
+    """How an executor's list of keys differs from the namespace's shards."""
+
+    digest: ShortText  #: Equal for executors that list the same keys, and only for those.
+    unlisted: ReportedKeys = ()
+    """Existing shards that the list lacks. The leader adds up the reports for one digest, and keeps
+    these shards off its executors while another executor lists them."""
+    declined: ReportedKeys = ()  #: Own unlisted shards, to move to an executor that lists them.
+    updated: ReportedKeys = ()
+    """Keys whose settings have changed. Their backoff or automatic park ends."""
 
 
 class HeartbeatRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -144,6 +157,8 @@ class HeartbeatRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     job_ages: Annotated[dict[str, Measurement], Meta(max_length=100)] = {}
     """By key, the seconds that the shard's oldest job has run, for the 100 oldest. It needs
     `accepts_notice`, does not depend on `shards`, and is empty if omitted."""
+    key_list: KeyListRecord | None = None
+    """In every heartbeat of an executor that runs only certain keys. It needs `accepts_notice`."""
     last_held: dict[ShardKey, Epoch] = {}  #: Epochs of shards stopped because the lease expired.
     lease_ttl_s: LeaseSeconds | None = None
     """The value from the last response. A cluster that lost its state waits this long before it
@@ -185,7 +200,9 @@ class HeartbeatResponse(Struct, frozen=True, kw_only=True):
     """Failing shards to try elsewhere. Stop each, and then acknowledge it as `failed`."""
     accepts_store: bool = False  #: `traffic` may include `store_*`. Older nodes omit this.
     accepts_notice: bool = False
-    """Heartbeats may include `notice` and `job_ages`. Older nodes omit this."""
+    """Heartbeats may include `notice`, `job_ages` and `key_list`. Older nodes omit this."""
+    listed_elsewhere: list[str] | UnsetType = UNSET
+    """The keys in `key_list.unlisted` that another executor may list. Do not end these."""
     is_cut_off: bool | UnsetType = UNSET
     """True if the executor's shards move away, because it and other executors cannot reach each
     other, or because it cannot use its store while they can. It should then fail its readiness

@@ -47,6 +47,7 @@ from coordinator.core.controller.repacking import plan_repacking
 from coordinator.core.controller.required_moves import (
     hold_until,
     plan_assignments,
+    plan_declined_moves,
     plan_limit_moves,
     plan_required_moves,
 )
@@ -171,6 +172,7 @@ class Controller:
             or plan_assignments(namespace, soft, now, at_ms)
             or plan_last_resort(namespace, soft, now, at_ms)
             or plan_required_moves(namespace, soft, now, at_ms)
+            or plan_declined_moves(namespace, soft, now, at_ms)
             or plan_limit_moves(namespace, soft, now, at_ms)
             or plan_memory_reset(namespace, soft, now)
             or plan_repacking(namespace, soft, now, at_ms)

@@ -75,7 +75,9 @@ def plan_deadlines(
 def _withdraw(namespace: NamespaceState, soft: SoftState, now: float) -> list[HandoffId]:
     """Choose the waiting moves to withdraw, and keep balancing from repeating them at once."""
     soft.work.expire_withdrawals(now)
+    unlisted = soft.key_lists.bans()  # such a shard cannot stay with its owner
     moves = soft.work.moves_with_work(namespace)
+    moves = [shard for shard in moves if shard.executor not in unlisted.get(shard.key, ())]
     cut_off = {name for name in soft.cut_offs.workers if gives_up_busy_shards(soft, name)}
     shards = [shard for shard in moves if should_withdraw(namespace, shard, cut_off)]
     for shard in shards:

@@ -41,6 +41,8 @@ class Fleet:
     """Whether declared capacities limit the preferences that `newest` and `fill_limits` express."""
     room: Room | None = None
     """The pools and ceilings, if there are any. Valid until the next commit."""
+    unlisted: Mapping[str, frozenset[str]] = field(default_factory=dict)
+    """By key, the executors whose lists of keys lack it."""
 
     @cached_property
     def open_executors(self) -> dict[str, PlanExecutor]:
@@ -52,11 +54,15 @@ class Fleet:
         return {name: float(n) for name, n in self.counts.items()} if by_count else self.loads
 
     def allows(self, key: str, executor: str) -> bool:
-        """Whether pools and ceilings allow the shard on the executor."""
+        """Whether pools, ceilings and the executor's list of keys allow the shard on it."""
+        if executor in self.unlisted.get(key, ()):
+            return False
         return self.room is None or not self.room.obstacle(key, executor)
 
     def admit(self, key: str, executor: str) -> bool:
         """Like `allows`, and count an allowed shard toward the executor's ceilings."""
+        if executor in self.unlisted.get(key, ()):
+            return False
         return self.room is None or self.room.admit(key, executor)
 
     def groups(
@@ -108,6 +114,7 @@ def build_fleet(namespace: NamespaceState, soft: SoftState, now: float) -> Fleet
         is_by_count=namespace.info.policy.balancer.by is BalanceBy.COUNT,
         caps_preferences=bool(newest or ramps) and has_known_capacities(namespace, soft),
         room=current_room(namespace),
+        unlisted=soft.key_lists.bans(),
     )
 
 
@@ -161,19 +168,23 @@ def load_distribution(fleet: Fleet) -> LoadDistribution:
 
 
 def to_plan_shards(fleet: Fleet, soft: SoftState, shards: Iterable[Shard]) -> list[PlanShard]:
-    """Convert shards for placement, excluding executors on which they recently failed to start."""
+    """Convert shards for placement, excluding executors that failed on them or lack them."""
     return [
         PlanShard(
             shard.key,
             0.0 if fleet.is_by_count else soft.load_of(shard, fleet.mean),
-            banned=soft.failures.bans(
-                shard.key, eligible_among(fleet.room, shard.key, fleet.open_executors)
-            )
-            if shard.key in soft.failures
-            else frozenset(),
+            banned=_bans(fleet, soft, shard.key),
         )
         for shard in shards
     ]
+
+
+def _bans(fleet: Fleet, soft: SoftState, key: str) -> frozenset[str]:
+    unlisted = fleet.unlisted.get(key, frozenset())
+    if key not in soft.failures:
+        return unlisted
+    eligible = eligible_among(fleet.room, key, fleet.open_executors.keys() - unlisted)
+    return unlisted | soft.failures.bans(key, eligible)
 
 
 def is_by_count(policy: Policy, *, has_load: bool) -> bool:

@@ -59,6 +59,7 @@ def choose_executors(
         special: list[Shard] = []
         for shard in shards:
             is_plain = shard.marks is UNMARKED and not (shard.previous and shard.imported_owner)
+            is_plain = is_plain and shard.key not in fleet.unlisted
             (plain if is_plain else special).append(shard)
         first = choose_executors(soft, fleet, special) if special else []
         return first + place_bundles(soft, fleet, plain, size)

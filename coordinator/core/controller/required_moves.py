@@ -191,6 +191,27 @@ def plan_limit_moves(
     return commands
 
 
+def plan_declined_moves(
+    namespace: NamespaceState, soft: SoftState, now: float, at_ms: int
+) -> list[Command]:
+    """Handoffs of shards whose owner does not list them, to executors that do."""
+    pending = [
+        (namespace.shards[key], Cause.LIMIT)
+        for name, keys in sorted(soft.key_lists.declined.items())
+        for key in dict.fromkeys(keys)
+        if key in namespace.owned(name)
+        and key not in namespace.in_flight
+        and name in soft.key_lists.bans().get(key, ())
+    ]
+    if not pending:
+        return []
+    # Pending starts do not count, because these shards' own starts never complete.
+    active = active_handoffs(namespace, soft, *REQUIRED_CAUSES)
+    count = max(0, namespace.info.policy.drain_in_flight - active)
+    fleet = build_fleet(namespace, soft, now)
+    return _start_handoffs(namespace, soft, fleet, pending, count=count, at_ms=at_ms)
+
+
 def _start_handoffs(
     namespace: NamespaceState,
     soft: SoftState,
@@ -209,7 +230,7 @@ def _start_handoffs(
         return turns.get(shard.key, inf), shard.pin not in fleet.open_executors, -load, shard.key
 
     # Plan only the moves that start now. Under limits, the first shards may fit nowhere.
-    if fleet.room is None and len(pending) > count:
+    if fleet.room is None and not fleet.unlisted and len(pending) > count:
         pending = nsmallest(count, pending, key=order)
     causes = {shard.key: cause for shard, cause in pending}
     placements = choose_executors(soft, fleet, [shard for shard, _ in pending])
@@ -252,6 +273,8 @@ def _start(
         reason = (
             f"it was cut off from {soft.cut_offs.cause(source)}" if drain is None else drain.reason
         )
+    elif source in soft.key_lists.bans().get(shard.key, ()):
+        reason = f"{source} does not list it"
     note = messages.describe_required_move(cause, source, target, reason)
     return HandoffStart(shard.key, shard.epoch, target, cause, note=note)
 

@@ -57,6 +57,18 @@ class ReportedFailures(Protocol):
         ...
 
 
+class KeyListReport(NamedTuple):
+    """How an executor's list of keys differs from the shards."""
+
+    digest: str
+    unlisted: Sequence[str] = ()
+    """Some of the existing shards that the list lacks."""
+    declined: Sequence[str] = ()
+    """Unlisted shards that the executor wants to hand over."""
+    updated: Sequence[str] = ()
+    """Listed keys whose version has changed."""
+
+
 @dataclass(frozen=True, slots=True)
 class Work:
     """Running work that a move or a drain waits for."""
@@ -139,6 +151,7 @@ class Heartbeat:
     """By key, the seconds that the shard's oldest job has run."""
     memory: Mapping[str, int] | None = None
     """The memory of the shards that report it, by key."""
+    key_list: KeyListReport | None = None
     declares_capacity: bool = False
     """Whether the heartbeat named `capacity`; otherwise the profile holds the default."""
     process: ProcessSignals | None = None

@@ -74,6 +74,7 @@ def record_heartbeat(namespace: NamespaceState, soft: SoftState, heartbeat: Hear
     soft.reports.record(namespace, heartbeat)
     soft.work.record(namespace, heartbeat)
     soft.traffic.record(namespace, heartbeat)
+    soft.key_lists.record(namespace, heartbeat)
     soft.stats.interrupted_total += heartbeat.interrupted
     if heartbeat.memory:
         soft.limits.record_memory(namespace, heartbeat.executor, heartbeat.memory)

@@ -25,6 +25,7 @@ from coordinator.core.tracking.failures.parks import ParkRetries
 from coordinator.core.tracking.failures.start_failures import StartFailureTracker
 from coordinator.core.tracking.failures.tasks import TaskFailureTracker
 from coordinator.core.tracking.handoffs import HandoffTracker
+from coordinator.core.tracking.key_lists import KeyLists
 from coordinator.core.tracking.leases import LeaseTracker
 from coordinator.core.tracking.limits import LimitTracker
 from coordinator.core.tracking.loads.checkpoint import LoadCheckpointer
@@ -93,6 +94,7 @@ class SoftState:
         self.cut_offs = CutOffTracker(namespace, now)
 
         self.limits = LimitTracker()
+        self.key_lists = KeyLists()
         self.handoffs = HandoffTracker()
         self.work = WorkTracker()
         self.starts = PendingStarts()
@@ -162,6 +164,7 @@ class SoftState:
         if executor not in self.leases:
             self.forget_reports(executor)
             self.work.forget(executor)
+            self.key_lists.forget(executor)
             self.traffic.forget(executor)
 
     def forget_reports(self, executor: str) -> None:

@@ -17,6 +17,9 @@ from tests.client.cli_run import run_shardctl
         (["-n", "jobs", "--label", "gpu", "true"], "NAME=VALUE"),
         (["-n", "jobs", "--capacity", "0", "true"], "--capacity"),
         (["-n", "jobs", "--lock-dir", "/run/jobs", "true"], "needs a --name"),
+        (["-n", "jobs", "--stop-signal", "GENTLE", "true"], "not a signal such as TERM"),
+        (["-n", "jobs", "--stop-timeout", "0", "true"], "--stop-timeout"),
+        (["-n", "jobs", "--shard", "a", "--shards-interval", "0", "true"], "0"),
         # The command's own options are not those of shardctl, even without `--`.
         (["-n", "jobs", "no-such-program", "--key", "k", "-o", "x", "--profile"], "cannot run"),
     ],

@@ -21,7 +21,7 @@ from unittest.mock import patch
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.failures import tasks as task_tracking
 from shard_coordinator import Executor, Shard
-from shard_coordinator.executor import key_list
+from shard_coordinator.executor.key_lists import complete, follower
 from shard_coordinator.executor.shards import failures, slow_starts
 from tests.sim.faults import Event
 from tests.sim.system import rules
@@ -50,7 +50,8 @@ SHORT_WAITS: Final = {
     task_tracking: {"FAILING_MIN_S": 2.0, "RECOVERED_S": 1.0},
     failures: {"FIRST_DELAY_S": 0.2, "DELAY_MAX_S": 0.8, "RECOVERED_S": 4.0},
     slow_starts: {"SLOW_START_S": 1.0},
-    key_list: {"READ_EVERY_S": 0.5, "READ_TIMEOUT_S": 2.0, "_FINISH_AGAIN_S": 2.0},
+    follower: {"READ_TIMEOUT_S": 2.0, "FINISH_AGAIN_S": 2.0},
+    complete: {"MOVE_TIMEOUT_S": 4.0},
 }
 
 
@@ -208,7 +209,8 @@ class TaskScenario(Scenario):
         programs = {}
         for name, plain in super()._make_executors().items():
             program = program_type(self.context, plain.machine, name, plain._shard_loads)
-            program.tenants, program.options = self.tenants, {"keys": self.tenants.read}
+            program.tenants = self.tenants
+            program.options = {"keys": self.tenants.read, "keys_interval_s": 0.5}
             programs[name] = program
         return programs
 

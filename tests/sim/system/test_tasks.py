@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 
 from coordinator.core.model.events import EventKind
-from shard_coordinator.executor import key_list
+from shard_coordinator.executor.key_lists import holds
 from shard_coordinator.executor.shards import restarts, slow_starts
 from tests.sim.faults import Event
 from tests.sim.system.scripted import BASE_CONFIG, logged_event_kinds
@@ -67,7 +67,7 @@ async def _never(*_):
     ("kind", "bug", "violation"),
     [
         ("fail_database", (restarts.Supervisor, "_start_again", _never), "runs as None"),
-        ("empty_list", (key_list, "is_mass_removal", lambda *_, **__: False), "is in the table"),
+        ("empty_list", (holds, "is_mass_removal", lambda *_, **__: False), "is in the table"),
     ],
     ids=["no restart", "no hold of a mass removal"],
 )

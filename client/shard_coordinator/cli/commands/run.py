@@ -7,31 +7,41 @@ import os
 import shutil
 import signal
 import socket
-import subprocess
-from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
 import click
 
+from shard_coordinator._support.log_writer import NonBlockingHandler
 from shard_coordinator._support.parsing.keys import is_valid_key
 from shard_coordinator.cli import errors as cli_errors
-from shard_coordinator.cli.session import Settings, credentials, print_status
+from shard_coordinator.cli.session import Settings, credentials
 from shard_coordinator.cli.times import DURATION
-from shard_coordinator.command.runner import STOP_TIMEOUT_S, run_command
+from shard_coordinator.command.init_process import continue_in_child
+from shard_coordinator.command.listing import ListingCommand
+from shard_coordinator.command.runner import STOP_TIMEOUT_S, StopOptions
+from shard_coordinator.command.service import Service
 from shard_coordinator.errors import ShardCoordinatorError
 from shard_coordinator.executor.executor import LEAVE_TIMEOUT_S, Executor
-from shard_coordinator.executor.key_list import KeySource
-from shard_coordinator.shard import Shard
+from shard_coordinator.executor.key_lists.follower import READ_EVERY_S
+from shard_coordinator.executor.key_lists.source import KeySource
 
 _log: Final = logging.getLogger("client.command")
 
 # A stop only waits for its command, so all of them can wait at the same time.
 _CONCURRENT_STOPS_MAX: Final = 4096
 _LEAVE_MARGIN_S: Final = 5.0  # for the handoffs before the stops, and the reports after them
-# Each command takes two files here. Commands inherit the limit, and some close every possible file.
+# A command takes up to six files here. Commands inherit the limit, and some close every file.
 _OPEN_FILES_WANTED: Final = 16_384
 _CPU_LIMIT: Final = Path("/sys/fs/cgroup/cpu.max")
+
+
+def _parse_signal(_context: click.Context, _option: click.Parameter, text: str) -> signal.Signals:
+    name = text.strip().upper().removeprefix("SIG")
+    try:
+        return signal.Signals(int(name)) if name.isdigit() else signal.Signals[f"SIG{name}"]
+    except (KeyError, ValueError):
+        raise click.BadParameter(f"{text!r} is not a signal such as TERM, INT or QUIT") from None
 
 
 @click.command(context_settings={"allow_interspersed_args": False})
@@ -46,7 +56,16 @@ _CPU_LIMIT: Final = Path("/sys/fs/cgroup/cpu.max")
 @click.option(
     "--shards-from",
     metavar="SHELL_COMMAND",
-    help="A command that prints all keys, one per line. It is run every few seconds.",
+    help="A command that prints all keys, one per line. After a tab, a line may have a version,"
+    " whose change restarts the key's command.",
+)
+@click.option(
+    "--shards-interval",
+    "keys_interval_s",
+    type=DURATION,
+    default=READ_EVERY_S,
+    show_default=True,
+    help="Time between the runs of --shards-from.",
 )
 @click.option(
     "--router-token-file",
@@ -55,6 +74,7 @@ _CPU_LIMIT: Final = Path("/sys/fs/cgroup/cpu.max")
     help="A router's token, which may create the listed shards. [SHARDCTL_ROUTER_TOKEN_FILE]",
 )
 @click.option("--name", help="The executor's name.  [default: HOST-PID]")
+@click.option("--host", help="The machine's name, for drains.  [default: the hostname]")
 @click.option("--address", default="", help="The address that routers get for its shards.")
 @click.option("--zone", default="", help="The executor's zone.")
 @click.option("--label", "labels", metavar="NAME=VALUE", multiple=True, help="A label, for pools.")
@@ -65,12 +85,21 @@ _CPU_LIMIT: Final = Path("/sys/fs/cgroup/cpu.max")
     help="The CPU that the commands may use together.  [default: the available cores]",
 )
 @click.option("--max-shards", type=click.IntRange(min=1), help="The most commands to run here.")
+@click.option("--prefix-output", is_flag=True, help="Put the key before each line of output.")
+@click.option(
+    "--stop-signal",
+    metavar="SIGNAL",
+    default="TERM",
+    show_default=True,
+    callback=_parse_signal,
+    help="The signal that asks the command to stop, such as QUIT for nginx.",
+)
 @click.option(
     "--stop-timeout",
     type=DURATION,
     default=STOP_TIMEOUT_S,
     show_default=True,
-    help="Time between SIGTERM and SIGKILL, unless the lease ends earlier.",
+    help="Time between that signal and SIGKILL, unless the lease ends earlier.",
 )
 @click.option(
     "--lock-dir",
@@ -91,6 +120,8 @@ def run(
     name: str | None,
     labels: tuple[str, ...],
     capacity: float | None,
+    prefix_output: bool,
+    stop_signal: signal.Signals,
     stop_timeout: float,
     **options: Any,
 ) -> None:
@@ -114,11 +145,19 @@ def run(
         raise click.UsageError(f"cannot run {command[0]!r}: {advice}")
     if options["lock_dir"] is not None and name is None:
         raise click.UsageError("--lock-dir needs a --name that stays the same across restarts")
+    if stop_timeout <= 0:
+        raise click.UsageError("--stop-timeout must be more than 0 seconds")
+    name = name or f"{socket.gethostname().partition('.')[0][:50]}-{os.getpid()}"
+    service = Service(list(command), StopOptions(stop_signal, stop_timeout), prefix_output)
+    if os.getpid() == 1:
+        continue_in_child()
+    handler = NonBlockingHandler()
+    handler.setFormatter(_OneLineFormatter())
     try:
         executor = Executor(
             settings.endpoints,
             namespace=namespace,
-            name=name or f"{socket.gethostname().partition('.')[0][:50]}-{os.getpid()}",
+            name=name,
             keys=_key_source(shards, shards_from),
             labels=_parse_labels(labels),
             capacity=capacity or _available_cores(),
@@ -132,67 +171,59 @@ def run(
                 key=settings.key,
             ),
         )
-        executor.task(
-            partial(_run_shard, command=command, listed=shards, stop_timeout_s=stop_timeout)
-        )
-        _start_logging()
+        executor.task(service)
+        logging.basicConfig(level=logging.INFO, handlers=[handler])
         _raise_open_file_limit()
-        asyncio.run(_serve(executor))
+        asyncio.run(_serve(executor, service))
     except ShardCoordinatorError as error:
-        print_status(cli_errors.format_error(context.command_path, error))
+        message = cli_errors.printable(cli_errors.format_error(context.command_path, error))
+        handler.writer.write(message + "\n")
+        handler.flush()
         context.exit(cli_errors.exit_code(error))
     except (OSError, ValueError) as error:  # such as an unusable --lock-dir
         raise click.UsageError(str(error)) from None
 
 
-async def _serve(executor: Executor) -> None:
+async def _serve(executor: Executor, service: Service) -> None:
     signals = [signal.SIGTERM, signal.SIGINT]
-    if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # as under nohup
-        signals.append(signal.SIGHUP)
+    signals += [
+        signum
+        for signum in (signal.SIGHUP, signal.SIGQUIT)
+        if signal.getsignal(signum) is not signal.SIG_IGN  # as under nohup
+    ]
+    # Passing these on would kill each command that has no handler.
+    for signum in (signal.SIGUSR1, signal.SIGUSR2):
+        asyncio.get_running_loop().add_signal_handler(
+            signum, _log.warning, "signal_ignored signal=%s", signum.name
+        )
     async with executor:
         _log.info("executor_joined executor=%s", executor.name)
+        _check_stop_timeout(executor, service.stop.timeout_s)
         await executor.run_until_signalled(signals)
+        service.is_leaving = True
 
 
-async def _run_shard(
-    shard: Shard, *, command: tuple[str, ...], listed: tuple[str, ...], stop_timeout_s: float
-) -> None:
-    if listed and shard.key not in listed:  # it would be a second copy of a single scheduler
-        raise LookupError("this key is not in --shard; give each command a namespace of its own")
-    _log.info("command_starts shard=%r epoch=%d", shard.key, shard.epoch)
-    try:
-        await run_command(shard, command, stop_timeout_s=stop_timeout_s)
-    finally:
-        _log.info("command_ended shard=%r", shard.key)
-    raise ChildProcessError("the command exited with status 0; it must stay in the foreground")
+def _check_stop_timeout(executor: Executor, stop_timeout_s: float) -> None:
+    runner = executor._components.runner  # noqa: SLF001 - part of the kit
+    release_timeout_s = runner.stops.release_timeout_s
+    if stop_timeout_s > release_timeout_s:
+        _log.warning(
+            "stop_timeout_too_long stop_timeout_s=%g killed_after_s=%g hint=%s",
+            stop_timeout_s,
+            min(stop_timeout_s, release_timeout_s + runner.lease.ttl_s),
+            "raise the policy's handoff.release_timeout_s to at least --stop-timeout",
+        )
 
 
 def _key_source(shards: tuple[str, ...], shell_command: str | None) -> KeySource | None:
     if shards and shell_command is not None:
         raise click.UsageError("pass either --shard or --shards-from, not both")
     if shell_command is not None:
-        return partial(_read_keys, shell_command)
+        return ListingCommand(shell_command)
     for key in shards:
         if not is_valid_key(key):
             raise click.UsageError(f"--shard takes 1 to 256 bytes of printable text, not {key!r}")
     return shards or None
-
-
-async def _read_keys(shell_command: str) -> list[str]:
-    process = await asyncio.create_subprocess_shell(
-        shell_command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, start_new_session=True
-    )
-    try:
-        output, _ = await process.communicate()
-    except asyncio.CancelledError:
-        with contextlib.suppress(OSError):
-            os.killpg(process.pid, signal.SIGKILL)
-        await process.wait()
-        raise
-    if process.returncode:  # without the command's text, which may contain a password
-        raise ChildProcessError(f"--shards-from exited with status {process.returncode}")
-    lines = (line.strip() for line in output.decode("utf-8-sig").split("\n"))
-    return [line for line in lines if line]
 
 
 def _parse_labels(labels: tuple[str, ...]) -> dict[str, str]:
@@ -233,9 +264,3 @@ class _OneLineFormatter(logging.Formatter):
         if record.exc_info:
             line += f" error={record.exc_info[1]}"
         return cli_errors.printable(line)
-
-
-def _start_logging() -> None:
-    handler = logging.StreamHandler()
-    handler.setFormatter(_OneLineFormatter())
-    logging.basicConfig(level=logging.INFO, handlers=[handler])

@@ -21,7 +21,7 @@ from shard_coordinator.executor.session.sampling import LoadSampler
 from shard_coordinator.executor.shards.local_shard import ERROR_TEXT_MAX
 from shard_coordinator.executor.shards.runner import ShardRunner
 from shard_coordinator.executor.shards.stop_queue import RELEASE_TIMEOUT_S
-from shard_coordinator.protocol import Cursor, Heartbeat, HeartbeatAnswer
+from shard_coordinator.protocol import Cursor, Heartbeat, HeartbeatAnswer, KeyListReport
 from shard_coordinator.traffic import Traffic, bounded, without_store
 
 _log: Final = logging.getLogger("client.heartbeats")
@@ -70,6 +70,8 @@ class HeartbeatSender:
         self.can_hand_off = True  # false once the coordinator says that nobody takes the shards
         self.reports_stops = False  # whether the last response advertised support
         self.warning: Callable[[], str] = str  # returns a problem that operators should see
+        self.key_list: Callable[[], KeyListReport | None] = lambda: None
+        self.on_key_list_response: Callable[[KeyListReport, list[str]], None] = lambda *_: None
         self.interval_s = _INTERVAL_S
         self.last_error: errors.ShardCoordinatorError | None = None
         self._profile: Final = profile
@@ -93,6 +95,7 @@ class HeartbeatSender:
         self._sends_traffic = False  # likewise
         self.reports_failures = False  # likewise
         self._sends_store = False  # likewise
+        self._sends_notice = False  # likewise
         self._is_joining = True
         self._is_leaving = False
         self._back_within_s: float | UnsetType = UNSET
@@ -164,6 +167,9 @@ class HeartbeatSender:
         # Count from before sending, so that the lease ends here before it ends on the coordinator.
         sent_at = self._clock()
         heartbeat = self._build_heartbeat(sent_at)
+        key_list = self.key_list()
+        if key_list is not None and self._sends_notice:
+            heartbeat = replace(heartbeat, key_list=key_list)
         report = Report.of(heartbeat)
         has_report = self._reports.is_due(report, sent_at, self.interval_s)
         if not has_report:
@@ -204,6 +210,9 @@ class HeartbeatSender:
             sent_at, renewal.lease_ttl_s, self.interval_s, cursor, renewal.not_renewed
         )
         self._runner.give_up(renewal.give_up)
+        # An older leader knows no other lists. A newer one must first receive the report.
+        if key_list is not None and (heartbeat.key_list is key_list or not self._sends_notice):
+            self.on_key_list_response(key_list, renewal.listed_elsewhere)
         self.joined.set()
         if was_leaving:
             self.leave_acknowledged.set()
@@ -211,7 +220,9 @@ class HeartbeatSender:
     def _omit_newest_fields(self, rejected: Heartbeat) -> bool:
         """Stop sending the fields that an older leader may have rejected. Return False if none."""
         has_work = rejected.busy or rejected.waiting or rejected.interrupted
-        if rejected.failing is not UNSET or rejected.warning:  # a node of 0.4.0 leads now
+        if rejected.key_list is not UNSET:  # a node of 0.5.0 leads now
+            self._sends_notice = False
+        elif rejected.failing is not UNSET or rejected.warning:  # a node of 0.4.0 leads now
             self.reports_failures = False
         elif has_work or rejected.other_work is not UNSET or rejected.traffic is not UNSET:
             # A node of 0.3.0 leads now, and needs `stopping`.
@@ -242,6 +253,7 @@ class HeartbeatSender:
         self._sends_traffic = renewal.accepts_traffic
         self.reports_failures = renewal.accepts_failing
         self._sends_store = renewal.accepts_store
+        self._sends_notice = renewal.accepts_notice
         self.is_cut_off = renewal.is_cut_off
         self.reports_stops = renewal.release_timeout_s is not None
         self.continues_on_loss = renewal.on_lease_loss == "continue"

@@ -116,6 +116,7 @@ class RetirementReporter:
         if self._clock() >= self._sweep_at(ttl_s):
             self._swept_at = self._clock()
             idle = [shard for shard in self._runner.started() if shard.activity.idle_s >= ttl_s]
+            idle = [shard for shard in idle if not shard.activity.is_kept()]
             self._idle = dict.fromkeys(sorted(idle, key=lambda shard: shard.activity.idle_s))
         while candidates := self._next_batch(reversed(self._idle)):
             for shard in candidates:
@@ -144,22 +145,26 @@ class RetirementReporter:
         return self._runner.stops.with_room(shards, self._reported, now)[:BATCH_MAX]
 
     async def _send(self, batch: list[Shard], *, is_idle: bool) -> set[str] | None:
-        """Report shards. Return the keys that are kept, or None if a retry may succeed."""
         if not batch:
             return set()
         refs = [EpochRef(shard.key, shard.epoch) for shard in batch]
+        kept = await self.request_end(refs, is_idle=is_idle)
+        if kept is not None:
+            until = self._clock() + RELEASE_WAIT_S
+            self._reported |= {shard: until for shard in batch if shard.key not in kept}
+        return kept
+
+    async def request_end(self, refs: list[EpochRef], *, is_idle: bool) -> set[str] | None:
+        """Report shards. Return the keys that are kept, or None if a retry may succeed."""
         incarnation = self._incarnation()
         acks = Acks(incarnation, idle=refs) if is_idle else Acks(incarnation, finished=refs)
         call = calls.acks(self._profile.namespace, self._profile.name, acks)
         try:
             response = await self._connection.once(call, timeout_s=_TIMEOUT_S)
-            kept = set(decoded_answer(call, response).kept)
+            return set(decoded_answer(call, response).kept)
         except (errors.Invalid, errors.Conflict) as error:  # a node does not support the report
             _log.warning("acks_refused executor=%s error=%s", self._profile.name, error)
-            return {shard.key for shard in batch}
+            return {ref.key for ref in refs}
         except errors.ShardCoordinatorError as error:
             _log.info("acks_failed executor=%s error=%s", self._profile.name, error)
             return None
-        until = self._clock() + RELEASE_WAIT_S
-        self._reported |= {shard: until for shard in batch if shard.key not in kept}
-        return kept

@@ -16,7 +16,7 @@ invariants hold for any order of events:
 - A queued stop is dropped only if the shard was owned throughout, and now has a higher epoch.
 """
 
-from collections.abc import Collection, Container
+from collections.abc import Callable, Collection, Container
 from typing import Final, assert_never
 
 from shard_coordinator.executor.shards import local_shard
@@ -62,6 +62,8 @@ class Reconciler:
     def __init__(self, *, has_prepare: bool, queued: Container[str] = ()) -> None:
         """`queued` holds the keys whose `Stop` is waiting for its turn, and so is not hung."""
         self.has_prepare: Final = has_prepare
+        # A key that this refuses is neither prepared nor started. `TimePassed` asks again.
+        self.may_start: Callable[[str], bool] = lambda _key: True
         self._queued: Final = queued
         self._lease = LeaseState.SUSPENDED
         # Cursor of the heartbeat that granted or restored the lease.
@@ -512,6 +514,8 @@ class Reconciler:
 
     def _may_begin(self, key: str, epoch: int | None) -> bool:
         if self._lease is not LeaseState.CONNECTED or self._is_leaving:
+            return False
+        if not self.may_start(key):
             return False
         if epoch is None:  # preparing needs no ownership
             return True

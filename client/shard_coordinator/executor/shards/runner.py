@@ -116,6 +116,7 @@ class ShardRunner:
         self._is_spawning = False
         self.assignment_awaited: Final = asyncio.Event()  # lets the poller skip its rate limit
         self.idle_ttl_s = self._own_idle_ttl_s = idle_timeout_s
+        self.is_kept: Callable[[str], bool] = lambda _key: False  # see `Activity.is_kept`
         self.retirement_due: Final = asyncio.Event()  # wakes the retirement reporter
         self.stores: Final = StoreReports()
         self.finished: Final[deque[Shard]] = deque()  # any thread appends to it
@@ -498,6 +499,7 @@ class ShardRunner:
     def _handle(self, shard: HandleState) -> Shard:
         if shard.handle is None:
             shard.handle = Shard(self._namespace, shard, self._clock)
+            shard.handle.activity.is_kept = partial(self.is_kept, shard.key)
             shard.on_finish = partial(self._queue_finished, asyncio.get_running_loop())
             shard.on_failure = self._report_crash
             shard.stores = self.stores

@@ -175,10 +175,13 @@ class _InputBuilder:
         fresh = sum(self._fresh[name] for name in present)
         has_load = any(self._shard_loads[name].total for name in present)
         by_count = is_by_count(namespace.info.policy, has_load=has_load)
+        bans = soft.failures.all_bans({member.name for member in executors if member.is_open})
+        for key, names in soft.key_lists.bans().items():
+            bans[key] = names | bans[key] if key in bans else names
         holdings = Holdings(
             by_executor={name: self._shard_loads[name] for name in present},
             holds=self._holds([] if by_count else present),
-            bans=soft.failures.all_bans({member.name for member in executors if member.is_open}),
+            bans=bans,
             limits=frozen_limits(namespace),
             connected=frozenset().union(*soft.reports.connected.values()),
             unused=soft.reports.unused.copy(),

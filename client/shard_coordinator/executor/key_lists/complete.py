@@ -1,0 +1,191 @@
+"""The list of `Executor(keys=...)`, which names every shard that the executor may run.
+
+The executor does not start an assigned key that the list lacks, and asks the leader about it:
+
+    another executor lists it    it is declined, and the leader moves it there
+    none lists it                it ends
+    none does, but it must stay  it runs: its removal is held, or the coordinator keeps it
+"""
+
+import asyncio
+import contextlib
+import logging
+import math
+from typing import Final
+
+from shard_coordinator import errors
+from shard_coordinator.executor.components import Components
+from shard_coordinator.executor.key_lists.follower import KeyFollower
+from shard_coordinator.executor.key_lists.listing import Changes
+from shard_coordinator.executor.key_lists.reports import ListReports
+from shard_coordinator.executor.key_lists.source import KeySource
+from shard_coordinator.executor.session.retirement import BATCH_MAX
+from shard_coordinator.executor.shards.events import TimePassed
+from shard_coordinator.protocol import EpochRef, KeyListReport
+from shard_coordinator.router import Router
+
+_log: Final = logging.getLogger("client.keys")
+
+MOVE_TIMEOUT_S: Final = 30.0  # the executors that list a declined key may be drained or full
+# Every other executor has read its list again after this many intervals. Until then, a removal or
+# a correction looks like a difference between the lists.
+_DECLINE_INTERVALS: Final = 1.5
+_TABLE_TIMEOUT_S: Final = 1.0
+
+
+class CompleteList(KeyFollower):
+    """Lets an executor run only its listed keys, and restarts those whose version changes."""
+
+    def __init__(
+        self, source: KeySource, router: Router, interval_s: float, components: Components
+    ) -> None:
+        if not 0.0 < interval_s < math.inf:
+            raise ValueError(f"the time between reads must be more than 0 s, got {interval_s!r}")
+        super().__init__(source, router, interval_s)
+        self._runner: Final = components.runner
+        self._heartbeats: Final = components.heartbeats
+        self._retirements: Final = components.retirements
+        self._reports: Final = ListReports()
+        self._has_list: bool | None = None  # None until the first read has ended
+        self._refused: set[str] = set()  # the keys whose start `may_start` has prevented
+        self._kept: set[str] = set()  # unlisted keys that the coordinator does not end
+        self._last_versions: dict[str, object] = {}  # of the own keys that have left the list
+        self._compared: object = None
+        self._unlisted_in_table: set[str] = set()
+        self._runner.reconciler.may_start = self._may_start
+        self._runner.is_kept = lambda _key: True
+        self._heartbeats.warning = self.problems.text
+        self._heartbeats.key_list = self._reports.build
+        self._heartbeats.on_key_list_response = self._record_response
+
+    def _is_allowed(self, key: str) -> bool:
+        # Without any list, an outage of the list's source would stop every restarted executor.
+        if key in self or self._has_list is False:
+            return True
+        must_stay = key in self._holds.held or key in self._kept
+        return must_stay and key in self._reports.listed_nowhere
+
+    def _may_start(self, key: str) -> bool:
+        if self._is_allowed(key):
+            return True
+        if key not in self._refused:
+            self._refused.add(key)
+            self._read_due.set()  # the key may be newer than the list
+        return False
+
+    def _start_allowed(self) -> None:
+        if allowed := set(filter(self._is_allowed, self._refused)):
+            self._refused -= allowed
+            self._runner.observe_lease()
+            self._runner.feed(TimePassed())
+            if not self._refused:
+                self._read_due.clear()
+
+    def _record_response(self, sent: KeyListReport, listed_elsewhere: list[str]) -> None:
+        now = asyncio.get_running_loop().time()
+        self._reports.record_response(sent, set(listed_elsewhere), now)
+        self._start_allowed()
+
+    def _assigned(self) -> dict[str, tuple[int, str]]:
+        """Return the epoch and desired state of each key that is assigned to this executor."""
+        assigned = self._runner.reconciler.assigned
+        return {} if assigned is None else dict(assigned.entries)
+
+    async def _update(self) -> None:
+        loop = asyncio.get_running_loop()
+        assigned_before, began_at = self._assigned(), loop.time()
+        changes = await self._read()
+        self._has_list = self._has_list or changes is not None
+        if changes is not None:
+            self._restart_updated(changes)
+        self._start_allowed()
+        if not self._has_list:
+            return
+        with contextlib.suppress(errors.TimedOut):
+            await self._router.ready(_TABLE_TIMEOUT_S)
+        assigned, now = self._assigned(), loop.time()
+        own = {key for key in assigned if key not in self._listing.versions}
+        unlisted = own | self._find_unlisted()
+        self._refused &= own
+        self._kept &= own
+        self._last_versions = {k: v for k, v in self._last_versions.items() if k in own}
+        # A new key may have arrived during the read. After a failed read, the old list is final.
+        own &= assigned_before.keys()
+        self._report(own, unlisted, began_at)
+        if changes is None:
+            return
+        if not self._reader.is_constant:  # which cannot be the result of a wrong query
+            running = len(self._table) + len(self._table.unowned(assigned))
+            self._holds.inherit(unlisted, running, len(self._listing.versions), now)
+        self._record_unlisted(unlisted, own, now)
+        self._end_started(now)
+        await self._end_unstarted(assigned, now)
+
+    def _find_unlisted(self) -> set[str]:
+        if self._compared != self._comparison():
+            self._compared = self._comparison()
+            self._unlisted_in_table = self._table.owned_except(self._listing.versions)
+        return self._unlisted_in_table
+
+    def _restart_updated(self, changes: Changes) -> None:
+        updated = set(changes.updated)
+        for key in changes.added.intersection(self._last_versions):
+            if self._last_versions.pop(key) != self._listing.versions[key]:
+                updated.add(key)
+        self._last_versions |= changes.removed
+        for key in sorted(updated):
+            is_own = self._runner.reconciler.is_assigned(key)
+            if is_own:
+                _log.info("key_version_changed shard=%r", key)
+            self._runner.restart(key)
+            if is_own or not self._table.has_entry(key):  # it may be parked, or await a retry
+                self._reports.add_updated(key)
+                self._heartbeats.send_now()
+
+    def _report(self, own: set[str], unlisted: set[str], read_at: float) -> None:
+        reports = self._reports
+        has_news = reports.set_unlisted(self._listing.digest, own, unlisted - own)
+        declined = sorted(key for key in own if key in self._refused or self._differs(key, read_at))
+        if has_news or declined != reports.declined:
+            self._heartbeats.send_now()
+        reports.declined = declined
+
+    def _differs(self, key: str, at: float) -> bool:
+        """Whether, at this time, another executor had listed the key for too long to be behind."""
+        since = self._reports.listed_elsewhere_at.get(key, math.inf)
+        return at >= since + _DECLINE_INTERVALS * self._interval_s
+
+    def _end_started(self, now: float) -> None:
+        if not self._missing:
+            return
+        for shard in self._runner.granted():
+            if not self._may_end(shard.key, now):
+                continue
+            is_overdue = self._differs(shard.key, now - self._interval_s - MOVE_TIMEOUT_S)
+            cannot_move = is_overdue and not self._runner.reconciler.is_awaited(shard.key)
+            if shard.key in self._reports.listed_nowhere or cannot_move:
+                self._finish(shard, now)
+
+    async def _end_unstarted(self, assigned: dict[str, tuple[int, str]], now: float) -> None:
+        unstarted = [key for key in self._missing if key in self._refused]
+        self.problems.set_keys(
+            "keys_not_started",
+            [key for key in unstarted if now >= self._missing[key].since + MOVE_TIMEOUT_S],
+            "not in this executor's list, and can neither move nor end",
+        )
+        refs = [
+            EpochRef(key, assigned[key][0])
+            for key in unstarted
+            if key in self._reports.listed_nowhere and self._may_end(key, now)
+        ]
+        for start in range(0, len(refs), BATCH_MAX):
+            batch = refs[start : start + BATCH_MAX]
+            kept = await self._retirements.request_end(batch, is_idle=False)
+            if kept is None:
+                return
+            for ref in batch:
+                if ref.key not in kept:
+                    del self._missing[ref.key]  # another lookup may create it again
+                elif not self._reader.is_constant:
+                    self._kept.add(ref.key)
+        self._start_allowed()

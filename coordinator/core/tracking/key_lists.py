@@ -1,0 +1,82 @@
+"""Tracks which shards are missing from the executors' lists of keys.
+
+The leader never sees a list, only its digest and the existing shards that it lacks. An executor
+counts as listing a key until it, or one with the same digest, has reported otherwise.
+"""
+
+from collections.abc import Collection, Mapping
+
+from coordinator.core.model.types import ExecutorStatus
+from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.tracking.heartbeat import Heartbeat
+
+
+class KeyLists:
+    """The lists of one namespace's executors. Those that are leaving have none."""
+
+    def __init__(self) -> None:
+        self.declined: dict[str, Collection[str]] = {}
+        """By executor, the unlisted keys that it has asked to hand over."""
+        self._digests: dict[str, str] = {}
+        """By executor."""
+        self._members: dict[str, set[str]] = {}
+        """By digest."""
+        self._unlisted: dict[str, set[str]] = {}
+        """By digest."""
+        self._bans: dict[str, frozenset[str]] | None = None
+
+    def record(self, namespace: NamespaceState, heartbeat: Heartbeat) -> None:
+        """Record a heartbeat's report of its list."""
+        name, report = heartbeat.executor, heartbeat.key_list
+        if report is None or heartbeat.profile.status is ExecutorStatus.LEAVING:
+            self.forget(name)
+            return
+        if self._digests.get(name) != report.digest:
+            self.forget(name)
+            self._digests[name] = report.digest
+            self._members.setdefault(report.digest, set()).add(name)
+            self._bans = None
+        unlisted = self._unlisted.setdefault(report.digest, set())
+        reported = (*report.unlisted, *report.declined)
+        if new := [key for key in reported if key not in unlisted and key in namespace.shards]:
+            if len(unlisted) > 2 * len(namespace.shards):  # most of them have ended
+                unlisted.intersection_update(namespace.shards)
+            unlisted.update(new)
+            self._bans = None
+        self.declined.pop(name, None)
+        if report.declined:
+            self.declined[name] = report.declined
+
+    def forget(self, executor: str) -> None:
+        """Drop an executor's list."""
+        if (digest := self._digests.pop(executor, None)) is None:
+            return
+        self.declined.pop(executor, None)
+        self._bans = None
+        self._members[digest].remove(executor)
+        if not self._members[digest]:
+            del self._members[digest], self._unlisted[digest]
+
+    def is_listed(self, key: str) -> bool:
+        """Whether some executor lists the key."""
+        return any(key not in unlisted for unlisted in self._unlisted.values())
+
+    def bans(self) -> Mapping[str, frozenset[str]]:
+        """By key, the executors that do not list it although another does.
+
+        A key that nobody lists may go anywhere, because its owner decides whether it ends.
+        """
+        if self._bans is None:
+            self._bans = self._find_bans() if len(self._unlisted) > 1 else {}
+        return self._bans
+
+    def _find_bans(self) -> dict[str, frozenset[str]]:
+        lists = self._unlisted
+        bans: dict[str, frozenset[str]] = {}
+        by_digests: dict[tuple[str, ...], frozenset[str]] = {}  # most keys share their bans
+        for key in set.union(*lists.values()) - set.intersection(*lists.values()):
+            digests = tuple(digest for digest in lists if key in lists[digest])
+            if digests not in by_digests:
+                by_digests[digests] = frozenset().union(*map(self._members.__getitem__, digests))
+            bans[key] = by_digests[digests]
+        return bans

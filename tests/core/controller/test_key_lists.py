@@ -1,0 +1,92 @@
+"""The leader keeps each shard on the executors that list its key."""
+
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+
+from coordinator.core.controller.key_lists import listed_elsewhere
+from coordinator.core.model.types import ExecutorStatus
+from coordinator.core.tracking.heartbeat import KeyListReport
+from tests.core.controller_world import World, fast_balancing_policy
+
+
+class ListWorld(World):
+    """`lacks` has the keys that each executor's list lacks."""
+
+    def __init__(self):
+        self.lacks = {}
+        super().__init__(policy=fast_balancing_policy())
+        self.run_until_settled().run_for(15)
+
+    def _next_heartbeat(self, executor):
+        keys = sorted(self.lacks.get(executor.name, ()))
+        report = KeyListReport(str(keys), unlisted=keys, declined=keys)
+        return replace(super()._next_heartbeat(executor), key_list=report)
+
+    def heartbeat_of(self, name):
+        return self._next_heartbeat(self.executors[name])
+
+    def listed_elsewhere(self, name):
+        return listed_elsewhere(self.namespace, self.soft_state, self.heartbeat_of(name))
+
+
+@pytest.fixture
+def world():
+    return ListWorld()
+
+
+def test_declined_keys_move_to_the_executor_that_lists_them_and_stay(world):
+    keys = set(world.namespace.shards)
+    world.lacks = dict.fromkeys(world.executors.keys() - {"e1"}, keys)
+    world.run_for(30)
+    assert set(world.keys_owned_by("e1")) == keys
+    assert "does not list it" in world.started_handoffs()[-1].note
+    since = world.now
+    world.run_for(60)
+    assert world.started_handoffs(since) == []
+    fleet = world.fleet_totals()
+    assert not fleet.allows(min(keys), "e2")
+    assert not fleet.admit(min(keys), "e2")
+
+
+def test_a_key_may_end_once_no_live_executor_lists_it(world):
+    key = world.keys_owned_by("e1")[0]
+    world.lacks = {name: {key} for name in world.executors if name != "e1"}
+    world.run_for(5)
+    assert world.listed_elsewhere("e2") == [key]
+    world.crash("e1")
+    world.run_for(20)
+    assert world.listed_elsewhere("e2") == []
+    assert world.owners[key] is not None
+
+
+def test_a_new_leader_lets_no_key_end_before_it_has_heard_all_executors(world):
+    key = world.keys_owned_by("e1")[0]
+    world.lacks = {name: {key} for name in world.executors}
+    world.lose_leader()
+    world.elect_leader()
+    assert world.listed_elsewhere("e1") == [key]
+    world.run_for(5)
+    assert world.listed_elsewhere("e1") == []
+
+
+def test_executors_that_are_leaving_or_have_no_list_keep_no_key(world):
+    lists = world.soft_state.key_lists
+    first, *others = map(world.heartbeat_of, world.executors)
+    for heartbeat in others:
+        heartbeat.key_list = None
+        lists.record(world.namespace, heartbeat)
+        assert listed_elsewhere(world.namespace, world.soft_state, heartbeat) == []
+    assert lists.is_listed("any")
+    first.profile = replace(first.profile, status=ExecutorStatus.LEAVING)
+    lists.record(world.namespace, first)
+    assert not lists.is_listed("any")
+
+
+def test_the_keys_of_ended_shards_are_forgotten(world):
+    lists, heartbeat = world.soft_state.key_lists, world.heartbeat_of("e1")
+    for key in "abcd":
+        heartbeat.key_list = heartbeat.key_list._replace(unlisted=[key])
+        lists.record(SimpleNamespace(shards={key}), heartbeat)
+    assert [key for key in "abcd" if not lists.is_listed(key)] == ["d"]
