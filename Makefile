@@ -13,10 +13,10 @@ environment = { test -x $(1)/bin/uv || { $(PYTHON) -m venv $(1) && $(1)/bin/pyth
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help setup setup-extras demo cluster test test-long test-slow test-data test-all test-compat test-wheel test-python test-installed test-recipes lint types format browser docs bench fuzz lock audit cover rewrite
+.PHONY: help setup setup-extras demo cluster test test-long test-slow test-all test-compat test-wheel test-python test-installed test-recipes lint types format browser docs bench fuzz lock audit cover rewrite
 
 help: ## show this help
-	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "  make %-14s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z%-]+:.*## /{printf "  make %-14s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
 setup: $(VENV)/.done ## create .venv and install the development dependencies
 
@@ -52,8 +52,8 @@ test-long: setup ## run the long tests: clusters of real processes, simulations 
 test-slow: setup ## run the longest fault tests and all fleet scenarios (ARGS="--part 3/8" runs an eighth)
 	@$(PYTEST) -m slow --numprocesses 2 $(addprefix --ignore=tests/,compat client/fencing browser installed recipes) $(ARGS)
 
-test-data: setup ## run those slow tests that guard users' data
-	@$(PYTEST) -m "slow and data" --numprocesses 2 tests/asgi tests/system $(ARGS)
+gate-%: setup ## run a stage of .ci/run: ownership, databases, processes or upgrade
+	@$(BIN)/python -m tests.gate $* $(ARGS)
 
 # A part of `test-all` is a target, or the slow tests of one folder. It leaves a file when it passes.
 SLOW_FOLDERS := client core fleet planted system

@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Installs what the tests need. Sourced in the repository's root. Needs Debian, root and micromamba.
+# Functions that install what the tests need. Sourced in the repository's root. Needs Debian and root.
 
 # Runs in a subshell, so that its trap fires as soon as the installation ends.
 install_missing() (
@@ -23,18 +23,11 @@ install_missing() (
   "${apt[@]}" install --yes --no-install-recommends "${missing[@]}"
 )
 
-# prometheus provides promtool, and systemd provides systemd-analyze.
-install_missing postgresql mariadb-server redis-server nginx haproxy prometheus iptables iproute2 \
-  nodejs chromium systemd
-
-# Debian has neither kube-apiserver nor the newest Python.
-conda=$PWD/build/conda
-newest_python=$conda/bin/python3.14
-if [[ ! -x $newest_python ]]; then
-  micromamba create --quiet --yes --prefix "$conda" --channel conda-forge \
-    kubernetes-server kubernetes-client etcd python=3.14
-fi
-export PATH="$PATH:$conda/bin"
+install_for_gate() {
+  # prometheus provides promtool, and systemd provides systemd-analyze.
+  install_missing postgresql mariadb-server redis-server nginx haproxy prometheus iptables \
+    iproute2 nodejs systemd
+  make setup-extras
+}
 
 export FAIL_ON_SKIP=1 # unless tests/skips.py lists the skip
-make setup-extras

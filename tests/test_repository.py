@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.gate import STAGES
+
 ROOT = Path(__file__).parents[1]
 TOKEN = re.compile(rb"shc_[A-Za-z0-9_-]{43}")
 PRIVATE_KEY = b"-----BEGIN " + b"PRIVATE KEY"  # split, so that this file does not match
@@ -24,6 +26,10 @@ def test_no_secret_is_in_the_repository():
         pytest.skip("not a git checkout")
     paths = [ROOT / name for name in listing.split("\0")]
     assert [path for path in paths if path.is_file() and contains_a_secret(path)] == []
+
+
+def test_the_gate_runs_every_stage():
+    assert re.findall(r"make gate-(\w+)", (ROOT / ".ci/run").read_text()) == list(STAGES)
 
 
 def test_the_weekly_workflow_runs_every_part_of_the_full_run():

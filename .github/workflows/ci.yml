@@ -12,7 +12,7 @@ permissions:
 jobs:
   checks:
     runs-on: ubuntu-24.04
-    timeout-minutes: 120
+    timeout-minutes: 60
     # .ci/run needs Debian and root. The partition tests create network namespaces, which needs
     # --privileged. --init reaps the processes that the crash tests leave without a parent.
     container:
@@ -25,7 +25,4 @@ jobs:
           persist-credentials: false
       - name: Let root use the checkout, which belongs to the runner's user
         run: git config --system --add safe.directory "$GITHUB_WORKSPACE"
-      - name: Install npm, which fetches the accessibility checker and Mermaid
-        run: apt-get -qq update && apt-get -qq install --yes --no-install-recommends npm
-      - uses: mamba-org/setup-micromamba@v2
       - run: .ci/run

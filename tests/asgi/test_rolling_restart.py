@@ -16,7 +16,7 @@ from tests.ports import free_port
 from tests.rig.web_servers import Servers
 from tests.waiting import until
 
-pytestmark = [pytest.mark.long, pytest.mark.data, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
 
 @pytest.mark.parametrize("job_s", [8, pytest.param(120, marks=pytest.mark.slow)])

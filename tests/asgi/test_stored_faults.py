@@ -25,7 +25,6 @@ from tests.waiting import until
 
 pytestmark = [
     pytest.mark.long,
-    pytest.mark.data,
     pytest.mark.timeout(300),
     run_on_databases("sqlite", "postgresql"),
 ]

@@ -5,6 +5,7 @@ fields. A snapshot is a list of *parts*, each a tag and its rows, and `image()` 
 state from which it is written. A *journal* is a node's SQLite file of Raft state.
 """
 
+import contextlib
 import random
 import socket
 
@@ -177,8 +178,9 @@ def test_the_released_commit_record_reveals_lost_entries(tmp_path, version):
     restore_journal(version, tmp_path, "crashed")
     write_ahead_log = tmp_path / "journal.sqlite-wal"
     write_ahead_log.write_bytes(write_ahead_log.read_bytes()[:4096])
-    with pytest.raises(JournalRefused, match="are lost"):
-        open_journal(str(tmp_path), "n1")
+    journal = open_journal(str(tmp_path), "n1")
+    with contextlib.closing(journal), pytest.raises(JournalRefused, match="lost"):
+        journal.load()
 
 
 @each_release

@@ -78,7 +78,6 @@ async def test_executors_with_expired_leases_get_their_shards_back(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.data
 async def test_valid_leases_continue_and_a_paused_executors_lease_is_respected(tmp_path):
     """A paused executor cannot claim its shards, yet none may start elsewhere within its lease."""
     lease_s = 10.0 + SLACK_S  # the others' leases must outlast the restart

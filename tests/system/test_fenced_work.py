@@ -130,7 +130,6 @@ async def test_executor_paused_for_three_leases_loses_its_lease_and_is_fenced(tm
 
 @pytest.mark.slow
 @needs_network_namespaces
-@pytest.mark.data
 async def test_partitioned_executor_stops_before_its_successor_starts(tmp_path):
     async with Processes(tmp_path) as processes:
         # Each process gets a Linux network namespace, so that `partition` can drop its packets.

@@ -195,7 +195,6 @@ async def test_a_shard_whose_stop_hangs_is_reassigned_at_lease_expiry_after_a_le
 
 
 @pytest.mark.slow
-@pytest.mark.data
 async def test_leaders_killed_at_random_moments_of_handoffs_leave_one_owner_each_time(tmp_path):
     rng = random.Random(5)
     async with cluster_with_two_executors(tmp_path) as (nodes, operator, one, two):

@@ -216,7 +216,6 @@ async def test_slow_lossy_network_allows_progress_and_loses_no_write(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.data
 async def test_cluster_recovers_from_a_very_slow_network_without_data_loss(tmp_path):
     async with partitionable_cluster(tmp_path, can_delay=True) as (nodes, network, registers):
         started_at = time.monotonic()

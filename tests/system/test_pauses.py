@@ -141,7 +141,6 @@ async def test_nothing_is_acknowledged_until_paused_followers_resume(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("victim", ["leader", "follower", "every node in turn"])
-@pytest.mark.data
 async def test_killing_one_node_at_a_time_loses_no_write_and_no_term_has_two_leaders(
     tmp_path, victim
 ):

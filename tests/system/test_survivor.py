@@ -21,7 +21,6 @@ FORCE = "--force-new-cluster"
 
 
 @pytest.mark.slow
-@pytest.mark.data
 async def test_survivor_keeps_all_shards_and_two_new_members_join_it(tmp_path):
     async with running_fleet(
         tmp_path, executors=3, shards=30, has_routers=False, has_journal=True

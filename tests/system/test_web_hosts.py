@@ -171,7 +171,6 @@ async def check_repair(site: Site, traffic, record):
 @pytest.mark.parametrize(
     "direction", ["both", pytest.param("in", marks=slow), pytest.param("out", marks=slow)]
 )
-@pytest.mark.data
 async def test_a_blocked_host_is_cut_off_until_its_repair(site: Site, record, direction):
     await site.arrange()
     async with running_traffic(site) as traffic:
@@ -295,7 +294,6 @@ async def test_a_forgotten_link_is_replaced_and_that_of_a_busy_worker_is_not(sit
         pytest.param("no shardctl", Server(options="--timeout-lame-duck 0"), id="out", marks=slow),
     ],
 )
-@pytest.mark.data
 async def test_a_rolling_deploy_fails_no_request(site: Site, record, script, server):
     await site.arrange(**dict.fromkeys(HOSTS, server))
     if script == "no shardctl":
@@ -389,7 +387,6 @@ async def check_loss_of_web1(site: Site, record):
 
 
 @slow
-@pytest.mark.data
 async def test_requests_to_a_lost_host_end_when_their_keys_move(site: Site, record):
     await site.arrange()
     await check_loss_of_web1(site, record)
@@ -440,7 +437,6 @@ async def test_hosts_that_start_during_an_outage_serve_routes_without_a_key(site
 
 @slow
 @pytest.mark.parametrize("on_lease_loss", ["stop", "continue"])
-@pytest.mark.data
 async def test_a_host_that_alone_loses_the_nodes_is_unready(site: Site, record, on_lease_loss):
     """With `continue`, its keys have two owners for a while, and the fence protects the writes."""
     await site.arrange()

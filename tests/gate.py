@@ -1,0 +1,54 @@
+"""The long and slow tests that every change must pass: `python -m tests.gate STAGE [OPTION...]`.
+
+`.ci/run` runs each stage after `make test`, so a stage leaves out the quick tests. The whole gate
+may take five times as long as `make test`. All other tests run in `.ci/run-all`.
+"""
+
+import sys
+
+import pytest
+
+from tests.planted.runner import BUGS
+from tests.rig.releases import RELEASE_COMMITS
+
+*_, LAST_RELEASE = RELEASE_COMMITS
+
+STAGES = {
+    "ownership": [
+        *sorted({bug.check for bug in BUGS.values()}),
+        "tests/core/test_properties.py",
+        "tests/core/test_replicas.py",
+        "tests/sim/system/test_recovery.py",
+        "tests/sim/system/test_rules.py",
+        "tests/sim/system/test_stored.py",
+        "tests/sim/system/test_tasks.py",
+    ],
+    "databases": [
+        "--dist=loadfile",  # each file starts its own servers
+        "tests/asgi/test_stored_faults.py",
+        "tests/client/fencing/test_sql_faults.py",
+        "tests/client/fencing/test_sql_model.py",
+        "tests/client/fencing/test_sql_store.py",
+    ],
+    "processes": [
+        "tests/asgi/test_exits.py::test_open_streams_do_not_keep_a_server_process_from_exiting",
+        "tests/system/test_fenced_work.py",
+        "tests/system/test_handoff_failovers.py::test_a_leader_killed_in_a_phase_leaves_one_owner",
+        "tests/system/test_journal.py",
+    ],
+    "upgrade": [
+        f"-k={LAST_RELEASE}",
+        "tests/compat/test_journal_downgrade.py",
+        "tests/compat/test_rolling_upgrade.py",
+        "tests/compat/test_sql_store.py",
+        "tests/compat/test_web_workers.py",
+    ],
+}
+"""The arguments for pytest, which fails if a file or test does not exist."""
+
+if __name__ == "__main__":
+    if len(sys.argv) < 2 or sys.argv[1] not in STAGES:
+        sys.exit(f"Name one of these stages: {', '.join(STAGES)}")
+    _, stage, *options = sys.argv
+    # With more processes than cores, real leases would expire.
+    sys.exit(pytest.main(["-m", "long or slow", "--numprocesses=2", *STAGES[stage], *options]))
