@@ -68,6 +68,7 @@ nav:
       - docs/recipes.md
       - docs/queue-consumer.md
       - docs/client.md
+      - docs/keys.md
       - docs/commands.md
       - docs/fencing.md
       - docs/curl-tour.md

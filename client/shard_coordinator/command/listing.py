@@ -9,7 +9,7 @@ import signal
 import subprocess
 from typing import Final
 
-_Row = tuple[str | None, str]  # a key and its version
+_Row = tuple[str | None, str | None]  # a key and its version
 
 _NULLS: Final = frozenset({"NULL", "null", r"\N"})
 _BORDER: Final = re.compile(r"[-+|= \u2500-\u257f]{2,}")
@@ -98,7 +98,7 @@ def parse_output(output: bytes, shell_command: str) -> list[_Row]:
 def _parse_line(line: str) -> _Row:
     key, _, version = line.partition("\t")
     key = key.rstrip()
-    return None if key in _NULLS else key, version
+    return None if key in _NULLS else key, version or None
 
 
 def _find_decoration(lines: list[str], shell_command: str) -> str | None:

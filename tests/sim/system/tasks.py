@@ -4,7 +4,8 @@ It adds the lines of `TENANT_FAULTS` to the system simulation's script. Even see
 as an `Executor.task`, and odd seeds with start and stop callbacks, whose starts can hang for ever.
 
 Besides the usual checks, no task runs twice in one process, and no shard ends while its key has
-always been in the table. After the faults, the shards are exactly the table's keys, and all run.
+always been in the table. After the faults, the shards are exactly the table's keys, and all run
+with their latest versions.
 """
 
 import asyncio
@@ -42,6 +43,10 @@ TENANT_FAULTS: Final = {
     "hang_list": 1,
     "empty_list": 2,
 }
+LIST_CHANGES: Final = (
+    "hide_key",  # one executor's list lacks one of the changing keys
+    "change_version",
+)
 FIRST_LINE: Final = 1000
 """The number of the first of these lines. The system's own have lower ones."""
 STEP_S: Final = 0.2
@@ -76,6 +81,9 @@ class Tenants:
         self.listed = dict.fromkeys(keys)
         self.changing = keys[-max(2, len(keys) // 4) :]
         """Only these are ever removed, which is too few for a mass removal."""
+        self.versions = Counter[str]()
+        self.started: dict[tuple[str, str], int] = {}
+        """By executor and key, the version at the last start."""
         self.hung: dict[str, None] = {}
         self.counts = Counter[str]()
         """How often each thing has happened, so that a test can require it."""
@@ -90,7 +98,11 @@ class Tenants:
             else:
                 self.listed[key] = None
             return
+        if event.kind == "change_version":
+            self.versions[self.keys[int(event.fraction * len(self.keys))]] += 1
+            return
         targets = {
+            "hide_key": f"{event.target} {self.changing[int(event.fraction * len(self.changing))]}",
             "fail_tenant": self.keys[int(event.fraction * len(self.keys))],
             "fail_host": event.target,
         }
@@ -106,12 +118,17 @@ class Tenants:
         self.counts[kind] += is_active
         return is_active
 
-    async def read(self) -> list[str]:
+    async def read(self, executor: str) -> list[tuple[str, int]]:
         keys = [] if self.has_fault("empty_list") else list(self.listed)
+        keys = [key for key in keys if not self.has_fault("hide_key", f"{executor} {key}")]
+        rows = [(key, self.versions[key]) for key in keys]
         await asyncio.sleep(1e6 if self.has_fault("hang_list") else 0.05)
         if self.has_fault("fail_list"):
             raise ConnectionError("injected failure of the table")
-        return keys
+        return rows
+
+    def record_start(self, executor: str, key: str) -> None:
+        self.started[executor, key] = self.versions[key]
 
     def work(self, key: str, executor: str) -> None:
         faults = (("fail_tenant", key), ("fail_host", executor), ("fail_database", ""))
@@ -129,6 +146,7 @@ class CallbackProgram(ExecutorProgram):
         if shard.key in tenants.changing and tenants.has_fault("hang_starts"):
             tenants.hung[shard.key] = None
             await asyncio.get_running_loop().create_future()
+        tenants.record_start(self.name, shard.key)
         await super()._start(process, shard, rng)
 
     async def _stop(self, process: Process, shard: Shard, rng: random.Random) -> None:
@@ -151,6 +169,7 @@ class TaskProgram(CallbackProgram):
         checker = self.context.checker
         if checker.run_of(process, shard) is not None:
             checker.fail(f"{process.name} runs two tasks of {shard.key}")
+        self.tenants.record_start(self.name, shard.key)
         try:
             await ExecutorProgram._start(self, process, shard, rng)
             await self._work(process, shard, rng)
@@ -182,6 +201,10 @@ class TableConvergence(ConvergenceChecker):
     tenants: Tenants
 
     def _find_remaining_shards(self, namespace: NamespaceState) -> str | None:
+        for key, shard in namespace.shards.items():
+            latest = self.tenants.versions[key]
+            if self.tenants.started.get((shard.executor, key), latest) != latest:
+                return f"{key} runs with an old version"
         different = sorted(namespace.shards.keys() ^ self.tenants.listed.keys())
         return f"the shards differ from the table in {different}" if different else None
 
@@ -210,20 +233,24 @@ class TaskScenario(Scenario):
         for name, plain in super()._make_executors().items():
             program = program_type(self.context, plain.machine, name, plain._shard_loads)
             program.tenants = self.tenants
-            program.options = {"keys": self.tenants.read, "keys_interval_s": 0.5}
+            program.options = {"keys": partial(self.tenants.read, name), "keys_interval_s": 0.5}
             programs[name] = program
         return programs
 
     def _draw_lines(self) -> Iterator[Event]:
         rng = random.Random(f"tenant faults {self.seed}")
-        for number in range(FIRST_LINE, FIRST_LINE + rng.randint(4, 12)):
-            (kind,) = rng.choices([*TENANT_FAULTS], [*TENANT_FAULTS.values()])
+        first_change = FIRST_LINE + rng.randint(4, 12)
+        for number in range(FIRST_LINE, first_change + 6):
+            if number < first_change:
+                (kind,) = rng.choices([*TENANT_FAULTS], [*TENANT_FAULTS.values()])
+            else:
+                kind = rng.choice(LIST_CHANGES)
             at_s = BOOT_S + rng.uniform(0.0, self.config.faults_s)
             names, span_s = (rng.choice([*self.executors]),), rng.choice([0.3, 2.0, 6.0, 12.0])
             yield Event(number, at_s, kind, names, span_s, fraction=rng.random())
 
     def _inject(self, event: Event) -> None:
-        if event.kind not in TENANT_FAULTS:
+        if event.kind not in (*TENANT_FAULTS, *LIST_CHANGES):
             super()._inject(event)
         elif not self.injector.is_over:
             self.checker.log(str(event))

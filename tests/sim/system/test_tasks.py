@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 
 from coordinator.core.model.events import EventKind
-from shard_coordinator.executor.key_lists import holds
+from shard_coordinator.executor.key_lists import complete, holds
 from shard_coordinator.executor.shards import restarts, slow_starts
 from tests.sim.faults import Event
 from tests.sim.system.scripted import BASE_CONFIG, logged_event_kinds
@@ -47,6 +47,26 @@ def test_a_failing_task_moves_only_if_that_can_help(kind, does_move):
     assert (EventKind.START_FAILED in logged_event_kinds(scenario)) == does_move
 
 
+def test_a_key_runs_only_where_it_is_listed_through_an_election():
+    scenario = scripted(WITH_TASKS, "transfer_leadership")
+    *others, lister = scenario.executors
+    key, owners = scenario.tenants.changing[0], []
+    scenario.script = [
+        *(Event(0, 0.0, "hide_key", (name,), 1e6, fraction=0.0) for name in others),
+        Event(1, 8.0, "transfer_leadership", ("n2",), 1.0, fraction=0.0),
+    ]
+
+    def observe():
+        owners.append(scenario.checker.acting_owners().get(key))
+        assert not [name for name in others if (name, key) in scenario.tenants.started]
+
+    for at_s in (7.5, 14.0):
+        scenario.world.call_at(at_s, observe)
+    assert scenario.run().violation is None
+    assert owners[0] == owners[1]
+    assert owners[0][0] == lister
+
+
 @pytest.mark.parametrize("frees_slot", [True, False])
 def test_hung_starts_keep_no_other_tenant_down(monkeypatch, frees_slot):
     if not frees_slot:  # shows that the hung starts are in the way
@@ -68,8 +88,9 @@ async def _never(*_):
     [
         ("fail_database", (restarts.Supervisor, "_start_again", _never), "runs as None"),
         ("empty_list", (holds, "is_mass_removal", lambda *_, **__: False), "is in the table"),
+        ("change_version", (complete.CompleteList, "_restart_updated", lambda *_: None), "old"),
     ],
-    ids=["no restart", "no hold of a mass removal"],
+    ids=["no restart", "no hold of a mass removal", "no restart for a version"],
 )
 def test_a_planted_bug_is_detected(monkeypatch, kind, bug, violation):
     monkeypatch.setattr(*bug)

@@ -129,9 +129,10 @@ class CompleteList(KeyFollower):
 
     def _restart_updated(self, changes: Changes) -> None:
         updated = set(changes.updated)
-        for key in changes.added.intersection(self._last_versions):
-            if self._last_versions.pop(key) != self._listing.versions[key]:
-                updated.add(key)
+        if changes.added:  # a key can have been running while it was unlisted
+            for key in changes.added.intersection(self._runner.reconciler.held()):
+                if self._last_versions.get(key) != self._listing.versions[key]:
+                    updated.add(key)
         self._last_versions |= changes.removed
         for key in sorted(updated):
             is_own = self._runner.reconciler.is_assigned(key)

@@ -1,7 +1,6 @@
 """Calls the user's function that lists the keys."""
 
 import inspect
-import sys
 import threading
 from collections.abc import AsyncIterable, Awaitable, Callable, Iterable
 from typing import Any, Final, TypeAlias
@@ -51,14 +50,6 @@ class RowReader:
             return as_list(rows, "the function's result") if is_lazy else rows
         finally:
             self._threads.release()
-            _close_django_connections()
-
-
-def _close_django_connections() -> None:
-    """Django's pool does not take back the connection of a thread that has ended."""
-    database, conf = sys.modules.get("django.db"), sys.modules.get("django.conf")
-    if database is not None and conf is not None and conf.settings.configured:
-        database.connections.close_all()
 
 
 def _constant(source: Iterable[Key]) -> Callable[[], Awaitable[list[str]]]:

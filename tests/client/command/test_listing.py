@@ -1,0 +1,56 @@
+"""`--shards-from` reads keys and versions, and rejects output that is something else."""
+
+import pytest
+
+from shard_coordinator.command.listing import ListingCommand, parse_output
+
+QUERY = 'mysql -e "SELECT t.id FROM tenants t"'
+
+
+@pytest.mark.parametrize(
+    ("output", "rows"),
+    [
+        (b"a|1\nb,2\nc 3\n-\n", dict.fromkeys(["a|1", "b,2", "c 3", "-"])),
+        (
+            b"a\t2026-01-01 10:00\r\nb \tx\ty\n\tc\t\n",
+            {"a": "2026-01-01 10:00", "b": "x\ty", "c": None},
+        ),
+        (b"name\nNULL\nnull\n\\N\n", {"name": None, None: None}),
+        ("é\r\n".encode("utf-16"), {"é": None}),
+    ],
+)
+def test_lines_are_keys_with_optional_versions(output, rows):
+    assert dict(parse_output(output, QUERY)) == rows
+
+
+@pytest.mark.parametrize(
+    ("output", "cause"),
+    [
+        (b" slug\n------\n a\n", "'------'"),
+        (b"+----+\n| id |\n+----+\n", "printed a table"),
+        ("┌────┐\n│ id │\n".encode(), "printed a table"),
+        (b"slug\na\n(1 row)\n", "1 row"),
+        (b"id\n1\n", "'id'"),
+        (b"a\n\xe9\n", "line 2 .* UTF-8"),
+    ],
+)
+def test_other_output_is_an_error_that_names_the_cause(output, cause):
+    with pytest.raises(ValueError, match=cause):
+        parse_output(output, QUERY)
+
+
+@pytest.mark.parametrize("rest", ["", "a\n"])
+async def test_a_pipeline_that_fails_halfway_removes_no_key(tmp_path, monkeypatch, rest):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "keys").write_text("a\nb\n")
+    command = ListingCommand("(cat keys; test ! -e broken) | sort # a comment")
+    assert len(await command()) == 2
+    (tmp_path / "broken").touch()
+    (tmp_path / "keys").write_text(rest)
+    with pytest.raises(ChildProcessError, match="pipeline"):
+        await command()
+
+
+@pytest.mark.parametrize("text", ["yes a | head -1", "(echo a; false) | cat", "false || echo a"])
+async def test_a_pipeline_whose_stage_always_fails_still_lists_keys(text):
+    assert await ListingCommand(text)() == [("a", None)]
