@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import logging
 import random
+import time
 from typing import ClassVar
 
 from coordinator.api import (
@@ -25,6 +26,7 @@ from coordinator.leader.service import LeaderService
 from coordinator.leader.standby import Standby
 from coordinator.runtime.addresses import is_loopback
 from coordinator.runtime.clock import Clock, SystemClock
+from coordinator.runtime.expiry import expiry_notices
 from coordinator.store.codec import FORMATS, Formats
 from coordinator.store.stats import NodeStats
 from coordinator.store.store import ReplicatedStore, StateMachine
@@ -92,6 +94,7 @@ class Node:
             raise StartError(f"cannot start: {error}") from error
         self.consensus.enable_recovery(lambda: recovery_payload(formats, clock, rng))
         stats = NodeStats(clock.monotonic)
+        self.consensus.observe_syncs(stats.syncs.observe)
         self.store = ReplicatedStore(machine, self.consensus, Watches(), stats)
         self.leader = LeaderLoop(self.store, clock, settings.namespaces)
         self._standby = Standby(self.leader, self.store, clock)
@@ -119,6 +122,7 @@ class Node:
         self.gc_tuner = machine.gc_tuner
         stats.api_certificate_left_s = lambda: self._credentials.certificate_left_s
         stats.config_faults = self._config_faults
+        stats.ending_certificates = self._ending_certificates
         stats.config_notes = self._config_notes
         stats.tokens_id = lambda: self._credentials.tokens_id
         self.settings_errors: tuple[str, ...] = ()
@@ -164,6 +168,10 @@ class Node:
             *self.consensus.certificate_faults,
             *self._access.faults,
         ]
+
+    def _ending_certificates(self) -> list[str]:
+        expiries = [*self.consensus.certificate_expiries, *self._credentials.tls.expiries]
+        return expiry_notices(expiries, time.time())
 
     def _config_notes(self) -> list[str]:
         listed = self.listed_peers

@@ -8,7 +8,6 @@ import asyncio
 import logging
 import os
 import signal
-import sys
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
@@ -17,7 +16,7 @@ from typing import Final
 import msgspec
 
 from coordinator.config.settings import Settings, SettingsError
-from coordinator.logs import RATE_LIMITER, set_up_logs
+from coordinator.logs import line_counts, set_up_logs, write_plain
 from coordinator.node import InvalidFilesError, Node, StartError
 from coordinator.runtime.fd_limits import raise_limit
 from coordinator.runtime.systemd import Notifier
@@ -61,11 +60,11 @@ async def run(options: StartOptions) -> int:
         set_up_logs(
             options.settings.log.level, options.settings.log.format, partial(_log_context, node)
         )
-        node.store.stats.log_lines = RATE_LIMITER.lines
+        node.store.stats.log_lines = line_counts
         node.gc_tuner.install()
         await node.start()
     except StartError as error:
-        sys.stderr.write(f"shard-coordinator: {error}\n")
+        write_plain(f"shard-coordinator: {error}\n")
         return 2 if isinstance(error, InvalidFilesError) else 1
     options.on_start(node)
     reloading = loop.create_task(Reloader(node, options, notifier).serve(reload_requested))

@@ -68,7 +68,7 @@ groups:
         for: 1m
         labels: { severity: page }
         annotations:
-          summary: "{{ $labels.instance }} cannot write its journal and has stopped taking part in Raft."
+          summary: "{{ $labels.instance }} cannot write its journal, or the journal is missing."
           runbook: docs/runbook.md#shardcoordinatordiskfault
       - alert: ShardCoordinatorDiverged
         expr: shard_coordinator_state_has_diverged == 1 or shard_coordinator_state_is_outvoted == 1
@@ -85,12 +85,19 @@ groups:
           summary: "A TLS certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}."
           runbook: docs/runbook.md#shardcoordinatorcertificateends
       - alert: ShardCoordinatorLoopLate
-        expr: histogram_quantile(0.99, rate(shard_coordinator_loop_lag_seconds_bucket[5m])) > 0.2
+        expr: histogram_quantile(0.99, rate(shard_coordinator_loop_lag_seconds_bucket[5m])) > 0.25
         for: 10m
         labels: { severity: ticket }
         annotations:
           summary: "Event loop lag on {{ $labels.instance }} is {{ $value | humanizeDuration }} (p99). A 0.5 s stall can cause an election."
           runbook: docs/runbook.md#shardcoordinatorlooplate
+      - alert: ShardCoordinatorDiskSlow
+        expr: histogram_quantile(0.99, rate(shard_coordinator_raft_sync_seconds_bucket[5m])) > 0.25
+        for: 10m
+        labels: { severity: ticket }
+        annotations:
+          summary: "The disk of {{ $labels.instance }} takes {{ $value | humanizeDuration }} to sync the journal (p99)."
+          runbook: docs/runbook.md#shardcoordinatordiskslow
       - alert: ShardCoordinatorCommitsSlow
         expr: histogram_quantile(0.99, rate(shard_coordinator_raft_commit_seconds_bucket[5m])) > 0.5
         for: 10m

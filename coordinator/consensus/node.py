@@ -49,6 +49,7 @@ from coordinator.consensus.raft.transfer import LeadershipTransfer
 from coordinator.consensus.storage.snapshots import SLICE_EVERY_S
 from coordinator.consensus.transport.pool import LinkPool
 from coordinator.consensus.transport.streams import Multiplexer
+from coordinator.runtime.expiry import Expiry
 
 # Patches see a message in this order. The first ones check whether this node may act at all, the
 # next ones whether the sender's message counts, and the last ones its content.
@@ -69,6 +70,9 @@ PATCHES: Final[tuple[type[RaftPatch], ...]] = (
     LinkKeepalive,
     PeerAuthentication,
 )
+
+SYNC_POLL_S: Final = 0.01
+"""Interval of the steps that check on a slow sync."""
 
 
 class ConsensusNode:
@@ -119,7 +123,7 @@ class ConsensusNode:
         self._is_stopped = False
         self._results: list[tuple[asyncio.Future[Any], Any, int]] = []
         self._deadlines: dict[asyncio.Future[Any], float] = {}
-        """When each pending proposal times out."""
+        """When each pending proposal times out, if the disk is fast."""
         self._confirmations = Confirmations(self._raft, monotonic, self._schedule_step)
         self._notified_applied = self._raft.engine.applied_index
         self._notified_term: int | None = None
@@ -190,6 +194,8 @@ class ConsensusNode:
                 delay_s = self.config.tick_interval_s
             if self._raft.snapshots.is_working:
                 delay_s = min(delay_s, SLICE_EVERY_S)
+            if self._raft.engine.log.is_syncing:
+                delay_s = min(delay_s, SYNC_POLL_S)
             if self._raft.disk_fault is not None:
                 delay_s = self.config.tick_interval_s  # no election can start, so do not wake early
             await asyncio.sleep(min(self.config.tick_interval_s, max(delay_s, 0.001)))
@@ -212,7 +218,8 @@ class ConsensusNode:
         if self._is_stopped or self._links is None:
             return
         raft, started_s = self._raft, self._monotonic()
-        last_index = raft.engine.last_index
+        log = raft.engine.log
+        stored = (raft.engine.last_index, log.syncs_done)
         if raft.fatal is None:
             raft.step()
         if raft.fatal is not None or raft.disk_fault is not None:
@@ -227,10 +234,12 @@ class ConsensusNode:
         self._notify_listeners()
         self._confirmations.notify(started_s)
         self._reads.after_step()
-        if raft.has_unsent_entries or raft.engine.log.is_behind or raft.engine.is_behind:
+        has_disk_work = log.is_behind and not log.is_syncing
+        has_stored_more = stored != (raft.engine.last_index, log.syncs_done)
+        if raft.has_unsent_entries or has_disk_work or raft.engine.is_behind:
             self._schedule_step()  # work remains, and nothing else may trigger a step soon
-        elif raft.engine.last_index > last_index and raft.quorum.is_majority({raft.name}):
-            self._schedule_step()  # the only voter commits in its next step, without a response
+        elif has_stored_more and raft.quorum.is_majority({raft.name}):
+            self._schedule_step()  # the only voter counts itself in its next step
 
     def _link_members(self, links: LinkPool) -> None:
         """Keep links to the members of the committed and the latest list."""
@@ -267,9 +276,10 @@ class ConsensusNode:
 
     def _expire(self) -> None:
         now = self._monotonic()
-        if min(self._deadlines.values(), default=math.inf) <= now:
+        due_s = now - self._raft.sync_wait_s
+        if min(self._deadlines.values(), default=math.inf) <= due_s:
             for future, deadline_s in self._deadlines.items():
-                if deadline_s <= now and not future.done():
+                if deadline_s <= due_s and not future.done():
                     future.set_exception(OutcomeUnknown("the proposal timed out"))
         self._confirmations.expire(now)
 
@@ -361,6 +371,10 @@ class ConsensusNode:
             return await future
         finally:
             del self._deadlines[future]
+
+    def observe_syncs(self, observe: Callable[[float], None]) -> None:
+        """Call `observe` with the duration of each sync of the journal."""
+        self._raft.on_sync = observe
 
     def enable_recovery(self, build_payload: Callable[[], bytes]) -> None:
         """Continue after a majority has lost its memory. The payload is committed first."""
@@ -513,6 +527,11 @@ class ConsensusNode:
         """A refused reload of the certificates, or their expiry."""
         return () if self._links is None else self._links.certificate_faults
 
+    @property
+    def certificate_expiries(self) -> list[Expiry]:
+        """When the certificate in use and its CAs end."""
+        return [] if self._links is None else self._links.certificate_expiries
+
     def refresh_certificates(self) -> None:
         """Reload the certificate files for new links."""
         if self._links is not None:
@@ -565,6 +584,7 @@ def _build_status(
         leader_contact_age_s=raft.leader_contact_age_s,
         storage="journal" if engine.log.is_durable else "memory",
         disk_fault=raft.disk_fault,
+        file_fault=engine.log.file_fault,
         stepped_age_s=raft.now - raft.stepped_at,
         certificate_left_s=None if links is None else links.certificate_left_s,
         formats=raft.config.formats,

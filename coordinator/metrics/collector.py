@@ -94,7 +94,7 @@ class NodeMetrics:
             "raft_applied_index": status.applied_index,
             "raft_log_entries": status.log_entries,
             "raft_log_bytes": status.log_bytes,
-            "raft_disk_fault": status.disk_fault is not None,
+            "raft_disk_fault": bool(status.disk_fault or status.file_fault),
             "raft_certificate_left_seconds": status.certificate_left_s,
             "state_has_diverged": bool(self._store.comparison.differing),
             "state_is_outvoted": self._store.comparison.is_outvoted,
@@ -116,7 +116,7 @@ class NodeMetrics:
         if left_s is not None:
             families.add("api_certificate_left_seconds", left_s)
         families.add("raft_leader_changes", stats.leaderships)
-        families.add_by_label("log_lines", stats.log_lines)
+        families.add_by_label("log_lines", stats.log_lines())
         families.add_by_label("heartbeats", self._leader.heartbeats.total)
         for (route, code), count in sorted(stats.responses.items()):
             families.add("http_requests", count, route, str(code))
@@ -124,6 +124,7 @@ class NodeMetrics:
         for route, histogram in sorted(stats.requests.items()):
             families.add_histogram("http_request_seconds", histogram, route)
         families.add_histogram("raft_commit_seconds", stats.commits)
+        families.add_histogram("raft_sync_seconds", stats.syncs)
         families.add_histogram("leader_step_seconds", stats.steps)
         families.add_histogram("loop_lag_seconds", stats.loop_lag)
 

@@ -42,7 +42,7 @@ NODE_GAUGES: Final[Definitions] = {
     "raft_applied_index": ("Index of the last entry applied on this node", ()),
     "raft_log_entries": ("Entries in the Raft log", ()),
     "raft_log_bytes": ("Size of the Raft log", ()),
-    "raft_disk_fault": ("1 while journal writes fail", ()),
+    "raft_disk_fault": ("1 while journal writes fail or hang, or the journal is missing", ()),
     "raft_certificate_left_seconds": (
         "Time until the Raft certificate expires; absent without TLS",
         (),
@@ -189,7 +189,10 @@ LEADER_GAUGES: Final[Definitions] = {
 
 NODE_COUNTERS: Final[Definitions] = {
     "raft_leader_changes": ("Times this node became leader", ()),
-    "log_lines": ("Log lines; level left_out counts suppressed repeats", ("level",)),
+    "log_lines": (
+        "Log lines; level left_out counts suppressed repeats, and dropped what stderr did not take",
+        ("level",),
+    ),
     "heartbeats": ("Heartbeats this node handled as leader", ("outcome",)),
     "http_requests": ("HTTP requests handled", ("route", "code")),
     "http_turned_away": ("Requests rejected by access control or rate limits", ("reason",)),
@@ -230,6 +233,7 @@ WORKER_COUNTERS: Final[Definitions] = {
 """Each worker's own totals, so an election or a lost heartbeat does not change them."""
 
 NODE_HISTOGRAMS: Final[Definitions] = {
+    "raft_sync_seconds": ("Time to write and sync one transaction of the journal", ()),
     "raft_commit_seconds": ("Time from a proposal on this node to its result", ()),
     "loop_lag_seconds": ("Event loop lag, sampled ten times per second", ()),
     "leader_step_seconds": ("Time one leader step blocked the event loop", ()),

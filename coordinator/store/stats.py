@@ -22,12 +22,14 @@ class NodeStats:
     """Request durations by route, excluding long polls."""
     commits: Histogram = field(default_factory=Histogram)
     """Time from proposing a command to its outcome."""
+    syncs: Histogram = field(default_factory=Histogram)
+    """Time to write and sync one transaction of the journal."""
     steps: Histogram = field(default_factory=Histogram)
     """Duration of controller steps."""
     loop_lag: Histogram = field(default_factory=Histogram)
     """Event loop lag, sampled by the watchdog."""
-    log_lines: Mapping[str, int] = field(default_factory=dict)
-    """Log lines by level, and lines dropped by the rate limit."""
+    log_lines: Callable[[], Mapping[str, int]] = dict
+    """Log lines by level, and lines that were not written, by reason."""
     leaderships: int = 0
     """Terms that this node led."""
     connections: Callable[[], int] = int
@@ -38,6 +40,10 @@ class NodeStats:
     """The used share of the limit on connections or on long polls, whichever is higher."""
     warnings: list[str] = field(default_factory=list)
     """The lasting trouble that `Symptoms` has found in these statistics."""
+    notices: list[str] = field(default_factory=list)
+    """What `Symptoms` has found that is no lasting trouble yet."""
+    ending_certificates: Callable[[], list[str]] = list
+    """Describes each certificate that expires within a week."""
     api_certificate_left_s: Callable[[], float | None] = lambda: None
     """Seconds until the API certificate expires, or None without TLS."""
     has_fast_path: Callable[[], bool] = lambda: True

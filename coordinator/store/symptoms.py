@@ -17,6 +17,8 @@ PERIODS: Final = 6
 
 _LATE_LOOP_S: Final = 0.25
 _SLOW_COMMIT_S: Final = 0.5
+_SLOW_SYNC_S: Final = 0.25
+_SLOW_DISK: Final = f"its disk takes over {_SLOW_SYNC_S:g} s to sync the journal"
 _SLOW_SHARE: Final = 0.01
 _FAILED_SHARE: Final = 0.02
 _REFUSED_SHARE: Final = 0.05
@@ -32,6 +34,8 @@ class _Totals(NamedTuple):
 
     ticks: int
     late_ticks: int
+    syncs: int
+    slow_syncs: int
     commits: int
     slow_commits: int
     requests: int
@@ -50,10 +54,10 @@ class Symptoms:
         self._totals = _read_totals(stats)
         self._read_at = stats.monotonic()
         self._streaks: Counter[str] = Counter()
-        self._leaderships: deque[int] = deque(maxlen=PERIODS)
+        self._periods: deque[_Totals] = deque(maxlen=PERIODS)
 
     def update(self, now: float) -> None:
-        """Set `NodeStats.warnings`, if a period has ended."""
+        """Set `NodeStats.warnings` and `notices`, if a period has ended."""
         if now - self._read_at < PERIOD_S:
             return
         totals = _read_totals(self._stats)
@@ -61,14 +65,20 @@ class Symptoms:
         found = _find(period, now - self._read_at, self._stats.limit_use())
         self._totals, self._read_at = totals, now
         self._streaks = Counter({text: self._streaks[text] + 1 for text in found})
-        self._leaderships.append(period.leaderships)
+        self._periods.append(period)
         warnings = [text for text, streak in self._streaks.items() if streak >= PERIODS]
-        if sum(self._leaderships) >= _LEADERSHIPS:
+        if sum(recent.leaderships for recent in self._periods) >= _LEADERSHIPS:
             warnings.append("it keeps gaining and losing the leadership")
         self._stats.warnings = warnings
+        # A quiet cluster does not sync in every period, so its slow disk causes no warning.
+        last = next((recent for recent in reversed(self._periods) if recent.syncs), period)
+        is_disk_slow = last.slow_syncs > last.syncs / 2
+        self._stats.notices = [_SLOW_DISK] if is_disk_slow and _SLOW_DISK not in warnings else []
 
 
 def _find(period: _Totals, length_s: float, limit_use: float) -> Iterator[str]:
+    if period.slow_syncs > _SLOW_SHARE * period.syncs:
+        yield _SLOW_DISK
     if period.late_ticks > _SLOW_SHARE * period.ticks:
         yield f"its event loop keeps stalling for over {_LATE_LOOP_S:g} s"
     if period.slow_commits > _SLOW_SHARE * period.commits:
@@ -89,6 +99,8 @@ def _read_totals(stats: NodeStats) -> _Totals:
     return _Totals(
         ticks=sum(stats.loop_lag.counts),
         late_ticks=_count_above(stats.loop_lag, _LATE_LOOP_S),
+        syncs=sum(stats.syncs.counts),
+        slow_syncs=_count_above(stats.syncs, _SLOW_SYNC_S),
         commits=sum(stats.commits.counts),
         slow_commits=_count_above(stats.commits, _SLOW_COMMIT_S),
         requests=sum(count for _, count in responses),

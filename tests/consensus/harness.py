@@ -214,6 +214,7 @@ class Harness:
             if self.engine.is_leader:
                 break
         assert self.engine.is_leader
+        self.step()  # syncs the term's no-op
 
     def become_leader(self):
         """Win the next election and commit the term's no-op. Return the term."""

@@ -23,6 +23,7 @@ def test_lines_have_a_priority_only_in_the_journal(tmp_path, monkeypatch, log_fo
             for number in (logging.DEBUG, logging.INFO, logging.WARNING, logging.CRITICAL):
                 log.log(number, "journal_tested")
             log.error("journal_test_failed", exc_info=ValueError("one\ntwo"))
+            root.handlers[0].flush()
         finally:
             root.setLevel(level)
     starts = [line[:3] for line in (tmp_path / "stderr").read_text().splitlines()]

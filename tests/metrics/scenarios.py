@@ -104,7 +104,12 @@ SCENARIOS: Final = {
     ),
     "LoopLate": Scenario(
         fires_after_minutes=11,
-        increase_per_minute=histogram("loop_lag_seconds", duration_s=0.25, labels='instance="n1",'),
+        increase_per_minute=histogram("loop_lag_seconds", duration_s=0.5, labels='instance="n1",'),
+        labels=N1_LABELS,
+    ),
+    "DiskSlow": Scenario(
+        fires_after_minutes=11,
+        increase_per_minute=histogram("raft_sync_seconds", duration_s=0.5, labels='instance="n1",'),
         labels=N1_LABELS,
     ),
     "CommitsSlow": Scenario(

@@ -77,7 +77,9 @@ class SimCluster:
         self.bootstrap = False
         """Whether nodes start with `--bootstrap`, which lets an empty majority form a cluster."""
         self.nodes: dict[str, SimNode] = {}
-        self.disks = {name: SimDisk(name) for name in self.names} if has_disks else {}
+        self.disks = {
+            name: SimDisk(name, lambda: self.world.now) for name in self.names if has_disks
+        }
         rng = self.world.rng
         # Each machine's clock has its own speed and its own starting value.
         self.rates: Mapping[str, float] = {

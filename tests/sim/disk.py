@@ -3,13 +3,11 @@
 The simulations use it in place of a node's SQLite file. There is one `SimDisk` per node, which
 survives its restarts. The node's `RaftMember` runs Raft in steps, and commits its changes as a
 `Batch`. `fail_next_commit` injects one fault, and while `is_full` is set, every commit raises
-`DiskUnwritable`.
+`DiskUnwritable`. With `sync_s`, a commit stays in progress for that long, and a crash loses it.
 
 `PowerCut` propagates out of `RaftMember.step`. The caller catches it and kills the node without
-sending messages or responses. A crash between steps needs no disk fault, because a step's changes
-are stored before its messages are sent. The exception is `RaftMember.send_early`, which production
-sets: a leader then sends entries before storing them, so after a power cut followers may have
-entries that the leader lost.
+sending messages or responses. A leader sends entries before storing them, so after a power cut
+followers may have entries that the leader lost.
 
 After DiskFailed the member sets `fatal`, and the caller kills it, as the real process would exit.
 While the disk is full, the member sets `disk_fault` and drops all messages.
@@ -19,6 +17,7 @@ complete final frame commits. `tests/consensus/storage/test_sqlite_damage.py` ve
 truncating a real file at many offsets.
 """
 
+from collections.abc import Callable
 from enum import Enum, auto
 
 from coordinator.consensus.base.adapter import Entry
@@ -27,6 +26,7 @@ from coordinator.consensus.storage.disk import (
     Chunk,
     DiskFailed,
     DiskUnwritable,
+    PendingCommit,
     RecoveredState,
 )
 
@@ -49,7 +49,11 @@ class Fault(Enum):
 class SimDisk:
     """The contents of one node's disk. `commit` is atomic."""
 
-    def __init__(self, name: str) -> None:
+    file_fault = None
+
+    def __init__(self, name: str, clock: Callable[[], float] = float) -> None:
+        self.clock = clock
+        self.sync_s = 0.0
         self.path = f"sim:{name}"
         self.is_full = False
         self.commits = 0
@@ -107,8 +111,19 @@ class SimDisk:
         index, count = self.snapshot
         return b"".join(self.chunks[index, number] for number in range(count))
 
-    def commit(self, batch: Batch) -> None:
-        """Store the whole batch, unless an injected fault prevents it."""
+    def commit(self, batch: Batch) -> PendingCommit | None:
+        """Store the whole batch after `sync_s`, unless an injected fault prevents it."""
+        began_s = self.clock()
+
+        def has_ended() -> bool:
+            if self.clock() < began_s + self.sync_s:
+                return False
+            self._finish(batch)
+            return True
+
+        return None if has_ended() else has_ended
+
+    def _finish(self, batch: Batch) -> None:
         if self.is_full:
             raise DiskUnwritable("no space left")
         fault, self.fault = self.fault, None

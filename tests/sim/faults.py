@@ -5,10 +5,12 @@ depends only on its seed, not on the run, so removing a line leaves the others u
 """
 
 import random
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Final
 
 from coordinator.consensus import ChangeRefused, NotLeader
+from coordinator.consensus.raft.member import SLOW_SYNC_S
 from tests.sim.cluster import SimCluster
 from tests.sim.disk import Fault
 
@@ -35,10 +37,15 @@ FAULTS_WITH_DISKS: Final = {
     "power_cut": 4,
     "disk_breaks": 1,
     "disk_full": 1,
+    "disk_slow": 4,
+    "all_disks_break": 0.5,
+    "all_disks_full": 0.5,
+    "all_disks_slow": 2,
     "wipe": 2,  # restart a node with an empty disk
     "wipe_two": 1,  # restart two nodes empty
 }
 FAULTS_OF_TWO_NODES: Final = ("sever", "block_pair", "block_one_way", "lose_packets", "wipe_two")
+FAULTS_OF_ALL_NODES: Final = ("crash_all", "all_disks_break", "all_disks_full", "all_disks_slow")
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,7 +101,7 @@ def draw_script(
                 number=len(events),
                 at_s=at_s,
                 kind=kind,
-                names=() if kind == "crash_all" else targets,
+                names=() if kind in FAULTS_OF_ALL_NODES else targets,
                 span_s=rng.choice(spans) * rng.uniform(0.5, 1.0),
                 fraction=rng.random(),
             )
@@ -139,7 +146,7 @@ class Injector:
         # catch up only once the network behaves like TCP again.
         network.stray_ratio = 0.0  # the fraction of messages that arrive twice
         for disk in cluster.disks.values():
-            disk.is_full, disk.fault = False, None
+            disk.is_full, disk.fault, disk.sync_s = False, None, 0.0
         for name in cluster.names:
             cluster.resume(name)
             cluster.boot(name)
@@ -311,3 +318,21 @@ class Injector:
         disk = self.cluster.disks[event.target]
         disk.is_full = True
         self.cluster.world.call_after(event.span_s, setattr, disk, "is_full", False)
+
+    def _disk_slow(self, event: Event) -> None:
+        disk = self.cluster.disks[event.target]
+        disk.sync_s = SLOW_SYNC_S * event.fraction**2  # mostly short, so that several fit the span
+        self.cluster.world.call_after(2 * event.span_s, setattr, disk, "sync_s", 0.0)
+
+    def _all_disks_break(self, event: Event) -> None:
+        self._on_all_nodes(self._disk_breaks, event)
+
+    def _all_disks_full(self, event: Event) -> None:
+        self._on_all_nodes(self._disk_full, event)
+
+    def _all_disks_slow(self, event: Event) -> None:
+        self._on_all_nodes(self._disk_slow, event)
+
+    def _on_all_nodes(self, inject: Callable[[Event], None], event: Event) -> None:
+        for name in self.cluster.names:
+            inject(replace(event, names=(name,)))

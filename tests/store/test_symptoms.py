@@ -9,6 +9,7 @@ HEARTBEAT = "/v1/namespaces/{namespace}/executors/{executor}/heartbeat"
 
 TROUBLES = {
     "event loop": lambda stats: stats.loop_lag.observe(0.3),
+    "disk": lambda stats: stats.syncs.observe(0.3),
     "commits": lambda stats: stats.commits.observe(0.6),
     "5xx": lambda stats: stats.responses.update({("/v1/namespaces", 503): 3}),
     "heartbeats": lambda stats: stats.responses.update({(HEARTBEAT, 409): 6}),
@@ -57,3 +58,11 @@ def test_a_node_that_is_elected_three_times_in_a_minute_warns():
     assert node.run(2, elect) == []
     assert "leadership" in node.run(1, elect)[0]
     assert node.run(PERIODS - 2) == []
+
+
+def test_a_slow_disk_that_is_rarely_used_gets_a_notice_for_a_minute():
+    node = Node()
+    assert node.run(1, TROUBLES["disk"]) == node.run(PERIODS - 1) == []
+    assert node.stats.notices == ["its disk takes over 0.25 s to sync the journal"]
+    node.run(1)
+    assert node.stats.notices == []

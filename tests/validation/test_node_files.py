@@ -19,6 +19,7 @@ from coordinator.api.auth import credentials
 from coordinator.consensus.transport import tls as raft_tls
 from coordinator.node import InvalidFilesError, Node
 from coordinator.process import Reloader, StartOptions
+from coordinator.runtime.expiry import expiry_notices, read_ca_expiries
 from coordinator.runtime.systemd import Notifier
 from coordinator.validation import validate
 from tests.api.nodes import running_nodes
@@ -183,6 +184,26 @@ async def test_a_refused_reload_keeps_serving_and_shows_in_cluster_check():
             restore_good_files()
             await until(lambda: not reported_faults(node))
         assert (await run_cluster_check(node)).status == 0
+
+
+async def test_ending_certificates_are_named_without_failing_the_check():
+    reissue_raft_certificate("n1", days=1)
+    reissue_api_certificate("localhost", days=6)
+    async with running_leader() as node:
+        result = await run_cluster_check(node)
+        assert result.status == 0
+        assert "the Raft certificate n1/n1.pem expires on" in result.out
+        assert "the API certificate n1/api.pem expires on" in result.out
+        restore_good_files()
+        await until(lambda: not node.store.stats.ending_certificates())
+
+
+def test_a_ca_is_named_during_its_last_week():
+    (expiry,) = read_ca_expiries("n1/ca.pem", "n1/n1.pem", "")
+    (notice,) = expiry_notices([expiry], expiry.at_s - 6 * DAY_S)
+    assert notice.startswith("a CA certificate in n1/ca.pem expires on")
+    assert expiry_notices([expiry], expiry.at_s - 8 * DAY_S) == []
+    assert expiry_notices([expiry], expiry.at_s + 1) == []
 
 
 async def test_both_cas_can_be_replaced_by_trusting_old_and_new_and_then_only_the_new(caplog):

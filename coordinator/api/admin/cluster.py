@@ -155,7 +155,7 @@ def _check_api_url(ctx: RequestContext[Any], move: MoveMember) -> None:
 
 
 def _respond(ctx: RequestContext[Any], status: Status, digest: str | None = None) -> web.Response:
-    settings, state = ctx.app.settings, ctx.app.store.state
+    settings, state, stats = ctx.app.settings, ctx.app.store.state, ctx.app.store.stats
     this_node = NodeView(
         node=status.name,
         role=status.role,
@@ -184,11 +184,11 @@ def _respond(ctx: RequestContext[Any], status: Status, digest: str | None = None
         storage_fault=status.disk_fault,
         is_outvoted=comparison.is_outvoted,
         config_faults=_config_faults(ctx),
-        warnings=ctx.app.store.stats.warnings,
-        notices=[],
-        config_notes=ctx.app.store.stats.config_notes(),
-        tokens_id=ctx.app.store.stats.tokens_id(),
-        has_fast_path=ctx.app.store.stats.has_fast_path(),
+        warnings=[status.file_fault, *stats.warnings] if status.file_fault else stats.warnings,
+        notices=[*stats.notices, *stats.ending_certificates()],
+        config_notes=stats.config_notes(),
+        tokens_id=stats.tokens_id(),
+        has_fast_path=stats.has_fast_path(),
         log_entries=status.log_entries,
         log_bytes=status.log_bytes,
         snapshot_index=status.snapshot_index,

@@ -15,15 +15,13 @@ from typing import Final
 from coordinator.api.auth.tls import ApiTls, TlsFileError, read_tls, stamps
 from coordinator.api.auth.tokens import TokenFileError, TokenStore, read_tokens
 from coordinator.config.settings import Settings, SettingsError
+from coordinator.runtime.expiry import WARN_BEFORE_S, WARN_EVERY_S
 from coordinator.runtime.secure_files import RETRY_REFUSED_S, file_stamp
 
 log = logging.getLogger("coordinator.credentials")
 
 CHECK_EVERY_S: Final = 1.0
 """How often the files are checked, and so how long a revoked token keeps working."""
-WARN_BEFORE_S: Final = 7 * 86_400.0
-WARN_EVERY_S: Final = 86_400.0
-"""A certificate's expiry is logged daily, starting a week before."""
 _NO_ENTRY: Final = "has no unexpired entry, so nobody can use the API; add a token"
 
 

@@ -11,6 +11,7 @@ from typing import Any, Final
 from urllib.parse import urlsplit
 
 from coordinator.config.settings import SecuritySettings, Settings
+from coordinator.runtime.expiry import Expiry, read_ca_expiries
 from coordinator.runtime.secure_files import (
     ACCESSIBLE_BY_OTHERS,
     SecureFileError,
@@ -55,6 +56,8 @@ class ApiTls:
     """Unix time at which the server certificate expires, or 0 if it is already invalid."""
     path: str = ""
     verifiers: tuple[_Verifier, ...] = ()
+    expiries: tuple[Expiry, ...] = ()
+    """When the server certificate and the configured CAs end."""
 
     def faults(self) -> dict[str, str]:
         """Map each reason for which clients reject the certificate now to a message."""
@@ -85,7 +88,11 @@ def read_tls(settings: Settings, *, replaces: ApiTls | None = None) -> ApiTls:
     if security.api_ca:
         advice = f"{security.api_ca} must contain its CA, and the file any intermediate CAs"
         verifiers.append(_verifier(security.api_ca, None, advice))
-    tls = ApiTls(server, client, _read_expiry_s(validity.context, server), path, tuple(verifiers))
+    ends_at_s = _read_expiry_s(validity.context, server)
+    expiries = read_ca_expiries(path, security.api_ca, security.api_client_ca)
+    if ends_at_s:
+        expiries.append(Expiry(f"the API certificate {path}", ends_at_s))
+    tls = ApiTls(server, client, ends_at_s, path, tuple(verifiers), tuple(expiries))
     if replaces is not None and replaces.server is not None:
         known = replaces.faults()
         if added := [fault for reason, fault in tls.faults().items() if reason not in known]:

@@ -87,7 +87,7 @@ class ConsensusConfig:
     ping_interval_s: float = 0.1
     """Interval of leader heartbeats and link pings: five per shortest election timeout."""
     link_dead_after_s: float = 1.0
-    """Silence after which a link is replaced: ten missed pings."""
+    """Silence after which a link is replaced: ten missed pings. `AdaptiveTimeout` adds to it."""
     tick_interval_s: float = 0.03
     """Timer resolution. Incoming work triggers a step immediately."""
     compaction_min_entries: int = 100_000
@@ -171,6 +171,8 @@ class Status:
     """memory or journal."""
     disk_fault: str | None = None
     """Why the journal cannot be written. While set, the node does not take part in Raft."""
+    file_fault: str | None = None
+    """Why a restart would not find the journal. The node keeps working, as one without would."""
     stepped_age_s: float = 0.0
     """Time since the last step. A value far above the tick interval means consensus is stuck."""
     certificate_left_s: float | None = None

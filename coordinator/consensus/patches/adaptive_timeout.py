@@ -1,7 +1,10 @@
-"""Lengthens the timeouts of leadership while the nodes are slow to hear from each other.
+"""The one allowance for delay: it lengthens every timeout that takes silence for a failure.
+
+Those are the timeouts of a leader for its majority, of a follower for its leader, and of a link.
+All grow by the same amount, so they keep their order. No lease depends on any of them.
 
 An election does not help a leader that is short of CPU. Its successor gets the same requests, and
-all the retries too.
+all the retries too. A slow disk needs no allowance here, because a node responds during its syncs.
 """
 
 from typing import Final

@@ -74,6 +74,13 @@ class MemberContext(Protocol):
     def is_ready_leader(self) -> bool:
         """Whether this node leads and has applied an entry of its own term."""
 
+    @property
+    def sync_wait_s(self) -> float:
+        """How long a change may currently have to wait for the disk."""
+
+    def send_keepalive(self, peer: str) -> None:
+        """Respond to a leader's append without acknowledging or rejecting it."""
+
     def available(self) -> set[str]:
         """Return the nodes, this one included, that are connected and not quarantined."""
 

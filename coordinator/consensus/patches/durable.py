@@ -5,6 +5,7 @@ PySyncObj's own journal is never synced, and compaction rewrites it in place.
 
 from coordinator.consensus.patches.base import MemberOptions, RaftPatch
 from coordinator.consensus.storage.disk import Disk, JournalRefused, RecoveredState
+from coordinator.consensus.storage.disk_thread import DiskThread
 from coordinator.consensus.storage.journal import Journal
 from coordinator.consensus.storage.snapshots import SnapshotRefused, SnapshotStore
 from coordinator.consensus.storage.sqlite import RECOVERY_ADVICE, open_journal
@@ -13,7 +14,7 @@ from coordinator.consensus.storage.sqlite import RECOVERY_ADVICE, open_journal
 class DurableLog(RaftPatch):
     """Persists the log, term, vote and snapshots if a storage directory is configured.
 
-    `RaftMember.step` syncs a step's changes before its messages and results are released.
+    `Outbox` holds votes and acknowledgements until their changes are synced.
     """
 
     name = "durable"
@@ -28,7 +29,7 @@ class DurableLog(RaftPatch):
         if disk is None:
             if config.storage_dir is None:
                 return
-            disk = open_journal(config.storage_dir, config.name)
+            disk = DiskThread(open_journal(config.storage_dir, config.name))
         try:
             recovered = disk.load()
             _restore(disk.path, recovered, options.snapshots)

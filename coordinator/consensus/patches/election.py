@@ -57,6 +57,9 @@ class PreVote(RaftPatch):
 
     Nodes in contact with a leader grant no votes, so a node with one bad link cannot depose the
     leader. The target of a leadership transfer skips the pre-vote.
+
+    A node that is still syncing a vote neither asks for pre-votes nor grants them. On slow disks,
+    each election would otherwise be replaced by the next before its votes were counted.
     """
 
     name = "pre-vote"
@@ -110,6 +113,8 @@ class PreVote(RaftPatch):
     def may_campaign(self) -> bool:
         """Return True once a majority has granted a pre-vote. Until then, request pre-votes."""
         raft = self.raft
+        if raft.engine.log.has_unsynced_vote:
+            return False
         term = raft.engine.term + 1
         is_recovery = raft.quorum.recovery is not None
         if raft.engine.is_transfer_target and not is_recovery:
@@ -152,6 +157,8 @@ class PreVote(RaftPatch):
             # Send the current term, or the peer would keep asking for a past one.
             if not self._has_live_leader():
                 self.raft.send(peer, {"type": "higher_term", "term": engine.term})
+            return
+        if engine.log.has_unsynced_vote:
             return
         candidate_log = (message["last_log_term"], message["last_log_index"])
         if self._has_live_leader() or candidate_log < (engine.last_term, engine.last_index):

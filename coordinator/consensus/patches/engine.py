@@ -358,11 +358,3 @@ class Engine(SyncObj):  # type: ignore[misc]  # PySyncObj is untyped
         """On the leader, when each peer last answered."""
         times: dict[Member, float] = self._SyncObj__lastResponseTime
         return times
-
-    def discount_stall(self, stall_s: float) -> None:
-        """Keep a leader from counting its own slow disk sync as silence from the peers."""
-        conf = self._getConf()
-        if self.is_leader and stall_s > conf.appendEntriesPeriod:
-            for member in self.response_times:
-                # Capped at the election timeout, after which another node may be leading.
-                self.response_times[member] += min(stall_s, conf.raftMinTimeout)

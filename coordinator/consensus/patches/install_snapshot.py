@@ -116,15 +116,7 @@ class SafeSnapshots(RaftPatch):
         engine = self.raft.engine
         if self._needs_keepalive:
             self._needs_keepalive = False
-            self.raft.send(
-                peer,
-                {
-                    "type": "next_node_idx",
-                    "next_node_idx": engine.last_index + 1,
-                    "reset": False,
-                    "success": False,
-                },
-            )
+            self.raft.send_keepalive(peer)
         if not self._installing:
             return
         self._installing = False

@@ -163,7 +163,7 @@ class MembershipChanges(RaftPatch):
             return False
         if raft.now >= self._goal_ends_s:
             self._goal_index = engine.last_index
-            self._goal_ends_s = raft.now + raft.config.election_timeout_s[0]
+            self._goal_ends_s = raft.now + raft.config.election_timeout_s[0] + raft.sync_wait_s
         current = {
             peer
             for peer in raft.available().intersection(raft.peers)

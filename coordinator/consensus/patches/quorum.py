@@ -108,11 +108,11 @@ class Quorum:
             self.report_votes()
 
     def report_votes(self) -> None:
-        """Make a candidate the leader if it has enough votes."""
+        """Make a candidate the leader if it has enough votes, and has synced its own."""
         engine = self._engine
-        if engine.role == CANDIDATE and self.elects(
-            self._votes, is_recovery=self.recovery_term == engine.term
-        ):
+        if engine.role != CANDIDATE or engine.log.has_unsynced_vote:
+            return
+        if self.elects(self._votes, is_recovery=self.recovery_term == engine.term):
             self._transport.deliver(MAJORITY, {"type": "response_vote", "term": engine.term})
 
     # Replication. A leader is always a voter.
@@ -121,8 +121,8 @@ class Quorum:
         """Commit what a majority has, and tell a leader when a majority last responded."""
         engine = self._engine
         if engine.is_leader:
-            last = engine.last_index
-            reached = min(self._reached(engine.match_index, last), last)
+            reached = self._reached(engine.match_index, engine.log.synced_index)
+            reached = min(reached, engine.last_index)
             # An entry of an earlier term is committed only together with one of this term.
             if reached > engine.commit_index and engine.entry_term(reached) == engine.term:
                 engine.advance_commit(reached)
@@ -137,5 +137,5 @@ class Quorum:
 
     def _reached(self, values: Mapping[Member, _Number], own: _Number) -> _Number:
         """Return the highest value that a majority has reached."""
-        needed = len(self.voters) // 2
-        return sorted([values[peer] for peer in self._voting_peers])[-needed] if needed else own
+        ranked = sorted([values[peer] for peer in self._voting_peers] + [own], reverse=True)
+        return ranked[len(self.voters) // 2]

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from coordinator.consensus.base import adapter
 from coordinator.consensus.base.adapter import CallbackTransport, Member, logger
-from coordinator.consensus.base.codec import Message, pack
+from coordinator.consensus.base.codec import Message
 from coordinator.consensus.base.interface import (
     ConsensusConfig,
     NotLeader,
@@ -26,6 +26,7 @@ from coordinator.consensus.patches.base import MemberOptions, RaftPatch, group_h
 from coordinator.consensus.patches.engine import Engine
 from coordinator.consensus.patches.membership import MembershipChanges
 from coordinator.consensus.patches.quorum import MAJORITY, Quorum
+from coordinator.consensus.raft.outbox import Frames, Outbox
 from coordinator.consensus.raft.probe import LeadershipProbe, ProbeCallback
 from coordinator.consensus.storage.disk import DiskFailed, DiskUnwritable
 from coordinator.consensus.storage.memory_log import MemoryLog
@@ -48,12 +49,17 @@ CHUNK_BURST_INTERVAL_S: Final = 0.005
 """Pause between 2 MiB bursts of snapshot chunks. Allows 400 MB/s, more than a link carries."""
 DISK_RETRY_S: Final = 0.5
 """Retry interval for a full or read-only disk."""
+SLOW_SYNC_S: Final = 2.0
+"""The longest sync that timeouts allow for. An election takes up to three, within a 10 s lease."""
+HUNG_SYNC_S: Final = 15.0
+"""A sync that lasts this long is a disk fault, which bounds what queues up behind it. Around a
+checkpoint, one sync of the journal flushes the disk up to five times."""
 NEVER_S: Final = 1e9
 """An interval so long that it disables time-based compaction, which an idle log does not need."""
 
 
 class RaftMember:
-    """The member `config.name`. Encoded messages collect in `outbox` until `take_outbox`."""
+    """The member `config.name`. Encoded messages collect until `take_outbox`."""
 
     has_unsent_entries = False
     """On the leader, whether a peer needs more entries than the last step was allowed to send."""
@@ -79,17 +85,19 @@ class RaftMember:
         self.fatal: str | None = None
         self.disk_fault: str | None = None
         self.distrusted: set[str] = set()
-        self.outbox: dict[str, list[bytes]] = {}
-        self.send_early: Callable[[dict[str, list[bytes]]], None] | None = None
-        self._wait_for_sync: set[str] = set()
+        self.send_early: Callable[[Frames], None] | None = None
+        """Sends the messages that are ready before a sync begins, so that peers sync meanwhile."""
+        self.on_sync: Callable[[float], None] = lambda _took_s: None
         self.patches = tuple(patches)
         self._clock = clock
         self._failures: deque[float] = deque(maxlen=TICK_FAILURES_MAX)
         self._heard_at_s: float | None = None
         self._next_burst_s = 0.0
         self._disk_retry_s = 0.0
+        self._sync_began_s = self._last_sync_s = 0.0
         self._transport = CallbackTransport(self._from_library)
         options = self._build_options(machine)
+        self._outbox = Outbox(options.log)
         self.snapshots = options.snapshots
         self.entry_bytes_max = options.entry_bytes_max
         self.in_flight_max = options.in_flight_max
@@ -117,6 +125,7 @@ class RaftMember:
             Membership(0, dict(config.peers)),
             AdaptiveTimeout(config.fallback_timeout_s),
         )
+        self.link_policy.extra_timeout_s = self.extra_timeout_s
         self.members: dict[str, Member] = self.quorum.members
         self.probe = LeadershipProbe(self)
         self._attached: list[RaftPatch] = []
@@ -172,7 +181,7 @@ class RaftMember:
         self.update_clock()
         self.links.discard(peer)
         self.links_changed_s = self.now
-        self.outbox.pop(peer, None)
+        self._outbox.discard(peer)
         self._transport.disconnect(self.members[peer])
         self.snapshots.restart(self.members[peer])
         for patch in self.patches:
@@ -262,13 +271,16 @@ class RaftMember:
     # Stepping.
 
     def step(self) -> None:
-        """Process all input since the last step and sync the journal.
+        """Process all input since the last step, and start a sync unless one is in progress.
 
-        If the sync fails, `disk_fault` is set and the outbox is discarded.
+        If a sync fails, `disk_fault` is set and the outbox is discarded.
         """
         self.update_clock()
         self.stepped_at = self.now
-        if self.disk_fault is not None and not self._sync():
+        log = self.engine.log
+        if log.is_syncing or self._is_retry_due():
+            self._sync()
+        if self.disk_fault is not None:
             return
         try:
             self._tick()
@@ -284,46 +296,49 @@ class RaftMember:
                 f"applied index {self.engine.applied_index} exceeds commit index "
                 f"{self.engine.commit_index}"
             )
-        self._send_early()
-        self._sync()
+        if not log.is_syncing and (log.has_unsynced_changes or log.is_behind):
+            if self.send_early is not None:
+                self.send_early(self._outbox.take())
+            self._sync()
+        if log.is_syncing:
+            for peer in self._outbox.take_unanswered():
+                self.send_keepalive(peer)
 
-    def _send_early(self) -> None:
-        # A leader may send appends before its own sync, because it counts itself toward the quorum
-        # only in a later step. All other messages, especially votes, must wait.
+    def _is_retry_due(self) -> bool:
+        return self.disk_fault is not None and self.fatal is None and self.now >= self._disk_retry_s
+
+    def _sync(self) -> None:
+        """Start a sync or check on the one in progress, and act on its outcome."""
         log = self.engine.log
-        if self.send_early is None or not log.has_unsynced_changes or log.has_unsynced_vote:
-            return
-        early = {
-            peer: sent for peer, sent in self.outbox.items() if peer not in self._wait_for_sync
-        }
-        for peer in early:
-            del self.outbox[peer]
-        self.send_early(early)
-
-    def _sync(self) -> bool:
-        if self.disk_fault is not None and (
-            self.fatal is not None or self.now < self._disk_retry_s
-        ):
-            return False
+        is_voting = log.has_unsynced_vote and self.engine.leader is None
+        if not log.is_syncing:
+            self._sync_began_s = self._clock()
         try:
-            if self.engine.log.has_unsynced_changes:
-                began_s = self._clock()
-                self.engine.log.sync()
-                self.engine.discount_stall(self._clock() - began_s)
-            else:
-                self.engine.log.sync()
+            log.sync()
         except DiskUnwritable as error:
             self._suspend(str(error))
             self._disk_retry_s = self.now + DISK_RETRY_S
-            return False
+            return
         except DiskFailed as loss:
             self._suspend(str(loss))
             self.fail(f"a journal write failed: {loss}")
-            return False
+            return
+        took_s = self._clock() - self._sync_began_s
+        if not log.is_syncing:
+            self._after_sync(took_s, is_voting=is_voting)
+        elif took_s > HUNG_SYNC_S:
+            self._suspend(f"{log.path}: the disk has not finished a sync in {HUNG_SYNC_S:g} s")
+
+    def _after_sync(self, took_s: float, *, is_voting: bool) -> None:
+        self._last_sync_s = min(took_s, SLOW_SYNC_S)
+        self.on_sync(took_s)
+        self._outbox.release()
+        if is_voting:  # the other voters may be one sync behind
+            deadline_s = max(self.engine.election_deadline_s, self.now)
+            self.engine.set_election_deadline(deadline_s + self._last_sync_s)
         if self.disk_fault is not None:
             logger.warning("disk_recovered node=%s", self.name)
             self.disk_fault = None
-        return True
 
     def _suspend(self, reason: str) -> None:
         # Memory is ahead of the disk until the sync succeeds, so send nothing that peers could rely
@@ -333,7 +348,7 @@ class RaftMember:
             self.engine.step_down()
             self.probe.step()
         self.disk_fault = reason
-        self.outbox.clear()
+        self._outbox.clear()
 
     def _tick(self) -> None:
         for before_step in self._before_step:
@@ -404,18 +419,19 @@ class RaftMember:
         """Add a message to the outbox. Return False if `peer` is not connected."""
         if peer not in self.links:
             return False
-        if message["type"] != "append_entries":
-            self._wait_for_sync.add(peer)
         for rewrite in self._outgoing_any:
             message = rewrite(peer, message) or message
-        self.outbox.setdefault(peer, []).append(pack(message))
+        self._outbox.add(peer, message)
         return True
 
-    def take_outbox(self) -> dict[str, list[bytes]]:
-        """Remove and return the encoded messages for each peer."""
-        taken, self.outbox = self.outbox, {}
-        self._wait_for_sync.clear()
-        return taken
+    def send_keepalive(self, peer: str) -> None:
+        """Respond to a leader's append without acknowledging or rejecting it."""
+        response = {"next_node_idx": self.engine.last_index + 1, "reset": False, "success": False}
+        self.send(peer, {"type": "next_node_idx", **response})
+
+    def take_outbox(self) -> Frames:
+        """Remove and return the encoded messages that may be sent now."""
+        return self._outbox.take()
 
     # Queries.
 
@@ -453,7 +469,18 @@ class RaftMember:
         if leader not in self.links or self._heard_at_s is None:
             return None
         age_s = self.now - self._heard_at_s
-        return leader if age_s <= self.config.election_timeout_s[1] else None
+        timeout_s = self.config.election_timeout_s[1] + self.extra_timeout_s()
+        return leader if age_s <= timeout_s else None
+
+    def extra_timeout_s(self) -> float:
+        """Return how much longer than usual a peer may be silent."""
+        return self.quorum.adaptive_timeout.extra_s(self.now)
+
+    @property
+    def sync_wait_s(self) -> float:
+        """How long a change may have to wait for the disk: a sync in progress, and then its own."""
+        running_s = self.now - self._sync_began_s if self.engine.log.is_syncing else 0.0
+        return 2 * min(max(self._last_sync_s, running_s), SLOW_SYNC_S)
 
     @property
     def leader_contact_age_s(self) -> float | None:

@@ -9,7 +9,7 @@ from coordinator.consensus.raft.member import RaftMember
 
 TRANSFER_TIMEOUT_S: Final = 2.0
 """Time limit for a transfer. It is generous: a transfer needs only one round trip and an immediate
-election."""
+election. The time that it waits for the disk is added."""
 OFFER_INTERVAL_S: Final = 0.3
 """Interval for resending the offer, which a broken link may have lost."""
 
@@ -64,10 +64,7 @@ class LeadershipTransfer:
         target = self.plan(requested)
         self._active = asyncio.get_running_loop().create_future()
         try:
-            async with asyncio.timeout(TRANSFER_TIMEOUT_S):
-                await self._offer(target)
-        except TimeoutError:
-            raise TransferFailed(f"{target} did not take over in {TRANSFER_TIMEOUT_S} s") from None
+            await self._offer(target)
         finally:
             if not self._active.done():
                 self._active.set_result(None)
@@ -77,11 +74,15 @@ class LeadershipTransfer:
     async def _offer(self, target: str) -> None:
         raft = self._raft
         term = raft.engine.term
-        repeat_s = 0.0
+        began_s, repeat_s = self._monotonic(), 0.0
         while raft.leader != target:
             if self._is_stopped:
                 raise TransferFailed("the node stopped")
             now = self._monotonic()
+            # The target first syncs the last entries, and then its vote.
+            timeout_s = TRANSFER_TIMEOUT_S + 2 * raft.sync_wait_s
+            if now - began_s >= timeout_s:
+                raise TransferFailed(f"{target} did not take over in {timeout_s:.1f} s")
             if now >= repeat_s and raft.offer_leadership(target):
                 repeat_s = now + OFFER_INTERVAL_S
             if raft.engine.term > term and raft.leader not in (None, target):

@@ -6,7 +6,10 @@ from a current one. A `CommitRecord` describes the journal after a commit, and i
 - In a table, by each transaction that changes more than the end of the log. A plain append leaves
   it out, because a second page would slow it down. The other tables must match this record.
 - In a separate file, after each transaction is synced. The journal must have reached this record.
-  The file itself is not synced, so a power failure can leave an older record, but no newer one.
+  The file is rarely synced, so a power failure can leave an older record, but no newer one.
+
+The file *covers checkpoints*: it is synced with the first commit after each. Whenever the WAL holds
+an acknowledged commit, the record on disk is thus ahead of the main file, and shows the WAL's loss.
 """
 
 import contextlib
@@ -121,20 +124,76 @@ def find_loss(
     return None
 
 
-def read_synced_record(path: Path) -> CommitRecord | None:
-    """Return the separate file's record. A missing or damaged one proves no loss, and is None."""
-    try:
-        with path.open("rb") as file:
-            fields, crc = file.read(_FIELDS.size), file.read(_CRC_BYTES)
-    except OSError:
-        return None
-    if crc != zlib.crc32(fields).to_bytes(_CRC_BYTES):
-        return None
-    return CommitRecord(*_FIELDS.unpack(fields))
+def proves_complete(
+    db: sqlite3.Connection,
+    stored: CommitRecord | None,
+    synced: CommitRecord | None,
+    *,
+    covers_checkpoints: bool,
+) -> bool:
+    """Return whether the records show that a journal without its WAL lacks nothing."""
+    if stored is None or synced is None or find_loss(db, stored, synced):
+        return False
+    if covers_checkpoints:
+        return True
+    # 0.5.0 never synced the file. A record that is behind the journal may be behind the WAL too.
+    return (synced.generation, synced.last_index) == (stored.generation, last_index(db))
 
 
-def write_synced_record(descriptor: int, record: CommitRecord) -> None:
-    """Replace the separate file's record. Call it only once the commit is on disk."""
+class RecordFile:
+    """The separate file: a record, its checksum, and the checksum again if it covers checkpoints.
+
+    0.5.0 reads and overwrites only the first two parts.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self._descriptor = -1
+        self._synced_salt: bytes | None = None
+
+    def read(self) -> tuple[CommitRecord | None, bool]:
+        """Return the record, or None if it is missing or damaged, and if it covers checkpoints."""
+        try:
+            with self.path.open("rb") as file:
+                fields, crc, second_crc = map(file.read, (_FIELDS.size, _CRC_BYTES, _CRC_BYTES))
+        except OSError:
+            return None, False
+        if crc != zlib.crc32(fields).to_bytes(_CRC_BYTES):
+            return None, False
+        return CommitRecord(*_FIELDS.unpack(fields)), second_crc == crc
+
+    def open(self) -> None:
+        """Open the file for writing. Raises OSError."""
+        self._descriptor = os.open(self.path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
+
+    def write(self, record: CommitRecord) -> None:
+        """Replace the record. Call it only once the transaction is on disk."""
+        with contextlib.suppress(OSError):  # the older record remains true
+            os.pwrite(self._descriptor, _encode(record), 0)
+
+    def write_commit(self, record: CommitRecord, wal_salt: bytes) -> None:
+        """Like `write`, but also sync the file if the salt shows that there was a checkpoint."""
+        if wal_salt == self._synced_salt:
+            self.write(record)
+            return
+        try:
+            os.pwrite(self._descriptor, _encode(record), 0)
+            os.fsync(self._descriptor)
+        except OSError:
+            # The older record would now vouch for a main file that lacks this commit.
+            with contextlib.suppress(OSError):
+                os.ftruncate(self._descriptor, 0)
+        else:
+            self._synced_salt = wal_salt
+
+    def close(self) -> None:
+        """Close the file, if it is open."""
+        descriptor, self._descriptor = self._descriptor, -1
+        if descriptor >= 0:
+            with contextlib.suppress(OSError):  # NFS reports a failed write here
+                os.close(descriptor)
+
+
+def _encode(record: CommitRecord) -> bytes:
     fields = _FIELDS.pack(*record)
-    with contextlib.suppress(OSError):  # the older record remains true
-        os.pwrite(descriptor, fields + zlib.crc32(fields).to_bytes(_CRC_BYTES), 0)
+    return fields + 2 * zlib.crc32(fields).to_bytes(_CRC_BYTES)

@@ -1,6 +1,6 @@
 """The interface between the journal and its storage: SQLite, or the simulator's fake disk."""
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Protocol
 
@@ -9,6 +9,8 @@ from coordinator.consensus.base.interface import ConsensusError
 
 Chunk = tuple[int, int]
 """Identifies a snapshot chunk: (snapshot index, chunk number)."""
+PendingCommit = Callable[[], bool]
+"""Returns whether a commit has ended, without waiting. Raises the errors of `Disk.commit`."""
 
 
 class JournalRefused(ConsensusError):  # noqa: N818
@@ -16,7 +18,7 @@ class JournalRefused(ConsensusError):  # noqa: N818
 
 
 class DiskUnwritable(Exception):  # noqa: N818
-    """The disk is full or read-only. Nothing was written, and the batch may be retried."""
+    """The disk refuses writes, as when it is full. Nothing was committed, so a retry is safe."""
 
 
 class DiskFailed(Exception):  # noqa: N818
@@ -25,7 +27,7 @@ class DiskFailed(Exception):  # noqa: N818
 
 @dataclass(slots=True)
 class Batch:
-    """The changes of one step, committed atomically in field order."""
+    """The changes between two syncs, committed atomically in field order."""
 
     delete_from: int | None = None
     """Delete entries from this index on."""
@@ -98,11 +100,18 @@ class Disk(Protocol):
     path: str
     """The storage location, for error messages."""
 
+    @property
+    def file_fault(self) -> str | None:
+        """Why a restart would not find what is being written."""
+
     def load(self) -> RecoveredState:
         """Return the stored state. Raises JournalRefused if it cannot be trusted."""
 
-    def commit(self, batch: Batch) -> None:
-        """Write and sync the batch atomically. Raises DiskUnwritable or DiskFailed."""
+    def commit(self, batch: Batch) -> PendingCommit | None:
+        """Write and sync the batch atomically. Raises DiskUnwritable or DiskFailed.
+
+        Returns None if that is done. Otherwise the next commit must wait until this one has ended.
+        """
 
     def close(self) -> None:
         """Close the storage cleanly."""

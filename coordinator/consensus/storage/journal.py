@@ -1,4 +1,4 @@
-"""The durable Raft log, which commits each step's changes as one batch.
+"""The durable Raft log, which commits its changes in batches, one batch at a time.
 
 Entries also stay in memory, where PySyncObj reads them.
 """
@@ -6,7 +6,7 @@ Entries also stay in memory, where PySyncObj reads them.
 from typing import Final
 
 from coordinator.consensus.base.adapter import Entry
-from coordinator.consensus.storage.disk import Batch, Chunk, Disk, RecoveredState
+from coordinator.consensus.storage.disk import Batch, Chunk, Disk, PendingCommit, RecoveredState
 from coordinator.consensus.storage.memory_log import MemoryLog
 
 CHUNK_BYTES: Final = 256 << 10
@@ -19,7 +19,7 @@ DELETES_PER_STEP_MAX: Final = 5_000
 
 
 class Journal(MemoryLog):
-    """A log whose changes are durable once `sync` returns."""
+    """A log that `sync` makes durable. Changes during a sync go into the next batch."""
 
     is_durable = True
 
@@ -34,8 +34,10 @@ class Journal(MemoryLog):
         self.path = disk.path
         self._first_on_disk = self._entries[0][1] if self._entries else 0
         self._batch = Batch()
-        self.has_unsynced_changes = False
-        self._is_filled = False
+        self._writing: Batch | None = None
+        """The batch whose commit is in progress, or has to be retried."""
+        self._pending: PendingCommit | None = None
+        self._vote_sync = 0
 
     # Mutations.
 
@@ -43,13 +45,13 @@ class Journal(MemoryLog):
         """Append an entry."""
         super().add(command, idx, term)
         self._batch.entries.append((command, idx, term))
-        self.has_unsynced_changes = True
+        self._changed()
 
     def extend(self, entries: list[Entry]) -> None:
         """Append several entries."""
         super().extend(entries)
         self._batch.entries += entries
-        self.has_unsynced_changes = True
+        self._changed()
 
     def clear(self) -> None:
         """Delete all entries."""
@@ -69,20 +71,25 @@ class Journal(MemoryLog):
         while batch.entries and batch.entries[-1][1] >= index:
             batch.entries.pop()
         batch.delete_from = index if batch.delete_from is None else min(batch.delete_from, index)
-        self.has_unsynced_changes = True
+        self._changed()
 
     def setCurrentTerm(self, term: int, votedForNodeId: str | None) -> None:
         """Set the term and vote."""
         super().setCurrentTerm(term, votedForNodeId)
         self._batch.term_and_vote = (term, votedForNodeId)
-        self.has_unsynced_changes = self.has_unsynced_vote = True
+        self._changed()
+        self._vote_sync = self.syncs_needed
 
     def note(self, name: str, value: str) -> None:
         """Set a node metadata value."""
         if self.notes.get(name) != value:
             super().note(name, value)
             self._batch.notes[name] = value
-            self.has_unsynced_changes = True
+            self._changed()
+
+    def _changed(self) -> None:
+        self.has_unsynced_changes = True
+        self.syncs_needed = self.syncs_done + (1 if self._writing is None else 2)
 
     def close(self) -> None:
         """Close the disk."""
@@ -94,6 +101,11 @@ class Journal(MemoryLog):
     # Syncing.
 
     @property
+    def is_syncing(self) -> bool:
+        """Whether a sync is in progress."""
+        return self._pending is not None
+
+    @property
     def is_behind(self) -> bool:
         """Whether snapshot writes or deletions remain for later steps."""
         return self.snapshot_storage.is_working or self._has_compacted_entries
@@ -102,22 +114,54 @@ class Journal(MemoryLog):
     def _has_compacted_entries(self) -> bool:
         return bool(self._entries) and self._entries[0][1] > self._first_on_disk
 
+    @property
+    def _unsynced(self) -> tuple[Batch, ...]:
+        return (self._batch,) if self._writing is None else (self._writing, self._batch)
+
+    @property
+    def synced_index(self) -> int:
+        """The index up to which the disk has this log's entries."""
+        index = self._entries[-1][1]
+        for batch in self._unsynced:
+            if batch.entries:
+                index = min(index, batch.entries[0][1] - 1)
+        return index
+
+    @property
+    def has_unsynced_vote(self) -> bool:
+        """Whether a change of term or vote has not been synced yet."""
+        return self.syncs_done < self._vote_sync
+
+    def has_unsynced_note(self, name: str) -> bool:
+        """Return whether a change of this note has not been synced yet."""
+        return any(name in batch.notes for batch in self._unsynced)
+
+    @property
+    def file_fault(self) -> str | None:
+        """Why a restart would not find the journal."""
+        return self._disk.file_fault
+
     def sync(self) -> None:
-        """Make all changes durable.
+        """Check on the sync in progress, or else start one if there is anything to write.
 
         Raises DiskUnwritable (call again to retry the same batch) or DiskFailed (do not retry).
         """
-        if not (self.has_unsynced_changes or self.is_behind):
-            return
-        if not self._is_filled:
+        if self._writing is None:
+            if not (self.has_unsynced_changes or self.is_behind):
+                return
             self._fill()
-        self._disk.commit(self._batch)
-        self.snapshot_storage.committed()
-        self._batch = Batch()
-        self.has_unsynced_changes = self.has_unsynced_vote = self._is_filled = False
+            self._writing, self._batch = self._batch, Batch()
+        has_ended, self._pending = self._pending, None
+        if has_ended is None:
+            self._pending = self._disk.commit(self._writing)
+        elif not has_ended():
+            self._pending = has_ended
+        if self._pending is None:
+            self._writing = None
+            self.syncs_done += 1
+            self.has_unsynced_changes = self.syncs_done < self.syncs_needed
 
     def _fill(self) -> None:
-        self._is_filled = True
         batch = self._batch
         if self._has_compacted_entries:
             if self._first_on_disk == 0:
@@ -133,8 +177,8 @@ class Journal(MemoryLog):
 class JournalSnapshotStorage:
     """Writes a snapshot a few chunks per step, then deletes the previous one the same way.
 
-    The previous snapshot stays current until the last chunk is committed. Until then `is_busy`
-    delays log compaction.
+    The previous snapshot stays current until the last chunk is committed. `is_busy` keeps the log's
+    compaction out of that batch and all earlier ones.
     """
 
     def __init__(self, recovered: RecoveredState) -> None:
@@ -179,11 +223,9 @@ class JournalSnapshotStorage:
         self._next = end
         if end == count:
             batch.snapshot = self._pending
+            self._switch()
 
-    def committed(self) -> None:
-        """Switch to the new snapshot if the committed batch completed it."""
-        if self._pending is None or self._next < self._pending[1]:
-            return
+    def _switch(self) -> None:
         if self._current is not None:
             index, count = self._current
             self._stale += [(index, number) for number in range(count)]

@@ -16,8 +16,9 @@ class MemoryLog:
 
     is_durable = False
     has_unsynced_changes = False
-    has_unsynced_vote = False
-    """Whether a change of term or vote has not been synced yet."""
+    syncs_done = 0
+    syncs_needed = 0
+    """The value of `syncs_done` at which every change so far is durable."""
     path = ""
 
     def __init__(self) -> None:
@@ -80,6 +81,30 @@ class MemoryLog:
     def is_behind(self) -> bool:
         """Whether disk work remains. Always False in memory."""
         return False
+
+    @property
+    def is_syncing(self) -> bool:
+        """Whether a sync is in progress."""
+        return False
+
+    @property
+    def synced_index(self) -> int:
+        """The index up to which the entries are as safe as this log can keep them."""
+        return self._entries[-1][1]
+
+    @property
+    def has_unsynced_vote(self) -> bool:
+        """Whether a change of term or vote has not been synced yet."""
+        return False
+
+    def has_unsynced_note(self, name: str) -> bool:  # noqa: ARG002 - `Journal` uses it
+        """Return whether a change of this note has not been synced yet."""
+        return False
+
+    @property
+    def file_fault(self) -> str | None:
+        """Why a restart would not find the journal."""
+        return None
 
     def sync(self) -> None:
         """Do nothing: there is no disk."""

@@ -1,4 +1,4 @@
-"""Store the journal in SQLite, with one synced WAL transaction per step.
+"""Store the journal in SQLite, with one synced WAL transaction per batch.
 
 The connection holds an exclusive lock, so there is no shared-memory file and no second process can
 open the database.
@@ -8,33 +8,41 @@ import contextlib
 import fcntl
 import os
 import sqlite3
-import zlib
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Final
 
-from coordinator.consensus.base.adapter import Entry
+from coordinator.consensus.base.adapter import Entry, logger
 from coordinator.consensus.storage.commit_record import (
     CommitRecord,
+    RecordFile,
     create_record_table,
     find_loss,
     last_index,
+    proves_complete,
     read_stored_record,
-    read_synced_record,
     store_next_record,
     sum_entries,
     sum_others,
-    write_synced_record,
 )
 from coordinator.consensus.storage.disk import (
     Batch,
-    Chunk,
     DiskFailed,
     DiskUnwritable,
     JournalRefused,
     RecoveredState,
 )
-from coordinator.consensus.storage.wal_check import find_wal_damage
+from coordinator.consensus.storage.open_file import OpenFile
+from coordinator.consensus.storage.tables import (
+    TABLES,
+    commit_batch,
+    entry_crc,
+    find_stale_chunks,
+    note_crc,
+    vote_crc,
+    write_note,
+)
+from coordinator.consensus.storage.wal_check import find_wal_damage, read_salt
 
 FILE_NAME: Final = "journal.sqlite"
 RECORD_NAME: Final = f"{FILE_NAME}-commit"
@@ -48,49 +56,31 @@ CHECKPOINT_PAGES: Final = 1000
 """Checkpoint after 4 MB of WAL, which takes a few milliseconds."""
 WAL_BYTES_MAX: Final = 8 << 20
 """A WAL enlarged by a snapshot is truncated to this size at the next checkpoint."""
-ROWS_PER_INSERT_MAX: Final = 32
-"""Entries per statement. SQLite keeps a prepared statement for each number of rows."""
 BUSY_S: Final = 1.0
 """How long to wait at startup for another program, such as a backup, to release the file."""
-_RETRYABLE: Final = frozenset({sqlite3.SQLITE_FULL, sqlite3.SQLITE_READONLY})
-"""Result codes after which nothing was written, and whose cause an operator can fix."""
-_MOVED: Final = sqlite3.SQLITE_READONLY_DBMOVED
-"""The file was moved or deleted while open, so further writes would be lost."""
+_RETRYABLE: Final = frozenset(
+    {sqlite3.SQLITE_FULL, sqlite3.SQLITE_READONLY, sqlite3.SQLITE_IOERR_WRITE}
+)
+"""Result codes after which nothing was committed. An exceeded quota is an `IOERR_WRITE`.
+
+A failed sync is not among them: the kernel may have dropped the data, and report success next time.
+"""
+_UNWRITABLE: Final = frozenset(
+    {
+        sqlite3.SQLITE_FULL,
+        sqlite3.SQLITE_READONLY,
+        sqlite3.SQLITE_CANTOPEN,
+        sqlite3.SQLITE_PERM,
+        sqlite3.SQLITE_IOERR,
+    }
+)
+"""Primary result codes that say nothing about the file's contents."""
+_WRITE_ADVICE: Final = "free disk space or quota, or make it writable"
 RECOVERY_ADVICE: Final = (
     "if the other members are healthy, move the directory aside and restart, and the node will "
-    "catch up from them"
+    "catch up from them; otherwise keep it, and see 'No journal opens' in the runbook"
 )
 
-_TABLES: Final = """
-create table promise (
-    one integer primary key check (one = 1),
-    term integer not null,
-    vote text,
-    crc integer not null
-);
-create table note (
-    name text primary key,
-    value text not null,
-    crc integer not null
-) without rowid;
-create table entry (
-    number integer primary key,
-    term integer not null,
-    crc integer not null,
-    command blob not null
-);
-create table chunk (
-    snapshot integer not null,
-    number integer not null,
-    data blob not null,
-    primary key (snapshot, number)
-);
-create table current (
-    one integer primary key check (one = 1),
-    snapshot integer not null,
-    chunks integer not null
-);
-"""
 _INTERNAL_NOTES: Final = frozenset({"node", "is_open"})
 """Notes that describe the file itself and are not returned by `load`."""
 _CHECKPOINTED_NOTES: Final = frozenset({"members", "moved"})
@@ -123,7 +113,7 @@ def read_notes(folder: str) -> dict[str, str]:
             rows = db.execute("select * from note").fetchall()
     except (OSError, sqlite3.Error, UnicodeDecodeError) as error:  # SQLite quotes a damaged schema
         raise JournalRefused(f"{path}: cannot be read ({error})") from error
-    notes = {name: value for name, value, crc in rows if crc == _note_crc(name, value)}
+    notes = {name: value for name, value, crc in rows if crc == note_crc(name, value)}
     if len(notes) != len(rows):
         raise JournalRefused(f"{path}: is damaged")
     return notes
@@ -157,8 +147,6 @@ def _lock(folder: Path) -> int:
 
 
 def _create(path: Path, node: str) -> None:
-    """Create the file under a temporary name, so that a crash cannot leave a partial journal."""
-    temporary = path.with_suffix(".new")
     try:
         if _sibling(path, "-wal").exists():
             raise JournalRefused(
@@ -166,20 +154,31 @@ def _create(path: Path, node: str) -> None:
             )
         if path.with_name(RECORD_NAME).exists():
             raise JournalRefused(f"{path}: is missing, but {RECORD_NAME} exists; {RECOVERY_ADVICE}")
-        temporary.unlink(missing_ok=True)
-        with contextlib.closing(sqlite3.connect(temporary, isolation_level=None)) as db:
-            _sync_every_commit(db)
+        with _new_database(path) as db:
+            db.executescript(f"begin; {TABLES}")
             db.execute(f"pragma application_id = {APPLICATION_ID}")
-            db.executescript(_TABLES)
-            _write_note(db, "node", node)
+            write_note(db, "node", node)
             db.execute(f"pragma user_version = {FORMAT}")
-        temporary.chmod(0o600)
-        temporary.rename(path)
-        _sync_folder(path.parent)
+            db.execute("commit")
     except (OSError, sqlite3.Error) as error:
         raise JournalRefused(
             f"{path}: cannot be created ({error}); free disk space, or set another storage.dir"
         ) from error
+
+
+@contextlib.contextmanager
+def _new_database(path: Path) -> Iterator[sqlite3.Connection]:
+    """Fill a file under a temporary name, so that a crash cannot leave a partial journal."""
+    temporary = path.with_suffix(".new")
+    temporary.unlink(missing_ok=True)
+    temporary.touch(0o600)
+    with contextlib.closing(sqlite3.connect(temporary, isolation_level=None)) as db:
+        _sync_every_commit(db)
+        db.execute("pragma journal_mode = memory")
+        yield db
+    _sibling(path, "-wal").unlink(missing_ok=True)
+    temporary.rename(path)
+    _sync_folder(path.parent)
 
 
 def _sync_every_commit(db: sqlite3.Connection) -> None:
@@ -200,20 +199,8 @@ def _sibling(path: Path, suffix: str) -> Path:
     return path.with_name(path.name + suffix)
 
 
-def _crc(command: bytes, number: int, term: int) -> int:
-    return zlib.crc32(command, (number * 31 + term) & 0xFFFFFFFF)
-
-
-def _vote_crc(term: int, vote: str | None) -> int:
-    return zlib.crc32((vote or "").encode(), term & 0xFFFFFFFF)
-
-
-def _note_crc(name: str, value: str) -> int:
-    return zlib.crc32(f"{name}\0{value}".encode())
-
-
 class JournalFile:
-    """A `Disk` backed by SQLite. Call `load` once before `commit`."""
+    """A `Disk` backed by SQLite. Call `load` first, and use it from one thread at a time."""
 
     def __init__(self, path: Path, node: str, lock: int) -> None:
         self.path = str(path)
@@ -222,9 +209,12 @@ class JournalFile:
         self._lock: int | None = lock
         self._db: sqlite3.Connection | None = None
         self._is_loaded = False
-        self._has_wal = False
+        self._keeps_wal = False
+        """Whether closing must leave a WAL, because the file may be marked as open."""
         self._record = CommitRecord(0, 0, 0, 0)
-        self._record_file: int | None = None
+        self._record_file = RecordFile(path.with_name(RECORD_NAME))
+        self._open_files: dict[str, OpenFile] = {}
+        self.file_fault: str | None = None
 
     # Opening.
 
@@ -232,41 +222,46 @@ class JournalFile:
         """Return the stored state. Raises JournalRefused if it cannot be trusted."""
         try:
             self._check_header()
-            self._has_wal = _sibling(self._file, "-wal").exists()
-            db = self._db = sqlite3.connect(self.path, timeout=BUSY_S, isolation_level=None)
+            has_wal = self._keeps_wal = _sibling(self._file, "-wal").exists()
+            db = self._db = sqlite3.connect(
+                self.path, timeout=BUSY_S, isolation_level=None, check_same_thread=False
+            )
             db.execute("pragma locking_mode = exclusive")
             _sync_every_commit(db)
             self._check_identity(db)
             self._check_integrity(db)
             recovered = self._read(db)
-            self._check_records(db)
+            self._check_records(db, has_wal=has_wal)
+            self._keeps_wal = True
             self._open_record_file()
             # From here on, committed data may exist only in the WAL.
             db.execute(f"pragma wal_autocheckpoint = {CHECKPOINT_PAGES}")
-            db.execute("pragma journal_mode = wal")
+            db.execute("pragma journal_mode = wal").fetchall()
             db.execute(f"pragma journal_size_limit = {WAL_BYTES_MAX}")
             self._set_open(db, is_open=True)
+            self._open_files["main"] = OpenFile(self._file)
+            self._open_files["wal"] = OpenFile(_sibling(self._file, "-wal"))
         except sqlite3.Error as error:
-            if _primary_code(error) in {sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED}:
-                raise JournalRefused(
-                    f"{self.path}: another program has it open; close that program first"
-                ) from error
-            if _primary_code(error) in {
-                sqlite3.SQLITE_FULL,
-                sqlite3.SQLITE_READONLY,
-                sqlite3.SQLITE_CANTOPEN,
-                sqlite3.SQLITE_PERM,
-            }:
-                raise JournalRefused(
-                    f"{self.path}: cannot be written ({error}); free disk space or make it writable"
-                ) from error
-            raise self._damaged(f"is damaged ({error})") from error
+            raise self._refusal(error) from error
         except (TypeError, ValueError, AttributeError) as error:  # a column of the wrong type
             raise self._damaged(f"is damaged ({error})") from error
         except OSError as error:
             raise JournalRefused(f"{self.path}: cannot be read ({error.strerror})") from error
         self._is_loaded = True
         return recovered
+
+    def _refusal(self, error: sqlite3.Error) -> JournalRefused:
+        code = _result_code(error)
+        primary_code = code & 0xFF
+        if primary_code in {sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED}:
+            return JournalRefused(
+                f"{self.path}: another program has it open; close that program first"
+            )
+        if code in {sqlite3.SQLITE_IOERR_READ, sqlite3.SQLITE_IOERR_SHORT_READ}:
+            return self._damaged(f"cannot be read ({error})")
+        if primary_code in _UNWRITABLE:
+            return JournalRefused(f"{self.path}: cannot be written ({error}); {_WRITE_ADVICE}")
+        return self._damaged(f"is damaged ({error})")
 
     def _damaged(self, reason: str) -> JournalRefused:
         return JournalRefused(f"{self.path}: {reason}; {RECOVERY_ADVICE}")
@@ -293,20 +288,25 @@ class JournalFile:
                 f"{self.path}: has format {version}, but this version reads {FORMAT}; start the "
                 "newer version that wrote it, or move the directory aside to rejoin empty"
             )
-        notes = self._notes(db)
-        if error := owner_error(notes, self._node):
+        if error := owner_error(self._notes(db), self._node):
             raise JournalRefused(f"{self.path}: {error}")
-        if notes.get("is_open") == "1" and not self._has_wal:
-            raise self._damaged("its write-ahead file is missing, so the newest entries are lost")
 
     def _check_integrity(self, db: sqlite3.Connection) -> None:
         (verdict,) = db.execute("pragma quick_check(1)").fetchone()
         if verdict != "ok":
             raise self._damaged(f"is damaged ({str(verdict).splitlines()[-1][:120]})")
 
-    def _check_records(self, db: sqlite3.Connection) -> None:
+    def _check_records(self, db: sqlite3.Connection, *, has_wal: bool) -> None:
         stored = read_stored_record(db)
-        synced = read_synced_record(self._file.with_name(RECORD_NAME))
+        synced, covers_checkpoints = self._record_file.read()
+        # SQLite itself removes the WAL after copying it, whichever program closes the file.
+        is_wal_missing = not has_wal and self._notes(db).get("is_open") == "1"
+        if is_wal_missing and not proves_complete(
+            db, stored, synced, covers_checkpoints=covers_checkpoints
+        ):
+            raise self._damaged(
+                "its write-ahead file is missing, so it may lack the newest entries"
+            )
         if stored is not None and (reason := find_loss(db, stored, synced)):
             raise self._damaged(reason)
         # The next generation must exceed that of the file, also if the table has no record.
@@ -314,21 +314,21 @@ class JournalFile:
         self._record = CommitRecord(generation, last_index(db), sum_entries(db), sum_others(db))
 
     def _open_record_file(self) -> None:
-        path = self._file.with_name(RECORD_NAME)
         try:
-            self._record_file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
+            self._record_file.open()
         except OSError as error:
             raise JournalRefused(
-                f"{path}: cannot be written ({error.strerror}); free disk space or make it writable"
+                f"{self._record_file.path}: cannot be written ({error.strerror}); {_WRITE_ADVICE}"
             ) from error
 
     def _set_open(self, db: sqlite3.Connection, *, is_open: bool) -> None:
         db.execute("begin immediate")
         create_record_table(db)
-        _write_note(db, "is_open", str(int(is_open)))
+        write_note(db, "is_open", str(int(is_open)))
         record = store_next_record(db, self._record)
         db.execute("commit")
-        self._committed(record)
+        self._record = record
+        self._record_file.write(record)
         # Checkpoint the flag into the main file, so that a missing WAL can be detected.
         db.execute("pragma wal_checkpoint(truncate)").fetchone()
 
@@ -339,7 +339,7 @@ class JournalFile:
         term, vote = 0, None
         for _, stored_term, stored_vote, crc in db.execute("select * from promise"):
             term, vote = stored_term, stored_vote
-            if crc != _vote_crc(term, vote):
+            if crc != vote_crc(term, vote):
                 raise self._damaged("its term and vote are damaged")
         name = db.execute("select snapshot, chunks from current").fetchone()
         return RecoveredState(
@@ -349,13 +349,13 @@ class JournalFile:
             entries=tuple(self._entries(db)),
             snapshot=None if name is None else self._snapshot(db, *name),
             snapshot_id=name,
-            stale=tuple(_find_stale_chunks(db, name)),
+            stale=tuple(find_stale_chunks(db, name)),
         )
 
     def _notes(self, db: sqlite3.Connection) -> dict[str, str]:
         notes: dict[str, str] = {}
         for name, value, crc in db.execute("select * from note"):
-            if crc != _note_crc(name, value):
+            if crc != note_crc(name, value):
                 raise self._damaged(f"its note {name!r} is damaged")
             notes[name] = value
         return notes
@@ -363,7 +363,7 @@ class JournalFile:
     def _entries(self, db: sqlite3.Connection) -> list[Entry]:
         entries: list[Entry] = []
         for number, term, crc, command in db.execute("select * from entry order by number"):
-            if crc != _crc(command, number, term):
+            if crc != entry_crc(command, number, term):
                 raise self._damaged(f"its entry {number} is damaged")
             if entries and number != entries[-1][1] + 1:
                 raise self._damaged(f"its entries after {entries[-1][1]} are missing")
@@ -387,125 +387,98 @@ class JournalFile:
         if db is None:
             raise DiskFailed(f"{self.path}: is closed")
         try:
-            self._committed(_commit(db, batch, self._record))
+            self._record = commit_batch(db, batch, self._record)
         except sqlite3.Error as error:
             reason = f"{self.path}: {error}"
-            if _primary_code(error) not in _RETRYABLE or error.sqlite_errorcode == _MOVED:
+            if _result_code(error) not in _RETRYABLE:
                 raise DiskFailed(reason) from error
             try:
                 if db.in_transaction:
                     db.execute("rollback")
             except sqlite3.Error as rollback_error:
                 raise DiskFailed(f"{reason}, then {rollback_error}") from error
-            raise DiskUnwritable(reason) from error
+            raise DiskUnwritable(f"{reason}; {_WRITE_ADVICE}") from error
+        self._record_file.write_commit(self._record, read_salt(self._open_files["wal"].descriptor))
         if not _CHECKPOINTED_NOTES.isdisjoint(batch.notes):
             with contextlib.suppress(sqlite3.Error):  # the batch is already durable in the WAL
                 db.execute("pragma wal_checkpoint(passive)").fetchone()
 
-    def _committed(self, record: CommitRecord) -> None:
-        self._record = record
-        if self._record_file is not None:
-            write_synced_record(self._record_file, record)
+    # Files that disappear.
+
+    def check_files(self) -> None:
+        """Update `file_fault`. Write the journal anew if two checks in a row find it deleted.
+
+        The first check may see a folder that is still being removed. A journal that was moved is
+        left alone, because a second copy could later be started with outdated votes.
+        """
+        if self._db is None:
+            return
+        missing = [file for file in self._open_files.values() if not file.is_in_place]
+        if not missing:
+            self.file_fault = None
+        elif self.file_fault is None:
+            self.file_fault = (
+                f"{missing[0].path} was deleted, moved or replaced, so a restart would lose this "
+                "node's state; save a backup, and see ShardCoordinatorDiskFault in the runbook"
+            )
+            logger.error("journal_missing node=%s file=%s", self._node, missing[0].path)
+        else:
+            try:
+                if all(file.is_deleted for file in missing):
+                    self._rewrite(self._db)
+            except (OSError, sqlite3.Error, JournalRefused) as error:
+                logger.error("journal_not_rewritten node=%s why=%r", self._node, str(error))
+
+    def _rewrite(self, db: sqlite3.Connection) -> None:
+        """Copy the journal from its open files to its path, and continue with the copy."""
+        self._unlock()
+        self._lock = _lock(self._file.parent)
+        with _new_database(self._file) as copy:
+            db.backup(copy)
+            write_note(copy, "is_open", "0")
+            copy.execute("pragma wal_checkpoint(truncate)").fetchone()
+        self._disconnect()
+        try:
+            self.load()
+        except JournalRefused:
+            self._disconnect()  # the next commit fails, and the node restarts from the copy
+            raise
+        self.file_fault = None
+        logger.warning("journal_rewritten node=%s file=%s", self._node, self.path)
+
+    # Closing. Errors here lose no committed data.
 
     def close(self) -> None:
         """Checkpoint and remove the WAL, then release the lock."""
+        if self._db is not None and self._is_loaded:
+            with contextlib.suppress(sqlite3.Error):
+                self._set_open(self._db, is_open=False)
+                self._keeps_wal = False
+        self._disconnect()
+        self._unlock()
+
+    def _disconnect(self) -> None:
         db, self._db = self._db, None
-        if db is not None:
-            # Errors here lose no committed data. A file that failed to load is not updated.
-            with contextlib.suppress(sqlite3.Error):
-                if self._is_loaded:
-                    self._set_open(db, is_open=False)
-            with contextlib.suppress(sqlite3.Error):
-                db.close()
-            if self._has_wal and not self._is_loaded:
-                # SQLite has checkpointed and removed the WAL, which must not count as its loss.
-                with contextlib.suppress(OSError):
-                    _sibling(self._file, "-wal").touch(0o600)
-        for descriptor in (self._record_file, self._lock):
-            if descriptor is not None:
-                os.close(descriptor)
-        self._record_file = self._lock = None
+        if db is None:
+            return
+        is_in_place = all(file.is_in_place for file in self._open_files.values())
+        with contextlib.suppress(sqlite3.Error):
+            db.close()
+        if self._keeps_wal and is_in_place:
+            # SQLite has checkpointed and removed the WAL, which must not count as its loss.
+            with contextlib.suppress(OSError):
+                _sibling(self._file, "-wal").touch(0o600)
+        self._record_file.close()
+        for file in self._open_files.values():
+            os.close(file.descriptor)
+        self._open_files.clear()
+
+    def _unlock(self) -> None:
+        lock, self._lock = self._lock, None
+        if lock is not None:
+            os.close(lock)
 
 
-def _find_stale_chunks(db: sqlite3.Connection, name: tuple[int, int] | None) -> list[Chunk]:
-    snapshot, chunks = name or (-1, 0)
-    return [
-        (index, number)
-        for index, number in db.execute("select snapshot, number from chunk")
-        if index != snapshot or number >= chunks
-    ]
-
-
-def _write_note(db: sqlite3.Connection, name: str, value: str) -> None:
-    row = (name, value, _note_crc(name, value))
-    db.execute("insert or replace into note values (?, ?, ?)", row)
-
-
-def _commit(db: sqlite3.Connection, batch: Batch, record: CommitRecord) -> CommitRecord:
-    """Commit the batch to a journal that matches `record`, and return the new record."""
-    is_append = batch.is_append
-    if is_append and len(batch.entries) <= ROWS_PER_INSERT_MAX:
-        # One statement is a transaction by itself, and faster than three.
-        return record.after_append(batch.entries[-1][1], _insert_entries(db, batch.entries))
-    db.execute("begin immediate")
-    entries_change = _write_entries(db, batch)
-    if is_append:
-        record = record.after_append(batch.entries[-1][1], entries_change)
-    else:
-        others_before = sum_others(db)
-        _write_others(db, batch)
-        record = store_next_record(db, record, entries_change, sum_others(db) - others_before)
-    db.execute("commit")
-    return record
-
-
-def _insert_entries(db: sqlite3.Connection, entries: list[Entry]) -> int:
-    """Insert the entries with one statement, and return the sum of their checksums."""
-    values: list[int | bytes] = []
-    crc_sum = 0
-    for command, index, term in entries:
-        crc = _crc(command, index, term)
-        values += (index, term, crc, command)
-        crc_sum += crc
-    rows = ", ".join(["(?, ?, ?, ?)"] * len(entries))
-    db.execute(f"insert into entry values {rows}", values)  # noqa: S608 - only placeholders
-    return crc_sum
-
-
-def _write_entries(db: sqlite3.Connection, batch: Batch) -> int:
-    """Change the log, and return the change in the sum of its checksums."""
-    sum_change = 0
-    if batch.delete_from is not None:
-        sum_change -= sum_entries(db, first=batch.delete_from)
-        if batch.delete_from == 0:
-            db.execute("delete from entry")
-        else:
-            db.execute("delete from entry where number >= ?", (batch.delete_from,))
-    for start in range(0, len(batch.entries), ROWS_PER_INSERT_MAX):
-        sum_change += _insert_entries(db, batch.entries[start : start + ROWS_PER_INSERT_MAX])
-    if batch.delete_before is not None:
-        sum_change -= sum_entries(db, last=batch.delete_before - 1)
-        db.execute("delete from entry where number < ?", (batch.delete_before,))
-    return sum_change
-
-
-def _write_others(db: sqlite3.Connection, batch: Batch) -> None:
-    if batch.term_and_vote is not None:
-        term, vote = batch.term_and_vote
-        db.execute(
-            "insert or replace into promise values (1, ?, ?, ?)",
-            (term, vote, _vote_crc(term, vote)),
-        )
-    for name, value in batch.notes.items():
-        _write_note(db, name, value)
-    for (snapshot, number), data in batch.chunks.items():
-        db.execute("insert or replace into chunk values (?, ?, ?)", (snapshot, number, data))
-    if batch.snapshot is not None:
-        db.execute("insert or replace into current values (1, ?, ?)", batch.snapshot)
-    for chunk in batch.drops:
-        db.execute("delete from chunk where snapshot = ? and number = ?", chunk)
-
-
-def _primary_code(error: sqlite3.Error) -> int:
-    """Return SQLite's primary result code, or SQLITE_MISUSE if the error has none."""
-    return getattr(error, "sqlite_errorcode", sqlite3.SQLITE_MISUSE) & 0xFF
+def _result_code(error: sqlite3.Error) -> int:
+    """Return SQLite's extended result code, or SQLITE_MISUSE if the error has none."""
+    return getattr(error, "sqlite_errorcode", sqlite3.SQLITE_MISUSE)

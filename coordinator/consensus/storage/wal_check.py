@@ -8,6 +8,7 @@ just before a power failure, and in the journals of earlier releases.
 File format: https://www.sqlite.org/fileformat2.html#the_write_ahead_log
 """
 
+import os
 import struct
 from pathlib import Path
 from typing import Final
@@ -49,6 +50,11 @@ def find_wal_damage(path: Path) -> str | None:
             later_commits += 1
     # Allow one commit frame, which may belong to the torn transaction itself.
     return f"is damaged at frame {first_bad}" if later_commits > 1 else None
+
+
+def read_salt(descriptor: int) -> bytes:
+    """Return the WAL's salt, which changes with the first commit after each checkpoint."""
+    return os.pread(descriptor, 8, 16)
 
 
 def _checksum(data: bytes, order: str, sums: tuple[int, int]) -> tuple[int, int]:

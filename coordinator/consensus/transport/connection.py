@@ -4,6 +4,8 @@ With TLS, no frame is parsed until the peer's certificate has identified it as a
 """
 
 import asyncio
+import logging
+from collections.abc import Callable
 from dataclasses import dataclass
 from struct import Struct
 from typing import Final, Protocol, cast
@@ -34,6 +36,8 @@ class LinkPolicy:
     ping_interval_s: float = 3600.0
     """Time between pings. The default is long because PySyncObj sends nothing on an idle link."""
     dead_after_s: float = 3.5
+    extra_timeout_s: Callable[[], float] = float
+    """Returns what `AdaptiveTimeout` currently adds to `dead_after_s`."""
     redial_min_s: float = 5.0
     redial_max_s: float = 5.0
     is_loopback_only: bool = False
@@ -107,7 +111,7 @@ class LinkOwner(Protocol):
     def after_read(self) -> None:
         """Run after all messages from one socket read have been delivered."""
 
-    def warn(self, event: str, peer: str, reason: str) -> None:
+    def warn(self, event: str, peer: str, reason: str, level: int = logging.WARNING) -> None:
         """Log a problem with a peer."""
 
 

@@ -6,13 +6,18 @@ one of them may be able to resolve the other. The higher name dials first, and i
 
 import asyncio
 import itertools
+import logging
 import random
 from collections.abc import Mapping
+from typing import Final
 
 from coordinator.consensus.transport.connection import Link, LinkOwner
 from coordinator.consensus.transport.peers import KnownPeers
 from coordinator.consensus.transport.resolver import Resolver
 from coordinator.runtime.addresses import split_address_lenient
+
+START_S: Final = 10.0
+"""Nodes that start together open their ports within this time, so it causes no warning."""
 
 
 class Dialler:
@@ -31,6 +36,7 @@ class Dialler:
         self._peers = peers
         self._up = up
         self._rng = rng
+        self._warns_from_s = owner.loop.time() + START_S
 
     async def run(self) -> None:
         """Connect, and reconnect with a backoff, until the task is cancelled."""
@@ -63,9 +69,12 @@ class Dialler:
         try:
             link = self._up.get(self._peer) or await self._connect(await resolver.resolve(), port)
         except OSError as error:
-            self._owner.warn("link_unreachable", self._peer, str(error) or type(error).__name__)
+            is_starting = self._owner.loop.time() < self._warns_from_s
+            level = logging.INFO if is_starting else logging.WARNING
+            reason = str(error) or type(error).__name__
+            self._owner.warn("link_unreachable", self._peer, reason, level)
             return 0.0
-        started_s = self._owner.loop.time()
+        started_s = self._warns_from_s = self._owner.loop.time()
         try:
             await link.closed
         finally:

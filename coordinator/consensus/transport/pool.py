@@ -4,6 +4,7 @@
 """
 
 import asyncio
+import logging
 import random
 from collections.abc import Callable, Mapping
 from typing import Final
@@ -24,6 +25,7 @@ from coordinator.consensus.transport.peers import KnownPeers
 from coordinator.consensus.transport.streams import Multiplexer, Services
 from coordinator.consensus.transport.tls import RELOAD_INTERVAL_S, Certificates, TlsSession
 from coordinator.runtime.addresses import is_loopback, listen_host, split_address_lenient
+from coordinator.runtime.expiry import Expiry
 
 PING: Final = pack({"type": "ping"})
 
@@ -304,6 +306,11 @@ class LinkPool:
         """A refused reload of the certificates, or their expiry."""
         return () if self._certificates is None else self._certificates.faults
 
+    @property
+    def certificate_expiries(self) -> list[Expiry]:
+        """When the certificate in use and its CAs end."""
+        return [] if self._certificates is None else self._certificates.expiries
+
     def refresh_certificates(self) -> None:
         """Reload the certificates. Established links are not affected."""
         if self._certificates is not None:
@@ -372,14 +379,14 @@ class LinkPool:
         link = self.up.get(peer)
         return link is not None and link.buffered_bytes() > self.policy.congested_bytes
 
-    def warn(self, event: str, peer: str, reason: str) -> None:
+    def warn(self, event: str, peer: str, reason: str, level: int = logging.WARNING) -> None:
         """Log a warning, at most once in five seconds per event and peer."""
         if not self.peers.is_known(peer):
             peer = "unidentified"  # do not log or store an untrusted name
         now = self.loop.time()
         if now - self._warned_at.get((event, peer), -5.0) >= 5.0:
             self._warned_at[(event, peer)] = now
-            logger.warning("%s node=%s peer=%s why=%r", event, self.config.name, peer, reason)
+            logger.log(level, "%s node=%s peer=%s why=%r", event, self.config.name, peer, reason)
 
     async def _ping_forever(self) -> None:
         interval_s = self.policy.ping_interval_s
@@ -393,8 +400,9 @@ class LinkPool:
                 self._certificates.refresh()
             # After an event loop stall, pings may be waiting unread, so skip this check.
             is_late = now - before > self.policy.dead_after_s / 2
+            timeout_s = self.policy.dead_after_s + self.policy.extra_timeout_s()
             for link in list(self.up.values()):
-                if not is_late and now - link.heard_at_s > self.policy.dead_after_s:
+                if not is_late and now - link.heard_at_s > timeout_s:
                     link.abort()
                 else:
                     link.write((PING,))

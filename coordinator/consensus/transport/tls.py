@@ -14,6 +14,7 @@ from typing import Any, Final
 
 from coordinator.consensus.base.adapter import logger
 from coordinator.consensus.base.interface import ConsensusError, PeerCertificates
+from coordinator.runtime.expiry import WARN_BEFORE_S, WARN_EVERY_S, Expiry, read_ca_expiries
 from coordinator.runtime.secure_files import (
     ACCESSIBLE_BY_OTHERS,
     RETRY_REFUSED_S,
@@ -108,9 +109,6 @@ def _reason(error: ssl.SSLError) -> str:
 
 RELOAD_INTERVAL_S: Final = 1.0
 """How often the three files are checked for changes, with one `stat` call each."""
-WARN_BEFORE_S: Final = 7 * 86_400.0
-WARN_EVERY_S: Final = 86_400.0
-"""Warn daily, starting one week before the certificate expires."""
 
 
 class CertificatesRefused(ConsensusError):  # noqa: N818
@@ -131,6 +129,8 @@ class Certificates:
         self._refusal: str | None = None
         self._retry_at_s = 0.0
         self._client, self._server, self.expires_at_s = self._load()
+        self.expiries = self._read_expiries()
+        """When the certificate in use and its CAs end."""
 
     @property
     def left_s(self) -> float:
@@ -170,9 +170,14 @@ class Certificates:
             self._refusal, self._retry_at_s = str(error), self._wall() + RETRY_REFUSED_S
             return False
         self._client, self._server, self.expires_at_s = client, server, expires_at_s
+        self.expiries = self._read_expiries()
         self._refusal = None
         logger.info("certificates_read node=%s file=%s", self._own_name, self._files.certificate)
         return True
+
+    def _read_expiries(self) -> list[Expiry]:
+        own = Expiry(f"the Raft certificate {self._files.certificate}", self.expires_at_s)
+        return [own, *read_ca_expiries(self._files.certificate, self._files.ca)]
 
     def _warn(self) -> None:
         now_s = self._wall()

@@ -33,7 +33,7 @@ async def test_one_unwritable_journal_is_a_warning(tmp_path, caplog, is_leader):
         await operator.create_namespace("before")
         faulty = next(node for node in nodes if node.leader.is_leading == is_leader)
         # Make the SQLite journal, which stores this node's Raft log, reject writes.
-        faulty.consensus._raft.engine.log._disk._db.execute("pragma query_only = on")
+        faulty.consensus._raft.engine.log._disk._file._db.execute("pragma query_only = on")
         await operator.create_namespace("after")
         await until(lambda: faulty.consensus.status().disk_fault)
         for url in urls:

@@ -1,4 +1,4 @@
-"""A node whose disk is full, failing or slow sends nothing that it has not stored.
+"""A node whose disk is full or failing sends nothing that it has not stored.
 
 `Harness` runs member n1 of three on a manual clock, and the test plays n2 and n3. Its `engine` is
 the Raft library's object, with the term and the log. `SimDisk` is an in-memory disk, which the
@@ -97,40 +97,10 @@ def test_an_io_error_is_fatal_before_anything_is_sent(is_stored):
     assert harness.take_sent() == []
 
 
-class SlowDisk(SimDisk):
-    """A disk whose commits advance the clock of `harness` by `commit_s`."""
-
-    harness = None
-    commit_s = 0.0
-
-    def commit(self, batch):
-        super().commit(batch)
-        if self.harness is not None:
-            self.harness.now += self.commit_s
-
-
-@pytest.mark.parametrize(("commit_s", "is_leader"), [(0.4, True), (5.0, False)])
-def test_a_short_sync_stall_keeps_the_leadership_and_a_long_one_costs_it(commit_s, is_leader):
-    """A leader steps down after 0.45 s without messages, but up to 0.5 s of a sync is excused.
-
-    In both cases, the wait of 0.1 s and the sync together take longer than 0.45 s.
-    """
-    disk = SlowDisk("n1")
-    harness = Harness(disk=disk)
-    harness.become_leader()
-    disk.harness, disk.commit_s = harness, commit_s
-    harness.now += 0.1
-    harness.propose(b"x")
-    harness.step()  # no message from a follower arrives during this sync
-    disk.harness = None
-    harness.step()
-    assert harness.engine.is_leader == is_leader
-
-
 async def test_a_node_whose_disk_fills_up_reports_unknown_outcomes(tmp_path):
     async with running_cluster(size=1, storage_dir=str(tmp_path)) as cluster:
         node = await cluster.wait_for_leader()
-        database = node._raft.engine.log._disk._db
+        database = node._raft.engine.log._disk._file._db
         database.execute("pragma query_only = on")  # writes now fail, as on a full disk
         with pytest.raises(OutcomeUnknown):
             await node.propose(b"x")

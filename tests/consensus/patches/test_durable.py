@@ -6,8 +6,7 @@ plays n2 and n3. Its `engine` is the Raft library's object, with the term and th
 an in-memory disk, and a second `Harness` on the same one is a restart. A log starts with a
 placeholder (index 1, term 0).
 
-Each `step` ends with a sync, and only then is the outbox sent. Messages that need not wait for the
-sync go to the callback `raft.send_early` instead.
+Each `step` ends with a sync. Messages that need not wait for it go to `raft.send_early`.
 
 Unless its arguments say otherwise, `receive_append` delivers entries from the leader n2 in term 1,
 which follow the placeholder entry at index 1 and are not committed.
@@ -87,7 +86,7 @@ def test_a_follower_that_loses_power_during_the_sync_has_acknowledged_nothing(fa
     with pytest.raises(PowerCut):
         harness.step()
     assert sent_before_sync == {}
-    assert harness.take_acked_indexes("n2") == [2]  # still in the outbox, and lost with the process
+    assert harness.take_acked_indexes("n2") == []
     assert Harness(disk=disk).log_terms_by_index() == stored_log
 
 
@@ -122,7 +121,7 @@ def test_a_conflict_also_truncates_the_log_on_disk():
     assert disk.terms_by_index() == harness.log_terms_by_index() == {1: 0, 2: 3, 3: 4}
 
 
-def test_only_a_leaders_appends_are_sent_before_the_sync():
+def test_a_leaders_appends_are_sent_before_its_sync():
     disk = SimDisk("n1")
     harness = Harness(disk=disk)
     harness.become_leader()
@@ -139,15 +138,6 @@ def test_only_a_leaders_appends_are_sent_before_the_sync():
     assert early_recipients == [["n2", "n3"]]
     assert stored_counts_at_send == [stored_before]
     assert len(disk.entries) == stored_before + 1
-
-    # Any other message to a peer, here a `probe_ack`, makes that peer's appends wait too.
-    harness.receive_ack("n2")
-    harness.propose(b"y")
-    harness.raft.send("n2", {"type": "probe_ack", "id": 1, "term": harness.engine.term})
-    harness.step()
-    assert early_recipients[1] == ["n3"]
-    sent_after_sync = harness.take_sent("n2")
-    assert {message["type"] for message in sent_after_sync} == {"probe_ack", "append_entries"}
 
 
 def test_a_leader_does_not_commit_an_entry_that_it_sent_but_failed_to_sync():

@@ -213,7 +213,7 @@ def test_a_follower_refuses_to_propose_at_once():
         harness.propose()
 
 
-# adaptive_timeout: both timeouts are longer after slow contacts.
+# adaptive_timeout: all timeouts are longer after slow contacts.
 
 SLOW_CONTACTS = pytest.mark.parametrize(
     ("gaps_s", "silence_s", "keeps_leader"),
@@ -251,6 +251,16 @@ def test_a_leader_waits_longer_for_followers_that_were_slow(gaps_s, silence_s, k
         harness.step()
     harness.advance(silence_s)
     assert harness.engine.is_leader is keeps_leader
+
+
+def test_a_follower_keeps_the_link_and_the_name_of_a_leader_that_it_still_waits_for():
+    harness = Harness()
+    for gap_s in (0.0, 0.4, 1.0):
+        harness.now += gap_s
+        harness.receive_append(term=1)
+    harness.advance(1.8)
+    assert harness.raft.leader == "n2"
+    assert harness.raft.link_policy.extra_timeout_s() == 1.5
 
 
 @pytest.mark.parametrize(("gap_s", "term"), [(0.9, 2), (5.0, 1)], ids=["election", "partition"])

@@ -13,6 +13,7 @@ which follow the placeholder entry at index 1 and are not committed.
 import pytest
 
 from coordinator.consensus import ConsensusError
+from coordinator.consensus.base.codec import decode_message
 from coordinator.consensus.patches.durable import DurableLog
 from coordinator.consensus.storage.disk import JournalRefused
 from tests.consensus.cluster import Cluster, running_cluster
@@ -68,7 +69,7 @@ def test_an_installed_snapshot_is_synced_before_it_is_acknowledged():
     harness.receive_snapshot(encoded, leader="n2", term=1, chunk_count=1, commit_index=1)
     harness.step()
 
-    assert sent_before_sync == {}
+    assert not any(decode_message(frame)["success"] for frame in sent_before_sync["n2"])
     assert harness.take_acked_indexes("n2") == [source.raft.snapshots.index]
     assert disk.snapshot is not None
     restarted = Harness(disk=disk)

@@ -176,6 +176,14 @@ async def test_a_silent_link_is_closed_in_time_only_with_the_keepalive_patch():
         assert connected_peers(n1.node) == {"n2"}
 
 
+async def test_a_silent_link_stays_open_for_the_extra_timeout():
+    async with running_lone_member(has_timeouts=True, link_dead_after_s=0.4) as n1:
+        n1.link_policy.extra_timeout_s = lambda: 1000.0
+        await n1.connect_as_member("n2")
+        await asyncio.sleep(0.7)
+        assert connected_peers(n1.node) == {"n2"}
+
+
 async def test_by_default_a_link_may_be_silent_for_one_second():
     async with running_lone_member(has_timeouts=True) as n1:
         assert n1.link_policy.dead_after_s == 1.0

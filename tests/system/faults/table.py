@@ -120,6 +120,14 @@ async def disk_is_full(site):
     defect.unlink()
 
 
+@fault("DiskFault", warning="was deleted, moved or replaced")
+async def journal_is_moved(site):
+    (journal,) = site.folder.rglob("journal.sqlite")
+    moved = journal.parent.rename(site.folder / "moved")
+    yield
+    moved.rename(journal.parent)
+
+
 @fault("NodeDown", warning="not reachable: n3", size=3)
 async def journal_loses_a_file(site):
     await site.operator.create_namespace(NAMESPACE)
@@ -156,7 +164,7 @@ async def node_is_starved_of_cpu(site):
     site.repeat(pause, every_s=0.4)
 
 
-@fault("CommitsSlow", warning="commits keep taking", minutes=12)
+@fault("DiskSlow", "CommitsSlow", warning="its disk takes over", minutes=12)
 async def disk_is_slow(site):
     site.set_defect("n1", "slow_disk")
     paths = (f"/v1/namespaces/new{number}" for number in itertools.count())
