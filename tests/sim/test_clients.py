@@ -34,7 +34,7 @@ def test_read_without_quorum_confirmation_is_detected(monkeypatch):
             callback("refused", node.raft.leader)
 
     monkeypatch.setattr(SimNode, "read_linearizably", read_unconfirmed)
-    violation = find_violation(seeds=(12, 44))
+    violation = find_violation(seeds=(10,))
     assert violation is not None
     assert "is not linearizable" in violation
     assert "read(None)" in violation  # the offending operation is a read

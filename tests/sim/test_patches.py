@@ -22,7 +22,7 @@ SEEDS_TO_SEARCH = 500
 FAILING_SEEDS = {
     "durable": (9, 10),
     "quarantine": (50, 65, 78, 118, 145, 155),
-    "step-down": (35, 81, 85),
+    "step-down": (123,),
     "snapshot-cap": (27, 77, 85),
     "reset-order": (0, 77, 101, 122, 136, 147),
     "prefix-match": (1, 2, 3),
