@@ -1,16 +1,19 @@
 """Tracks the use of one shard, and whether it admits new requests."""
 
+import abc
 import asyncio
 import contextlib
+import contextvars
 import logging
 import math
 import threading
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
-from shard_coordinator._support.user_code.task_scope import TaskScope, current_scope
+from shard_coordinator._support.alarm import Alarm
+from shard_coordinator._support.user_code.run_context import current_run
 from shard_coordinator.errors import LeaseLost
 
 _log: Final = logging.getLogger("client.keeper")
@@ -21,6 +24,18 @@ STATE_USE: Final = "a use of stored state"
 """The `what` of the blocks that `Stored.use` opens."""
 # A shard's task may hold its state for as long as it runs, so only a short use counts as work.
 _STATE_USE_S: Final = 2.0
+# A request stops being work without an event, as when its response turns out to be a stream.
+_REQUEST_CHECK_S: Final = 0.1
+
+_open_blocks: Final = contextvars.ContextVar[tuple["Block", ...]]("open_blocks", default=())
+
+
+def current_task() -> asyncio.Task[Any] | None:
+    """Like `asyncio.current_task`, but also for a thread without an event loop."""
+    try:
+        return asyncio.current_task()
+    except RuntimeError:
+        return None
 
 
 class Use:
@@ -44,6 +59,11 @@ class Use:
         """A short description for operators."""
         return ""
 
+    @property
+    def changes_in_s(self) -> float:
+        """When a stop that waits for it should read `is_work` again."""
+        return _REQUEST_CHECK_S
+
     def disconnect(self, now: float) -> None:
         """End a use that is not work. A stop calls this repeatedly until it has ended."""
 
@@ -52,6 +72,45 @@ class Use:
 
     def abandon(self) -> None:
         """Note that the shard stops without it, so that its later changes are not saved."""
+
+
+class ShardTaskScope(abc.ABC):
+    """What a shard's handle needs of a run of `@executor.task`; see `TaskScope`."""
+
+    activity: "Activity"
+    is_in_thread = False
+
+    @property
+    @abc.abstractmethod
+    def is_ending(self) -> bool:
+        """Whether the run was asked to end, or has ended."""
+
+    @abc.abstractmethod
+    def admits(self, block: "Block") -> bool:
+        """Whether a new block may begin, if the shard is owned."""
+
+    @abc.abstractmethod
+    def refuse_work(self) -> None:
+        """Raise `CancelledError`, which passes through the `except Exception` of a job loop.
+
+        Returns in a thread, and in the clean-up that follows the cancellation.
+        """
+
+    @abc.abstractmethod
+    def note_job_end(self, block: "Block", duration_s: float) -> None:
+        """Record a block that was admitted, and has ended."""
+
+    @abc.abstractmethod
+    def interrupt(self, block: "Block") -> None:
+        """End the run although this job runs."""
+
+    @abc.abstractmethod
+    def is_cleaning_up(self) -> bool:
+        """Whether the current task was cancelled, or knows of the stop."""
+
+    @abc.abstractmethod
+    def set_stop_seen(self, *, is_seen: bool) -> None:
+        """Note whether the current task knows of the stop."""
 
 
 class Activity:
@@ -73,36 +132,32 @@ class Activity:
     """
 
     __slots__ = (
-        "_clock",
         "_closed_until",
         "_on_change",
         "_paused_until",
         "_requests",
+        "_saves",
         "_used_at",
+        "clock",
         "finished_at",
         "has_only_refused",
         "is_kept",
-        "is_restarting",
         "is_wanted",
         "jobs_done",
         "jobs_failed",
         "last_worker",
-        "on_paused_end",
-        "saves",
         "scope",
         "was_requested",
         "was_unlisted",
     )
 
     def __init__(self, clock: Callable[[], float]) -> None:
-        self._clock: Final = clock
+        self.clock: Final = clock
         self._requests: Final[dict[object, float]] = {}  # when each began
         self._used_at = clock()
         self._closed_until: float | None = None
         self._paused_until: float | None = None
         self._on_change: Final[dict[Callable[[], object], None]] = {}
-        self.on_paused_end: Callable[[], object] | None = None
-        """Called in any thread when a request ends during a pause."""
         self.has_only_refused: bool | None = None
         """Whether every request so far ended in a client error. None before the first."""
         self.is_wanted = False
@@ -113,12 +168,9 @@ class Activity:
         """Identifies the task or thread that last left a `Block`."""
         self.finished_at: float | None = None
         """When `Shard.finish` takes effect. The shard is closed from then on."""
-        self.saves = 0
-        """How many stores are retrying saves for the shard's stop. Each has its own time limit."""
-        self.scope: TaskScope | None = None
+        self._saves = 0
+        self.scope: ShardTaskScope | None = None
         """The current run of the shard's task, if it has one."""
-        self.is_restarting = False
-        """Whether the shard's generator has failed, and no new one has reached its `yield`."""
         self.is_kept: Callable[[], bool] = bool
         """Whether a list of keys keeps the shard, however long it is idle."""
         self.was_unlisted = False
@@ -126,15 +178,29 @@ class Activity:
         self.was_requested = False
         """Whether `Executor.owned` has ever returned the shard."""
 
-    def own_scope(self) -> TaskScope | None:
+    @property
+    def saves(self) -> int:
+        """How many stores are retrying saves for the shard's stop. Each has its own time limit."""
+        return self._saves
+
+    @saves.setter
+    def saves(self, count: int) -> None:
+        self._saves = count
+        self.notify()
+
+    def own_scope(self) -> ShardTaskScope | None:
         """Return the scope of the running code if it belongs to this shard's task."""
-        scope = current_scope.get()
-        return scope if scope is not None and scope.owner is self else None
+        if self.scope is None:
+            return None
+        if self.scope.is_in_thread:  # the threads that it starts do not inherit its context
+            return self.scope if current_task() is None else None
+        run: object = current_run.get()
+        return run if isinstance(run, ShardTaskScope) and run.activity is self else None
 
     def note_stop_seen(self) -> None:
         """Tell the shard's task, if that is the running code, that it has learned of a stop."""
         if (scope := self.own_scope()) is not None:
-            scope.note_stop_seen()
+            scope.set_stop_seen(is_seen=True)
 
     def hold_blocks_of_current_task(self) -> None:
         """Mark the open blocks of a generator that has reached its `yield` as `ends_with_stop`."""
@@ -152,64 +218,102 @@ class Activity:
 
     def begin(self, request: object) -> None:
         """Record that a request has begun. Any object that is unique to it identifies it."""
-        self._requests[request] = self._clock()
+        self._requests[request] = self.clock()
+        if self._on_change:
+            self.notify()
 
     def end(self, request: object) -> None:
         """Record that a request has ended."""
-        self._used_at = self._clock()
+        self._used_at = self.clock()
         del self._requests[request]
-        if self._on_change and not self._requests:
-            self._notify()
-        if self._paused_until is not None and self.on_paused_end is not None:
-            with contextlib.suppress(RuntimeError):  # the event loop has closed
-                self.on_paused_end()
+        if self._on_change:
+            self.notify()
 
     def set_wanted(self, *, is_wanted: bool) -> None:
         """Set `is_wanted`, and wake the tasks that wait for it."""
         if is_wanted != self.is_wanted:
             self.is_wanted = is_wanted
-            self._notify()
+            self.notify()
 
     async def wait_until_unused(self, timeout_s: float) -> None:
         """Wait until no request is in progress, at most so long."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
-                await self._wait_until(lambda: not self._requests)
+                await self.wait_until(lambda: not self._requests)
+
+    async def wait_for_change(self, requests: Iterable[object], timeout_s: float) -> None:
+        """Wait for the next change, at most so long, unless one of these requests has ended."""
+        changed = asyncio.Event()
+        alarm = Alarm(changed.set)
+        alarm.set(timeout_s)
+        self.watch(alarm.wake)  # first, so that no change goes unseen
+        try:
+            if all(map(self.is_open, requests)):
+                await changed.wait()
+        finally:
+            self.unwatch(alarm.wake)
+            alarm.set(math.inf)
 
     async def wait_until_wanted(self) -> None:
         """Wait until `is_wanted` is true."""
-        await self._wait_until(lambda: self.is_wanted)
+        await self.wait_until(lambda: self.is_wanted)
 
     def block_until(self, is_met: Callable[[], bool], timeout_s: float) -> None:
-        """Block this thread until `is_met`, a change of `is_wanted` or the timeout."""
+        """Block this thread until `is_met`, any change or the timeout."""
         changed = threading.Event()
         notify = changed.set
-        self._on_change[notify] = None  # first, so that no change goes unseen
+        self.watch(notify)  # first, so that no change goes unseen
         try:
             if not is_met():
                 changed.wait(timeout_s)
         finally:
-            del self._on_change[notify]
+            self.unwatch(notify)
 
-    async def _wait_until(self, is_met: Callable[[], bool]) -> None:
+    async def wait_until(self, is_met: Callable[[], bool]) -> None:
+        """Wait for a condition that only changes together with this activity."""
         changed = asyncio.Event()
         notify = partial(asyncio.get_running_loop().call_soon_threadsafe, changed.set)
-        self._on_change[notify] = None  # first, so that no change goes unseen
+        self.watch(notify)  # first, so that no change goes unseen
         try:
             while not is_met():
                 await changed.wait()
                 changed.clear()
         finally:
-            del self._on_change[notify]
+            self.unwatch(notify)
 
-    def _notify(self) -> None:
+    def watch(self, notify: Callable[[], object]) -> None:
+        """Call a function, in any thread, when the shard's use or ownership changes."""
+        self._on_change[notify] = None
+
+    def unwatch(self, notify: Callable[[], object]) -> None:
+        """Undo `watch`, if it was called."""
+        self._on_change.pop(notify, None)
+
+    def notify(self) -> None:
+        """Call the functions that watch."""
         for notify in list(self._on_change):
             with contextlib.suppress(RuntimeError):  # the event loop has closed
                 notify()
 
     def touch(self) -> None:
         """Record a use without a duration."""
-        self._used_at = self._clock()
+        self._used_at = self.clock()
+        if self.is_wanted:  # its stop gets an earlier turn
+            self.notify()
+
+    @property
+    def used_at(self) -> float:
+        """When the shard was last used or started; infinite during a request."""
+        return math.inf if self._requests else self._used_at
+
+    def was_used(self, within_s: float) -> bool:
+        """Whether the shard has work, or had some so recently."""
+        return bool(self.work()) or self.clock() - self._used_at < within_s
+
+    def work_changes_in_s(self) -> float:
+        """Return when `work` may change without a call of the functions that watch."""
+        uses = [use for use in self.work() if isinstance(use, Use)]
+        return min((use.changes_in_s for use in uses), default=math.inf)
 
     def is_open(self, request: object) -> bool:
         """Whether the request is in progress."""
@@ -217,7 +321,7 @@ class Activity:
 
     def age_s(self, request: object) -> float:
         """Return for how long the request has been in progress, or 0."""
-        now = self._clock()
+        now = self.clock()
         return now - self._requests.get(request, now)
 
     def requests(self) -> list[object]:
@@ -233,12 +337,12 @@ class Activity:
     def is_connected(self) -> bool:
         """Whether a request has been open for so long that it may be a WebSocket or a stream."""
         began = list(self.awaited_requests().values()) if self._requests else []
-        return bool(began) and self._clock() - began[0] >= _CONNECTION_S
+        return bool(began) and self.clock() - began[0] >= _CONNECTION_S
 
     @property
     def idle_s(self) -> float:
         """Seconds since the shard was last used or started; 0 during a request."""
-        return 0.0 if self._requests else self._clock() - self._used_at
+        return 0.0 if self._requests else self.clock() - self._used_at
 
     @property
     def is_closed(self) -> bool:
@@ -249,21 +353,21 @@ class Activity:
     def is_paused(self) -> bool:
         """Whether new requests wait for a moment, so that the running ones can end."""
         until = self._paused_until
-        return until is not None and self._clock() < until
+        return until is not None and self.clock() < until
 
     @property
     def is_stopping(self) -> bool:
         """Whether the shard is closed because it is about to stop or to be retired."""
         since, until = self.finished_at, self._closed_until
-        if since is not None and self._clock() >= since:
+        if since is not None and self.clock() >= since:
             return True
-        return until is not None and self._clock() < until
+        return until is not None and self.clock() < until
 
     def close_if_idle(self, ttl_s: float, for_s: float) -> bool:
         """Close an open shard for `for_s` if it was unused for `ttl_s`. Return whether it was."""
         if self.is_closed:
             return False
-        self._closed_until = self._clock() + for_s  # first, so that no request begins unseen
+        self._closed_until = self.clock() + for_s  # first, so that no request begins unseen
         is_idle = self.idle_s >= ttl_s
         if not is_idle:
             self.reopen()
@@ -283,6 +387,7 @@ class Activity:
     def reopen(self) -> None:
         """Undo the closing."""
         self._closed_until = None
+        self.notify()
 
     def pause_until(self, until: float | None) -> None:
         """Make new requests wait until then. None ends the pause."""
@@ -298,10 +403,26 @@ class Block(Use):
         self._is_cancelled = False
         self.is_held = False  # by a generator across its `yield`, or by a task's clean-up
         self.scope: Final = activity.own_scope()
-        self._task: asyncio.Task[object] | None = None
-        with contextlib.suppress(RuntimeError):  # a thread without an event loop
-            self._task = asyncio.current_task()
-        self.worker: Final = weakref.ref(self._task) if self._task else threading.get_ident()
+        self._task = current_task()
+        self.worker: Final[weakref.ref[Any]] = weakref.ref(self._task or threading.current_thread())
+        self.enclosing: tuple[Block, ...] = ()
+        """In a shard's task: the open blocks inside which it, or its task or thread, began."""
+        if self.scope is not None:
+            self.enclosing = tuple(filter(activity.is_open, _open_blocks.get()))
+            _open_blocks.set((*self.enclosing, self))
+
+    @property
+    def is_part_of_job(self) -> bool:
+        """Whether it began inside an `in_use` block that is still open."""
+        is_open = self._activity.is_open
+        return any(block.what != STATE_USE and is_open(block) for block in self.enclosing)
+
+    @property
+    def changes_in_s(self) -> float:
+        """When it stops counting as work."""
+        if self.scope is not None and self._what == STATE_USE:
+            return _STATE_USE_S - self._activity.age_s(self)
+        return math.inf
 
     @property
     def what(self) -> str:
@@ -325,6 +446,7 @@ class Block(Use):
 
     def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
         task, self._task = self._task, None
+        self.enclosing = ()  # or jobs that each start their successor would form a chain
         self._activity.last_worker = self.worker
         if self._what != STATE_USE:
             self._activity.jobs_done += error is None
@@ -341,12 +463,10 @@ class Block(Use):
                 task.get_loop().call_soon_threadsafe(self._cancel)
 
     def _cancel(self) -> None:
-        if self.scope is None or self.scope.has_returned:
+        if self.scope is None:
             self.cancel_task()
-        elif self._task is not None and not self.scope.is_cancelled:
-            # The shard's task gets one cancellation, and passes it on to the tasks that it awaits.
-            _log.warning("work_interrupted_by_shard_stop what=%r", self._what)
-            self.scope.cancel()
+        elif self._task is not None:
+            self.scope.interrupt(self)
 
     def cancel_task(self) -> None:
         """Cancel the block's own task, once. Call this on its event loop."""

@@ -24,7 +24,7 @@ import signal
 import threading
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
 from types import TracebackType
-from typing import Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar, Unpack
+from typing import Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar, Unpack, overload
 
 import shard_coordinator
 from shard_coordinator._support import signals as exit_signals
@@ -34,7 +34,8 @@ from shard_coordinator._support.parsing.keys import Key, key_text
 from shard_coordinator.activity import Block
 from shard_coordinator.command.runner import STOP_TIMEOUT_S, Command, ProcessOptions
 from shard_coordinator.executor.executor import TaskT
-from shard_coordinator.executor.shards.generators import ShardGenerator
+from shard_coordinator.executor.runs.generators import ShardGenerator
+from shard_coordinator.executor.runs.tasks import ShardTask
 from shard_coordinator.protocol import RoutedExecutor
 from shard_coordinator.shard import Shard
 from shard_coordinator.switchboard import CALL_TIMEOUT_S, Attempts
@@ -420,12 +421,19 @@ class Executor(_Facade[shard_coordinator.Executor]):
                 pass
         return received[0] if received else None
 
-    def task(self, function: TaskT) -> TaskT:
+    @overload
+    def task(self, function: TaskT, *, owns_tasks: bool | None = None) -> TaskT: ...
+
+    @overload
+    def task(self, *, owns_tasks: bool | None = None) -> Callable[[TaskT], TaskT]: ...
+
+    def task(self, function: ShardTask | None = None, *, owns_tasks: bool | None = None) -> object:
         """Keep a function running in a thread for each shard, until `Shard.wait_for_stop` is true.
 
         See `shard_coordinator.Executor.task`.
         """
-        return self._inner.task(function)
+        register = self._inner.task(owns_tasks=owns_tasks)
+        return register if function is None else register(function)
 
     def shard(self, function: ShardGenerator) -> ShardGenerator:
         """Register a generator that runs each shard; see `shard_coordinator.Executor.shard`."""

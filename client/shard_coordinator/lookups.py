@@ -9,6 +9,7 @@ from typing import Final
 
 from shard_coordinator import calls, errors
 from shard_coordinator._support.user_code.callbacks import cancel_tasks
+from shard_coordinator._support.user_code.run_context import shared_context
 from shard_coordinator.connection import Connection, decoded_answer
 from shard_coordinator.protocol import OwnerAnswer
 
@@ -56,7 +57,7 @@ class LookupBatcher:
         pending: _Pending = loop.create_future()
         self._queued[pending] = key
         if self._task is None or self._task.done():
-            self._task = loop.create_task(self._run())
+            self._task = loop.create_task(self._run(), context=shared_context())
         timer = loop.call_later(min(timeout_s, 2 * _TIMEOUT_S), _resolve, pending, None)
         try:
             return await pending

@@ -25,6 +25,7 @@ from shard_coordinator._support.connection.retry import (
 from shard_coordinator._support.parsing.keys import Key, key_text
 from shard_coordinator._support.timeouts import timeout
 from shard_coordinator._support.user_code.callbacks import is_cancelling
+from shard_coordinator._support.user_code.run_context import shared_context
 from shard_coordinator._support.waiters import Waiters
 from shard_coordinator.connection import NOT_MODIFIED, Access, Connection, decoded_answer
 from shard_coordinator.lookups import LookupBatcher
@@ -289,7 +290,7 @@ class Router:
 
     def _start_refresh(self) -> asyncio.Task[None]:
         if self._refresh is None or self._refresh.done():
-            self._refresh = asyncio.create_task(self._refresh_once())
+            self._refresh = asyncio.create_task(self._refresh_once(), context=shared_context())
         return self._refresh
 
     async def _run(self) -> None:

@@ -18,7 +18,7 @@ from shard_coordinator.lease import Lease
 LOAD_MAX: Final = 1e12
 # The largest memory value that the API accepts.
 MEMORY_MAX: Final = 2**53 - 1
-# A waiting thread checks the lease itself, because a blocked event loop cannot wake it.
+# How often a waiting thread checks a lease that continues past its expiry.
 _LEASE_CHECK_S: Final = 0.5
 
 
@@ -89,7 +89,7 @@ class LoadMeter:
 
 
 class HandleState:
-    """The mutable state behind a `Shard` handle. Only the executor changes it."""
+    """The mutable state behind a `Shard` handle. Only its `ShardRun` changes it."""
 
     __slots__ = (
         "ends_at",
@@ -117,8 +117,8 @@ class HandleState:
         self.was_prepared = False
         self.meter = LoadMeter(now)
         self.memory: int | None = None
-        self.handle: Shard | None = None
         self.stores: StoreReports | None = None
+        self.handle: Shard | None = None
         self.on_finish: Callable[[Shard], object] | None = None  # called from any thread
         self.on_failure: Callable[[Shard, str, BaseException | None], object] | None = None
 
@@ -222,23 +222,28 @@ class Shard:
         """
         activity = self.activity
         block = Block(activity, what)
-        # A loop of blocks would otherwise never leave a moment without work.
-        if (activity.is_wanted or activity.is_paused) and block.worker == activity.last_worker:
-            activity.close_if_no_work()
-        # A task's `finally` may still change its stored state, which is saved after it.
-        if what == STATE_USE and block.scope is not None and block.scope.is_cleaning_up():
+        scope = block.scope
+        if scope is None:
+            # A loop of blocks would otherwise never leave a moment without work.
+            if (activity.is_wanted or activity.is_paused) and block.worker == activity.last_worker:
+                activity.close_if_no_work()
+        elif what == STATE_USE and scope.is_cleaning_up():
+            # A task's `finally` may still change its stored state, which is saved after it.
             block.is_held = self.may_save()
         with block:
             # A pause does not apply, because a request that was admitted may be starting a job.
-            has_run_ended = block.scope is not None and block.scope.has_returned
-            is_open = not (activity.is_stopping or has_run_ended) and self._is_owned()
-            if is_open or block.is_held:
+            is_open = not activity.is_stopping if scope is None else scope.admits(block)
+            if (is_open and self._is_owned()) or block.is_held:
                 if (notify := on_job.get()) is not None:
                     notify(self, block)
-                yield
+                try:
+                    yield
+                finally:
+                    if scope is not None:
+                        scope.note_job_end(block, activity.age_s(block))
                 return
-        if block.scope is not None:
-            block.scope.refuse_work()
+        if scope is not None:
+            scope.refuse_work()
         raise Misdirected(f"shard {self.key!r} is stopping")
 
     @property
@@ -261,7 +266,7 @@ class Shard:
             await self.activity.wait_until_wanted()
         finally:
             if scope is not None and not self.activity.is_wanted:
-                scope.note_stop_unseen()
+                scope.set_stop_seen(is_seen=False)
 
     def wait_for_stop(self, timeout_s: float | None = None) -> bool:
         """Block this thread until the shard must stop. Return False after `timeout_s`.
@@ -279,10 +284,16 @@ class Shard:
         while not self._must_stop():
             if (left_s := deadline - time.monotonic()) <= 0:
                 return False
-            self.activity.block_until(self._must_stop, min(left_s, _LEASE_CHECK_S))
+            # A blocked event loop could not wake the thread at the end of the lease.
+            lease_s = min(self.lease_left_s or _LEASE_CHECK_S, threading.TIMEOUT_MAX)
+            self.activity.block_until(self._must_stop, min(left_s, lease_s))
         return True
 
     def _must_stop(self) -> bool:
+        scope = self.activity.own_scope()
+        if scope is not None and scope.is_ending:
+            self.activity.note_stop_seen()
+            return True
         return self.is_wanted_elsewhere or self.is_finished or not self.may_act()
 
     def finish(self) -> None:
@@ -298,6 +309,7 @@ class Shard:
         if state.is_granted and (finished_at is None or now < finished_at):
             self.activity.finished_at = now
             self.activity.note_stop_seen()
+            self.activity.notify()
             if state.on_finish is not None:
                 state.on_finish(self)
 
@@ -329,6 +341,13 @@ class Shard:
 def store_reports(shard: Shard) -> StoreReports | None:
     """Return where the shard's stores report their health. None without an executor."""
     return shard._state.stores  # noqa: SLF001 - a method would be a public name
+
+
+def lease_ends_at(shard: Shard) -> float:
+    """Return when `may_save` becomes false, unless the lease is renewed."""
+    state = shard._state  # noqa: SLF001
+    is_continued = state.lease.may_act(math.inf)
+    return state.ends_at if is_continued else min(state.lease.act_until, state.ends_at)
 
 
 def _is_on_event_loop() -> bool:

@@ -9,7 +9,7 @@ from shard_coordinator import Executor
 from shard_coordinator.asgi import ShardMiddleware
 from shard_coordinator.asgi.limits import TimeLimits
 from shard_coordinator.asgi.options import ExecutorOptions
-from shard_coordinator.executor.shards.work import EXIT_SHARE
+from shard_coordinator.executor.deadlines import EXIT_SHARE
 from tests.docs.pages import ROOT
 
 

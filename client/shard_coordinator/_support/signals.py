@@ -19,6 +19,7 @@ from typing import Any, Final
 EXIT_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
 # A wrapper such as `uv run` forwards a signal that its child has also received.
 DUPLICATE_S: Final = 1.0
+_KEEP_S: Final = 0.05  # the longest time for which a library's handler replaces the kit's
 
 _Listener = Callable[[signal.Signals], object]
 
@@ -32,6 +33,15 @@ class _Handlers:
         self.holders: Final = weakref.WeakSet[object]()  # the executors that are about to exit
         self.delayed: Final[set[int]] = set()
         self.exit_requested_at = -math.inf
+        self.of_libraries: Final[dict[int, Any]] = {}  # the handlers that had replaced the kit's
+        self.reinstall_at = -math.inf
+
+    def reinstall(self) -> None:
+        self.reinstall_at = -math.inf
+        for number in EXIT_SIGNALS:
+            is_awaited = any(number in numbers for numbers in self.listeners.values())
+            if is_awaited and signal.getsignal(number) != self.handle:
+                self.of_libraries[number] = signal.signal(number, self.handle)
 
     def install(self, number: int) -> None:
         if signal.getsignal(number) != self.handle:
@@ -47,6 +57,9 @@ class _Handlers:
         if listeners:
             for notify in listeners:
                 notify(signal.Signals(number))
+            handler = self.of_libraries.pop(number, None)  # only once, because it may call this one
+            if callable(handler) and handler is not signal.default_int_handler:
+                handler(number, frame)
         elif self.holders and (number != signal.SIGINT or is_duplicate):
             self.delayed.add(number)
         else:
@@ -73,6 +86,7 @@ class _Handlers:
             signal.raise_signal(number)
 
     def restore(self) -> None:
+        self.of_libraries.clear()
         for number, previous in self.previous.items():
             if signal.getsignal(number) == self.handle:
                 signal.signal(number, previous)
@@ -112,6 +126,18 @@ def listening(
     finally:
         del _handlers.listeners[receive]
         _handlers.restore_if_unused()
+
+
+def keep_handlers() -> None:
+    """Undo shortly what a shard's code, which is about to run, does to the kit's handlers.
+
+    A library such as aiogram installs its own, and the executor would then never leave. Its handler
+    is still called.
+    """
+    now = time.monotonic()
+    if _handlers.listeners and now >= _handlers.reinstall_at and _is_main_thread():
+        _handlers.reinstall_at = now + _KEEP_S
+        asyncio.get_running_loop().call_later(_KEEP_S, _handlers.reinstall)
 
 
 def hold(holder: object) -> None:

@@ -14,7 +14,7 @@ from shard_coordinator.asgi.counts import RequestCounts
 from shard_coordinator.asgi.messages import SERVICE_RESTART, App, Message, Progress, Scope, Send
 from shard_coordinator.asgi.responses import respond
 from shard_coordinator.asgi.servers.aborts import abort_response
-from shard_coordinator.executor.shards.work import CLEANUP_S
+from shard_coordinator.executor.deadlines import CLEANUP_S
 from shard_coordinator.load import Busy
 
 _log: Final = logging.getLogger("client.asgi")

@@ -4,8 +4,8 @@ import math
 from dataclasses import dataclass
 from typing import Final, Self
 
+from shard_coordinator.executor.deadlines import EXIT_SHARE
 from shard_coordinator.executor.executor import LEAVE_TIMEOUT_S
-from shard_coordinator.executor.shards.work import EXIT_SHARE
 
 FINISH_TIMEOUT_S: Final = 300.0
 _GET_S: Final = 8.25  # how long a GET may take if it delays a save at exit

@@ -16,7 +16,7 @@ from shard_coordinator.asgi.rejection import OpenState, RejectedShard, as_reject
 from shard_coordinator.asgi.responses import respond
 from shard_coordinator.asgi.servers.signals import let_children_be_terminated
 from shard_coordinator.asgi.stored import StoredKeys
-from shard_coordinator.executor.shards.threads import in_one_thread
+from shard_coordinator.executor.runs.threads import in_one_thread
 from shard_coordinator.load import LoadRecorder
 from shard_coordinator.shard import Shard
 

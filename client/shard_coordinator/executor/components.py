@@ -6,6 +6,7 @@ from dataclasses import dataclass
 
 from shard_coordinator.activity import Activity
 from shard_coordinator.connection import Connection
+from shard_coordinator.executor.runs.code import ShardCode
 from shard_coordinator.executor.session.assignments import AckSender, AssignmentPoller
 from shard_coordinator.executor.session.heartbeats import HeartbeatSender
 from shard_coordinator.executor.session.name_lock import MachineLock, NameLock
@@ -14,7 +15,8 @@ from shard_coordinator.executor.session.profile import ExecutorProfile
 from shard_coordinator.executor.session.retirement import RetirementReporter
 from shard_coordinator.executor.session.sampling import LoadSampler, LoadsCallback
 from shard_coordinator.executor.session.siblings import SiblingWatcher
-from shard_coordinator.executor.shards.runner import ShardCallbacks, ShardRunner
+from shard_coordinator.executor.shards.failures import FailureLog
+from shard_coordinator.executor.shards.runner import ShardRunner
 from shard_coordinator.lease import LeaseState
 from shard_coordinator.load import LoadRecorder
 from shard_coordinator.traffic import Traffic
@@ -50,7 +52,7 @@ class LoadSources:
 
 def build_components(
     profile: ExecutorProfile,
-    callbacks: ShardCallbacks,
+    code: ShardCode,
     connection: Connection,
     sources: LoadSources,
     *,
@@ -88,7 +90,8 @@ def build_components(
     )
     runner = ShardRunner(
         profile.namespace,
-        callbacks,
+        code,
+        FailureLog(clock, rng),
         clock=clock,
         concurrency_max=concurrency_max,
         finish_timeout_s=finish_timeout_s,

@@ -10,8 +10,9 @@ import socket
 import threading
 import uuid
 from collections.abc import Callable, Coroutine, Mapping, Sequence
+from functools import partial
 from types import TracebackType
-from typing import Final, Self, TypeVar, Unpack
+from typing import Final, Self, TypeVar, Unpack, overload
 
 from shard_coordinator import errors
 from shard_coordinator._support import signals as exit_signals
@@ -25,14 +26,14 @@ from shard_coordinator.executor.key_lists.complete import CompleteList
 from shard_coordinator.executor.key_lists.creation import router_access
 from shard_coordinator.executor.key_lists.follower import READ_EVERY_S
 from shard_coordinator.executor.key_lists.source import KeySource
+from shard_coordinator.executor.runs.callbacks import ShardCallback
+from shard_coordinator.executor.runs.code import ShardCode
+from shard_coordinator.executor.runs.generators import ShardGenerator
+from shard_coordinator.executor.runs.tasks import FINISH_TIMEOUT_S, ShardTask
 from shard_coordinator.executor.session.name_lock import MachineLock, NameLock
 from shard_coordinator.executor.session.process_monitor import BacklogCallback
 from shard_coordinator.executor.session.profile import ExecutorProfile
 from shard_coordinator.executor.session.sampling import LoadsCallback
-from shard_coordinator.executor.shards.failures import FailureLog
-from shard_coordinator.executor.shards.generators import GeneratorCallbacks, ShardGenerator
-from shard_coordinator.executor.shards.runner import ShardCallback
-from shard_coordinator.executor.shards.tasks import FINISH_TIMEOUT_S, ShardTask
 from shard_coordinator.executor.shutdown import GracefulShutdown, validate_back_within
 from shard_coordinator.lease import LeaseState
 from shard_coordinator.load import LoadRecorder
@@ -174,9 +175,8 @@ class Executor:
     ) -> None:
         rng = rng or random.Random()
         self._recorder: Final = recorder
-        self._generators: Final = GeneratorCallbacks(
-            on_start, on_stop, concurrency=max_concurrent_callbacks, failures=FailureLog(clock, rng)
-        )
+        self._code: Final = ShardCode(on_start, on_stop, on_prepare)
+        self._concurrency: Final = max_concurrent_callbacks
         self._join_timeout_s, self._back_within_s = (
             join_timeout_s,
             validate_back_within(back_within_s),
@@ -201,7 +201,7 @@ class Executor:
         lock_type = MachineLock if watch_siblings else NameLock
         self._components: Final = build_components(
             self._profile,
-            self._generators.callbacks(on_prepare),
+            self._code,
             Connection(endpoints, transport=transport, rng=rng, monotonic=clock, **access),
             LoadSources(loads, recorder, backlog),
             clock=clock,
@@ -283,10 +283,16 @@ class Executor:
         """Return the epoch of each shard that has started and has not finished stopping."""
         return self._components.runner.reconciler.running()
 
-    def task(self, function: TaskT) -> TaskT:
+    @overload
+    def task(self, function: TaskT, *, owns_tasks: bool | None = None) -> TaskT: ...
+
+    @overload
+    def task(self, *, owns_tasks: bool | None = None) -> Callable[[TaskT], TaskT]: ...
+
+    def task(self, function: ShardTask | None = None, *, owns_tasks: bool | None = None) -> object:
         """Register a function that does a shard's work, and keep it running for each shard.
 
-            @executor.task
+            @executor.task(owns_tasks=True)
             async def run_tenant(shard):
                 async for job in jobs_of(shard.key):
                     with shard.in_use():  # a move waits for this block
@@ -296,8 +302,14 @@ class Executor:
         A plain function runs in a thread of its own, and must return when `Shard.wait_for_stop` is
         true. If the function ends earlier without `Shard.finish`, that is logged and reported, and
         it is called again with backoff. A `recorder` measures its CPU.
+
+        With `owns_tasks=True`, every task that the function starts, also in a library, ends with
+        it, and its `asyncio.to_thread` calls are awaited. Open shared pools outside the function.
+        Otherwise the tasks of libraries keep running, which is reported unless it is False.
         """
-        self._generators.register_task(function, self._recorder)
+        if function is None:
+            return partial(self.task, owns_tasks=owns_tasks)
+        self._code.register_task(function, self._recorder, owns_tasks=owns_tasks)
         self._components.runner.waits.enable(FINISH_TIMEOUT_S)
         return function
 
@@ -314,13 +326,13 @@ class Executor:
         a task group open across the `yield`. Both halves of a plain generator run in one thread,
         which it shares with other shards.
         """
-        self._generators.register(function)
+        self._code.register_generator(function, self._concurrency)
         return function
 
     async def __aenter__(self) -> Self:
         if self._user_task is not None:
             raise RuntimeError("an Executor can be entered only once; create a new one")
-        self._generators.require_configured()
+        self._code.require_configured()
         if self._components.lock is not None:
             self._components.lock.take()
         self._user_task, self._pid = asyncio.current_task(), os.getpid()
@@ -384,7 +396,7 @@ class Executor:
             await self._has_left.wait()
             return
         self._is_entered, self._is_leaving = False, True
-        self._generators.stop_restarting()
+        self._code.is_leaving = True
         exit_signals.hold(self)
         try:
             await self._shut_down(self._shutdown.run(back_within_s))
@@ -514,7 +526,6 @@ class Executor:
             return
         all_stopped = not self._components.runner.reconciler.live_count
         await self._components.runner.close()
-        await self._generators.close()
         await self._components.connection.close()
         if all_stopped and self._components.lock is not None:
             self._components.lock.close()  # otherwise the lock is held until the process exits

@@ -13,7 +13,7 @@ from shard_coordinator._support import clock
 from shard_coordinator._support.extras import install_advice
 from shard_coordinator._support.parsing.keys import Key, key_text
 from shard_coordinator.executor.executor import Executor
-from shard_coordinator.executor.shards.runner import ShardCallback
+from shard_coordinator.executor.runs.callbacks import ShardCallback
 from shard_coordinator.operator import Operator
 from shard_coordinator.router import Router
 from shard_coordinator.testing.virtual_time import VirtualTime

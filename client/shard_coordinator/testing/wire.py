@@ -7,6 +7,7 @@ from typing import Any, Final
 from urllib.parse import SplitResult, unquote, urlsplit
 
 from shard_coordinator._support.timeouts import timeout
+from shard_coordinator._support.user_code.run_context import shared_context
 from shard_coordinator.transport import Response, TransportFailed
 
 # Matches an executor's own requests, but not operator actions on that executor.
@@ -82,7 +83,7 @@ class Wire:
             raise TransportFailed("connection refused (injected fault)", was_sent=False)
         target = parts.path + (f"?{parts.query}" if parts.query else "")
         request = _encode_request(method, target, parts.netloc, headers, body)
-        task = asyncio.ensure_future(self._exchange(self.connect, request))
+        task = asyncio.create_task(self._exchange(self.connect, request), context=shared_context())
         self._in_flight[task] = executor
         try:
             return await asyncio.shield(task)

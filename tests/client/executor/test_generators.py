@@ -16,14 +16,21 @@ import threading
 import pytest
 
 from shard_coordinator import Executor
-from shard_coordinator.executor.shards.generators import GeneratorCallbacks
+from shard_coordinator.executor.runs.code import ShardCode
+from shard_coordinator.executor.shards.failures import FailureLog
+from shard_coordinator.executor.shards.shard_run import ShardRun
 from shard_coordinator.testing import LocalCluster, LoneShard
 
 
-def callbacks_for(function):
-    callbacks = GeneratorCallbacks(on_start=None, on_stop=None)
-    callbacks.register(function)
-    return callbacks
+def shard_run(function):
+    code, handle = ShardCode(on_start=None, on_stop=None), LoneShard("orders")
+    code.register_generator(function, concurrency=1)
+    return ShardRun(handle, handle._state, code, FailureLog(), lambda _: None)
+
+
+async def stop(shard):
+    shard.begin_stop()
+    await shard.stop()
 
 
 def new_executor(cluster, name="a", **options):
@@ -79,9 +86,9 @@ async def test_a_task_group_may_stay_open_over_the_yield():
             yield
             work.cancel()
 
-    callbacks = callbacks_for(run)
-    await asyncio.create_task(callbacks.start(LoneShard("orders")))
-    await asyncio.create_task(callbacks.stop(LoneShard("orders")))
+    shard = shard_run(run)
+    await asyncio.create_task(shard.start())
+    await asyncio.create_task(stop(shard))
 
 
 async def test_an_error_while_running_is_logged_and_raised_by_stop(caplog):
@@ -91,13 +98,13 @@ async def test_an_error_while_running_is_logged_and_raised_by_stop(caplog):
             yield
             await asyncio.sleep(10)
 
-    callbacks = callbacks_for(run)
-    await callbacks.start(LoneShard("orders"))
+    shard = shard_run(run)
+    await shard.start()
     async with asyncio.timeout(5):
         while "shard_body_failed shard=orders" not in caplog.text:  # noqa: ASYNC110
             await asyncio.sleep(0.01)
     with pytest.raises(ExceptionGroup):
-        await callbacks.stop(LoneShard("orders"))
+        await stop(shard)
 
 
 async def test_cancelling_a_start_cancels_the_generator():
@@ -110,7 +117,7 @@ async def test_cancelling_a_start_cancels_the_generator():
         finally:
             calls.append("cleaned up")
 
-    start = asyncio.create_task(callbacks_for(run).start(LoneShard("orders")))
+    start = asyncio.create_task(shard_run(run).start())
     await asyncio.sleep(0.01)  # lets the generator begin to wait
     start.cancel()
     with contextlib.suppress(asyncio.CancelledError):
@@ -129,11 +136,11 @@ async def test_a_generator_must_yield_exactly_once():
         yield
 
     with pytest.raises(RuntimeError, match="without a `yield`"):
-        await callbacks_for(never).start(LoneShard("orders"))
-    callbacks = callbacks_for(twice)
-    await callbacks.start(LoneShard("orders"))
+        await shard_run(never).start()
+    shard = shard_run(twice)
+    await shard.start()
     with pytest.raises(RuntimeError, match="more than once"):
-        await callbacks.stop(LoneShard("orders"))
+        await stop(shard)
 
 
 async def test_a_synchronous_generator_runs_outside_the_main_thread():
@@ -144,10 +151,10 @@ async def test_a_synchronous_generator_runs_outside_the_main_thread():
         yield
         calls.append(("stop", shard.key, threading.current_thread() is threading.main_thread()))
 
-    callbacks = callbacks_for(run)
-    await callbacks.start(LoneShard("orders"))
+    shard = shard_run(run)
+    await shard.start()
     assert calls == [("start", "orders", False)]
-    await callbacks.stop(LoneShard("orders"))
+    await stop(shard)
     assert calls == [("start", "orders", False), ("stop", "orders", False)]
 
 
@@ -157,7 +164,7 @@ async def test_stopping_a_shard_whose_generator_never_started_does_nothing():
     async def run(_shard):
         yield
 
-    await callbacks_for(run).stop(LoneShard("orders"))  # without a start, and must not raise
+    await stop(shard_run(run))  # without a start, and must not raise
 
 
 async def test_either_callbacks_or_a_generator_are_required():

@@ -283,8 +283,8 @@ async def test_a_task_that_swallows_its_cancellation_is_cancelled_again(caplog):
     async with LocalCluster(shard_count=1) as cluster, task_executor(cluster, run) as a:
         await cluster.until(a.running)
         await cluster.operator().drain_shard("test", "0", reason="test")
-        await cluster.until(lambda: log)
-    assert "task_outlasted_lease" in caplog.text
+        await cluster.until(lambda: log, within_s=6)
+    assert "task_cancelled_again" in caplog.text
 
 
 @pytest.mark.parametrize("offset_s", [0.1, 0.4, 0.7])

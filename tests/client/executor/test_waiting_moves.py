@@ -124,6 +124,19 @@ async def test_a_waiting_shard_takes_the_epoch_of_a_move_that_begins_again(fleet
     assert fleet.events[-3:] == ["job done", "a stops x", "b starts x"]
 
 
+async def test_a_withdrawn_move_opens_the_shard_and_forgets_its_limit(fleet: Fleet):
+    shard, operator = fleet.a.owned("x"), fleet.cluster.operator()
+    job = fleet.spawn(fleet.job(LIMIT_S + 20))
+    await operator.drain_executor("test", "a", reason="test")
+    await asyncio.sleep(5)
+    shard.activity.close()
+    await operator.undrain_executor("test", "a")
+    await fleet.cluster.until(lambda: fleet.a.owned("x"), within_s=5)
+    assert not shard.is_wanted_elsewhere
+    await job
+    assert fleet.events[-1] == "job done"
+
+
 async def test_a_waiting_stop_leaves_its_turn_to_others(fleet: Fleet):
     fleet.spawn(fleet.job(120))
     await fleet.begin_move("x")

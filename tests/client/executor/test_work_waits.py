@@ -1,11 +1,12 @@
-"""The rules of `WorkWaits` for when work is cut short, and how much time is left to save."""
+"""The rules of `WorkWait` for when work is cut short, and how much time is left to save."""
 
 import asyncio
 
 import pytest
 
 from shard_coordinator.activity import Use
-from shard_coordinator.executor.shards.work import CLEANUP_S, Step, WorkWaits
+from shard_coordinator.executor.deadlines import CLEANUP_S
+from shard_coordinator.executor.shards.work import Step, WorkWaits
 from shard_coordinator.lease import Lease
 from shard_coordinator.shard import HandleState, Shard
 from tests.client.handles import running_shard
@@ -35,10 +36,14 @@ class Job(Use):
         self._record("abandon")
 
 
-def queued(shard, *, limit_s=30, is_required=True, is_ending=False):
-    waits = WorkWaits(limit_s, lambda _key: None)
-    waits.add(shard, 0.0, is_required=is_required, is_ending=is_ending)
-    return waits
+def new_waits():
+    return WorkWaits(30, lambda _key: None, lambda: None)
+
+
+def queued(shard, waits=None, *, is_required=True, is_ending=False):
+    wait = (waits or new_waits()).begin(shard, 0.0)
+    wait.update(0.0, is_required=is_required, is_ending=is_ending)
+    return wait
 
 
 def test_a_stop_may_save_only_until_its_lease_or_its_own_time_ends():
@@ -54,71 +59,59 @@ def test_a_stop_may_save_only_until_its_lease_or_its_own_time_ends():
 
 def test_a_shard_without_work_is_closed_before_its_stop_begins():
     shard, _, _ = running_shard()
-    assert queued(shard).review(shard, 0.0, has_turn=True) is Step.STOP
+    assert queued(shard).review(0.0, has_turn=True) is Step.STOP
     assert shard.activity.is_stopping
 
 
 def test_an_ending_shard_stays_closed_while_its_work_ends():
     shard, _, _ = running_shard()
-    job, waits = Job(shard), queued(shard, is_ending=True)
-    waits.add(shard, 1.0, is_required=True, is_ending=False)
-    assert waits.review(shard, 1.0, has_turn=True) is Step.WAIT
+    job, wait = Job(shard), queued(shard, is_ending=True)
+    wait.update(1.0, is_required=True, is_ending=False)
+    assert wait.review(1.0, has_turn=True) is Step.WAIT
     assert shard.activity.is_stopping
     assert not job.calls
 
 
 def test_the_limit_counts_from_the_first_request_and_spares_later_work():
     shard, _, clock = running_shard(lease_ttl_s=1000)
-    early, waits = Job(shard), queued(shard)
+    early, wait = Job(shard), queued(shard)
     clock.now = 25.0
     late = Job(shard)
-    waits.add(shard, 25.0, is_required=True, is_ending=False)
-    assert waits.review(shard, 30.0, has_turn=True) is Step.WAIT
+    wait.update(25.0, is_required=True, is_ending=False)
+    assert wait.review(30.0, has_turn=True) is Step.WAIT
     assert ("interrupt" in early.calls, late.calls) == (True, {})
-    assert waits.review(shard, 45.0, has_turn=True) is Step.STOP
-
-
-def test_a_withdrawn_move_opens_the_shard_and_forgets_its_limit():
-    shard, _, _ = running_shard(lease_ttl_s=1000)
-    job, waits = Job(shard), queued(shard, is_ending=True)
-    waits.review(shard, 0.0, has_turn=True)
-    shard.activity.pause_until(100.0)
-    waits.withdraw(shard)
-    assert not shard.activity.is_closed
-    assert not shard.is_wanted_elsewhere
-    waits.add(shard, 50.0, is_required=False, is_ending=False)
-    assert waits.review(shard, 500.0, has_turn=True) is Step.WAIT
-    assert not job.calls
+    assert wait.review(45.0, has_turn=True) is Step.STOP
 
 
 def test_an_exit_closes_the_shard_at_half_of_the_time_for_work():
     shard, _, _ = running_shard(lease_ttl_s=1000)
-    job, waits = Job(shard), queued(shard)
+    job, waits = Job(shard), new_waits()
+    wait = queued(shard, waits)
     waits.begin_exit(0.0, 25.0)
-    waits.review(shard, 10.0, has_turn=True)
+    wait.review(10.0, has_turn=True)
     assert shard.activity.is_stopping
     assert not job.calls
-    assert waits.review(shard, 20.0, has_turn=True) is Step.STOP  # the rest is for the saves
+    assert wait.review(20.0, has_turn=True) is Step.STOP  # the rest is for the saves
 
 
 @pytest.mark.parametrize(("left_s", "is_interrupted"), [(0.6, False), (0.4, True)])
 def test_without_ownership_work_is_interrupted_in_time_for_the_save(left_s, is_interrupted):
     shard, state, _ = running_shard()
     job, state.is_granted, state.ends_at = Job(shard), False, left_s
-    assert queued(shard).review(shard, 0.0, has_turn=False) is Step.STOP
+    assert queued(shard).review(0.0, has_turn=False) is Step.STOP
     assert bool(job.calls) == is_interrupted
 
 
 def test_long_work_is_reported_to_the_balancer_and_to_a_drain():
     shard, _, _ = running_shard()
     Job(shard)
-    waits = queued(shard)
+    waits = new_waits()
     assert waits.busy([shard], 2.0) == [shard.key]
     assert waits.other_work(shard.activity, 2.0, is_drained=True).count == 1
 
 
 def stopping_shard(lease_s):
-    """Return a shard whose stop has begun, and its clock, which follows the loop's from 0."""
+    """Return a shard whose stop has begun. Its clock follows the loop's from 0."""
     loop = asyncio.get_running_loop()
     began_at, lease = loop.time(), Lease()
     lease.renew(0.0, 1000.0, 2.0)
@@ -128,7 +121,7 @@ def stopping_shard(lease_s):
     def clock():
         return loop.time() - began_at
 
-    return Shard("jobs", state, clock), clock
+    return Shard("jobs", state, clock)
 
 
 @pytest.mark.usefixtures("virtual_time")
@@ -138,11 +131,10 @@ def stopping_shard(lease_s):
 async def test_work_that_remains_is_interrupted_and_then_abandoned(
     lease_s, is_overdue, interrupted_at
 ):
-    shard, clock = stopping_shard(lease_s)
+    shard = stopping_shard(lease_s)
     job, connection = Job(shard), Job(shard, is_work=False)
-    waits = queued(shard, is_required=False)
-    assert not await waits.finish(shard, clock, is_overdue=is_overdue)
+    wait = queued(shard, is_required=False)
+    assert not await wait.finish(is_overdue=is_overdue)
     expected = {"interrupt": interrupted_at, "abandon": interrupted_at + CLEANUP_S}
     assert job.calls == pytest.approx(expected, abs=0.05)
     assert connection.calls["disconnect"] == pytest.approx(0, abs=0.05)
-    assert shard.is_wanted_elsewhere

@@ -10,7 +10,7 @@ import pytest
 
 from coordinator.core.model.events import EventKind
 from shard_coordinator.executor.key_lists import complete, holds
-from shard_coordinator.executor.shards import restarts, slow_starts
+from shard_coordinator.executor.shards import shard_run, slow_starts
 from tests.sim.faults import Event
 from tests.sim.system.scripted import BASE_CONFIG, logged_event_kinds
 from tests.sim.system.tasks import SHORT_WAITS, TaskScenario
@@ -86,7 +86,7 @@ async def _never(*_):
 @pytest.mark.parametrize(
     ("kind", "bug", "violation"),
     [
-        ("fail_database", (restarts.Supervisor, "_start_again", _never), "runs as None"),
+        ("fail_database", (shard_run.ShardRun, "_start_again", _never), "runs as None"),
         ("empty_list", (holds, "is_mass_removal", lambda *_, **__: False), "is in the table"),
         ("change_version", (complete.CompleteList, "_restart_updated", lambda *_: None), "old"),
     ],

@@ -72,25 +72,25 @@ async def try_callback(
     function: Callable[P, Awaitable[object] | object], *args: P.args, **kwargs: P.kwargs
 ) -> str | None:
     """Run a callback. Return None on success, or log the exception and return its text."""
-    error = await catch_callback(function, *args, **kwargs)
+    shard = args[0] if args else None
+    error = await catch_callback(run_callback(function, *args, **kwargs), function, shard)
     return None if error is None else error_text(error)
 
 
 async def catch_callback(
-    function: Callable[P, Awaitable[object] | object], *args: P.args, **kwargs: P.kwargs
+    call: Awaitable[object], function: object, shard: object
 ) -> BaseException | None:
-    """Run a callback. Return None on success, or log the exception and return it.
+    """Await a call of the user's `function`. Return None, or log its exception and return it.
 
-    If the first argument is a `Shard`, the log record includes its namespace and key.
+    If `shard` is a `Shard`, the log record includes its namespace and key.
     """
     try:
-        await run_callback(function, *args, **kwargs)
+        await call
     except asyncio.CancelledError:
         if is_cancelling():
             raise
         return asyncio.CancelledError("the callback cancelled itself")
     except Exception as error:  # noqa: BLE001 - user code
-        shard = args[0] if args else None
         _log.exception(
             "callback_failed callback=%s namespace=%s shard=%s",
             getattr(function, "__name__", function),

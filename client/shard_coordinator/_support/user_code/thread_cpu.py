@@ -2,7 +2,6 @@
 
 import asyncio
 import functools
-import inspect
 import threading
 import time
 import types
@@ -10,7 +9,8 @@ from collections.abc import Callable, Coroutine, Generator
 from typing import Any, Final, TypeVar
 
 from shard_coordinator._support.forks import register_after_fork
-from shard_coordinator._support.user_code.task_scope import current_scope
+from shard_coordinator._support.user_code.run_context import current_run
+from shard_coordinator._support.user_code.stepped import Stepped
 
 T = TypeVar("T")
 
@@ -156,41 +156,15 @@ class ThreadCpu:
             used[name] = cpu_s
 
 
-class Measured(Coroutine[Any, Any, T], Generator[Any, Any, T]):
-    """A coroutine whose steps, and the tasks that they create, are charged to a shard.
-
-    A class instead of an `async def`, so that a task that is cancelled before its first step
-    still closes the inner coroutine.
-    """
+class Measured(Stepped[T]):
+    """A coroutine whose steps, and the tasks that they create, are charged to a shard."""
 
     def __init__(self, cpu: ThreadCpu, name: ShardName, inner: Coroutine[Any, Any, T]) -> None:
-        self._inner = inner
-        self._steps = cpu.steps(name, inner)
-
-    def send(self, value: Any, /) -> Any:
-        """Run until the next suspension."""
-        return self._steps.send(value)
-
-    def throw(self, *error: Any) -> Any:
-        """Raise inside the coroutine, and run until the next suspension."""
-        if inspect.getgeneratorstate(self._steps) == inspect.GEN_CREATED:
-            return self._inner.throw(*error)
-        return self._steps.throw(*error)
-
-    def close(self) -> None:
-        """Close the coroutine."""
-        self._steps.close()
-        self._inner.close()
-
-    def __await__(self) -> Generator[Any, Any, T]:
-        return self
-
-    def __getattr__(self, attribute: str) -> Any:
-        return getattr(self._inner, attribute)  # task reprs and stack dumps read `cr_frame`
+        super().__init__(inner, cpu.steps(name, inner))
 
 
 def install_task_factory() -> None:
-    """Let new tasks on this loop inherit the account and the `TaskScope` of their creator."""
+    """Let new tasks on this loop inherit the account and the run of their creator."""
     loop = asyncio.get_running_loop()
     if type(factory := loop.get_task_factory()) is not _TaskFactory:
         loop.set_task_factory(_TaskFactory(_create_task, factory))
@@ -206,10 +180,14 @@ def _create_task(
     account = _current.thread.account
     if account is not None and isinstance(work, Coroutine) and not isinstance(work, Measured):
         work = Measured(*account, work)
-    if previous is None:
-        task = asyncio.Task(work, loop=loop, **options)
-    else:
-        task = previous(loop, work, **options)
-    if (scope := current_scope.get()) is not None:
-        scope.note_new_task(task, inspect.currentframe())
-    return task
+
+    def create(work: Any) -> Any:
+        if previous is None:
+            return asyncio.Task(work, loop=loop, **options)
+        return previous(loop, work, **options)
+
+    context = options.get("context")
+    run = current_run.get() if context is None else context.get(current_run)
+    if run is None or not isinstance(work, Coroutine):
+        return create(work)
+    return run.start_task(work, create)

@@ -75,7 +75,7 @@ class Reconciler:
         self._is_leaving = False
         self._stops_all = False
         self._shards: dict[str, LocalShard] = {}
-        # The keys of live or assigned shards, except those that simply keep running.
+        # The keys of live or assigned shards, except those that simply keep running or stopping.
         self._unsettled: Final[dict[str, None]] = {}
         self._released: Final = ReleasedEpochs()
 
@@ -356,12 +356,20 @@ class Reconciler:
 
     def _converge(self, key: str, now: float, *, is_new_set: bool = False) -> list[Action]:
         actions = self._transition(key, now, is_new_set=is_new_set)
-        shard = self._shards.get(key)
-        if self._assignment(key) is None if shard is None else shard.phase is Phase.RUNNING:
+        if self._is_settled(key):
             self._unsettled.pop(key, None)
         else:
             self._unsettled[key] = None
         return actions
+
+    def _is_settled(self, key: str) -> bool:
+        """Whether neither time nor a change to other shards' assignments can affect the shard."""
+        shard = self._shards.get(key)
+        if shard is None:
+            return self._assignment(key) is None or (self._is_leaving and self.is_assigned(key))
+        if shard.phase is Phase.STOPPING:
+            return not (shard.is_orphan or shard.was_withheld or shard.lost_lease)
+        return shard.phase is Phase.RUNNING
 
     def _transition(self, key: str, now: float, *, is_new_set: bool) -> list[Action]:
         shard = self._shards.get(key)

@@ -1,25 +1,26 @@
-"""Performs the reconciler's actions: runs callbacks, updates shard handles, watches the lease."""
+"""Performs the reconciler's actions: gives starts and stops their turns, and watches the lease."""
 
 import asyncio
 import contextlib
 import logging
-import math
 from collections import deque
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Callable, Collection, Coroutine, Mapping
 from functools import partial
 from typing import Final, assert_never
 
 from shard_coordinator._support.forks import register_after_fork
 from shard_coordinator._support.store_reports import StoreReports
 from shard_coordinator._support.user_code.callbacks import (
+    CANCEL_TIMEOUT_S,
     cancel_tasks,
     catch_callback,
     error_text,
     is_async,
 )
 from shard_coordinator._support.user_code.pacing import Pacer
+from shard_coordinator._support.user_code.redaction import redacted
 from shard_coordinator._support.waiters import Waiters
+from shard_coordinator.executor.runs.code import ShardCode
 from shard_coordinator.executor.shards.events import (
     Acknowledge,
     Action,
@@ -42,8 +43,9 @@ from shard_coordinator.executor.shards.events import (
     TimePassed,
 )
 from shard_coordinator.executor.shards.failures import FailureLog, fence_epoch
-from shard_coordinator.executor.shards.local_shard import ERROR_TEXT_MAX, HUNG_STOP
+from shard_coordinator.executor.shards.local_shard import HUNG_STOP
 from shard_coordinator.executor.shards.reconciler import Reconciler
+from shard_coordinator.executor.shards.shard_run import ShardRun, Stage
 from shard_coordinator.executor.shards.slow_starts import watch_start
 from shard_coordinator.executor.shards.start_queue import StartQueue
 from shard_coordinator.executor.shards.stop_queue import StopQueue
@@ -52,28 +54,13 @@ from shard_coordinator.lease import Lease, LeaseState
 from shard_coordinator.protocol import Cursor, EpochRef, FailedStop, HeldShard, StopFailure
 from shard_coordinator.shard import HandleState, Shard
 
-ShardCallback = Callable[[Shard], Awaitable[None] | None]
-
 _log: Final = logging.getLogger("client.keeper")
 
 # The longest time between lease checks. One long timer is not enough: event loop timers pause while
 # the machine sleeps, but the lease keeps running out.
 _CHECK_INTERVAL_S: Final = 0.5
-# How long a shard serves if it was finished during its start. Waiting callers retry more often.
-_SERVE_ONCE_S: Final = 1.0
-_REVIEW_INTERVAL_S: Final = 0.05  # between checks of the stops that wait for work, per 500 stops
+_REPORT_DELAY_S: Final = 0.05  # so that one heartbeat reports the stops that begin to wait together
 _STILL_IN_USE: Final = "work that could not be cancelled was still running when the shard stopped"
-
-
-@dataclass(frozen=True, slots=True)
-class ShardCallbacks:
-    """The user's shard callbacks."""
-
-    on_start: ShardCallback
-    on_stop: ShardCallback
-    on_prepare: ShardCallback | None = None
-    failures: FailureLog = field(default_factory=FailureLog)  # of the shards that have started
-    starts_in_thread: Callable[[], bool] = lambda: True  # such a start cannot be cancelled
 
 
 class ShardRunner:
@@ -82,7 +69,8 @@ class ShardRunner:
     def __init__(
         self,
         namespace: str,
-        callbacks: ShardCallbacks,
+        code: ShardCode,
+        failures: FailureLog,
         *,
         clock: Callable[[], float],
         concurrency_max: int,
@@ -101,17 +89,18 @@ class ShardRunner:
         # Stops have their own slots, so that hung starts cannot keep a lost shard running.
         self.stops: Final = StopQueue(concurrency_max)
         self.reconciler: Final = Reconciler(
-            has_prepare=callbacks.on_prepare is not None, queued=self.stops.keys
+            has_prepare=code.on_prepare is not None, queued=self.stops.keys
         )
-        self.failures: Final = callbacks.failures
+        self.failures: Final = failures
+        failures.is_in_use = code.on_start is None
         self.lease = Lease()
         self.changed: Final = asyncio.Event()  # set after each event; the waiter clears it
         self.cursor_changed: Final = asyncio.Event()  # wakes the assignment poller
         self.starts: Final = Waiters(self._expect)  # woken when their shard has started
-        self.waits: Final = WorkWaits(finish_timeout_s, self.starts.wake)
+        self.waits: Final = WorkWaits(finish_timeout_s, self.starts.wake, self._report_waiting)
         self._on_waiting: Final = on_waiting  # called when another stop waits for long work
-        self._waiting: set[str] = set()
-        self._review_at = -math.inf
+        self._waiting_report: asyncio.TimerHandle | None = None
+        self._slow_starts: Final[dict[str, Callable[[], None]]] = {}
         self._is_exiting = False
         self._is_spawning = False
         self.assignment_awaited: Final = asyncio.Event()  # lets the poller skip its rate limit
@@ -121,14 +110,14 @@ class ShardRunner:
         self.stores: Final = StoreReports()
         self.finished: Final[deque[Shard]] = deque()  # any thread appends to it
         self._namespace: Final = namespace
-        self._callbacks: Final = callbacks
+        self._code: Final = code
         self._clock: Final = clock
         self._acknowledge: Final = acknowledge
         self._may_continue: Final = may_continue  # checked when the lease expires
         self._on_lease_state: Final = on_lease_state
         self._on_error: Final = on_error  # called when an internal task fails
         self._state = LeaseState.SUSPENDED
-        self._shards: dict[str, HandleState] = {}
+        self._shards: dict[str, ShardRun] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self._start_queue: Final = StartQueue(concurrency_max)
         self._pacer: Final = Pacer(clock, lambda: self.lease.is_renewal_due(clock()))
@@ -138,7 +127,7 @@ class ShardRunner:
     def _after_fork(self) -> None:
         self.lease.close()
         for shard in self._shards.values():
-            shard.meter.after_fork()
+            shard.state.meter.after_fork()
 
     def _expect(self, key: str) -> None:
         """Hurry the start of a shard that a caller waits for."""
@@ -167,14 +156,22 @@ class ShardRunner:
         for action in self.reconciler.step(event, self._clock()):
             self._perform(action)
         if isinstance(event, SetArrived | Renewed | Lost | Closed | Leaving):
-            for key in list(self.stops.keys):
+            for key in self._affected_stops(event, cursors[0]):
                 self._queue_stop(self._shards[key])
+            for check in list(self._slow_starts.values()):
+                check()
         self._begin_due_stops()
         if cursors != (self.reconciler.cursor, self.reconciler.floor):
             self.cursor_changed.set()
         if not (isinstance(event, CallbackEnded) and event.error is None):
             self._timer_changed.set()  # successful callbacks start no timer
         self.changed.set()
+
+    def _affected_stops(self, event: Event, cursor_before: Cursor | None) -> list[str]:
+        delta = event.delta if isinstance(event, SetArrived) else None
+        if delta is None or delta.since != cursor_before:
+            return list(self.stops.keys)
+        return [key for key in dict.fromkeys(delta.keys) if key in self.stops.keys]
 
     def observe_lease(self) -> None:
         """Report a changed lease state, first to the user and then to the reconciler.
@@ -200,7 +197,7 @@ class ShardRunner:
             for shard in self._shards.values():
                 # Regaining the lease must not extend a stopping shard's time to flush, because a
                 # hung stop lets the shard be reassigned.
-                shard.ends_at = min(shard.ends_at, self.lease.act_until)
+                shard.limit_lease(self.lease.act_until)
         self._on_lease_state(state)
         match state:
             case LeaseState.SUSPENDED | LeaseState.CONTINUED:
@@ -225,7 +222,7 @@ class ShardRunner:
         self.observe_lease()
         for key in self.reconciler.withheld(cursor, overdue):
             if (shard := self._shards.get(key)) is not None:
-                shard.ends_at = min(shard.ends_at, self.lease.act_until)
+                shard.limit_lease(self.lease.act_until)
         self.lease.renew(sent_at, ttl_s, interval_s)
         self.observe_lease()
         if self.state is not LeaseState.LOST:
@@ -236,7 +233,7 @@ class ShardRunner:
         """Stop these shards, whose tasks keep failing, and then report them as failed."""
         for ref in shards:
             shard = self._shards.get(ref.key)
-            if shard is not None and shard.handle is not None:
+            if shard is not None:
                 error, epoch = self.failures.last_error(shard.handle) or ("its task failed", 0)
                 self.feed(GivenUp(ref.key, ref.epoch, error, epoch))
 
@@ -249,6 +246,10 @@ class ShardRunner:
         work = {shard.key: shard.activity.work() for shard in self.started()}
         return {key: max(0.0, now - min(began.values())) for key, began in work.items() if began}
 
+    def notice(self) -> str:
+        """Name the tasks that have outlived their shard's run, or return an empty text."""
+        return self._code.survivors.notice()
+
     def end_lease(self) -> None:
         """Stop running on an expired lease (CONTINUED), because a node rejected a heartbeat."""
         self.lease.end()
@@ -258,6 +259,8 @@ class ShardRunner:
         """Revoke and stop all shards. With `keeps_expiry`, the next owner waits for the lease."""
         self.revoke_all()
         self.lease.close(keeps_expiry=keeps_expiry)
+        for shard in self._shards.values():
+            shard.limit_lease(shard.state.lease.act_until)
         was_lost, self._state = self._state is LeaseState.LOST, LeaseState.LOST
         if not was_lost:
             self._on_lease_state(LeaseState.LOST)
@@ -273,10 +276,9 @@ class ShardRunner:
         while True:
             self._timer_changed.clear()
             self.observe_lease()
-            review_at = self._review_waits()
             self._begin_due_stops()  # a stop may have become hung
             now = self._clock()
-            wakes = (self.lease.changes_at(now), self.reconciler.wake_at(), review_at)
+            wakes = (self.lease.changes_at(now), self.reconciler.wake_at())
             delay_s = min((at - now for at in wakes if at is not None), default=_CHECK_INTERVAL_S)
             try:
                 async with asyncio.timeout(max(0.0, min(delay_s, _CHECK_INTERVAL_S))):
@@ -290,11 +292,11 @@ class ShardRunner:
     def owned(self, key: str) -> Shard | None:
         """Return the shard's handle if it has started, may act and admits requests."""
         shard = self._shards.get(key)
-        if shard is None or shard.handle is None or not shard.is_started:
+        if shard is None or not shard.is_serving:
             return None
         handle = shard.handle
         activity = handle.activity
-        if handle.may_act() and not (activity.is_closed or activity.is_restarting):
+        if handle.may_act() and not activity.is_closed:
             activity.was_requested = True
             return handle
         handle.touch()  # a caller waits for its stop, which therefore gets an early turn
@@ -303,12 +305,12 @@ class ShardRunner:
     def started(self) -> list[Shard]:
         """Return the handles of the shards that have started and whose stop has not begun."""
         return [
-            s.handle for s in self._shards.values() if s.handle and s.is_started and s.is_granted
+            s.handle for s in self._shards.values() if s.state.is_started and s.state.is_granted
         ]
 
     def granted(self) -> list[Shard]:
         """Like `started`, but with the shards whose start is in progress."""
-        return [s.handle for s in self._shards.values() if s.handle and s.is_granted]
+        return [s.handle for s in self._shards.values() if s.state.is_granted]
 
     def stopping(self, *, is_leaving: bool) -> list[str]:
         """Return the keys for a heartbeat's `stopping`, in the order in which they stop."""
@@ -318,7 +320,7 @@ class ShardRunner:
     def stop_all(self, deadline: float) -> None:
         """Stop every shard, because the process exits at `deadline`."""
         for shard in self._shards.values():
-            shard.ends_at = min(shard.ends_at, deadline)
+            shard.limit_lease(deadline)
         self._is_exiting = True
         self.feed(Leaving(stops_all=True))
 
@@ -326,7 +328,7 @@ class ShardRunner:
         """Begin no more stops. Return the shards that have started and not finished stopping."""
         self.revoke_all()
         self.stops.close()
-        return [s.handle for s in self._shards.values() if s.handle and s.is_started]
+        return [s.handle for s in self._shards.values() if s.state.is_started]
 
     def report_failure(
         self,
@@ -336,7 +338,7 @@ class ShardRunner:
         exception: BaseException | None = None,
     ) -> None:
         """Tell the coordinator that the shard's state may not have been saved."""
-        text = error[:ERROR_TEXT_MAX]
+        text = redacted(error)
         self._acknowledge(FailedStop(shard.key, shard.epoch, cause, text, fence_epoch(exception)))
 
     def holds(self, handle: Shard) -> bool:
@@ -346,7 +348,7 @@ class ShardRunner:
 
     def is_started(self, handle: Shard) -> bool:
         """Whether this run of the shard has completed its start and still may act."""
-        return self.holds(handle) and self._shards[handle.key].is_started and handle.may_act()
+        return self.holds(handle) and self._shards[handle.key].state.is_started and handle.may_act()
 
     def set_idle_ttl(self, ttl_s: float | None) -> None:
         """Set the policy's time for which a shard may be unused before it is reported."""
@@ -362,7 +364,7 @@ class ShardRunner:
         held: dict[str, HeldShard] = {}
         for key, epoch in self.reconciler.held().items():
             if loads is None:
-                load = self._shards[key].meter.report(now, window_min_s)
+                load = self._shards[key].state.meter.report(now, window_min_s)
             else:
                 load = loads.get(key)
             held[key] = HeldShard(epoch) if load is None else HeldShard(epoch, load)
@@ -370,112 +372,105 @@ class ShardRunner:
 
     def memory(self) -> dict[str, int]:
         """Return the memory of the shards that have set it."""
-        return {key: s.memory for key, s in self._shards.items() if s.memory is not None}
+        return {
+            key: s.state.memory for key, s in self._shards.items() if s.state.memory is not None
+        }
 
     def add_loads(self, amounts: Mapping[str, float]) -> None:
         """Add load to every held shard, counting missing keys as zero."""
         for key in self.reconciler.held():
-            self._shards[key].meter.add(amounts.get(key, 0.0))
+            self._shards[key].state.meter.add(amounts.get(key, 0.0))
 
     def acknowledge_report(self) -> None:
         """Mark the last reported loads as delivered."""
         for shard in self._shards.values():
-            shard.meter.acknowledge()
+            shard.state.meter.acknowledge()
 
     async def close(self) -> None:
-        """Cancel the remaining callbacks."""
+        """Cancel the remaining callbacks, and the tasks for whose stop there was no time."""
         self.stops.close()
         await cancel_tasks(self._tasks)
+        if ending := [task for shard in self._shards.values() for task in shard.abandon()]:
+            _, remaining = await asyncio.wait(ending, timeout=CANCEL_TIMEOUT_S)
+            await cancel_tasks(remaining)  # they are still cleaning up, or ignored the cancellation
 
     def revoke_all(self) -> None:
         """Make `may_act()` false for every shard."""
         for shard in self._shards.values():
-            shard.is_granted = False
+            shard.revoke()
 
     def _perform(self, action: Action) -> None:
         match action:
             case Prepare(key, epoch):
-                shard = HandleState(key, epoch, self.lease, self._clock())
-                self._shards[key] = shard
-                if self._callbacks.on_prepare is not None:
-                    self._spawn(self._begin(shard, self._callbacks.on_prepare))
+                self._spawn(self._begin(self._add(key, epoch), is_start=False))
             case Start(key, epoch):
-                shard = self._shards.get(key) or HandleState(key, epoch, self.lease, self._clock())
-                self._shards[key] = shard
-                shard.epoch, shard.lease, shard.ends_at = epoch, self.lease, math.inf
-                shard.is_granted = True
-                self._spawn(self._begin(shard, self._callbacks.on_start))
+                shard = self._shards.get(key) or self._add(key, epoch)
+                shard.grant(epoch, self.lease)
+                self._spawn(self._begin(shard, is_start=True))
             case Adopt(key, epoch):
-                shard = self._shards[key]
-                shard.epoch, shard.ends_at = epoch, math.inf
+                self._shards[key].adopt(epoch)
             case Revoke(key, _):
-                self._shards[key].is_granted = False
+                self._shards[key].revoke()
             case Stop(key, _):
                 self._queue_stop(self._shards[key])
             case Resume(key, _):
-                handle = self._handle(self._shards[key])
-                self.stops.remove(handle)
-                self.waits.withdraw(handle)
+                self.stops.remove(self._shards[key].handle)
+                self._shards[key].withdraw_stop()
             case Acknowledge(key=key, error=error):
                 if error == HUNG_STOP:  # the key now starts elsewhere
-                    self.report_failure(self._handle(self._shards[key]), "late")
+                    self.report_failure(self._shards[key].handle, "late")
                 self._acknowledge(action)
             case _:
                 assert_never(action)
 
-    def _queue_stop(self, shard: HandleState) -> None:
-        """Queue a stop, or review a queued one. The shard keeps serving while it is owned."""
-        key, handle, now = shard.key, self._handle(shard), self._clock()
-        shard.is_granted = shard.is_granted and self.reconciler.may_serve(key)
-        self.stops.add(handle, now, is_requested=self.reconciler.is_awaited(key))
+    def _queue_stop(self, shard: ShardRun) -> None:
+        """Queue a stop, or update a queued one. The shard keeps serving while it is owned."""
+        key = shard.key
+        if not self.reconciler.may_serve(key):
+            shard.revoke()
+        self.stops.add(shard.handle, self._clock(), is_requested=self.reconciler.is_awaited(key))
         cause = self.reconciler.release_cause(key)
         # Without an assignment set, as after a recovery, the move stays what it was.
         is_ordered = cause != "balance" and self.reconciler.assigned is not None
-        is_required = is_ordered or self._is_exiting or not shard.is_granted
-        self.waits.add(handle, now, is_required=is_required, is_ending=cause == "end")
-        if not shard.is_granted:
-            self.stops.undefer(handle)
+        is_required = is_ordered or self._is_exiting or not shard.state.is_granted
+        shard.queue_stop(self.waits, is_required=is_required, is_ending=cause == "end")
         if self.reconciler.is_overdue(key):  # older nodes also count the wait for a turn
-            self.stops.take(handle, now)
             self._begin_stop(shard)
-        self._timer_changed.set()
+        else:
+            self._review_stop(shard)
+
+    def _review_stop(self, shard: ShardRun) -> None:
+        if shard.review(self._clock(), has_turn=False) is Step.WAIT:
+            self.stops.defer(shard.handle)
+        else:
+            self.stops.line_up(shard.handle)
+
+    def _work_changed(self, shard: ShardRun) -> None:
+        if shard.stage is Stage.WAITING and shard.key in self.stops.keys:
+            self._review_stop(shard)
+            self._begin_due_stops()
 
     def _begin_due_stops(self) -> None:
         now, has_free_turn = self._clock(), True
         while has_free_turn:
             has_free_turn = False
             for handle in self.stops.due(now):
-                step = self.waits.review(handle, now, has_turn=True)
+                shard = self._shards[handle.key]
+                step = shard.review(now, has_turn=True)
                 if step is Step.STOP:
-                    self.stops.take(handle, now)
-                    self._begin_stop(self._shards[handle.key])
+                    self._begin_stop(shard)
                 elif step is Step.WAIT:
                     self.stops.defer(handle)
                     has_free_turn = True
-                else:
-                    # Not at once, because a job that the last request has started comes first.
-                    schedule = asyncio.get_running_loop().call_soon_threadsafe
-                    handle.activity.on_paused_end = partial(schedule, self._timer_changed.set)
 
-    def _review_waits(self) -> float | None:
-        """Update which stops wait for work, and return when to do so again."""
-        if not self.waits.is_enabled or not self.stops.keys:
-            self._waiting = set()
-            return None
-        if (now := self._clock()) >= self._review_at:
-            self._review_at = now + _REVIEW_INTERVAL_S * max(1, len(self.stops.keys) / 500)
-            for handle in self.stops.shards:
-                if self.waits.review(handle, now, has_turn=False) is Step.WAIT:
-                    self.stops.defer(handle)
-                else:
-                    self.stops.undefer(handle)
-            before, self._waiting = self._waiting, set(self.waits.waiting(now))
-            if self._waiting - before:
-                self._on_waiting()
-        return self._review_at
+    def _report_waiting(self) -> None:
+        loop, timer = asyncio.get_running_loop(), self._waiting_report
+        if timer is None or timer.when() <= loop.time():
+            self._waiting_report = loop.call_later(_REPORT_DELAY_S, self._on_waiting)
 
-    def _begin_stop(self, shard: HandleState) -> None:
-        shard.is_granted = False
+    def _begin_stop(self, shard: ShardRun) -> None:
+        self.stops.take(shard.handle, self._clock())
+        shard.begin_stop()
         self._spawn(self._stop(shard))
 
     def _spawn(self, work: Coroutine[None, None, None]) -> None:
@@ -496,14 +491,15 @@ class ShardRunner:
         if isinstance(error, Exception):
             self._on_error(error)
 
-    def _handle(self, shard: HandleState) -> Shard:
-        if shard.handle is None:
-            shard.handle = Shard(self._namespace, shard, self._clock)
-            shard.handle.activity.is_kept = partial(self.is_kept, shard.key)
-            shard.on_finish = partial(self._queue_finished, asyncio.get_running_loop())
-            shard.on_failure = self._report_crash
-            shard.stores = self.stores
-        return shard.handle
+    def _add(self, key: str, epoch: int) -> ShardRun:
+        state = HandleState(key, epoch, self.lease, self._clock())
+        state.on_finish = partial(self._queue_finished, asyncio.get_running_loop())
+        state.on_failure = self._report_crash
+        state.stores = self.stores
+        handle = Shard(self._namespace, state, self._clock)
+        handle.activity.is_kept = partial(self.is_kept, key)
+        self._shards[key] = ShardRun(handle, state, self._code, self.failures, self._work_changed)
+        return self._shards[key]
 
     def _report_crash(self, handle: Shard, error: str, exception: BaseException | None) -> None:
         self.report_failure(handle, "crashed", error, exception)
@@ -513,7 +509,7 @@ class ShardRunner:
         with contextlib.suppress(RuntimeError):  # the loop has closed
             loop.call_soon_threadsafe(self.retirement_due.set)
 
-    async def _begin(self, shard: HandleState, callback: ShardCallback) -> None:
+    async def _begin(self, shard: ShardRun, *, is_start: bool) -> None:
         await self._leave_spawn()
         is_promoted = shard.key in self.starts.keys
         async with self._start_queue.turn(shard.key, is_promoted=is_promoted) as free_slot:
@@ -521,57 +517,59 @@ class ShardRunner:
             # The lease may have expired while this callback was queued.
             self.observe_lease()
             was_begun = self.reconciler.is_wanted(shard.key)
+            exception = None
             try:
-                exception = await self._call(shard, callback, free_slot) if was_begun else None
+                if was_begun:
+                    exception = await self._call(shard, free_slot, is_start=is_start)
                 error = None if exception is None else error_text(exception)
             except TimeoutError:
                 was_begun, exception, error = False, None, "the start was cancelled"
         self.observe_lease()  # before deleting the shard, which a lease loss may revoke
         if error is not None or not was_begun:
-            shard.is_granted = False
-        if error is not None or (not was_begun and not shard.was_prepared):
+            shard.revoke()
+        if error is not None or (not was_begun and not shard.state.was_prepared):
             del self._shards[shard.key]
         if error is None and was_begun:
-            activity = self._handle(shard).activity
-            activity.touch()
-            if activity.finished_at is not None:
-                activity.finished_at = self._clock() + _SERVE_ONCE_S
-            shard.was_prepared = True
-            shard.is_started = callback is self._callbacks.on_start
             self.starts.wake(shard.key)
         self.feed(CallbackEnded(shard.key, error, was_begun, fence_epoch(exception)))
 
     async def _call(
-        self, shard: HandleState, callback: ShardCallback, free_slot: Callable[[], None]
+        self, shard: ShardRun, free_slot: Callable[[], None], *, is_start: bool
     ) -> BaseException | None:
         """Run a start or prepare callback. Raises TimeoutError if it was slow and unwanted."""
-        is_in_thread = not is_async(callback)
-        if callback is self._callbacks.on_start:
-            is_in_thread = self._callbacks.starts_in_thread()
+        code = self._code
+        callback: object
+        if is_start or code.on_prepare is None:
+            call, callback, is_in_thread = shard.start, code.on_start, code.starts_in_thread
+        else:
+            call, callback = shard.prepare, code.on_prepare
+            is_in_thread = not is_async(code.on_prepare)
 
         def must_cancel() -> bool:
             return not is_in_thread and self.reconciler.is_unwanted(shard.key)
 
-        handle = self._handle(shard)
-        async with watch_start(handle, free_slot=free_slot, must_cancel=must_cancel):
-            return await catch_callback(callback, handle)
+        handle = shard.handle
+        async with watch_start(
+            handle, self._slow_starts, free_slot=free_slot, must_cancel=must_cancel
+        ):
+            return await catch_callback(call(), callback or call, handle)
 
-    async def _stop(self, shard: HandleState) -> None:
+    async def _stop(self, shard: ShardRun) -> None:
         await self._leave_spawn()
-        handle = self._handle(shard)
+        handle = shard.handle
         if self.state is not LeaseState.LOST:  # otherwise no renewal can keep the shard
             await self._pacer.enter()
         self.observe_lease()
         is_overdue = self.reconciler.is_overdue(shard.key)
-        has_work_ended = await self.waits.finish(handle, self._clock, is_overdue=is_overdue)
-        exception = await catch_callback(self._callbacks.on_stop, handle)
+        has_work_ended = await shard.end_work(is_overdue=is_overdue)
+        exception = await catch_callback(shard.stop(), self._code.on_stop or shard.stop, handle)
         error = None if exception is None else error_text(exception)
         if error is None and not has_work_ended:
             error = _STILL_IN_USE
         self.observe_lease()
-        if shard.is_started and error is not None:
+        if shard.state.is_started and error is not None:
             self.report_failure(handle, "error", error, exception)
-        elif shard.is_started and shard.lease.is_closed and not handle.lease_left_s:
+        elif shard.state.is_started and shard.state.lease.is_closed and not handle.lease_left_s:
             _log.error("stop_outlasted_lease namespace=%s shard=%r", self._namespace, shard.key)
             self.report_failure(handle, "late")
         self.stops.finish(handle)

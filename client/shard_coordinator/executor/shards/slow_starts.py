@@ -12,29 +12,33 @@ _log: Final = logging.getLogger("client.keeper")
 
 # A start that is quicker is never cancelled, because older code may not clean up after that.
 SLOW_START_S: Final = 10.0
-_POLL_S: Final = 0.5
 
 
 @contextlib.asynccontextmanager
 async def watch_start(
-    shard: Shard, *, free_slot: Callable[[], object], must_cancel: Callable[[], bool]
+    shard: Shard,
+    checks: dict[str, Callable[[], None]],
+    *,
+    free_slot: Callable[[], object],
+    must_cancel: Callable[[], bool],
 ) -> AsyncIterator[None]:
-    """Once the block is slow, free its slot, and cancel it with TimeoutError if `must_cancel`."""
+    """Once the block is slow, free its slot, and cancel it with TimeoutError if `must_cancel`.
+
+    It then has an entry in `checks`, which must be called when `must_cancel` may have changed.
+    """
     loop = asyncio.get_running_loop()
-    timer: asyncio.TimerHandle
 
     def become_slow() -> None:
         _log.warning("start_is_slow namespace=%s shard=%r", shard.namespace, shard.key)
         free_slot()
+        checks[shard.key] = check
         check()
 
     def check() -> None:
-        nonlocal timer
         if must_cancel():
             _log.warning("start_cancelled namespace=%s shard=%r", shard.namespace, shard.key)
             timeout.reschedule(loop.time())
-        else:
-            timer = loop.call_later(_POLL_S, check)
+            del checks[shard.key]
 
     async with asyncio.timeout(None) as timeout:
         timer = loop.call_later(SLOW_START_S, become_slow)
@@ -42,3 +46,4 @@ async def watch_start(
             yield
         finally:
             timer.cancel()
+            checks.pop(shard.key, None)

@@ -1,13 +1,18 @@
 """Decides when each stop begins, whether it is for a handoff, a retirement or an exit."""
 
+import bisect
+import itertools
 import math
 from collections.abc import Collection, Iterable, Iterator
 from typing import Final
 
-from shard_coordinator.executor.shards.threads import thread_of
+from shard_coordinator.executor.runs.threads import thread_of
 from shard_coordinator.shard import Shard
 
 RELEASE_TIMEOUT_S: Final = 30.0  # the policy's default, for nodes that do not report theirs
+
+_Rank = tuple[bool, float, float]
+_Place = tuple[_Rank, int, Shard]  # the number keeps equal ranks in the order of arrival
 
 
 class StopQueue:
@@ -23,9 +28,11 @@ class StopQueue:
         self._slots: Final = slots
         self._hurried_s = math.inf
         self._waiting: Final[dict[str, Shard]] = {}
-        self._deferred: Final[set[Shard]] = set()  # waiting for their work, not for a turn
         self._requested_at: Final[dict[Shard, float]] = {}
-        self._order: dict[Shard, None] | None = None  # the waiting shards, with the next one last
+        # The stops that wait for a turn, and not for their work.
+        self._places: Final[dict[Shard, _Place]] = {}
+        self._order: Final[list[_Place]] = []
+        self._numbers: Final = itertools.count()
         self._began_at: Final[dict[Shard, float]] = {}
         self._finished: dict[str, None] = {}  # since the last report
 
@@ -33,11 +40,6 @@ class StopQueue:
     def keys(self) -> Collection[str]:
         """A live view of the keys whose stop has not begun."""
         return self._waiting.keys()
-
-    @property
-    def shards(self) -> list[Shard]:
-        """The shards whose stop has not begun."""
-        return list(self._waiting.values())
 
     def report(self, others: Iterable[Shard], now: float) -> list[str]:
         """Return the keys of the stops that have not hung, in order, with `others` as if queued.
@@ -53,48 +55,46 @@ class StopQueue:
         return keys + [shard.key for shard in sorted(waiting, key=self._rank)]
 
     def add(self, shard: Shard, now: float, *, is_requested: bool) -> None:
-        """Queue a stop, or update a queued one."""
-        self._waiting[shard.key], self._order = shard, None
+        """Queue a stop, or update a queued one. It gets no turn until `line_up`."""
+        self._waiting[shard.key] = shard
         if is_requested:
             self._requested_at.setdefault(shard, now)
 
     def hurry(self, hung_after_s: float) -> None:
         """Go by recent use alone, and wait less for hung stops, because time is running out."""
-        self._hurried_s, self._order = hung_after_s, None
+        self._hurried_s = hung_after_s
+        for shard in list(self._places):
+            self.line_up(shard)
 
     def close(self) -> None:
         """Drop the stops that have not begun."""
         self._waiting.clear()
-        self._deferred.clear()
+        self._places.clear()
         self._requested_at.clear()
-        self._order = None
+        self._order.clear()
 
     def defer(self, shard: Shard) -> None:
-        """Give a queued stop no turn until `undefer`."""
-        self._deferred.add(shard)
-        if self._order is not None:
-            self._order.pop(shard, None)
+        """Give a queued stop no turn until `line_up`."""
+        if (place := self._places.pop(shard, None)) is not None:
+            del self._order[bisect.bisect_left(self._order, place)]
 
-    def undefer(self, shard: Shard) -> None:
-        """Let a deferred stop have a turn again."""
-        if shard in self._deferred:
-            self._deferred.remove(shard)
-            self._order = None
+    def line_up(self, shard: Shard) -> None:
+        """Let a queued stop wait for a turn, at the place that its rank gives it now."""
+        rank, place = self._rank(shard), self._places.get(shard)
+        if place is None or place[0] != rank:
+            self.defer(shard)
+            self._places[shard] = (rank, next(self._numbers), shard)
+            bisect.insort(self._order, self._places[shard])
 
     def due(self, now: float) -> list[Shard]:
         """Return the shards whose turn it is."""
-        if self._order is None:
-            shards = (shard for shard in self._waiting.values() if shard not in self._deferred)
-            self._order = dict.fromkeys(sorted(shards, key=self._rank)[::-1])
-        return [*self._fitting(reversed(self._order), (), now)]
+        return [*self._fitting((shard for _, _, shard in self._order), (), now)]
 
     def remove(self, shard: Shard) -> None:
         """Drop a queued stop."""
         del self._waiting[shard.key]
         self._requested_at.pop(shard, None)
-        self._deferred.discard(shard)
-        if self._order is not None:
-            self._order.pop(shard, None)
+        self.defer(shard)
 
     def take(self, shard: Shard, now: float) -> None:
         """Record that a queued stop begins."""
@@ -108,12 +108,13 @@ class StopQueue:
 
     def with_room(self, shards: Iterable[Shard], ahead: Iterable[Shard], now: float) -> list[Shard]:
         """Return those of `shards` that could stop at once, beside the queued ones and `ahead`."""
-        return [*self._fitting(shards, {*ahead, *self._waiting.values()} - self._deferred, now)]
+        unqueued = [shard for shard in ahead if shard.key not in self._waiting]
+        return [*self._fitting(shards, [*unqueued, *self._places], now)]
 
-    def _rank(self, shard: Shard) -> tuple[bool, float, float]:
+    def _rank(self, shard: Shard) -> _Rank:
         is_hurried = self._hurried_s < math.inf
         turn = 0.0 if is_hurried else self._requested_at.get(shard, math.inf)
-        return bool(shard.activity.has_only_refused), turn, shard.activity.idle_s
+        return bool(shard.activity.has_only_refused), turn, -shard.activity.used_at
 
     def _fitting(
         self, shards: Iterable[Shard], ahead: Collection[Shard], now: float

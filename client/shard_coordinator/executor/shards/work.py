@@ -3,33 +3,38 @@
 The stop begins at a moment without work. A shard in heavy use never has such a moment, so new
 requests are paused while all running work is recent. If that work outlasts the pause, the shard
 serves again. Only the time limit of a required move or of an exit closes a shard that has work.
+`TaskScope` decides which jobs of a shard's task may still begin.
 """
 
 import enum
 import logging
 import math
-from collections.abc import Callable, Collection, Iterable, Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable, Mapping
 from typing import Final
 
 from msgspec import UNSET
 
-from shard_coordinator.activity import Activity, Use
+from shard_coordinator._support.user_code.redaction import redacted
+from shard_coordinator.activity import Activity, Block, Use
+from shard_coordinator.executor.deadlines import (
+    CLEANUP_S,
+    LONG_WORK_S,
+    NEVER,
+    Deadlines,
+    StopLimits,
+    stop_deadlines,
+)
+from shard_coordinator.executor.runs.jobs import SOON_S
+from shard_coordinator.executor.runs.task_scope import TaskScope
 from shard_coordinator.protocol import Work
-from shard_coordinator.shard import Shard
+from shard_coordinator.shard import Shard, lease_ends_at
 
 _log: Final = logging.getLogger("client.keeper")
 
-LONG_WORK_S: Final = 1.0  # heartbeats report work that has run for this long
-CLEANUP_S: Final = 1.0  # for code to notice a cancellation or a closed connection
-EXIT_SHARE: Final = 0.8  # of the time limit for leaving; the rest is for the stop callbacks
 _PAUSE_S: Final = 0.25
 _PAUSE_MAX_S: Final = 5.0  # for a shard whose requests overlap and take about this long
-_LATE_WORK_S: Final = 20.0  # the least time for work that began during the wait
-_SAVE_S: Final = 0.5  # the end of the lease is kept for the stop callback
-# After an overdue release, the rest of the lease is all the time that the stop callback has.
-_OVERDUE_SAVE_SHARE: Final = 0.9
-_POLL_S: Final = 0.01
+# Balancing gives a task time for one job of each worker, which shows their length, and the next.
+_BALANCE_WAIT_S: Final = 2 * SOON_S
 _WHAT_MAX: Final = 128
 
 
@@ -41,166 +46,220 @@ class Step(enum.Enum):
     WAIT = enum.auto()  # it lets other stops go first
 
 
-@dataclass(slots=True)
-class _Wait:
-    queued_at: float
-    required_at: float = math.inf  # infinite while the coordinator would withdraw the move
-    is_closed: bool = False
-    paused_until: float | None = None
-    pause_again_at: float = -math.inf
-    awaited: Collection[object] = ()  # the work that must end before the next pause
-    longest_s: float = 0.0  # the longest duration seen among that work
+class WorkWait:
+    """Decides whether one queued stop waits, and interrupts work that is out of time."""
 
+    def __init__(self, shard: Shard, waits: "WorkWaits", now: float) -> None:
+        self._shard: Final = shard
+        self._activity: Final = shard.activity
+        self._waits: Final = waits
+        self._queued_at: Final = now
+        self._required_at = NEVER  # for as long as the coordinator would withdraw the move
+        self._closed_at = NEVER
+        self._paused_until = NEVER
+        self._pause_again_at = -math.inf
+        self._awaited: Mapping[object, float] = {}  # the work that must end before the next pause
+        self._longest_s = 0.0  # the longest duration seen among that work
+        self._is_reported = False
+        scope = shard.activity.scope
+        self._task: Final = scope if isinstance(scope, TaskScope) else None
+        if self._task is not None:
+            self._task.set_move_queued(is_queued=True)
 
-class WorkWaits:
-    """Decides for each queued stop whether it waits, and interrupts work that is out of time."""
-
-    def __init__(self, limit_s: float | None, on_reopen: Callable[[str], object]) -> None:
-        """Without `limit_s`, no stop waits. `on_reopen` gets the key of a shard after a pause."""
-        if limit_s is not None and not 0 <= limit_s < math.inf:
-            raise ValueError(f"finish_timeout_s must be 0 or more seconds, got {limit_s!r}")
-        self.is_enabled = limit_s is not None
-        self.interrupted = 0
-        """The requests and jobs that were interrupted, and that no heartbeat has reported yet."""
-        self._limit_s = limit_s or 0.0
-        self._on_reopen: Final = on_reopen
-        self._waits: Final[dict[Shard, _Wait]] = {}
-        self._exit_began_at = self._exit_closes_at = self._exit_ends_at = math.inf
-        self._drained_at = math.inf
-
-    def enable(self, limit_s: float) -> None:
-        """Let stops wait for so long, unless they have a limit already."""
-        if not self.is_enabled:
-            self.is_enabled, self._limit_s = True, limit_s
-
-    def add(self, shard: Shard, now: float, *, is_required: bool, is_ending: bool) -> None:
-        """Record a queued stop, or update one. A shard that is ending admits no more work."""
+    def update(self, now: float, *, is_required: bool, is_ending: bool) -> None:
+        """Record the reason for the stop. A shard that is ending admits no more work."""
         if is_required:
-            shard.activity.set_wanted(is_wanted=True)
-        if self.is_enabled:
-            wait = self._waits.setdefault(shard, _Wait(now))
-            wait.is_closed |= is_ending
-            if is_required:
-                wait.required_at = min(wait.required_at, now)
+            self._required_at = min(self._required_at, now)
+        if is_ending:
+            self._closed_at = min(self._closed_at, now)
 
-    def withdraw(self, shard: Shard) -> None:
-        """Let a shard serve as before, because its move was withdrawn."""
-        self._waits.pop(shard, None)
-        shard.activity.set_wanted(is_wanted=False)
-        shard.activity.pause_until(None)
-        shard.activity.reopen()
-        if shard.activity.scope is not None:
-            shard.activity.scope.forget_stop()
-        self._on_reopen(shard.key)
+    def withdraw(self) -> None:
+        """End the wait, because the move was withdrawn."""
+        self._waits.forget(self._shard)
+        if self._task is not None:
+            self._task.set_move_queued(is_queued=False)
+        self._end_pause()
 
-    def begin_exit(self, now: float, timeout_s: float) -> None:
-        """Limit all waits, so that every shard can stop within `timeout_s`."""
-        work_s = timeout_s * EXIT_SHARE
-        self._exit_began_at, self._exit_ends_at = now, now + work_s
-        self._exit_closes_at = now + work_s / 2
+    def _deadlines(self, **events: float) -> Deadlines:
+        if not self._shard.may_act():  # until then, renewals are expected
+            events["lease_ends_at"] = lease_ends_at(self._shard)
+        return stop_deadlines(self._waits.limits, required_at=self._required_at, **events)
 
-    def review(self, shard: Shard, now: float, *, has_turn: bool) -> Step:
-        """Return the next step of a queued stop, and pause or close its shard for that step."""
-        wait, activity = self._waits.get(shard), shard.activity
-        if wait is None:
+    def _interrupt_at(self, began_at: float) -> float:
+        return self._deadlines(work_began_at=began_at).interrupt_at
+
+    def _interrupt_late(self, work: Mapping[object, float], now: float) -> bool:
+        """Interrupt the work that is out of time. Return whether that was all."""
+        late = [use for use, began_at in work.items() if now >= self._interrupt_at(began_at)]
+        self._waits.interrupt(late)
+        return len(late) == len(work)
+
+    def review(self, now: float, *, has_turn: bool) -> Step:
+        """Return the next step of the stop, and pause or close its shard for that step."""
+        activity, work = self._activity, self._activity.work()
+        if not self._shard.may_act():
+            if self._task is not None:
+                self._task.end()  # a task does not check `may_act`, so it cannot await its turn
+            self._interrupt_late(work, now)  # the next owner does not wait for that turn either
             return Step.STOP
-        if not shard.may_act():
-            if activity.scope is not None:
-                activity.scope.end()  # a task does not check `may_act`, so it cannot await its turn
-            if shard.lease_left_s <= _SAVE_S:  # the next owner does not wait for this stop's turn
-                self._interrupt(activity.work())
-            return Step.STOP
-        if not (work := activity.work()):
+        if not work:
             return Step.STOP if not has_turn or activity.close_if_no_work() else Step.PAUSE
-        if wait.is_closed or self._must_close(wait, work, now):
-            wait.is_closed = True
+        if not self._is_reported and self.describe(now) is not None:
+            self._is_reported = True
+            self._waits.on_waiting()
+        if now >= self._close_at(work):
+            self._closed_at = min(self._closed_at, now)
             activity.close()
-            late = [use for use, began_at in work.items() if now >= self._ends_at(wait, began_at)]
-            self._interrupt(late)
-            return Step.STOP if len(late) == len(work) else Step.WAIT
-        if wait.paused_until is None:
-            return self._pause_or_wait(wait, activity, work, now, has_turn=has_turn)
-        if now < wait.paused_until:
+            return Step.STOP if self._interrupt_late(work, now) else Step.WAIT
+        if self._paused_until == NEVER:
+            return self._pause_or_wait(work, now, has_turn=has_turn)
+        if now < self._paused_until:
             return Step.PAUSE
-        wait.paused_until, wait.awaited = None, set(work)
-        activity.pause_until(None)
-        self._on_reopen(shard.key)
+        self._awaited = work
+        self._end_pause()
         return Step.WAIT
 
-    def _must_close(self, wait: _Wait, work: Mapping[object, float], now: float) -> bool:
-        if now >= min(wait.required_at + self._limit_s, self._exit_closes_at):
-            return True
-        # More long work could not finish before the exit, and the next owner has time for it.
-        return any(self._exit_began_at < at <= now - LONG_WORK_S for at in work.values())
+    def next_review_at(self, now: float) -> float:
+        """Return when `review` may decide otherwise, if no work begins or ends before."""
+        if not (work := self._activity.work()):
+            return NEVER
+        times = [
+            self._close_at(work),
+            self._paused_until,
+            self._pause_again_at,
+            min(work.values()) + LONG_WORK_S,  # `describe` changes
+            now + self._activity.work_changes_in_s(),
+        ]
+        if self._closed_at < NEVER or not self._shard.may_act():
+            times += map(self._interrupt_at, work.values())
+        return min((at for at in times if at > now), default=NEVER)
 
-    def _pause_or_wait(
-        self,
-        wait: _Wait,
-        activity: Activity,
-        work: Mapping[object, float],
-        now: float,
-        *,
-        has_turn: bool,
-    ) -> Step:
-        if awaited := [began_at for use, began_at in work.items() if use in wait.awaited]:
-            wait.longest_s = max(wait.longest_s, now - min(awaited))
-            return Step.WAIT
-        if now < wait.pause_again_at:
+    def _close_at(self, work: Mapping[object, float]) -> float:
+        # More long work could not finish before the exit, and the next owner has time for it.
+        exit_began_at = self._waits.limits.exit_began_at
+        long_at = [at + LONG_WORK_S for at in work.values() if at > exit_began_at]
+        return min(self._closed_at, self._deadlines().close_at, *long_at)
+
+    def _pause_or_wait(self, work: Mapping[object, float], now: float, *, has_turn: bool) -> Step:
+        if self._awaited:
+            self._longest_s = max(self._longest_s, now - min(self._awaited.values()))
+            self._awaited = {use: at for use, at in self._awaited.items() if use in work}
+        if self._awaited or now < self._pause_again_at:
             return Step.WAIT
         # The running work probably takes as long as the work before it.
-        pause_s = _PAUSE_S + 1.25 * wait.longest_s
+        pause_s = _PAUSE_S + 1.25 * self._longest_s
         pause_s = pause_s if pause_s <= _PAUSE_MAX_S else _PAUSE_S
         oldest_s = now - min(work.values())
         if oldest_s >= pause_s:
-            wait.awaited, wait.longest_s = set(work), oldest_s
+            self._awaited, self._longest_s = work, oldest_s
             return Step.WAIT
         if has_turn:
-            wait.paused_until, wait.pause_again_at = now + pause_s, now + 3 * pause_s
-            wait.longest_s = 0.0
-            activity.pause_until(wait.paused_until)
+            self._paused_until, self._pause_again_at = now + pause_s, now + 3 * pause_s
+            self._longest_s = 0.0
+            self._activity.pause_until(self._paused_until)
         return Step.PAUSE
 
-    def _ends_at(self, wait: _Wait, began_at: float) -> float:
-        """Return when work that began at this time is interrupted."""
-        own_limit_at = began_at + min(self._limit_s, _LATE_WORK_S)
-        return min(max(wait.required_at + self._limit_s, own_limit_at), self._exit_ends_at)
+    def _end_pause(self) -> None:
+        self._paused_until = NEVER
+        self._activity.pause_until(None)
+        self._waits.on_reopen(self._shard.key)
 
-    async def finish(self, shard: Shard, clock: Callable[[], float], *, is_overdue: bool) -> bool:
+    def describe(self, now: float) -> Work | None:
+        """Describe the work for a heartbeat, unless the wait should end soon.
+
+        The coordinator withdraws a balancing move for which work is reported.
+        """
+        if not (work := self._activity.work()):
+            return None
+        began_at, waited_s = min(work.values()), now - self._queued_at
+        if self._task is not None and self._required_at == NEVER:
+            is_long = _has_long_work(self._shard, now) or waited_s >= _BALANCE_WAIT_S
+        else:
+            is_long = now >= began_at + LONG_WORK_S or waited_s >= _PAUSE_MAX_S
+        return _describe(work, now, self._interrupt_at(began_at)) if is_long else None
+
+    async def finish(self, *, is_overdue: bool) -> bool:
         """End the connections and any remaining work of a shard whose stop has begun.
 
         Work remains if it is out of time, or if the lease is ending. `is_overdue` says that the
         coordinator has stopped renewing the lease because of this stop. Returns whether all ended.
         """
-        activity = shard.activity
-        activity.set_wanted(is_wanted=True)
-        if (wait := self._waits.pop(shard, None)) is None:
-            return True
-        began_at, interrupted_at = clock(), math.inf
-        wait.required_at = min(wait.required_at, began_at)
-        save_s = max(_SAVE_S, _OVERDUE_SAVE_SHARE * shard.lease_left_s if is_overdue else 0.0)
+        self._waits.forget(self._shard)
+        activity = self._activity
+        began_at, interrupted_at = activity.clock(), NEVER
+        self._required_at = min(self._required_at, began_at)
+        overdue_at = began_at if is_overdue else NEVER
         while uses := [use for use in activity.awaited_requests() if isinstance(use, Use)]:
-            now, work = clock(), activity.work()
-            ends_at = max(
-                self._ends_at(wait, work[use]) if use in work else began_at + CLEANUP_S
-                for use in uses
-            )
-            if now >= ends_at or shard.lease_left_s <= save_s:
+            now, work = activity.clock(), activity.work()
+            latest_at = max(work.values(), default=NEVER)
+            deadlines = self._deadlines(work_began_at=latest_at, overdue_at=overdue_at)
+            interrupt_at = deadlines.interrupt_at if work else began_at
+            if connections := [use for use in uses if use not in work]:
+                interrupt_at = max(interrupt_at, min(began_at + CLEANUP_S, deadlines.save_at))
+            if now >= interrupt_at:
                 interrupted_at = min(interrupted_at, now)
-            if now - interrupted_at >= CLEANUP_S:
+            if now >= interrupted_at + CLEANUP_S:
                 # Waiting longer would lose the changes of all the work that has ended.
-                _log.error("shard_stops_while_in_use shard=%r uses=%d", shard.key, len(uses))
+                _log.error("shard_stops_while_in_use shard=%r uses=%d", self._shard.key, len(uses))
                 for use in uses:
                     use.abandon()
                 return False
-            for use in uses:
-                if use not in work:
-                    use.disconnect(now)
+            for use in connections:
+                use.disconnect(now)
             if now >= interrupted_at:
-                self._interrupt(uses)
-            await activity.wait_until_unused(_POLL_S)
+                self._waits.interrupt(uses)
+            next_at = interrupt_at if interrupted_at == NEVER else interrupted_at + CLEANUP_S
+            wait_s = min(next_at - now, *(use.changes_in_s for use in uses))
+            await activity.wait_for_change(uses, wait_s)
         return True
 
-    def _interrupt(self, uses: Iterable[object]) -> None:
+
+class WorkWaits:
+    """The limits that an executor's stops share, and what heartbeats say about their work."""
+
+    def __init__(
+        self,
+        limit_s: float | None,
+        on_reopen: Callable[[str], object],
+        on_waiting: Callable[[], object],
+    ) -> None:
+        """Without `limit_s`, no stop waits."""
+        if limit_s is not None and not 0 <= limit_s < math.inf:
+            raise ValueError(f"finish_timeout_s must be 0 or more seconds, got {limit_s!r}")
+        self.is_enabled = limit_s is not None
+        self.limits = StopLimits(finish_s=limit_s or 0.0)
+        self.interrupted = 0
+        """The requests and jobs that were interrupted, and that no heartbeat has reported yet."""
+        self.on_reopen: Final = on_reopen
+        """Gets the key of a shard after a pause."""
+        self.on_waiting: Final = on_waiting
+        """Called when another stop waits for long work."""
+        self._waits: Final[dict[Shard, WorkWait]] = {}
+        self._drained_at = math.inf
+
+    def enable(self, limit_s: float) -> None:
+        """Let stops wait for so long, unless they have a limit already."""
+        if not self.is_enabled:
+            self.is_enabled, self.limits = True, StopLimits(finish_s=limit_s)
+
+    def begin_exit(self, now: float, timeout_s: float) -> None:
+        """Limit all waits, so that every shard can stop within `timeout_s`."""
+        self.limits = self.limits._replace(exit_began_at=now, exit_s=timeout_s)
+        for shard in self._waits:
+            shard.activity.notify()
+
+    def begin(self, shard: Shard, now: float) -> WorkWait | None:
+        """Return the wait of a stop that was just queued, or None if stops do not wait."""
+        if self.is_enabled:
+            self._waits[shard] = WorkWait(shard, self, now)
+        return self._waits.get(shard)
+
+    def forget(self, shard: Shard) -> None:
+        """Drop a wait that has ended."""
+        del self._waits[shard]
+
+    def interrupt(self, uses: Iterable[object]) -> None:
+        """Cancel and count these requests or jobs."""
         for use in uses:
             if isinstance(use, Use):
                 if use.is_work and not use.is_counted:
@@ -209,31 +268,32 @@ class WorkWaits:
                 use.interrupt()
 
     def busy(self, shards: Iterable[Shard], now: float) -> list[str]:
-        """Return the keys of the shards that have long work."""
-        return [
-            shard.key
-            for shard in (shards if self.is_enabled else ())
-            if now - min(shard.activity.work().values(), default=now) >= LONG_WORK_S
-        ]
+        """Return the keys of the shards that balancing should not choose."""
+        return [shard.key for shard in shards if self.is_enabled and _has_long_work(shard, now)]
 
     def waiting(self, now: float) -> dict[str, Work]:
-        """Describe the work for which stops wait, unless a pause may still end the wait."""
-        waiting = {}
-        for shard, wait in self._waits.items():
-            if work := shard.activity.work():
-                began_at = min(work.values())
-                if now - began_at >= LONG_WORK_S or now - wait.queued_at >= _PAUSE_MAX_S:
-                    waiting[shard.key] = _describe(work, now, self._ends_at(wait, began_at))
-        return waiting
+        """Describe the work for which stops wait."""
+        described = {shard.key: wait.describe(now) for shard, wait in self._waits.items()}
+        return {key: work for key, work in described.items() if work is not None}
 
     def other_work(self, activity: Activity, now: float, *, is_drained: bool) -> Work:
         """Describe the work without a shard for which a drain of this executor waits."""
         self._drained_at = min(self._drained_at, now) if is_drained else math.inf
-        ends_at = self._drained_at + self._limit_s
+        ends_at = self._drained_at + self.limits.finish_s
         # Short requests may never stop coming, and an exit has enough time for them.
         since = max(self._drained_at, now - LONG_WORK_S)
         work = {use: at for use, at in activity.work().items() if at <= since and now < ends_at}
         return _describe(work, now, ends_at)
+
+
+def _has_long_work(shard: Shard, now: float) -> bool:
+    return any(_is_long(use, now - at) for use, at in shard.activity.work().items())
+
+
+def _is_long(use: object, age_s: float) -> bool:
+    if isinstance(use, Block) and isinstance(use.scope, TaskScope):
+        return use.scope.is_long(use, age_s)
+    return age_s >= LONG_WORK_S
 
 
 def _describe(work: Mapping[object, float], now: float, ends_at: float) -> Work:
@@ -241,6 +301,6 @@ def _describe(work: Mapping[object, float], now: float, ends_at: float) -> Work:
         return Work(0, 0.0, "")
     oldest = min(work, key=work.__getitem__)
     what = oldest.what if isinstance(oldest, Use) else ""
-    printable = "".join(one if one.isprintable() else "?" for one in what[:_WHAT_MAX])
+    printable = "".join(one if one.isprintable() else "?" for one in redacted(what)[:_WHAT_MAX])
     left_s = UNSET if ends_at == math.inf else round(max(0.0, ends_at - now), 1)
     return Work(len(work), round(max(0.0, now - work[oldest]), 1), printable, left_s)

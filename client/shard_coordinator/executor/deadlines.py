@@ -1,0 +1,80 @@
+"""Every deadline of a shard's stop, as one pure function.
+
+A stop closes the shard, interrupts the work that is out of time, cancels the shard's task, repeats
+a cancellation that was lost, and at last cuts the clean-up short. Most stops end before any of
+these deadlines. All times are on the lease clock, and `NEVER` is an event that has not happened.
+"""
+
+import math
+from typing import Final, NamedTuple
+
+NEVER: Final = math.inf
+LONG_WORK_S: Final = 1.0  # heartbeats report a request that has run for this long
+CLEANUP_S: Final = 1.0  # for code to notice an interruption or a closed connection
+EXIT_SHARE: Final = 0.8  # of the time limit for leaving; the rest is for the stop code
+OWN_END_S: Final = 5.0  # how long a task that has seen the stop may take to end by itself
+_LATE_WORK_S: Final = 20.0  # the least time for work that began during the wait
+_SAVE_S: Final = 0.5  # the end of the lease is kept for the stop code
+# After an overdue release, the rest of the lease is all the time that the stop code has.
+_OVERDUE_WORK_SHARE: Final = 0.1
+_LEASE_MARGIN_S: Final = 0.1  # so that a task ends before the next owner starts
+_REPEAT_MIN_S: Final = 0.05  # a loop that catches every cancellation must not use a whole core
+
+
+class StopLimits(NamedTuple):
+    """The settings from which the deadlines follow."""
+
+    finish_s: float = 0.0  # `finish_timeout_s`
+    exit_began_at: float = NEVER
+    exit_s: float = 0.0  # `leave_timeout_s`
+    grace_s: float = 0.0  # for a task that goes on after its cancellation
+
+
+class Deadlines(NamedTuple):
+    """When each step of a stop is due."""
+
+    close_at: float  # the shard admits no more work
+    interrupt_at: float  # the work that began at `work_began_at` is cancelled
+    save_at: float  # all work is, and every connection, because the lease is ending
+    cancel_at: float  # a task that has seen the stop is cancelled
+    repeat_at: float  # a cancellation that was lost is repeated
+    cancel_all_at: float  # the run's tasks no longer wait for each other
+    cut_at: float  # they are cancelled even in their clean-up
+
+
+def stop_deadlines(
+    limits: StopLimits,
+    *,
+    lease_ends_at: float = NEVER,
+    required_at: float = NEVER,
+    overdue_at: float = NEVER,
+    work_began_at: float = NEVER,
+    work_ended_at: float = NEVER,
+    cancelled_at: float = NEVER,
+    cancellation_lost_at: float = NEVER,
+) -> Deadlines:
+    """Return the deadlines that follow from these events.
+
+    A move is required unless the coordinator would withdraw it, as it does for balancing. It is
+    overdue once the coordinator has stopped renewing the shard's lease because of it.
+    """
+    finish_at = required_at + limits.finish_s
+    late_work_ends_at = work_began_at + min(limits.finish_s, _LATE_WORK_S)
+    exit_work_s = limits.exit_s * EXIT_SHARE
+    save_at = lease_ends_at - _SAVE_S
+    if overdue_at < lease_ends_at:
+        save_at = min(save_at, overdue_at + _OVERDUE_WORK_SHARE * (lease_ends_at - overdue_at))
+    last_at = lease_ends_at - _LEASE_MARGIN_S
+    repeat_at = min(cancellation_lost_at + limits.grace_s, last_at)
+    return Deadlines(
+        close_at=min(finish_at, limits.exit_began_at + exit_work_s / 2),
+        interrupt_at=min(
+            max(finish_at, late_work_ends_at), limits.exit_began_at + exit_work_s, save_at
+        ),
+        save_at=save_at,
+        cancel_at=min(work_ended_at + OWN_END_S, last_at),
+        repeat_at=max(repeat_at, cancellation_lost_at + _REPEAT_MIN_S),
+        cancel_all_at=last_at,
+        # A process that wakes up after its lease must still close its connections.
+        cut_at=max(last_at, cancelled_at + limits.grace_s),
+    )

@@ -1,0 +1,83 @@
+"""Holds the code that the user has registered for shards, and creates its runs."""
+
+import inspect
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final
+
+from shard_coordinator._support.user_code.callbacks import is_async
+from shard_coordinator.executor.runs.callbacks import CallbackRun, ShardCallback
+from shard_coordinator.executor.runs.generators import GeneratorRun, ShardGenerator
+from shard_coordinator.executor.runs.run import Run
+from shard_coordinator.executor.runs.survivors import Survivors
+from shard_coordinator.executor.runs.tasks import ShardTask, TaskRun, require_task_function
+from shard_coordinator.executor.runs.threads import in_one_thread
+from shard_coordinator.load import LoadRecorder
+from shard_coordinator.shard import Shard
+
+
+class ShardCode:
+    """An executor's pair of callbacks, generator or task."""
+
+    def __init__(
+        self,
+        on_start: ShardCallback | None,
+        on_stop: ShardCallback | None,
+        on_prepare: ShardCallback | None = None,
+    ) -> None:
+        if (on_start is None) != (on_stop is None):
+            raise ValueError("pass both `on_start` and `on_stop`, or use `@executor.shard`")
+        self.on_start: Final = on_start
+        self.on_stop: Final = on_stop
+        self.on_prepare: Final = on_prepare
+        self.survivors: Final = Survivors()
+        self.starts_in_thread = False  # such a start cannot be cancelled
+        self.is_leaving = False  # the executor is, so no run is restarted
+        self._new_run: Callable[[Shard], Run] | None = None
+        self._has_task = False
+        if on_start is not None and on_stop is not None:
+            self.starts_in_thread = not is_async(on_start)
+            self._new_run = partial(CallbackRun, on_start, on_stop, self.survivors)
+
+    def register_generator(self, function: ShardGenerator, concurrency: int) -> None:
+        """Set the generator function to run for each shard."""
+        if self.on_start is not None:
+            raise RuntimeError("cannot combine `@executor.shard` with `on_start` and `on_stop`")
+        if self._has_task:
+            raise RuntimeError("cannot combine `@executor.shard` with `@executor.task`")
+        generate: Any = function
+        self.starts_in_thread = inspect.isgeneratorfunction(function)
+        if self.starts_in_thread:
+            generate = in_one_thread(generate, concurrency=concurrency)
+        elif not inspect.isasyncgenfunction(function):
+            raise TypeError(
+                f"{function!r} must be a generator function that yields once;"
+                " register other functions with `@executor.task`"
+            )
+        self._new_run = lambda shard: GeneratorRun(generate(shard), self.survivors, shard)
+
+    def register_task(
+        self, function: ShardTask, recorder: LoadRecorder | None, *, owns_tasks: bool | None
+    ) -> None:
+        """Set the function to keep running for each shard."""
+        if self._new_run is not None:
+            raise RuntimeError(
+                "cannot combine `@executor.task` with another task, `@executor.shard` or"
+                " `on_start`; use an `asyncio.TaskGroup` to run several things for one shard"
+            )
+        require_task_function(function)
+        self._new_run = partial(TaskRun, function, recorder, self.survivors, owns_tasks=owns_tasks)
+        self._has_task = True
+
+    def require_configured(self) -> Callable[[Shard], Run]:
+        """Return what creates a run. Raises RuntimeError if no code is registered."""
+        if self._new_run is None:
+            raise RuntimeError(
+                "no callbacks: use `@executor.task` or `@executor.shard`, or pass `on_start` and"
+                " `on_stop`"
+            )
+        return self._new_run
+
+    def new_run(self, shard: Shard) -> Run:
+        """Return a run that has not started."""
+        return self.require_configured()(shard)

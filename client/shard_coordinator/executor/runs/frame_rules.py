@@ -1,0 +1,41 @@
+"""Guesses from stack frames which tasks belong to a shard, where `owns_tasks` does not say it.
+
+Released programs rely on these rules: a pool that one shard's code opens must survive that shard.
+Nothing else in the kit reads frames. Do not extend the rules.
+"""
+
+import asyncio
+import inspect
+from typing import Any, Final
+
+# The functions whose caller awaits the tasks that they create.
+_AWAITING_CODE: Final = (asyncio.gather.__code__, asyncio.TaskGroup.create_task.__code__)
+_TASK_CREATION: Final = (
+    "asyncio.",
+    "shard_coordinator._support.user_code.",
+    "shard_coordinator.executor.runs.",
+)
+_HELD_TASKS_MAX: Final = 100  # a longer list in a generator is data, and is not searched
+
+
+def is_creating_child(*coroutines: object) -> bool:
+    """Whether the task being created is from `gather`, a task group or these coroutines' bodies."""
+    frame = inspect.currentframe()
+    while frame is not None and frame.f_globals.get("__name__", "").startswith(_TASK_CREATION):
+        if frame.f_code is asyncio.shield.__code__:
+            return False
+        if frame.f_code in _AWAITING_CODE:
+            return True
+        frame = frame.f_back
+    return frame is not None and any(frame is getattr(one, "cr_frame", None) for one in coroutines)
+
+
+def held_tasks(generator: Any) -> set[asyncio.Task[Any]]:
+    """Return the unfinished tasks in a generator's own variables, also in a list, tuple or set."""
+    tasks: set[asyncio.Task[Any]] = set()
+    for name, value in generator.ag_frame.f_locals.items():
+        if name not in generator.ag_code.co_freevars:  # those are shared with other shards
+            is_small = type(value) in {list, tuple, set} and len(value) <= _HELD_TASKS_MAX
+            items = tuple(value) if is_small else (value,)
+            tasks.update(item for item in items if type(item) is asyncio.Task and not item.done())
+    return tasks

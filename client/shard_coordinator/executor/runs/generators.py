@@ -1,0 +1,140 @@
+"""Runs the generator of `@executor.shard` for one shard.
+
+Each generator runs in its own task, because task groups and timeouts that span its `yield` must
+exit in the task that entered them.
+"""
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import AsyncGenerator, Callable, Generator
+from typing import Any, Final
+
+from shard_coordinator._support.user_code.pacing import paced
+from shard_coordinator.executor.runs.frame_rules import held_tasks
+from shard_coordinator.executor.runs.run import Run
+from shard_coordinator.executor.runs.scope import Scope
+from shard_coordinator.executor.runs.survivors import Survivors
+from shard_coordinator.shard import Shard
+
+ShardGenerator = Callable[[Shard], AsyncGenerator[None, None] | Generator[None, None, None]]
+
+_log: Final = logging.getLogger("client.bodies")
+
+
+class GeneratorRun(Run):
+    """The task that runs one generator."""
+
+    may_lose_state = True  # a failure skips the code after the `yield`
+
+    def __init__(
+        self, generator: AsyncGenerator[None, None], survivors: Survivors, shard: Shard
+    ) -> None:
+        self.scope = Scope(shard, survivors)
+        self._generator: Final = generator
+        self._shard: Final = shard
+        self._has_started: Final = asyncio.Event()
+        self._may_stop: Final = asyncio.Event()
+        self._workers: set[asyncio.Task[Any]] = set()  # those of `held_tasks` that still run
+        self._worker_error: BaseException | None = None
+
+    async def start(self, on_end: Callable[[BaseException | None], object]) -> None:
+        """Run the generator up to its `yield`."""
+        self._task = asyncio.create_task(self._run())
+        try:
+            await self._wait_for_yield()
+        except asyncio.CancelledError:
+            if not self._has_started.is_set():
+                self._task.cancel()
+                await self._wait_for_yield()  # the shard must not move during the clean-up
+            if not self._has_started.is_set():  # otherwise it needs a stop
+                raise
+        if self._has_started.is_set():
+            self._task.add_done_callback(lambda _: on_end(self._failure()))
+            return
+        if self._task.cancelled():
+            raise RuntimeError("the shard generator cancelled itself")
+        await self._task
+        raise RuntimeError("the shard generator ended without a `yield`")
+
+    async def _wait_for_yield(self) -> None:
+        has_started = asyncio.create_task(self._has_started.wait())
+        try:
+            await asyncio.wait({has_started, self._task}, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            has_started.cancel()
+
+    async def stop(self) -> None:
+        """Run the code after the `yield`."""
+        self._may_stop.set()
+        try:
+            await asyncio.shield(self._task)
+        except asyncio.CancelledError:
+            self._task.cancel()
+            raise
+
+    def _failure(self) -> BaseException:
+        error = None if self._task.cancelled() else self._task.exception()
+        return error or self._worker_error or RuntimeError("the shard generator was cancelled")
+
+    async def _run(self) -> None:
+        with self.scope.entered():
+            try:
+                await self._run_generator()
+            finally:
+                await self.scope.close()
+        if self.scope.error is not None:
+            raise self.scope.error
+
+    async def _run_generator(self) -> None:
+        try:
+            await paced(anext(self._generator))
+        except StopAsyncIteration:
+            return
+        self._shard.activity.hold_blocks_of_current_task()
+        self._workers = held_tasks(self._generator)
+        for worker in self._workers:
+            worker.add_done_callback(self._worker_ended)
+        self._has_started.set()
+        try:
+            await self._may_stop.wait()
+        except asyncio.CancelledError as error:
+            # A task group in the generator cancels this task when a child fails. Pass the
+            # cancellation in so that the group raises the child's error.
+            self._may_stop.set()
+            self.is_serving = False
+            self.scope.begin_clean_up()
+            with contextlib.suppress(StopAsyncIteration):
+                await self._generator.athrow(error)
+            return
+        self.scope.begin_clean_up()
+        try:
+            await paced(anext(self._generator))
+        except StopAsyncIteration:
+            return
+        await self._generator.aclose()
+        raise RuntimeError("the shard generator yields more than once")
+
+    def _worker_ended(self, worker: asyncio.Task[Any]) -> None:
+        """Handle the error of a task that the generator holds, which asyncio would never log.
+
+        The generator is stopped and restarted only if nothing else shows that the shard works,
+        because the task may have been optional.
+        """
+        self._workers.discard(worker)
+        if self._may_stop.is_set() or self._task.cancelling() or not self._shard.may_act():
+            return
+        if worker.cancelled() or (error := worker.exception()) is None:
+            return
+        activity = self._shard.activity
+        if self._workers or activity.was_requested or activity.work() or activity.is_stopping:
+            _log.error(
+                "shard_task_failed shard=%s namespace=%s hint=%s",
+                self._shard.key,
+                self._shard.namespace,
+                "the shard keeps running without it; a task group would restart the shard",
+                exc_info=error,
+            )
+            return
+        self._worker_error, self.is_serving = error, False
+        self._may_stop.set()

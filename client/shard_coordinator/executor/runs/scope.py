@@ -1,0 +1,288 @@
+"""Tracks the tasks, async generators and threads that a run starts, and ends them with the run.
+
+A second cancellation would cut a `finally` short, and with it the last save. A task is therefore
+cancelled again only if it has lost its cancellation, or if the lease is over.
+"""
+
+import asyncio
+import concurrent.futures
+import contextlib
+import enum
+import logging
+import weakref
+from collections.abc import AsyncGenerator, Coroutine, Generator, Iterable, Iterator
+from typing import Any, Final
+
+from shard_coordinator._support import signals
+from shard_coordinator._support.alarm import Alarm
+from shard_coordinator._support.user_code.run_context import (
+    CreateTask,
+    current_run,
+    watch_generators,
+)
+from shard_coordinator._support.user_code.stepped import Stepped
+from shard_coordinator._support.user_code.thread_cpu import install_task_factory
+from shard_coordinator.activity import current_task
+from shard_coordinator.executor.deadlines import NEVER, Deadlines, StopLimits, stop_deadlines
+from shard_coordinator.executor.runs.members import Member, Role
+from shard_coordinator.executor.runs.survivors import Survivors, is_unfinished
+from shard_coordinator.shard import Shard, lease_ends_at
+
+_log: Final = logging.getLogger("client.bodies")
+
+# The type of `generator.aclose()`, which the event loop runs for a generator that was dropped.
+_CLOSER_TYPE: Final = "async_generator_athrow"
+
+
+class Ending(enum.IntEnum):
+    """How far the end of a run has come. It only advances."""
+
+    NOT_ASKED = enum.auto()
+    ASKED = enum.auto()  # a task's jobs are ending
+    CLEANING_UP = enum.auto()  # the task was cancelled, or the stop code runs
+    RETURNED = enum.auto()  # the user's function has ended, and what it started is ending
+    COMPLETE = enum.auto()
+
+
+class Scope:
+    """What one run has started. `TaskScope` adds the rules for `@executor.task`."""
+
+    # The stop code of a generator or a callback ends its tasks itself, so it is given long.
+    _limits = StopLimits(grace_s=30.0)
+    _owns_all = False
+
+    def __init__(self, shard: Shard, survivors: Survivors | None) -> None:
+        self.ending = Ending.NOT_ASKED
+        self.error: Exception | None = None
+        """An error of the clean-up that the user's function has not seen."""
+        self._shard: Final = shard
+        self._clock: Final = shard.activity.clock
+        self._survivors: Final = survivors
+        self._members: Final[dict[asyncio.Task[Any] | None, Member]] = {}
+        self._generators: weakref.WeakKeyDictionary[Any, None] | None = None  # oldest first
+        self._thread_calls: Final[dict[concurrent.futures.Future[None], None]] = {}
+        self._cancelled_at = NEVER
+        self._has_clean_up_raised = False
+        self._all_ended: asyncio.Event | None = None
+        self._alarm: Final = Alarm(self.review)
+
+    @contextlib.contextmanager
+    def entered(self) -> Iterator[None]:
+        """Make the block, and everything that it starts, part of the run."""
+        install_task_factory()
+        watch_generators()
+        outer = current_run.get()
+        current_run.set(self)
+        try:
+            yield
+        finally:
+            if current_run.get() is self:  # the garbage collector closes a coroutine anywhere
+                current_run.set(outer)
+
+    # What the run starts
+
+    def start_task(self, work: Coroutine[Any, Any, Any], create: CreateTask) -> asyncio.Task[Any]:
+        """Create a task in the run's context."""
+        if self.ending is Ending.COMPLETE:  # from a survivor or a timer
+            return self._start_late_task(work, create)
+        parent = self._members.get(current_task())
+        is_closer = type(work).__name__ == _CLOSER_TYPE
+        member = Member(Role.CLOSER if is_closer else self._role_of_new_task(parent), parent)
+        task = member.task = create(Stepped(work, self._steps(member, work)))
+        self._members[task] = member
+        task.add_done_callback(self._forget)
+        self.note_change()
+        return task
+
+    def _start_late_task(
+        self, work: Coroutine[Any, Any, Any], create: CreateTask
+    ) -> asyncio.Task[Any]:
+        task = create(work)
+        if self._owns_all:
+            task.cancel()
+        elif self._survivors is not None and current_task() is None:  # a survivor is named already
+            self._survivors.add(self._shard, task)
+        return task
+
+    def _role_of_new_task(self, _parent: Member | None) -> Role:
+        return Role.SHARED
+
+    def _forget(self, task: asyncio.Task[Any]) -> None:
+        self._members.pop(task, None)
+        self.note_change()
+
+    def add_generator(self, generator: AsyncGenerator[Any, Any]) -> None:
+        """Note an async generator at its first iteration."""
+        if self._generators is None:
+            self._generators = weakref.WeakKeyDictionary()
+        self._generators[generator] = None
+
+    def _open_generators(self) -> list[Any]:
+        return [one for one in self._generators or () if is_unfinished(one) and not one.ag_running]
+
+    def release_variables(self, error: BaseException) -> None:
+        """Drop an error's traceback if its frames may keep a generator from being closed."""
+        if not self._owns_all and self._open_generators():
+            error.__traceback__ = None
+
+    def add_thread_call(self, call: concurrent.futures.Future[None]) -> None:
+        """Note a call in a thread pool."""
+        if self._owns_all:
+            self._thread_calls[call] = None
+            call.add_done_callback(self._forget_thread_call)
+
+    def _forget_thread_call(self, call: concurrent.futures.Future[None]) -> None:
+        del self._thread_calls[call]
+        self.note_change()
+
+    def note_change(self) -> None:
+        """Review an end that is in progress, as after a change of the lease. Thread-safe."""
+        if Ending.NOT_ASKED < self.ending < Ending.COMPLETE:
+            self._alarm.wake()
+
+    # The steps of its tasks
+
+    def _steps(self, member: Member, work: Coroutine[Any, Any, Any]) -> Generator[Any, Any, Any]:
+        """Run the coroutine of the current task, and record how each step begins."""
+        if (task := asyncio.current_task()) is not None:  # an eager one runs before it is known
+            member.task = task
+            self._members.setdefault(task, member)
+        error: BaseException | None = None
+        while True:
+            member.note_step(error)
+            signals.keep_handlers()
+            try:
+                awaited = work.send(None) if error is None else work.throw(error)
+            except StopIteration as stop:
+                return stop.value
+            except (Exception, asyncio.CancelledError) as raised:
+                yield from self._before_raising(member, raised)
+                raise
+            finally:
+                error = None
+            if self.ending is not Ending.NOT_ASKED and member.is_cancelled:
+                self.note_change()
+            try:
+                yield awaited
+                if member.is_dispatcher:
+                    yield from self._before_dispatching(member)
+            except GeneratorExit:
+                work.close()
+                raise
+            except BaseException as thrown:  # noqa: BLE001 - passed on to the coroutine
+                error = thrown
+
+    def _before_dispatching(self, _member: Member) -> Iterable[Any]:
+        return ()
+
+    def _before_raising(self, member: Member, error: BaseException) -> Iterable[Any]:
+        if not isinstance(error, Exception):
+            if self.ending is not Ending.NOT_ASKED:
+                self.release_variables(error)
+        elif self.ending >= Ending.CLEANING_UP:
+            self._has_clean_up_raised |= member.is_cancelled
+            is_left_over = self.ending is Ending.RETURNED and member.was_cancelled
+            if is_left_over or member.role is Role.CLOSER:
+                self.error = error
+        return ()
+
+    # Its end
+
+    def begin_clean_up(self) -> None:
+        """From now on, repeat the cancellations that the run's tasks lose."""
+        if self.ending >= Ending.CLEANING_UP:
+            return
+        self.ending, self._cancelled_at = Ending.CLEANING_UP, self._clock()
+        for member in self._members.values():
+            if member.role is Role.SHARED:
+                member.ignore_earlier_cancellations()
+        if self._members:
+            self._alarm.wake()
+
+    async def close(self) -> None:
+        """End what the user's function has left behind. Call this inside `entered`."""
+        self.begin_clean_up()
+        self.ending = Ending.RETURNED
+        try:
+            await self._wait_for_members()
+            # One at a time, because a generator's clean-up may use those that it iterates.
+            while self._owns_all and self._close_oldest_generator():
+                await self._wait_for_members()
+        except asyncio.CancelledError:
+            for member in self._awaited():
+                member.cancel()
+            raise
+        finally:
+            self.ending = Ending.COMPLETE
+            self._alarm.set(NEVER)
+        if self._survivors is not None:
+            for survivor in list(self._members) or self._open_generators():
+                self._survivors.add(self._shard, survivor)
+
+    def _close_oldest_generator(self) -> bool:
+        generators = self._open_generators()
+        if not generators or self._generators is None:
+            return False
+        del self._generators[generators[0]]  # it may refuse to close
+        asyncio.create_task(generators[0].aclose())  # noqa: RUF006 - it becomes a member
+        return True
+
+    async def _wait_for_members(self) -> None:
+        while True:
+            if self._generators is not None:
+                await asyncio.sleep(0)  # the event loop begins to close those that were dropped
+            if not (self._awaited() or self._thread_calls):
+                return
+            self._all_ended = asyncio.Event()
+            self.review()
+            await self._all_ended.wait()
+
+    def _awaited(self) -> list[Member]:
+        members = self._members.values()
+        return [one for one in members if one.role is not Role.SHARED or one.is_cancelled]
+
+    def _deadlines(self, **events: float) -> Deadlines:
+        return stop_deadlines(self._limits, lease_ends_at=lease_ends_at(self._shard), **events)
+
+    def review(self) -> None:
+        """Take the steps that are due, and set the alarm for the next."""
+        if self.ending is not Ending.COMPLETE:
+            now = self._clock()
+            later = [at - now for at in self._take_due_steps(now) if at > now]
+            self._alarm.set(min(later, default=NEVER))
+
+    def _take_due_steps(self, now: float) -> Iterator[float]:
+        """Yield the deadlines of the steps, and take those that are due."""
+        if self.ending < Ending.CLEANING_UP:
+            return
+        awaited = self._awaited()
+        if self._all_ended is not None and not (awaited or self._thread_calls):
+            self._all_ended.set()
+        if awaited and now >= self._deadlines(cancelled_at=self._cancelled_at).cut_at:
+            _log.error("task_outlasted_lease shard=%r", self._shard.key)
+            self.error = TimeoutError("the task did not end after its cancellation")
+            self._cancelled_at = now
+            for member in awaited:
+                member.cancel()
+        yield self._deadlines(cancelled_at=self._cancelled_at).cut_at
+        for member in awaited:
+            if member.has_lost_cancellation:
+                yield self._repeat_cancellation(member, now)
+
+    def _repeat_cancellation(self, member: Member, now: float) -> float:
+        """Cancel the task again if that is due, and return when it is."""
+        member.lost_at = min(member.lost_at, now)
+        deadlines = self._deadlines(cancellation_lost_at=member.lost_at)
+        repeat_at = deadlines.repeat_at
+        if self._has_clean_up_raised:
+            # A task group replaces its cancellation with such an error, so this may be a `finally`.
+            repeat_at = max(repeat_at, deadlines.cancel_all_at)
+        if now >= repeat_at:
+            if self._shard.lease_left_s:  # later repeats come too fast to log
+                _log.warning(
+                    "task_cancelled_again shard=%r hint=%s",
+                    self._shard.key,
+                    "it caught its cancellation and went on; save state in a `finally`",
+                )
+            member.cancel()
+        return repeat_at

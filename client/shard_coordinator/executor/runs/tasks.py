@@ -1,0 +1,165 @@
+"""Runs an `@executor.task` function for one shard: a coroutine in a task, or else in a thread."""
+
+import asyncio
+import contextlib
+import inspect
+from collections.abc import Callable, Coroutine
+from typing import Any, Final
+
+from shard_coordinator._support.user_code import pacing
+from shard_coordinator._support.user_code.callbacks import CallbackThread, error_text, is_async
+from shard_coordinator._support.user_code.run_context import shared_context, watch_thread_calls
+from shard_coordinator.errors import LeaseLost, Misdirected
+from shard_coordinator.executor.runs.run import Run
+from shard_coordinator.executor.runs.scope import Ending
+from shard_coordinator.executor.runs.survivors import Survivors
+from shard_coordinator.executor.runs.task_scope import TaskScope
+from shard_coordinator.load import LoadRecorder
+from shard_coordinator.shard import Shard
+
+ShardTask = Callable[[Shard], object]
+
+FINISH_TIMEOUT_S: Final = 300.0  # the default of `finish_timeout_s` for an executor with tasks
+
+
+def require_task_function(function: ShardTask) -> None:
+    """Raise TypeError unless the function can be a shard's task."""
+    if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+        raise TypeError(f"{function!r} is a generator function; register it with `@executor.shard`")
+    try:
+        inspect.signature(function).bind("shard")
+    except TypeError as error:
+        raise TypeError(f"{function!r} must be a function that takes the shard: {error}") from None
+    except ValueError:  # a built-in function without a signature
+        return
+
+
+class TaskRun(Run):
+    """One call of the task function."""
+
+    scope: TaskScope
+
+    def __init__(
+        self,
+        function: ShardTask,
+        recorder: LoadRecorder | None,
+        survivors: Survivors,
+        shard: Shard,
+        *,
+        owns_tasks: bool | None,
+    ) -> None:
+        self._function: Final = function
+        self._shard: Final = shard
+        self._recorder: Final = recorder
+        self._on_end: Callable[[BaseException | None], object] | None = None
+        self._stop_error: Exception | None = None
+        self.scope = TaskScope(shard, survivors, owns_tasks=owns_tasks, on_child_error=self._fail)
+        if owns_tasks:
+            watch_thread_calls()
+
+    async def start(self, on_end: Callable[[BaseException | None], object]) -> None:
+        """Return at once: a task has no start that could fail."""
+        self._on_end, self._shard.activity.scope = on_end, self.scope
+        self._task = asyncio.create_task(self._run(), name=f"shard {self._shard.key}")
+
+    async def stop(self) -> None:
+        """Cancel the call and wait for it. Raises what it raised while the shard was stopping."""
+        self.scope.end()
+        await self.wait()
+        if self._stop_error is not None:
+            raise self._stop_error
+
+    async def wait(self) -> None:
+        """Wait until the call and its children have ended."""
+        if not self._task.done():
+            await asyncio.wait({self._task})
+
+    def abandon(self) -> asyncio.Task[None] | None:
+        """Cancel the call even during its clean-up. A thread is only told to stop."""
+        self.scope.begin_clean_up()
+        self._shard.activity.set_wanted(is_wanted=True)
+        return self._task if self._task.cancel() else None
+
+    def _fail(self, error: Exception) -> None:
+        self._report_end(error)
+        self.scope.end()
+
+    def _report_end(self, error: BaseException | None) -> None:
+        on_end, self._on_end = self._on_end, None
+        if on_end is not None:
+            on_end(error)
+
+    def _is_stop_near(self) -> bool:
+        shard, activity = self._shard, self._shard.activity
+        if self.scope.is_ending or shard.is_finished:
+            return True
+        return activity.is_wanted or activity.is_stopping or not shard.may_act()
+
+    async def _run(self) -> None:
+        await asyncio.sleep(0)  # an eager task factory would run this before `start` returns
+        with self.scope.entered():
+            error = await self._call_and_catch()
+            is_stop_near = self._is_stop_near()
+            self._report_end(error)  # now, because the children may take long to end
+            if error is not None and not is_stop_near:
+                self.scope.release_variables(error)
+            await self.scope.close_run(waits_for_jobs=is_stop_near)
+        if is_stop_near and isinstance(error, Exception):
+            self._stop_error = error
+        elif is_stop_near and self.scope.error is not None:
+            self._stop_error = _without_refusals(self.scope.error)
+
+    async def _call_and_catch(self) -> BaseException | None:
+        """Call the function. Return why it has failed, or None if it was right to end."""
+        try:
+            if self._shard.may_act():
+                await self._call()
+        except asyncio.CancelledError:
+            reason = "the task was cancelled, but not by the executor"
+        except Exception as error:  # noqa: BLE001 - user code
+            # In the clean-up, a refusal means that something was not saved.
+            is_from_clean_up = self.scope.ending >= Ending.CLEANING_UP
+            if self._is_stop_near() and (self.scope.has_held_refusal or not is_from_clean_up):
+                return _without_refusals(error)
+            return error
+        except (SystemExit, BaseExceptionGroup) as error:  # one shard must not end the process
+            failure = RuntimeError(f"{error_text(error)} in the task")
+            failure.__cause__ = error
+            return failure
+        except (KeyboardInterrupt, GeneratorExit):
+            raise
+        except BaseException as error:  # noqa: BLE001 - a library's own kind
+            return error
+        else:
+            reason = "the task returned; call shard.finish() if its work is done"
+        return None if self._is_stop_near() else RuntimeError(reason)
+
+    async def _call(self) -> None:
+        is_plain = not is_async(self._function)
+        body = await self._call_in_thread() if is_plain else self._function(self._shard)
+        if isinstance(body, Coroutine):  # also from a lambda, or from a decorator's wrapper
+            work = body if self._recorder is None else self._recorder.measure(self._shard, body)
+            await pacing.paced(self.scope.run(work, body))
+
+    async def _call_in_thread(self) -> Any:
+        context, shard = shared_context(), self._shard  # it may run an event loop of its own
+
+        def call() -> object:
+            if self._recorder is None:
+                return context.run(self._function, shard)
+            return context.run(self._recorder.call, shard, self._function, shard)
+
+        self.scope.is_in_thread = True
+        try:
+            with contextlib.closing(CallbackThread()) as thread:
+                return await thread.run_unpaced(call)
+        finally:
+            self.scope.is_in_thread = False
+
+
+def _without_refusals(error: Exception) -> Exception | None:
+    """Remove the errors by which the kit tells work that its shard is stopping."""
+    refusals = (Misdirected, LeaseLost)
+    if isinstance(error, ExceptionGroup):
+        return error.split(refusals)[1]
+    return None if isinstance(error, refusals) else error

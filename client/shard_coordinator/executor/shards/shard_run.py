@@ -1,0 +1,230 @@
+"""The record of one shard in this process, from its first callback to the end of its stop.
+
+It restarts a task or generator that ends too early, so the reconciler sees one running shard.
+"""
+
+import asyncio
+import enum
+import logging
+from collections.abc import Callable
+from typing import Final
+
+from shard_coordinator._support.alarm import Alarm
+from shard_coordinator._support.user_code.callbacks import error_text, run_callback
+from shard_coordinator._support.user_code.run_context import shared_context
+from shard_coordinator.executor.deadlines import NEVER
+from shard_coordinator.executor.runs.code import ShardCode
+from shard_coordinator.executor.runs.run import Run
+from shard_coordinator.executor.shards.failures import FailureLog
+from shard_coordinator.executor.shards.work import Step, WorkWait, WorkWaits
+from shard_coordinator.lease import Lease
+from shard_coordinator.shard import HandleState, Shard
+
+_log: Final = logging.getLogger("client.bodies")
+
+_RESTART_MIN_S: Final = 0.25  # after a run that was right to end, if the shard stays after all
+_SERVE_ONCE_S: Final = 1.0  # if it was finished during its start; waiting callers retry more often
+
+
+class Stage(enum.Enum):
+    """Where a shard is in its life. It only advances, except when a queued stop is withdrawn."""
+
+    STARTING = enum.auto()  # until its start has returned, also while it is only prepared
+    SERVING = enum.auto()
+    WAITING = enum.auto()  # its stop waits for a turn or for work; it serves while it is owned
+    STOPPING = enum.auto()
+
+
+class ShardRun:
+    """One shard's stage, current run and queued stop. Only this class changes its ownership."""
+
+    def __init__(
+        self,
+        handle: Shard,
+        state: HandleState,
+        code: ShardCode,
+        failures: FailureLog,
+        on_change: Callable[["ShardRun"], object],
+    ) -> None:
+        """`on_change` is called when a queued stop needs another `review`."""
+        self.key: Final = handle.key
+        self.handle: Final = handle
+        self.state: Final = state
+        state.handle = handle
+        self.stage = Stage.STARTING
+        self._code: Final = code
+        self._failures: Final = failures
+        self._clock: Final = handle.activity.clock
+        self._run: Run | None = None  # the last one that has started
+        self._started_at = NEVER
+        self._restart: asyncio.Task[None] | None = None
+        self._wait: WorkWait | None = None
+        self._alarm: Final = Alarm(lambda: on_change(self))
+
+    @property
+    def is_serving(self) -> bool:
+        """Whether it has the state that requests need."""
+        return self._run is not None and self._run.is_serving
+
+    # Ownership
+
+    def grant(self, epoch: int, lease: Lease) -> None:
+        """Let the shard act, from the beginning of its start."""
+        self.adopt(epoch)
+        self.state.lease, self.state.is_granted = lease, True
+
+    def adopt(self, epoch: int) -> None:
+        """Continue under a higher epoch, which renewals cover again."""
+        self.state.epoch, self.state.ends_at = epoch, NEVER
+
+    def revoke(self) -> None:
+        """Make `may_act()` false."""
+        if self.state.is_granted:
+            self.state.is_granted = False
+            self.handle.activity.notify()
+
+    def limit_lease(self, ends_at: float) -> None:
+        """Let no renewal extend the shard's time beyond `ends_at`."""
+        self.state.ends_at = min(self.state.ends_at, ends_at)
+        self.handle.activity.notify()
+        if self._run is not None:
+            self._run.scope.note_change()
+
+    # Starts and restarts
+
+    async def prepare(self) -> None:
+        """Call `on_prepare`."""
+        if self._code.on_prepare is not None:
+            await run_callback(self._code.on_prepare, self.handle)
+        self.state.was_prepared = True
+
+    async def start(self) -> None:
+        """Start the first run. Raises what its start raises."""
+        await self._start_run()
+        self.stage, self.state.is_started = Stage.SERVING, True
+        activity = self.handle.activity
+        activity.touch()
+        if activity.finished_at is not None:
+            activity.finished_at = self._clock() + _SERVE_ONCE_S
+
+    async def _start_run(self) -> None:
+        run = self._code.new_run(self.handle)
+        await run.start(lambda error: self._run_ended(run, error))
+        self._run, self._started_at = run, self._clock()
+
+    def _run_ended(self, run: Run, error: BaseException | None) -> None:
+        shard = self.handle
+        if self.stage is Stage.STOPPING:
+            return
+        if error is None and shard.is_finished and not shard.activity.was_unlisted:
+            self._failures.forget(shard)
+            return
+        delay_s = _RESTART_MIN_S
+        if error is not None and self._code.is_leaving and not run.may_lose_state:
+            # The signal that ends this process may have ended the task's child processes too.
+            text = error_text(error)
+            _log.warning("task_ended_during_exit shard=%r error=%r", self.key, text, exc_info=error)
+        elif error is not None:
+            delay_s = self._record(run, error, ran_s=self._clock() - self._started_at)
+        if not self._code.is_leaving:
+            restart = self._start_again(run, delay_s)
+            self._restart = asyncio.create_task(restart, context=shared_context())
+
+    async def _start_again(self, ended: Run, delay_s: float) -> None:
+        while self.stage is not Stage.STOPPING:
+            await asyncio.sleep(delay_s)
+            await ended.wait()
+            await self.handle.activity.wait_until(self._is_staying)
+            if self.handle.activity.is_stopping:  # until the coordinator retires it or declines to
+                delay_s = _RESTART_MIN_S
+                continue
+            try:
+                await self._start_run()
+            except Exception as error:  # noqa: BLE001 - user code
+                delay_s = self._record(ended, error, ran_s=0.0)
+            else:
+                self._failures.record_restart(self.handle)
+                return
+
+    def _is_staying(self) -> bool:
+        return self.stage is Stage.SERVING and self.handle.may_act() and not self._code.is_leaving
+
+    def _record(self, run: Run, error: BaseException, *, ran_s: float) -> float:
+        """Log and count a failure, and return the delay before the restart."""
+        shard = self.handle
+        count, delay_s = self._failures.record(shard, error, ran_s)
+        _log.error(
+            "shard_body_failed shard=%s namespace=%s failures=%d restart_in_s=%.1f",
+            shard.key,
+            shard.namespace,
+            count,
+            delay_s,
+            exc_info=error,
+        )
+        if count == 1 and run.may_lose_state:
+            shard.report_failure(error_text(error), cause=error)
+        return delay_s
+
+    # The stop
+
+    def queue_stop(self, waits: WorkWaits, *, is_required: bool, is_ending: bool) -> None:
+        """Record a queued stop, or update it. A shard that is ending admits no more work."""
+        activity, now = self.handle.activity, self._clock()
+        if is_required:
+            activity.set_wanted(is_wanted=True)
+        if self.stage is not Stage.WAITING:
+            self.stage, self._wait = Stage.WAITING, waits.begin(self.handle, now)
+            activity.watch(self._alarm.wake)
+        if self._wait is not None:
+            self._wait.update(now, is_required=is_required, is_ending=is_ending)
+
+    def review(self, now: float, *, has_turn: bool) -> Step:
+        """Return the next step of the queued stop."""
+        if self._wait is None:
+            return Step.STOP
+        step = self._wait.review(now, has_turn=has_turn)
+        self._alarm.set(self._wait.next_review_at(now) - now)
+        return step
+
+    def withdraw_stop(self) -> None:
+        """Serve as before, because the move was withdrawn."""
+        self._leave_queue(Stage.SERVING)
+        if self._wait is not None:
+            self._wait.withdraw()
+            self._wait = None
+        self.handle.activity.set_wanted(is_wanted=False)
+        self.handle.activity.reopen()
+
+    def begin_stop(self) -> None:
+        """Stop serving. `end_work` and `stop` follow."""
+        self._leave_queue(Stage.STOPPING)
+        self.revoke()
+
+    def _leave_queue(self, stage: Stage) -> None:
+        self.stage = stage
+        self.handle.activity.unwatch(self._alarm.wake)
+        self._alarm.set(NEVER)
+
+    async def end_work(self, *, is_overdue: bool) -> bool:
+        """End the connections and any remaining work. Return whether all have ended."""
+        self.handle.activity.set_wanted(is_wanted=True)
+        return self._wait is None or await self._wait.finish(is_overdue=is_overdue)
+
+    async def stop(self) -> None:
+        """End the run. Raises an error that may have cost state."""
+        if self._restart is not None and self._restart.cancel():
+            await asyncio.wait({self._restart})
+        if self._run is not None:
+            await self._run.stop()
+        elif self._code.on_stop is not None:  # the shard was only prepared
+            await run_callback(self._code.on_stop, self.handle)
+
+    def abandon(self) -> list[asyncio.Task[None]]:
+        """End without a stop, because the executor has ended. Return the tasks that are ending."""
+        self.begin_stop()
+        ending = []
+        if self._run is not None and (task := self._run.abandon()) is not None:
+            ending.append(task)
+        if self._restart is not None and self._restart.cancel():
+            ending.append(self._restart)
+        return ending

@@ -1,0 +1,175 @@
+"""A task with a backlog moves between its jobs, and no job is cut or dropped."""
+
+import asyncio
+import random
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from shard_coordinator.executor.shards.events import AssignmentSet, SetArrived
+from shard_coordinator.executor.shards.reconciler import Reconciler
+from shard_coordinator.executor.shards.work import WorkWait
+from shard_coordinator.testing import LocalCluster
+from tests.client.executor.test_run_ends import forever, new_executor
+
+
+class Backlog:
+    """Endless jobs, and the ways in which tasks work on several at a time."""
+
+    def __init__(self, job_s):
+        self.begun = self.done = 0
+        self._job_s, self._rng = job_s, random.Random(1)
+
+    async def job(self, shard):
+        async def part():
+            with shard.in_use():
+                await asyncio.sleep(0)
+
+        with shard.in_use():
+            self.begun += 1
+            await asyncio.sleep(self._rng.uniform(self._job_s / 2, self._job_s))
+            await asyncio.gather(part(), part())
+            await part()
+            self.done += 1
+
+    async def work(self, shard):
+        while True:
+            await self.job(shard)
+
+    async def group(self, shard):
+        async with asyncio.TaskGroup() as tasks:
+            for _ in range(4):
+                tasks.create_task(self.work(shard))
+
+    async def gather(self, shard):
+        workers = [asyncio.create_task(self.work(shard)) for _ in range(4)]
+        try:
+            await asyncio.gather(*workers)
+        finally:
+            for worker in workers:
+                worker.cancel()
+
+    async def working_parent(self, shard):
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self.group(shard))
+            await self.work(shard)
+
+    async def batches(self, shard):
+        while True:
+            await asyncio.gather(*(self.job(shard) for _ in range(4)))
+
+    async def task_per_job(self, shard):
+        slots = asyncio.Semaphore(4)
+        async with asyncio.TaskGroup() as tasks:
+            while await slots.acquire():
+                tasks.create_task(self.job(shard)).add_done_callback(lambda _: slots.release())
+
+
+SHAPES = ["work", "group", "gather", "working_parent", "batches", "task_per_job"]
+
+
+@pytest.mark.parametrize(("kind", "job_s"), [("owner", 20), ("task", 1)])
+@pytest.mark.parametrize("shape", SHAPES)
+async def test_a_drain_moves_a_busy_task_after_its_current_jobs(shape, kind, job_s, caplog):
+    backlog = Backlog(job_s)
+    async with (
+        LocalCluster(shard_count=1) as cluster,
+        new_executor(cluster, "a", getattr(backlog, shape), kind),
+    ):
+        await cluster.advance(1.5 * job_s)
+        async with new_executor(cluster, "b", forever) as b:
+            await cluster.operator().drain_executor("test", "a", reason="test")
+            await cluster.advance(2 * job_s + 2)
+            assert b.running()
+    assert backlog.begun == backlog.done > 0
+    assert not [record for record in caplog.records if record.levelname == "ERROR"]
+
+
+@pytest.mark.parametrize(("shape", "job_s"), [("work", 20), ("group", 20), ("task_per_job", 20)])
+async def test_a_new_executor_gets_a_share_of_a_backlog(shape, job_s):
+    backlog = Backlog(job_s)
+    run = getattr(backlog, shape)
+    async with (
+        LocalCluster(shard_count=4, policy={"balancer": {"mode": "on"}}) as cluster,
+        new_executor(cluster, "a", run, leave_timeout_s=60),
+    ):
+        await cluster.advance(5)
+        async with new_executor(cluster, "b", forever) as b:
+            await cluster.until(lambda: len(b.running()) == 2, within_s=120)
+    assert backlog.begun == backlog.done
+
+
+@pytest.mark.parametrize("long_job_at", [0, 8])
+async def test_one_very_long_job_leaves_no_worker_idle_for_balance(long_job_at):
+    backlog = Backlog(0.4)
+
+    async def run(shard):
+        async def import_everything():
+            while cluster.now() < began_at + long_job_at:
+                await backlog.job(shard)
+            with shard.in_use():
+                await forever()
+
+        await asyncio.gather(import_everything(), backlog.group(shard))
+
+    async with LocalCluster(shard_count=1) as cluster:
+        began_at = cluster.now()
+        async with new_executor(cluster, "a", run, finish_timeout_s=1) as a:
+            await cluster.advance(11)
+            runner = a._components.runner
+            release = {"0": (a.running()["0"], "release")}
+            assigned = AssignmentSet(runner.reconciler.cursor, release, {"0": "balance"})
+            runner.feed(SetArrived(assigned))
+            await cluster.advance(30)
+            assert backlog.begun - backlog.done == 4
+            assert "0" in runner.waits.waiting(runner._clock())  # so the leader withdraws the move
+
+
+async def test_the_threads_of_a_plain_task_stop_although_their_jobs_overlap():
+    first_job_began, is_refused = threading.Event(), threading.Event()
+
+    def long_job(shard):
+        with shard.in_use():
+            first_job_began.set()
+            is_refused.wait(60)
+
+    def run(shard):
+        with ThreadPoolExecutor() as pool:
+            pool.submit(long_job, shard)
+            try:
+                for _ in range(2):
+                    with shard.in_use():
+                        jobs.append(shard.wait_for_stop())
+            finally:
+                is_refused.set()
+
+    jobs = []
+    async with LocalCluster(shard_count=1) as cluster, new_executor(cluster, "a", run):
+        await cluster.until(first_job_began.is_set)
+    assert jobs == [True]
+
+
+@pytest.mark.parametrize("target", [(WorkWait, "review"), (Reconciler, "_converge")])
+async def test_a_stop_does_not_revisit_the_other_queued_stops(target, monkeypatch):
+    method, calls = getattr(*target), []
+
+    def count(*args, **options):
+        calls.append(None)
+        return method(*args, **options)
+
+    async def run(_shard):
+        try:
+            await forever()
+        finally:
+            await asyncio.sleep(0.02)
+
+    async with (
+        LocalCluster(shard_count=200) as cluster,
+        new_executor(cluster, "a", run, max_concurrent_callbacks=1) as a,
+    ):
+        await cluster.until(lambda: len(a.running()) == 200)
+        async with new_executor(cluster, "b", forever):
+            monkeypatch.setattr(*target, count)
+            await a.leave()
+    assert 200 <= len(calls) < 200 * 20

@@ -1,0 +1,369 @@
+"""A run ends completely before its shard restarts or moves, and no task works past its lease."""
+
+import asyncio
+import contextlib
+import contextvars
+import functools
+import threading
+
+import pytest
+
+from shard_coordinator import Executor, LoadRecorder
+from shard_coordinator.testing import LocalCluster
+
+
+async def forever(_shard=None):
+    await asyncio.Event().wait()
+
+
+def new_executor(cluster, name, run, kind="owner", **options):
+    """Return an executor that runs the coroutine function in the given kind of run."""
+    workers = {}
+
+    async def start(shard):
+        workers[shard] = asyncio.create_task(run(shard))
+
+    async def stop(shard):
+        workers.pop(shard).cancel()
+
+    async def generate(shard):
+        await start(shard)
+        yield
+        await stop(shard)
+
+    if kind == "callbacks":
+        options |= {"on_start": start, "on_stop": stop}
+    executor = Executor(cluster.endpoints, namespace="test", name=name, **options)
+    if kind == "generator":
+        executor.shard(generate)
+    elif kind != "callbacks":
+        executor.task(owns_tasks={"owner": True, "task": None, "sharer": False}[kind])(run)
+    return executor
+
+
+async def log_of_move(run, kind="owner", *, within_s=10, is_cut_off=False, **options):
+    """Move a shard away from `run(shard, log)`. Return the log when the next owner starts."""
+    log, seen = [], []
+
+    async def run_next(_shard):
+        seen.append(list(log))
+        await forever()
+
+    async with (
+        LocalCluster(shard_count=1) as cluster,
+        new_executor(cluster, "a", functools.partial(run, log=log), kind, **options),
+    ):
+        await cluster.advance(1)
+        async with new_executor(cluster, "b", run_next):
+            if is_cut_off:
+                cluster.cut("a")
+            else:
+                await cluster.operator().drain_executor("test", "a", reason="test")
+            await cluster.advance(within_s)
+            assert seen
+            cluster.heal("a")
+    return seen[0]
+
+
+@contextlib.asynccontextmanager
+async def saving(log, duration_s=2):
+    try:
+        yield
+    finally:
+        await asyncio.sleep(duration_s)
+        log.append("saved")
+
+
+async def save_at_end(log):
+    async with saving(log):
+        await forever()
+
+
+def start_in_library(work, **options):
+    return asyncio.create_task(work, **options)
+
+
+# Async generators
+
+
+async def jobs_of(log):
+    async with saving(log):
+        while True:
+            yield
+
+
+async def iterate(shard, log):
+    async for _ in jobs_of(log):
+        with contextlib.suppress(Exception), shard.in_use():
+            await asyncio.sleep(0.3)
+
+
+async def iterate_a_variable(_shard, log):
+    jobs = jobs_of(log)
+    async for _ in jobs:
+        await asyncio.sleep(0.3)
+
+
+async def iterate_through_another(_shard, log):
+    async for _ in (job async for job in jobs_of(log)):
+        await asyncio.sleep(0.3)
+
+
+async def iterate_in_a_child(shard, log):
+    await asyncio.gather(iterate_a_variable(shard, log), forever())
+
+
+@pytest.mark.parametrize("kind", ["owner", "task", "generator", "callbacks"])
+@pytest.mark.parametrize(
+    "run", [iterate, iterate_a_variable, iterate_through_another, iterate_in_a_child]
+)
+async def test_a_generator_saves_before_the_next_owner_starts(run, kind):
+    assert await log_of_move(run, kind, recorder=LoadRecorder()) == ["saved"]
+
+
+@pytest.mark.parametrize(("kind", "expected"), [("owner", ["saved"]), ("task", [])])
+async def test_only_an_owner_closes_a_generator_that_may_be_shared(kind, expected, caplog):
+    kept = []
+
+    async def run(_shard, log):
+        kept.append(jobs_of(log))
+        await anext(kept[0])
+        await forever()
+
+    assert await log_of_move(run, kind) == expected
+    assert ("coroutine=jobs_of" in caplog.text) == (kind == "task")
+
+
+@pytest.mark.parametrize("kind", ["owner", "task"])
+async def test_a_generator_saves_before_a_failed_task_restarts(kind):
+    log = []
+
+    async def run(_shard):
+        log.append("began")
+        async for _ in jobs_of(log):
+            raise OSError
+
+    async with LocalCluster(shard_count=1) as cluster, new_executor(cluster, "a", run, kind):
+        await cluster.until(lambda: len(log) >= 3)
+    assert log[:3] == ["began", "saved", "began"]
+
+
+# Children and threads
+
+
+async def test_an_owner_ends_the_tasks_of_libraries_and_cuts_no_clean_up():
+    async def serve(log):
+        async with asyncio.TaskGroup() as tasks, saving(log, 1):
+            tasks.create_task(save_at_end(log))
+            await forever()
+
+    async def run(_shard, log):
+        await asyncio.wait([start_in_library(serve(log))])
+
+    assert await log_of_move(run) == ["saved", "saved"]
+
+
+async def test_an_owner_leaves_a_task_with_another_context_and_ends_one_from_a_timer():
+    async def run(_shard, log):
+        def start_late():
+            log.append(None)
+            late.append(start_in_library(forever()))
+
+        shared.append(start_in_library(forever(), context=contextvars.Context()))
+        asyncio.get_running_loop().call_later(5, start_late)
+        await forever()
+
+    shared, late = [], []
+    assert await log_of_move(run) == []
+    assert shared[0].cancel()
+    assert late[0].cancelled()
+
+
+async def test_an_owner_waits_for_its_thread():
+    may_end = threading.Event()
+
+    async def run(_shard, log):
+        try:
+            await asyncio.to_thread(lambda: log.append(may_end.wait(60)))
+        finally:
+            asyncio.get_running_loop().call_later(1, may_end.set)
+
+    assert await log_of_move(run) == [True]
+
+
+@pytest.mark.parametrize("kind", ["task", "generator", "callbacks", "sharer"])
+async def test_a_survivor_is_named_unless_the_option_is_false(kind, caplog):
+    shared = []
+
+    async def run(_shard):
+        shared.append(start_in_library(forever()))
+        await forever()
+
+    async with LocalCluster(shard_count=1) as cluster, new_executor(cluster, "a", run, kind) as a:
+        await cluster.until(lambda: shared)
+        await cluster.operator().drain_shard("test", "0", reason="test")
+        await cluster.advance(5)
+        assert ("shard='0' coroutine=forever" in caplog.text) == (kind != "sharer")
+        assert ("forever of shard '0'" in a._code.survivors.notice()) == (kind != "sharer")
+        assert shared[0].cancel()
+        await cluster.advance(1)
+        assert not a._code.survivors.notice()
+
+
+async def ignore(_shard, _child):
+    pass
+
+
+async def await_later(_shard, child):
+    await asyncio.sleep(3)
+    with contextlib.suppress(OSError):
+        await child
+
+
+async def gather_errors(_shard, child):
+    await asyncio.gather(child, return_exceptions=True)
+
+
+async def ask_in_a_callback(_shard, child):
+    child.add_done_callback(lambda task: task.exception())
+
+
+async def do_jobs(shard, _child):
+    while True:
+        with shard.in_use():
+            await asyncio.sleep(1)
+
+
+@pytest.mark.parametrize(
+    ("parent", "kind", "is_restarted"),
+    [
+        (ignore, "owner", True),
+        (ignore, "task", True),
+        (do_jobs, "owner", True),
+        (do_jobs, "task", False),
+        (await_later, "owner", False),
+        (gather_errors, "owner", False),
+        (ask_in_a_callback, "owner", False),
+    ],
+)
+async def test_an_unobserved_error_of_a_child_fails_the_run(parent, kind, is_restarted, caplog):
+    children = []
+
+    async def read():
+        if len(children) == 1:
+            raise ConnectionResetError
+
+    async def run(shard):
+        children.append(asyncio.create_task(read()))
+        await parent(shard, children[-1])
+        await forever()
+
+    async with LocalCluster(shard_count=1) as cluster, new_executor(cluster, "a", run, kind):
+        await cluster.advance(25)
+    children[0].exception()  # or asyncio would log it during another test
+    assert len(children) == (2 if is_restarted else 1)
+    assert ("ConnectionResetError" in caplog.text) == (parent in {ignore, do_jobs})
+
+
+# Lost cancellations
+
+
+async def lose_two(_shard, log):
+    async with saving(log, 7):
+        for _ in range(2):
+            with contextlib.suppress(asyncio.CancelledError):
+                await forever()
+        await forever()
+
+
+async def lose_in_a_group(shard, log):
+    async with saving([], 2), asyncio.TaskGroup() as tasks:
+        tasks.create_task(lose_two(shard, log))
+
+
+async def lose_in_an_awaited_task(shard, log):
+    await start_in_library(lose_two(shard, log))
+
+
+async def lose_with_a_result(_shard, log):
+    async def query():
+        with contextlib.suppress(asyncio.CancelledError):
+            await forever()
+
+    async with saving(log, 7):
+        await start_in_library(query())
+        await forever()
+
+
+@pytest.mark.parametrize(("kind", "within_s"), [("owner", 12), ("task", 20)])
+@pytest.mark.parametrize(
+    "run", [lose_two, lose_in_a_group, lose_in_an_awaited_task, lose_with_a_result]
+)
+async def test_a_lost_cancellation_is_repeated_and_the_save_is_not_cut(run, kind, within_s):
+    assert await log_of_move(run, kind, within_s=within_s, recorder=LoadRecorder()) == ["saved"]
+
+
+async def save_after_a_failed_group(_shard, log):
+    async def fail_at_end():
+        try:
+            await forever()
+        finally:
+            raise OSError
+
+    async with saving(log, 7), asyncio.TaskGroup() as tasks:
+        tasks.create_task(fail_at_end())
+
+
+async def save_after_a_timeout(_shard, log):
+    async with saving(log, 7):
+        try:
+            await forever()
+        finally:
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(forever(), 1)
+
+
+async def save_after_uncancel(_shard, log):
+    async with saving(log, 7):
+        with contextlib.suppress(asyncio.CancelledError):
+            await forever()
+        asyncio.current_task().uncancel()
+
+
+@pytest.mark.parametrize(
+    "run", [save_after_a_failed_group, save_after_a_timeout, save_after_uncancel]
+)
+async def test_a_clean_up_is_not_taken_for_a_lost_cancellation(run):
+    assert await log_of_move(run) == ["saved"]
+
+
+@pytest.mark.parametrize("kind", ["owner", "task", "generator", "callbacks"])
+async def test_a_lost_cancellation_is_repeated_before_a_lost_lease_ends(kind):
+    async def run(_shard, log):
+        async with saving(log, 0):
+            with contextlib.suppress(asyncio.CancelledError):
+                await forever()
+            await forever()
+
+    assert await log_of_move(run, kind, within_s=20, is_cut_off=True) == ["saved"]
+
+
+async def test_children_end_with_the_lease_although_their_parent_is_still_saving():
+    async def read(log):
+        async with saving(log, 0):
+            await forever()
+
+    async def run(_shard, log):
+        async with saving([], 4):
+            await asyncio.wait([asyncio.create_task(read(log))])
+
+    assert await log_of_move(run, "task", within_s=20, is_cut_off=True) == ["saved"]
+
+
+async def test_a_clean_up_that_hangs_ends_before_the_next_owner_starts(caplog):
+    async def run(_shard, log):
+        async with saving(log, 0), saving([], 1000):
+            await forever()
+
+    assert await log_of_move(run, within_s=50) == ["saved"]
+    assert "task_outlasted_lease" in caplog.text
