@@ -77,6 +77,7 @@ class Failures(Struct, frozen=True, omit_defaults=True):
     running_s: float = 0.0  # how long the current attempt has run; 0 between attempts
     error: str = ""  # if omitted, the leader keeps the one that it has
     fence_epoch: int = 0  # the store's epoch, if the error is a `FencedOut`
+    did_work: bool | None = None  # in the last failed attempt; None if that is unknown
 
 
 class KeyListReport(Struct, frozen=True, omit_defaults=True):

@@ -327,6 +327,6 @@ def _heartbeat_result(
         release_timeout_s=policy.handoff.release_timeout_s,
         can_hand_off=heartbeat.profile.status is not ExecutorStatus.LEAVING
         or any(map(state.accepts, state.executors.values())),
-        is_cut_off=heartbeat.executor in soft.cut_offs,
+        is_cut_off=heartbeat.executor in soft.cut_off,
         give_up=soft.tasks.to_give_up(heartbeat.executor),
     )

@@ -5,6 +5,7 @@ from math import inf
 from typing import Final
 
 from coordinator.core.controller.controller import Controller
+from coordinator.core.controller.cut_offs import cut_off_from
 from coordinator.core.queries.traffic import describe_unreachable, unreachable_hosts
 from coordinator.core.state_machine import ClusterState
 
@@ -32,7 +33,7 @@ class ReachLog:
             hosts = unreachable_hosts(namespace, soft)
             text, cut = (
                 describe_unreachable(hosts) if hosts else "",
-                frozenset(soft.cut_offs.workers),
+                frozenset(soft.cut_off),
             )
             self._logged[name] = (text, cut)
             old_text, old_cut = logged.get(name, ("", frozenset()))
@@ -42,6 +43,6 @@ class ReachLog:
                 log.info("workers_reachable namespace=%s", name)
             for executor in sorted(cut - old_cut):
                 template = "executor_cut_off namespace=%s executor=%s from=%s"
-                log.warning(template, name, executor, soft.cut_offs.cause(executor))
+                log.warning(template, name, executor, cut_off_from(soft, executor))
             for executor in sorted(old_cut - cut):
                 log.info("executor_cut_off_ended namespace=%s executor=%s", name, executor)

@@ -4,7 +4,7 @@ import logging
 from collections.abc import Iterable
 
 from coordinator.core.commands import Applied, EndShards, Outcome, RecordFailedStops, Refused
-from coordinator.core.tracking.failures.start_failures import fenced_epoch
+from coordinator.core.tracking.failures.last_errors import fenced_epoch
 from coordinator.leader.loop import LeaderLoop
 from coordinator.leader.shielded import run_shielded
 from coordinator.runtime.clock import Clock
@@ -72,4 +72,4 @@ class ShardReports:
         for key, fence_epoch, error in errors:
             epoch = fence_epoch or fenced_epoch(error)
             if epoch >= self._store.state.next_epoch and (view := self._loop.view(namespace)):
-                view[1].failures.record_fenced(key, epoch, self._clock.monotonic())
+                view[1].errors.record_fenced(key, epoch, self._clock.monotonic())

@@ -233,7 +233,7 @@ def _add_reachability(
     families: MetricFamilies, name: str, namespace: NamespaceState, soft: SoftState
 ) -> None:
     """Add the network faults between workers, with the labels that an alert's text needs."""
-    families.add("workers_cut_off", len(soft.cut_offs.workers.keys() & namespace.executors), name)
+    families.add("workers_cut_off", len(soft.cut_off.keys() & namespace.executors), name)
     for one in unreachable_hosts(namespace, soft)[:NAMES_MAX]:
         labels = (one.host, list_names(one.addresses), list_names(one.from_hosts))
         families.add("workers_unreachable", len(one.from_hosts), name, *labels)

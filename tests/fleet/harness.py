@@ -94,6 +94,7 @@ class SimulatedFleet:
         self.ledger: Final = Ledger()
         self.monitor: Final = BalanceMonitor(self.workload, self.ledger)
         self.parked_shards: Final[list[str]] = []
+        self.worker_class = TenantWorker if parameters.tenant_count else ExecutorProcess
         self._trace: Final = trace
         self._last_traced_loads = ""
         self._processes: list[ExecutorProcess] = []
@@ -154,8 +155,7 @@ class SimulatedFleet:
 
     def launch_executor(self, name: str | None = None, version: str = "") -> ExecutorProcess:
         """Start a process, by default under a new name. An empty `version` declares none."""
-        process_class = TenantWorker if self.parameters.tenant_count else ExecutorProcess
-        process = process_class(
+        process = self.worker_class(
             self.cluster,
             self.workload,
             self.ledger,
@@ -343,7 +343,7 @@ class SimulatedFleet:
         async for page in self.operator.watch_events(NAMESPACE, kinds=kinds):
             for event in page.events:
                 is_expected = event.shard in self.workload.revoked_tenants
-                if event.kind == "shard_parked" and not is_expected:
+                if event.kind == "shard_parked" and event.cause == "poison" and not is_expected:
                     self.parked_shards.extend([event.shard or ""] * event.count)
                 names = ("shard", "executor", "target", "cause", "reason", "detail")
                 fields = [

@@ -41,6 +41,7 @@ class Ledger:
         self.stop_count = 0
         self.cut_job_count = 0
         """The executors themselves update `failed_starts`, `stop_count` and `cut_job_count`."""
+        self.attempts_by_shard: Counter[str] = Counter()
         self.repeated_job_count = 0
         self.double_owner_count = 0
         self.down_since_by_shard: dict[str, float] = {}
@@ -63,6 +64,7 @@ class Ledger:
 
     def record_acquired(self, process: Hashable, shard: Shard) -> None:
         """Record that a start begins. It is a double owner if another holder still has a lease."""
+        self.attempts_by_shard[shard.key] += 1
         holders = self._holders_by_shard[shard.key]
         if any(held.lease_left_s > 0.0 for held in holders.values()):
             self.double_owner_count += 1

@@ -77,8 +77,11 @@ class TenantWorker(ExecutorProcess):
         if self._workload.load_reporting != "none":
             options["recorder"] = self._recorder
         executor = Executor(keys=self._read_table, **options)
-        executor.task(self._run_tenant)
+        self._register(executor)
         return executor
+
+    def _register(self, executor: Executor) -> None:
+        executor.task(self._run_tenant)
 
     async def _read_table(self) -> list[str]:
         if self._workload.is_database_down:

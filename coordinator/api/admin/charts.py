@@ -262,7 +262,7 @@ def _build_columns(
             may_receive=member.is_open,
             saturated=is_saturated(namespace, soft, name),
             backed_off=backoffs.get(name),
-            cut_off=name in soft.cut_offs,
+            cut_off=name in soft.cut_off,
             traffic=traffic_view(namespace, soft, name),
             has_capacity=has_known_capacity(namespace, soft, name),
             cells=cells,

@@ -203,7 +203,7 @@ def _executor_view(
         utilisation=stats.load / profile.capacity if stats and stats.has_capacity else None,
         silent=stats.is_silent if stats else None,
         backed_off=stats.backoff if stats else None,
-        cut_off=executor.id in soft.cut_offs if soft else None,
+        cut_off=executor.id in soft.cut_off if soft else None,
         traffic=traffic_view(namespace, soft, executor.id) if soft else None,
         shards=len(owned),
         starting=None if health is None else health[Health.STARTING],

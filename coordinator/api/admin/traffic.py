@@ -21,6 +21,6 @@ def traffic_view(namespace: NamespaceState, soft: SoftState, executor: str) -> T
         errors_per_s=None if rates is None else rates.errors,
         keys=traffic.keys,
         unsaved_s=traffic.unsaved_s,
-        cannot_reach=hosts_of(namespace, soft.cut_offs.targets.get(executor, ())),
-        unreachable_from=hosts_of(namespace, soft.cut_offs.reporters.get(executor, ())),
+        cannot_reach=hosts_of(namespace, soft.links.targets.get(executor, ())),
+        unreachable_from=hosts_of(namespace, soft.links.reporters.get(executor, ())),
     )

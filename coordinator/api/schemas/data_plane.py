@@ -54,6 +54,8 @@ class TaskFailures(Struct, frozen=True, gc=False, forbid_unknown_fields=True, om
     for_s: Measurement  #: Seconds since the first of them.
     ran_s: Measurement = 0.0  #: How long the last failed attempt ran.
     running_s: Measurement = 0.0  #: How long the current attempt has run; 0 between attempts.
+    did_work: bool | None = None
+    """Whether the last failed attempt did any work, if that is known. Needs `accepts_notice`."""
     error: str = ""
     """The last error. The first 256 characters are kept. If omitted, the previous one stays."""
     fence_epoch: Epoch = 0  #: The epoch in the store, if its fence rejected a write.

@@ -23,6 +23,7 @@ from coordinator.core.commands import (
 )
 from coordinator.core.controller.balancing.passes import plan_balance
 from coordinator.core.controller.balancing.sampling import take_sample
+from coordinator.core.controller.blame import judge_failures
 from coordinator.core.controller.claim_window import plan_arrival_floor, plan_window, window_ends_at
 from coordinator.core.controller.cut_offs import plan_cut_offs
 from coordinator.core.controller.deadlines import (
@@ -38,7 +39,6 @@ from coordinator.core.controller.elections import (
     resume_timers,
 )
 from coordinator.core.controller.failover import plan_failover
-from coordinator.core.controller.health import record_start_results
 from coordinator.core.controller.limits import plan_last_resort, plan_memory, plan_memory_reset
 from coordinator.core.controller.mass_failure import plan_mass_failure
 from coordinator.core.controller.membership import next_return, plan_expiries, plan_returns
@@ -52,7 +52,6 @@ from coordinator.core.controller.required_moves import (
     plan_required_moves,
 )
 from coordinator.core.controller.strays import plan_strays
-from coordinator.core.controller.task_failures import judge_task_failures
 from coordinator.core.model.events import StopFailure
 from coordinator.core.model.shard import Cause
 from coordinator.core.model.types import CloseCause, Namespace
@@ -144,8 +143,7 @@ class Controller:
         """Return the commands of the most urgent task that has any. The others wait a step."""
         soft.rollout.record_arrivals(namespace, now)
         soft.rollout.record_versions(namespace, now)
-        record_start_results(namespace, soft, now)
-        judge_task_failures(namespace, soft, now)
+        judge_failures(namespace, soft, now)
         soft.limits.update(namespace)
         if soft.stats.ended_total and len(soft.loads) > 2 * len(namespace.shards):
             soft.forget_retired(namespace)  # constant new keys can delay the pass that does this

@@ -8,17 +8,17 @@ from collections.abc import Set as AbstractSet
 from typing import Final
 
 from coordinator.core.commands import Command, EndCordon, StartCordon
+from coordinator.core.controller.blame import DECISION_INTERVAL_S
 from coordinator.core.controller.messages import COORDINATOR
+from coordinator.core.health.exclusions import Fault
+from coordinator.core.health.verdict import Signal, judge
 from coordinator.core.model.actions import CUT_OFF_REASON, NO_STORE_REASON, targets_of
 from coordinator.core.model.types import Executor, TargetKind
 from coordinator.core.planner.cover import cover
 from coordinator.core.rules import admin
 from coordinator.core.state.namespace import NamespaceState
-from coordinator.core.tracking.cut_offs import CutOffTracker
 from coordinator.core.tracking.soft_state import SoftState
-from coordinator.core.tracking.traffic import RESPONSE_S
-
-DECISION_INTERVAL_S: Final = 0.5
+from coordinator.core.tracking.traffic import RESPONSE_S, BrokenPairs, round_scale
 
 SETTLE_ROUNDS_MAX: Final = 3
 """The longest wait for the pairs to settle. Reports about busy workers may never end."""
@@ -27,25 +27,21 @@ NO_STORE_CORDON_MS: Final = 3_600_000
 """The life of a cordon that an older leader would not end. A current leader sets it again."""
 
 
-def round_s(namespace: NamespaceState) -> float:
-    """The time in which every worker probes the others and reports the result."""
-    return max(namespace.info.policy.heartbeat_interval_s, RESPONSE_S)
-
-
 def plan_cut_offs(
     namespace: NamespaceState, soft: SoftState, now: float, at_ms: int
 ) -> list[Command]:
     """Cordon the workers that are cut off, and end the cordons of those that have returned."""
-    state, cordons = soft.cut_offs, namespace.cordons
-    if now >= state.next_at:
-        state.next_at = now + DECISION_INTERVAL_S
-        if state.workers or state.pairs or soft.traffic.has_failures:
+    if now >= soft.links.next_at:
+        soft.links.next_at = now + DECISION_INTERVAL_S
+        soft.verdicts.outages.discard(Signal.STORE)
+        if soft.cut_off or soft.links.pairs or soft.traffic.has_failures:
             _decide(namespace, soft, now)
+    workers, cordons = soft.cut_off, namespace.cordons
     name, kind = namespace.info.name, TargetKind.EXECUTOR
     ends: list[Command] = [
         EndCordon(namespace=name, kind=kind, target=cordon.target, by=COORDINATOR, at_ms=at_ms)
         for cordon in cordons.values()
-        if cordon.is_automatic and cordon.target not in state
+        if cordon.is_automatic and cordon.target not in workers
     ]
     starts: list[Command] = [
         StartCordon(
@@ -57,10 +53,22 @@ def plan_cut_offs(
             by=COORDINATOR,
             at_ms=at_ms,
         )
-        for worker, cut in sorted(state.workers.items())
+        for worker, cut in sorted(workers.items())
         if worker in namespace.executors and (kind, worker) not in cordons
     ]
     return ends + starts[: max(0, admin.TARGETS_MAX - len(cordons))]
+
+
+def must_be_emptied(soft: SoftState, executor: str) -> bool:
+    """Whether its shards are better off elsewhere. Not so once all stores work, or all fail."""
+    row = soft.cut_off.get(executor)
+    return row is not None and (not row.is_for_store or executor in soft.verdicts.without_store)
+
+
+def cut_off_from(soft: SoftState, executor: str) -> str:
+    """What the worker is cut off from, for messages."""
+    row = soft.cut_off.get(executor)
+    return "its store" if row is not None and row.is_for_store else "other workers"
 
 
 def gives_up_busy_shards(soft: SoftState, worker: str) -> bool:
@@ -73,64 +81,67 @@ def gives_up_busy_shards(soft: SoftState, worker: str) -> bool:
     cannot_save = (
         traffic is not None and traffic.store_failing_s is not None and traffic.unsaved_s > 0
     )
-    return soft.cut_offs.must_be_emptied(worker) and not cannot_save
+    return must_be_emptied(soft, worker) and not cannot_save
 
 
 def _decide(namespace: NamespaceState, soft: SoftState, now: float) -> None:
-    state, expected = soft.cut_offs, soft.roster.refreshed(namespace).expected
+    expected = soft.roster.refreshed(namespace).expected
     silent = soft.leases.silent(namespace.info.policy.lease_ttl_s, now)
     hosts = {name: record.profile.host for name, record in expected.items() if name not in silent}
-    reported = soft.traffic.pairs(hosts)
-    state.record_pairs(frozenset(pair for pair, is_sure in reported.items() if is_sure), now)
     pools = {
         name: namespace.pool_of(record)
         for name, record in expected.items()
         if not _is_closed(namespace, record)
     }
     # Any shard is better off on a worker that some requests reach than on none.
-    stranded = _without_substitute(state.workers.keys(), pools)
-    state.release(stranded, now)
-    needed = cover(state.pairs, hosts, closed=hosts.keys() - pools, earlier=state.workers)
-    for name in state.workers.keys() & (needed | silent):
-        state.workers[name].needed_at = now
-    live_pools = {name: pool for name, pool in pools.items() if name in hosts}
-    new = needed - state.workers.keys()
-    allowed = (
-        new - _without_substitute(needed, live_pools) if 2 * len(needed) <= len(hosts) else set()
-    )
-    state.is_too_wide = allowed != new
-    one_round_s, has_doubts = round_s(namespace), not all(reported.values())
-    if not allowed:
-        state.waiting_since = None
-    elif _has_settled(state, now, one_round_s, has_doubts=has_doubts):
-        state.waiting_since = None
-        state.cut_off(allowed, now)
-        all_cut = state.workers.keys() & hosts
-        if 2 * len(all_cut) > len(hosts) or _without_substitute(all_cut, live_pools):
-            state.release(all_cut - needed, now)  # they make room for the new choice
-    for name in state.workers.keys() & needed:
-        state.workers[name].is_for_store = False
+    for name in _without_substitute(soft.cut_off.keys(), pools):
+        soft.exclusions.release(Fault.CUT_OFF, name, now)
+    pools = {name: pool for name, pool in pools.items() if name in hosts}
+    scale = round_scale(namespace)
+    unreachable = _decide_on_pairs(soft, hosts, pools, scale, now)
     # A worker in a broken pair can take no shards, however well its store works.
-    comparable = {name: pool for name, pool in live_pools.items() if name not in needed}
-    _decide_on_stores(soft, comparable, now)
-    over = [
-        n for n, cut in state.workers.items() if now - cut.needed_at >= cut.rounds * one_round_s
-    ]
-    state.release(over, now)
+    evidence = soft.traffic.store_evidence(among=pools.keys() - unreachable)
+    verdict = judge(evidence, pools, {n for n, row in soft.cut_off.items() if row.is_for_store})
+    soft.verdicts.without_store = verdict.blamed
+    if verdict.is_outage:
+        soft.verdicts.outages.add(Signal.STORE)
+    for name in verdict.blamed - soft.cut_off.keys():
+        soft.exclusions.exclude(Fault.CUT_OFF, name, now, scale)
+    faulty = unreachable | verdict.blamed
+    for name, row in soft.cut_off.items():
+        if name in faulty:
+            row.is_for_store = name in verdict.blamed
+        if name in faulty or name in silent:
+            row.until = now + scale * row.delay_s
+        elif now >= row.until:
+            soft.exclusions.release(Fault.CUT_OFF, name, now)
 
 
-def _decide_on_stores(soft: SoftState, pools: dict[str, str], now: float) -> None:
-    """Cut off the workers whose store fails. Even a majority, because they can serve no new key."""
-    state = soft.cut_offs
-    known = {name for name, cut in state.workers.items() if cut.is_for_store}
-    state.without_store = soft.traffic.without_store(pools, known)
-    state.cut_off(state.without_store - state.workers.keys(), now)
-    for name in state.without_store:
-        state.workers[name].needed_at = now
-        state.workers[name].is_for_store = True
+def _decide_on_pairs(
+    soft: SoftState, hosts: dict[str, str], pools: dict[str, str], scale: float, now: float
+) -> AbstractSet[str]:
+    """Choose and return one side of each broken pair. Cut it off once the pairs have settled."""
+    links, reported = soft.links, soft.traffic.pairs(hosts)
+    links.record(frozenset(pair for pair, is_sure in reported.items() if is_sure), now)
+    needed = cover(links.pairs, hosts, closed=hosts.keys() - pools, earlier=soft.cut_off)
+    new = needed - soft.cut_off.keys()
+    # These workers still serve some requests, and a minority could not take all of their load.
+    allowed = new - _without_substitute(needed, pools) if 2 * len(needed) <= len(hosts) else set()
+    links.is_too_wide = allowed != new
+    if not allowed:
+        links.waiting_since = None
+    elif _has_settled(links, now, scale * RESPONSE_S, has_doubts=not all(reported.values())):
+        links.waiting_since = None
+        for name in allowed:
+            soft.exclusions.exclude(Fault.CUT_OFF, name, now, scale)
+        all_cut = soft.cut_off.keys() & hosts
+        if 2 * len(all_cut) > len(hosts) or _without_substitute(all_cut, pools):
+            for name in all_cut - needed:  # they make room for the new choice
+                soft.exclusions.release(Fault.CUT_OFF, name, now)
+    return needed
 
 
-def _has_settled(state: CutOffTracker, now: float, one_round_s: float, *, has_doubts: bool) -> bool:
+def _has_settled(state: BrokenPairs, now: float, one_round_s: float, *, has_doubts: bool) -> bool:
     """Whether the pairs are complete. The first ones of a fault could point to the wrong side."""
     if state.waiting_since is None:
         state.waiting_since = now

@@ -78,7 +78,7 @@ def _withdraw(namespace: NamespaceState, soft: SoftState, now: float) -> list[Ha
     unlisted = soft.key_lists.bans()  # such a shard cannot stay with its owner
     moves = soft.work.moves_with_work(namespace)
     moves = [shard for shard in moves if shard.executor not in unlisted.get(shard.key, ())]
-    cut_off = {name for name in soft.cut_offs.workers if gives_up_busy_shards(soft, name)}
+    cut_off = {name for name in soft.cut_off if gives_up_busy_shards(soft, name)}
     shards = [shard for shard in moves if should_withdraw(namespace, shard, cut_off)]
     for shard in shards:
         soft.work.record_withdrawal(shard.key, now)

@@ -1,11 +1,14 @@
-"""Records failed starts and crashes, and lists the executors that get no shards as a result."""
+"""Lists the executors that get no shards after failures or crashes, and lets them return."""
 
-from coordinator.core.model.eligibility import eligible_among
-from coordinator.core.model.shard import Cause, StrikeKind
+from collections.abc import Set as AbstractSet
+from math import inf
+from typing import Final
+
+from coordinator.core.health.exclusions import BACKOFFS, Fault
+from coordinator.core.health.retries import MEMORY_S
+from coordinator.core.model.shard import Cause, Shard
 from coordinator.core.model.types import ExecutorStatus
-from coordinator.core.state.limits import current_room
 from coordinator.core.state.namespace import NamespaceState
-from coordinator.core.tracking.failures.backoff import BackoffReason
 from coordinator.core.tracking.failures.crashes import (
     NO_CRASH,
     REASSIGN_ALL,
@@ -14,39 +17,40 @@ from coordinator.core.tracking.failures.crashes import (
 )
 from coordinator.core.tracking.soft_state import SoftState
 
+CRASHING_RATIO_MAX: Final = 1 / 3
+"""The largest fraction of the fleet that is backed off for crashes. If more executors crash
+repeatedly, none is backed off: the rest would be overloaded."""
 
-def record_start_results(namespace: NamespaceState, soft: SoftState, now: float) -> None:
-    """Record the starts and warm-ups that failed or timed out since the last step."""
-    soft.starts.expire(now)
-    aborted = soft.starts.take_aborted_warmups()
-    if not aborted and not namespace.strikes.failed:
-        return
-    eligible = _eligible(namespace, soft, now)
-    for key, target in aborted.items():
-        if target in eligible:
-            newest = max(namespace.owned(target).values(), default=0)
-            soft.failures.record_aborted_warmup(key, target, newest, now)
-    available, room = open_names(namespace, soft, now), current_room(namespace)
-    for key in namespace.strikes.failed:
-        if not soft.failures.is_recorded(shard := namespace.shards[key]):
-            choices = eligible_among(room, key, available)
-            soft.failures.record_failure(shard, choices, now, soft.tasks.given_up.get(key))
+PROBE_WINDOW_PROOFS: Final = 6
+"""How long to wait for a probe's result, in multiples of the time that it must work. Without one
+(the balancer may be off), the executor returns to service."""
 
 
-def backed_off(namespace: NamespaceState, soft: SoftState, now: float) -> dict[str, BackoffReason]:
-    """The executors that get no shards now only because of failed starts or crashes.
+def backed_off(namespace: NamespaceState, soft: SoftState, now: float) -> dict[str, Fault]:
+    """The executors that get no shards now only because of failures or crashes.
 
     At least one executor of each pool stays available.
     """
-    if not soft.backoff:
+    if not soft.verdicts.suspects and not any(soft.exclusions.rows[fault] for fault in BACKOFFS):
         return {}
     pools: dict[str, set[str]] = {}
-    for name in _eligible(namespace, soft, now):
-        pools.setdefault(namespace.pool_of(namespace.executors[name]), set()).add(name)
-    excluded: dict[str, BackoffReason] = {}
+    for name, pool in eligible_pools(namespace, soft, now).items():
+        pools.setdefault(pool, set()).add(name)
+    excluded: dict[str, Fault] = {}
     for pool in sorted(pools):
-        excluded |= soft.backoff.excluded(pools[pool], now)
+        excluded |= _backed_off_among(soft, pools[pool])
     return excluded
+
+
+def _backed_off_among(soft: SoftState, names: AbstractSet[str]) -> dict[str, Fault]:
+    failing = names & soft.verdicts.suspects.union(soft.exclusions.active(Fault.FAILURES))
+    crashing = names & soft.exclusions.active(Fault.CRASHES).keys()
+    if len(crashing) > max(1.0, CRASHING_RATIO_MAX * len(names)):
+        crashing = set()
+    for group in (failing | crashing, failing):
+        if len(group) < len(names):
+            return {n: Fault.CRASHES if n in crashing else Fault.FAILURES for n in sorted(group)}
+    return {}
 
 
 def open_names(namespace: NamespaceState, soft: SoftState, now: float) -> set[str]:
@@ -54,13 +58,44 @@ def open_names(namespace: NamespaceState, soft: SoftState, now: float) -> set[st
     return _eligible(namespace, soft, now) - backed_off(namespace, soft, now).keys()
 
 
+def eligible_pools(namespace: NamespaceState, soft: SoftState, now: float) -> dict[str, str]:
+    """The pool of each executor that is open or only backed off."""
+    names = _eligible(namespace, soft, now)
+    return {name: namespace.pool_of(namespace.executors[name]) for name in names}
+
+
 def _eligible(namespace: NamespaceState, soft: SoftState, now: float) -> set[str]:
     silent = soft.leases.silent(namespace.info.policy.lease_ttl_s, now)
-    return {
-        name
-        for name, executor in soft.roster.refreshed(namespace).executors.items()
-        if executor.is_open
-    } - silent
+    executors = soft.roster.refreshed(namespace).executors
+    return {name for name, executor in executors.items() if executor.is_open} - silent
+
+
+def is_working(soft: SoftState, shard: Shard) -> bool:
+    """Whether the shard's owner reports that it has started, and that it is not failing."""
+    if shard.executor not in soft.unstarted or soft.unstarted.since_ms(shard) is not None:
+        return False
+    series = soft.tasks.of_shard(shard)
+    return series is None or not (series.is_failing or series.signal)
+
+
+def end_backoffs(namespace: NamespaceState, soft: SoftState, now: float) -> None:
+    """Return the executors on which a new shard has worked, or whose probe has no result."""
+    for fault in BACKOFFS:
+        for name, row in soft.exclusions.active(fault).items():
+            new = (key for key, epoch in namespace.owned(name).items() if epoch > row.epoch)
+            works = any(is_working(soft, namespace.shards[key]) for key in new)
+            row.works_since = min(row.works_since, now) if works else inf
+            is_proven = soft.heard_at(name) - row.works_since >= row.proof_s
+            if is_proven or now >= row.until + PROBE_WINDOW_PROOFS * row.proof_s:
+                soft.exclusions.release(fault, name, now)
+            if is_proven and fault is Fault.FAILURES:
+                row.incidents.clear()
+
+
+def on_crash_trial(soft: SoftState, now: float) -> list[str]:
+    """The shards that were parked for crashes, and just retried. One crash parks them again."""
+    rows = soft.exclusions.rows[Fault.SHARD_CRASHES].items()
+    return [k for k, row in rows if row.tested_at is not None and now - row.tested_at < MEMORY_S]
 
 
 def assess_crash(
@@ -85,14 +120,15 @@ def assess_crash(
         return NO_CRASH  # it was already silent when it inherited from a crashed incarnation
     verdict = soft.crashes.record_crash(namespace, executor, incarnation, now)
     owned = namespace.owned(executor)
-    if verdict.is_crash and any(key in owned for key in soft.parks.on_trial(StrikeKind.CRASH, now)):
+    if verdict.is_crash and any(key in owned for key in on_crash_trial(soft, now)):
         return REASSIGN_ALL
     held = (namespace.shards[key] for key in namespace.strikes.owned(executor))
     is_shared = now < soft.crashes.storm_until or namespace.info.mass_failure is not None
     arrived = (shard for shard in held if shard.cause is not Cause.RESTART)
     if is_shared or any(crashed_elsewhere(shard, executor) for shard in arrived):
         return verdict
-    soft.backoff.record_crash(executor, incarnation, now)
-    if verdict.is_crash and executor in soft.backoff.excluded(namespace.executors, now):
+    # Shards that it inherits prove nothing, so only a probe ends this backoff.
+    soft.exclusions.record_incident(Fault.CRASHES, executor, incarnation, inf, now)
+    if verdict.is_crash and executor in _backed_off_among(soft, namespace.executors.keys()):
         return REASSIGN_ALL
     return verdict

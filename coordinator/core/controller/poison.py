@@ -1,4 +1,4 @@
-"""Parks shards that crash executors or never start, and spreads suspects to identify them.
+"""Parks shards that crash executors or fail everywhere, and spreads suspects to identify them.
 
 A shard is parked only while it is unassigned after a failure. A running shard is never parked.
 """
@@ -8,22 +8,24 @@ from collections.abc import Iterator, Sequence
 from heapq import heapify, heappop, heappush
 from itertools import islice
 from math import ceil
-from operator import attrgetter
 from typing import Final
+from zlib import crc32
 
 from coordinator.core.commands import Command, ForgetStrikes, ParkPoison, UnparkShard
+from coordinator.core.controller.blame import DECISION_INTERVAL_S
 from coordinator.core.controller.fleet import Fleet
-from coordinator.core.controller.health import backed_off
+from coordinator.core.controller.health import on_crash_trial
 from coordinator.core.controller.messages import COORDINATOR
-from coordinator.core.model.shard import Cause, Shard, poison_note
+from coordinator.core.health.exclusions import DELAYS, Fault
+from coordinator.core.health.retries import MEMORY_S, FailedShard, Standing
+from coordinator.core.model.shard import Cause, Shard, StrikeKind, poison_note
 from coordinator.core.model.types import Placement
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state.poison import (
     PoisonContext,
     crash_exemption,
-    failed_start_exemption,
+    failed_starts_of,
     most_crashes,
-    parked_max,
 )
 from coordinator.core.state.strike_index import crashes_of
 from coordinator.core.tracking.failures.crashes import CrashTracker
@@ -31,6 +33,9 @@ from coordinator.core.tracking.soft_state import SoftState
 
 KEYS_MAX: Final = 500
 """Shards per command: 500 keys of 256 bytes fit in a quarter of a log entry."""
+
+PARKS_MAX: Final = 200
+"""Shards that one step parks or retries. Each takes a command of its own."""
 
 FORGOTTEN_MAX: Final = 1_000
 """Shards whose strikes are cleared per step, which takes 10 ms to apply."""
@@ -50,7 +55,7 @@ def plan_poison(
     name = namespace.info.name
     retries: list[Command] = [
         UnparkShard(namespace=name, key=key, reason="automatic retry", by=COORDINATOR, at_ms=at_ms)
-        for key in soft.parks.take_due(namespace, now)
+        for key in _take_due_retries(namespace, soft, now)
     ]
     if commands := retries or _plan_strike_expiry(namespace, soft, now, at_ms):
         return commands
@@ -64,6 +69,40 @@ def plan_poison(
         )
         for shard in _to_park(namespace, soft, now)
     ]
+
+
+def schedule_retry(soft: SoftState, shard: Shard, parked_at: float) -> None:
+    """Begin the delay of an automatic park."""
+    fault, scale = _park_fault(shard), 1.0
+    if fault is Fault.SHARD_FAILS:
+        # A new leader does not know how long an attempt takes to fail.
+        known = FailedShard(soft.began_at, parked_at, Standing.PARKED, proof_s=MEMORY_S)
+        soft.failures.setdefault(shard.key, known).standing = Standing.PARKED
+    if shard.key in soft.exclusions.rows[Fault.SHARD_FAILS]:
+        # Spread the retries of shards that broke together, so that one soon notices a repair.
+        scale -= crc32(f"{shard.key}{shard.epoch}".encode()) % 500 / 1000
+    soft.exclusions.exclude(fault, shard.key, parked_at, scale).epoch = shard.epoch
+
+
+def _park_fault(shard: Shard) -> Fault:
+    return Fault.SHARD_CRASHES if shard.strikes[-1].kind is StrikeKind.CRASH else Fault.SHARD_FAILS
+
+
+def _take_due_retries(namespace: NamespaceState, soft: SoftState, now: float) -> list[str]:
+    """Schedule new parks, and return the keys to unpark now. An operator's park never ends."""
+    if now < soft.exclusions.next_unpark_at:
+        return []
+    soft.exclusions.next_unpark_at = now + DECISION_INTERVAL_S
+    due: list[str] = []
+    for shard in namespace.shards.get_all(namespace.strikes.auto_parked):
+        row = soft.exclusions.rows[_park_fault(shard)].get(shard.key)
+        if row is None or row.epoch != shard.epoch:
+            schedule_retry(soft, shard, now)
+        elif now >= max(row.until, row.held_until) and len(due) < PARKS_MAX:
+            row.tested_at = now
+            row.until = now + DELAYS[Fault.SHARD_FAILS].first_s  # in case the command is lost
+            due.append(shard.key)
+    return due
 
 
 def _park_note(soft: SoftState, shard: Shard) -> str:
@@ -129,48 +168,37 @@ def _has_suspects(namespace: NamespaceState) -> bool:
 
 
 def _to_park(namespace: NamespaceState, soft: SoftState, now: float) -> list[Shard]:
-    """The shards to park now.
-
-    At most one new suspect is parked per step, since each park changes the evidence.
-    """
+    """The shards to park now."""
     threshold = namespace.info.policy.poison_threshold
     if not namespace.strikes.waiting or threshold is None:
         return []
-    if relapsed := soft.parks.relapsed(namespace, now):
+    retried = (key for key in on_crash_trial(soft, now) if key in namespace.placeable)
+    if relapsed := [shard for shard in namespace.shards.get_all(retried) if crashes_of(shard)]:
         return relapsed
-    crash_count, at_top = (
-        _max_crashes(namespace),
-        namespace.strikes.at_least(_max_crashes(namespace)),
-    )
-    suspects: list[Shard] = []
-    if at_top == 1 and crash_count >= threshold:  # a tie identifies no shard
-        suspects += _top_suspects(namespace)
-    # If more shards than this fail, the cause is an outage, so none is parked.
-    if len(namespace.strikes.failed) <= parked_max(len(namespace.shards)):
-        suspects += (namespace.shards[key] for key in namespace.strikes.failed)
-    if not suspects:
-        return []
-    context = poison_context(namespace, threshold, len(backed_off(namespace, soft, now)))
-    for suspect in sorted(suspects, key=attrgetter("key")):
-        is_top = crashes_of(suspect) == crash_count
-        by_crashes = is_top and crash_exemption(suspect, at_top - 1, context) is None
-        is_failing = suspect.cause is Cause.FAILED and soft.failures.is_at_fault(suspect.key)
-        if by_crashes or (is_failing and failed_start_exemption(suspect, context) is None):
-            return [suspect]
-    return []
+    crash_count = _max_crashes(namespace)
+    if crash_count >= threshold and namespace.strikes.at_least(crash_count) == 1:
+        context = _poison_context(namespace, threshold)
+        if poison := [s for s in _top_suspects(namespace) if not crash_exemption(s, 0, context)]:
+            return poison
+    failed = namespace.shards.get_all(namespace.strikes.failed)
+    return [shard for shard in failed if _fails_everywhere(soft, shard, threshold)][:PARKS_MAX]
 
 
-def poison_context(namespace: NamespaceState, threshold: int, excluded: int) -> PoisonContext:
-    """Collect the counts that a suspect is compared with. `excluded` executors are backed off."""
-    parked = count_parked(namespace)
+def _fails_everywhere(soft: SoftState, shard: Shard, threshold: int) -> bool:
+    if soft.failures.standing(shard.key) is Standing.PARKED:
+        return True
+    if soft.verdicts.outages:
+        return False
+    return soft.failures.is_blamed(shard) and failed_starts_of(shard) >= threshold
+
+
+def _poison_context(namespace: NamespaceState, threshold: int) -> PoisonContext:
+    parked = namespace.shards.get_all(namespace.strikes.auto_parked)
     return PoisonContext(
         threshold=threshold,
-        shards=len(namespace.shards) - parked,
-        parked=parked,
-        running=sum(len(namespace.owned(executor)) for executor in namespace.executors),
-        failing=len(namespace.strikes.failed),
+        shards=len(namespace.shards) - count_parked(namespace),
+        parked=sum(_park_fault(shard) is Fault.SHARD_CRASHES for shard in parked),
         executors=len(namespace.executors),
-        open_executors=sum(map(namespace.accepts, namespace.executors.values())) - excluded,
         crashes=namespace.strikes.crashes_by_executor(),
         prompt_s=TRIAL_LEASES * namespace.info.lease_bound_s,
     )

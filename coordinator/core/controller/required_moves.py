@@ -11,7 +11,7 @@ from typing import Final
 
 from coordinator.core.commands import AssignShards, Command, StartHandoffs
 from coordinator.core.controller import messages
-from coordinator.core.controller.cut_offs import gives_up_busy_shards
+from coordinator.core.controller.cut_offs import cut_off_from, gives_up_busy_shards, must_be_emptied
 from coordinator.core.controller.fleet import Fleet, build_fleet
 from coordinator.core.controller.health import open_names
 from coordinator.core.controller.imported import imported_batches
@@ -271,7 +271,7 @@ def _start(
     if cause is Cause.DRAIN:
         drain = namespace.drain_of(namespace.executors[source])
         reason = (
-            f"it was cut off from {soft.cut_offs.cause(source)}" if drain is None else drain.reason
+            f"it was cut off from {cut_off_from(soft, source)}" if drain is None else drain.reason
         )
     elif source in soft.key_lists.bans().get(shard.key, ()):
         reason = f"{source} does not list it"
@@ -285,7 +285,7 @@ def _shards_to_move(
     """Yield each owned shard that must move, with the cause."""
     sources = {record.id: record for record in soft.roster.refreshed(namespace).draining}
     keep_busy_shards = set()
-    for name in filter(soft.cut_offs.must_be_emptied, sorted(soft.cut_offs.workers)):
+    for name in sorted(name for name in soft.cut_off if must_be_emptied(soft, name)):
         record = namespace.executors.get(name)
         # One that is restarting keeps its shards, unless it is still cut off afterwards.
         if record is not None and is_expected(record) and not namespace.accepts(record):
@@ -296,7 +296,7 @@ def _shards_to_move(
         if record.predecessor is not None or record.evicted:
             continue
         is_leaving = record.profile.status is ExecutorStatus.LEAVING
-        ignores_pins = is_leaving or record.id in soft.cut_offs
+        ignores_pins = is_leaving or record.id in soft.cut_off
         for key in sorted(namespace.owned(record.id)):
             shard = namespace.shards[key]
             if record.id in keep_busy_shards and soft.work.is_busy(shard, now):

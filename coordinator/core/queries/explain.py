@@ -15,9 +15,10 @@ from coordinator.core.controller import messages
 from coordinator.core.controller.balancing.passes import base_plan_options
 from coordinator.core.controller.balancing.urgent import blocks_urgent_move
 from coordinator.core.controller.claim_window import window_ends_at
-from coordinator.core.controller.cut_offs import gives_up_busy_shards
+from coordinator.core.controller.cut_offs import cut_off_from, gives_up_busy_shards, must_be_emptied
 from coordinator.core.controller.fleet import Fleet, build_fleet, counts_shards
 from coordinator.core.controller.required_moves import hold_until
+from coordinator.core.health.verdict import Signal
 from coordinator.core.model.events import Event, EventKind
 from coordinator.core.model.ownership_history import OwnershipRecord
 from coordinator.core.model.shard import Cause, Fate, Shard, ShardState
@@ -207,8 +208,8 @@ def _describe_pending(namespace: NamespaceState, soft: SoftState, shard: Shard, 
     record = namespace.executors.get(shard.executor)
     if record is not None and namespace.is_draining(record):
         why = f"{shard.executor} is draining or leaving"
-    elif soft.cut_offs.must_be_emptied(shard.executor):
-        why = f"{shard.executor} is cut off from {soft.cut_offs.cause(shard.executor)}"
+    elif must_be_emptied(soft, shard.executor):
+        why = f"{shard.executor} is cut off from {cut_off_from(soft, shard.executor)}"
         if soft.work.is_busy(shard, now) and not gives_up_busy_shards(soft, shard.executor):
             return f"{why}, but the shard stays because it may have unsaved changes"
     elif (room := current_room(namespace)) and not room.serves(
@@ -226,7 +227,7 @@ def _describe_failing(soft: SoftState, shard: Shard) -> str:
     series = soft.tasks.of_shard(shard)
     if series is None or not series.is_failing:
         return ""
-    if soft.tasks.is_outage:
+    if Signal.TASK in soft.verdicts.outages:
         return "its task is restarted here, because too few other shards run to blame this one"
     return "its task is restarted here, and the shard is tried elsewhere if it keeps failing"
 

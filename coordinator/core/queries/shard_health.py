@@ -6,6 +6,8 @@ from enum import StrEnum
 from itertools import islice
 from typing import Final
 
+from coordinator.core.health.retries import Standing
+from coordinator.core.health.verdict import Signal
 from coordinator.core.model.shard import Shard
 from coordinator.core.queries.failures import describe_errors
 from coordinator.core.state.namespace import NamespaceState
@@ -35,7 +37,7 @@ def health_of(
     if namespace.executors[shard.executor].predecessor is not None:
         return Health.STARTING
     series = soft.tasks.of_shard(shard)
-    if series is not None and series.is_failing:
+    if _is_store_failing(soft, shard.executor) or (series is not None and series.is_failing):
         return Health.FAILING
     return Health.RUNNING if soft.unstarted.since_ms(shard) is None else Health.STARTING
 
@@ -49,6 +51,8 @@ def executor_health(
     owned = len(namespace.owned(executor))
     if namespace.executors[executor].predecessor is not None:
         return Counter({Health.STARTING: owned})
+    if _is_store_failing(soft, executor):
+        return Counter({Health.FAILING: owned})
     failing = min(owned, soft.tasks.failing_count(executor))
     starting = min(owned - failing, soft.unstarted.count(namespace, executor))
     running = owned - failing - starting
@@ -69,6 +73,11 @@ def failing_keys(namespace: NamespaceState, soft: SoftState) -> Iterator[str]:
     for executor in sorted(soft.tasks.executors):
         yield from soft.tasks.failing(namespace, executor)
     yield from namespace.strikes.failed
+
+
+def _is_store_failing(soft: SoftState, executor: str) -> bool:
+    traffic = soft.traffic.of(executor)
+    return traffic is not None and traffic.store_failing_s is not None
 
 
 def _has_current_report(
@@ -94,7 +103,8 @@ def describe_failing(namespace: NamespaceState, soft: SoftState) -> str:
 
 def _keeps_failing(soft: SoftState, shard: Shard) -> bool:
     series = soft.tasks.of_shard(shard)
-    if series is None:  # if it is not at fault, the hold for failing starts describes it
-        return soft.failures.is_at_fault(shard.key)
-    has_failed_before = shard.key in soft.failures or soft.parks.retry_at(shard.key) is not None
-    return series.keeps_failing or has_failed_before
+    standing = soft.failures.standing(shard.key)
+    if series is None:  # otherwise the condition for failing starts describes it
+        return standing in (Standing.SUSPECT, Standing.PARKED)
+    has_failed_before = standing is not Standing.WORKS and series.signal is Signal.TASK
+    return series.keeps_failing() or has_failed_before

@@ -9,6 +9,7 @@ from coordinator.core.controller.balancing.passes import STALE_DATA, why_held_up
 from coordinator.core.controller.balancing.planner_input import build_planner_input
 from coordinator.core.controller.fleet import build_fleet, load_distribution
 from coordinator.core.controller.health import backed_off
+from coordinator.core.health.exclusions import Fault
 from coordinator.core.planner import (
     FleetStats,
     HashBaseline,
@@ -21,7 +22,6 @@ from coordinator.core.planner.pools import pooled_bound
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.balancer import BalancePass
 from coordinator.core.tracking.capacity import has_known_capacity, is_saturated
-from coordinator.core.tracking.failures.backoff import BackoffReason
 from coordinator.core.tracking.loads.tracker import ProcessSignals
 from coordinator.core.tracking.soft_state import SoftState
 
@@ -42,7 +42,7 @@ class ExecutorStats:
     process: ProcessSignals | None
     has_capacity: bool
     is_silent: bool
-    backoff: BackoffReason | None
+    backoff: Fault | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,7 +115,7 @@ def _executor_stats(
     now: float,
     *,
     load: float,
-    backoff: BackoffReason | None,
+    backoff: Fault | None,
 ) -> ExecutorStats:
     return ExecutorStats(
         load=load,

@@ -25,7 +25,7 @@ class UnreachableHost:
 def unreachable_hosts(namespace: NamespaceState, soft: SoftState) -> list[UnreachableHost]:
     """The confirmed pairs, starting with the host that most others cannot reach."""
     found: dict[str, UnreachableHost] = {}
-    for target, reporters in soft.cut_offs.reporters.items():
+    for target, reporters in soft.links.reporters.items():
         record, from_hosts = namespace.executors.get(target), hosts_of(namespace, reporters)
         if record is not None and from_hosts:
             host = record.profile.host or target

@@ -1,6 +1,6 @@
-"""Decides whether a shard is poison, that is, causes crashes or cannot start.
+"""Decides whether a shard is poison, that is, causes crashes.
 
-The evidence is the shard's strikes: the crashes and failed starts recorded against it.
+The evidence is the shard's strikes: the crashes recorded against it.
 
 One crash implicates every shard of the executor. After repeated crashes these shards are spread
 over all executors, until only one of them has been involved in every crash.
@@ -30,12 +30,8 @@ STORM_RATIO: Final = 0.5
 
 PARKED_MIN: Final = 3
 PARKED_RATIO: Final = 0.01
-"""At most this fraction of the shards, or `PARKED_MIN` if larger, is parked automatically. More
-failures than that suggest a common cause."""
-
-
-TRIED_MAX: Final = 8
-"""A shard that fails to start is tried on every executor, up to this many, before it is parked."""
+"""At most this fraction of the shards, or `PARKED_MIN` if larger, is parked for crashes. More
+suspects than that suggest a common cause."""
 
 CRASHED_EXECUTORS_MIN: Final = 2
 """This many executors must have crashed more often with the shard than without it. One alone could
@@ -66,9 +62,7 @@ class ParkExemption(StrEnum):
     OTHER_CRASHES = "other_crashes"
     """Most crashes did not involve the shard."""
     LIMIT = "limit"
-    """The limit of automatic parks is reached."""
-    OTHERS_FAIL = "others_fail"
-    """Other shards also fail to start, or too few are running to compare with."""
+    """The limit of parks for crashes is reached."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -79,14 +73,8 @@ class PoisonContext:
     shards: int
     """Shards that are not parked."""
     parked: int
-    """Parked shards that have strikes."""
-    running: int
-    """Shards that have an owner."""
-    failing: int
-    """Shards that are unassigned after a failed start."""
+    """Shards that are parked for crashes."""
     executors: int
-    open_executors: int
-    """Executors that can receive shards."""
     crashes: Mapping[str, int]
     """Recorded crashes by executor."""
     prompt_s: float = inf
@@ -99,7 +87,7 @@ def failed_starts_of(shard: Shard) -> int:
 
 
 def parked_max(shards: int) -> int:
-    """Return the limit of automatic parks for a namespace of this size."""
+    """Return the limit of parks for crashes for a namespace of this size."""
     return max(PARKED_MIN, int(shards * PARKED_RATIO))
 
 
@@ -145,7 +133,7 @@ def crash_exemption(suspect: Shard, peers: int, context: PoisonContext) -> ParkE
         CHANCE_MAX if _is_prompt(suspect, context) else SLOW_CHANCE_MAX
     ):
         return ParkExemption.CHANCE
-    return _limit_exemption(context)
+    return ParkExemption.LIMIT if context.parked >= parked_max(context.shards) else None
 
 
 def _is_prompt(suspect: Shard, context: PoisonContext) -> bool:
@@ -165,27 +153,9 @@ def _expected_false_positives(suspect: Shard, context: PoisonContext) -> float:
     fresh = sum(strike.is_fresh for strike in suspect.strikes if strike.kind is StrikeKind.CRASH)
     in_place = crashes_of(suspect) - fresh
     rounds = max(fresh, sum(context.crashes.values()) - in_place)
-    executors = max(2, context.executors, _count_executors(suspect, StrikeKind.CRASH))
+    crashed = {strike.executor for strike in suspect.strikes if strike.kind is StrikeKind.CRASH}
+    executors = max(2, context.executors, len(crashed))
     return float(context.shards * comb(rounds, fresh) / executors**fresh)
-
-
-def failed_start_exemption(suspect: Shard, context: PoisonContext) -> ParkExemption | None:
-    """Return why the shard's failed starts do not justify parking it, or None if they do."""
-    if failed_starts_of(suspect) < context.threshold:
-        return ParkExemption.BELOW_THRESHOLD
-    if _count_executors(suspect, StrikeKind.FAILED_START) < min(TRIED_MAX, context.open_executors):
-        return ParkExemption.ONE_PLACE
-    if context.failing > parked_max(context.shards) or 2 * context.failing > context.running:
-        return ParkExemption.OTHERS_FAIL
-    return _limit_exemption(context)
-
-
-def _limit_exemption(context: PoisonContext) -> ParkExemption | None:
-    return ParkExemption.LIMIT if context.parked >= parked_max(context.shards) else None
-
-
-def _count_executors(suspect: Shard, kind: StrikeKind) -> int:
-    return len({strike.executor for strike in suspect.strikes if strike.kind is kind})
 
 
 def most_crashes(shards: Iterable[Shard]) -> int:

@@ -63,8 +63,8 @@ class BalancerState:
     """The executors that have passed the high water mark and are not yet down to the low one."""
     cooldown_until: dict[str, float] = field(default_factory=dict)
     decisions: DecisionLog = field(default_factory=DecisionLog)
-    fleet_probe: tuple[float, float] | None = None
-    """While starts fail everywhere: when the wait for the next probe began, and its length."""
+    fleet_probe_at: float | None = None
+    """While no start succeeds, when a healthy shard is next moved as a probe."""
 
     def request_rebalance(self, now: float) -> None:
         """Start an urgent rebalance with the next step, however small the imbalance."""

@@ -47,6 +47,11 @@ class ReportedFailures(Protocol):
         ...
 
     @property
+    def did_work(self) -> bool | None:
+        """Whether that attempt did any work; None if the executor cannot tell."""
+        ...
+
+    @property
     def running_s(self) -> float:
         """How long the current attempt has run; 0 between attempts."""
         ...

@@ -75,6 +75,8 @@ def record_heartbeat(namespace: NamespaceState, soft: SoftState, heartbeat: Hear
     soft.work.record(namespace, heartbeat)
     soft.traffic.record(namespace, heartbeat)
     soft.key_lists.record(namespace, heartbeat)
+    for key in heartbeat.key_list.updated if heartbeat.key_list else ():
+        soft.forgive(key, heartbeat.received_at)
     soft.stats.interrupted_total += heartbeat.interrupted
     if heartbeat.memory:
         soft.limits.record_memory(namespace, heartbeat.executor, heartbeat.memory)
@@ -87,23 +89,15 @@ def _record_starts(namespace: NamespaceState, soft: SoftState, heartbeat: Heartb
         soft.starts.adopt(namespace, heartbeat)
     if heartbeat.shards is not None or heartbeat.executor not in soft.reports.listing:
         soft.starts.confirm(heartbeat)
-    if heartbeat.shards and (soft.failures or heartbeat.executor in soft.backoff):
-        owned = namespace.owned(heartbeat.executor)
-        running = {
-            key: held.epoch
-            for key, held in heartbeat.shards.items()
-            if owned.get(key) == held.epoch and key not in heartbeat.starting
-        }
-        soft.failures.record_running(heartbeat.executor, running)
+    soft.failures.record_started(soft.unstarted.started_epoch(heartbeat.executor))
 
 
 def _record_tasks(namespace: NamespaceState, soft: SoftState, heartbeat: Heartbeat) -> None:
-    soft.tasks.record(namespace, heartbeat)
-    if not heartbeat.failing or heartbeat.shards is None:
+    name = heartbeat.executor
+    if heartbeat.failing is None or heartbeat.shards is None or name not in soft.unstarted:
         return
-    failing = soft.tasks.failing(namespace, heartbeat.executor)
-    for key, series in failing.items():
+    started = len(namespace.owned(name)) - soft.unstarted.count(namespace, name)
+    soft.tasks.record(namespace, heartbeat, started)
+    for key, series in soft.tasks.failing(namespace, name).items():
         at_ms = heartbeat.at_ms - round(1000 * (heartbeat.received_at - series.last_at))
         soft.errors.record(key, heartbeat.executor, heartbeat.failing[key].error, max(0, at_ms))
-    if failing:
-        soft.backoff.prolong_probe(heartbeat.executor, heartbeat.received_at)

@@ -8,6 +8,10 @@ from math import inf
 from typing import Final
 
 from coordinator.core.commands import AdoptClaims, Applied, CloseWindow
+from coordinator.core.health.exclusions import Exclusion, Exclusions, Fault
+from coordinator.core.health.retries import FailedShards
+from coordinator.core.health.verdict import Verdicts
+from coordinator.core.model.actions import NO_STORE_REASON
 from coordinator.core.model.policy import Policy
 from coordinator.core.model.shard import Cause, Shard
 from coordinator.core.model.types import Executor, Incarnation
@@ -16,13 +20,9 @@ from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.arrival import FirstArrival
 from coordinator.core.tracking.balancer import BalancerState, BalanceSamples
 from coordinator.core.tracking.claims import ClaimTracker
-from coordinator.core.tracking.cut_offs import CutOffTracker
-from coordinator.core.tracking.failures.backoff import ExecutorBackoff
 from coordinator.core.tracking.failures.crashes import CrashTracker
 from coordinator.core.tracking.failures.last_errors import LastErrors
 from coordinator.core.tracking.failures.mass_failure import MassFailureTracker
-from coordinator.core.tracking.failures.parks import ParkRetries
-from coordinator.core.tracking.failures.start_failures import StartFailureTracker
 from coordinator.core.tracking.failures.tasks import TaskFailureTracker
 from coordinator.core.tracking.handoffs import HandoffTracker
 from coordinator.core.tracking.key_lists import KeyLists
@@ -36,7 +36,7 @@ from coordinator.core.tracking.roster import Roster
 from coordinator.core.tracking.starts import PendingStarts
 from coordinator.core.tracking.stats import LeaderStats
 from coordinator.core.tracking.strays import StrayTracker
-from coordinator.core.tracking.traffic import TrafficTracker
+from coordinator.core.tracking.traffic import BrokenPairs, TrafficTracker, round_scale
 from coordinator.core.tracking.unstarted import UnstartedShards
 from coordinator.core.tracking.urgency import UrgencyTracker
 from coordinator.core.tracking.work import WorkTracker
@@ -75,7 +75,8 @@ class SoftState:
         self.strays = StrayTracker()
         self.rollout = RolloutTracker(self.roster, first_join_at=now, last_join_at=now)
 
-        self.tasks = TaskFailureTracker()
+        self.failures = FailedShards()
+        self.tasks = TaskFailureTracker(self.failures)
         self.unstarted = UnstartedShards()
         self.errors = LastErrors()
 
@@ -84,14 +85,13 @@ class SoftState:
         self.totals = self.reports.totals
         self.checkpoint = LoadCheckpointer.begin(namespace, now)
 
-        self.backoff = ExecutorBackoff()
-        self.failures = StartFailureTracker(self.backoff)
+        self.exclusions = _inherited_exclusions(namespace, now)
+        self.verdicts = Verdicts(last_outage_at=now)
         self.crashes = CrashTracker()
-        self.parks = ParkRetries()
         self.mass_failure = MassFailureTracker(self.roster, self.reports.sequences)
 
         self.traffic = TrafficTracker()
-        self.cut_offs = CutOffTracker(namespace, now)
+        self.links = BrokenPairs()
 
         self.limits = LimitTracker()
         self.key_lists = KeyLists()
@@ -112,6 +112,22 @@ class SoftState:
         ]
         self.leases.begin_term(known, namespace.info.lease_bound_s, now)
         namespace.add_observer(self.starts)
+
+    @property
+    def cut_off(self) -> dict[str, Exclusion]:
+        """The workers that get no shards, and give up those that they have."""
+        return self.exclusions.active(Fault.CUT_OFF)
+
+    def forgive(self, key: str, now: float) -> None:
+        """Forget a shard's failures, and make the retry of its automatic park due."""
+        self.failures.pop(key, None)
+        self.tasks.given_up.pop(key, None)
+        if (row := self.exclusions.park_of(key)) is not None:
+            row.until, row.delay_s = now, 0.0
+
+    def heard_at(self, executor: str) -> float:
+        """The time up to which the executor's reports are known to hold."""
+        return self.leases.last_heard(executor) or -inf
 
     def is_unheard(self, namespace: NamespaceState, executor: str, now: float) -> bool:
         """Whether this leader is new, and still expects its first heartbeat from the executor."""
@@ -219,6 +235,16 @@ class SoftState:
         """The shard's smoothed load; an unmeasured one counts as the mean."""
         smoothed = self.loads.smoothed(shard.key)
         return mean if smoothed is None else smoothed
+
+
+def _inherited_exclusions(namespace: NamespaceState, now: float) -> Exclusions:
+    """The workers that the previous leader cut off, which its cordons show."""
+    exclusions = Exclusions()
+    for cordon in namespace.cordons.values():
+        if cordon.is_automatic:
+            row = exclusions.exclude(Fault.CUT_OFF, cordon.target, now, round_scale(namespace))
+            row.is_for_store = cordon.reason == NO_STORE_REASON
+    return exclusions
 
 
 def _tuning_delay_s(namespace: NamespaceState) -> float:

@@ -5,11 +5,12 @@ report is confirmed only once both have sent timely heartbeats while the failure
 """
 
 from collections import Counter
-from collections.abc import Container, Iterator, Mapping
+from collections.abc import Container, Iterator
 from dataclasses import dataclass, field
 from math import inf
 from typing import Final, NamedTuple
 
+from coordinator.core.health.verdict import Evidence
 from coordinator.core.planner.cover import Pair
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.heartbeat import Heartbeat, Traffic
@@ -75,11 +76,38 @@ class _Worker:
     """All heartbeats from this time on reported a working store. Infinite if the last did not."""
 
 
-class _WorkingStore(NamedTuple):
-    """A period in which one worker is known to have used its store without a failure."""
+def round_scale(namespace: NamespaceState) -> float:
+    """The time in which every worker probes the others and reports, in `RESPONSE_S`."""
+    return max(namespace.info.policy.heartbeat_interval_s / RESPONSE_S, 1.0)
 
-    since: float
-    until: float
+
+class BrokenPairs:
+    """The confirmed pairs of workers that cannot reach each other."""
+
+    def __init__(self) -> None:
+        self.pairs: frozenset[Pair] = frozenset()
+        self.targets: dict[str, list[str]] = {}
+        """By worker, those that it cannot reach."""
+        self.reporters: dict[str, list[str]] = {}
+        """By worker, those that cannot reach it."""
+        self.grown_at = -inf
+        """When a pair was last added."""
+        self.waiting_since: float | None = None
+        """Since when more workers should be cut off, while the pairs have not settled."""
+        self.is_too_wide = False
+        """Whether too many workers would have to be cut off."""
+        self.next_at = -inf
+
+    def record(self, pairs: frozenset[Pair], now: float) -> None:
+        """Replace the pairs."""
+        if pairs == self.pairs:
+            return
+        if not pairs <= self.pairs:
+            self.grown_at = now
+        self.pairs, self.targets, self.reporters = pairs, {}, {}
+        for reporter, target in pairs:
+            self.targets.setdefault(reporter, []).append(target)
+            self.reporters.setdefault(target, []).append(reporter)
 
 
 class TrafficTracker:
@@ -160,26 +188,9 @@ class TrafficTracker:
             for name, traffic in self.reports()
         )
 
-    def without_store(self, pools: Mapping[str, str], known: Container[str]) -> set[str]:
-        """The workers that cannot use their store, while another one of their pool can.
-
-        `pools` has the pool of each worker to compare. Those that are `known` need no new proof.
-        """
-        working: dict[str, list[_WorkingStore]] = {}
-        for name, worker in self._workers.items():
-            worked_s = worker.last.traffic.store_worked_s
-            if name in pools and worked_s is not None and worker.store_works_since < inf:
-                period = _WorkingStore(worker.store_works_since, worker.last.at - worked_s)
-                working.setdefault(pools[name], []).append(period)
-        found = set()
-        for name, worker in self._workers.items():
-            failing_s = worker.last.traffic.store_failing_s
-            if failing_s is None or name not in pools or pools[name] not in working:
-                continue
-            periods = working[pools[name]]
-            if name in known or any(_fails_alone(worker.last, failing_s, p) for p in periods):
-                found.add(name)
-        return found
+    def store_evidence(self, among: Container[str]) -> dict[str, Evidence]:
+        """What these workers report about their stores."""
+        return {name: _store_evidence(w) for name, w in self._workers.items() if name in among}
 
     def pairs(self, live: Container[str]) -> dict[Pair, bool]:
         """The reported pairs of live workers, and whether each is confirmed."""
@@ -192,15 +203,21 @@ class TrafficTracker:
         }
 
 
-def _fails_alone(report: _Sample, failing_s: float, other: _WorkingStore) -> bool:
-    """Whether a store failed for long enough while another worker's store worked.
-
-    An idle worker may not have noticed an outage, so only its successful calls count.
-    """
-    began_at = report.at - failing_s
-    if report.traffic.store_worked_s is None and other.since <= began_at < other.until:
-        return True  # a new worker with wrong settings, which should get no shards at all
-    return min(report.at, other.until) - max(began_at, other.since) >= STORE_GRACE_S
+def _store_evidence(worker: _Worker) -> Evidence:
+    at, traffic = worker.last
+    worked_s = traffic.store_worked_s
+    if traffic.store_failing_s is not None:
+        return Evidence(
+            failing=1,
+            failing_since=at - traffic.store_failing_s,
+            failed_at=at,
+            grace_s=STORE_GRACE_S,
+            has_worked=worked_s is not None,
+        )
+    if worked_s is None:
+        return Evidence()
+    # An idle worker may not have noticed an outage, so only its successful calls count.
+    return Evidence(working=1, works_since=worker.store_works_since, worked_at=at - worked_s)
 
 
 def _continued(

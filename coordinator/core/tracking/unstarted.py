@@ -1,4 +1,4 @@
-"""Tracks which assigned shards their owners have not started yet, for operators."""
+"""Tracks which assigned shards their owners have not started yet."""
 
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -22,6 +22,7 @@ class _Report:
     owned_count: int
     newest_epoch: int
     """Shards with a higher epoch were assigned after the report."""
+    started_epoch: int
     starts: dict[str, _Start]
     oldest_ms: int | None
 
@@ -59,10 +60,12 @@ class UnstartedShards:
         for shard in namespace.outgoing(name):
             if shard.state is ShardState.RELEASING and shard.key not in listed:
                 del starts[shard.key]  # it has stopped
+        started = (epoch for key, epoch in owned.items() if key in listed and key not in starts)
         self._reports[name] = _Report(
             revision=revision,
             owned_count=len(owned),
             newest_epoch=max(owned.values(), default=0),
+            started_epoch=max(self.started_epoch(name), max(started, default=0)),
             starts=starts,
             oldest_ms=min((start.since_ms for start in starts.values()), default=None),
         )
@@ -70,6 +73,10 @@ class UnstartedShards:
     def forget(self, executor: str) -> None:
         """Drop the report of an incarnation that has ended."""
         self._reports.pop(executor, None)
+
+    def started_epoch(self, executor: str) -> int:
+        """The newest epoch whose start the executor has completed, or 0."""
+        return self._reports[executor].started_epoch if executor in self._reports else 0
 
     def since_ms(self, shard: Shard) -> int | None:
         """Since when the shard has been starting; None if it runs. Its owner needs an entry."""

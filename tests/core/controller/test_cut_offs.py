@@ -48,7 +48,7 @@ def repair(world: World) -> None:
 
 
 def cut_off(world: World) -> list[str]:
-    return sorted(world.soft_state.cut_offs.workers)
+    return sorted(world.soft_state.cut_off)
 
 
 def ever_cordoned(world: World) -> list[str]:
@@ -143,7 +143,7 @@ def test_a_frozen_worker_is_not_cut_off(frozen_s):
         block(world, A + B, ["c0"])
         world.run_for(frozen_s).heal_partition("c0")
         repair(world.run_for(seconds=1.5))  # the probes take a moment to get a response
-        assert not world.soft_state.cut_offs.pairs
+        assert not world.soft_state.links.pairs
     assert not ever_cordoned(world)
 
 
@@ -205,7 +205,7 @@ def test_short_failures_do_not_add_up():
     for _ in range(10):
         block(world, A + B, C)
         repair(world.run_for(seconds=5))
-    assert not world.soft_state.cut_offs.pairs
+    assert not world.soft_state.links.pairs
     assert not ever_cordoned(world)
 
 

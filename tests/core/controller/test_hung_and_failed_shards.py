@@ -141,8 +141,8 @@ def test_a_shard_that_no_executor_can_start_backs_off_and_moves_nothing_else(
     other_owners = {key: owner for key, owner in world.owners.items() if key != "0"}
     world.run_for(seconds=100)
     starts = [at for at in assignment_times(world, "0") if at > since]
-    # The delay doubles up to 30 s.
-    assert [round(later - at) for at, later in pairwise(starts)] == [10, 20, 30, 30]
+    # The delay doubles up to 25 s.
+    assert [round(later - at) for at, later in pairwise(starts)] == [10, 20, 25, 25]
     assert other_owners == {key: owner for key, owner in world.owners.items() if key != "0"}
     for executor in world.executors.values():
         executor.fails_to_start = set()
@@ -167,7 +167,7 @@ def test_a_failed_start_is_forgotten_after_a_while() -> None:
     assert world.owners["0"] == "e2"
     soft = world.soft_state
     assert len(soft.failures) == 1
-    world.run_for(seconds=130)  # failures are kept for 120 s
+    world.run_for(seconds=140)  # failures are kept for 120 s after the shard has worked for 10 s
     assert len(soft.failures) == 0
 
 

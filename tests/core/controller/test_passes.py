@@ -179,7 +179,7 @@ def test_balancing_avoids_executors_where_a_shard_failed_to_start() -> None:
     failed = large.namespace.shards[key].replace(cause=Cause.FAILED, previous=target)
     large.soft.failures.record_failure(failed, open_names=["e1", "e2", "e3"], now=PASS_AT)
     # The ban remains although the shard runs again on e1, under a later epoch.
-    large.soft.failures.record_running("e1", {key: failed.epoch + 1})
+    large.soft.failures.record_started(failed.epoch + 1)
     moves = moves_of(large.finish_pass())
     assert moves
     assert (key, target) not in moves

@@ -14,6 +14,7 @@ from unittest.mock import patch
 import pytest
 
 from coordinator.core.controller.poison import place_suspects
+from coordinator.core.health.exclusions import Fault
 from coordinator.core.model.policy import BalancerMode, BalancerPolicy, InitialPlacement
 from coordinator.core.queries.pools import total_needed
 from tests.core import command_builders as cmd
@@ -111,7 +112,9 @@ def test_a_backed_off_executor_gets_only_shards_that_fit_nowhere_else():
     """An executor that crashed twice is backed off: placement avoids it for a while."""
     world = world_with_executors(["e1", "e2"], shards=0, max_shards_per_executor=3)
     for incarnation in ("first", "second"):
-        world.soft_state.backoff.record_crash("e2", incarnation, world.now)
+        world.soft_state.exclusions.record_incident(
+            Fault.CRASHES, "e2", incarnation, float("inf"), world.now
+        )
     world.apply_command(cmd.declare_shards("a", "b", "c", "d"))
     world.run_for(seconds=1)
     assert world.shard_counts == {"e1": 3, "e2": 1}

@@ -180,3 +180,12 @@ def test_the_cordon_expires_for_older_leaders_and_is_set_again(monkeypatch):
     since = world.run_for(seconds=22).now
     assert ever_cordoned(world.run_for(seconds=20)) == ["c0", "c0"]
     assert "c0" not in world.new_owners_since(since)
+
+
+@pytest.mark.parametrize(("has_unsaved", "probes"), [(False, 1), (True, 0)])
+def test_an_empty_executor_gets_one_shard_to_test_its_store(has_unsaved, probes):
+    world = World(executors=1).run_until_settled()
+    world.executors["e1"].unreachable_since = {}  # makes it report its traffic
+    set_failing(world, ["e1"], has_unsaved=has_unsaved)
+    world.run_for(seconds=3).add_executor("spare")
+    assert world.run_for(seconds=40).shard_counts["spare"] == probes

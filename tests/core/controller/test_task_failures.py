@@ -39,6 +39,7 @@ class Failures:
     ran_s: float = 0.0
     running_s: float = 0.0
     error: str = ERROR
+    did_work: bool | None = None
 
 
 @dataclass
@@ -54,6 +55,7 @@ class TaskWorld(World):
     def __init__(self, *, attempt_s=0.0, policy=NO_BALANCING, **options):
         self.fails = lambda _executor, _key: False
         self.attempt_s = attempt_s
+        self.did_work = False
         self.old_kits = set()
         self.tasks = {}
         super().__init__(policy=policy, **options)
@@ -68,14 +70,16 @@ class TaskWorld(World):
             task = self.tasks.setdefault((key, epoch), Task(self.now))
             if self.now >= task.started_at + self.attempt_s and self.fails(executor.name, key):
                 task.first_failed_at = task.first_failed_at if task.count else self.now
-                task.started_at = self.now + min(2.0**task.count, 30.0)
+                task.started_at = self.now + min(2.0**task.count, 25.0)
                 task.count += 1
             running_s = max(0.0, self.now - task.started_at)
             if running_s >= 120:
                 task.count = 0
             if task.count:
                 for_s = self.now - task.first_failed_at
-                failing[key] = Failures(task.count, for_s, self.attempt_s, running_s)
+                failing[key] = Failures(
+                    task.count, for_s, self.attempt_s, running_s, did_work=self.did_work
+                )
             if task.count and not running_s:
                 heartbeat.shards[key] = replace(heartbeat.shards[key], load=0.0)
         return replace(heartbeat, failing=failing)
@@ -130,12 +134,13 @@ def test_a_task_that_fails_briefly_is_shown_and_stays():
     assert not world.soft_state.tasks.executors
 
 
-@pytest.mark.parametrize("shards", [1, 2, 12])
-def test_a_task_that_fails_on_one_executor_moves_to_another(shards):
+@pytest.mark.parametrize(("shards", "wait_s"), [(1, 3), (2, 10), (12, 30)])
+def test_a_task_that_fails_on_one_executor_moves_to_another(shards, wait_s):
+    """An executor's only shard moves sooner, because the whole host may be broken."""
     world = TaskWorld(shards=shards)
     first, since = world.owners["0"], world.now
     world.fails = lambda executor, key: (executor, key) == (first, "0")
-    assert world.run_until(lambda w: w.owners["0"] not in (first, None), within_s=45) >= 30
+    assert world.run_until(lambda w: w.owners["0"] not in (first, None), within_s=45) >= wait_s
     world.run_for(60)
     assert set(world.shards_moved_since(since)) == {"0"}
     assert world.counts == {Health.RUNNING: shards}
@@ -170,7 +175,7 @@ def test_the_warning_lasts_while_a_failing_shard_is_tried_elsewhere_and_after_a_
     world.run_until(lambda w: w.owners["0"] not in (owner, None), within_s=10)
     assert world.run_for(5).warning
     world.run_until(lambda w: w.is_parked("0"), within_s=100)
-    assert world.health("0") is None
+    assert world.health("0") is Health.FAILING
     world.run_until(lambda w: not w.is_parked("0"), within_s=65)
     assert world.run_for(5).warning
     world.run_until(lambda w: w.is_parked("0"), within_s=45)  # without another round
@@ -187,9 +192,9 @@ def test_a_lone_executor_retries_a_failing_shard_after_a_delay_and_then_parks_it
 
 @pytest.mark.parametrize(
     ("executors", "shards", "spread_s", "attempt_s"),
-    [(1, 2, 25, 0), (2, 2, 25, 20), (2, 4, 25, 0), (3, 12, 0, 0), (3, 12, 25, 20), (8, 40, 25, 0)],
+    [(1, 2, 25, 0), (2, 2, 25, 20), (2, 4, 8, 0), (3, 12, 0, 0), (3, 12, 25, 20), (8, 40, 8, 0)],
 )
-def test_an_outage_of_every_task_moves_nothing(executors, shards, spread_s, attempt_s):
+def test_an_outage_of_every_task_moves_only_a_few_as_tests(executors, shards, spread_s, attempt_s):
     """The tasks notice its start and its end one after the other, executor by executor."""
     policy = fast_balancing_policy()
     world = TaskWorld(executors=executors, shards=shards, attempt_s=attempt_s, policy=policy)
@@ -201,11 +206,12 @@ def test_an_outage_of_every_task_moves_nothing(executors, shards, spread_s, atte
     assert world.warning.startswith(f"{shards} of {shards} shard(s) keep failing")
     assert "too few other shards run" in world.why_no_move("0")
     assert world.soft_state.loads.smoothed("0") == pytest.approx(1.0)
-    assert why_idle(world.namespace, world.soft_state, world.now, world.wall_ms) == ""
+    assert why_idle(world.namespace, world.soft_state, world.now, world.wall_ms) == "tasks_failing"
     world.run_for(130)
     assert world.counts == {Health.RUNNING: shards}
     assert world.warning == ""
-    assert world.shards_moved_since(since) == []
+    assert len(world.shards_moved_since(since)) <= (2 if spread_s else 0)
+    assert not world.leader_commands(commands.ParkPoison)
 
 
 def test_only_some_of_many_failing_shards_are_examined(monkeypatch):
@@ -229,17 +235,21 @@ def test_an_election_during_a_recovery_does_not_blame_the_last_shard():
     world.run_until(lambda w: w.shards_moved_since(since), within_s=100)
 
 
-def test_a_database_that_fails_a_third_of_the_tasks_moves_nothing():
+def test_a_database_that_fails_a_third_of_the_tasks_parks_them_until_one_works_again():
     world = TaskWorld(shards=30)
-    since = world.now
     broken = {key for name in world.executors for key in world.keys_owned_by(name)[:3]}
     world.fails = lambda _executor, key: key in broken
-    assert world.run_for(120).shards_moved_since(since) == []
+    world.run_for(400)
+    world.run_until(lambda w: w.namespace.strikes.auto_parked.keys() == broken, within_s=100)
+    assert not world.backed_off
+    world.fails = lambda _executor, _key: False
+    world.run_until(lambda w: w.counts[Health.RUNNING] > 21, within_s=250)
+    world.run_until(lambda w: w.counts == {Health.RUNNING: 30}, within_s=20)
 
 
-@pytest.mark.parametrize(("others", "shards"), [("old_kit", 8), ("starting", 8), ("starting", 2)])
-def test_executors_that_cannot_show_failures_are_no_evidence(others, shards):
-    world = TaskWorld(executors=2, shards=shards)
+@pytest.mark.parametrize(("others", "tests"), [("old_kit", 0), ("starting", 2)])
+def test_executors_that_cannot_show_failures_are_no_evidence(others, tests):
+    world = TaskWorld(executors=2, shards=8)
     if others == "old_kit":
         world.old_kits = {"e2"}
         world.elect_leader()
@@ -247,32 +257,85 @@ def test_executors_that_cannot_show_failures_are_no_evidence(others, shards):
         world.executors["e2"].starts_slowly = set(world.owners)
     since = world.now
     world.fails = lambda executor, _key: executor == "e1"
-    assert world.run_for(120).shards_moved_since(since) == []
+    assert len(world.run_for(120).shards_moved_since(since)) == tests
 
 
-@pytest.mark.parametrize(
-    ("hosts", "broken", "moves"),
-    [
-        ("ab", {"e1"}, True),
-        ("abcd", {"e1", "e2"}, True),
-        ("aaab", {"e1", "e2", "e3"}, True),
-        ("abcd", {"e1", "e2", "e3"}, False),
-        ("aaaa", {"e1", "e2", "e3"}, False),
-    ],
-)
-def test_a_host_on_which_everything_fails_loses_its_shards(hosts, broken, moves):
-    world = TaskWorld(executors=len(hosts), shards=6 * len(hosts))
-    for executor, host in zip(world.executors.values(), hosts, strict=True):
-        executor.host = host
-    world.fails = lambda executor, _key: executor in broken
-    world.run_for(130)
-    assert {world.shard_counts[name] for name in broken} == {0 if moves else 6}
+@pytest.mark.parametrize(("executors", "broken_count"), [(2, 1), (4, 2), (4, 3)])
+def test_executors_on_which_everything_fails_lose_their_shards(executors, broken_count):
+    world = TaskWorld(executors=executors, shards=6 * executors)
+    broken = set(list(world.executors)[:broken_count])
+    revoked = {world.keys_owned_by(name)[0] for name in world.executors}
+    world.fails = lambda executor, key: executor in broken or key in revoked
+    assert world.run_for(30).backed_off == broken
+    assert {world.shard_counts[name] for name in broken} == {0}
+
+
+@pytest.mark.parametrize("bad_count", [0, 2])
+def test_a_nearly_empty_executor_is_tested_when_everything_fails_on_the_other(bad_count):
+    world = TaskWorld(executors=1, shards=20)
+    world.add_executor("spare")
+    bad = world.run_for(3).keys_owned_by("e1")[:bad_count]
+    for key in bad:
+        world.apply_command(cmd.move_shard(key, target="spare"))
+    world.fails = lambda executor, key: executor == "e1" or key in bad
+    assert world.run_for(14).shard_counts["spare"] == bad_count + 8
+    assert world.run_for(26).shard_counts["e1"] == 0
+
+
+def test_an_only_shard_is_tried_on_each_standby_and_never_parked():
+    world = TaskWorld(shards=1)
+    since = world.now
+    world.fails = lambda _executor, _key: True
+    assert world.run_for(300).new_owners_since(since) >= {"e1", "e2", "e3"}
     assert not world.leader_commands(commands.ParkPoison)
 
 
-@pytest.mark.parametrize("attempt_s", [0.0, 40.0])
-def test_a_broken_host_gets_only_probes_until_it_is_repaired(attempt_s):
+@pytest.mark.parametrize(("attempt_s", "did_work"), [(20.0, None), (4.0, True)])
+@pytest.mark.parametrize(("shards", "dropping"), [(3, 1), (12, 1), (12, 12)])
+def test_tasks_that_work_between_their_failures_stay(attempt_s, did_work, shards, dropping):
+    world = TaskWorld(attempt_s=attempt_s, shards=shards)
+    since, world.did_work = world.now, did_work
+    world.fails = lambda _executor, key: int(key) < dropping
+    assert world.run_for(150).shards_moved_since(since) == []
+    assert not world.soft_state.verdicts.outages
+    assert world.warning == ""
+
+
+def test_without_a_poison_threshold_a_broken_task_stays_after_one_round():
+    world = TaskWorld(policy=replace(NO_BALANCING, poison_threshold=None))
+    world.fails = lambda _executor, key: key == "0"
+    since = world.run_for(150).now
+    assert world.run_for(100).shards_moved_since(since) == []
+    assert world.soft_state.failures.is_blamed(world.namespace.shards["0"])
+
+
+def test_no_task_is_given_up_during_a_mass_failure():
+    world = TaskWorld(executors=5, shards=20)
+    since, key = world.now, world.keys_owned_by("e1")[0]
+    world.fails = lambda _executor, other: other == key
+    world.partition("e3", "e4", "e5")
+    assert world.run_for(55).shards_moved_since(since) == []
+
+
+def test_a_parked_shard_stays_blamed_through_an_election_and_a_retry_until_it_is_forgiven():
+    world = TaskWorld()
+    world.fails = lambda _executor, key: key == "0"
+    world.run_until(lambda w: w.is_parked("0"), within_s=150)
+    world.elect_leader()
+    for _ in range(80):
+        assert world.soft_state.failures.is_blamed(world.namespace.shards["0"])
+        world.run_for(1)
+    assert len(world.leader_commands(commands.ParkPoison)) == 2
+    for key in ("0", "1"):
+        world.soft_state.forgive(key, world.now)
+    assert world.run_for(1.5).owners["0"]
+    assert not world.soft_state.failures.is_blamed(world.namespace.shards["0"])
+
+
+@pytest.mark.parametrize(("attempt_s", "did_work"), [(0.0, None), (40.0, None), (40.0, False)])
+def test_a_broken_host_gets_only_probes_until_it_is_repaired(attempt_s, did_work):
     world = TaskWorld(attempt_s=attempt_s, policy=fast_balancing_policy())
+    world.did_work = did_work
     world.fails = lambda executor, _key: executor == "e1"
     world.run_until(lambda w: w.shard_counts["e1"] == 0, within_s=150)
     for _ in range(400):
@@ -369,11 +432,6 @@ def test_the_shards_of_a_silent_or_restarted_executor_are_not_shown_as_running()
     assert world.run_for(1).health(key) is Health.STARTING
     assert world.counts == {Health.RUNNING: 8, Health.STARTING: 4}
     assert world.soft_state.unstarted.oldest_ms() is None
-
-
-def test_shards_without_a_recorded_failure_are_not_blamed():
-    soft = TaskWorld().soft_state
-    assert not soft.failures.is_at_fault("0")
 
 
 def test_a_task_may_fail_while_another_executor_waits_for_its_predecessor():

@@ -64,7 +64,8 @@ def test_a_balancing_move_that_waits_is_withdrawn_and_not_repeated_at_once(warmu
     assert world.executors["e1"].running == world.epochs
     assert all(world.epochs[key] > epoch for key, epoch in epochs.items())
     soft = world.soft_state
-    assert (len(soft.backoff), bool(soft.failures), soft.balancer.cooldown_until) == (0, False, {})
+    assert (soft.failures, soft.balancer.cooldown_until) == ({}, {})
+    assert not any(soft.exclusions.rows.values())
 
     # The work ended just before the withdrawal, and its acknowledgement arrives late.
     world.apply_command(cmd.acknowledge("e1", released=epochs.items()))

@@ -23,11 +23,12 @@ import pytest
 
 from coordinator.core import commands
 from coordinator.core.controller import messages
+from coordinator.core.health.retries import MEMORY_S
 from coordinator.core.model.policy import BalanceBy, BalancerMode, LeaseLoss, Policy
 from coordinator.core.queries.conditions.assignment import REFUSED_JOIN_S
 from coordinator.core.queries.holds import remedy
 from coordinator.core.tracking.capacity import is_saturated
-from coordinator.core.tracking.failures.start_failures import MEMORY_S, fenced_epoch
+from coordinator.core.tracking.failures.last_errors import fenced_epoch
 from coordinator.core.tracking.urgency import CHANGE_WINDOW_S
 from shard_coordinator.fencing.tokens import Token, fenced_out
 from tests.client.cli_run import commands_by_name
@@ -196,13 +197,13 @@ def test_failing_starts_are_listed_until_one_succeeds():
 
 def test_the_highest_fence_ahead_is_listed_until_it_is_passed_or_no_longer_reported():
     world, name = World().run_until_settled(), "starts_failing/fenced_out"
-    failures, stored = world.soft_state.failures, world.state.next_epoch + 1_000
+    errors, stored = world.soft_state.errors, world.state.next_epoch + 1_000
     assert fenced_epoch(str(fenced_out(Token("jobs", "1", 7), stored))) == stored
     assert fenced_epoch("OSError: disk full") == 0
-    failures.record_fenced("1", stored, world.now)
-    failures.record_fenced("2", stored - 1, world.now)
+    errors.record_fenced("1", stored, world.now)
+    errors.record_fenced("2", stored - 1, world.now)
     assert f"'1' is fenced out: its store has epoch {stored}" in holds_by_name(world)[name].message
-    assert failures.fence_ahead(world.namespace, world.now + MEMORY_S + 1) is None
+    assert errors.fence_ahead(world.namespace, world.now + MEMORY_S + 1) is None
 
     world.apply_command(commands.RaiseEpochFloor(above=stored, at_ms=world.wall_ms))
     reissue = commands.ReissueEpochs(namespace=cmd.NS, keys=("1",), above=stored, at_ms=0)
@@ -230,7 +231,9 @@ def test_a_backed_off_executor_is_named():
     world = World()
     # e2 fails every start, so the leader gives it no shards until it probes it with one.
     world.executors["e2"].fails_to_start = set(world.namespace.shards)
-    assert ": e2. Next probe in" in run_until_hold(world, "backed_off/failed_starts").message
+    name = "backed_off/failed_starts"
+    assert ": e2. They are being tested." in run_until_hold(world, name).message
+    assert ": e2. Next probe in" in run_until_hold(world.run_for(seconds=20), name).message
 
 
 def test_a_refused_join_is_a_hold_until_it_succeeds_or_the_executor_stops_trying():

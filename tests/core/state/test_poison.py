@@ -1,15 +1,14 @@
 """When a shard's strikes identify it as poison, so that the leader parks it.
 
-`crash_exemption` and `failed_start_exemption` return the reason not to park a suspect, or None if
-it is poison. `peers` is the number of other shards with as many crashes, and the context holds the
-namespace's totals. The reasons are:
+`crash_exemption` returns the reason not to park a suspect, or None if it is poison. `peers` is the
+number of other shards with as many crashes, and the context holds the namespace's totals.
+The reasons are:
 
 - BELOW_THRESHOLD: the shard has too few strikes.
 - NOT_ALONE: other shards were in as many crashes.
 - ONE_PLACE: too few executors failed to rule them out as the cause.
 - CHANCE: the crashes could be coincidence.
 - OTHER_CRASHES: most crashes did not involve the shard.
-- OTHERS_FAIL: too many other shards fail to start as well.
 - LIMIT: no more shards may be parked automatically.
 
 Executors are single letters, so `shard_with_crashes("aba")` was in two crashes of a and one of b,
@@ -27,7 +26,6 @@ from coordinator.core.state.poison import (
     PoisonContext,
     crash_exemption,
     crashes_of,
-    failed_start_exemption,
     failed_starts_of,
     is_storm,
     most_crashes,
@@ -39,10 +37,7 @@ CONTEXT = PoisonContext(
     threshold=3,  # the strikes needed for a park
     shards=1000,
     parked=0,
-    running=1000,
-    failing=1,  # shards that are unassigned after a failed start
     executors=50,  # all executors; the more there are, the less likely a coincidence of crashes is
-    open_executors=3,  # executors that can receive shards, on which a failing start can be tried
     crashes=Counter("abc"),
 )
 
@@ -138,45 +133,6 @@ def test_unrelated_crashes_raise_chance_of_coincidence() -> None:
     large_fleet = replace(CONTEXT, executors=50, crashes=Counter("abcd"))
     assert crash_exemption(suspect, peers=0, context=small_fleet) is ParkExemption.CHANCE
     assert crash_exemption(suspect, peers=0, context=large_fleet) is None
-
-
-def test_a_shard_that_failed_on_every_executor_is_poison() -> None:
-    assert failed_start_exemption(shard_with_failed_starts("abc"), CONTEXT) is None
-    assert (
-        failed_start_exemption(shard_with_failed_starts("aaa"), replace(CONTEXT, open_executors=1))
-        is None
-    )
-
-
-def test_failed_starts_on_eight_of_fifty_executors_are_enough_to_park_a_shard() -> None:
-    """A shard is tried on every open executor before it is parked, but on at most eight."""
-    context = replace(CONTEXT, open_executors=50)
-    assert (
-        failed_start_exemption(shard_with_failed_starts("abcdefg"), context)
-        is ParkExemption.ONE_PLACE
-    )
-    assert failed_start_exemption(shard_with_failed_starts("abcdefgh"), context) is None
-
-
-@pytest.mark.parametrize(
-    ("failed_on", "context_changes", "reason"),
-    [
-        ("ab", {}, ParkExemption.BELOW_THRESHOLD),
-        # The third open executor has not been tried.
-        ("aab", {}, ParkExemption.ONE_PLACE),
-        # Over 1 % of the 1,000 shards fail to start.
-        ("abc", {"failing": 11}, ParkExemption.OTHERS_FAIL),
-        # The failing shards, including this one, are over half as many as the running ones.
-        ("abc", {"shards": 4, "failing": 2, "running": 3}, ParkExemption.OTHERS_FAIL),
-        ("abc", {"shards": 1, "running": 0}, ParkExemption.OTHERS_FAIL),
-        ("abc", {"parked": 10}, ParkExemption.LIMIT),
-    ],
-)
-def test_failed_start_exemptions(
-    failed_on: str, context_changes: dict, reason: ParkExemption
-) -> None:
-    context = replace(CONTEXT, **context_changes)
-    assert failed_start_exemption(shard_with_failed_starts(failed_on), context) is reason
 
 
 @pytest.mark.parametrize(

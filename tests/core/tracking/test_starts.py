@@ -3,8 +3,8 @@
 A moved shard takes a *slot* of the limit on handoffs in flight until its new owner has started it.
 A *probe* is the move of one healthy shard, to find out whether starts work at all. An executor
 whose starts keep failing is *backed off*: it gets no shards except probes. In the leader's soft
-state, `starts` has the moved shards that are still starting, and `parks` the retry times of the
-shards that the leader parked.
+state, `starts` has the moved shards that are still starting, and `exclusions` the retry times of
+the shards that the leader parked.
 
 `World` runs the real controller against simulated executors (e1, e2, ...) in virtual time, and
 asserts in every tick of 0.1 s that no shard runs twice. It is *settled* when every shard runs and
@@ -16,9 +16,9 @@ import pytest
 
 from coordinator.core import commands
 from coordinator.core.controller.health import backed_off
+from coordinator.core.health.exclusions import DELAYS, Fault
 from coordinator.core.model.policy import BalancerMode, Policy
-from coordinator.core.model.shard import ShardState, StrikeKind
-from coordinator.core.tracking.failures import parks
+from coordinator.core.model.shard import ShardState
 from coordinator.core.tracking.starts import START_TIMEOUT_S
 from tests.core import command_builders as cmd
 from tests.core.builders import balancer_policy
@@ -110,11 +110,11 @@ def test_an_outage_during_a_scale_out_parks_nothing_and_stops_further_moves():
         executor.fails_to_start = set(world.namespace.shards)
     world.run_for(seconds=120)
     assert world.soft_state.balancer.last_pass.skipped == "starts_failing"
-    # Only the first moves to "new" took shards down. The other 20 shards keep running.
-    assert sum(not world.executors_running(key) for key in world.owners) == 4
+    # Only the first moves to "new" and one probe took shards down. The other 19 keep running.
+    assert sum(not world.executors_running(key) for key in world.owners) == 5
     for executor in world.executors.values():
         executor.fails_to_start.clear()
-    world.run_until_settled(within_s=31)  # the longest retry delay is 30 s
+    world.run_until_settled(within_s=31)  # the longest retry delay is 25 s
     assert world.leader_commands(commands.ParkPoison) == []
     world.run_for(seconds=60)
     assert world.shard_counts == {"e1": 8, "e2": 8, "new": 8}
@@ -141,15 +141,16 @@ def is_broken_shard_parked(world: World):
 
 def test_a_broken_shard_is_parked_after_a_probe_and_retried_with_backoff():
     world = world_with_broken_shard()
-    delay_s = parks.FIRST_DELAY_S[StrikeKind.FAILED_START]
+    delay_s = DELAYS[Fault.SHARD_FAILS].first_s
     world.run_until(is_broken_shard_parked, within_s=90)
     # One healthy shard was moved first, to show that other starts work.
     assert len(probe_moves(world)) == 1
     parked_for_s = world.run_until(lambda w: not is_broken_shard_parked(w), within_s=99)
     assert parked_for_s == pytest.approx(delay_s, abs=1.5)  # an idle leader steps once a second
-    # The retry fails too, so the shard is parked again for twice as long.
+    # The retry fails too, so the shard is parked again for up to twice as long.
     world.run_until(is_broken_shard_parked, within_s=1)
-    assert world.soft_state.parks.retry_at("0") == pytest.approx(world.now + 2 * delay_s)
+    retry_in_s = world.run_for(1.5).soft_state.exclusions.retry_at("0") - world.now
+    assert delay_s < retry_in_s <= 2 * delay_s
     # Once the shard is repaired, the next retry succeeds.
     for executor in world.executors.values():
         executor.fails_to_start.clear()
@@ -162,15 +163,22 @@ def test_a_retry_is_forgotten_long_after_it_succeeded_and_postponing_does_not_re
     world.run_until(is_broken_shard_parked, within_s=90)
     for executor in world.executors.values():
         executor.fails_to_start.clear()
-    world.run_for(parks.FIRST_DELAY_S[StrikeKind.FAILED_START] + 2)
+    world.run_for(DELAYS[Fault.SHARD_FAILS].first_s + 2)
     assert world.executors_running("0")
-    retries = world.soft_state.parks
+    retries = world.soft_state.exclusions
     assert retries.retry_at("0") is not None
-    # The search for due retries also drops the records that are older than `MEMORY_S`.
-    retries.take_due(world.namespace, world.now + parks.MEMORY_S)
+    retries.forget_old(world.now + 2 * DELAYS[Fault.SHARD_FAILS].memory_s)
     assert retries.retry_at("0") is None
     retries.postpone("0", world.now)
     assert retries.retry_at("0") is None
+
+
+def test_a_postponed_retry_is_not_brought_forward():
+    world = world_with_broken_shard()
+    world.run_until(is_broken_shard_parked, within_s=90)
+    world.run_for(seconds=2).soft_state.exclusions.postpone("0", world.now)
+    world.soft_state.forgive("0", world.now)
+    assert world.run_for(seconds=10).leader_commands(commands.UnparkShard) == []
 
 
 def test_retrying_a_poison_shard_costs_one_crash():
@@ -178,7 +186,7 @@ def test_retrying_a_poison_shard_costs_one_crash():
     world.run_until(is_broken_shard_parked, within_s=120)
     crashes_before = sum(executor.crash_count for executor in world.executors.values())
     # The leader unparks the shard after the delay, and parks it again after the first crash.
-    world.run_for(parks.FIRST_DELAY_S[StrikeKind.CRASH] + 30)
+    world.run_for(DELAYS[Fault.SHARD_CRASHES].first_s + 30)
     assert is_broken_shard_parked(world)
     assert sum(executor.crash_count for executor in world.executors.values()) == crashes_before + 1
 

@@ -52,7 +52,7 @@ FIRST_LINE: Final = 1000
 STEP_S: Final = 0.2
 # The product's waits, shortened so that each passes several times in a run.
 SHORT_WAITS: Final = {
-    task_tracking: {"FAILING_MIN_S": 2.0, "RECOVERED_S": 1.0},
+    task_tracking: {"FAILING_MIN_S": 2.0, "PROOF_S": 1.0},
     failures: {"FIRST_DELAY_S": 0.2, "DELAY_MAX_S": 0.8, "RECOVERED_S": 4.0},
     slow_starts: {"SLOW_START_S": 1.0},
     follower: {"READ_TIMEOUT_S": 2.0, "FINISH_AGAIN_S": 2.0},

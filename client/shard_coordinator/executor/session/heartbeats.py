@@ -220,7 +220,8 @@ class HeartbeatSender:
     def _omit_newest_fields(self, rejected: Heartbeat) -> bool:
         """Stop sending the fields that an older leader may have rejected. Return False if none."""
         has_work = rejected.busy or rejected.waiting or rejected.interrupted
-        if rejected.key_list is not UNSET:  # a node of 0.5.0 leads now
+        has_did_work = any(f.did_work is not None for f in (rejected.failing or {}).values())
+        if has_did_work or rejected.key_list is not UNSET:  # a node of 0.5.0 leads now
             self._sends_notice = False
         elif rejected.failing is not UNSET or rejected.warning:  # a node of 0.4.0 leads now
             self.reports_failures = False
@@ -294,7 +295,7 @@ class HeartbeatSender:
             traffic=self._read_traffic(),
             warning=self._warnings()[:ERROR_TEXT_MAX] if self.reports_failures else "",
         )
-        failing = self._runner.failures.report(now)
+        failing = self._runner.failures.report(now, with_work=self._sends_notice)
         # An empty report tells the leader that tasks work here. Plain callbacks cannot tell that.
         if self.reports_failures and self._runner.failures.is_in_use:
             held = heartbeat.shards or {}  # without the shards of a closed incarnation

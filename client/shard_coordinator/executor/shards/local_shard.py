@@ -5,6 +5,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final
 
+from shard_coordinator._support.user_code.redaction import redacted
+
 # Attempts to start a shard. Three attempts in about a second survive a brief dependency failure
 # without keeping the shard from other executors for long.
 START_TRIES_MAX: Final = 3
@@ -101,7 +103,7 @@ class LocalShard:
 
     def give_up(self, error: str) -> None:
         """Mark this epoch as permanently failed."""
-        self.phase, self.error = Phase.FAILED, error[:ERROR_TEXT_MAX]
+        self.phase, self.error = Phase.FAILED, redacted(error)
 
 
 class ReleasedEpochs:

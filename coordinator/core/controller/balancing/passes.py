@@ -32,6 +32,7 @@ from coordinator.core.controller.balancing.urgent import (
 from coordinator.core.controller.messages import describe_move
 from coordinator.core.controller.placement import chunk_placements
 from coordinator.core.controller.ramp_up import FairShare, FillLimit, fill_limits
+from coordinator.core.health.verdict import Signal
 from coordinator.core.model.policy import BalancerMode
 from coordinator.core.model.shard import Cause, ShardState
 from coordinator.core.model.types import HandoffStart, Placement
@@ -65,6 +66,7 @@ STALE_DATA: Final = "stale_data"
 
 LISTENING: Final = "listening"
 STARTS_FAILING: Final = "starts_failing"
+OUTAGE_SKIPS: Final = (STARTS_FAILING, "tasks_failing", "store_failing")
 
 SLICE_WORK: Final = 5_000
 """Work per step, in shards visited: 1 to 2 ms. A small namespace needs only one step."""
@@ -85,11 +87,14 @@ def plan_balance(
             return []
         soft.balancer.next_pass_at = now + namespace.info.policy.balancer.interval_s
         soft.balancer.expire_cooldowns(now)
-        soft.failures.forget_old(namespace, now)
-        soft.backoff.forget_old(now)
+        soft.exclusions.forget_old(now)
         soft.forget_retired(namespace)
         measure_effects(namespace, soft, now, at_ms)
-        may_probe = why_stopped(namespace, soft, now, at_ms) in ("", STARTS_FAILING)
+        may_probe = why_stopped(namespace, soft, now, at_ms) in (
+            "",
+            STARTS_FAILING,
+            "store_failing",
+        )
         if may_probe and (probe := plan_probe(namespace, soft, now, at_ms)):
             return probe
         soft.stats.record_pass_start(now)
@@ -106,7 +111,7 @@ def _finish_pass(
 ) -> list[Command]:
     """Record a completed pass, and return the handoffs that are still valid."""
     skipped = result.skipped or why_held_up(namespace, soft, now, at_ms)
-    if skipped in (STARTS_FAILING, "store_failing", "mixed_versions", "paused", "off"):
+    if skipped in (*OUTAGE_SKIPS, "mixed_versions", "paused", "off"):
         soft.balancer.urgency.changed_at = now  # catch up when the hold ends
     if skipped not in ("mass_failure", "suspect_executor"):  # these would distort the baseline
         start_baseline(namespace, soft, now)
@@ -204,9 +209,11 @@ def why_stopped(namespace: NamespaceState, soft: SoftState, now: float, at_ms: i
         return "mass_failure"
     if soft.leases.silent(info.policy.lease_ttl_s, now):
         return "suspect_executor"
-    if soft.traffic.has_failing_store(besides=soft.cut_offs):
+    if soft.traffic.has_failing_store(besides=soft.cut_off):
         return "store_failing"  # a move would drop keys from memory that cannot be loaded again
-    return STARTS_FAILING if soft.failures.unexplained() else ""
+    if Signal.TASK in soft.verdicts.outages:
+        return "tasks_failing"
+    return STARTS_FAILING if Signal.START in soft.verdicts.outages else ""
 
 
 def why_not_tuning(soft: SoftState, snapshot: PlannerInput, now: float) -> str:

@@ -196,6 +196,10 @@ class _InputBuilder:
         holds = {key: ShardHold.COOLDOWN for key, until in cooling if until > self._now}
         for executor in measured_by:
             holds.update(dict.fromkeys(self._unmeasured[executor], ShardHold.UNMEASURED))
+        for executor in soft.tasks.executors:
+            # Only the verdict moves a failing shard. Any other move would discard its evidence.
+            failing = soft.tasks.failing(namespace, executor)
+            holds.update(dict.fromkeys(failing, ShardHold.IN_FLIGHT))
         holds.update(dict.fromkeys(soft.work.busy_keys(self._now), ShardHold.BUSY))
         holds.update(dict.fromkeys(namespace.pinned, ShardHold.PINNED))
         holds.update(dict.fromkeys(namespace.in_flight, ShardHold.IN_FLIGHT))

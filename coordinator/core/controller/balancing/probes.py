@@ -10,19 +10,15 @@ from typing import Final
 from coordinator.core.commands import Command, StartHandoffs
 from coordinator.core.controller.fleet import Fleet, build_fleet
 from coordinator.core.controller.health import backed_off
+from coordinator.core.health.exclusions import DELAYS, Fault
+from coordinator.core.health.retries import Standing
+from coordinator.core.health.verdict import Signal
 from coordinator.core.model.policy import BalancerMode
 from coordinator.core.model.shard import UNMARKED, Cause
 from coordinator.core.model.types import HandoffStart
 from coordinator.core.planner import by_pool
 from coordinator.core.state.namespace import NamespaceState
-from coordinator.core.state.poison import parked_max
 from coordinator.core.tracking.soft_state import SoftState
-
-FIRST_DELAY_S: Final = 20.0
-"""Delay before the first probe when only a few shards fail, and so may themselves be broken."""
-
-DELAY_MAX_S: Final = 600.0
-"""Delay before later probes. Also used if many shards fail, as their retries detect recovery."""
 
 CANDIDATES_MAX: Final = 1_000
 """Shards of one executor among which the lightest is chosen."""
@@ -35,24 +31,37 @@ def plan_probe(namespace: NamespaceState, soft: SoftState, now: float, at_ms: in
         return []
     if balancer.budget_caps_all and not soft.balancer.budget.available(len(namespace.shards), now):
         return []
-    failing = soft.failures.unexplained()
-    if failing:
-        move = _probe_fleet(namespace, soft, failing, now)
+    if soft.traffic.has_failing_store(besides=soft.cut_off):
+        move = _probe_store(namespace, soft, now)
+    elif soft.failures.unexplained():
+        move = _probe_fleet(namespace, soft, now)
     else:
-        soft.balancer.fleet_probe = None
+        soft.balancer.fleet_probe_at = None
         move = _probe_executor(namespace, soft, now)
     if move is None:
         return []
     return [StartHandoffs(namespace=namespace.info.name, moves=(move,), at_ms=at_ms)]
 
 
-def _probe_fleet(
-    namespace: NamespaceState, soft: SoftState, failing: int, now: float
-) -> HandoffStart | None:
-    since, delay_s = soft.balancer.fleet_probe = soft.balancer.fleet_probe or (now, FIRST_DELAY_S)
-    if now - since < (delay_s if failing <= parked_max(len(namespace.shards)) else DELAY_MAX_S):
+def _probe_store(namespace: NamespaceState, soft: SoftState, now: float) -> HandoffStart | None:
+    """Test an empty executor. It reports on its store only once a shard has opened that."""
+    has_unsaved = any(traffic.unsaved_s for _, traffic in soft.traffic.reports())
+    if has_unsaved or Signal.STORE not in soft.verdicts.outages:
         return None
-    soft.balancer.fleet_probe = (now, DELAY_MAX_S)
+    fleet = build_fleet(namespace, soft, now)
+    for name in fleet.open_executors:
+        runs_nothing = fleet.counts[name] == soft.tasks.failing_count(name)
+        if runs_nothing and soft.traffic.of(name) is None:
+            return _lightest_move(namespace, soft, fleet, name, now)
+    return None
+
+
+def _probe_fleet(namespace: NamespaceState, soft: SoftState, now: float) -> HandoffStart | None:
+    delays = DELAYS[Fault.FAILURES]
+    soft.balancer.fleet_probe_at = soft.balancer.fleet_probe_at or now + delays.first_s
+    if now < soft.balancer.fleet_probe_at:
+        return None
+    soft.balancer.fleet_probe_at = now + delays.max_s
     fleet = build_fleet(namespace, soft, now)
     targets = (
         executor.name
@@ -67,9 +76,9 @@ def _probe_fleet(
 
 def _probe_executor(namespace: NamespaceState, soft: SoftState, now: float) -> HandoffStart | None:
     for executor in sorted(backed_off(namespace, soft, now)):
-        probe_at = soft.backoff.probe_at(executor)
+        probe_at = soft.exclusions.probe_at(executor)
         if probe_at is not None and probe_at <= now:
-            soft.backoff.record_probe(executor)
+            soft.exclusions.record_probe(executor, soft.unstarted.started_epoch(executor), now)
             fleet = build_fleet(namespace, soft, now)
             return _lightest_move(namespace, soft, fleet, executor, now)
     return None
@@ -96,6 +105,8 @@ def _lightest_move(
             and fleet.allows(candidate.key, target)
         ),
         key=lambda candidate: (
+            soft.tasks.of_shard(candidate) is not None,
+            soft.failures.standing(candidate.key) is not Standing.WORKS,
             candidate.marks is not UNMARKED,
             candidate.key in soft.reports.connected.get(source, ()),
             soft.load_of(candidate, fleet.mean),

@@ -6,8 +6,8 @@ from typing import Final
 from coordinator.core.controller import messages
 from coordinator.core.controller.balancing.passes import (
     LISTENING,
+    OUTAGE_SKIPS,
     STALE_DATA,
-    STARTS_FAILING,
     why_held_up,
     why_stopped,
 )
@@ -66,7 +66,7 @@ def skipped(seen: Observation) -> Iterator[Finding]:
     """Passes that do not run, or that leave the load uneven on purpose."""
     namespace, soft = seen.namespace, seen.soft
     reason = why_idle(namespace, soft, seen.now, seen.at_ms)
-    if reason in (STARTS_FAILING, "store_failing"):  # these are conditions of their own
+    if reason in OUTAGE_SKIPS:  # these are conditions of their own
         return
     if reason:
         message = f"Balancing is skipped: {messages.SKIPS[reason]}."

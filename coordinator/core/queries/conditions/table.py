@@ -39,7 +39,10 @@ CONDITIONS: Final = (
         blame.failing_shards,
         Severity.WARNING,
         Alert("ShardsFailing", "page", for_minutes=1),
-        {"failing": "Fix the error: see `{ctl} shard list --health failing`. Tasks are retried."},
+        dict.fromkeys(
+            ("failing", "tasks_failing"),
+            "Fix the error: see `{ctl} shard list --health failing`. Tasks are retried.",
+        ),
     ),
     Condition(
         "slow_start",

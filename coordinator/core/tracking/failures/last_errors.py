@@ -1,11 +1,34 @@
 """Keeps each shard's last error for operators. No decision depends on it."""
 
+import re
 from collections import OrderedDict
 from typing import Final, NamedTuple
+
+from coordinator.core.health.retries import MEMORY_S
+from coordinator.core.state.namespace import NamespaceState
 
 ERROR_CHARS_MAX: Final = 256
 ERRORS_MAX: Final = 10_000
 """Shards whose last error is kept, in up to 5 MB."""
+
+_FENCED_OUT: Final = re.compile(r" is at epoch ([0-9]{1,16}): the write with epoch ")
+
+
+def fenced_epoch(error: str) -> int:
+    """The store's epoch in the text of a `FencedOut`; otherwise 0.
+
+    Kits up to 0.4.0 send only the text, and no `fence_epoch`.
+    """
+    match = _FENCED_OUT.search(error)
+    return int(match[1]) if match else 0
+
+
+class FenceAhead(NamedTuple):
+    """A shard whose fenced store has an epoch that this cluster had not issued."""
+
+    key: str
+    epoch: int
+    reported_at: float
 
 
 def one_line(text: str, chars_max: int) -> str:
@@ -29,6 +52,7 @@ class LastErrors:
 
     def __init__(self) -> None:
         self._errors: OrderedDict[str, ShardError] = OrderedDict()
+        self._fenced: FenceAhead | None = None
 
     def record(self, key: str, executor: str, text: str, at_ms: int) -> None:
         """Replace a shard's error, unless the new one is empty. It is kept as one short line."""
@@ -42,3 +66,17 @@ class LastErrors:
     def get(self, key: str) -> ShardError | None:
         """The shard's last error, if this leader has seen one."""
         return self._errors.get(key)
+
+    def record_fenced(self, key: str, epoch: int, now: float) -> None:
+        """Record a fence that is ahead of the epoch counter. The highest recent one is kept."""
+        known = self._fenced
+        if known is None or epoch >= known.epoch or now - known.reported_at > MEMORY_S:
+            self._fenced = FenceAhead(key, epoch, now)
+
+    def fence_ahead(self, namespace: NamespaceState, now: float) -> FenceAhead | None:
+        """The fence that was reported recently, until its shard has a higher epoch."""
+        known = self._fenced
+        if known is None or now - known.reported_at > MEMORY_S:
+            return None
+        shard = namespace.shards.get(known.key)
+        return known if shard is not None and shard.epoch < known.epoch else None

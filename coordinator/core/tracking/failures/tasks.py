@@ -1,8 +1,4 @@
-"""Tracks the shards whose task fails while their owner keeps restarting it.
-
-The executor reports each series of consecutive failures. `controller.task_failures` decides which
-shards it must give up.
-"""
+"""Turns the reports of failing tasks, which their owners keep restarting, into evidence."""
 
 from collections import Counter
 from collections.abc import Collection, Mapping
@@ -10,17 +6,15 @@ from dataclasses import dataclass
 from math import inf
 from typing import Final, NamedTuple
 
+from coordinator.core.health.retries import PROOF_S, FailedShards, Standing
+from coordinator.core.health.verdict import Evidence, Signal
 from coordinator.core.model.shard import Shard
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.heartbeat import Heartbeat, ReportedFailures
 
-FAILURES_MIN: Final = 3
 FAILING_MIN_S: Final = 30.0
-"""A task keeps failing once it has failed `FAILURES_MIN` times over this period. That outlasts the
-restart of a database, and gives the other shards time to notice an outage."""
-
-RECOVERED_S: Final = 10.0
-"""A task runs again once it has outlasted its last failed attempt by this long."""
+"""A task keeps failing once its failures span this period. That outlasts the restart of a database,
+and gives the other shards time to notice an outage."""
 
 
 @dataclass(slots=True)
@@ -31,87 +25,93 @@ class FailureSeries:
     count: int
     first_at: float
     last_at: float
+    attempt_s: float
+    """How long an attempt takes to fail."""
     is_failing: bool
     """False while the current attempt has run long enough to count as recovered."""
-    excused_count: int
-    """The failures that are no evidence against the shard, because others failed as well."""
-    excused_until: float
+    signal: Signal | None
+    """What the series is evidence of. None for a single failure, and after a recovery."""
 
-    @property
-    def keeps_failing(self) -> bool:
-        """Whether the failures have lasted, whatever their cause."""
-        return self.is_failing and _is_lasting(self.count, self.last_at - self.first_at)
-
-    @property
-    def is_at_fault(self) -> bool:
-        """Whether the failures have lasted since they were last excused."""
-        count = self.count - self.excused_count
-        return self.is_failing and _is_lasting(count, self.last_at - self.excused_until)
-
-    def excuse(self, now: float) -> None:
-        """Discard the failures so far as evidence."""
-        self.excused_count = self.count
-        self.excused_until = now
+    def keeps_failing(self, since: float = -inf) -> bool:
+        """Whether the failures after this time have lasted, without work between them."""
+        lasted_s = self.last_at - max(self.first_at, since)
+        return self.signal is Signal.TASK and lasted_s >= FAILING_MIN_S + self.attempt_s
 
 
 class GivenUp(NamedTuple):
     """The order to stop a failing shard and report it as failed."""
 
-    epoch: int
-    blames_executor: bool
-    """Whether most of the executor's shards failed."""
+    series: FailureSeries
+    blames_shard: bool = False
 
 
 class TaskFailureTracker:
     """The failing tasks of one namespace."""
 
-    def __init__(self) -> None:
+    def __init__(self, failed: FailedShards) -> None:
+        self._failed = failed
         self._series: dict[str, dict[str, FailureSeries]] = {}
         self._failing_counts: Counter[str] = Counter()
-        self.reporters: set[str] = set()
-        """The executors that report failures. The silence of the others proves nothing."""
+        self.evidence: dict[str, dict[Signal, Evidence]] = {}
+        """By executor that reports failures. The silence of the others proves nothing."""
         self.given_up: dict[str, GivenUp] = {}
-        self.is_outage = False
-        """Whether the failures were last judged to have a common cause."""
+        self.tests: set[str] = set()
+        """The shards that were given up only to see whether they work elsewhere."""
         self.failures_total = 0
-        self.next_decision_at = -inf
 
     @property
     def executors(self) -> Collection[str]:
         """The executors whose last report had failures."""
         return self._series.keys()
 
-    def record(self, namespace: NamespaceState, heartbeat: Heartbeat) -> None:
-        """Replace the executor's report. Shards that it does not own are dropped."""
-        if heartbeat.shards is None or heartbeat.failing is None:
-            return
-        name = heartbeat.executor
-        is_first_report = name not in self.reporters
-        self.reporters.add(name)
-        before = self._series.pop(name, {})
-        self._failing_counts.pop(name, None)
-        owned = namespace.owned(name)
-        for key, report in heartbeat.failing.items():
-            held = heartbeat.shards.get(key)
+    def record(self, namespace: NamespaceState, heartbeat: Heartbeat, started: int) -> None:
+        """Replace the report of an executor that has `started` so many of its shards."""
+        name, now = heartbeat.executor, heartbeat.received_at
+        before, owned = self._series.pop(name, {}), namespace.owned(name)
+        for key, report in (heartbeat.failing or {}).items():
+            held = (heartbeat.shards or {}).get(key)
             if held is None or owned.get(key) != held.epoch:
                 continue
-            series = before.get(key)
-            if series is None or series.epoch != held.epoch or report.count < series.count:
-                series = _new_series(held.epoch, heartbeat.received_at - report.for_s)
-            new_failures = _update(series, report, heartbeat.received_at)
-            # A first report has the failures that the previous leader counted and judged.
-            if is_first_report or self.is_outage:
-                series.excuse(heartbeat.received_at)
-            if not is_first_report:
-                self.failures_total += new_failures
-            self._failing_counts[name] += series.is_failing
+            series, new_failures = _updated(before.get(key), held.epoch, report, now)
             self._series.setdefault(name, {})[key] = series
+            if name in self.evidence:  # the previous leader has counted those of a first report
+                self.failures_total += new_failures
+        self._failing_counts[name] = len(self.failing(namespace, name))
+        self._weigh(name, started, now)
+
+    def _weigh(self, executor: str, started: int, now: float) -> None:
+        reported = self.of_executor(executor)
+        # Shards that fail where others work must neither accuse this executor nor hide its faults.
+        repeated = [
+            series
+            for key, series in reported.items()
+            if series.signal
+            and self._failed.standing(key) not in (Standing.SUSPECT, Standing.PARKED)
+        ]
+        down = [series for series in repeated if series.signal is Signal.TASK]
+        evidence = self.evidence.setdefault(executor, {})
+        for signal, failing, working in (
+            (Signal.TASK, down, started - self._failing_counts[executor]),
+            (Signal.INTERRUPTION, repeated, started - len(reported)),
+        ):
+            seen = Evidence(len(failing), max(0, working))
+            if seen.works:
+                seen = seen._replace(works_since=min(now, evidence.get(signal, seen).works_since))
+            if failing:
+                # The median, so that a few older failures do not make a new fault look old.
+                middle = sorted(failing, key=lambda series: series.first_at)[len(failing) // 2]
+                seen = seen._replace(
+                    failing_since=middle.first_at,
+                    failed_at=max(series.last_at for series in failing),
+                    grace_s=PROOF_S + middle.attempt_s,
+                )
+            evidence[signal] = seen
 
     def forget(self, executor: str) -> None:
         """Drop the report of an incarnation that has ended."""
         self._series.pop(executor, None)
         self._failing_counts.pop(executor, None)
-        self.reporters.discard(executor)
+        self.evidence.pop(executor, None)
 
     def of_executor(self, executor: str) -> Mapping[str, FailureSeries]:
         """The series in the executor's last report, by shard key."""
@@ -142,40 +142,28 @@ class TaskFailureTracker:
         return [
             (key, series.epoch)
             for key, series in self.of_executor(executor).items()
-            if key in self.given_up and self.given_up[key].epoch == series.epoch
+            if key in self.given_up and self.given_up[key].series.epoch == series.epoch
         ]
 
-    def forget_finished_orders(self, namespace: NamespaceState) -> None:
-        """Drop the orders for shards that have a new epoch or no longer exist."""
-        for key, order in list(self.given_up.items()):
-            shard = namespace.shards.get(key)
-            if shard is None or shard.epoch != order.epoch:
-                del self.given_up[key]
 
-
-def _new_series(epoch: int, first_at: float) -> FailureSeries:
-    return FailureSeries(
-        epoch=epoch,
-        count=0,
-        first_at=first_at,
-        last_at=first_at,
-        is_failing=True,
-        excused_count=0,
-        excused_until=first_at,
-    )
-
-
-def _update(series: FailureSeries, report: ReportedFailures, now: float) -> int:
-    """Apply a report, and return the number of new failures."""
-    new_failures = report.count - series.count
-    if new_failures:
-        series.count = report.count
-        series.last_at = now - report.running_s
+def _updated(
+    before: FailureSeries | None, epoch: int, report: ReportedFailures, now: float
+) -> tuple[FailureSeries, int]:
+    """The series after a report, and the number of new failures."""
+    first_at, last_at, new_failures = now - report.for_s, now - report.running_s, report.count
+    # The delay of heartbeats varies, so the start of one series may seem to move by a second.
+    is_continued = before and before.epoch == epoch and first_at <= before.last_at + 1.0
+    if before and is_continued and report.count >= before.count:
+        new_failures -= before.count
+        last_at = last_at if new_failures else before.last_at
     # The attempt before a first failure may have run for days, so it predicts nothing.
-    expected_s = report.ran_s if report.count > 1 else 0.0
-    series.is_failing = report.running_s < expected_s + RECOVERED_S
-    return new_failures
-
-
-def _is_lasting(count: int, period_s: float) -> bool:
-    return count >= FAILURES_MIN and period_s >= FAILING_MIN_S
+    attempt_s = report.ran_s if report.count > 1 else 0.0
+    is_failing, signal = report.running_s < PROOF_S, None
+    if report.did_work:
+        is_failing = report.running_s == 0.0
+    elif report.count > 1 and report.running_s < attempt_s + PROOF_S:
+        may_have_worked = report.did_work is None and attempt_s >= PROOF_S
+        signal = Signal.INTERRUPTION if may_have_worked else Signal.TASK
+    is_failing = is_failing or signal is Signal.TASK
+    series = FailureSeries(epoch, report.count, first_at, last_at, attempt_s, is_failing, signal)
+    return series, new_failures

@@ -1,0 +1,144 @@
+"""The table of who is excluded, why, and until when. Each relapse doubles the delay."""
+
+from dataclasses import dataclass, field
+from enum import StrEnum
+from math import inf
+from typing import Final, NamedTuple
+
+from coordinator.core.health.retries import PROOF_S
+
+
+class Fault(StrEnum):
+    """Why an executor or a shard is excluded. The API shows the first two values."""
+
+    FAILURES = "failed_starts"
+    """The executor's starts or tasks fail. It is backed off until a probe works."""
+    CRASHES = "crashes"
+    CUT_OFF = "cut_off"
+    """The worker cannot reach others or its store. It is cordoned until the reports have ended."""
+    SHARD_FAILS = "shard_fails"
+    """The shard fails everywhere. It is parked until its next retry."""
+    SHARD_CRASHES = "shard_crashes"
+
+
+class Delays(NamedTuple):
+    """How long an exclusion lasts, and for how long afterwards a new one is a relapse."""
+
+    first_s: float
+    max_s: float
+    memory_s: float
+
+
+DELAYS: Final = {
+    # Each probe interrupts a healthy shard. After crashes, uptime alone shows recovery.
+    Fault.FAILURES: Delays(20.0, 600.0, 300.0),
+    Fault.CRASHES: Delays(90.0, 240.0, 300.0),
+    # Eight rounds of reports. A new leader needs up to five to confirm them again.
+    Fault.CUT_OFF: Delays(16.0, 256.0, 600.0),
+    Fault.SHARD_FAILS: Delays(60.0, 1_920.0, 3_600.0),
+    # Each retry may crash another executor.
+    Fault.SHARD_CRASHES: Delays(600.0, 19_200.0, 3_600.0),
+}
+
+BACKOFFS: Final = (Fault.FAILURES, Fault.CRASHES)
+
+INCIDENTS_MIN: Final = 2
+"""Incidents that exclude an executor. A single one may be a faulty shard or a routine crash."""
+
+
+@dataclass(slots=True)
+class Exclusion:
+    """One row of the table. It outlasts the exclusion, so that a relapse is recognized."""
+
+    until: float
+    delay_s: float = 0.0
+    is_active: bool = False
+    tested_at: float | None = None
+    """When the executor got its probe, or the shard was unparked."""
+    epoch: float = 0
+    """Of a shard, the epoch at its park. On an executor, only higher epochs show a recovery."""
+    incidents: set[str] = field(default_factory=set)
+    """Some keys that failed on the executor, or its incarnations that crashed."""
+    proof_s: float = PROOF_S
+    """How long the executor's probe must work."""
+    works_since: float = inf
+    is_for_store: bool = False
+    """Whether the worker was last cut off for its store, and not for a broken pair."""
+    held_until: float = -inf
+    """The shard is not unparked before this, because another command for it may be in the log."""
+
+
+class Exclusions:
+    """The exclusions of one namespace. A new leader starts again from the first delays."""
+
+    def __init__(self) -> None:
+        self.rows: dict[Fault, dict[str, Exclusion]] = {fault: {} for fault in Fault}
+        self.next_unpark_at = -inf
+
+    def active(self, fault: Fault) -> dict[str, Exclusion]:
+        """Those that are excluded for this fault, by name."""
+        return {name: row for name, row in self.rows[fault].items() if row.is_active}
+
+    def has(self, fault: Fault, name: str) -> bool:
+        """Whether the executor or shard is excluded for this fault."""
+        return name in self.rows[fault] and self.rows[fault][name].is_active
+
+    def exclude(self, fault: Fault, name: str, now: float, scale: float = 1.0) -> Exclusion:
+        """Begin the next delay, which lasts `scale` times its nominal length."""
+        row, delays = self.rows[fault].setdefault(name, Exclusion(now)), DELAYS[fault]
+        row.delay_s = min(2.0 * row.delay_s or delays.first_s, delays.max_s)
+        row.until = now + scale * row.delay_s
+        row.is_active, row.tested_at, row.works_since = True, None, inf
+        return row
+
+    def record_incident(
+        self, fault: Fault, executor: str, incident: str, epoch: float, now: float
+    ) -> Exclusion:
+        """Count a failed shard or a crashed incarnation against an executor."""
+        row = self.rows[fault].setdefault(executor, Exclusion(now))
+        # A failure during the delay belongs to the same batch as those that caused the delay.
+        is_new = incident not in row.incidents if fault is Fault.CRASHES else now >= row.until
+        row.incidents = {incident, *sorted(row.incidents)[:INCIDENTS_MIN]}
+        row.epoch = max(row.epoch, epoch)
+        if is_new and len(row.incidents) >= INCIDENTS_MIN:
+            self.exclude(fault, executor, now)
+        return row
+
+    def release(self, fault: Fault, name: str, now: float) -> None:
+        """End an exclusion."""
+        row = self.rows[fault][name]
+        row.is_active, row.until = False, min(row.until, now)
+
+    def probe_at(self, executor: str) -> float | None:
+        """When a backed-off executor is due for its probe; None while the probe runs."""
+        rows = self._backoffs(executor)
+        return max((row.until for row in rows if row.tested_at is None), default=None)
+
+    def record_probe(self, executor: str, newest_epoch: int, now: float) -> None:
+        """Record that a probe is being moved to an executor, whose shards have up to this epoch."""
+        for row in self._backoffs(executor):
+            row.tested_at, row.epoch = now, newest_epoch
+
+    def _backoffs(self, executor: str) -> list[Exclusion]:
+        return [self.rows[fault][executor] for fault in BACKOFFS if self.has(fault, executor)]
+
+    def park_of(self, key: str) -> Exclusion | None:
+        """The row of the shard's last automatic park."""
+        rows = (self.rows[fault].get(key) for fault in (Fault.SHARD_FAILS, Fault.SHARD_CRASHES))
+        return max(filter(None, rows), key=lambda row: row.epoch, default=None)
+
+    def retry_at(self, key: str) -> float | None:
+        """When a parked shard is retried, if that is scheduled."""
+        row = self.park_of(key)
+        return None if row is None else max(row.until, row.held_until)
+
+    def postpone(self, key: str, now: float) -> None:
+        """Propose no retry while another command for this shard may be in the log."""
+        if (row := self.park_of(key)) is not None:
+            row.held_until = now + DELAYS[Fault.SHARD_FAILS].first_s
+
+    def forget_old(self, now: float) -> None:
+        """Drop the rows of those that have been healthy, or gone, for long enough."""
+        for fault, rows in self.rows.items():
+            oldest = now - DELAYS[fault].memory_s
+            self.rows[fault] = {name: row for name, row in rows.items() if row.until >= oldest}

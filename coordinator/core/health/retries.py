@@ -1,0 +1,131 @@
+"""Follows each shard that failed to start or was given up, until it works again.
+
+It is tried on the other executors at once. If it works on one, the earlier ones were at fault. If
+it fails on all of them while other shards work, the shard itself is blamed.
+"""
+
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass, field
+from enum import Enum, auto
+from math import inf
+from typing import Final
+
+from coordinator.core.model.shard import Shard
+
+TRIED_MAX: Final = 8
+"""A shard that has failed on this many executors counts as having failed on all."""
+
+RETRY_FIRST_S: Final = 5.0
+RETRY_MAX_S: Final = 25.0
+"""The delays after that. The longest lets work resume within 30 s of a repair."""
+
+PROOF_S: Final = 10.0
+"""A run works once it has outlasted the last failed attempt by this long."""
+
+MEMORY_S: Final = 120.0
+"""How long a failure is remembered. Older ones do not predict the next start."""
+
+
+class Standing(Enum):
+    """What is known about a shard that has failed."""
+
+    UNEXPLAINED = auto()
+    SUSPECT = auto()
+    """It last failed where other shards work."""
+    PARKED = auto()
+    """It has not worked since it was parked, so one more failure parks it again."""
+    WORKS = auto()
+    """It works again. Only its bans remain."""
+
+
+@dataclass(slots=True)
+class FailedShard:
+    """Where one shard has failed, and when it is retried. Epochs order the attempts."""
+
+    since: float
+    last_at: float
+    standing: Standing = Standing.UNEXPLAINED
+    executors: dict[str, int] = field(default_factory=dict)
+    """Where it has failed since it was last tried everywhere, and under which epochs."""
+    last_epoch: int = 0
+    first_epoch: int = 0
+    """The epoch of its first failed start; 0 if it last failed in its task."""
+    success_epoch: float = inf
+    """The epoch of a successful start after `first_epoch`."""
+    delay_s: float = 0.0
+    retry_at: float = -inf
+    proof_s: float = PROOF_S
+    works_since: float = inf
+    """Since when it has run without a failure."""
+
+    @property
+    def failed_everywhere(self) -> bool:
+        """Whether no other executor is left to try."""
+        return self.delay_s > 0.0
+
+
+class FailedShards(dict[str, FailedShard]):
+    """The recent failures of one namespace, by shard key."""
+
+    started_epoch = 0
+    """The newest epoch that is known to have started."""
+
+    def record_failure(self, shard: Shard, open_names: Collection[str], now: float) -> FailedShard:
+        """Count the failure that left `shard` unassigned, and schedule its retry."""
+        known = self.get(shard.key)
+        if known is None or known.standing is Standing.WORKS:
+            known = self[shard.key] = FailedShard(now, now)
+        known.last_epoch, known.last_at, known.works_since = shard.epoch, now, inf
+        known.executors[shard.previous or ""] = shard.epoch
+        choices = [shard.pin] if shard.pin in open_names else open_names
+        is_exhausted = all(name in known.executors for name in choices)
+        if known.failed_everywhere or is_exhausted or len(known.executors) >= TRIED_MAX:
+            known.delay_s = min(2.0 * known.delay_s or RETRY_FIRST_S, RETRY_MAX_S)
+            known.retry_at = now + known.delay_s
+        if is_exhausted:
+            known.executors.clear()
+        return known
+
+    def record_started(self, epoch: int) -> None:
+        """Record that some shard has started under this epoch."""
+        if epoch <= self.started_epoch:
+            return
+        for known in self.values():
+            if self.started_epoch < known.first_epoch < epoch:  # the outage may be over
+                known.retry_at = min(known.retry_at, known.last_at + RETRY_FIRST_S)
+        self.started_epoch = epoch
+
+    def unexplained(self) -> int:
+        """Count the shards since whose first failed start no shard has started."""
+        return sum(known.first_epoch > self.started_epoch for known in self.values())
+
+    def standing(self, key: str) -> Standing:
+        """What is known about any shard."""
+        return self[key].standing if key in self else Standing.WORKS
+
+    def is_blamed(self, shard: Shard) -> bool:
+        """Whether the shard fails everywhere while others work. Parks and retries keep this."""
+        standing = self.standing(shard.key)
+        if shard.is_auto_parked or standing is Standing.PARKED:
+            return True
+        return standing is Standing.SUSPECT and self[shard.key].failed_everywhere
+
+    def ready(self, vacant: Iterable[Shard], now: float) -> list[Shard]:
+        """The given shards whose retry delay, if any, is over."""
+        return [s for s in vacant if s.key not in self or self[s.key].retry_at <= now]
+
+    def bans(self, key: str, open_names: Collection[str]) -> frozenset[str]:
+        """The executors that a shard must avoid, unless that leaves it nowhere to go."""
+        known = self.get(key)
+        if known is None or all(name in known.executors for name in open_names):
+            return frozenset()
+        return frozenset(known.executors)
+
+    def all_bans(self, open_names: Collection[str]) -> dict[str, frozenset[str]]:
+        """The non-empty `bans` of all shards."""
+        bans = {key: self.bans(key, open_names) for key in self}
+        return {key: banned for key, banned in bans.items() if banned}
+
+    def next_retry(self, after: float) -> float | None:
+        """When the next retry delay ends."""
+        return min((r.retry_at for r in self.values() if r.retry_at > after), default=None)

@@ -1,0 +1,110 @@
+"""Compares executors with their peers, to tell a broken executor from an outage.
+
+Failures that are neither point to the shards themselves; see `retries`.
+"""
+
+from collections.abc import Container, Mapping
+from dataclasses import dataclass, field
+from enum import Enum, auto
+from math import inf
+from typing import NamedTuple
+
+
+class Signal(Enum):
+    """What fails. Each is judged separately: tasks may keep running while no start works."""
+
+    START = auto()
+    TASK = auto()
+    INTERRUPTION = auto()
+    """Also covers tasks that fail after long runs. They may have worked, so it is no outage."""
+    STORE = auto()
+
+
+class Evidence(NamedTuple):
+    """How many things fail and work on one executor, and in which periods that was seen."""
+
+    failing: int = 0
+    working: int = 0
+    failing_since: float = inf
+    failed_at: float = -inf
+    works_since: float = inf
+    worked_at: float = -inf
+    grace_s: float = 0.0
+    """How much later than this executor a peer might notice the same fault."""
+    has_worked: bool = True
+
+    @property
+    def fails(self) -> bool:
+        """Whether over two thirds fail. The gap to `works` keeps chance from splitting a fleet."""
+        return self.failing > 2 * self.working
+
+    @property
+    def works(self) -> bool:
+        """Whether at least half work."""
+        return self.working >= max(1, self.failing)
+
+
+class Verdict(NamedTuple):
+    """What one signal says about a namespace."""
+
+    suspects: set[str]
+    """The executors that fail, while a peer does not."""
+    blamed: set[str]
+    """The suspects that kept failing while a peer was seen to work."""
+    is_outage: bool
+    """Whether failures prevail even without the suspects. No shard can be blamed then."""
+
+
+@dataclass(slots=True)
+class Verdicts:
+    """The latest verdicts on one namespace."""
+
+    last_outage_at: float
+    """Earlier failures of a task are no evidence against its shard."""
+    outages: set[Signal] = field(default_factory=set)
+    suspects: set[str] = field(default_factory=set)
+    """The executors that get no shards while most of their starts or tasks fail."""
+    without_store: set[str] = field(default_factory=set)
+    """The workers whose store fails now, while another's works."""
+    next_at: float = -inf
+
+
+def judge(
+    evidence: Mapping[str, Evidence],
+    pools: Mapping[str, str],
+    excluded: Container[str] = (),
+    failing_anywhere: int = 0,
+) -> Verdict:
+    """Judge one signal.
+
+    `pools` has the pool of each executor that could take shards; only those are compared. One that
+    is already `excluded` is blamed for any failure. `failing_anywhere` counts further failing
+    shards, which are no evidence against a particular executor.
+    """
+    failing = set()
+    peers: dict[str, list[Evidence]] = {}
+    for name in evidence.keys() & pools.keys():
+        if evidence[name].fails or (evidence[name].failing and name in excluded):
+            failing.add(name)
+        else:
+            peers.setdefault(pools[name], []).append(evidence[name])
+    suspects = {name for name in failing if pools[name] in peers}
+    blamed = set()
+    for name in suspects:
+        working_peers = (peer for peer in peers[pools[name]] if peer.works)
+        if any(name in excluded or _fails_alone(evidence[name], peer) for peer in working_peers):
+            blamed.add(name)
+    others = [seen for name, seen in evidence.items() if name not in suspects]
+    working_count = sum(seen.working for seen in others)
+    failing_count = sum(seen.failing for seen in others) + failing_anywhere
+    only_failures = bool(suspects) and working_count == 0
+    return Verdict(suspects, blamed, is_outage=only_failures or failing_count > working_count)
+
+
+def _fails_alone(suspect: Evidence, peer: Evidence) -> bool:
+    """Whether the two differed for longer than the start or the end of an outage explains."""
+    if not suspect.has_worked and peer.works_since <= suspect.failing_since < peer.worked_at:
+        return True  # a new executor with wrong settings
+    if suspect.failed_at < max(suspect.failing_since + suspect.grace_s, peer.works_since):
+        return False
+    return peer.worked_at - max(suspect.failing_since, peer.works_since) >= suspect.grace_s
