@@ -40,8 +40,7 @@ demo: $(BIN)/shard-coordinator ## run three nodes and eight executors through ba
 	@$(BIN)/shard-coordinator demo $(ARGS)
 
 cluster: $(BIN)/shard-coordinator ## run three nodes on 127.0.0.1:7070, :7170 and :7270 until Ctrl-C
-	@for n in 1 2 3; do $(BIN)/shard-coordinator --config configs/node-$$n.toml & pids="$$pids $$!"; done; \
-	trap "kill $$pids" INT TERM HUP; wait; wait
+	@PATH="$(CURDIR)/$(BIN):$$PATH" exec sh configs/cluster.sh
 
 test: setup ## run the quick tests (ARGS="tests/core -k name" selects tests, ARGS="-n 0" uses one process)
 	@$(PYTEST) -m "not slow and not long" --numprocesses auto --dist loadfile $(ARGS)

@@ -85,6 +85,11 @@ class Session:
         """Whether the output format is meant for people."""
         return self.settings.output in {"table", "wide"}
 
+    @property
+    def terminal_width(self) -> int:
+        """0 for a pipe, whose output is never abridged, because a script may read any of it."""
+        return shutil.get_terminal_size().columns if sys.stdout.isatty() else 0
+
     def print_list(
         self, body: bytes, layout: TableLayout, *, before: str = "", has_header: bool = True
     ) -> None:
@@ -94,9 +99,9 @@ class Session:
             print_raw(body)
             return
         has_header = has_header and settings.has_header
-        # A script that reads a pipe gets every column.
-        width = shutil.get_terminal_size().columns if sys.stdout.isatty() else 0
-        text = output.format_list(body, layout, settings.output, has_header=has_header, width=width)
+        text = output.format_list(
+            body, layout, settings.output, has_header=has_header, width=self.terminal_width
+        )
         print_data(before + text if text else "")
 
     def print_item(self, body: bytes, name: str, *, without: Sequence[str] = ()) -> None:

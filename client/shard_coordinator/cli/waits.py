@@ -8,7 +8,7 @@ import asyncio
 import contextlib
 import shlex
 import sys
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from typing import Any, Final, TypeVar
 
 import click
@@ -193,6 +193,26 @@ async def wait_moved(
     return await _wait_for_shard(
         session, key, f"move of {key} to {to}", poll, timeout_s=timeout_s, period=period
     )
+
+
+async def wait_assigned(session: Session, keys: Sequence[str], timeout_s: float) -> int:
+    """Wait until each shard has had an owner. Raises `Conflict` if one is parked."""
+    waiting = list(keys)
+
+    async def poll(show: ProgressCallback) -> bool:
+        while waiting:
+            view = await session.operator.shard(session.namespace, waiting[-1])
+            if view.parked is not None:
+                raise errors.Conflict(f"{view.key} is parked", reason="conflict")
+            if view.executor is None:
+                show("waiting for an owner", 0, 0)
+                return False
+            waiting.pop()
+        show("done", 0, 0)
+        return True
+
+    hint = _progress_hint(session, "shard", "list")
+    return await _poll_until_done("assignment", poll, timeout_s, hint)
 
 
 async def wait_parked(

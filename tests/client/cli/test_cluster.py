@@ -18,6 +18,10 @@ async def test_the_cluster_is_shown_and_checked(shardctl, monkeypatch):
     status = await shardctl("cluster status")
     assert ["leader", "n1"] in status.rows
     assert ["NODE", "ROLE", "API", "REACHABLE", "HEARD"] in status.rows
+    assert "log_bytes" in status.out
+    monkeypatch.setattr("shard_coordinator.cli.session.Session.terminal_width", 100)
+    assert len((await shardctl("cluster status")).out.splitlines()) <= 12
+    assert "log_bytes" in (await shardctl("cluster status -o wide")).out
     check = await shardctl("cluster check")
     assert check.status == 0
     assert check.out.startswith("OK:")

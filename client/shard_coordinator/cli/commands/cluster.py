@@ -1,6 +1,7 @@
 """`shardctl cluster`: inspect and manage the coordinator nodes."""
 
 import click
+import msgspec
 
 from shard_coordinator import calls, errors, members, views
 from shard_coordinator.cli import output
@@ -10,6 +11,19 @@ from shard_coordinator.cli.survey import Survey, describe_hold, lost_namespace_w
 
 # Exit codes of the Nagios plugin convention.
 _OK, _WARNING, _CRITICAL = 0, 1, 2
+
+_MAIN_FIELDS = ("cluster_id", "node", "leader", "term", "has_quorum", "storage", "format")
+# `cluster status` shows these only if they are set.
+_FAULT_FIELDS = (
+    "storage_fault",
+    "is_outvoted",
+    "config_faults",
+    "warnings",
+    "notices",
+    "config_notes",
+    "missing_namespaces",
+    "alarms",
+)
 
 # Nodes before 0.6.0 send no severity. These kinds of hold are their warnings.
 _APPLICATION_FAULTS = frozenset(
@@ -34,12 +48,17 @@ def cluster() -> None:
 
 @command(cluster, "status")
 async def status(session: Session) -> None:
-    """Show the leader, the term and every node."""
+    """Show the leader, the term and every node. With -o wide, also the log and the snapshot."""
     body = await session.fetch(calls.cluster())
     if not session.is_table:
         session.print_item(body, "cluster_id")
         return
-    session.print_item(body, "cluster_id", without=("nodes",))
+    fields = msgspec.json.decode(body)
+    hidden = ["nodes"]
+    if session.settings.output != "wide" and session.terminal_width:
+        shown = {*_MAIN_FIELDS, *filter(fields.get, _FAULT_FIELDS)}
+        hidden = [field for field in fields if field not in shown]
+    session.print_item(body, "cluster_id", without=hidden)
     session.print_list(body, output.NODES, before="\n")
 
 

@@ -13,7 +13,13 @@ from shard_coordinator.cli import failed_stops, output
 from shard_coordinator.cli.prompts import confirm, yes_option
 from shard_coordinator.cli.session import Session, command, print_data, print_status
 from shard_coordinator.cli.times import DURATION, TIMESTAMP
-from shard_coordinator.cli.waits import wait_deleted, wait_moved, wait_options, wait_parked
+from shard_coordinator.cli.waits import (
+    wait_assigned,
+    wait_deleted,
+    wait_moved,
+    wait_options,
+    wait_parked,
+)
 from shard_coordinator.hashing import shard_for
 from shard_coordinator.operator import PAGE_LIMIT
 from shard_coordinator.views import ShardView
@@ -308,14 +314,20 @@ _register_action(
 
 @command(shard, "declare", is_change=True)
 @click.argument("keys", nargs=-1, required=True)
-async def declare(session: Session, keys: tuple[str, ...]) -> None:
+@wait_options
+async def declare(
+    session: Session, keys: tuple[str, ...], *, wait: bool, timeout_s: float
+) -> int | None:
     """Create shards in an open namespace before their first use.
 
-    With `-`, read one key per line from standard input.
+    With `-`, read one key per line from standard input. --wait waits until each has an owner.
     """
     keys = _with_stdin(keys)
     call = calls.declare_shards(session.namespace, keys)
     await session.change(call, "created", f"shards declared: {len({*keys})}")
+    if wait and not session.is_dry_run:
+        return await wait_assigned(session, keys, timeout_s)
+    return None
 
 
 def _with_stdin(keys: tuple[str, ...]) -> tuple[str, ...]:
