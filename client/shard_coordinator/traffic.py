@@ -6,8 +6,9 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import replace
 
+from shard_coordinator._support.user_code.redaction import redacted
+
 UNREACHABLE_MAX: Final = 64
-_ERROR_CHARS_MAX: Final = 256
 
 
 class Traffic(Struct, frozen=True, omit_defaults=True):
@@ -47,8 +48,8 @@ def without_store(traffic: Traffic) -> Traffic:
 
 
 def bounded(traffic: Traffic) -> Traffic:
-    """Shorten the error, and keep only as many unreachable executors as a heartbeat may have."""
-    traffic = replace(traffic, store_error=traffic.store_error[:_ERROR_CHARS_MAX])
+    """Redact the error, and keep only as many unreachable executors as a heartbeat may have."""
+    traffic = replace(traffic, store_error=redacted(traffic.store_error))
     ages = traffic.unreachable
     if len(ages) <= UNREACHABLE_MAX:
         return traffic

@@ -56,3 +56,16 @@ async def test_failures_crashes_and_marks_are_shown_for_the_namespace_in_use(
         assert ERROR in await read_text(tab, "#detail")
         assert await find_overflowing_elements(tab) == []
         assert tab.errors == []
+
+
+async def test_without_loads_the_map_and_the_chart_draw_shard_counts(open_tab):
+    async with ready_node_and_client() as (_, api):
+        await create_namespace_with_pinned_loads(api, {"e1": {"a": 0, "b": 0}, "e2": {"c": 0}})
+        tab = await open_tab(api.base_url)
+        await wait_for_script(tab, "document.getElementById('now-hottest')?.textContent === '2'")
+        assert (await read_text(tab, "#map-names")).split() == ["e1", "2", "e2", "1"]
+        for only_with_loads in ("#heaviest-card", "#now-best_possible", "th[data-loads] >> nth=0"):
+            assert await tab.page.is_hidden(only_with_loads)
+        await tab.page.press("#map", "ArrowUp")
+        assert (await read_text(tab, "#map-readout")).startswith("e1 — 2 shards · a")
+        assert tab.errors == []

@@ -9,7 +9,8 @@ from coordinator.core.model.shard import Shard, StrikeKind
 from coordinator.core.tracking.failures.last_errors import ERRORS_MAX, ShardError
 from coordinator.core.tracking.soft_state import SoftState
 
-GROUPS_NAMED_MAX: Final = 3
+GROUPS_NAMED_MAX: Final = 2
+"""Errors quoted in one message, which is a single line."""
 
 _ERROR_IN_NOTE: Final = "; last error: "
 _KEY_CHARS_MIN: Final = 4  # a shorter key is more likely a part of a word, or a status code
@@ -17,6 +18,7 @@ _KEY_CHARS_MIN: Final = 4  # a shorter key is more likely a part of a word, or a
 _IDENTIFIER: Final = re.compile(
     r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}|0x[0-9a-f]+|\d\d:\d\d:[\d.]+|\d{5,}"
 )
+_URL_PATH: Final = re.compile(r"(?P<host>://[^\s/]+)/[^\s'\"]*")
 
 
 class ErrorGroup(NamedTuple):
@@ -44,6 +46,7 @@ def error_pattern(key: str, error: str) -> str:
     """The error without the parts that differ between shards that fail for the same reason."""
     if len(key) >= _KEY_CHARS_MIN:
         error = error.replace(key, "<key>")
+    error = _URL_PATH.sub(r"\g<host>/<path>", error)
     return _IDENTIFIER.sub("<id>", error)
 
 

@@ -194,3 +194,35 @@ async def test_failing_shards_with_long_keys_fit_into_100_columns():
     assert max(map(cell_len, lines)) == 100
     assert lines[0].split() == ["KEY", "STATE", "EXECUTOR", "HEALTH", "LAST-ERROR"]
     assert lines[1].startswith(str(UUID(int=0)))
+
+
+async def test_the_age_of_a_shards_oldest_job_is_shown(shardctl, cluster, operator, namespace):
+    executor = Executor(cluster.endpoints, namespace=namespace, name="e1")
+    may_end = asyncio.Event()
+
+    @executor.task
+    async def run(shard):
+        with shard.in_use():
+            await may_end.wait()
+        await asyncio.Event().wait()
+
+    async def has_age():
+        return "OLDEST-JOB" in (await shardctl("shard list")).out
+
+    async def has_no_age():
+        return not await has_age()
+
+    async with executor:
+        assert (await shardctl("shard declare a --wait")).status == 0
+        await until(has_age)
+        age_s = (await operator.shard(namespace, "a")).oldest_job_s
+        may_end.set()
+        await until(has_no_age)
+    assert age_s >= 1
+
+
+async def test_waiting_for_a_declared_shard_ends_if_it_gets_no_owner(shardctl):
+    timed_out = await shardctl("shard declare a --wait --timeout 0.1s")
+    assert timed_out.status == cli_errors.WAIT_TIMED_OUT
+    assert (await shardctl("shard drain a --reason test")).status == 0
+    assert (await shardctl("shard declare a --wait --timeout 30s")).status == cli_errors.CONFLICT

@@ -16,6 +16,7 @@ import threading
 
 import pytest
 
+from shard_coordinator._support.user_code.redaction import TEXT_CHARS_MAX
 from shard_coordinator.executor.shards import local_shard
 from shard_coordinator.executor.shards.events import (
     Adopt,
@@ -28,7 +29,7 @@ from shard_coordinator.executor.shards.events import (
     Suspended,
     TimePassed,
 )
-from shard_coordinator.executor.shards.local_shard import ERROR_TEXT_MAX, START_TRIES_MAX
+from shard_coordinator.executor.shards.local_shard import START_TRIES_MAX
 from tests.client.assignments import to_release, to_run
 from tests.client.executor.reconciler_driver import (
     Driver,
@@ -294,7 +295,7 @@ def test_a_long_error_is_truncated():
         driver.now += 10.0  # past the delay before the next attempt
         driver.feed(TimePassed())
     assert driver.feed(CallbackEnded("a", error="x" * 10_000)) == [
-        ack_failed("a", epoch=5, error="x" * ERROR_TEXT_MAX)
+        ack_failed("a", epoch=5, error="x" * TEXT_CHARS_MAX)
     ]
 
 

@@ -196,3 +196,9 @@ def test_there_is_no_bound_without_open_executors() -> None:
     newest = cordoned.soft_state.samples.recent.newest
     assert newest is not None
     assert newest.best_possible is None
+
+
+def test_without_loads_the_shard_counts_are_sampled():
+    world = World(executors=2, shards=5, load_of=lambda _: 0.0).run_until_settled()
+    point = world.run_for(2 * SAMPLE_S).soft_state.samples.counts.newest
+    assert (point.hottest, point.mean, point.coldest) == (3, 2.5, 2)

@@ -13,6 +13,8 @@ from tests.core.controller_world import World
         ("401 for /acme/feed", "401 for /bolt/feed", True),
         ("<Connection at 0x7f01ab>", "<Connection at 0x7f99cd>", True),
         ("request 8812345 at 10:01:02.5", "request 99123 at 10:07:09.25", True),
+        ("401 for https://api.test/17?k=a", "401 for https://api.test/23?k=b", True),
+        ("401 for https://api.test/feed", "401 for https://other.test/feed", False),
         ("401 for /acme/feed", "503 for /bolt/feed", False),
         ("(1045, 'error')", "(2003, 'error')", False),
     ],
@@ -27,7 +29,7 @@ def test_the_commonest_errors_come_first():
     for key, error in errors.items():
         soft.errors.record(key, "e1", error, at_ms=0)
     assert describe_errors(soft, [Shard(key) for key in errors]) == (
-        "2 shards, such as c: common. a: rare. b: no error is known. 1 shard(s) have other errors."
+        "2 shards, such as c: common. a: rare. 2 shard(s) have other errors."
     )
 
 

@@ -5,6 +5,7 @@ read what the coordinator has. Removing too much costs little: the executor's lo
 """
 
 import re
+from functools import lru_cache
 from typing import Final
 
 TEXT_CHARS_MAX: Final = 256
@@ -60,14 +61,17 @@ _RANDOM_CHANGES_RATIO: Final = 0.2
 
 def redacted(text: str) -> str:
     """Mask credentials and shorten the text. Pass it whole: a cut URL is not recognised."""
-    text = text[:_READ_CHARS_MAX]
+    return _masked(text[:_READ_CHARS_MAX])[:TEXT_CHARS_MAX]
+
+
+@lru_cache(maxsize=64)  # heartbeats repeat their texts, and an outage gives many equal errors
+def _masked(text: str) -> str:
+    lowered = text.lower()
     for hints, pattern in _RULES:
-        lowered = text.lower()
         if any(hint in lowered for hint in hints):
             text = pattern.sub(rf"\1{_MASK}", text)
     text = _LONG_PATH_SEGMENT.sub(_mask_unless_words, text)
-    text = _LONG_NAME.sub(_mask_if_random, text)
-    return text[:TEXT_CHARS_MAX]
+    return _LONG_NAME.sub(_mask_if_random, text)
 
 
 def _mask_unless_words(match: re.Match[str]) -> str:

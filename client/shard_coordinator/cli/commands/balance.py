@@ -270,6 +270,11 @@ async def capacity(session: Session, executors: str | None) -> None:
             "no number of executors stays within balancer.high_mark: check its unit, split the"
             " heaviest shards, or use larger executors"
         )
+    elif any(row.executors == estimate.needed and row.is_enough is False for row in estimate.table):
+        print_status(
+            "`needed` counts one executor for a shard, or for one executor's pinned shards, above"
+            " balancer.high_mark; that executor stays above the mark"
+        )
 
 
 @command(balance, "history")

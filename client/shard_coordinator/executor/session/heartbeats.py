@@ -4,6 +4,7 @@ import asyncio
 import logging
 import random
 from collections.abc import Callable, Mapping
+from heapq import nlargest
 from typing import Final
 
 from msgspec import UNSET, UnsetType
@@ -11,6 +12,7 @@ from msgspec.structs import replace
 
 from shard_coordinator import calls, errors
 from shard_coordinator._support.connection.retry import full_jitter_s, spread_s
+from shard_coordinator._support.user_code.redaction import redacted
 from shard_coordinator.activity import Activity
 from shard_coordinator.connection import Connection, decoded_answer
 from shard_coordinator.executor.session.name_lock import NameLock
@@ -18,7 +20,6 @@ from shard_coordinator.executor.session.process_monitor import ProcessMonitor
 from shard_coordinator.executor.session.profile import ExecutorProfile
 from shard_coordinator.executor.session.report_schedule import Report, ReportSchedule
 from shard_coordinator.executor.session.sampling import LoadSampler
-from shard_coordinator.executor.shards.local_shard import ERROR_TEXT_MAX
 from shard_coordinator.executor.shards.runner import ShardRunner
 from shard_coordinator.executor.shards.stop_queue import RELEASE_TIMEOUT_S
 from shard_coordinator.protocol import Cursor, Heartbeat, HeartbeatAnswer, KeyListReport
@@ -37,6 +38,8 @@ _LEASE_TTL_MAX_S: Final = 86_400.0
 _TIMEOUT_RATIO: Final = 0.25
 _TIMEOUT_MIN_S: Final = 0.25
 _TIMEOUT_MAX_S: Final = 2.5
+_JOB_AGES_MAX: Final = 100  # nodes accept no more
+_JOB_AGE_MIN_S: Final = 1.0  # keeps short requests out of heartbeats
 _CLUSTER_FULL: Final = "cluster_full"
 # The longest backoff after that refusal. It allows several attempts within the join timeout.
 _FULL_RETRY_MAX_S: Final = 15.0
@@ -221,8 +224,8 @@ class HeartbeatSender:
         """Stop sending the fields that an older leader may have rejected. Return False if none."""
         has_work = rejected.busy or rejected.waiting or rejected.interrupted
         has_did_work = any(f.did_work is not None for f in (rejected.failing or {}).values())
-        if has_did_work or rejected.key_list is not UNSET:  # a node of 0.5.0 leads now
-            self._sends_notice = False
+        if any((has_did_work, rejected.key_list is not UNSET, rejected.notice, rejected.job_ages)):
+            self._sends_notice = False  # a node of 0.5.0 leads now
         elif rejected.failing is not UNSET or rejected.warning:  # a node of 0.4.0 leads now
             self.reports_failures = False
         elif has_work or rejected.other_work is not UNSET or rejected.traffic is not UNSET:
@@ -293,7 +296,9 @@ class HeartbeatSender:
             memory=self._runner.memory() if self._sends_starting else {},
             process=self._monitor.read(now),
             traffic=self._read_traffic(),
-            warning=self._warnings()[:ERROR_TEXT_MAX] if self.reports_failures else "",
+            warning=redacted(self._warnings()) if self.reports_failures else "",
+            notice=redacted(self._runner.notice()) if self._sends_notice else "",
+            job_ages=self._job_ages(now) if self._sends_notice else {},
         )
         failing = self._runner.failures.report(now, with_work=self._sends_notice)
         # An empty report tells the leader that tasks work here. Plain callbacks cannot tell that.
@@ -301,6 +306,11 @@ class HeartbeatSender:
             held = heartbeat.shards or {}  # without the shards of a closed incarnation
             heartbeat = replace(heartbeat, failing={k: v for k, v in failing.items() if k in held})
         return self._with_work(heartbeat, now) if self._sends_waiting else heartbeat
+
+    def _job_ages(self, now: float) -> dict[str, float]:
+        ages = self._runner.oldest_jobs(now)
+        oldest = nlargest(_JOB_AGES_MAX, ages, key=ages.__getitem__)
+        return {key: round(ages[key], 1) for key in oldest if ages[key] >= _JOB_AGE_MIN_S}
 
     def _warnings(self) -> str:
         return "; ".join(filter(None, [self.warning(), self._runner.stores.warning()]))

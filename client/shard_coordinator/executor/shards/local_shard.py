@@ -18,7 +18,6 @@ PREPARED_LINGER_S: Final = 30.0
 # one lease if that is longer. The assignment is then reported as failed.
 HUNG_STOP_S: Final = 5.0
 HUNG_STOP: Final = "the shard's previous on_stop has not returned"
-ERROR_TEXT_MAX: Final = 256  # characters per acknowledgement; keeps batches small
 # Number of shards whose released epoch is remembered, in case a node assigns that epoch again.
 RELEASED_MAX: Final = 65_536
 
