@@ -60,7 +60,7 @@ class ShardCoordinatorError(Exception):
 
 
 class Refused(ShardCoordinatorError):
-    """The coordinator rejected the request."""
+    """The coordinator rejected the request, or a store refused to delete a key."""
 
 
 class Invalid(Refused):

@@ -60,6 +60,7 @@ def build_app(name):
         async with app.state.store.use(request.state.shard, other) as counter:
             return increment(counter.value)
 
+    @app.delete("/k/{key}")
     @app.post("/k/{key}/delete")
     async def delete(request: Request):
         await request.state.stored.delete()

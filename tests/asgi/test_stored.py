@@ -8,7 +8,7 @@ import sqlite3
 import pytest
 from fastapi import HTTPException
 
-from shard_coordinator import Stored, Switchboard, shard_for
+from shard_coordinator import SqlStore, Stored, Switchboard, shard_for
 from shard_coordinator.asgi import Reject, ShardMiddleware, forwarding
 from shard_coordinator.asgi.messages import STORED_KEY
 from shard_coordinator.testing import LocalCluster
@@ -76,6 +76,27 @@ async def test_a_job_keeps_the_key_of_its_request_in_memory(
     app.state.job_may_end.set()
     await until(lambda: counts == {"x": 1, "y": 1})
     await until(lambda: not app.state.stored_keys())
+
+
+async def test_only_a_delete_request_reaches_the_handler_of_an_unreadable_row(
+    workers: WebWorkers, tmp_path
+):
+    def execute(statement):
+        with contextlib.closing(sqlite3.connect(tmp_path / "db")) as database, database:
+            database.execute(statement)
+
+    app, options = build_app("a"), workers.join_options("a")
+    store = SqlStore(tmp_path / "db", default={"count": 0}, timeout_s=120)
+    app.add_middleware(ShardMiddleware, key="/k/{key}", state=store, **options)
+    execute(store.schema)
+    await workers.serve("a", app)
+    for key in "xy":
+        execute(f"INSERT INTO shard_state VALUES ('{options['namespace']}', '{key}', 1, 0, '')")  # noqa: S608
+        assert await status_of(workers, f"/k/{key}/reset", via="a") == 503
+    async with workers.http.delete(workers.url("/k/x", via="a")) as response:
+        assert response.status == 200
+    execute("""UPDATE shard_state SET value = '{"count": 7}'""")
+    assert [(await workers.post_json(f"/k/{key}", via="a"))["count"] for key in "xy"] == [1, 8]
 
 
 async def test_a_replaced_value_is_the_shard_state_of_all_open_requests(

@@ -19,13 +19,13 @@ from shard_coordinator.asgi.messages import (
 )
 from shard_coordinator.asgi.rejection import as_rejection, respond_rejected
 from shard_coordinator.asgi.responses import respond, respond_with
-from shard_coordinator.errors import OutcomeUnknown, ShardCoordinatorError, Unavailable
+from shard_coordinator.errors import OutcomeUnknown, Refused, ShardCoordinatorError, Unavailable
 from shard_coordinator.hashing import shard_for
 from shard_coordinator.shard import Shard
 from shard_coordinator.stored import Stored, StoredValue
 from shard_coordinator.stored.health import HealthTracker, StoreHealth
 from shard_coordinator.stored.stores import open_shard, watched_cache
-from shard_coordinator.stored.values import last_failure
+from shard_coordinator.stored.values import last_failure, require_readable
 
 _log: Final = logging.getLogger("client.asgi")
 
@@ -87,6 +87,8 @@ class StoredKeys:
         shard = state["shard"]
         try:
             async with self._stored.borrow(shard, self._key_of(scope, shard)) as stored:
+                if scope.get("method") != "DELETE":  # its handler may not need the value
+                    require_readable(stored)
                 response = _Response(stored, send, self._report, app, scope)
                 with stored.for_request(state):
                     await app(scope, receive, response.send)
@@ -176,6 +178,8 @@ class _Response:
 
     def _failure(self) -> Exception | None:
         failure = last_failure(self._stored)
+        if isinstance(failure, Refused):  # a 503 would ask the client to try again
+            return None
         return failure if isinstance(failure, ShardCoordinatorError) else None
 
     async def _replace(self, failure: Exception) -> None:

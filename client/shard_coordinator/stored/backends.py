@@ -3,12 +3,12 @@
 import asyncio
 import contextvars
 import dataclasses
+import enum
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any, Final, Protocol, TypeVar
 
 from shard_coordinator._support.user_code.callbacks import error_text
 from shard_coordinator.errors import FencedOut
-from shard_coordinator.stored.codecs import Codec
 from shard_coordinator.stored.entries import Entry, Loaded
 
 T = TypeVar("T")
@@ -35,8 +35,8 @@ class Limits:
 class UnsavableError(ValueError):
     """No retry can save this value."""
 
-    def __init__(self, key: str, cause: Exception) -> None:
-        super().__init__(f"the value of key {key!r} cannot be serialised: {error_text(cause)}")
+    def __init__(self, key: str, cause: Exception, verb: str = "serialised") -> None:
+        super().__init__(f"the value of key {key!r} cannot be {verb}: {error_text(cause)}")
         self.__cause__ = cause
 
 
@@ -56,7 +56,14 @@ class Abilities:
     is_fenced: bool  # the store rejects a former owner, which makes writes after the lease safe
     deletes: bool
     has_default: bool  # a load of a missing key succeeds, and changes nothing
-    has_versions: bool  # it rejects a write if someone else has changed the key
+
+
+class Comparison(enum.Enum):
+    """How the store's state of a key relates to what an entry last loaded or wrote."""
+
+    SAME = enum.auto()
+    BEHIND = enum.auto()  # the store has lost the entry's latest writes
+    EDITED = enum.auto()  # someone else has changed or deleted the key
 
 
 class Backend(Protocol):
@@ -68,8 +75,8 @@ class Backend(Protocol):
         ...
 
     @property
-    def codec(self) -> Codec:
-        """Makes the snapshots."""
+    def is_last_writer(self) -> Callable[[str, str, str], Awaitable[bool]] | None:
+        """A function of a namespace, a shard and a key. None if the store records no writers."""
         ...
 
     @property
@@ -81,15 +88,15 @@ class Backend(Protocol):
         """Read the key."""
         ...
 
-    def is_unchanged(self, entry: Entry, loaded: Loaded) -> bool:
-        """Whether a new load shows that nobody else has changed the key."""
+    def compare(self, entry: Entry, loaded: Loaded) -> Comparison:
+        """Return what a new load shows about the key."""
         ...
 
     async def write(self, snapshots: Sequence[tuple[Entry, bytes]]) -> Mapping[Entry, Exception]:
         """Write the snapshots, and return the error of each that is not confirmed.
 
-        `FencedOut` and `UnsavableError` are final. After any other error, returned or raised, the
-        snapshot may have been written, and the write is repeated.
+        `FencedOut` and `UnsavableError` are final, as is `Refused` for a deletion. After any other
+        error, returned or raised, the snapshot may have been written, and the write is repeated.
         """
         ...
 

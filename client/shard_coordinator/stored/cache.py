@@ -1,13 +1,17 @@
-"""Admits the uses of keys, and carries out their calls."""
+"""Connects the parts of a `Stored` on one event loop, and gives each use its key's `Entry`.
+
+A use begins at once if its key is live. Otherwise it waits, for at most `timeout_s`, for room in
+memory, for a deletion, and for a load or a comparison. If the entry ends meanwhile, the use starts
+over with a new one.
+"""
 
 import asyncio
-import contextlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Final
 
-from shard_coordinator.errors import FencedOut, Misdirected, OutcomeUnknown, Unavailable
+from shard_coordinator.errors import FencedOut, Misdirected, Unavailable
 from shard_coordinator.shard import Shard
-from shard_coordinator.stored.backends import Backend, Limits, start_task
+from shard_coordinator.stored.backends import Backend, Limits, UnsavableError, start_task
 from shard_coordinator.stored.entries import Entry, OpenShard, Phase
 from shard_coordinator.stored.health import InferredHealth, ProbedHealth
 from shard_coordinator.stored.late_saves import LateSaves
@@ -36,6 +40,7 @@ class Cache:
         self.memory: Final = Memory(backend, limits, self.health)
         self.saver: Final = self.memory.saver
         self.loader: Final = Loader(backend, limits, self.memory, self.health)
+        self._runs_by_name: Final[dict[tuple[str, str], OpenShard]] = {}
         self._watchers = 0
         self._on_close: Final = on_close
         self._ticker: Final = start_task(self._tick)
@@ -81,8 +86,7 @@ class Cache:
     async def begin(self, shard: Shard, key: str, use: KeyUse[Entry]) -> None:
         """Attach the use to the key's entry, once that is loaded and may be used."""
         entry = self.admitting(shard).entries.get(key)
-        is_ready = entry is not None and entry.phase is Phase.LIVE and entry.uses.pause is None
-        if entry is None or not is_ready:
+        if entry is None or entry.phase is not Phase.LIVE or entry.uses.pause is not None:
             entry = await self._wait_for_entry(shard, key)
         if self.saver.is_overdue(entry):
             raise Unavailable(f"key {key!r} has changes that are not saved") from entry.error
@@ -92,36 +96,64 @@ class Cache:
     def _attach(self, use: KeyUse[Entry], entry: Entry) -> None:
         use.entry = entry
         entry.uses.add(use)
-        entry.uses.set_short(use, is_short=True)
-        self.saver.watch(entry)
+        entry.uses.delay_snapshots(use)
+        self.saver.record_use(entry)
 
     def end(self, use: KeyUse[Entry]) -> None:
         """Record the end of a use."""
-        use.task = use.mirror = None
-        use.entry.uses.remove(use)
-        self.memory.touch(use.entry)
+        use.task = use.request_state = None
+        entry = use.entry
+        entry.uses.remove(use)
+        self.memory.touch(entry)
+        if entry.uses or entry.phase is not Phase.LIVE:
+            return
+        if not entry.is_readable:
+            self.memory.drop_if_saved(entry)  # the next use reads the row, which may be repaired
+        elif isinstance(entry.error, UnsavableError):
+            self.saver.check(entry)  # so that the next use does not build on a value that is lost
+
+    async def move_to_new_entry(self, uses: list[KeyUse[Entry]]) -> None:
+        """Load the key of these uses again, because their entry has ended or is being deleted."""
+        old = uses[0].entry
+        entry = await self._wait_for_entry(old.run.shard, old.key)
+        for use in uses:
+            old.uses.remove(use)
+            use.entry = entry
+            if use.task is not None:
+                self._attach(use, entry)
+            self.fill_request_state(use)
+
+    def fill_request_state(self, use: KeyUse[Entry]) -> None:
+        """Give the use's request, if it has one, the entry's handle and value."""
+        if use.request_state is None:
+            return
+        use.request_state["shard"] = self.memory.handle_of(use.entry)
+        if use.entry.is_readable:
+            use.request_state["shard_state"] = use.entry.value
+        else:
+            use.request_state.pop("shard_state", None)
 
     def admitting(self, shard: Shard) -> OpenShard:
         """Return the record of a shard that admits new uses."""
-        owner = self.shards.get(shard)
-        if owner is None or owner.is_closing:
+        run = self.shards.get(shard)
+        if run is None or run.is_closing:
             raise Misdirected(f"shard {shard.key!r} is stopping, or was not opened")
-        if shard.epoch < owner.fenced_below:
+        if shard.epoch < run.fenced_below:
             text = f"shard {shard.key!r} has a newer owner"
-            raise FencedOut(text, epoch=shard.epoch, highest=owner.fenced_below)
-        return owner
+            raise FencedOut(text, epoch=shard.epoch, highest=run.fenced_below)
+        return run
 
     async def _wait_for_entry(self, shard: Shard, key: str) -> Entry:
         deadline = self.loop.time() + self.limits.timeout_s
         while True:
-            owner = self.admitting(shard)
-            if key not in owner.entries and self.memory.is_full:
+            run = self.admitting(shard)
+            if key not in run.entries and self.memory.is_full:
                 if self.saver.queue.is_failing or self.loop.time() >= deadline:
                     count = len(self.saver.unsaved)
                     raise Unavailable(f"{count} keys have changes that are not saved")
                 await asyncio.sleep(TICK_S)
                 continue
-            entry = owner.entries.get(key) or self._load(owner, key)
+            entry = run.entries.get(key) or self._load(run, key)
             waiting: KeyUse[Entry] = KeyUse()
             entry.uses.add(waiting)  # so that the entry stays during the wait
             try:
@@ -131,12 +163,12 @@ class Cache:
             if entry.phase is Phase.LIVE:
                 return entry
 
-    def _load(self, owner: OpenShard, key: str) -> Entry:
+    def _load(self, run: OpenShard, key: str) -> Entry:
         if self.health.refuses_loads:
             raise Unavailable(f"the store is failing: {self.health.health().error}")
         # A job may still have the dropped value, and must share it with the new uses.
-        dropped = owner.dropped.get(key)
-        entry = dropped or Entry(owner, key)
+        dropped = run.dropped.get(key)
+        entry = dropped or Entry(run, key)
         self.memory.add(entry)
         self.loader.start(entry, was_dropped=dropped is not None)
         return entry
@@ -164,106 +196,37 @@ class Cache:
         if (error := outcome.result()) is not None and entry.phase is not Phase.DELETING:
             raise error
 
-    # Calls of a use
+    # Outside edits
 
-    async def save(self, use: KeyUse[Entry]) -> None:
-        """Wait until the store has the current value of the use's key."""
-        entry = self._loaded_entry(use)
-        if entry.phase is Phase.DELETING:
-            raise Misdirected(f"key {entry.key!r} is being deleted")
-        with self._awaiting([use]):
-            await self._wait_for_write(entry, "saved")
-        if entry.phase is Phase.ENDED:  # since the write; later changes would be lost
-            use.interrupt()
-
-    async def delete(self, use: KeyUse[Entry]) -> None:
-        """Wait until the store has removed the use's key."""
-        if not self.backend.abilities.deletes:
-            raise TypeError("pass a `delete` function to Stored to delete keys")
-        if use.entry.is_deleted:
-            return
-        entry, uses = self._loaded_entry(use), self._uses_of_task(use)
-        with self._awaiting(uses):
-            self.loader.cancel(entry, Misdirected(f"key {entry.key!r} is being deleted"))
-            if self._loaded_entry(use).phase is Phase.LIVE:
-                self.saver.delete(entry)
-            await self._wait_for_write(entry, "deleted")
-        for other in uses:
-            if other.mirror is not None:
-                other.mirror.pop("shard_state", None)
-        if self.backend.abilities.has_default:
-            with contextlib.suppress(Exception):  # the key is deleted, even if it cannot be loaded
-                await self._move_uses(entry, uses)
-
-    async def reload(self, use: KeyUse[Entry]) -> None:
-        """Give the use the store's value, if someone else has changed that."""
-        entry, uses = use.entry, self._uses_of_task(use)
+    async def compare_with_store(self, entry: Entry) -> None:
+        """End the entry if someone else has changed its key before this call."""
         deadline = self.loop.time() + self.limits.timeout_s
-        with self._awaiting(uses):
-            if entry.phase is Phase.CHECKING:  # that read may be older than the edit
-                await self._wait_for_read(entry, deadline)
-            if entry.phase is Phase.DROPPED:
-                self.memory.add(entry)
-            if entry.phase is Phase.LIVE:
-                self.loader.start(entry)
-            if entry.phase is Phase.CHECKING:
-                await self._wait_for_read(entry, deadline)
-            if entry.phase in {Phase.DELETING, Phase.ENDED}:
-                await self._move_uses(entry, uses)
+        if entry.phase in _READING:  # that read may be older than the edit, so it does not count
+            await self._wait_for_read(entry, deadline)
+        self.memory.revive_if_dropped(entry)
+        if entry.phase is Phase.LIVE:
+            self.loader.start(entry)
+        elif entry.phase is not Phase.CHECKING:  # otherwise, another caller has just begun a read
+            return
+        await self._wait_for_read(entry, deadline)
 
-    def _loaded_entry(self, use: KeyUse[Entry]) -> Entry:
-        entry = use.entry
-        if entry.phase is Phase.ENDED and entry.error is not None:
-            raise entry.error
-        if entry.phase is Phase.DROPPED:
-            self.memory.add(entry)
-        return entry
-
-    def _uses_of_task(self, use: KeyUse[Entry]) -> list[KeyUse[Entry]]:
-        """Return the use, and the uses of its key that enclose it."""
-        task = asyncio.current_task()
-        return [use, *(one for one in use.entry.uses if one.task is task and one is not use)]
-
-    @contextlib.contextmanager
-    def _awaiting(self, uses: list[KeyUse[Entry]]) -> Iterator[None]:
-        """During the block, no snapshot waits for the uses, and they are not cancelled."""
-        were_short = [use for use in uses if use.is_short]
-        for use in uses:
-            use.calls_awaited += 1
-            use.entry.uses.set_short(use, is_short=False)
-        try:
-            yield
-        finally:
-            for use in uses:
-                use.calls_awaited -= 1
-            for use in were_short:
-                if use.task is not None:
-                    use.entry.uses.set_short(use, is_short=True)
-
-    async def _wait_for_write(self, entry: Entry, verb: str) -> None:
-        waiter = self.saver.request(entry)
-        try:
-            async with asyncio.timeout(self.limits.timeout_s):
-                error = await waiter
-        except TimeoutError:
-            raise OutcomeUnknown(
-                f"key {entry.key!r} was not {verb} within {self.limits.timeout_s:g} s; the change"
-                " stays in memory, and its save is retried"
-            ) from entry.error
-        if error is not None:
-            raise error
-
-    async def _move_uses(self, old: Entry, uses: list[KeyUse[Entry]]) -> None:
-        entry = await self._wait_for_entry(old.owner.shard, old.key)
-        for use in uses:
-            old.uses.remove(use)
-            use.entry = entry
-            if use.task is not None:
-                self._attach(use, entry)
-            if use.mirror is not None:
-                use.mirror.update(shard=self.memory.handle_of(entry), shard_state=entry.value)
+    async def refresh(self, run: OpenShard, key: str) -> None:
+        """Discard an outdated copy of a key that other shards can write too."""
+        entry = run.entries.get(key)
+        if entry is None:
+            return
+        # While this shard is changing the key, its copy is the newest, or else its write will fail.
+        if entry.was_written and entry.uses.is_running:
+            return
+        if entry.phase is Phase.LOADING or not self.saver.differs(entry):
+            await self.compare_with_store(entry)
 
     # Shards
+
+    def holds(self, namespace: str, shard: str, key: str) -> bool:
+        """Whether that shard is open here, and has the key in memory."""
+        run = self._runs_by_name.get((namespace, shard))
+        return run is not None and key in run.entries
 
     def open_shard(
         self, shard: Shard, *, ends_when_idle: bool, shard_of: Callable[[str], str] | None
@@ -271,14 +234,16 @@ class Cache:
         """Let the shard's keys be used."""
         if shard in self.shards:
             raise RuntimeError(f"shard {shard.key!r} is already open; open it once, when it starts")
-        owner = OpenShard(shard, ends_when_idle, shard_of, LateSaves(shard.activity))
-        self.shards[shard] = owner
-        self.memory.end_if_empty(owner, self.limits.idle_s)
+        run = OpenShard(shard, ends_when_idle, shard_of, LateSaves(shard.activity))
+        self.shards[shard] = self._runs_by_name[shard.namespace, shard.key] = run
+        self.memory.end_if_empty(run, self.limits.idle_s)
 
     async def close_shard(self, shard: Shard) -> None:
         """Save and drop the shard's keys. Raises `OutcomeUnknown` if some were not saved."""
         try:
             await Stop(self.shards[shard], self.memory, self.loader, self.limits).run()
         finally:
-            del self.shards[shard]
+            name = (shard.namespace, shard.key)
+            if self.shards.pop(shard) is self._runs_by_name.get(name):
+                del self._runs_by_name[name]
             self._close_if_unused()

@@ -1,166 +1,198 @@
-"""The ways to turn a value into a snapshot and back."""
+"""The ways to turn a value into a snapshot and back. `typed_json.py` has the one for `type=`."""
 
+import abc
 import base64
-import functools
-import inspect
+import contextlib
+import enum
 import logging
 import pickle
-import sys
+import uuid
 from collections.abc import Callable
-from dataclasses import dataclass
 from typing import Any, Final
 
-import msgspec
-
 from shard_coordinator.stored import json_values
-from shard_coordinator.stored.differences import differences
+from shard_coordinator.stored.differences import MASK, differences, is_comparable, require_true_row
+from shard_coordinator.stored.field_warnings import FieldWarnings
+from shard_coordinator.stored.fingerprints import fingerprint
 
 _log: Final = logging.getLogger("client.stored")
 
-_WARNINGS_MAX: Final = 20
 _BYTES_TAG: Final = "$base64"
+# orjson converts these without telling us, so only a load finds them. That costs five times as
+# much as a snapshot. A large value is therefore checked at its first write, and then rarely.
+_CONVERTED_BY_ORJSON: Final = (tuple, uuid.UUID, enum.Enum)
+_LARGE_BYTES: Final = 8 << 10
+_LARGE_WRITES_PER_CHECK: Final = 64
 
 Converter = Callable[[Any], Any]
 
 
-@dataclass(frozen=True, slots=True)
-class Codec:
-    """An unchanged value gives the same snapshot."""
+class Codec(abc.ABC):
+    """Converts the values of a store, or of one of its keys."""
 
-    encode: Callable[[Any], bytes]
-    decode: Callable[[bytes], Any]
-    check: Callable[[Any, bytes], object] | None = None
-    """Gets a value and its snapshot before that is written. Raises if it could not be loaded."""
+    @abc.abstractmethod
+    def encode(self, value: Any) -> bytes:
+        """Return a snapshot of the value."""
+
+    @abc.abstractmethod
+    def decode(self, snapshot: bytes) -> Any:
+        """Return a new value."""
+
+    def for_key(self, value: Any, text: bytes | None) -> tuple["Codec", bytes]:  # noqa: ARG002 - for subclasses
+        """Return the codec and the first snapshot of a key. `text` is its row, if it has one."""
+        return self, self.encode(value)
+
+    def is_same_value(self, snapshot: bytes, previous: bytes) -> bool:  # noqa: ARG002 - for subclasses
+        """Whether two different snapshots hold the same value, as they do if they are encrypted."""
+        return False
+
+    def check(self, value: Any, snapshot: bytes) -> None:  # noqa: B027 - a pickle needs none
+        """Before a save: warn of parts that will not come back, and raise if the row is wrong."""
+
+    def check_unchanged(self, value: Any, snapshot: bytes) -> None:  # noqa: B027 - likewise
+        """After a use that left the snapshot as it was: warn of changes that this leaves out."""
 
 
-def pickles(encode: Converter | None = None, decode: Converter | None = None) -> Codec:
+class UserCodec(Codec):
+    """Runs user code, which may leave parts out, or give other bytes each time."""
+
+    def __init__(self, remedy: str) -> None:
+        hint = f"it will be missing or different after a load; {remedy}"
+        self._warnings: Final = FieldWarnings("value_not_fully_saved", hint)
+        self._has_tested_output = False
+
+    def check(self, value: Any, snapshot: bytes) -> None:
+        """See `Codec`. It also raises if the snapshot cannot be loaded."""
+        loaded = self.decode(snapshot)
+        has_differences = self._warn_of_differences(value, loaded)
+        if has_differences or MASK in snapshot:  # the value's own `==` may ignore its secrets
+            require_true_row(value, loaded, [])
+
+    def check_unchanged(self, value: Any, snapshot: bytes) -> None:
+        """See `Codec`."""
+        with contextlib.suppress(Exception):  # user code; `check` raises it before any write
+            if is_comparable(value):
+                self._warn_of_differences(value, self.decode(snapshot))
+
+    def _warn_of_differences(self, value: Any, loaded: Any) -> bool:
+        found = list(differences(value, loaded, []))
+        for path, part in found:
+            self._warnings.warn(path, f"a {type(part).__name__}")
+        return bool(found)
+
+    def is_same_value(self, snapshot: bytes, previous: bytes) -> bool:
+        """Compare what the snapshots load as. In doubt, the value has changed."""
+        try:
+            if not self._load_identically(snapshot, previous):
+                self._warn_if_always_changed(previous)
+                return False
+            # `pickle` may leave out what `encode` saves, so a repeatable output has the last word.
+            return self._encode_again(previous) != previous
+        except Exception:  # noqa: BLE001 - user code; `check` reports what matters
+            return False
+
+    def _load_identically(self, snapshot: bytes, previous: bytes) -> bool:
+        try:
+            return fingerprint(self.decode(snapshot)) == fingerprint(self.decode(previous))
+        except (TypeError, pickle.PicklingError):
+            return False
+
+    def _encode_again(self, snapshot: bytes) -> bytes:
+        return self.for_key(self.decode(snapshot), snapshot)[1]
+
+    def _warn_if_always_changed(self, snapshot: bytes) -> None:
+        if self._has_tested_output:
+            return
+        self._has_tested_output = True
+        value = self.decode(snapshot)
+        first, second = self.encode(value), self.encode(value)
+        if first != second and not self._load_identically(first, second):
+            hint = (
+                "its encoding differs each time and `pickle` cannot compare it, so idle keys are"
+                " written too; register the type with copyreg.pickle"
+            )
+            _log.warning("value_always_changed type=%s hint=%r", type(value).__name__, hint)
+
+
+class Pickles(Codec):
     """Snapshots that never leave the process."""
-    dump, load = encode or _same, decode or _same
-    return Codec(
-        lambda value: pickle.dumps(dump(value), pickle.HIGHEST_PROTOCOL),
-        lambda snapshot: load(pickle.loads(snapshot)),  # noqa: S301 - our own
-    )
+
+    def encode(self, value: Any) -> bytes:
+        """See `Codec`."""
+        return pickle.dumps(value, pickle.HIGHEST_PROTOCOL)
+
+    def decode(self, snapshot: bytes) -> Any:
+        """See `Codec`."""
+        return pickle.loads(snapshot)  # noqa: S301 - our own
 
 
-def for_table(
-    default: object, kind: Any, encode: Converter | None, decode: Converter | None
-) -> tuple[Codec, Callable[[], Any]]:
-    """Return the codec for the options of a `SqlStore`, and the function that makes a default."""
-    if kind is not None and (encode or decode):
-        raise TypeError("SqlStore takes either `type`, or `encode` and `decode`")
-    if kind is not None:
-        return _typed_with_default(kind, default)
-    if encode is not None and decode is None:
-        raise TypeError("`encode` needs a `decode` that reverses it")
-    codec = _converted_json(encode, decode) if decode else _plain_json()
-    if callable(default):
-        return codec, default
-    if encode is None:
-        json_values.encode(default, _refuse_default)
-    return codec, functools.partial(codec.decode, codec.encode(default))
-
-
-def _refuse_default(path: json_values.Path, what: str) -> None:
-    field = json_values.path_text(path)
-    raise TypeError(f"`default` is not JSON serializable: {field} is {what}; pass `type` too")
-
-
-def _typed_with_default(kind: Any, default: Any) -> tuple[Codec, Callable[[], Any]]:
-    codec = _typed_json(kind)
-    if default is dict:  # none was given
-        default = kind
-    is_made = callable(default)
-    try:
-        snapshot = codec.encode(default() if is_made else default)
-        codec.decode(snapshot)
-    except (TypeError, ValueError) as error:
-        raise TypeError(f"pass a `default` that is a valid {kind!r}: {error}") from error
-    return codec, lambda: codec.decode(codec.encode(default()) if is_made else snapshot)
-
-
-def _warner(event: str, hint: str) -> json_values.OnConversion:
-    """Return a function that logs one warning for each field."""
-    warned: set[tuple[object, ...]] = set()
-
-    def warn(path: json_values.Path, what: str) -> None:
-        field = (what, *(step if isinstance(step, str) else None for step in path))
-        if field not in warned and len(warned) < _WARNINGS_MAX:
-            warned.add(field)
-            text = json_values.path_text(path)
-            _log.warning("%s field=%s found=%r hint=%r", event, text, what, hint)
-
-    return warn
-
-
-def _plain_json() -> Codec:
+class PlainJson(Codec):
     """JSON of any value that has a JSON form. It warns of parts that come back as another type."""
-    hint = "it will be loaded as plain JSON; pass `type=` to SqlStore to keep its type"
-    warn = _warner("value_saved_in_json_form", hint)
-    return Codec(lambda value: json_values.encode(value, warn), json_values.decode)
+
+    def __init__(self, warnings: FieldWarnings | None = None) -> None:
+        hint = "it will be loaded as plain JSON; pass `type=` to SqlStore to keep its type"
+        self._warnings: Final = warnings or FieldWarnings("value_saved_in_json_form", hint)
+        self._has_converted = False
+        self._writes = 0
+
+    def encode(self, value: Any) -> bytes:
+        """See `Codec`."""
+        return json_values.encode(value, self._on_conversion)
+
+    def _on_conversion(self, path: json_values.Path, what: str) -> None:
+        self._has_converted = True
+        self._warnings.warn(path, what)
+
+    def decode(self, snapshot: bytes) -> Any:
+        """See `Codec`."""
+        return json_values.decode(snapshot)
+
+    def for_key(self, value: Any, text: bytes | None) -> tuple[Codec, bytes]:  # noqa: ARG002 - JSON keeps all of it
+        """Give each key its own count of writes."""
+        codec = PlainJson(self._warnings)
+        return codec, codec.encode(value)
+
+    def check(self, value: Any, snapshot: bytes) -> None:
+        """See `Codec`."""
+        if self._has_converted:
+            require_true_row(value, self.decode(snapshot), [])
+        if len(snapshot) < _LARGE_BYTES or self._writes % _LARGE_WRITES_PER_CHECK == 0:
+            for path, part in differences(value, self.decode(snapshot), []):
+                if isinstance(part, _CONVERTED_BY_ORJSON):
+                    self._warnings.warn(path, f"a {type(part).__name__}")
+        self._writes += 1
 
 
-def _typed_json(kind: Any) -> Codec:
-    """JSON that is loaded as an instance of `kind`. It warns of parts that do not come back."""
-    try:
-        msgspec.inspect.type_info(kind)
-    except (TypeError, NameError) as error:
-        raise TypeError(f"`type` cannot be loaded from JSON: {error}") from error
-    hint = "it will be missing or different after a load; declare its exact type, without `exclude`"
-    warn, decode = _warner("value_not_fully_saved", hint), _decoder(kind)
+class JsonOrBytes(PlainJson):
+    """For what a user's `encode` returns. Bytes are stored in Base64."""
 
-    def check(value: Any, text: bytes) -> None:
-        for path, part in differences(value, decode(text), []):
-            if hasattr(part, "get_secret_value"):
-                field = json_values.path_text(path)
-                raise TypeError(f"{field}: Pydantic hides a secret's text; add a field_serializer")
-            warn(path, f"a {type(part).__name__}")
+    def encode(self, value: Any) -> bytes:
+        """See `Codec`."""
+        if isinstance(value, bytes | bytearray | memoryview):
+            value = {_BYTES_TAG: base64.b64encode(value).decode()}
+        return super().encode(value)
 
-    return Codec(lambda value: json_values.encode(json_values.to_builtins(value)), decode, check)
-
-
-def _decoder(kind: Any) -> Callable[[bytes], Any]:
-    pydantic: Any = sys.modules.get("pydantic")
-    if pydantic is not None and pydantic.dataclasses.is_pydantic_dataclass(kind):
-        validate: Callable[..., Any] = pydantic.TypeAdapter(kind).validate_json
-        return functools.partial(validate, by_name=True) if _accepts_names(validate) else validate
-    return lambda text: msgspec.convert(
-        json_values.decode(text), kind, str_keys=True, dec_hook=_load_other
-    )
-
-
-def _converted_json(encode: Converter | None, decode: Converter | None) -> Codec:
-    """JSON of what the user's `encode` returns. Bytes are stored in Base64."""
-    dump, load, plain = encode or _same, decode or _same, _plain_json()
-
-    def to_text(value: Any) -> bytes:
-        data = dump(value)
-        if isinstance(data, bytes | bytearray | memoryview):
-            data = {_BYTES_TAG: base64.b64encode(data).decode()}
-        return plain.encode(data)
-
-    def from_text(text: bytes) -> Any:
-        data = plain.decode(text)
+    def decode(self, snapshot: bytes) -> Any:
+        """See `Codec`."""
+        data = super().decode(snapshot)
         if isinstance(data, dict) and data.keys() == {_BYTES_TAG}:
-            data = base64.b64decode(data[_BYTES_TAG])
-        return load(data)
-
-    return Codec(to_text, from_text, lambda _value, text: from_text(text))
+            return base64.b64decode(data[_BYTES_TAG])
+        return data
 
 
-def _load_other(kind: Any, data: Any) -> Any:
-    validate = getattr(kind, "model_validate_json", None)  # Pydantic
-    if validate is None:
-        raise TypeError(f"a {kind.__name__} cannot be loaded from JSON; use `encode` and `decode`")
-    # Fields are saved by name, which a model with aliases accepts only on request.
-    if _accepts_names(validate):
-        return validate(json_values.encode(data), by_name=True)
-    return validate(json_values.encode(data))
+class Converted(UserCodec):
+    """The user's `encode` and `decode`, around a codec for the data that they exchange."""
 
+    def __init__(self, inner: Codec, encode: Converter | None, decode: Converter) -> None:
+        super().__init__("let `decode` give back all that `encode` gets")
+        self._inner: Final = inner
+        self._encode: Final = encode
+        self._decode: Final = decode
 
-@functools.cache
-def _accepts_names(validate: Callable[..., Any]) -> bool:
-    return "by_name" in inspect.signature(validate).parameters  # since Pydantic 2.11
+    def encode(self, value: Any) -> bytes:
+        """See `Codec`."""
+        return self._inner.encode(value if self._encode is None else self._encode(value))
 
-
-def _same(value: Any) -> Any:
-    return value
+    def decode(self, snapshot: bytes) -> Any:
+        """See `Codec`."""
+        return self._decode(self._inner.decode(snapshot))

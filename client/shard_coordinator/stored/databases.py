@@ -28,18 +28,28 @@ _POSTGRESQL_DEFAULTS: Final = {
 }
 _POSTGRESQL_LOCK_TIMEOUT: Final = b"55P03"
 _POSTGRESQL_PREPARED_ELSEWHERE: Final = {b"26000", b"42P05"}
+_POSTGRESQL_DENIALS: Final = {b"42501", b"23502"}  # a privilege, and NOT NULL on an added column
+_POSTGRESQL_REFUSALS: Final = (b"22", b"23", b"P0")  # the classes for data, constraints and RAISE
 _MYSQL_LOCK_ERRORS: Final = {1205, 1213}  # a timeout, and a deadlock
+_MYSQL_DENIALS: Final = {1142, 1143}  # for a table, and for a column
+# A duplicate, a value that is too long, two for foreign keys, SIGNAL, and two for CHECK.
+_MYSQL_REFUSALS: Final = {1062, 1406, 1451, 1452, 1644, 3819, 4025}
 _MYSQL_PACKET_OVERHEAD: Final = 16
 
 Columns = dict[str, type]
+"""Each is `int`, `str`, or `bytes` for a text in UTF-8 that may be large."""
 
 
 class LockedError(Exception):
     """A statement did nothing, because it could not get a lock in time."""
 
 
-class TooLargeError(Exception):
-    """A statement was not sent, because the server would refuse its size."""
+class RefusedError(Exception):
+    """A statement did nothing, because of its size, a constraint or a trigger."""
+
+
+class DeniedError(RefusedError):
+    """A statement did nothing, because of a privilege or a column that concerns every row."""
 
 
 class Rows(NamedTuple):
@@ -85,6 +95,10 @@ def connect(database: Database, timeout_s: float) -> Connection:
     return kinds[database.kind](database.options, timeout_s)  # type: ignore[abstract]
 
 
+def _flatten(rows: Sequence[Sequence[object]]) -> list[object]:
+    return [value.decode() if isinstance(value, bytes) else value for row in rows for value in row]
+
+
 class _Sqlite(Connection):
     now = "(julianday('now') - 2440587.5) * 86400"
     is_read_only = "0"
@@ -118,8 +132,10 @@ class _Sqlite(Connection):
             name = getattr(error, "sqlite_errorname", "")
             if name.startswith("SQLITE_BUSY"):
                 raise LockedError(error) from error
-            if name == "SQLITE_TOOBIG":
-                raise TooLargeError(error) from error
+            if name == "SQLITE_CONSTRAINT_NOTNULL":
+                raise DeniedError(error) from error
+            if name.startswith(("SQLITE_TOOBIG", "SQLITE_CONSTRAINT")):
+                raise RefusedError(error) from error
             raise
 
     def execute(self, sql: str, arguments: Sequence[object] = ()) -> int:
@@ -133,7 +149,7 @@ class _Sqlite(Connection):
     def rows(self, columns: Columns, rows: Sequence[Sequence[object]]) -> Rows:
         values = ", ".join([f"({', '.join('?' * len(columns))})"] * len(rows))
         sql = f"(WITH v({', '.join(columns)}) AS (VALUES {values}) SELECT * FROM v) AS w"  # noqa: S608 - constant names
-        return Rows(sql, [value for row in rows for value in row])
+        return Rows(sql, _flatten(rows))
 
     def close(self) -> None:
         self._connection.close()
@@ -154,18 +170,27 @@ class _Postgresql(Connection):
         self._psycopg: Final = importlib.import_module("psycopg")
         options = _POSTGRESQL_DEFAULTS | options | {"client_encoding": "utf8"}
         self._connection: Final = self._psycopg.connect(**options, autocommit=True)
-        self._escaping: Final = self._psycopg.pq.Escaping(self._connection.pgconn)
         # A copy, so that `abort` never meets a number that has been closed and used again.
         self._socket: Final = socket.socket(fileno=socket.dup(self._connection.fileno()))
         self._prepared: dict[str, bytes] | None = {}  # None behind a pooler
         # Set per transaction, so that they hold behind a pooler, and reach none of its other users.
-        self._settings: Final = (
+        self._settings = (
             "SET TRANSACTION ISOLATION LEVEL READ COMMITTED;"
             f" SET LOCAL lock_timeout = {LOCK_WAIT_S * 1000};"
             f" SET LOCAL statement_timeout = {min(round(timeout_s * 1000), 2**31 - 1)};"
             # The planner would keep a plan that it made while the table was small.
             " SET LOCAL enable_seqscan = off; SET LOCAL jit = off;"
         ).encode()
+        if self._has_lz4():  # the default compression takes most of the CPU of a large write
+            self._settings += b" SET LOCAL default_toast_compression = lz4;"
+
+    def _has_lz4(self) -> bool:
+        """It needs PostgreSQL 14, and a build with that library."""
+        result = self._send(
+            b"SELECT 1 FROM pg_settings"
+            b" WHERE name = 'default_toast_compression' AND 'lz4' = ANY(enumvals)"
+        )
+        return bool(result.ntuples)
 
     def _send(self, statement: bytes) -> Any:
         return self._connection.pgconn.exec_(self._settings + statement)
@@ -180,8 +205,13 @@ class _Postgresql(Connection):
             # Only the primary message, because the details quote the statement and its data.
             text = result.error_field(self._psycopg.pq.DiagnosticField.MESSAGE_PRIMARY)
             text = (text or result.error_message).decode(errors="replace").strip()
-            if self._state(result) == _POSTGRESQL_LOCK_TIMEOUT:
+            state = self._state(result) or b""
+            if state == _POSTGRESQL_LOCK_TIMEOUT:
                 raise LockedError(text)
+            if state in _POSTGRESQL_DENIALS:
+                raise DeniedError(text)
+            if state.startswith(_POSTGRESQL_REFUSALS):
+                raise RefusedError(text)
             raise self._psycopg.OperationalError(text)
         return result
 
@@ -208,8 +238,11 @@ class _Postgresql(Connection):
         return state
 
     def _literal(self, argument: object) -> bytes:
+        if isinstance(argument, list):
+            return b"ARRAY[%b]" % b", ".join(map(self._literal, argument))
         text = argument if isinstance(argument, bytes) else str(argument).encode()
-        return bytes(self._escaping.escape_literal(text))
+        # libpq's function does the same for UTF-8, but takes ten times as long.
+        return b"E'%b'" % text.replace(b"\\", b"\\\\").replace(b"'", b"''")
 
     def execute(self, sql: str, arguments: Sequence[object] = ()) -> int:
         return self._run(sql, arguments).command_tuples or 0
@@ -220,9 +253,18 @@ class _Postgresql(Connection):
         return [[result.get_value(row, one) for one in fields] for row in range(result.ntuples)]
 
     def rows(self, columns: Columns, rows: Sequence[Sequence[object]]) -> Rows:
-        types = (f"{name} {'bigint' if kind is int else 'text'}" for name, kind in columns.items())
-        records = msgspec.json.encode([dict(zip(columns, row, strict=True)) for row in rows])
-        return Rows(f"json_to_recordset(?::json) AS w({', '.join(types)})", [records])
+        """The text does not depend on the number of rows, so one prepared statement serves all."""
+        records = [dict(zip(columns, row, strict=True)) for row in rows]
+        # Inside JSON, a large text would be escaped and parsed twice. It gets an array of its own.
+        large = [name for name, kind in columns.items() if kind is bytes]
+        arrays = [[record.pop(name) for record in records] for name in large]
+        small = [name for name in columns if name not in large]
+        types = ", ".join(
+            f"{name} {'bigint' if columns[name] is int else 'text'}" for name in small
+        )
+        sources = f"json_to_recordset(?::json) AS ({types})" + ", unnest(?::text[])" * len(large)
+        sql = f"ROWS FROM ({sources}) AS w({', '.join(small + large)})"
+        return Rows(sql, [msgspec.json.encode(records), *arrays])
 
     def close(self) -> None:
         self._connection.close()
@@ -235,7 +277,8 @@ class _Postgresql(Connection):
 
 class _Mysql(Connection):
     now = "@@timestamp"
-    is_read_only = "(@@read_only OR @@innodb_read_only)"
+    # From MariaDB 12 on, `read_only` is a word such as ON or NO_LOCK, which counts as 0 in a test.
+    is_read_only = "(CAST(@@read_only AS CHAR) NOT IN ('0', 'OFF') OR @@innodb_read_only)"
 
     def __init__(self, options: dict[str, Any], timeout_s: float) -> None:
         self._pymysql: Final = importlib.import_module("pymysql")
@@ -276,12 +319,17 @@ class _Mysql(Connection):
         cursor = self._connection.cursor()
         statement = cursor.mogrify(sql.replace("?", "%s"), arguments).encode()
         if len(statement) + _MYSQL_PACKET_OVERHEAD > self._packet_max:
-            raise TooLargeError(f"the server's max_allowed_packet is {self._packet_max} bytes")
+            raise RefusedError(f"the server's max_allowed_packet is {self._packet_max} bytes")
         try:
             cursor.execute(statement)
         except self._pymysql.Error as error:
-            if error.args and error.args[0] in _MYSQL_LOCK_ERRORS:
+            code = error.args[0] if error.args else None
+            if code in _MYSQL_LOCK_ERRORS:
                 raise LockedError(error) from error
+            if code in _MYSQL_DENIALS:
+                raise DeniedError(error) from error
+            if code in _MYSQL_REFUSALS:
+                raise RefusedError(error) from error
             raise
         return cursor
 
@@ -294,7 +342,7 @@ class _Mysql(Connection):
     def rows(self, columns: Columns, rows: Sequence[Sequence[object]]) -> Rows:
         first = ", ".join(f"? AS {name}" for name in columns)
         others = f" UNION ALL SELECT {', '.join('?' * len(columns))}" * (len(rows) - 1)
-        return Rows(f"(SELECT {first}{others}) AS w", [value for row in rows for value in row])
+        return Rows(f"(SELECT {first}{others}) AS w", _flatten(rows))
 
     def close(self) -> None:
         self._connection.close()

@@ -1,37 +1,99 @@
-"""Finds the parts of a typed value that did not survive its conversion to JSON and back."""
+"""Compares a value with what a load of its snapshot gives."""
 
 import contextlib
-import dataclasses
+import enum
 import math
-from collections.abc import Iterator
-from typing import Any
+from collections.abc import Iterator, Mapping
+from typing import Any, Final
 
-import msgspec
+from shard_coordinator.stored.json_values import Path, colliding_keys, path_text
+from shard_coordinator.stored.parts import (
+    MISSING,
+    find_step,
+    is_container,
+    parts_of,
+    step_text,
+    without_root_model,
+)
+
+MASK: Final = b"**********"
+"""What Pydantic writes in place of a secret."""
+
+Ids = tuple[int, ...]
+"""The `id` of each value that encloses a part, which may refer back to one of them."""
 
 
-def differences(value: Any, loaded: Any, path: list[Any]) -> Iterator[tuple[list[Any], Any]]:
-    """Yield the path and the content of each part of `value` that `loaded` lacks or has changed."""
-    with contextlib.suppress(Exception):  # the value's own `==`
-        if value == loaded or (math.isnan(value) and math.isnan(loaded)):
-            return
-    parts, loaded_parts = _parts(value), _parts(loaded)
-    if parts is None or loaded_parts is None:
-        yield path, value
+def differences(
+    value: Any, loaded: Any, path: Path, enclosing: Ids = ()
+) -> Iterator[tuple[Path, Any]]:
+    """Yield the path and the content of each part that the load has dropped, changed or added."""
+    if id(value) in enclosing or _is_equal(value, loaded):
         return
-    for name, part in parts.items():
-        if name in loaded_parts:
-            yield from differences(part, loaded_parts[name], [*path, name])
+    parts, loaded_parts = parts_of(value), parts_of(loaded)
+    if parts is None or loaded_parts is None or isinstance(value, set | frozenset):
+        if type(value) is not type(loaded) or is_comparable(value):
+            yield path, value
+        return
+    if not _has_kept_type(value, loaded):
+        yield path, value
+    for step, part in list(parts.items()):
+        if step in loaded_parts:
+            yield from differences(part, loaded_parts[step], [*path, step], (*enclosing, id(value)))
         else:
-            yield [*path, name], part
+            yield [*path, step], part
+    if len(loaded_parts) > len(parts):
+        yield path, value
 
 
-def _parts(value: Any) -> dict[Any, Any] | None:
-    if isinstance(value, dict):
-        return value
-    if isinstance(value, list | tuple):
-        return dict(enumerate(value))
-    if isinstance(value, msgspec.Struct):
-        return msgspec.structs.asdict(value)
-    if dataclasses.is_dataclass(value):
-        return {field.name: getattr(value, field.name, None) for field in dataclasses.fields(value)}
-    return vars(value) if hasattr(value, "model_dump") else None  # Pydantic
+def is_comparable(value: Any) -> bool:
+    """Whether the value has parts or a usable `==`. A lock and a NumPy array have neither."""
+    if isinstance(value, enum.Enum) or parts_of(value) is not None:
+        return True
+    kind: Any = type(value)
+    return kind.__eq__ is not object.__eq__ and _is_equal(value, value)
+
+
+def _is_equal(value: Any, loaded: Any) -> bool:
+    with contextlib.suppress(Exception):  # the value's own `==`, or not a number
+        return bool(value == loaded) or (math.isnan(value) and math.isnan(loaded))
+    return False
+
+
+def _has_kept_type(value: Any, loaded: Any) -> bool:
+    if is_container(value):  # a `defaultdict` equals a dict
+        return isinstance(value, type(loaded))
+    return type(value) is type(loaded)
+
+
+def require_true_row(value: Any, loaded: Any, path: Path, enclosing: Ids = ()) -> None:
+    """Raise ValueError if the row would have a mask for a secret, or one key for two."""
+    value, loaded = without_root_model(value), without_root_model(loaded)
+    if _is_masked(value, loaded):
+        hint = "add a field_serializer that reveals or encrypts it"
+        raise ValueError(f"{path_text(path)}: Pydantic would save the secret as asterisks; {hint}")
+    parts, loaded_parts = parts_of(value), parts_of(loaded)
+    if parts is None or loaded_parts is None or id(value) in enclosing:
+        return
+    if isinstance(value, Mapping) and len(loaded_parts) < len(parts):
+        _require_distinct_keys(value, path)
+    for step, part in list(parts.items()):
+        if (loaded_step := find_step(step, loaded_parts)) is not MISSING:
+            require_true_row(
+                part, loaded_parts[loaded_step], [*path, step], (*enclosing, id(value))
+            )
+
+
+def _is_masked(value: Any, loaded: Any) -> bool:
+    if not hasattr(type(value), "get_secret_value"):
+        return False
+    if hasattr(type(loaded), "get_secret_value"):
+        loaded = loaded.get_secret_value()
+    return loaded != value.get_secret_value() and loaded in (MASK, MASK.decode(), str(value))
+
+
+def _require_distinct_keys(mapping: Mapping[Any, Any], path: Path) -> None:
+    texts = set()
+    for key in mapping:
+        if (text := step_text(key)) in texts:
+            raise colliding_keys([*path, key], text)
+        texts.add(text)

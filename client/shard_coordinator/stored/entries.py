@@ -2,7 +2,7 @@
 
 A *snapshot* is the key's value as bytes, taken at one moment. A key is in one `Phase`:
 
-    LOADING ──> LIVE ──> DELETING        any phase ──> ENDED
+    LOADING ──> LIVE <─> DELETING        any phase ──> ENDED
                  │ ↑
                  ↓ │
          CHECKING, DROPPED
@@ -14,7 +14,7 @@ These always hold:
 3. `pending` stays set until the store confirms it. After a write with an unknown outcome, the key
    is therefore written again, even if its value has returned to `saved`.
 4. A key is dropped only while nothing is pending.
-5. Once a deletion has begun, no snapshot of the value is queued.
+5. Once a deletion has begun, no snapshot of the value is queued, unless the store refuses it.
 6. An ended key is never written. The next use loads the key into a new `Entry`.
 """
 
@@ -27,6 +27,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
 from shard_coordinator.shard import Shard
+from shard_coordinator.stored.codecs import Codec
 from shard_coordinator.stored.late_saves import LateSaves
 from shard_coordinator.stored.uses import Uses
 
@@ -48,11 +49,19 @@ class Phase(enum.Enum):
 _WRITABLE: Final = (Phase.LIVE, Phase.DELETING)
 
 
+class Unreadable(NamedTuple):
+    """Stands in for a value whose row cannot be decoded. It can be deleted or replaced."""
+
+    message: str
+    cause: Exception
+
+
 class Loaded(NamedTuple):
     """What a backend has read for a key."""
 
     value: Any
     snapshot: bytes
+    codec: Codec  # for this key's further snapshots
     is_confirmed: bool  # the store is known to have this snapshot; false for a new default
     receipt: Any = None  # what the backend needs to know at the next write
 
@@ -62,25 +71,29 @@ class Entry:
 
     __slots__ = (
         "__weakref__",
+        "_pending_before_deletion",
+        "codec",
         "error",
         "is_confirmed",
         "is_writing",
         "key",
-        "owner",
         "pending",
         "phase",
         "receipt",
+        "run",
         "saved",
         "uses",
         "value",
+        "was_written",
     )
 
-    def __init__(self, owner: "OpenShard", key: str) -> None:
-        self.owner: Final = owner
+    def __init__(self, run: "OpenShard", key: str) -> None:
+        self.run: Final = run
         self.key: Final = key
         self.uses: Final[Uses[Entry]] = Uses()
         self.phase = Phase.LOADING
         self.value: Any = None
+        self.codec: Codec
         self.receipt: Any = None
         self.saved: bytes | None = None
         """The snapshot that was last loaded or written. None until the load has succeeded."""
@@ -92,6 +105,9 @@ class Entry:
         """Whether `pending` is being written."""
         self.error: Exception | None = None
         """Why the key has ended, or else why its last save failed."""
+        self.was_written = False
+        """Whether `saved` comes from a write, and not from the load."""
+        self._pending_before_deletion: bytes | None = None
 
     @property
     def size(self) -> int:
@@ -112,14 +128,37 @@ class Entry:
         """Whether the store may differ from the snapshot in a way that matters."""
         if self.pending is not None or snapshot != self.saved:
             return True
-        return is_awaited and not self.is_confirmed
+        if not (is_awaited and self.is_readable):
+            return False
+        # Without a lease, only the store can tell whether a new owner has changed the key.
+        return not self.is_confirmed or not self.run.shard.lease_left_s
 
     # The value
 
     def finish_load(self, loaded: Loaded) -> None:
         """Take the value from the store."""
         self._move(Phase.LOADING, Phase.LIVE)
-        self.value, self.saved, self.is_confirmed, self.receipt = loaded
+        self.value, self.saved, self.codec, self.is_confirmed, self.receipt = loaded
+
+    @property
+    def is_readable(self) -> bool:
+        """Whether `value` may be given to user code."""
+        return type(self.value) is not Unreadable
+
+    def require_readable(self) -> None:
+        """Raise ValueError unless `is_readable`."""
+        if not self.is_readable:
+            raise ValueError(self.value.message) from self.value.cause
+
+    def snapshot(self, previous: bytes | None = None) -> bytes:
+        """Encode the value. If it is as in `previous`, or else the last snapshot, return that."""
+        previous = previous or self.pending or self.saved or DELETION
+        if not self.is_readable:
+            return previous
+        snapshot = self.codec.encode(self.value)
+        if snapshot == previous or self.codec.is_same_value(snapshot, previous):
+            return previous
+        return snapshot
 
     def assign(self, value: Any) -> None:
         """Replace the value. Safe in any thread."""
@@ -132,6 +171,8 @@ class Entry:
         is_deletion = self.phase is Phase.DELETING
         if not self.takes_snapshots or is_deletion != (snapshot == DELETION):
             raise RuntimeError(f"key {self.key!r} cannot queue this write while {self.phase.name}")
+        if is_deletion:
+            self._pending_before_deletion = self.pending
         self.pending = snapshot
 
     def begin_write(self) -> bytes:
@@ -144,13 +185,17 @@ class Entry:
     def confirm_write(self) -> None:
         """Record that the store has the pending snapshot."""
         self.saved, self.pending = self.pending, None
-        self.is_writing, self.is_confirmed = False, True
+        self.is_writing, self.is_confirmed, self.was_written = False, True, True
         self.set_error(None)
 
     def fail_write(self, error: Exception) -> None:
         """Record that the pending snapshot may or may not have been written."""
         self.is_writing = self.is_confirmed = False
         self.set_error(error)
+
+    def withdraw_confirmation(self) -> None:
+        """Record that the store has lost `saved`."""
+        self.is_confirmed = False
 
     def set_error(self, error: Exception | None) -> None:
         """Record why the key is not saved."""
@@ -170,6 +215,13 @@ class Entry:
     def begin_delete(self) -> None:
         """Write only the deletion from now on."""
         self._move(Phase.LIVE, Phase.DELETING)
+
+    def cancel_delete(self) -> None:
+        """Serve again, because the store has refused the deletion."""
+        self._move(Phase.DELETING, Phase.LIVE)
+        self.pending, self._pending_before_deletion = self._pending_before_deletion, None
+        self.is_writing = False
+        self.set_error(None)
 
     def drop(self) -> None:
         """Leave the cache, with nothing left to save."""
@@ -210,3 +262,11 @@ class OpenShard:
     is_closing: bool = False
     reported_at: float = -math.inf
     end_timer: asyncio.TimerHandle | None = None
+
+    def home_of(self, key: str) -> str:
+        """Return the shard that gets the key's requests. If that is not known, it is this one."""
+        return self.shard.key if self.shard_of is None else self.shard_of(key)
+
+    def is_home_of(self, key: str) -> bool:
+        """Whether this shard gets the key's requests."""
+        return self.home_of(key) == self.shard.key

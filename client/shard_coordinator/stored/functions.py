@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple
 from shard_coordinator._support.user_code.callbacks import CallbackThread, is_async
 from shard_coordinator.errors import FencedOut
 from shard_coordinator.shard import Shard
-from shard_coordinator.stored.backends import BATCH_MAX, Abilities, UnsavableError
+from shard_coordinator.stored.backends import BATCH_MAX, Abilities, Comparison, UnsavableError
 from shard_coordinator.stored.codecs import Codec
 from shard_coordinator.stored.entries import DELETION, Entry, Loaded
 
@@ -33,6 +33,7 @@ class Functions:
     """
 
     probe: Final = None
+    is_last_writer: Final = None
 
     def __init__(
         self,
@@ -52,9 +53,8 @@ class Functions:
             is_fenced=is_fenced,
             deletes=delete is not None,
             has_default=False,
-            has_versions=False,
         )
-        self.codec: Final = codec
+        self._codec: Final = codec
         self._load: Final = load
         self._save: Final = save
         self._delete: Final[Any] = delete
@@ -66,33 +66,34 @@ class Functions:
     async def load(self, entry: Entry) -> Loaded:
         """Read the key. It is not confirmed, because `load` may have made the value up."""
         async with self._load_slots:
-            value = await self._call(self._load, entry.owner.shard, entry.key)
+            value = await self._call(self._load, entry.run.shard, entry.key)
         try:
-            return Loaded(value, self.codec.encode(value), is_confirmed=False)
+            return Loaded(value, self._codec.encode(value), self._codec, is_confirmed=False)
         except Exception as error:
             hint = TypeError(f"{error}; pass `encode` and `decode` for what `pickle` cannot copy")
             raise UnsavableError(entry.key, hint) from error
 
-    def is_unchanged(self, entry: Entry, loaded: Loaded) -> bool:
-        """Whether the load gave the value that was last saved."""
-        if loaded.snapshot == entry.saved:
-            return True
+    def compare(self, entry: Entry, loaded: Loaded) -> Comparison:
+        """Compare the loaded value with the one that was last saved."""
+        saved = entry.saved or b""
+        if loaded.snapshot == saved or self._codec.is_same_value(loaded.snapshot, saved):
+            return Comparison.SAME
         with contextlib.suppress(Exception):  # the value's own `==`
-            # Equal values can have different pickles.
-            return bool(self.codec.decode(entry.saved or b"") == loaded.value)
-        return False
+            if self._codec.decode(saved) == loaded.value:  # equal values can have different pickles
+                return Comparison.SAME
+        return Comparison.EDITED
 
     async def write(self, snapshots: Sequence[tuple[Entry, bytes]]) -> Mapping[Entry, Exception]:
         """Save copies of the values, and delete the deleted keys."""
         errors: dict[Entry, Exception] = {}
         changes: dict[Entry, Change] = {}
         for entry, snapshot in snapshots:
-            shard = entry.owner.shard
+            shard = entry.run.shard
             try:
                 if snapshot == DELETION:
                     await self._call(self._delete, shard, entry.key)
                 else:
-                    changes[entry] = Change(shard, entry.key, self.codec.decode(snapshot))
+                    changes[entry] = Change(shard, entry.key, self._codec.decode(snapshot))
             except Exception as error:  # noqa: BLE001 - user code
                 errors[entry] = error if snapshot == DELETION else UnsavableError(entry.key, error)
         try:

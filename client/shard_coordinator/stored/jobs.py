@@ -6,20 +6,18 @@ from typing import Any, Final
 
 from shard_coordinator.errors import Misdirected
 from shard_coordinator.shard import Shard, on_job
-from shard_coordinator.stored.codecs import Codec
 from shard_coordinator.stored.entries import DELETION, Entry, Phase
 
 
 class KeyShard(Shard):
     """Equal to the key's shard. Its `in_use` knows the key, in any thread and at any later time."""
 
-    __slots__ = ("_codec", "_entry", "_jobs", "shard")
+    __slots__ = ("_entry", "_jobs", "shard")
 
-    def __init__(self, entry: Entry, jobs: dict[object, Entry], codec: Codec) -> None:
-        self.shard: Final = entry.owner.shard
+    def __init__(self, entry: Entry, jobs: dict[object, Entry]) -> None:
+        self.shard: Final = entry.run.shard
         self._entry: Final = entry
         self._jobs: Final = jobs
-        self._codec: Final = codec
 
     def __getattr__(self, name: str) -> Any:
         return getattr(object.__getattribute__(self, "shard"), name)
@@ -62,12 +60,12 @@ class KeyShard(Shard):
             yield
             # A deletion during the block includes the block's changes.
             saved = before or entry.saved
-            if entry.phase is Phase.ENDED and saved != DELETION and self._snapshot() != saved:
+            if entry.phase is Phase.ENDED and saved != DELETION and self._snapshot(saved) != saved:
                 text = f"this job's change to key {entry.key!r} is not saved: {entry.error}"
                 raise Misdirected(text) from entry.error
 
-    def _snapshot(self) -> bytes | None:
+    def _snapshot(self, previous: bytes | None = None) -> bytes | None:
         try:
-            return self._codec.encode(self._entry.value)
+            return self._entry.snapshot(previous)
         except Exception:  # noqa: BLE001 - user data
             return None

@@ -76,7 +76,11 @@ def _json_form(value: Any, path: Path, on_conversion: OnConversion) -> Any:
         members = {}
         for name, item in list(value.items()):
             path.append(name)
-            text = name if isinstance(name, str) else _key_text(name, path, on_conversion)
+            text = key_text(name, path)
+            if text in members:
+                raise colliding_keys(path, text)
+            if not isinstance(name, str):
+                on_conversion(path, f"a key of type {type(name).__name__}")
             members[text] = _json_form(item, path, on_conversion)
             path.pop()
         return members
@@ -96,9 +100,19 @@ def _json_form(value: Any, path: Path, on_conversion: OnConversion) -> Any:
     return _json_form(converted, path, on_conversion)
 
 
-def _key_text(name: object, path: Path, on_conversion: OnConversion) -> str:
+def colliding_keys(path: Path, text: str) -> ValueError:
+    """Return the error for a key that would overwrite another one."""
+    return ValueError(
+        f"{path_text(path)}: two keys of this dict become {text!r:.60} in JSON; use only `str`"
+        " keys, or give SqlStore a `type` that declares theirs"
+    )
+
+
+def key_text(name: object, path: Path) -> str:
+    """Return a dict's key as JSON has it. Raises TypeError if it cannot be a key there."""
+    if isinstance(name, str):
+        return name
     converted = _json_form(name, path, lambda _path, _what: None)
     if isinstance(converted, list | dict):
         raise TypeError(f"{path_text(path)}: a {type(name).__name__} cannot be a key in JSON")
-    on_conversion(path, f"a key of type {type(name).__name__}")
     return converted if isinstance(converted, str) else json.dumps(converted)

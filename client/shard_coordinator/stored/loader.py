@@ -6,7 +6,13 @@ from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from shard_coordinator.errors import FencedOut, TimedOut, Unavailable
-from shard_coordinator.stored.backends import Backend, Limits, changed_outside, start_task
+from shard_coordinator.stored.backends import (
+    Backend,
+    Comparison,
+    Limits,
+    changed_outside,
+    start_task,
+)
 from shard_coordinator.stored.entries import Entry, Loaded, Phase
 from shard_coordinator.stored.health import HealthTracker
 from shard_coordinator.stored.memory import Memory
@@ -97,15 +103,18 @@ class Loader:
         read.outcome.set_result(error)
 
     def _compare(self, entry: Entry, result: Loaded | Exception, *, was_dropped: bool) -> None:
-        if isinstance(result, Exception):
-            is_changed = self.is_rejection(result)
+        if isinstance(result, Loaded):
+            comparison = self._backend.compare(entry, result)
         else:
-            is_changed = not self._backend.is_unchanged(entry, result)
-        if is_changed:
-            epoch = entry.owner.shard.epoch
+            comparison = Comparison.EDITED if self.is_rejection(result) else Comparison.SAME
+        if comparison is Comparison.EDITED:
+            epoch = entry.run.shard.epoch
             self._memory.saver.lose(entry, changed_outside(entry.key, epoch))
             return
         entry.end_check()
+        if comparison is Comparison.BEHIND:
+            entry.withdraw_confirmation()
+            self._memory.saver.request(entry)
         self._memory.saver.resume(entry)
         if was_dropped and isinstance(result, Exception):  # the next use must compare again
             self._memory.drop_if_saved(entry)

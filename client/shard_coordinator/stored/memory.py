@@ -5,6 +5,7 @@ from collections import OrderedDict
 from dataclasses import dataclass
 from typing import Final
 
+from shard_coordinator.errors import FencedOut
 from shard_coordinator.stored.backends import Backend, Limits
 from shard_coordinator.stored.entries import Entry, OpenShard, Phase
 from shard_coordinator.stored.health import HealthTracker
@@ -35,7 +36,6 @@ class Memory:
         self.saver: Final = Saver(backend, limits, health, on_change=self.touch, on_end=self.end)
         self.jobs: Final[dict[object, Entry]] = {}
         """The key of each `in_use` block. Any thread adds to it."""
-        self._codec: Final = backend.codec
         self._limits: Final = limits
         self._loop: Final = asyncio.get_running_loop()
         self._bytes = 0
@@ -56,10 +56,15 @@ class Memory:
         """Keep a new entry, or revive a dropped one."""
         if entry.phase is Phase.DROPPED:
             entry.revive()
-            del entry.owner.dropped[entry.key]
-        entry.owner.entries[entry.key] = entry
+            del entry.run.dropped[entry.key]
+        entry.run.entries[entry.key] = entry
         self.entries[entry] = _Slot()
         self.touch(entry)
+
+    def revive_if_dropped(self, entry: Entry) -> None:
+        """Keep the entry again, because user code still has it."""
+        if entry.phase is Phase.DROPPED:
+            self.add(entry)
 
     def touch(self, entry: Entry) -> None:
         """Record a use or a change."""
@@ -77,33 +82,33 @@ class Memory:
         """Return the shard handle for the jobs of a key that is in memory."""
         slot = self.entries[entry]
         if slot.handle is None:
-            slot.handle = KeyShard(entry, self.jobs, self._codec)
+            slot.handle = KeyShard(entry, self.jobs)
         return slot.handle
 
     def end(self, entry: Entry, reason: Exception) -> None:
         """Give up an entry, whether or not it is saved, and interrupt its uses."""
         if entry.phase is Phase.DROPPED:
-            del entry.owner.dropped[entry.key]
+            del entry.run.dropped[entry.key]
         if entry.phase is not Phase.ENDED:
             entry.end(reason)
             self._remove(entry)
-            entry.uses.interrupt()
+            entry.uses.interrupt(is_conflict=isinstance(reason, FencedOut))
 
     def drop_if_saved(self, entry: Entry) -> None:
         """Let go of a live entry, unless it has changed."""
         self.saver.check(entry)
         if entry.phase is Phase.LIVE and entry not in self.saver.unsaved:
             entry.drop()
-            entry.owner.dropped[entry.key] = entry
+            entry.run.dropped[entry.key] = entry
             self._remove(entry)
 
     def _remove(self, entry: Entry) -> None:
         if (slot := self.entries.pop(entry, None)) is not None:
             self._bytes -= slot.size
             self._unsearched.pop(entry, None)
-            del entry.owner.entries[entry.key]
+            del entry.run.entries[entry.key]
             self.saver.forget(entry)
-            self.end_if_empty(entry.owner, _LINGER_S)
+            self.end_if_empty(entry.run, _LINGER_S)
 
     # Background work
 
@@ -120,11 +125,10 @@ class Memory:
     def watch_jobs(self) -> None:
         """Look for the changes of jobs, also of those that began after their key was dropped."""
         for block, entry in self.jobs.copy().items():
-            is_open = entry.owner.shard.activity.is_open(block)
-            if entry.phase is Phase.DROPPED:
-                self.add(entry)
+            is_open = entry.run.shard.activity.is_open(block)
+            self.revive_if_dropped(entry)
             if entry.phase is not Phase.ENDED:
-                self.saver.watch(entry)
+                self.saver.record_use(entry)
                 self.touch(entry)
             if entry.phase is Phase.ENDED or not is_open:
                 del self.jobs[block]
@@ -167,23 +171,23 @@ class Memory:
         return entry.phase is Phase.LIVE and not entry.uses and entry not in self.saver.unsaved
 
     def _may_drop(self, entry: Entry) -> bool:
-        owner = entry.owner
-        is_held = owner.ends_when_idle and owner.shard.activity.requests()  # by `shard.in_use()`
-        return self._is_unused(entry) and not (is_held or owner.is_closing)
+        run = entry.run
+        is_held = run.ends_when_idle and run.shard.activity.requests()  # by `shard.in_use()`
+        return self._is_unused(entry) and not (is_held or run.is_closing)
 
-    def end_if_empty(self, owner: OpenShard, delay_s: float) -> None:
+    def end_if_empty(self, run: OpenShard, delay_s: float) -> None:
         """Finish a shard that ends when idle, if it still has no keys after the delay."""
-        if owner.ends_when_idle and not (owner.entries or owner.is_closing):
-            if owner.end_timer is not None:
-                owner.end_timer.cancel()
-            owner.end_timer = self._loop.call_later(delay_s, self._end_shard, owner)
+        if run.ends_when_idle and not (run.entries or run.is_closing):
+            if run.end_timer is not None:
+                run.end_timer.cancel()
+            run.end_timer = self._loop.call_later(delay_s, self._end_shard, run)
 
-    def _end_shard(self, owner: OpenShard) -> None:
+    def _end_shard(self, run: OpenShard) -> None:
         # Without a lease, the coordinator could not retire the shard, which would stay closed.
-        if owner.shard.activity.idle_s < _LINGER_S or not owner.shard.lease_left_s:
-            self.end_if_empty(owner, _LINGER_S)
-        elif not owner.entries and not owner.shard.activity.is_kept():
-            owner.shard.finish()
+        if run.shard.activity.idle_s < _LINGER_S or not run.shard.lease_left_s:
+            self.end_if_empty(run, _LINGER_S)
+        elif not run.entries and not run.shard.activity.is_kept():
+            run.shard.finish()
 
 
 class SnapshotPacer:

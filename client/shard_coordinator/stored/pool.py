@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Final, TypeVar
 
 from shard_coordinator._support.user_code.callbacks import CallbackThread
-from shard_coordinator.stored.databases import Connection, LockedError, TooLargeError, connect
+from shard_coordinator.stored.databases import Connection, LockedError, RefusedError, connect
 from shard_coordinator.stored.table import Table
 from shard_coordinator.stored.urls import Database
 
@@ -59,7 +59,7 @@ class Pool:
                 result = await session.thread.run(lambda: call(self._open(session), deadline))
         except TimeoutError:
             raise TimeoutError(f"the database did not respond within {timeout_s:.0f} s") from None
-        except (LockedError, TooLargeError):
+        except (LockedError, RefusedError):
             is_usable = session.table is not None
             raise
         else:

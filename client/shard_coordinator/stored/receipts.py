@@ -1,11 +1,14 @@
 """What a `SqlStore` knows about a key's row, and what it concludes from the result of a write."""
 
 import enum
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from typing import Final
 
 from shard_coordinator.fencing.tokens import Token
 from shard_coordinator.stored.entries import DELETION, Entry
 from shard_coordinator.stored.table import Found, Row, Write
+
+_EDITED_BY_HAND: Final = 0  # the epoch that the manual asks for
 
 
 @dataclass(slots=True)
@@ -16,15 +19,38 @@ class Receipt:
     epoch: int  # the shard's at the load; it goes into each new version of the row
     is_in_doubt: bool = False  # a write since `seen` may have taken effect
     text_hash: int = 0  # of the value in `seen`, to notice an edit that kept the version
+    loaded: tuple[Row | None, int] = field(init=False)  # `seen` and `text_hash` at the load
+    lost_version: int = 0  # the highest version that the database has confirmed and then lost
+
+    def __post_init__(self) -> None:
+        self.loaded = (self.seen, self.text_hash)
 
     def confirm(self, row: Row | None, text: bytes | None) -> None:
         """Record the row's present state."""
         self.seen, self.is_in_doubt, self.text_hash = row, False, hash(text)
 
+    def is_ahead_of(self, row: Row | None, text_hash: int) -> bool:
+        """Whether this owner has already replaced that state of the row.
+
+        The database has then lost writes, as after a failover to a replica that lagged.
+        """
+        if row is None or row == self.seen or row.version >= self.next_row.version:
+            return False
+        if row.epoch == _EDITED_BY_HAND:
+            return False
+        return row.epoch == self.epoch or (row, text_hash) == self.loaded
+
+    def rewind(self, row: Row | None, text_hash: int) -> None:
+        """Let the next write replace this earlier state, without using a version twice."""
+        self.lost_version = self.next_row.version - 1
+        self.seen, self.text_hash = row, text_hash
+
     @property
     def next_row(self) -> Row:
-        """The row after the next write."""
-        return Row(1 if self.seen is None else max(self.seen.version, 1) + 1, self.epoch)
+        """The row after the next write. Version 1 is only for a row that does not exist."""
+        if self.seen is None:
+            return Row(1, self.epoch)
+        return Row(max(self.seen.version, self.lost_version, 1) + 1, self.epoch)
 
 
 class Verdict(enum.Enum):
@@ -32,7 +58,8 @@ class Verdict(enum.Enum):
 
     WRITTEN = enum.auto()
     EARLIER_WRITE = enum.auto()  # the row has an earlier snapshot, whose outcome was unknown
-    FENCE_TOO_LOW = enum.auto()  # the shard has got a new epoch while it ran
+    ROW_BEHIND = enum.auto()  # the database has lost writes that it had confirmed
+    FENCE_TOO_LOW = enum.auto()  # the shard has got a new epoch, or the database has lost the fence
     BLOCKED = enum.auto()  # by a lock, or the statement expired
     FENCED_OUT = enum.auto()
     CONFLICT = enum.auto()  # someone else has changed or deleted the row
@@ -45,7 +72,7 @@ def next_write(entry: Entry, snapshot: bytes) -> Write:
         # An insert may still be committing. Another insert waits for it, but a deletion would not.
         snapshot = entry.saved or DELETION
     new = None if snapshot == DELETION else receipt.next_row
-    return Write(Token.of(entry.owner.shard), entry.key, snapshot, receipt.seen, new)
+    return Write(Token.of(entry.run.shard), entry.key, snapshot, receipt.seen, new)
 
 
 def judge(write: Write, found: Found | None, receipt: Receipt, *, any_written: bool) -> Verdict:
@@ -61,6 +88,8 @@ def judge(write: Write, found: Found | None, receipt: Receipt, *, any_written: b
         return Verdict.WRITTEN
     if is_next_row and receipt.is_in_doubt:
         return Verdict.EARLIER_WRITE
-    if found.row != write.seen:
-        return Verdict.CONFLICT
-    return Verdict.FENCE_TOO_LOW if found.fence < write.token.epoch else Verdict.BLOCKED
+    if found.fence < write.token.epoch:
+        return Verdict.FENCE_TOO_LOW
+    if receipt.is_ahead_of(found.row, hash(found.text)):
+        return Verdict.ROW_BEHIND
+    return Verdict.BLOCKED if found.row == write.seen else Verdict.CONFLICT

@@ -13,7 +13,7 @@ from typing import Final
 
 from shard_coordinator._support.log_throttle import LogThrottle
 from shard_coordinator._support.user_code.callbacks import error_text, is_cancelling
-from shard_coordinator.errors import FencedOut, LeaseLost, Misdirected
+from shard_coordinator.errors import FencedOut, LeaseLost, Misdirected, Refused
 from shard_coordinator.stored.backends import Backend, Limits, UnsavableError
 from shard_coordinator.stored.entries import DELETION, Entry, Phase
 from shard_coordinator.stored.health import HealthTracker
@@ -28,6 +28,7 @@ _LATE_S: Final = 1.0  # a move waits for a save that has taken so long
 _REPAIR_S: Final = 0.5  # for a running use to remove what cannot be serialised
 _LOG_INTERVAL_S: Final = 5.0
 _REPORT_INTERVAL_S: Final = 60.0  # per shard
+_RESUMING: Final = (Phase.LIVE, Phase.CHECKING, Phase.DELETING)
 
 Waiter = asyncio.Future[Exception | None]
 
@@ -55,12 +56,12 @@ class Saver:
         self._loop: Final = asyncio.get_running_loop()
         self._delay_s: Final = max(0.0, limits.save_within_s - TICK_S - PAUSE_S - _WRITE_S)
         self._due: Final[OrderedDict[Entry, float]] = OrderedDict()
-        self._postponed: Final[set[Entry]] = (
-            set()
-        )  # their snapshot fell due when none could be taken
+        self._used: Final[set[Entry]] = set()  # since their last snapshot
+        self._postponed: Final[set[Entry]] = set()  # a snapshot fell due when none could be taken
         self._invalid_since: Final[dict[Entry, float]] = {}
         self._await_snapshot: Final[dict[Entry, list[Waiter]]] = {}
         self._await_write: Final[dict[Entry, list[Waiter]]] = {}  # of the pending snapshot
+        self._await_deletion: Final[dict[Entry, list[Waiter]]] = {}
         self._abandoned: Final[set[Entry]] = set()  # they have ended, but their write still runs
         self._log_throttle: Final = LogThrottle(_LOG_INTERVAL_S)
 
@@ -68,6 +69,11 @@ class Saver:
         """Look for a change in time for `save_within_s`."""
         if entry not in self._due:
             self._due[entry] = self._loop.time() + self._delay_s
+
+    def record_use(self, entry: Entry) -> None:
+        """Watch a key that user code has, also for changes that its snapshot would leave out."""
+        self._used.add(entry)
+        self.watch(entry)
 
     def is_watched(self, entry: Entry) -> bool:
         """Whether a snapshot is scheduled."""
@@ -80,24 +86,25 @@ class Saver:
 
     def may_be_overwritten(self, entry: Entry) -> bool:
         """Whether a write could change what a load of the key would read now."""
-        name = entry.owner.shard.key, entry.key
-        is_abandoned = any((e.owner.shard.key, e.key) == name for e in self._abandoned)
+        name = entry.run.shard.key, entry.key
+        is_abandoned = any((e.run.shard.key, e.key) == name for e in self._abandoned)
         return is_abandoned or (entry.pending is not None and entry.phase is not Phase.ENDED)
 
     def forget(self, entry: Entry) -> None:
         """Stop saving an entry that was dropped or has ended, and tell those who wait."""
         self._due.pop(entry, None)
+        self._used.discard(entry)
         self._postponed.discard(entry)
         self._invalid_since.pop(entry, None)
         self.unsaved.pop(entry, None)
-        entry.owner.late_saves.discard(entry)
-        self._fail_waiters(entry, entry.error)
+        entry.run.late_saves.discard(entry)
+        self._resolve_all(entry, entry.error)
         if entry.is_writing:
             self._abandoned.add(entry)
 
-    def _fail_waiters(self, entry: Entry, error: Exception | None) -> None:
-        _resolve(self._await_write, entry, error)
-        _resolve(self._await_snapshot, entry, error)
+    def _resolve_all(self, entry: Entry, error: Exception | None) -> None:
+        for waiters in (self._await_write, self._await_snapshot, self._await_deletion):
+            _resolve(waiters, entry, error)
 
     # Snapshots
 
@@ -116,7 +123,7 @@ class Saver:
         return True
 
     def request(self, entry: Entry) -> Waiter:
-        """Save the entry now. The result is None once it is saved, or why it never will be."""
+        """Save the entry now. The result is None once it is saved or deleted, or else the error."""
         waiter: Waiter = self._loop.create_future()
         if entry not in self._await_snapshot:
             self._await_snapshot[entry] = []
@@ -124,11 +131,20 @@ class Saver:
         self._await_snapshot[entry].append(waiter)
         return waiter
 
-    def delete(self, entry: Entry) -> None:
-        """Begin to delete the key. The saves that are still awaited fail."""
-        entry.begin_delete()
-        self._fail_waiters(entry, deleted_error(entry))
-        self.check(entry)
+    def delete(self, entry: Entry) -> Waiter:
+        """Delete the key. The result is None once it is deleted, or else the error."""
+        waiter: Waiter = self._loop.create_future()
+        self._await_deletion.setdefault(entry, []).append(waiter)
+        if entry.phase is Phase.LIVE:
+            entry.begin_delete()
+            self._await_next_snapshot(entry)
+            self.check(entry)
+        return waiter
+
+    def _await_next_snapshot(self, entry: Entry) -> None:
+        """Make those who wait for the pending write wait for the one after it."""
+        if waiters := self._await_write.pop(entry, None):
+            self._await_snapshot.setdefault(entry, []).extend(waiters)
 
     def resume(self, entry: Entry) -> None:
         """Take the snapshots that had to wait for a write or a comparison."""
@@ -154,7 +170,7 @@ class Saver:
     def differs(self, entry: Entry) -> bool:
         """Whether the value of a loaded entry may have a change that is not saved."""
         try:
-            return entry in self.unsaved or self._backend.codec.encode(entry.value) != entry.saved
+            return entry in self.unsaved or entry.snapshot() != entry.saved
         except Exception:  # noqa: BLE001 - `check` reports it if it lasts
             return True
 
@@ -189,10 +205,17 @@ class Saver:
     def _snapshot(self, entry: Entry) -> bytes:
         if entry.phase is Phase.DELETING:
             return DELETION
-        codec = self._backend.codec
-        snapshot = codec.encode(entry.value)
-        if codec.check is not None and snapshot not in (entry.saved, entry.pending):
-            codec.check(entry.value, snapshot)
+        snapshot = entry.snapshot()
+        if not entry.is_readable:
+            return snapshot
+        is_new = snapshot != (entry.pending or entry.saved)
+        is_awaited = entry in self._await_snapshot
+        if is_new or is_awaited or entry in self._invalid_since:
+            entry.codec.check(entry.value, snapshot)
+        elif entry in self._used:
+            entry.codec.check_unchanged(entry.value, snapshot)
+        if not entry.uses.is_running:
+            self._used.discard(entry)
         return snapshot
 
     def _reject_value(self, entry: Entry, cause: Exception) -> None:
@@ -214,7 +237,7 @@ class Saver:
     def _mark_saved(self, entry: Entry) -> None:
         if entry not in self._invalid_since:
             self.unsaved.pop(entry, None)
-        entry.owner.late_saves.discard(entry)
+        entry.run.late_saves.discard(entry)
         _resolve(self._await_write, entry, None)
 
     # Writes
@@ -243,7 +266,7 @@ class Saver:
         return not errors
 
     def _may_write(self, entry: Entry) -> bool:
-        if not (self._backend.abilities.is_fenced or entry.owner.shard.may_save()):
+        if not (self._backend.abilities.is_fenced or entry.run.shard.may_save()):
             self.lose(entry, LeaseLost("the lease ended, and the store is not `fenced`"))
         return entry.phase is not Phase.ENDED
 
@@ -252,18 +275,22 @@ class Saver:
         self._abandoned.discard(entry)
         self._mark_saved(entry)
         if entry.is_deleted:
-            _resolve(self._await_snapshot, entry, None)  # they wait for the same deletion
+            self._resolve_all(entry, None)
             self._on_end(entry, deleted_error(entry))
         else:
             self.resume(entry)
 
     def _give_up(self, entry: Entry, error: Exception) -> bool:
-        """End the entry if no retry can succeed. Return whether it was ended."""
+        """Handle an error after which no retry can succeed. Return whether it was one."""
         if isinstance(error, FencedOut):
-            if error.epoch < error.highest <= entry.owner.shard.epoch:
+            if error.epoch < error.highest <= entry.run.shard.epoch:
                 return False  # the new epoch is our own
             entry.fail_write(error)
             self.fence_out(entry, error)
+        elif entry.phase is Phase.DELETING:
+            if not (isinstance(error, Refused) and entry.pending == DELETION):
+                return False
+            self._cancel_deletion(entry, error)
         elif isinstance(error, UnsavableError):
             entry.fail_write(error)
             self.lose(entry, error)
@@ -272,6 +299,20 @@ class Saver:
         self._abandoned.discard(entry)
         return True
 
+    def _cancel_deletion(self, entry: Entry, refusal: Refused) -> None:
+        """Serve the key again, and save the changes that it had before."""
+        shard = entry.run.shard
+        _log.error("delete_refused shard=%r key=%r error=%s", shard.key, entry.key, refusal)
+        if all(waiter.done() for waiter in self._await_deletion.get(entry, ())):
+            # The caller has timed out, and was told that the deletion is retried.
+            shard.report_failure(f"key {entry.key!r} was not deleted: {error_text(refusal)}")
+        _resolve(self._await_deletion, entry, refusal)
+        entry.cancel_delete()
+        if entry.pending is not None:
+            self.queue.add(entry)
+        self._await_next_snapshot(entry)
+        self.check(entry)
+
     def _retry(self, errors: Mapping[Entry, Exception]) -> None:
         retried = []
         for entry, error in errors.items():
@@ -279,7 +320,7 @@ class Saver:
             self._abandoned.discard(entry)
             if entry.phase is not Phase.ENDED:
                 retried.append(entry)
-                entry.owner.late_saves.add(entry)
+                entry.run.late_saves.add(entry)
                 self._health.record_failure(entry.key, error)
                 self._log_failure(entry, len(errors), error)
         self.queue.retry_later(retried)
@@ -290,12 +331,12 @@ class Saver:
 
     def fence_out(self, entry: Entry, error: FencedOut) -> None:
         """Discard a key that the store has rejected, and its shard if that has a newer owner."""
-        owner = entry.owner
-        if error.highest <= owner.shard.epoch:  # another writer has changed only this key
+        run = entry.run
+        if error.highest <= run.shard.epoch:  # another writer has changed only this key
             self.lose(entry, error)
             return
-        owner.fenced_below = max(owner.fenced_below, error.highest)
-        for other in list(owner.entries.values()):
+        run.fenced_below = max(run.fenced_below, error.highest)
+        for other in list(run.entries.values()):
             self.lose(other, error)
 
     def lose(self, entry: Entry, error: Exception) -> None:
@@ -303,7 +344,7 @@ class Saver:
         if entry.phase is Phase.ENDED:
             return
         if entry.phase is not Phase.LOADING and self.differs(entry):
-            shard = entry.owner.shard
+            shard = entry.run.shard
             _log.error("changes_lost shard=%r key=%r error=%s", shard.key, entry.key, error)
             text = f"key {entry.key!r} lost its unsaved changes: {error_text(error)}"
             shard.report_failure(text, cause=error)
@@ -315,23 +356,20 @@ class Saver:
         for entry, since in self.unsaved.items():
             if now - since < min(_LATE_S, self._limits.timeout_s):
                 break
-            owner = entry.owner
-            owner.late_saves.add(entry)
+            run = entry.run
+            run.late_saves.add(entry)
             is_overdue = now - since >= self._limits.timeout_s
-            if is_overdue and now - owner.reported_at >= _REPORT_INTERVAL_S:
-                owner.reported_at = now
+            if is_overdue and now - run.reported_at >= _REPORT_INTERVAL_S:
+                run.reported_at = now
                 error = unsaved_reason(entry)
                 self._health.record_failure(entry.key, error)
                 self._log_failure(entry, len(self.unsaved), error)
-                owner.shard.report_failure(f"key {entry.key!r} is not saved: {error_text(error)}")
+                run.shard.report_failure(f"key {entry.key!r} is not saved: {error_text(error)}")
 
     def _log_failure(self, entry: Entry, count: int, error: Exception) -> None:
         if self._log_throttle.allows(self._loop.time()):
             template = "save_failed shard=%r key=%r keys=%d"
-            _log.error(template, entry.owner.shard.key, entry.key, count, exc_info=error)
-
-
-_RESUMING: Final = (Phase.LIVE, Phase.CHECKING, Phase.DELETING)
+            _log.error(template, entry.run.shard.key, entry.key, count, exc_info=error)
 
 
 def unsaved_reason(entry: Entry) -> Exception:

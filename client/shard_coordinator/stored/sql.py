@@ -2,33 +2,49 @@
 
 import asyncio
 import functools
+import logging
 import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Any, Final, TypeVar
 
 from shard_coordinator._support.parsing.keys import is_valid_key
+from shard_coordinator.errors import Refused
 from shard_coordinator.fencing.tokens import Token, fenced_out
 from shard_coordinator.stored.backends import (
     BATCH_MAX,
     Abilities,
+    Comparison,
     Limits,
     UnsavableError,
     changed_outside,
 )
 from shard_coordinator.stored.codecs import Codec
-from shard_coordinator.stored.databases import CONNECT_S, LOCK_WAIT_S, LockedError, TooLargeError
-from shard_coordinator.stored.entries import DELETION, Entry, Loaded
+from shard_coordinator.stored.databases import (
+    CONNECT_S,
+    LOCK_WAIT_S,
+    DeniedError,
+    LockedError,
+    RefusedError,
+)
+from shard_coordinator.stored.entries import DELETION, Entry, Loaded, Unreadable
 from shard_coordinator.stored.pool import Pool
 from shard_coordinator.stored.read_queue import ReadQueue
 from shard_coordinator.stored.receipts import Receipt, Verdict, judge, next_write
 from shard_coordinator.stored.table import Found, Read, Table, Write
 from shard_coordinator.stored.urls import Database
 
+_log: Final = logging.getLogger("client.stored")
+
 T = TypeVar("T")
 
 _BYTES_PER_S: Final = 1 << 20  # a large write gets more time
 _WRITE_ROUNDS: Final = 3  # a write is repeated at once after a new fence and after an earlier write
 _POLL_S: Final = 0.05
+_WRITTEN_AGAIN: Final = (
+    "its row is older than a confirmed write, so the value in memory replaces it"
+)
+_NOT_JSON: Final = b"unreadable"  # differs from the snapshot of any value that replaces such a row
+_ABOVE_ALL_EPOCHS: Final = 2**63 - 1  # a read under this epoch gets no value
 
 
 class SqlBackend:
@@ -49,9 +65,8 @@ class SqlBackend:
             is_fenced=True,
             deletes=True,
             has_default=True,
-            has_versions=True,
         )
-        self.codec: Final = codec
+        self._codec: Final = codec
         self._default: Final = default
         self._call_s: Final = max(CONNECT_S, limits.timeout_s / 2)  # leaves time for a retry
         self._pool: Final = Pool(database, table, self._call_s)
@@ -82,11 +97,10 @@ class SqlBackend:
 
     async def load(self, entry: Entry) -> Loaded:
         """Return the key's value, or a new default."""
-        if not is_valid_key(entry.key):
-            raise ValueError(f"a key must be 1 to 256 bytes of printable text: {entry.key!r:.80}")
+        _require_valid(entry.key)
         while self._may_arrive(entry.key):  # noqa: ASYNC110 - only time can end that
             await asyncio.sleep(_POLL_S)
-        read = Read(Token.of(entry.owner.shard), entry.key)
+        read = Read(Token.of(entry.run.shard), entry.key)
         found, queue = await self._plain_reads.get(read), self._first_reads
         # Until the fence has our epoch, a former owner could change what was read.
         while found.fence < read.token.epoch:
@@ -95,24 +109,38 @@ class SqlBackend:
             except LockedError:
                 queue = self._blocked_reads
         if found.fence > read.token.epoch:
-            if found.fence <= entry.owner.shard.epoch:  # the shard has just got that epoch
+            if found.fence <= entry.run.shard.epoch:  # the shard has just got that epoch
                 return await self.load(entry)
             raise fenced_out(read.token, found.fence)
-        value = self._default() if found.text is None else self._decode(entry.key, found.text)
-        snapshot = self.codec.encode(value)
+        return self._decode(entry.key, found)
+
+    def _decode(self, key: str, found: Found) -> Loaded:
         receipt = Receipt(found.row, found.fence, text_hash=hash(found.text))
-        return Loaded(value, snapshot, snapshot == found.text, receipt)
+        if found.text is None:
+            value = self._default()
+        else:
+            try:
+                value = self._codec.decode(found.text)
+            except Exception as error:  # noqa: BLE001 - the user's validators
+                text = f"the stored value of key {key!r} cannot be read: {error}"
+                return Loaded(Unreadable(text, error), _NOT_JSON, self._codec, False, receipt)
+        codec, snapshot = self._codec.for_key(value, found.text)
+        return Loaded(value, snapshot, codec, snapshot == found.text, receipt)
 
-    def _decode(self, key: str, text: bytes) -> Any:
-        try:
-            return self.codec.decode(text)
-        except Exception as error:
-            raise ValueError(f"the stored value of key {key!r} cannot be read: {error}") from error
-
-    def is_unchanged(self, entry: Entry, loaded: Loaded) -> bool:
-        """Whether the row is as it was last seen. An edit need not have changed its version."""
+    def compare(self, entry: Entry, loaded: Loaded) -> Comparison:
+        """Compare the row with how it was last seen. An edit need not have changed its version."""
         new, old = loaded.receipt, entry.receipt
-        return bool(new.seen == old.seen and new.text_hash == old.text_hash)
+        if not entry.is_readable and not isinstance(loaded.value, Unreadable):
+            return Comparison.EDITED  # `decode` may have failed only for a while
+        if new.seen == old.seen and new.text_hash == old.text_hash:
+            return Comparison.SAME
+        return Comparison.BEHIND if old.is_ahead_of(new.seen, new.text_hash) else Comparison.EDITED
+
+    async def is_last_writer(self, namespace: str, shard: str, key: str) -> bool:
+        """Whether the key's row was written under the latest epoch of that shard."""
+        _require_valid(key)
+        found = await self._plain_reads.get(Read(Token(namespace, shard, _ABOVE_ALL_EPOCHS), key))
+        return found.row is not None and found.row.epoch == found.fence
 
     async def _read(self, reads: list[Read]) -> list[Found]:
         return await self._run(lambda table, _: table.read(reads))
@@ -132,9 +160,8 @@ class SqlBackend:
         for group in _statement_groups(snapshots):
             try:
                 errors |= await self._write_group(group)
-            except TooLargeError as error:
-                is_alone = len(group) == 1
-                errors |= {e: UnsavableError(e.key, error) if is_alone else error for e in group}
+            except RefusedError as error:
+                errors |= _errors_after_refusal(group, error)
             except Exception as error:  # noqa: BLE001 - each driver has its own classes
                 errors |= dict.fromkeys(group, error)
         return errors
@@ -169,6 +196,9 @@ class SqlBackend:
                         outcomes[entry] = None
                 case Verdict.EARLIER_WRITE:
                     receipt.confirm(receipt.next_row, found.text if found else None)
+                case Verdict.ROW_BEHIND if found is not None:
+                    _log.warning("database_lost_writes key=%r hint=%r", entry.key, _WRITTEN_AGAIN)
+                    receipt.rewind(found.row, hash(found.text))
                 case Verdict.FENCE_TOO_LOW:
                     low_fences.append(write.token)
                 case Verdict.FENCED_OUT:
@@ -193,10 +223,14 @@ class SqlBackend:
 
         try:
             return await self._pool.run(write, timeout_s)
+        except RefusedError:
+            if len(writes) > 1:  # SQLite's RAISE(FAIL) keeps the rows before the refused one
+                self._doubt(writes, until=0.0)
+            raise
         except BaseException as error:
             # After a timeout or a cancellation, the thread may be about to send it.
             may_be_sent = was_sent or isinstance(error, TimeoutError | asyncio.CancelledError)
-            if may_be_sent and not isinstance(error, TooLargeError):
+            if may_be_sent:
                 self._doubt(writes, expires_at + 2 * LOCK_WAIT_S)
             raise
 
@@ -212,7 +246,7 @@ async def _once_more(call: Callable[[], Awaitable[T]]) -> T:
     """Repeat a call that failed quickly, because the server may have closed an idle connection."""
     try:
         return await call()
-    except (TimeoutError, LockedError, TooLargeError):
+    except (TimeoutError, LockedError, RefusedError):
         raise
     except Exception:  # noqa: BLE001, S110 - the second attempt raises it if it lasts
         pass
@@ -230,6 +264,22 @@ def _statement_groups(snapshots: Sequence[tuple[Entry, bytes]]) -> list[dict[Ent
             shared[entry] = snapshot
             keys.add(entry.key)
     return [shared, *alone] if shared else alone
+
+
+def _errors_after_refusal(group: dict[Entry, bytes], error: RefusedError) -> dict[Entry, Exception]:
+    if len(group) > 1:  # smaller batches will show which key it means
+        return dict.fromkeys(group, error)
+    ((entry, snapshot),) = group.items()
+    if snapshot == DELETION:
+        return {entry: Refused(f"the database refuses to delete key {entry.key!r}: {error}")}
+    if isinstance(error, DeniedError):  # it concerns all keys, whose changes wait for its repair
+        return {entry: error}
+    return {entry: UnsavableError(entry.key, error, verb="stored")}
+
+
+def _require_valid(key: str) -> None:
+    if not is_valid_key(key):
+        raise ValueError(f"a key must be 1 to 256 bytes of printable text: {key!r:.80}")
 
 
 def _blocked(entry: Entry) -> Exception:

@@ -21,39 +21,39 @@ _KEYS_NAMED_MAX: Final = 10
 class Stop:
     """The end of one run of a shard."""
 
-    def __init__(self, owner: OpenShard, memory: Memory, loader: Loader, limits: Limits) -> None:
-        self._owner: Final = owner
+    def __init__(self, run: OpenShard, memory: Memory, loader: Loader, limits: Limits) -> None:
+        self._run: Final = run
         self._memory: Final = memory
         self._saver: Final = memory.saver
         self._loader: Final = loader
         self._timeout_s: Final = limits.timeout_s
         self._loop: Final = asyncio.get_running_loop()
         self._began_at: Final = self._loop.time()
-        self._stopped: Final = Misdirected(f"shard {owner.shard.key!r} has stopped")
+        self._stopped: Final = Misdirected(f"shard {run.shard.key!r} has stopped")
 
     async def run(self) -> None:
         """Save the keys, and end them. Raises `OutcomeUnknown` if some were not saved."""
-        owner = self._owner
-        owner.is_closing = True
-        if owner.end_timer is not None:
-            owner.end_timer.cancel()
-        owner.shard.activity.saves += 1
+        run = self._run
+        run.is_closing = True
+        if run.end_timer is not None:
+            run.end_timer.cancel()
+        run.shard.activity.saves += 1
         try:
             await self._wait_for_uses()
-            for entry in list(owner.entries.values()):
+            for entry in list(run.entries.values()):
                 self._loader.cancel(entry, self._stopped)
             await self._save_all()
         finally:
-            owner.shard.activity.saves -= 1
-            for entry in [*owner.entries.values(), *owner.dropped.values()]:
+            run.shard.activity.saves -= 1
+            for entry in [*run.entries.values(), *run.dropped.values()]:
                 self._memory.end(entry, self._stopped)
                 self._loader.cancel(entry, self._stopped)
 
     async def _wait_for_uses(self) -> None:
         # A cancelled stop may have little time left.
         deadline = self._began_at + (0.0 if is_cancelling() else self._timeout_s)
-        while used := [entry for entry in self._owner.entries.values() if entry.uses]:
-            is_lease_ending = self._owner.shard.lease_left_s <= _LEASE_FOR_SAVES_S
+        while used := [entry for entry in self._run.entries.values() if entry.uses]:
+            is_lease_ending = self._run.shard.lease_left_s <= _LEASE_FOR_SAVES_S
             if is_lease_ending or self._loop.time() >= deadline:
                 for entry in used:
                     entry.uses.interrupt()
@@ -63,14 +63,14 @@ class Stop:
 
     async def _save_all(self) -> None:
         self._memory.watch_jobs()
-        entries = list(self._owner.entries.values())
+        entries = list(self._run.entries.values())
         for _ in range(_PASSES_MAX):
             began_at = self._loop.time()
             await self._save(entries)
             self._memory.watch_jobs()
             entries = [
                 entry
-                for entry in self._owner.entries.values()
+                for entry in self._run.entries.values()
                 if self._memory.was_used_since(entry, began_at) and self._saver.differs(entry)
             ]
             if not entries:
@@ -100,7 +100,7 @@ class Stop:
     def _has_time(self) -> bool:
         waited_s = self._loop.time() - self._began_at
         # Each stop cancels a shard's task, but only a forced exit also lets the lease end.
-        is_forced = is_cancelling() and not self._owner.shard.lease_left_s
+        is_forced = is_cancelling() and not self._run.shard.lease_left_s
         return waited_s < (self._timeout_s if is_forced else self._timeout_s + STOP_S)
 
 

@@ -4,7 +4,6 @@ import asyncio
 import contextlib
 import functools
 import os
-import re
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass
 from typing import Any, Final, Generic, TypedDict, TypeVar, Unpack
@@ -15,21 +14,24 @@ from shard_coordinator.activity import STATE_USE
 from shard_coordinator.errors import Misdirected
 from shard_coordinator.hashing import shard_for
 from shard_coordinator.shard import Shard, store_reports
-from shard_coordinator.stored import codecs
+from shard_coordinator.stored import codecs, other_keys
 from shard_coordinator.stored.backends import Backend, Limits
 from shard_coordinator.stored.cache import Cache
-from shard_coordinator.stored.entries import OpenShard
 from shard_coordinator.stored.functions import Change, Functions
 from shard_coordinator.stored.jobs import KeyShard
 from shard_coordinator.stored.shared_tables import TableUser
 from shard_coordinator.stored.sql import SqlBackend
 from shard_coordinator.stored.table import schema
 from shard_coordinator.stored.urls import find_database
-from shard_coordinator.stored.values import ForeignValue, StoredValue, keeping_for_jobs
+from shard_coordinator.stored.value_options import codec_and_default
+from shard_coordinator.stored.values import (
+    ForeignValue,
+    StoredValue,
+    keeping_for_jobs,
+    saving_at_end,
+)
 
 T = TypeVar("T")
-
-_PUNCTUATION: Final = re.compile(r"[\W_]")
 
 
 class LimitOptions(TypedDict, total=False):
@@ -69,9 +71,9 @@ class Stored(Generic[T]):
         load: `load(shard, key)` returns the value.
         save: `save(shard, key, value)` stores a copy of it. It is retried if it raises.
         save_many: Replaces `save`. Takes a list of `Change`.
-        delete: `delete(shard, key)` removes the key, for `StoredValue.delete`. It may be repeated.
-        encode: `encode(value)` returns bytes, or anything else that `pickle` can copy. It must
-            give an equal result for an unchanged value.
+        delete: `delete(shard, key)` removes the key, for `StoredValue.delete`. It may be repeated,
+            and is retried unless it raises `Refused`.
+        encode: `encode(value)` returns bytes, or anything else that `pickle` can copy.
         decode: `decode(data)` makes a value from the result of `encode`.
         fenced: Whether `load` and `save` use a fence. If so, saves go on after the lease has ended.
         concurrency: How many loads, and how many saves, run at a time.
@@ -112,7 +114,7 @@ class Stored(Generic[T]):
             load,
             write,
             delete,
-            codecs.pickles(encode, decode),
+            codecs.Converted(codecs.Pickles(), encode, decode) if decode else codecs.Pickles(),
             saves_many=save is None,
             is_fenced=fenced,
             concurrency=concurrency,
@@ -137,7 +139,7 @@ class Stored(Generic[T]):
                     yield
 
         It loads nothing. With `ends_when_idle`, the shard finishes once it has no key in memory.
-        With `shard_count`, only the shard that `shard_for` gives for a key can change that key.
+        With `shard_count`, a key belongs to the shard that `shard_for` gives for it; see `use`.
         """
         shard_of = None
         if shard_count is not None:
@@ -192,28 +194,30 @@ class Stored(Generic[T]):
 
         The key defaults to the shard's own. The block counts as `shard.in_use()`. Raises what
         `load` raises, `Misdirected` if the shard is stopping, `FencedOut` if it has a newer owner,
-        and `Unavailable` while saves fail. A key of another shard can only be read: the block gets
-        its last saved value, and raises `Misdirected` if it changes that.
+        and `Unavailable` while saves fail.
+
+        A key of another shard is read from the store for each block, and a change is saved before
+        the block ends. If that shard may be using the key, a change raises `Misdirected`.
         """
-        parents = {shard.key, shard.request_key} if isinstance(shard, KeyShard) else {shard.key}
+        request_key = shard.request_key if isinstance(shard, KeyShard) else None
         shard = _real(shard)
         name = shard.key if key is None else key_text(key)
         with shard.in_use(STATE_USE):
             cache = self._open_cache(shard)
-            is_own = _is_own(cache.admitting(shard), name, parents)
-            # Another shard may hold such a key too, so the row's version must decide at once.
-            is_shared = not is_own and cache.backend.abilities.has_versions
-            is_shared = is_shared and _contains_word(name, parents)
-            if not (is_own or is_shared):
+            run = cache.admitting(shard)
+            if key is None or other_keys.is_own(run, name, request_key):
+                async with self.borrow(shard, name) as value:
+                    with keeping_for_jobs(cache, value):
+                        yield value
+                return
+            await cache.refresh(run, name)
+            if await other_keys.may_change(cache, run, name, request_key):
+                async with self.borrow(shard, name) as value, saving_at_end(cache, value):
+                    with keeping_for_jobs(cache, value):
+                        yield value
+            else:
                 async with ForeignValue[T](cache, shard, name) as value:
                     yield value
-                return
-            async with self.borrow(shard, name) as value:
-                with keeping_for_jobs(cache, value):
-                    yield value
-                entry = value._use.entry  # noqa: SLF001 - not a public name
-                if is_shared and not entry.is_deleted and cache.saver.differs(entry):
-                    await value.save()
 
     def borrow(self, shard: Shard, key: str) -> StoredValue[T]:
         """`use` for a caller that counts the shard's work itself, as the middleware does."""
@@ -249,24 +253,6 @@ async def watched_cache(stored: Stored[Any]) -> AsyncIterator[Cache]:
         yield cache
     finally:
         cache.unwatch()
-
-
-def _is_own(owner: OpenShard, key: str, parents: set[str]) -> bool:
-    """Whether only this shard can change the key. `ann/cart` belongs to the shard of `ann`."""
-    if owner.shard_of is None or key in parents or owner.shard_of(key) == owner.shard.key:
-        return True
-    return any(key.startswith((f"{parent}/", f"{parent}:")) for parent in parents)
-
-
-def _contains_word(key: str, words: set[str]) -> bool:
-    """Whether the key has one of the words between punctuation, as `users-ann-cart` has `ann`."""
-    starts = [0, *(mark.end() for mark in _PUNCTUATION.finditer(key))]
-    ends = {len(key), *(start - 1 for start in starts)}
-    return any(
-        key.startswith(word, start) and start + len(word) in ends
-        for word in words
-        for start in starts
-    )
 
 
 def _real(shard: Shard) -> Shard:
@@ -313,5 +299,5 @@ class SqlStore(Stored[Any]):
         """The statement that creates the table."""
         self._table_user = TableUser(database.identity, table)
         _require_functions(encode=encode, decode=decode)
-        codec, new_value = codecs.for_table(default, type, encode, decode)
+        codec, new_value = codec_and_default(default, type, encode, decode)
         self._configure(lambda: SqlBackend(database, table, codec, new_value, self._limits), limits)

@@ -21,7 +21,7 @@ _FENCE_COLUMNS: Final[Columns] = {"ns": str, "shard": str, "fence": int}
 _READ_COLUMNS: Final[Columns] = _FENCE_COLUMNS | {"name": str, "place": int}
 _WRITE_COLUMNS: Final[Columns] = _FENCE_COLUMNS | {
     "name": str,
-    "body": str,
+    "body": bytes,
     "new_version": int,
     "new_epoch": int,
     "seen_version": int,
@@ -180,7 +180,7 @@ class Table:
         w = connection.rows(
             _WRITE_COLUMNS,
             [
-                (*_columns(token), key, text.decode(), *(new or ()), *(seen or (0, 0)))
+                (*_columns(token), key, text, *(new or ()), *(seen or (0, 0)))
                 for token, key, text, seen, new in writes
             ],
         )

@@ -1,6 +1,7 @@
 """Reads the URL of a `SqlStore`. No error repeats the URL, because it may contain a password."""
 
 import importlib
+import logging
 import os
 import re
 import ssl
@@ -8,11 +9,15 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 from urllib.parse import parse_qsl, unquote, urlsplit
 
+_log: Final = logging.getLogger("client.stored")
+
 _URL: Final = re.compile(
     r"(?P<scheme>[a-z0-9]+)(?:\+\w+)?://(?P<rest>.*)", re.IGNORECASE | re.DOTALL
 )
 _VARIABLE: Final = re.compile(r"\$[{(]|^\$|\{\{|%\w+%")
-_EXPLICIT_PATH: Final = re.compile(r"\.{0,2}[/\\]|[A-Za-z]:[/\\]")
+_EXPLICIT_PATH: Final = re.compile(r"[\w.~-]*[/\\]|[A-Za-z]:[/\\]")  # it begins with a folder
+_SQLITE_FILE: Final = re.compile(r"(?!host=)[\w.@=/-]+\.(db|sqlite3?)")
+_SQLITE_WITHOUT_WRITES: Final = {("mode", "ro"), ("mode", "memory"), ("immutable", "1")}
 # Connection strings, quotes and templates, the name of a variable, and a missing setting.
 _NOT_A_PATH: Final = re.compile(r"[=:@$<{\"']|^[A-Z_]+$|^(None|null|undefined)$")
 _FORMS: Final = (
@@ -75,23 +80,31 @@ def _import(module: str, package: str) -> Any:
 
 
 def _bare_path(text: str) -> str:
-    is_path = _EXPLICIT_PATH.match(text) or not _NOT_A_PATH.search(text)
-    if not is_path and text != ":memory:" and not _VARIABLE.search(text):
+    if _EXPLICIT_PATH.match(text) or _SQLITE_FILE.fullmatch(text) or _is_file(text):
+        return text
+    if _NOT_A_PATH.search(text) and text != ":memory:" and not _VARIABLE.search(text):
         raise ValueError(f"the database is given as neither a URL nor a file's path; {_FORMS}")
     return text
 
 
-def _sqlite(path: str) -> Database:
-    if _VARIABLE.search(path):
+def _sqlite(text: str) -> Database:
+    if _is_file(text):
+        return Database("sqlite", {"database": text})
+    if _VARIABLE.search(text):
         raise ValueError(f"the URL contains a variable that was not expanded; {_FORMS}")
+    path, _, query = text.partition("?")  # options such as SQLAlchemy's `check_same_thread`
     if path in {"", ":memory:"} or path.startswith("file:"):
         raise ValueError(
             "a SQLite database needs a file: sqlite:///relative.db or sqlite:////absolute.db"
         )
-    # Release 0.4.0 took options for part of the file's name.
-    if "?" in path and not os.path.exists(path):  # noqa: PTH110 - it never raises
-        raise ValueError("a SQLite URL takes no options; remove the `?` and what follows it")
+    if _SQLITE_WITHOUT_WRITES.intersection(parse_qsl(query)):
+        raise ValueError("the store must write its file; remove `mode` or `immutable` from the URL")
     return Database("sqlite", {"database": path})
+
+
+def _is_file(text: str) -> bool:
+    """Release 0.4.0 took any text for a file's name, options included. Such a file stays in use."""
+    return text != ":memory:" and os.path.isfile(text)  # noqa: PTH113 - it never raises
 
 
 def _postgresql_options(rest: str) -> dict[str, Any]:
@@ -130,22 +143,26 @@ def _mysql_options(rest: str) -> dict[str, Any]:
     if not options["database"]:
         raise ValueError("the URL must name a database: mariadb://USER:PASSWORD@HOST/DATABASE")
     for name, text in parse_qsl(url.query, keep_blank_values=True):
-        if name in _MYSQL_FLAGS and text.lower() in _BOOLEANS:
-            options[name] = _BOOLEANS[text.lower()]
-        elif name in _MYSQL_FLAGS:
-            raise ValueError(f"the URL's option {name} must be true or false")
-        elif name in _MYSQL_FILES and text:
-            options[name] = text
+        if not text and "@" not in name:  # as from a template whose variable is empty
+            continue
+        if name in _MYSQL_FLAGS:
+            options[name] = _mysql_flag(name, text)
         elif name in _MYSQL_FILES:
-            raise ValueError(f"the URL's option {name} must be a file's path")
+            options[name] = text
         elif name != "charset" and "@" in url.query:  # the name may be a part of the password
             raise ValueError(_MALFORMED)
         elif name != "charset":
             known = ", ".join(sorted(_MYSQL_FILES | _MYSQL_FLAGS))
             raise ValueError(f"the URL has the unknown option {name!r}; known are {known}")
     if options.get("ssl_disabled") and _asks_for_tls(options):
-        raise ValueError("the URL has both ssl_disabled and an option that needs TLS")
+        _log.warning("tls_disabled hint=%r", "ssl_disabled overrides the URL's other TLS options")
     return options
+
+
+def _mysql_flag(name: str, text: str) -> bool:
+    if name == "ssl_disabled" and text.lower() not in _BOOLEANS:
+        raise ValueError(f"the URL's option {name} must be true or false")
+    return _BOOLEANS.get(text.lower(), True)  # a word such as "required" asks for verification
 
 
 def _asks_for_tls(options: dict[str, Any]) -> bool:
@@ -154,7 +171,7 @@ def _asks_for_tls(options: dict[str, Any]) -> bool:
 
 def mysql_tls(options: dict[str, Any]) -> ssl.SSLContext | None:
     """Return the context that the options ask for, with the meanings of the `mysql` program."""
-    if not _asks_for_tls(options):
+    if options.get("ssl_disabled") or not _asks_for_tls(options):
         return None
     context = ssl.create_default_context(cafile=options.get("ssl_ca"))
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # MySQL's generated certificates fail it

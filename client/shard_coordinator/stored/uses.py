@@ -1,4 +1,9 @@
-"""The uses of one key, and the pause that lets a snapshot be taken between them."""
+"""The uses of one key, and the pause that lets a snapshot be taken between them.
+
+A snapshot should have all of a request's changes or none. While requests overlap, there is no
+moment without one, so new uses *pause* until the running ones have ended. A use that outlasts a
+pause, such as a WebSocket, delays no further snapshot.
+"""
 
 import asyncio
 import functools
@@ -17,11 +22,12 @@ class KeyUse(Generic[E]):
 
     entry: E = field(init=False)  # a deletion or a reload replaces it
     task: asyncio.Task[Any] | None = None  # set while user code runs
-    is_short: bool = False  # a snapshot waits for it
+    delays_snapshots: bool = False
+    saves_at_end: bool = False  # so it learns of a conflict without being interrupted
     calls_awaited: int = 0  # of `save`, `delete` and `reload`
     is_interrupted: bool = False  # its changes can no longer be saved, so it must end in an error
     is_cancelled: bool = False  # its task was cancelled for that reason
-    mirror: dict[str, Any] | None = None  # a request's state, whose `shard_state` is the value
+    request_state: dict[str, Any] | None = None  # ASGI's `scope["state"]`, under the middleware
 
     def interrupt(self) -> None:
         """Cancel the use, unless it awaits a call, whose result tells it."""
@@ -39,11 +45,11 @@ class KeyUse(Generic[E]):
 class Uses(Generic[E]):
     """The uses of one key, including those that wait for its load."""
 
-    __slots__ = ("_all", "_on_quiet", "_short_count", "has_threads", "pause")
+    __slots__ = ("_all", "_delaying_count", "_on_quiet", "has_threads", "pause")
 
     def __init__(self) -> None:
         self._all: Final[dict[KeyUse[E], None]] = {}
-        self._short_count = 0
+        self._delaying_count = 0
         self._on_quiet: Callable[[], None] | None = None
         self.pause: asyncio.Event | None = None
         """New uses wait for it, so that a snapshot can be taken."""
@@ -59,7 +65,7 @@ class Uses(Generic[E]):
     @property
     def is_quiet(self) -> bool:
         """Whether a snapshot would wait for no use."""
-        return not self._short_count
+        return self._delaying_count == 0
 
     @property
     def is_running(self) -> bool:
@@ -73,13 +79,20 @@ class Uses(Generic[E]):
     def remove(self, use: KeyUse[E]) -> None:
         """Record the end of a use."""
         self._all.pop(use, None)
-        self.set_short(use, is_short=False)
+        self.stop_delaying(use)
 
-    def set_short(self, use: KeyUse[E], *, is_short: bool) -> None:
-        """Set whether a snapshot should wait for this use."""
-        self._short_count += is_short - use.is_short
-        use.is_short = is_short
-        if self.pause is not None and not self._short_count:
+    def delay_snapshots(self, use: KeyUse[E]) -> None:
+        """Make snapshots wait for the end of this use."""
+        if not use.delays_snapshots:
+            use.delays_snapshots = True
+            self._delaying_count += 1
+
+    def stop_delaying(self, use: KeyUse[E]) -> None:
+        """Let snapshots be taken during this use."""
+        if use.delays_snapshots:
+            use.delays_snapshots = False
+            self._delaying_count -= 1
+        if self.pause is not None and self.is_quiet:
             self._end_pause(self.pause)
 
     def pause_until_quiet(self, on_quiet: Callable[[], None]) -> None:
@@ -92,13 +105,14 @@ class Uses(Generic[E]):
         if self.pause is not pause or self._on_quiet is None:
             return
         on_quiet, self._on_quiet = self._on_quiet, None
-        self.pause, self._short_count = None, 0
-        for use in self._all:  # a WebSocket, for example, causes only one pause
-            use.is_short = False
+        self.pause = None
+        for use in self._all:
+            self.stop_delaying(use)
         on_quiet()
         pause.set()
 
-    def interrupt(self) -> None:
+    def interrupt(self, *, is_conflict: bool = False) -> None:
         """End the uses, because their changes could no longer be saved."""
         for use in self._all:
-            use.interrupt()
+            if not (is_conflict and use.saves_at_end):
+                use.interrupt()

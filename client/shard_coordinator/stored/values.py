@@ -3,12 +3,13 @@
 import asyncio
 import contextlib
 import contextvars
-from collections.abc import Awaitable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Iterator
 from types import TracebackType
 from typing import Any, Final, Generic, Self, TypeVar
 
-from shard_coordinator.errors import Misdirected
+from shard_coordinator.errors import Misdirected, Unavailable
 from shard_coordinator.shard import Shard, on_job
+from shard_coordinator.stored import calls
 from shard_coordinator.stored.cache import Cache
 from shard_coordinator.stored.entries import Entry, Phase
 from shard_coordinator.stored.loader import load_timeout
@@ -64,10 +65,14 @@ class StoredValue(Generic[T]):
 
     @property
     def value(self) -> T:
-        """The key's value, which all its uses share. Change it in place, or assign to it."""
+        """The key's value, which all its uses share. Change it in place, or assign to it.
+
+        Raises `ValueError` if the key's row cannot be decoded. You can still assign or `delete`.
+        """
         entry = self._use.entry
         if entry.is_deleted:
             raise Misdirected(f"key {self._key!r} was deleted; `reload()` loads it again")
+        entry.require_readable()
         self._keep(entry)
         value: T = entry.value
         return value
@@ -80,8 +85,8 @@ class StoredValue(Generic[T]):
         entry.assign(value)
         self._keep(entry)
         for use in entry.uses:
-            if use.mirror is not None:
-                use.mirror["shard_state"] = value
+            if use.request_state is not None:
+                use.request_state["shard_state"] = value
 
     def _keep(self, entry: Entry) -> None:
         """Have a value watched that is reached after the end of its use."""
@@ -91,11 +96,11 @@ class StoredValue(Generic[T]):
     @contextlib.contextmanager
     def for_request(self, state: dict[str, Any]) -> Iterator[None]:
         """For the middleware: put the value in `state`, and keep the key for the request's jobs."""
-        entry = self._use.entry
-        handle = self._cache.memory.handle_of(entry)
-        state["stored"], state["shard"], state["shard_state"] = self, handle, entry.value
-        self._use.mirror = state
-        job_token, request_token = on_job.set(handle.keep_key), _of_request.set(self)
+        state["stored"], self._use.request_state = self, state
+        self._cache.fill_request_state(self._use)
+        if not self._use.entry.is_readable:  # explains the 500 of a handler that needs the value
+            self._failure = Unavailable(self._use.entry.value.message)
+        job_token, request_token = on_job.set(state["shard"].keep_key), _of_request.set(self)
         try:
             yield
         finally:
@@ -104,18 +109,19 @@ class StoredValue(Generic[T]):
         self._require_unassigned()
 
     def _require_unassigned(self) -> None:
-        state, value = self._use.mirror, self._use.entry.value
+        state, value = self._use.request_state, self._use.entry.value
         if state is not None and state.get("shard_state", value) is not value:
             raise TypeError(_ASSIGNED)
 
     async def save(self) -> None:
         """Return once the store has confirmed the current value. Concurrent callers share a write.
 
-        Raises `OutcomeUnknown` after `timeout_s`, `ValueError` if the value cannot be serialised,
-        and `FencedOut`, `LeaseLost` or `Misdirected` if the change was discarded.
+        Raises `OutcomeUnknown` after `timeout_s`, `ValueError` if the value cannot be serialised
+        or the database refuses it, and `FencedOut`, `LeaseLost` or `Misdirected` if the change was
+        discarded.
         """
         self._require_unassigned()
-        await self._call(self._cache.save(self._use))
+        await self._call(calls.save(self._cache, self._use))
 
     def save_blocking(self) -> None:
         """`save` for a plain function that runs in a thread."""
@@ -132,9 +138,10 @@ class StoredValue(Generic[T]):
         """Remove the key from the store, and return once the store has confirmed that.
 
         Other uses that still have the old value are interrupted. With a `SqlStore`, `value` is then
-        a new default. Raises the same errors as `save`.
+        a new default. Raises the same errors as `save`, and `Refused` if the store refuses the
+        deletion. The key then keeps its value.
         """
-        await self._call(self._cache.delete(self._use))
+        await self._call(calls.delete(self._cache, self._use))
 
     async def reload(self) -> None:
         """Take the store's value if someone else has changed or deleted it.
@@ -142,7 +149,7 @@ class StoredValue(Generic[T]):
         Unsaved changes are then discarded, and other uses that have the old value are interrupted.
         If the store has not changed, the value in memory stays as it is. Raises what `load` raises.
         """
-        await self._call(self._cache.reload(self._use))
+        await self._call(calls.reload(self._cache, self._use))
 
     async def _call(self, call: Awaitable[None]) -> None:
         request = _of_request.get() or self  # a handler may use further keys
@@ -157,6 +164,21 @@ class StoredValue(Generic[T]):
 def last_failure(stored: StoredValue[Any]) -> Exception | None:
     """Return the error that the store has given this use, unless a later call succeeded."""
     return stored._failure  # noqa: SLF001 - a public attribute would have to be kept
+
+
+def require_readable(stored: StoredValue[Any]) -> None:
+    """Raise ValueError if the key's row cannot be decoded."""
+    stored._use.entry.require_readable()  # noqa: SLF001 - as above
+
+
+@contextlib.asynccontextmanager
+async def saving_at_end(cache: Cache, stored: StoredValue[Any]) -> AsyncIterator[None]:
+    """Await the save of any change before the block ends."""
+    use = stored._use  # noqa: SLF001 - as above
+    use.saves_at_end = True
+    yield
+    if not use.entry.is_deleted and cache.saver.differs(use.entry):
+        await stored.save()
 
 
 @contextlib.contextmanager

@@ -8,7 +8,7 @@ writes and retries leave room for the other keys.
 import asyncio
 import math
 from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -17,7 +17,7 @@ from shard_coordinator.stored.entries import DELETION, Entry
 
 _BATCH_BYTES: Final = 4 << 20  # a quarter of MariaDB's default packet limit
 _RETRY_S: Final = 0.25
-_RETRIES_AT_ONCE: Final = 2
+_RETRIES_AT_ONCE: Final = 2  # the two halves of a failed batch; an outage thus causes few attempts
 _SLOW_S: Final = 0.25  # after so long, a write no longer keeps other batches waiting
 
 
@@ -31,8 +31,10 @@ class _Batch:
 
 @dataclass(slots=True)
 class _Writer:
-    began_at: float
-    batch: _Batch | None = None
+    """A task that writes one batch after another."""
+
+    began_at: float  # of its present batch
+    is_retrying: bool = False
 
 
 class WriteQueue:
@@ -79,7 +81,7 @@ class WriteQueue:
             self._failed.append(_Batch(entries))
 
     def tick(self) -> None:
-        """Retry a few of the failed batches, and pass writes that are slow."""
+        """Retry a few of the failed batches, and add a writer if the others have become slow."""
         if self._failed and (now := self._loop.time()) >= self._retry_at:
             self._retry_at = now + _RETRY_S
             for _ in range(min(self._free_retries(), len(self._failed))):
@@ -90,10 +92,13 @@ class WriteQueue:
             self._add_writer()
 
     def _free_retries(self) -> int:
-        if any(batch.is_retry for batch in self._queue):
+        """Return how many failed batches may be retried now."""
+        if any(batch.is_retry for batch in self._queue):  # the last retries have not even begun
             return 0
-        running = sum(w.batch is not None and w.batch.is_retry for w in self._writers.values())
-        return min(_RETRIES_AT_ONCE, max(1, self._abilities.writers_max - 1) - running)
+        # Retries may hang, so they leave one writer for new changes, unless there is only one.
+        writers_for_retries = max(1, self._abilities.writers_max - 1)
+        retrying = sum(writer.is_retrying for writer in self._writers.values())
+        return min(_RETRIES_AT_ONCE, writers_for_retries - retrying)
 
     def close(self) -> None:
         """Cancel the writes."""
@@ -106,32 +111,31 @@ class WriteQueue:
         self._add_writer()
 
     def _add_writer(self) -> None:
-        if len(self._writers) < self._abilities.writers_max and self._is_turn(None):
+        writers = self._writers.values()
+        if len(writers) < self._abilities.writers_max and not self._are_enough(writers):
             writer = _Writer(self._loop.time())
-            task = start_task(lambda: self._write_queue(writer))
+            task = start_task(lambda: self._write_batches(writer))
             self._writers[task] = writer
-            task.add_done_callback(self._forget)
+            task.add_done_callback(self._remove_writer)
 
-    def _is_turn(self, writer: _Writer | None) -> bool:
-        """Whether this writer, or a new one, may take a batch."""
-        others = [other for other in self._writers.values() if other is not writer]
-        if len(others) < self._abilities.writers:
-            return True
+    def _are_enough(self, writers: Iterable[_Writer]) -> bool:
+        """Whether these writers make another one needless. A slow one does not count."""
         slow_since = self._loop.time() - _SLOW_S
-        return sum(other.began_at > slow_since for other in others) < self._abilities.writers
+        return sum(writer.began_at > slow_since for writer in writers) >= self._abilities.writers
 
-    def _forget(self, task: asyncio.Task[None]) -> None:
-        self._writers.pop(task, None)
-        if self._queue:  # the task was cancelled, as all are when `asyncio.run` ends
+    def _remove_writer(self, task: asyncio.Task[None]) -> None:
+        del self._writers[task]
+        # A batch has arrived since the task ended, or the end of `asyncio.run` has cancelled it.
+        if self._queue:
             self._add_writer()
 
-    async def _write_queue(self, writer: _Writer) -> None:
+    async def _write_batches(self, writer: _Writer) -> None:
         while self._queue:
-            batch = writer.batch = self._queue.popleft()
-            writer.began_at = self._loop.time()
+            batch = self._queue.popleft()
+            writer.began_at, writer.is_retrying = self._loop.time(), batch.is_retry
             is_written = await self._write(batch.entries)
-            while is_written and batch.is_retry and self._failed:  # the store works again
-                self._submit(self._failed.popleft())
-            if not self._is_turn(writer):
-                break
-        self._writers.pop(asyncio.current_task(), None)  # type: ignore[arg-type]
+            if is_written and batch.is_retry:  # the store works again
+                while self._failed:
+                    self._submit(self._failed.popleft())
+            if self._are_enough(other for other in self._writers.values() if other is not writer):
+                return  # they were added while this one was slow

@@ -7,9 +7,9 @@ import time
 import psycopg
 import pytest
 
-from shard_coordinator import OutcomeUnknown, SqlStore, Unavailable
+from shard_coordinator import OutcomeUnknown, Refused, SqlStore, Unavailable
 from shard_coordinator.fencing import Token
-from shard_coordinator.stored import sql
+from shard_coordinator.stored import databases, sql
 from shard_coordinator.stored.databases import connect
 from shard_coordinator.stored.stores import watched_cache
 from shard_coordinator.stored.table import Row, Table, Write
@@ -274,3 +274,89 @@ async def test_workers_with_different_shards_do_not_deadlock(db, url, caplog):
     await asyncio.gather(*map(work, range(3)))
     assert [row[2] for row in rows(db)] == ["2"] * 180
     assert "Deadlock" not in caplog.text
+
+
+def add_refusing_trigger(db, event, condition):
+    action = {
+        "sqlite": f"WHEN {condition} BEGIN SELECT RAISE(FAIL, 'not allowed'); END",
+        "postgresql": f"WHEN ({condition}) EXECUTE FUNCTION refuse()",
+        "mariadb": f"IF {condition} THEN SIGNAL SQLSTATE '45000'"
+        " SET MESSAGE_TEXT = 'not allowed'; END IF",
+    }[db.kind]
+    if db.kind == "postgresql":
+        db.execute(
+            "CREATE OR REPLACE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql"
+            " AS $$ BEGIN RAISE 'not allowed'; END $$"
+        )
+    db.execute(f"CREATE TRIGGER refuse BEFORE {event} ON shard_state FOR EACH ROW {action}")
+
+
+@on_all_databases
+async def test_a_refused_deletion_raises_and_the_key_keeps_its_changes(db, url):
+    store, shard = SqlStore(url, default=[], timeout_s=120), shard_at(1)
+    async with store.open(shard):
+        async with store.use(shard, "k") as cart:
+            await cart.save()
+            add_refusing_trigger(db, "DELETE", "1 = 1")
+            cart.value.append(1)
+            with pytest.raises(Refused, match="not allowed"):
+                await cart.delete()
+        async with store.use(shard, "k") as cart:
+            assert cart.value == [1]
+    assert rows(db)[0][2] == "[1]"
+
+
+@on_all_databases
+async def test_a_refused_value_raises_and_costs_no_other_key_of_its_batch(db, url):
+    async with owner(url, 1) as add:
+        await asyncio.gather(*map(add, "abc"))
+        add_refusing_trigger(db, "UPDATE", "NEW.value LIKE '%-%'")
+        a, b, c = await asyncio.gather(add("a"), add("b", -5), add("c"), return_exceptions=True)
+        assert (a, c, isinstance(b, ValueError)) == (2, 2, True)
+        assert await add("b") == 2
+
+
+@run_on_databases("postgresql")
+async def test_changes_outlast_a_missing_privilege(db, url, caplog):
+    async with owner(url, 1) as add:
+        await add("k")
+    db.execute("CREATE ROLE web; GRANT SELECT, INSERT, UPDATE ON shard_state, shard_fence TO web")
+    async with owner(f"{url}?options=-crole%3Dweb", 2) as add:
+        db.execute("REVOKE UPDATE ON shard_state FROM web")
+        adding = asyncio.create_task(add("k"))
+        await until(lambda: "permission denied" in caplog.text, within_s=60)
+        db.execute("GRANT UPDATE ON shard_state TO web")
+        assert await adding == 2
+
+
+@run_on_databases("mariadb")
+def test_each_spelling_of_read_only_is_understood(url):
+    """MariaDB 12 has words where earlier releases have numbers."""
+    expected = {"0": 0, "1": 1, "'OFF'": 0, "'ON'": 1, "'NO_LOCK'": 1, "'NO_LOCK_NO_ADMIN'": 1}
+    with contextlib.closing(connect(find_database(url), timeout_s=60)) as connection:
+        for setting, is_read_only in expected.items():
+            test = connection.is_read_only.replace("@@read_only", setting)
+            assert connection.select(test, "") == [(is_read_only,)]
+
+
+@run_on_databases("postgresql")
+@pytest.mark.parametrize("compression", ["lz4", "pglz"])
+@pytest.mark.parametrize("is_pooled", [False, True])
+def test_batches_of_large_values_share_one_statement(db, url, compression, is_pooled, monkeypatch):
+    if compression == "pglz":
+        monkeypatch.setattr(databases._Postgresql, "_has_lz4", lambda _self: False)
+    token, database, text = Token("n", "0", 1), find_database(url), "é\\'? $1 %b {,}" * 2000
+    with contextlib.closing(connect(database, timeout_s=60)) as connection:
+        table = Table(connection, database, "shard_state")
+        if is_pooled:
+            connection.execute("DEALLOCATE ALL")
+        table.probe(time.monotonic() + 60)
+        table.raise_fences([token])
+        for size in range(1, 6):
+            keys = [f"{size}-{number}" for number in range(size)]
+            writes = [Write(token, key, (key + text).encode(), None, Row(1, 1)) for key in keys]
+            assert table.write(writes, time.monotonic() + 60) == (size, None)
+        assert len(connection.select("name", "FROM pg_prepared_statements")) <= 3
+    assert all(value == key + text for _, key, value, *_ in rows(db))
+    used = db.execute("SELECT DISTINCT pg_column_compression(value) FROM shard_state")
+    assert used == [(compression,)]

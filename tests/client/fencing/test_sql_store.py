@@ -22,6 +22,7 @@ from shard_coordinator.stored import sql
 from shard_coordinator.stored.entries import DELETION, Entry
 from shard_coordinator.stored.table import Table
 from tests.client.fencing.databases import run_on_databases
+from tests.client.handles import running_shard
 from tests.waiting import until
 
 on_all_databases = run_on_databases("sqlite", "postgresql", "mariadb")
@@ -197,6 +198,42 @@ async def test_a_row_that_was_edited_outside_is_not_overwritten(db, url, edit):
         assert "changed by another writer" in str(results[0])
         assert rows(db) == edited
         assert await add("k") == (51 if edited else 1)
+
+
+@on_all_databases
+@pytest.mark.parametrize("replicated", [0, 2], ids=["as loaded", "own write"])
+@pytest.mark.parametrize("call", ["save", "reload"])
+async def test_a_row_that_went_back_in_a_failover_is_written_again(db, url, replicated, call):
+    async with owner(url, 1) as add:
+        await add("k")
+    store, shard, history = SqlStore(url, timeout_s=TIMEOUT_S), shard_at(2), rows(db)
+    with contextlib.suppress(FencedOut):
+        async with store.open(shard), store.use(shard, "k") as counter:
+            for _ in range(4):
+                counter.value["count"] += 1
+                await counter.save()
+                history += rows(db)
+            *_, value, version, epoch = history[replicated]
+            change = f"value = '{value}', version = {version}, epoch = {epoch}"
+            db.execute(f"UPDATE shard_state SET {change}")  # noqa: S608
+            db.execute(f"UPDATE shard_fence SET epoch = {epoch}")  # noqa: S608
+            if call == "save":
+                counter.value["count"] += 1
+            await getattr(counter, call)()
+    assert rows(db)[0][2:4] == ('{"count":6}' if call == "save" else '{"count":5}', 6)
+
+
+async def test_without_a_lease_an_unchanged_save_reaches_the_fence(tmp_path):
+    store, former = SqlStore(tmp_path / "db", default={"count": 0}), running_shard(epoch=1)
+    async with store.open(former.shard), store.use(former.shard, "k") as counter:
+        await counter.save()
+        former.state.lease.go_on(now=0.0)
+        former.clock.now = 60.0
+        await counter.save()  # nobody else has the shard yet
+        async with owner(tmp_path / "db", 2, shard="a", namespace="jobs") as add:
+            await add("k")
+        with pytest.raises(FencedOut):
+            await counter.save()
 
 
 @on_all_databases

@@ -5,6 +5,7 @@ import asyncio
 import contextlib
 import gc
 import inspect
+import itertools
 import re
 import threading
 import weakref
@@ -12,7 +13,15 @@ from pathlib import Path
 
 import pytest
 
-from shard_coordinator import FencedOut, Misdirected, OutcomeUnknown, Stored, Unavailable, shard_for
+from shard_coordinator import (
+    FencedOut,
+    Misdirected,
+    OutcomeUnknown,
+    Refused,
+    Stored,
+    Unavailable,
+    shard_for,
+)
 from shard_coordinator.fencing import Token
 from shard_coordinator.stored.entries import DELETION, Entry, Loaded
 from shard_coordinator.stored.stores import watched_cache
@@ -359,9 +368,9 @@ async def test_a_stop_saves_what_a_job_changes_during_its_save(store):
 
 @pytest.mark.parametrize(
     ("key", "is_own"),
-    [("ann", True), ("bob", False), ("ann-marie", False), ("ann/cart", True), ("bob:ann", False)],
+    [("ann", True), ("bob", False), ("anna", False), ("ann/cart", True), ("orders:ann", True)],
 )
-async def test_only_a_keys_own_shard_can_change_it(store, key, is_own):
+async def test_own_functions_change_only_the_keys_that_name_the_requests_key(store, key, is_own):
     store.values[key] = {"count": 3}
     keys = Keys(store)
     keys.state.key = shard_for("ann", 256)
@@ -416,6 +425,28 @@ async def test_a_deletion_that_times_out_is_completed_and_nothing_is_served_mean
             await keys.add()
         store.is_down = False
     assert store.values == {}
+
+
+@pytest.mark.parametrize("refused_after_s", [1, 15])
+async def test_a_refused_deletion_keeps_the_changes_that_it_displaced(store, refused_after_s):
+    async def refuse(_shard, _key):
+        await asyncio.sleep(refused_after_s)
+        raise Refused("an invoice refers to it")
+
+    is_late = refused_after_s > 10
+    async with opened(store, delete=refuse) as keys:
+        await keys.add(waits=True)
+        store.is_down = True
+        saving = asyncio.create_task(keys.add(waits=not is_late))
+        await asyncio.sleep(2)
+        async with keys.use() as counter:
+            counter.value["count"] += 1
+            store.is_down = False
+            with pytest.raises(OutcomeUnknown if is_late else Refused):
+                await counter.delete()
+        await saving
+    assert store.values == {"k": {"count": 3}}
+    assert ("was not deleted" in str(keys.reports)) == is_late
 
 
 async def test_a_deletion_needs_its_function(store):
@@ -480,6 +511,15 @@ async def test_encode_and_decode_replace_pickle():
             await stored.use(shard).__aenter__()
 
 
+async def test_an_encode_with_a_nonce_saves_only_changes(store):
+    nonces = itertools.count()
+    options = {"encode": lambda value: (next(nonces), value), "decode": lambda data: data[1]}
+    async with opened(store, idle_s=5, **options) as keys:
+        await keys.add()
+        await asyncio.sleep(10)
+        assert (store.writes, keys.stored.memory()) == ([["k"]], (0, 0))
+
+
 async def test_functions_count_as_failing_only_if_several_keys_fail(store):
     async def fail(key):
         with pytest.raises(OSError, match="cannot load"):
@@ -514,7 +554,7 @@ async def test_functions_count_as_failing_only_if_several_keys_fail(store):
 async def test_an_entry_refuses_what_would_break_an_invariant(steps, illegal):
     entry = Entry(None, "k")
     calls = {
-        "load": lambda: entry.finish_load(Loaded(0, b"0", is_confirmed=True)),
+        "load": lambda: entry.finish_load(Loaded(0, b"0", None, is_confirmed=True)),
         "queue": lambda: entry.queue(b"1"),
         "queue_deletion": lambda: entry.queue(DELETION),
         "end": lambda: entry.end(OSError()),

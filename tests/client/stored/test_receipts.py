@@ -13,8 +13,8 @@ SEEN, NEXT, EDITED = Row(3, 1), Row(4, 5), Row(4, 0)
 
 
 def write_of(receipt, snapshot):
-    owner = types.SimpleNamespace(shard=Token("n", "0", 5))
-    entry = types.SimpleNamespace(owner=owner, key="k", receipt=receipt, saved=b"default")
+    run = types.SimpleNamespace(shard=Token("n", "0", 5))
+    entry = types.SimpleNamespace(run=run, key="k", receipt=receipt, saved=b"default")
     return next_write(entry, snapshot)
 
 
@@ -31,6 +31,9 @@ def write_of(receipt, snapshot):
         (b"new", Found(6, SEEN, b"old"), "doubt", "FENCED_OUT"),
         (b"new", Found(5, SEEN, b"old"), "doubt", "BLOCKED"),
         (b"new", Found(4, SEEN, None), "", "FENCE_TOO_LOW"),
+        (b"new", Found(5, Row(2, 5), b"old"), "", "ROW_BEHIND"),
+        (b"new", Found(6, Row(2, 5), b"old"), "", "FENCED_OUT"),
+        (b"new", Found(5, Row(1, 7), b"old"), "", "CONFLICT"),  # another shard created it again
         (DELETION, Found(5, None, None), "", "WRITTEN"),
         (DELETION, Found(6, None, None), "", "FENCED_OUT"),  # the new owner may have it in memory
         (DELETION, Found(5, NEXT, b"old"), "doubt", "EARLIER_WRITE"),

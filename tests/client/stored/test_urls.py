@@ -33,7 +33,7 @@ SECRET = "s3cr3t"
         (":memory:", "needs a file"),
         ("sqlite:///file::memory:", "needs a file"),
         ("sqlite://counts.db", "sqlite:///relative.db"),
-        ("sqlite:///app.db?mode=ro", "takes no options"),
+        ("sqlite:///app.db?mode=ro", "must write"),
         (None, "must be a str"),
         ("redis://127.0.0.1", "must begin with sqlite"),
         *(
@@ -50,12 +50,12 @@ SECRET = "s3cr3t"
         (f"mariadb://app:1/x?{SECRET}@db/app", "malformed"),
         (f"mariadb://app:{SECRET}\udcff@db/app", "malformed"),
         ("counts.db\0", "NUL character"),
-        (f"sqlite:///{'a' * 300}?mode=ro", "takes no options"),
+        (f"sqlite:///{'a' * 300}?mode=ro", "must write"),
         ("mariadb://127.0.0.1", "must name a database"),
         ("mysql+pymysql://127.0.0.1/a?tls=1", "unknown option 'tls'"),
         ("mariadb://db/app?ssl_disabled=flase", "true or false"),
-        ("mariadb://db/app?ssl_ca=", "must be a file's path"),
-        ("mariadb://db/app?ssl_ca=ca.pem&ssl_disabled=1", "both ssl_disabled and"),
+        ("host=prod.db", "neither a URL nor"),
+        ("sqlite:///:memory:?cache=shared", "needs a file"),
     ],
 )
 def test_a_wrong_url_is_refused_without_showing_its_password(url, message):
@@ -71,6 +71,9 @@ def test_a_wrong_url_is_refused_without_showing_its_password(url, message):
         ("data/my state", {"database": "data/my state"}),
         ("/var/lib/app@2/a=b.db", {"database": "/var/lib/app@2/a=b.db"}),
         (r"C:\data\app.db", {"database": r"C:\data\app.db"}),
+        ("data/v=1/s.db", {"database": "data/v=1/s.db"}),
+        ("v=1/app@2.db", {"database": "v=1/app@2.db"}),
+        ("sqlite:///s.db?check_same_thread=False&timeout=5", {"database": "s.db"}),
         (Path("a=b"), {"database": "a=b"}),
         ("sqlite+aiosqlite:///a=b", {"database": "a=b"}),
         (" postgres://db/app\r\n", {"host": "db", "dbname": "app"}),
@@ -94,6 +97,9 @@ def test_ordinary_spellings_are_accepted(url, expected):
         ("ssl_verify_cert=1", (ssl.CERT_REQUIRED, False)),
         ("ssl_ca=CA&ssl_verify_cert=false", (ssl.CERT_NONE, False)),
         ("ssl_disabled=false", None),
+        ("ssl_ca=&ssl_verify_cert=", None),
+        ("ssl_verify_cert=required", (ssl.CERT_REQUIRED, False)),
+        ("ssl_ca=CA&ssl_disabled=1", None),
     ],
 )
 def test_mariadbs_tls_options(query, expected, monkeypatch):
@@ -102,3 +108,11 @@ def test_mariadbs_tls_options(query, expected, monkeypatch):
     )
     context = mysql_tls(find_database(f"mariadb://db/app?{query}").options)
     assert (context and (context.verify_mode, context.check_hostname)) == expected
+
+
+@pytest.mark.parametrize("url", ["sqlite:///s.db?check_same_thread=False", "STATE", "app:1"])
+def test_a_file_that_release_0_4_0_created_stays_in_use(url, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    name = url.removeprefix("sqlite:///")
+    Path(name).touch()
+    assert find_database(url).options == {"database": name}

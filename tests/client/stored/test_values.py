@@ -1,23 +1,23 @@
 """What a `SqlStore` saves and loads for each kind of value."""
 
 import collections
-import contextlib
+import copyreg
 import dataclasses
 import datetime as dt
 import decimal
 import enum
 import math
-import sqlite3
 import threading
 import uuid
+from typing import Annotated
 
 import msgspec
 import pydantic
 import pytest
+from cryptography.fernet import Fernet
 
-from shard_coordinator import FencedOut, Misdirected, SqlStore
+from shard_coordinator import SqlStore
 from shard_coordinator.stored import json_values
-from tests.client.handles import running_shard
 
 DAY = dt.date(2026, 1, 2)
 Size = enum.Enum("Size", {"SMALL": "small"})
@@ -44,24 +44,6 @@ class Model(pydantic.BaseModel):
 
 class Login(pydantic.BaseModel):
     password: pydantic.SecretStr = pydantic.SecretStr("")
-
-
-@pytest.fixture
-def used(tmp_path):
-    """Return a function that uses the key "k" in a new store. Its `sql` runs a statement."""
-
-    @contextlib.asynccontextmanager
-    async def use(**options):
-        store, shard = SqlStore(tmp_path / "db", timeout_s=120, **options), running_shard().shard
-        async with store.open(shard), store.use(shard, "k") as stored:
-            yield stored
-
-    def sql(statement):
-        with contextlib.closing(sqlite3.connect(tmp_path / "db")) as database, database:
-            return database.execute(statement).fetchall()
-
-    use.sql = sql
-    return use
 
 
 @pytest.mark.parametrize("kind", [Plain, Compact, Model])
@@ -104,9 +86,13 @@ async def test_a_type_can_be_an_annotation(used, kind, default, value):
         ({"type": Login}, lambda v: setattr(v, "password", pydantic.SecretStr("x")), "secret"),
         ({}, lambda value: value.update(a=[threading.Lock()]), r"value\['a'\]\[0\]: a lock"),
         ({}, lambda value: value.update({(1, 2): 0}), "a tuple cannot be a key"),
+        ({}, lambda value: value.update(a={"7": 20, 7: 1}), r"value\['a'\]\[7\]: two keys"),
+        ({}, lambda value: value.update(a=Login(password="x")), r"\['password'\].*secret"),
+        ({"type": Model}, lambda value: value.days.update({"7": DAY, 7: DAY}), "two keys"),
         ({}, lambda value: value.update(itself=value), "RecursionError"),
     ],
 )
+@pytest.mark.filterwarnings("ignore:Pydantic serializer")
 async def test_a_value_that_could_not_be_loaded_again_is_not_written(used, options, spoil, message):
     with pytest.raises(Exception, match=message):  # noqa: PT012
         async with used(**options) as stored:
@@ -134,7 +120,9 @@ class Checked:
         ({"hidden": "x"}, "value['hidden']"),
         ({"other": {"day": DAY}}, "value['other']['day']"),
         ({"other": {7: 0}}, "value['other'][7]"),
-        ({"other": {"a": ("**********", 1.5)}}, None),
+        ({"other": {"a": ["**********", 1.5]}}, None),
+        ({"other": {"a": (1, 2)}}, "value['other']['a']"),
+        ({"other": {"a": Plain()}}, "value['other']['a']"),
     ],
 )
 async def test_a_typed_field_that_would_not_come_back_is_named(used, change, path, caplog):
@@ -157,46 +145,151 @@ async def test_a_reload_does_not_take_a_new_fields_default_for_an_edit(used):
             stored.value.id = uuid.uuid4()
 
 
-async def test_a_key_that_two_shards_may_hold_is_saved_at_the_end_of_each_block(tmp_path):
-    async def add(shard, key):
-        async with store.use(shard, key) as counter:
-            counter.value += 1
-            return counter.value
-
-    store = SqlStore(tmp_path / "db", default=0, timeout_s=120, save_within_s=600)
-    ann, bob = running_shard(epoch=1), running_shard(epoch=2)
-    ann.state.key, bob.state.key = "ann", "bob"
-    async with store.open(ann.shard, shard_count=9), store.open(bob.shard, shard_count=9):
-        for key in ("ann-cart", "cart_ann", "users/ann/cart"):
-            assert await add(ann.shard, key) == 1
-        for key in ("anna", "hann-cart"):
-            with pytest.raises(Misdirected):
-                await add(ann.shard, key)
-        assert [await add(one.shard, "dm:ann:bob") for one in (ann, bob)] == [1, 2]
-        with pytest.raises(FencedOut):
-            await add(ann.shard, "dm:ann:bob")
-        assert await add(ann.shard, "dm:ann:bob") == 3
+@pytest.mark.parametrize("is_awaited", [False, True])
+async def test_a_change_to_only_an_excluded_field_is_named(used, is_awaited, caplog):
+    async with used(type=Account) as stored:
+        stored.value.other = {str(number): DAY for number in range(100)}  # uses up no warnings
+        await stored.save()
+        stored.value.hidden = "x"
+        if is_awaited:
+            await stored.save()
+    assert "field=value['hidden']" in caplog.text
+    assert len(caplog.records) < 30
 
 
-async def test_a_row_that_does_not_fit_the_type_is_an_error_and_stays(used):
+class Tenant(pydantic.BaseModel):
+    key: pydantic.SecretStr = pydantic.Field(default_factory=lambda: pydantic.SecretStr("new"))
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"type": Tenant},
+        {
+            "default": Tenant(),
+            "encode": Tenant.model_dump_json,
+            "decode": Tenant.model_validate_json,
+        },
+    ],
+)
+async def test_a_secret_of_a_default_never_becomes_its_mask(used, options):
+    async with used(**options) as stored:
+        secret = stored.value.key.get_secret_value()
+        with pytest.raises(ValueError, match="asterisks"):
+            await stored.save()
+    assert (secret, used.sql("SELECT value FROM shard_state")) == ("new", [])
+
+
+async def test_a_row_with_a_secret_can_be_read_and_is_never_masked(used):
+    async with used() as stored:
+        stored.value["key"] = "first"
+    async with used(type=Tenant) as stored:
+        assert stored.value.key.get_secret_value() == "first"
+        stored.value.key = pydantic.SecretStr("second")
+        with pytest.raises(ValueError, match=r"value\['key'\]"):
+            await stored.save()
+    assert used.sql("SELECT value FROM shard_state") == [('{"key":"first"}',)]
+
+
+@pytest.mark.parametrize("repair", ["delete", "assign", "edit"])
+async def test_a_row_that_does_not_fit_the_type_stays_until_it_is_repaired(used, repair):
     async with used() as stored:
         stored.value["ratio"] = "high"
-    with pytest.raises(ValueError, match=r"key 'k' cannot be read.*\$.ratio"):
-        await used(type=Plain).__aenter__()
+    async with used(type=Plain) as stored:
+        with pytest.raises(ValueError, match=r"key 'k' cannot be read.*\$.ratio"):
+            _ = stored.value
+        for call in (stored.save, stored.reload):
+            with pytest.raises(ValueError, match="cannot be read"):
+                await call()
     assert used.sql("SELECT value FROM shard_state") == [('{"ratio":"high"}',)]
+    async with used(type=Plain) as stored:
+        if repair == "delete":
+            await stored.delete()
+        elif repair == "assign":
+            stored.value = Plain()
+        else:
+            used.sql("UPDATE shard_state SET value = '{}'")
+            await stored.reload()
+        assert stored.value == Plain()
+    async with used(type=Plain) as stored:
+        assert stored.value == Plain()
+
+
+FERNET = Fernet(Fernet.generate_key())
+
+
+class Sealed(pydantic.BaseModel):
+    text: Annotated[
+        str,
+        pydantic.PlainSerializer(lambda text: FERNET.encrypt(text.encode()).decode()),
+        pydantic.AfterValidator(lambda token: FERNET.decrypt(token).decode()),
+    ] = ""
+
+
+ENCRYPTED = {
+    "encode": lambda value: FERNET.encrypt(json_values.encode(value)),
+    "decode": lambda token: json_values.decode(FERNET.decrypt(token)),
+}
+
+
+@pytest.mark.parametrize(
+    ("options", "values"),
+    [
+        (ENCRYPTED, [{"a": 1, "b": 1}, {"b": 1, "a": 1}, {"b": True, "a": 1}, [math.nan]]),
+        ({"type": Sealed}, [Sealed.model_construct(text=text) for text in "ab"]),
+    ],
+)
+async def test_an_encrypted_value_is_written_once_for_each_change(used, options, values, caplog):
+    async with used(**options) as stored:
+        for version, stored.value in enumerate(values, start=1):
+            await stored.save()
+            await stored.save()
+            assert used.sql("SELECT version FROM shard_state") == [(version,)]
+        await stored.delete()
+    assert (used.sql("SELECT * FROM shard_state"), caplog.text) == ([], "")
+
+
+async def test_a_change_that_only_encode_sees_is_saved(used):
+    class Text:
+        def __init__(self, text=""):
+            self.text = text
+
+        def __getstate__(self):
+            return {}
+
+    async with used(default=Text, encode=lambda one: one.text, decode=Text) as stored:
+        stored.value.text = "a"
+    assert used.sql("SELECT value FROM shard_state") == [('"a"',)]
+
+
+async def test_an_encrypted_value_that_cannot_be_compared_gets_a_remedy(used, caplog, monkeypatch):
+    options = {
+        "default": memoryview(b""),
+        "encode": lambda view: FERNET.encrypt(bytes(view)),
+        "decode": lambda token: memoryview(FERNET.decrypt(token)),
+    }
+    async with used(**options) as stored:
+        stored.value = memoryview(b"a")
+        await stored.save()
+        assert "copyreg.pickle" in caplog.text
+        monkeypatch.setitem(copyreg.dispatch_table, memoryview, lambda v: (memoryview, (bytes(v),)))
+        versions = used.sql("SELECT version FROM shard_state")
+        await stored.save()
+    assert used.sql("SELECT version FROM shard_state") == versions
 
 
 @pytest.mark.parametrize(
     ("value", "loaded", "path"),
     [
         ({7: 0, None: 1}, {"7": 0, "null": 1}, "value['a'][7]"),
-        ({"7": 0, 7: 1}, {"7": 1}, "value['a'][7]"),
+        ((1, 2), [1, 2], "value['a']"),
+        (collections.Counter("aa"), {"a": 2}, None),
         ([DAY, DAY], ["2026-01-02"] * 2, "value['a'][0]"),
         (Model(), {"days": {}, "ratio": 0.0, "added_later": "new"}, "value['a']"),
         (Plain({1: DAY}), {"days": {"1": "2026-01-02"}, "ratio": 0, "added_later": "new"}, "value"),
         ({1}, [1], "value['a']"),
         (collections.deque([decimal.Decimal("1.5")]), ["1.5"], "value['a']"),
-        ([uuid.UUID(int=0), 2**70, Size.SMALL], [str(uuid.UUID(int=0)), 2**70, "small"], None),
+        ([uuid.UUID(int=0), 2**70, Size.SMALL], [str(uuid.UUID(int=0)), 2**70, "small"], "value"),
     ],
 )
 async def test_without_a_type_a_value_is_saved_in_its_json_form(used, value, loaded, path, caplog):

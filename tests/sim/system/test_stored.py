@@ -3,7 +3,7 @@
 import pytest
 
 from shard_coordinator import Misdirected
-from shard_coordinator.stored.cache import Cache
+from shard_coordinator.stored import calls
 from shard_coordinator.stored.memory import Memory
 from shard_coordinator.stored.stop import Stop
 from tests.sim.system.stored import build_scenario, run_seed
@@ -33,7 +33,7 @@ async def skip(*_):
     [
         pytest.param(Memory, "drop_if_saved", forget, id="drops unsaved keys"),
         pytest.param(Stop, "_save_all", skip, id="stops without saving"),
-        pytest.param(Cache, "save", skip, id="does not wait for a save"),
+        pytest.param(calls, "save", skip, id="does not wait for a save"),
     ],
 )
 def test_a_bug_is_detected(monkeypatch, owner, name, bug):

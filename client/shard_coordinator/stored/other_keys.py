@@ -1,0 +1,45 @@
+"""Decides how a shard may use a key. The shard that gets a key's requests is its *home*.
+
+There are two rules. A shard trusts its memory for its *own* keys, and saves them in the background.
+Several shards may hold any *other* key, so each block reads it, and saves a change before it ends.
+
+The second rule cannot protect a home that holds the key under the first. `may_change` guards that.
+"""
+
+from shard_coordinator.stored.cache import Cache
+from shard_coordinator.stored.entries import OpenShard
+
+
+def is_own(run: OpenShard, key: str, request_key: str | None) -> bool:
+    """Whether this is the key's home, or the key is a child of the request's, as `ann/cart` is."""
+    if run.is_home_of(key):
+        return True
+    parent = request_key or run.shard.key  # without `shard_count`, a shard is named for its key
+    return run.is_home_of(parent) and key.startswith((f"{parent}/", f"{parent}:"))
+
+
+async def may_change(cache: Cache, run: OpenShard, key: str, request_key: str | None) -> bool:
+    """Whether a key that is not the shard's own can be taken for one that its home does not use."""
+    namespace, home = run.shard.namespace, run.home_of(key)
+    is_held_at_home = cache.holds(namespace, home, key)
+    is_made_from_request_key = request_key is not None and _has_word(key, request_key)
+    if cache.backend.is_last_writer is None:
+        # The user's functions would not notice a conflict, so the key must name its user.
+        return not is_held_at_home and (is_made_from_request_key or _has_word(key, run.shard.key))
+    if is_made_from_request_key:
+        return True
+    if is_held_at_home:
+        return False
+    entry = run.entries.get(key)
+    if entry is not None and entry.was_written:
+        return True  # this shard is the last writer
+    return not await cache.backend.is_last_writer(namespace, home, key)
+
+
+def _has_word(key: str, word: str) -> bool:
+    """Whether the word is in the key with no letter or digit beside it, as in `orders-ann`."""
+    return any(
+        not key[:start][-1:].isalnum() and not key[start + len(word) :][:1].isalnum()
+        for start in range(len(key))
+        if key.startswith(word, start)
+    )

@@ -1,0 +1,84 @@
+"""Takes values apart, in the same way for every kind of record and container.
+
+A *record* is a dataclass, an attrs class, a msgspec `Struct` or a Pydantic model. A *step* leads
+from a value to one of its parts: a field's name, a dict's key, or an item's index.
+"""
+
+import dataclasses
+from collections import deque
+from collections.abc import Mapping
+from typing import Any, Final
+
+import msgspec
+
+from shard_coordinator.stored import json_values
+
+SEQUENCES: Final = (list, tuple, deque, set, frozenset)
+MISSING: Final = object()
+_JSON_SCALARS: Final = {str, int, float, bool, type(None)}
+
+
+class FieldName(str):
+    """A step that a type declares, unlike a dict's key, which is data."""
+
+    __slots__ = ()
+
+
+def parts_of(value: Any) -> Mapping[Any, Any] | None:
+    """Return the value's parts by step, or None if it is neither a record nor a container."""
+    if type(value) in _JSON_SCALARS:
+        return None
+    if isinstance(value, Mapping):
+        return value
+    if isinstance(value, SEQUENCES):
+        return dict(enumerate(value))
+    if isinstance(value, msgspec.Struct):
+        return _struct_parts(value)
+    if hasattr(type(value), "model_fields"):  # Pydantic
+        names = [*type(value).model_fields, *value.__private_attributes__]
+        return _attributes(value, names) | dict(value.model_extra or {})
+    if dataclasses.is_dataclass(value):
+        return _attributes(value, [field.name for field in dataclasses.fields(value)])
+    if hasattr(type(value), "__attrs_attrs__"):
+        return _attributes(value, [field.name for field in value.__attrs_attrs__])
+    return None
+
+
+def is_container(value: Any) -> bool:
+    """Whether the value is a mapping, a sequence or a set."""
+    return isinstance(value, (Mapping, *SEQUENCES))
+
+
+def without_root_model(value: Any) -> Any:
+    """Return the content of Pydantic's `RootModel`, which has no level of its own in JSON."""
+    while getattr(type(value), "__pydantic_root_model__", False):
+        value = value.root
+    return value
+
+
+def find_step(step: Any, others: Mapping[Any, Any]) -> Any:
+    """Return the step as `others` has it, which may be as text. Return `MISSING` if it has not."""
+    if step in others:
+        return step
+    text = step_text(step)
+    return text if text in others else MISSING
+
+
+def step_text(step: Any) -> str:
+    """Return the text of a key or a scalar in JSON. One that has none there gets its `repr`."""
+    try:
+        return json_values.key_text(step, [])
+    except TypeError:
+        return repr(step)
+
+
+def _attributes(value: Any, names: list[str]) -> dict[Any, Any]:
+    return {FieldName(name): getattr(value, name, None) for name in names}
+
+
+def _struct_parts(value: msgspec.Struct) -> dict[Any, Any]:
+    """The steps are those of the JSON form, where fields can be renamed or be items of an array."""
+    config, values = value.__struct_config__, msgspec.structs.astuple(value)
+    if config.array_like:
+        return dict(enumerate(values if config.tag is None else (config.tag, *values)))
+    return dict(zip(map(FieldName, value.__struct_encode_fields__), values, strict=True))

@@ -1,0 +1,59 @@
+"""Reads the options of a `SqlStore` that concern values: `default`, `type`, `encode`, `decode`."""
+
+import copy
+import functools
+from collections.abc import Callable
+from typing import Any
+
+from shard_coordinator.stored import json_values
+from shard_coordinator.stored.codecs import Codec, Converted, Converter, JsonOrBytes, PlainJson
+from shard_coordinator.stored.typed_json import TypedJson
+
+
+def codec_and_default(
+    default: object, kind: Any, encode: Converter | None, decode: Converter | None
+) -> tuple[Codec, Callable[[], Any]]:
+    """Return the codec, and the function that makes the value of a key without a row."""
+    if kind is not None and (encode or decode):
+        raise TypeError("SqlStore takes either `type`, or `encode` and `decode`")
+    if kind is not None:
+        return _typed(kind, kind if default is dict else default)  # `dict` means none was given
+    if encode is not None and decode is None:
+        raise TypeError("`encode` needs a `decode` that reverses it")
+    codec = Converted(JsonOrBytes(), encode, decode) if decode else PlainJson()
+    if callable(default):
+        return codec, default
+    if encode is None:
+        json_values.encode(default, _refuse_default)
+    return codec, _copier(codec, default)
+
+
+def _typed(kind: Any, default: Any) -> tuple[Codec, Callable[[], Any]]:
+    codec = TypedJson(kind)
+    try:
+        codec.decode(codec.encode(default() if callable(default) else default))
+    except (TypeError, ValueError) as error:
+        raise TypeError(f"pass a `default` that is a valid {kind!r}: {error}") from error
+
+    def make_default() -> Any:
+        copy_default = _copier(codec, default())
+        return copy_default()
+
+    return codec, make_default if callable(default) else _copier(codec, default)
+
+
+def _copier(codec: Codec, default: Any) -> Callable[[], Any]:
+    """Return a function that gives the default as it would be after a save and a load."""
+    snapshot = codec.encode(default)
+    # A default may be given in its JSON form, from which the loaded value is meant to differ.
+    if type(codec.decode(snapshot)) is type(default):
+        try:
+            codec.check(default, snapshot)
+        except ValueError:  # the load would give a mask; the key can be read, but not saved
+            return functools.partial(copy.deepcopy, default)
+    return functools.partial(codec.decode, snapshot)
+
+
+def _refuse_default(path: json_values.Path, what: str) -> None:
+    field = json_values.path_text(path)
+    raise TypeError(f"`default` is not JSON serializable: {field} is {what}; pass `type` too")

@@ -1,0 +1,146 @@
+"""A write keeps the fields of a row that the store's type does not declare."""
+
+import copy
+import dataclasses
+import json
+from typing import Annotated, Any
+
+import msgspec
+import pydantic
+import pytest
+from typing_extensions import TypedDict
+
+from shard_coordinator.stored.typed_json import TypedJson
+
+
+@dataclasses.dataclass(frozen=True)
+class Item:
+    sku: str
+    count: int = 1
+
+
+class StructItem(msgspec.Struct, tag=True):
+    sku: str
+    count: int = 1
+
+
+class ModelItem(pydantic.BaseModel):
+    sku: str
+    count: int = 1
+
+
+class DictItem(TypedDict):
+    sku: str
+    count: int
+
+
+A, B = ({"sku": sku, "count": 1, "note": sku.upper()} for sku in "ab")
+
+
+def rewritten(kind, row, *changes):
+    """Return the row after the changes, with a snapshot after each. A change may return a value."""
+    typed, text = TypedJson(kind), json.dumps(row).encode()
+    value = typed.decode(text)
+    codec, snapshot = typed.for_key(value, text)
+    for change in changes:
+        value = change(value) or value
+        snapshot = codec.encode(value)
+        assert typed.decode(snapshot) == value
+    return json.loads(snapshot)
+
+
+async def test_a_rollback_keeps_a_new_field_until_the_key_is_deleted(used):
+    async with used() as stored:
+        stored.value = A
+    async with used(type=Item, default=Item("")) as stored:
+        stored.value = dataclasses.replace(stored.value, count=2)
+        await stored.save()
+        assert used.sql("SELECT value FROM shard_state") == [('{"sku":"a","count":2,"note":"A"}',)]
+        await stored.delete()
+        await stored.save()
+        assert used.sql("SELECT value FROM shard_state") == [('{"sku":"","count":1}',)]
+
+
+@pytest.mark.parametrize("kind", [Item, StructItem, ModelItem, DictItem])
+@pytest.mark.parametrize(
+    ("change", "notes"),
+    [
+        (lambda items, _new: items[::-1], ["B", "A"]),
+        (lambda items, _new: copy.deepcopy(items)[1:], ["B"]),
+        (lambda items, new: [new(sku="c", count=1), *items], [None, "A", "B"]),
+        (lambda items, new: [items[1], new(sku="a", count=2)], ["B", "A"]),
+        (lambda items, new: [new(sku="c", count=1), items[1]], [None, "B"]),
+    ],
+    ids=["reversed", "copied", "inserted", "changed copy", "other item"],
+)
+def test_fields_stay_with_their_item(kind, change, notes, caplog):
+    row = rewritten(list[kind], [A, B], lambda items: change(items, kind))
+    assert [item.get("note") for item in row] == notes
+    assert ("unknown_fields_dropped field=value[0]" in caplog.text) == (notes == [None, "B"])
+
+
+def test_fields_move_with_their_record_and_do_not_return_after_its_removal():
+    row = rewritten(
+        dict[int, Item],
+        {"1": A, "2": B},
+        lambda items: {1: Item("new"), 3: items[1]},
+        lambda items: items | {2: Item("b")},
+    )
+    assert {key: item.get("note") for key, item in row.items()} == {"1": None, "2": None, "3": "A"}
+
+
+class Sorted(pydantic.RootModel):
+    root: Annotated[
+        list[ModelItem], pydantic.AfterValidator(lambda items: sorted(items, key=str, reverse=True))
+    ]
+
+
+@pytest.mark.parametrize("kind", [Sorted, frozenset[Item]])
+def test_fields_stay_with_items_that_the_load_reorders(kind):
+    items = [{"sku": sku, "count": 1, "note": sku} for sku in "abcdefg"]
+    assert sorted(rewritten(kind, items), key=str) == items
+
+
+def test_a_struct_that_is_an_array_keeps_its_further_items():
+    point = msgspec.defstruct("Point", [("x", int)], array_like=True, tag=True)
+    assert rewritten(point, ["Point", 1, 2], lambda _old: point(5)) == ["Point", 5, 2]
+
+
+class Aliased(pydantic.BaseModel):
+    title: str = pydantic.Field(validation_alias=pydantic.AliasChoices("name", "title"))
+
+
+class Migrated(pydantic.BaseModel):
+    title: str
+
+    @pydantic.model_validator(mode="before")
+    @classmethod
+    def rename(cls, data):
+        return data | {"title": data["name"]} if "name" in data else data
+
+
+@dataclasses.dataclass
+class Renamed:
+    title: str = ""
+    name: Any = msgspec.UNSET
+
+    def __post_init__(self):
+        if self.name is not msgspec.UNSET:
+            self.title, self.name = self.name, msgspec.UNSET
+
+
+@pytest.mark.parametrize("kind", [Aliased, Migrated, Renamed])
+def test_a_former_name_does_not_stay_to_override_the_new_one(kind):
+    row = rewritten(kind, {"name": "old", "later": 1}, lambda value: setattr(value, "title", "new"))
+    assert row == {"title": "new", "later": 1}
+
+
+def test_what_the_program_removes_stays_removed():
+    class Open(pydantic.BaseModel, extra="allow"):
+        gone: Annotated[None, pydantic.BeforeValidator(lambda _: None)] = pydantic.Field(
+            None, exclude=True
+        )
+
+    assert rewritten(Open, {"a": 1, "gone": 2}, lambda value: delattr(value, "a")) == {}
+    sparse = msgspec.defstruct("Sparse", [("a", int, 0)], omit_defaults=True, rename="upper")
+    assert rewritten(sparse, {"A": 1, "B": 2}, lambda _old: sparse()) == {"B": 2}
