@@ -188,15 +188,11 @@ groups:
           summary: "An executor in {{ $labels.namespace }} is running a shard that it does not own."
           runbook: docs/runbook.md#shardcoordinatorheldastray
       - alert: ShardCoordinatorUnassigned
-        # A shard that fails to start has an owner during each retry, which must not reset the timer.
-        expr: >-
-          max by (job, cluster, namespace) (shard_coordinator_shards_unassigned - shard_coordinator_shards_reserved) > 0
-          or last_over_time((max by (job, cluster, namespace) (shard_coordinator_shards_unassigned) > 0)[10m:15s])
-          and max by (job, cluster, namespace) (shard_coordinator_hold{kind="starts_failing"}) == 1
-        for: 2m
+        expr: max by (job, cluster, namespace) (shard_coordinator_hold{kind="unassigned"}) == 1
+        for: 1m
         labels: { severity: page }
         annotations:
-          summary: "{{ $value | humanize }} shards in {{ $labels.namespace }} have no owner."
+          summary: "Shards in {{ $labels.namespace }} have no owner. `shardctl cluster check` says how many."
           runbook: docs/runbook.md#shardcoordinatorunassigned
       - alert: ShardCoordinatorShardsFailing
         expr: max by (job, cluster, namespace) (shard_coordinator_hold{kind="failing"}) == 1

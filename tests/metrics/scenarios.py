@@ -170,14 +170,7 @@ SCENARIOS: Final = {
         labels=ORDERS_LABELS,
     ),
     "HeldAstray": hold("stray", fires_after_minutes=2),
-    "Unassigned": Scenario(
-        fires_after_minutes=2,
-        constant={
-            f"{P}shards_unassigned{ORDERS_SELECTOR}": 5,
-            f"{P}shards_reserved{ORDERS_SELECTOR}": 4,
-        },
-        labels=ORDERS_LABELS,
-    ),
+    "Unassigned": hold("unassigned", fires_after_minutes=1),
     "ShardsFailing": hold("failing", fires_after_minutes=1),
     "StartSlow": hold("slow_start", fires_after_minutes=0),
     "ExecutorWarning": hold("executor_warning", fires_after_minutes=5),

@@ -190,35 +190,6 @@ def test_failing_requests_page_only_while_they_fail(tmp_path, scrape_s, fault_mi
     assert_rule_tests_pass(tmp_path, suite)
 
 
-@needs_promtool
-@pytest.mark.parametrize(("starts_fail", "paged_counts"), [(1, [6]), (0, [])])
-def test_retries_of_failed_starts_do_not_hide_unassigned_shards(
-    tmp_path, starts_fail, paged_counts
-):
-    series = {
-        'shards_unassigned{namespace="orders"}': "6 6 0 0 " * 10,
-        'shards_reserved{namespace="orders"}': "0x39",
-        'hold{namespace="orders",kind="starts_failing"}': f"{starts_fail}x39",
-    }
-    summary = "{} shards in orders have no owner."
-    runbook = "docs/runbook.md#shardcoordinatorunassigned"
-    alerts = [
-        {
-            "exp_labels": {"namespace": "orders", "severity": "page"},
-            "exp_annotations": {"summary": summary.format(count), "runbook": runbook},
-        }
-        for count in paged_counts
-    ]
-    checks = [
-        {"alertname": f"{ALERT_PREFIX}Unassigned", "eval_time": at, "exp_alerts": alerts}
-        for at in ("2m", "2m45s", "9m45s")
-    ]
-    inputs = [{"series": PREFIX + name, "values": values} for name, values in series.items()]
-    test = {"interval": "15s", "input_series": inputs, "alert_rule_test": checks}
-    suite = {"rule_files": [str(ALERTS_FILE)], "evaluation_interval": "15s", "tests": [test]}
-    assert_rule_tests_pass(tmp_path, suite)
-
-
 def test_no_rule_aggregates_over_clusters() -> None:
     """Every aggregation must keep the labels `job` and `cluster`, which identify a cluster."""
     for alert, rule in RULES.items():

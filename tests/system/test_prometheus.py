@@ -28,8 +28,8 @@ pytestmark = [
 ]
 CONFIGS = Path(__file__).parents[2] / "configs" / "prometheus"
 PREFIX = "shard_coordinator_"
-WITHIN_S = 60.0
-"""Two scrapes and an evaluation take two seconds; the machine may be busy."""
+WITHIN_S = 120.0
+"""Unassigned shards are a fault only after a minute, and the machine may be busy."""
 
 
 class Prometheus:

@@ -3,7 +3,7 @@
 from collections import Counter
 from collections.abc import Mapping
 from heapq import nsmallest
-from itertools import chain, islice
+from itertools import islice
 from math import inf
 from typing import Final
 
@@ -41,13 +41,13 @@ from coordinator.core.model.shard import Shard
 from coordinator.core.planner import Incremental, ShardHold, ShardLoads, fleet_stats
 from coordinator.core.planner.incremental import EXECUTOR_WORK
 from coordinator.core.planner.pools import pooled_bound
-from coordinator.core.queries.failures import group_by_error, last_error
+from coordinator.core.queries.failures import error_text, group_by_error
 from coordinator.core.queries.restarts import restart_times, unclean_ends
 from coordinator.core.queries.shard_health import (
     EXAMINED_MAX,
     Health,
+    all_failing_keys,
     executor_health,
-    failing_keys,
     health_of,
     namespace_health,
 )
@@ -163,8 +163,8 @@ def _build_placement(
     unassigned = namespace.unassigned_count + reserved
     owned = sum(len(namespace.owned(name)) for name in namespace.executors)
     health = namespace_health(namespace, soft, now)
-    not_working = chain(failing_keys(namespace, soft), namespace.strikes.auto_parked)
-    failing = [namespace.shards[key] for key in islice(not_working, EXAMINED_MAX)]
+    failing_keys = dict.fromkeys(islice(all_failing_keys(namespace, soft), EXAMINED_MAX))
+    failing = [namespace.shards[key] for key in failing_keys]
     return PlacementResponse(
         at=timestamp(at_ms),
         hottest=stats.hottest_utilisation,
@@ -212,14 +212,13 @@ def _build_placement(
 def _failing_views(soft: SoftState, shards: list[Shard]) -> list[FailingShard]:
     views = []
     for shard in sorted(shards[:FAILING_MAX], key=lambda shard: shard.key):
-        error = last_error(soft, shard)
         series = soft.tasks.of_shard(shard)
         views.append(
             FailingShard(
                 key=shard.key,
                 executor=shard.executor,
                 failures=0 if series is None else series.count,
-                error="" if error is None else error.text,
+                error=error_text(soft, shard),
             )
         )
     return views

@@ -34,7 +34,6 @@ from coordinator.core.queries.explain import explain
 from coordinator.core.queries.failures import error_pattern, last_error, shown_note
 from coordinator.core.queries.shard_health import Health, health_of
 from coordinator.core.queries.status import shard_stats
-from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state.table import PARTS
 from coordinator.core.tracking.soft_state import SoftState
 
@@ -72,10 +71,10 @@ async def list_shards(ctx: RequestContext[None]) -> web.Response:
         keys, total, next_position = await _page_by_load(ctx, int(position or "0"), limit)
     else:
         keys, total, next_position = await _page_by_key(ctx, position, limit)
-    namespace, soft, now = ctx.namespace, soft_state_if_leader(ctx), ctx.app.clock.monotonic()
+    namespace, soft = ctx.namespace, soft_state_if_leader(ctx)
     page = _matching(ctx, map(namespace.shards.get, keys))  # they may have changed since the scan
     response = ShardsResponse(
-        shards=[_shard_view(namespace, soft, shard, now) for shard in page],
+        shards=[_shard_view(ctx, soft, shard) for shard in page],
         total=total,
         next_page=None if next_position is None else _encode_page_token(next_position),
     )
@@ -164,7 +163,7 @@ async def show_shard(ctx: RequestContext[None]) -> web.Response:
     """Show a shard and explain its placement."""
     namespace, shard, soft = ctx.namespace, find_shard(ctx), soft_state_if_leader(ctx)
     now, now_ms = ctx.app.clock.monotonic(), ctx.app.clock.wall_ms()
-    view = _shard_view(namespace, soft, shard, now)
+    view = _shard_view(ctx, soft, shard)
     if (at_ms := optional_instant_ms(ctx.query, "at")) is not None:
         if at_ms > now_ms + CLOCK_SKEW_MS:
             raise invalid("at", "must not be in the future")
@@ -196,13 +195,12 @@ def find_shard(ctx: RequestContext[Any]) -> Shard:
 
 def respond_shard(ctx: RequestContext[Any], shard: Shard, status: int) -> web.Response:
     """Respond with a shard, without explanations."""
-    view = _shard_view(ctx.namespace, soft_state_if_leader(ctx), shard, ctx.app.clock.monotonic())
+    view = _shard_view(ctx, soft_state_if_leader(ctx), shard)
     return ctx.respond(view, status, ctx.app.freshness(ctx.namespace))
 
 
-def _shard_view(
-    namespace: NamespaceState, soft: SoftState | None, shard: Shard, now: float
-) -> ShardView:
+def _shard_view(ctx: RequestContext[Any], soft: SoftState | None, shard: Shard) -> ShardView:
+    namespace, now = ctx.namespace, ctx.app.clock.monotonic()
     stats = None if soft is None else shard_stats(soft, shard.key, now)
     owner = namespace.executors.get(shard.executor or "")
     series = None if soft is None else soft.tasks.of_shard(shard)
@@ -212,7 +210,7 @@ def _shard_view(
         health=None if soft is None else health_of(namespace, soft, shard, now),
         failures=0 if series is None else series.count,
         oldest_job_s=None if soft is None else soft.work.oldest_job_s(shard),
-        last_error=None if soft is None else _error_view(soft, shard),
+        last_error=None if soft is None else _error_view(soft, shard, ctx.app.clock.wall_ms()),
         executor=shard.executor,
         host=owner.profile.host if owner else None,
         epoch=shard.epoch,
@@ -241,8 +239,8 @@ def _shard_view(
     )
 
 
-def _error_view(soft: SoftState, shard: Shard) -> ShardErrorView | None:
-    error = last_error(soft, shard)
+def _error_view(soft: SoftState, shard: Shard, at_ms: int) -> ShardErrorView | None:
+    error = last_error(soft, shard, at_ms)
     if error is None:
         return None
     return ShardErrorView(

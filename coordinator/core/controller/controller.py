@@ -115,6 +115,7 @@ class Controller:
         for name, namespace in sorted(state.namespaces.items()):
             soft = self._soft_states[name]
             soft.stats.record_vacant(vacant_count(namespace), now)
+            soft.stats.record_unplaced(namespace, now)
             if soft.checkpoint.reading is not None:
                 # Restore loads first: placement needs them.
                 soft.restore_loads(namespace, now, at_ms)

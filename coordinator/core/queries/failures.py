@@ -29,8 +29,12 @@ class ErrorGroup(NamedTuple):
     keys: list[str]
 
 
-def last_error(soft: SoftState, shard: Shard) -> ShardError | None:
+def last_error(soft: SoftState, shard: Shard, at_ms: int) -> ShardError | None:
     """The shard's last error. After an election, a parked shard's comes from its note."""
+    owner = shard.executor or ""
+    traffic = soft.traffic.of(owner)
+    if traffic is not None and traffic.store_failing_s is not None:
+        return ShardError(traffic.store_error, owner, at_ms)
     error = soft.errors.get(shard.key)
     if error is not None or not shard.is_auto_parked:
         return error
@@ -39,6 +43,12 @@ def last_error(soft: SoftState, shard: Shard) -> ShardError | None:
         return ShardError("its executors keep crashing", strike.executor, strike.at_ms)
     text = shard.note.partition(_ERROR_IN_NOTE)[2]
     return ShardError(text, strike.executor, strike.at_ms) if text else None
+
+
+def error_text(soft: SoftState, shard: Shard) -> str:
+    """The text of `last_error`, or "" without one."""
+    error = last_error(soft, shard, at_ms=0)
+    return "" if error is None else error.text
 
 
 @lru_cache(maxsize=ERRORS_MAX)  # every scrape groups the same errors again
@@ -54,8 +64,7 @@ def group_by_error(soft: SoftState, shards: Iterable[Shard]) -> list[ErrorGroup]
     """Group the shards, commonest error first. Each group quotes the error of its first key."""
     groups: dict[str, ErrorGroup] = {}
     for shard in sorted(shards, key=lambda shard: shard.key):
-        error = last_error(soft, shard)
-        text = "" if error is None else error.text
+        text = error_text(soft, shard)
         group = groups.setdefault(error_pattern(shard.key, text), ErrorGroup(text, []))
         group.keys.append(shard.key)
     return sorted(groups.values(), key=lambda group: -len(group.keys))

@@ -3,13 +3,9 @@
 from collections import Counter
 from collections.abc import Iterator
 from enum import StrEnum
-from itertools import islice
 from typing import Final
 
-from coordinator.core.health.retries import Standing
-from coordinator.core.health.verdict import Signal
 from coordinator.core.model.shard import Shard
-from coordinator.core.queries.failures import describe_errors
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.soft_state import SoftState
 
@@ -89,22 +85,10 @@ def _has_current_report(
     return executor in soft.unstarted or record.predecessor is not None
 
 
-def describe_failing(namespace: NamespaceState, soft: SoftState) -> str:
-    """Name the shards that keep failing, with their errors. Empty if there are none."""
-    examined = list(islice(failing_keys(namespace, soft), EXAMINED_MAX))
-    keys = [key for key in examined if _keeps_failing(soft, namespace.shards[key])]
-    if not keys:
-        return ""
-    count = f"{len(keys)} of {len(namespace.shards)} shard(s)"
-    if len(examined) == EXAMINED_MAX:
-        count = f"At least {count}"
-    return f"{count} keep failing. {describe_errors(soft, [namespace.shards[k] for k in keys])}"
-
-
-def _keeps_failing(soft: SoftState, shard: Shard) -> bool:
-    series = soft.tasks.of_shard(shard)
-    standing = soft.failures.standing(shard.key)
-    if series is None:  # otherwise the condition for failing starts describes it
-        return standing in (Standing.SUSPECT, Standing.PARKED)
-    has_failed_before = standing is not Standing.WORKS and series.signal is Signal.TASK
-    return series.keeps_failing() or has_failed_before
+def all_failing_keys(namespace: NamespaceState, soft: SoftState) -> Iterator[str]:
+    """Like `failing_keys`, plus the parked shards and those without a store. Keys can repeat."""
+    yield from failing_keys(namespace, soft)
+    for executor in namespace.executors:
+        if _is_store_failing(soft, executor):
+            yield from namespace.owned(executor)
+    yield from namespace.strikes.auto_parked

@@ -49,6 +49,8 @@ class LeaderStats:
     """Seconds without an owner, or since a crashed owner's last heartbeat, summed over shards."""
     vacant_since: float | None = None
     """When every shard last had an owner; None if all have one now."""
+    unplaced_since: float | None = None
+    """Likewise, without the shards that are reserved or wait for a retry after a failure."""
     moves_total: dict[str, int] = field(default_factory=dict)
     ended_total: dict[str, int] = field(default_factory=dict)
     """Shards retired at their owner's request, by cause."""
@@ -108,6 +110,13 @@ class LeaderStats:
             self.vacant_since = None
         elif self.vacant_since is None:
             self.vacant_since = now
+
+    def record_unplaced(self, namespace: NamespaceState, now: float) -> None:
+        """Update `unplaced_since`."""
+        if namespace.unassigned_count <= len(namespace.strikes.failed):
+            self.unplaced_since = None
+        elif self.unplaced_since is None:
+            self.unplaced_since = now
 
     def record_crash(self, down_shard_s: float) -> None:
         """Count an unclean end, and the downtime of its shards so far."""

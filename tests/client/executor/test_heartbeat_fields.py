@@ -182,3 +182,70 @@ async def test_traffic_that_cannot_be_sent_does_not_cost_the_lease(traffic, is_o
             transport.is_old_node = is_old_node
             await asyncio.sleep(30)
             assert states == [LeaseState.CONNECTED]
+
+
+async def test_a_job_that_an_older_leader_cannot_be_told_about_costs_no_heartbeat(heartbeats):
+    async with LocalCluster(shard_count=1) as cluster:
+        transport = DowngradableTransport(cluster)
+        executor = cluster.executor("e", on_start=None, on_stop=None, transport=transport)
+
+        @executor.task
+        async def run(shard):
+            with shard.in_use():
+                await asyncio.sleep(60)
+            await asyncio.Event().wait()
+
+        async with executor:
+            await asyncio.sleep(30)
+            assert 10 < heartbeats[-1].job_ages["0"] <= 30
+            transport.is_old_node = True
+            await asyncio.sleep(20)
+            assert heartbeats[-1].job_ages == {}
+            assert list(executor.running()) == ["0"]
+
+
+@pytest.mark.parametrize("place", ["start", "task", "stop", "keys", "store"])
+async def test_no_request_has_the_credentials_in_an_error(place):
+    text, bodies = "cannot reach postgres://app:MADEUP@db/app", []
+
+    def fail_in(here):
+        if here == place:
+            raise ConnectionError(text)
+
+    async def read_keys():
+        if len(bodies) > 5:
+            fail_in("keys")
+        return ["a"]
+
+    class RecordingTransport(DowngradableTransport):
+        async def request(self, method, url, *, body, **options):
+            bodies.append(body or b"")
+            return await super().request(method, url, body=body, **options)
+
+    async def task(_shard):
+        fail_in("task")
+
+    async def start_and_stop(_shard):
+        fail_in("start")
+        yield
+        fail_in("stop")
+
+    traffic = Traffic(store_error=text if place == "store" else "")
+    async with LocalCluster() as cluster:
+        transport = RecordingTransport(cluster)
+        executor = cluster.executor(
+            "e",
+            on_start=None,
+            on_stop=None,
+            transport=transport,
+            keys=read_keys,
+            traffic=lambda: traffic,
+        )
+        if place == "task":
+            executor.task(task)
+        else:
+            executor.shard(start_and_stop)
+        async with executor:
+            await asyncio.sleep(60)
+    assert b"postgres://***@db/app" in b"".join(bodies)
+    assert b"MADEUP" not in b"".join(bodies)

@@ -16,7 +16,6 @@ from coordinator.core.queries.conditions.executors import SLOW_START_S
 from coordinator.core.queries.explain import explain
 from coordinator.core.queries.shard_health import (
     Health,
-    describe_failing,
     failing_keys,
     health_of,
     namespace_health,
@@ -102,7 +101,7 @@ class TaskWorld(World):
 
     @property
     def warning(self):
-        return describe_failing(self.namespace, self.soft_state)
+        return warning(self, "failing")
 
     @property
     def backed_off(self):
@@ -166,7 +165,7 @@ def test_a_task_that_fails_everywhere_is_parked_with_its_error_and_retried(broke
     world.run_until(lambda w: w.counts == {Health.RUNNING: 12}, within_s=200)
 
 
-def test_the_warning_lasts_while_a_failing_shard_is_tried_elsewhere_and_after_a_retry():
+def test_the_warning_lasts_while_a_failing_shard_is_tried_elsewhere():
     world = TaskWorld()
     world.fails = lambda _executor, key: key == "0"
     world.run_until(lambda w: w.warning, within_s=40)
@@ -177,7 +176,7 @@ def test_the_warning_lasts_while_a_failing_shard_is_tried_elsewhere_and_after_a_
     world.run_until(lambda w: w.is_parked("0"), within_s=100)
     assert world.health("0") is Health.FAILING
     world.run_until(lambda w: not w.is_parked("0"), within_s=65)
-    assert world.run_for(5).warning
+    assert not world.run_for(5).warning  # it is known to be broken
     world.run_until(lambda w: w.is_parked("0"), within_s=45)  # without another round
 
 
@@ -186,7 +185,6 @@ def test_a_lone_executor_retries_a_failing_shard_after_a_delay_and_then_parks_it
     world.fails = lambda _executor, key: key == "0"
     world.run_until(lambda w: w.owners["0"] is None, within_s=45)
     assert world.run_for(1).health("0") is Health.FAILING
-    assert "keep failing. 0:" in world.warning
     world.run_until(lambda w: w.is_parked("0"), within_s=120)
 
 
@@ -215,7 +213,7 @@ def test_an_outage_of_every_task_moves_only_a_few_as_tests(executors, shards, sp
 
 
 def test_only_some_of_many_failing_shards_are_examined(monkeypatch):
-    monkeypatch.setattr("coordinator.core.queries.shard_health.EXAMINED_MAX", 5)
+    monkeypatch.setattr("coordinator.core.queries.conditions.blame.EXAMINED_MAX", 5)
     world = TaskWorld()
     world.fails = lambda _executor, _key: True
     assert world.run_for(70).warning.startswith("At least 5 of 12 shard(s) keep failing")

@@ -4,7 +4,10 @@ import pytest
 
 from coordinator.core.model.shard import Cause, Shard, ShardState, Strike, StrikeKind, poison_note
 from coordinator.core.queries.failures import describe_errors, error_pattern, last_error, shown_note
+from coordinator.core.queries.shard_health import all_failing_keys
 from tests.core.controller_world import World
+from tests.core.queries.test_faults import send_heartbeat
+from tests.core.simulated_executor import NO_TRAFFIC
 
 
 @pytest.mark.parametrize(
@@ -37,7 +40,7 @@ def test_a_new_leader_reads_a_parked_shards_error_from_its_note():
     strikes = tuple(Strike(kind=StrikeKind.FAILED_START, executor=e, at_ms=7) for e in ("a", "b"))
     note = f"{poison_note(strikes)}; last error: revoked"
     shard = Shard("t", ShardState.PARKED, cause=Cause.FAILED).replace(strikes=strikes, note=note)
-    assert last_error(World(executors=0, shards=1).soft_state, shard) == ("revoked", "b", 7)
+    assert last_error(World(executors=0, shards=1).soft_state, shard, 9) == ("revoked", "b", 7)
     assert shown_note(note) == "it failed after 2 assignment(s), last at a, b; last error: revoked"
     assert shown_note("maintenance") == "maintenance"
 
@@ -47,3 +50,10 @@ def test_a_shard_that_is_parked_after_crashes_says_so():
     shard = Shard("t", ShardState.PARKED).replace(strikes=strikes, note=poison_note(strikes))
     soft = World(executors=0, shards=1).soft_state
     assert describe_errors(soft, [shard]) == "t: its executors keep crashing."
+
+
+def test_the_shards_of_an_executor_without_its_store_have_the_stores_error():
+    world = World(executors=2, shards=2).run_until_settled()
+    send_heartbeat(world, "e1", traffic=NO_TRAFFIC._replace(store_failing_s=3, store_error="down"))
+    (key,) = all_failing_keys(world.namespace, world.soft_state)
+    assert last_error(world.soft_state, world.namespace.shards[key], 9) == ("down", "e1", 9)

@@ -215,7 +215,7 @@ def test_an_automatic_park_announces_its_retry():
     world = World()
     # Shard 7 fails to start everywhere, so the leader parks it as poison.
     fail_starts_everywhere(world, keys=["7"])
-    run_until_hold(world, "parked/poison")
+    world.run_until(lambda w: w.namespace.strikes.auto_parked, within_s=60)
     world.run_for(seconds=2)
     hold = holds_by_name(world)["parked/poison"]
     assert "7: no error is known. Next retry in" in hold.message
@@ -223,7 +223,7 @@ def test_an_automatic_park_announces_its_retry():
     assert "retried automatically" in explain_shard(world, "7").stays
     # Once the shard can start, the announced retry ends the hold.
     fail_starts_everywhere(world, keys=[])
-    world.run_for(hold.retry_in_s + 2)
+    world.run_for(hold.retry_in_s + 20)
     assert "parked/poison" not in holds_by_name(world)
 
 

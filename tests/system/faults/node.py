@@ -24,7 +24,7 @@ from coordinator.store import symptoms
 def shorten_delays():
     symptoms.PERIOD_S, symptoms.PERIODS = 2.0, 3
     assignment.UNASSIGNED_S = assignment.HANDOFF_STUCK_S = executors.UNSAVED_S = 8.0
-    executors.SLOW_START_S = executors.LONG_JOB_S = 8
+    executors.SLOW_START_S = 8
     balancing.BRIEF_MS = 5000
     divergence.INTERVAL_S, divergence.RETRY_S, divergence.POLL_S = 3.0, 1.0, 0.5
 

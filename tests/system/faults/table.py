@@ -305,7 +305,7 @@ async def stop_hangs(site):
     site.set_behaviour("e1", Behaviour())
 
 
-@fault("Poison", warning="3: ConnectionError: the tenant's database")
+@fault("Poison", warning="are retried. 3: ConnectionError")
 async def one_shard_never_starts(site):
     await site.create_namespace()
     for name in ("e1", "e2", "e3"):
@@ -331,6 +331,22 @@ async def every_task_keeps_failing(site):
     yield
     for name in ("e1", "e2"):
         site.set_behaviour(name, Behaviour(has_task=True))
+
+
+@fault("Poison", warning="1 shard(s) fail on any executor")
+async def one_task_always_fails(site):
+    await site.start_fleet(2, Behaviour(has_task=True))
+    for name in ("e1", "e2"):
+        site.set_behaviour(name, Behaviour(has_task=True, failing_tasks=["3"]))
+    await site.wait_for_check("keep failing")
+
+
+@fault("ShardsFailing", "Poison", warning="11 of 12 shard(s) keep failing")
+async def outage_follows_a_task_that_always_fails(site):
+    await one_task_always_fails(site)
+    await site.wait_for_check("fail on any executor")
+    for name in ("e1", "e2"):
+        site.set_behaviour(name, Behaviour(has_task=True, failing_tasks=KEYS))
 
 
 @fault("ExecutorWarning", warning="the key list is unreadable")
@@ -495,7 +511,7 @@ async def no_shard_can_start(site):
     await site.processes.terminate("e1")
 
 
-@fault("ExecutorBackedOff", warning="no shards after failed starts: e3", minutes=11)
+@fault("ExecutorBackedOff", warning="no shards after failed tasks or starts: e3", minutes=11)
 async def one_executor_cannot_start_shards(site):
     await site.start_fleet(2)
     site.set_behaviour("e3", Behaviour(failing_starts=KEYS))

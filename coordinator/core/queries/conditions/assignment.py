@@ -1,6 +1,6 @@
 """Detects what keeps shards from getting an owner, or the right one."""
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from itertools import islice
 from math import ceil
 from typing import Final
@@ -58,9 +58,9 @@ def paused_failover(seen: Observation) -> Iterator[Finding]:
 
 def unassigned(seen: Observation) -> Iterator[Finding]:
     """Shards that have had no owner for long."""
-    namespace, since = seen.namespace, seen.soft.stats.vacant_since
-    keys = namespace.placeable
-    if not keys or since is None or seen.now - since < UNASSIGNED_S:
+    namespace = seen.namespace
+    keys = _waiting_keys(seen) or _unstartable_keys(seen)
+    if not keys:
         return
     message = f"{len(keys)} shard(s) have no owner, such as {next(iter(keys))!r}."
     causes = (namespace.shards[key].cause for key in islice(keys, EXAMINED_MAX))
@@ -68,6 +68,26 @@ def unassigned(seen: Observation) -> Iterator[Finding]:
         yield Finding(message)
     else:  # a new namespace, or a nightly job whose executors have left
         yield Finding(f"{message} No executor is running.", "not_running", Severity.NOTICE)
+
+
+def _waiting_keys(seen: Observation) -> Collection[str]:
+    stats = seen.soft.stats
+    # While an executor is open, a shard that has failed waits only for its next retry.
+    since = stats.unplaced_since if seen.fleet.open_executors else stats.vacant_since
+    if since is None or seen.now - since < UNASSIGNED_S:
+        return ()
+    return seen.namespace.placeable
+
+
+def _unstartable_keys(seen: Observation) -> list[str]:
+    """Shards whose starts fail through no fault of their own, even if a retry has an owner now."""
+    failures, shards = seen.soft.failures, seen.namespace.shards
+    lasting = (
+        shards.get(key)
+        for key, known in failures.items()
+        if known.first_epoch and seen.now - known.since >= UNASSIGNED_S
+    )
+    return [shard.key for shard in lasting if shard and not failures.is_blamed(shard)]
 
 
 def stuck_handoff(seen: Observation) -> Iterator[Finding]:

@@ -1,27 +1,89 @@
 """Describes the shards and executors that the leader holds responsible for failures."""
 
 from collections.abc import Iterator
-from itertools import islice
+from itertools import filterfalse, islice
 from math import ceil
 from typing import Final
 
 from coordinator.core.controller.balancing.passes import STARTS_FAILING
 from coordinator.core.controller.health import backed_off
-from coordinator.core.health.exclusions import BACKOFFS
+from coordinator.core.health.exclusions import BACKOFFS, Fault
+from coordinator.core.health.retries import Standing
 from coordinator.core.health.verdict import Signal
+from coordinator.core.model.shard import Shard
+from coordinator.core.queries.conditions.executors import RECENT_MINUTES
 from coordinator.core.queries.conditions.model import Finding, Observation, Severity
 from coordinator.core.queries.failures import describe_errors
-from coordinator.core.queries.shard_health import EXAMINED_MAX, describe_failing
+from coordinator.core.queries.shard_health import EXAMINED_MAX, failing_keys
 from coordinator.core.queries.traffic import describe_unreachable, list_names, unreachable_hosts
+from coordinator.core.tracking.soft_state import SoftState
 
 STORE_FAILING_S: Final = 10.0
 """How long a store must fail before that needs attention. A database restarts faster."""
 
+FEW_SHARDS: Final = 3
+FEW_SHARDS_RATIO: Final = 0.01
+"""If no more than either of these break at about the same time, nobody is paged for them."""
+
 
 def failing_shards(seen: Observation) -> Iterator[Finding]:
-    """Shards whose task or start keeps failing."""
-    if message := describe_failing(seen.namespace, seen.soft):
-        yield Finding(message)
+    """Shards that keep failing for an unknown reason, or many that have just broken.
+
+    This pages. Shards that are known to be broken are left out, so that the page ends, and the
+    next fault pages again.
+    """
+    namespace, soft = seen.namespace, seen.soft
+    failing = (namespace.shards[key] for key in failing_keys(namespace, soft))
+    examined = list(islice(filterfalse(soft.failures.is_blamed, failing), EXAMINED_MAX))
+    shards = [shard for shard in examined if _keeps_failing(soft, shard)]
+    new = [shard for shard in _blamed_shards(seen) if _broke_recently(seen, shard)]
+    if len(new) > max(FEW_SHARDS, FEW_SHARDS_RATIO * len(namespace.shards)):
+        shards += new
+    if shards:
+        count = f"{len(shards)} of {len(namespace.shards)} shard(s)"
+        if len(examined) == EXAMINED_MAX:
+            count = f"At least {count}"
+        yield Finding(f"{count} keep failing. {describe_errors(soft, shards[:EXAMINED_MAX])}")
+
+
+def _keeps_failing(soft: SoftState, shard: Shard) -> bool:
+    series = soft.tasks.of_shard(shard)
+    standing = soft.failures.standing(shard.key)
+    if series is None:  # otherwise the condition for failing starts describes it
+        return standing is Standing.SUSPECT
+    has_failed_before = standing is not Standing.WORKS and series.signal is Signal.TASK
+    return series.keeps_failing() or has_failed_before
+
+
+def broken_shards(seen: Observation) -> Iterator[Finding]:
+    """Shards that fail on any executor while others work. The leader parks and retries them."""
+    shards = _blamed_shards(seen)
+    if not shards:
+        return
+    message = f"{len(shards)} shard(s) fail on any executor, and are retried."
+    new = [shard for shard in shards if _broke_recently(seen, shard)]
+    if 0 < len(new) < len(shards):
+        message += f" Of these, {len(new)} broke in the last {RECENT_MINUTES} minutes."
+    message += f" {describe_errors(seen.soft, (new or shards)[:EXAMINED_MAX])}"
+    retries = map(seen.soft.exclusions.retry_at, seen.namespace.strikes.auto_parked)
+    left_s = _soonest(retries, seen.now)
+    if left_s is not None:
+        message += f" Next retry in {ceil(left_s)} s."
+    yield Finding(message, "poison", None if new else Severity.NOTICE, left_s)
+
+
+def _blamed_shards(seen: Observation) -> list[Shard]:
+    keys = seen.soft.failures.keys() | seen.namespace.strikes.auto_parked.keys()
+    shards = filter(None, map(seen.namespace.shards.get, keys))
+    return [shard for shard in shards if seen.soft.failures.is_blamed(shard)]
+
+
+def _broke_recently(seen: Observation, shard: Shard) -> bool:
+    known = seen.soft.failures.get(shard.key)
+    if known is None:  # it was parked after crashes
+        return seen.at_ms - shard.strikes[-1].at_ms < 60_000 * RECENT_MINUTES
+    # A park by an earlier leader has the time of the election, and is no news.
+    return known.since > max(seen.soft.began_at, seen.now - 60 * RECENT_MINUTES)
 
 
 def failing_starts(seen: Observation) -> Iterator[Finding]:
@@ -39,17 +101,6 @@ def failing_starts(seen: Observation) -> Iterator[Finding]:
         yield Finding("Balancing is stopped: most shards fail to start.", STARTS_FAILING)
 
 
-def parked_shards(seen: Observation) -> Iterator[Finding]:
-    """Shards that the leader has parked."""
-    if keys := seen.namespace.strikes.auto_parked:
-        left_s = _soonest(map(seen.soft.exclusions.retry_at, keys), seen.now)
-        retry = "" if left_s is None else f" Next retry in {ceil(left_s)} s."
-        shards = [seen.namespace.shards[key] for key in islice(keys, EXAMINED_MAX)]
-        errors = describe_errors(seen.soft, shards)
-        message = f"{len(keys)} shard(s) are parked after failures or crashes. {errors}{retry}"
-        yield Finding(message, "poison", retry_in_s=left_s)
-
-
 def backed_off_executors(seen: Observation) -> Iterator[Finding]:
     """Executors that get no shards after failures."""
     excluded = backed_off(seen.namespace, seen.soft, seen.now)
@@ -59,7 +110,7 @@ def backed_off_executors(seen: Observation) -> Iterator[Finding]:
             probe = (
                 "They are being tested." if left_s is None else f"Next probe in {ceil(left_s)} s."
             )
-            cause = reason.replace("_", " ")
+            cause = "failed tasks or starts" if reason is Fault.FAILURES else "crashes"
             message = f"Executors that get no shards after {cause}: {list_names(names)}. {probe}"
             yield Finding(message, reason.value, retry_in_s=left_s)
 

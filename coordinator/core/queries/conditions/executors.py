@@ -11,7 +11,7 @@ from coordinator.core.queries.restarts import unclean_ends
 from coordinator.core.queries.traffic import NAMES_MAX, list_names
 
 RECENT_MINUTES: Final = 15
-"""How long a failed stop or a crash is reported."""
+"""How long a failed stop, a crash or a broken shard counts as news."""
 
 CRASHES_MIN: Final = 3
 """This many recent crashes are reported. Failover deals with a single one."""

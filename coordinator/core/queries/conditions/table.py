@@ -137,7 +137,7 @@ CONDITIONS: Final = (
         "unassigned",
         assignment.unassigned,
         Severity.WARNING,
-        Alert("Unassigned", "page", for_minutes=2, reads_hold=False),
+        Alert("Unassigned", "page", for_minutes=1),
         {
             "unassigned": "Start, undrain or uncordon executors. `{ctl} shard show KEY` gives the"
             " reason.",
@@ -260,10 +260,13 @@ CONDITIONS: Final = (
     ),
     Condition(
         "parked",
-        blame.parked_shards,
-        Severity.BLOCKING,
+        blame.broken_shards,
+        Severity.WARNING,
         Alert("Poison", "ticket"),
-        {"poison": "Fix the cause. To retry at once, run `{ctl} shard undrain KEY`."},
+        {
+            "poison": "See `{ctl} shard list --health failing`, and fix the cause."
+            " To retry at once, run `{ctl} shard undrain KEY`."
+        },
     ),
     Condition(
         "backed_off",

@@ -1,0 +1,84 @@
+"""Shards that always fail do not page for ever, and hide no new fault."""
+
+from dataclasses import replace
+
+import pytest
+
+from coordinator.core.queries.conditions import blame
+from coordinator.core.queries.conditions.model import Severity
+from coordinator.core.queries.conditions.table import CONDITIONS
+from tests.core.controller.test_task_failures import TaskWorld
+from tests.core.controller_world import fast_balancing_policy
+from tests.core.queries.world_queries import current_holds
+
+PAGING = {row.kind for row in CONDITIONS if row.alert and row.alert.severity == "page"}
+IN_STARTS_AND_TASKS = pytest.mark.parametrize("place", ["start", "task"])
+
+
+@pytest.fixture(autouse=True)
+def short_news(monkeypatch):
+    monkeypatch.setattr(blame, "RECENT_MINUTES", 3)
+
+
+def new_world(**policy):
+    return TaskWorld(executors=2, shards=20, policy=replace(fast_balancing_policy(), **policy))
+
+
+def break_shards(world, count, place):
+    keys = {str(number) for number in range(count)}
+    if place == "task":
+        world.fails = lambda _executor, key: key in keys
+        return
+    for executor in world.executors.values():
+        executor.fails_to_start = keys
+        for key in keys:
+            executor.running.pop(key, None)
+
+
+def printed(world):
+    """The severity of each kind of hold that the check prints."""
+    holds = current_holds(world)
+    return {hold.kind: hold.severity for hold in holds if hold.severity is not Severity.INFO}
+
+
+def samples(world, seconds):
+    return [printed(world.run_for(2)) for _ in range(seconds // 2)]
+
+
+@pytest.mark.long
+@IN_STARTS_AND_TASKS
+@pytest.mark.parametrize("poison_threshold", [3, None])
+@pytest.mark.parametrize(("count", "pages_at_first"), [(1, False), (6, True)])
+def test_broken_shards_become_a_notice(place, poison_threshold, count, pages_at_first):
+    world = new_world(poison_threshold=poison_threshold)
+    break_shards(world, count, place)
+    at_first = printed(world.run_for(150))
+    assert at_first["parked"] is Severity.WARNING
+    assert bool(PAGING & at_first.keys()) is pages_at_first
+    world.run_for(90)
+    for holds in samples(world, 200):
+        assert holds == {"parked": Severity.NOTICE}
+
+
+@pytest.mark.long
+@IN_STARTS_AND_TASKS
+def test_an_election_and_the_retries_after_it_do_not_page_again(place):
+    world = new_world()
+    break_shards(world, 6, place)
+    world.run_for(240).run_until(lambda w: len(w.namespace.strikes.auto_parked) == 6, within_s=60)
+    world.elect_leader()
+    for holds in samples(world, 200):
+        assert holds == {"parked": Severity.NOTICE}
+
+
+@IN_STARTS_AND_TASKS
+def test_a_broken_shard_hides_neither_the_next_one_nor_an_outage(place):
+    world = new_world()
+    break_shards(world, 1, place)
+    assert printed(world.run_for(240)) == {"parked": Severity.NOTICE}
+    break_shards(world, 2, place)
+    (hold,) = (hold for hold in current_holds(world.run_for(100)) if hold.needs_attention)
+    assert "Of these, 1 broke in the last 3 minutes. 1: " in hold.message
+    break_shards(world, 20, place)
+    # An alert fires only if the same kind of hold lasts through the retries.
+    assert PAGING.intersection(*samples(world.run_for(70), 60))
