@@ -24,6 +24,7 @@ from typing import Final
 
 from bench.cli import Result, make_parser, print_result
 from bench.samples import Samples
+from tests.fleet.backlog import BACKLOG_SCENARIOS
 from tests.fleet.harness import ORDINARY_FLEET, RunParameters, run_scenario
 from tests.fleet.loads import LOAD_FILES
 from tests.fleet.mixed import mixed
@@ -32,7 +33,8 @@ from tests.fleet.stability import STABILITY_SCENARIOS
 from tests.rig.results import print_progress
 
 SCENARIOS: Final = {
-    scenario.__name__: scenario for scenario in (*RECOVERY_SCENARIOS, *STABILITY_SCENARIOS, mixed)
+    scenario.__name__: scenario
+    for scenario in (*RECOVERY_SCENARIOS, *STABILITY_SCENARIOS, *BACKLOG_SCENARIOS, mixed)
 }
 
 

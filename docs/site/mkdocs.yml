@@ -66,6 +66,7 @@ nav:
       - docs/stored.md
       - docs/routing.md
       - docs/recipes.md
+      - docs/task-libraries.md
       - docs/queue-consumer.md
       - docs/client.md
       - docs/keys.md

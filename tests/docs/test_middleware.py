@@ -39,6 +39,5 @@ def test_the_guides_give_the_default_time_limits():
     saved_state = section("guarantees.md", "Saved state")
     assert f"`leave_timeout_s` ({limits.leave_s:g} s)" in saved_state
     assert f"the last {limits.leave_s - work_s:g} s to save" in saved_state
-    running_work = section("web.md", "Running work")
-    assert f"{limits.finish_s / 60:g} minutes by default" in running_work
-    assert f"`state` | {work_s:g} s," in running_work
+    assert f"{limits.finish_s / 60:g} minutes by default" in saved_state
+    assert f"exits | {100 * EXIT_SHARE:g} % of" in saved_state

@@ -81,7 +81,7 @@ class TenantWorker(ExecutorProcess):
         return executor
 
     def _register(self, executor: Executor) -> None:
-        executor.task(self._run_tenant)
+        executor.task(self._run_tenant, owns_tasks=True)
 
     async def _read_table(self) -> list[str]:
         if self._workload.is_database_down:

@@ -67,7 +67,7 @@ class TenantJobs:
             recorder=LoadRecorder(),
             backlog=self.backlog,
         )
-        executor.task(self.run_tenant)
+        executor.task(self.run_tenant, owns_tasks=True)
         async with executor:
             await until_signalled(executor, "-")
 

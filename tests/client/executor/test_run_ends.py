@@ -148,6 +148,22 @@ async def test_a_generator_saves_before_a_failed_task_restarts(kind):
     assert log[:3] == ["began", "saved", "began"]
 
 
+async def test_a_generator_can_use_the_tasks_of_its_connection_while_it_saves():
+    async def jobs(log):
+        reader = start_in_library(forever())
+        try:
+            yield
+        finally:
+            await asyncio.sleep(1)
+            log.append("disconnected" if reader.done() else "saved")
+
+    async def run(_shard, log):
+        async for _ in jobs(log):
+            await forever()
+
+    assert await log_of_move(run) == ["saved"]
+
+
 # Children and threads
 
 
@@ -310,8 +326,13 @@ async def save_after_a_failed_group(_shard, log):
         finally:
             raise OSError
 
-    async with saving(log, 7), asyncio.TaskGroup() as tasks:
-        tasks.create_task(fail_at_end())
+    async with saving(log, 7):
+        try:
+            async with asyncio.TaskGroup() as tasks:
+                tasks.create_task(fail_at_end())
+        finally:
+            with contextlib.suppress(asyncio.CancelledError):
+                await asyncio.sleep(0)  # from Python 3.13 on, the group repeats its cancellation
 
 
 async def save_after_a_timeout(_shard, log):

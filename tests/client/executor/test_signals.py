@@ -119,3 +119,36 @@ async def test_signals_end_the_right_process_and_cost_no_save(name, kit, cluster
         check=False,
     )
     assert (result.stdout.splitlines(), result.returncode) == (lines, status), result.stderr
+
+
+WITH_LIBRARY = """
+import asyncio, signal, sys
+from shard_coordinator import Executor
+
+async def run(shard):
+    await asyncio.sleep(0.1)
+    {install}(signal.SIGTERM, lambda *_: print("library"))
+    await asyncio.sleep(0.1)
+    signal.raise_signal(signal.SIGTERM)
+    await asyncio.Event().wait()
+
+async def main():
+    executor = Executor(sys.argv[1], namespace=sys.argv[2], name="a", keys=["k"])
+    executor.task(run)
+    async with executor:
+        print((await executor.run_until_signalled()).name)
+
+asyncio.run(main())
+"""
+
+
+@pytest.mark.parametrize(
+    "install", ["signal.signal", "asyncio.get_running_loop().add_signal_handler"]
+)
+async def test_the_executor_leaves_although_a_library_has_its_own_handler(
+    install, cluster, namespace
+):
+    program = WITH_LIBRARY.format(install=install)
+    command = [sys.executable, "-c", program, cluster.endpoints[0], namespace]
+    output = await asyncio.to_thread(subprocess.check_output, command, text=True, timeout=60)
+    assert sorted(output.split()) == ["SIGTERM", "library"]

@@ -1,7 +1,7 @@
 """Guesses from stack frames which tasks belong to a shard, where `owns_tasks` does not say it.
 
 Released programs rely on these rules: a pool that one shard's code opens must survive that shard.
-Nothing else in the kit reads frames. Do not extend the rules.
+Do not extend them, and use frames nowhere else.
 """
 
 import asyncio

@@ -47,7 +47,7 @@ class Ending(enum.IntEnum):
 class Scope:
     """What one run has started. `TaskScope` adds the rules for `@executor.task`."""
 
-    # The stop code of a generator or a callback ends its tasks itself, so it is given long.
+    # The stop code of a generator or a callback ends its tasks itself, and may take its time.
     _limits = StopLimits(grace_s=30.0)
     _owns_all = False
 
@@ -122,7 +122,7 @@ class Scope:
 
     def release_variables(self, error: BaseException) -> None:
         """Drop an error's traceback if its frames may keep a generator from being closed."""
-        if not self._owns_all and self._open_generators():
+        if self._open_generators():
             error.__traceback__ = None
 
     def add_thread_call(self, call: concurrent.futures.Future[None]) -> None:
@@ -202,7 +202,6 @@ class Scope:
     async def close(self) -> None:
         """End what the user's function has left behind. Call this inside `entered`."""
         self.begin_clean_up()
-        self.ending = Ending.RETURNED
         try:
             await self._wait_for_members()
             # One at a time, because a generator's clean-up may use those that it iterates.
@@ -231,6 +230,7 @@ class Scope:
         while True:
             if self._generators is not None:
                 await asyncio.sleep(0)  # the event loop begins to close those that were dropped
+            self.ending = Ending.RETURNED
             if not (self._awaited() or self._thread_calls):
                 return
             self._all_ended = asyncio.Event()

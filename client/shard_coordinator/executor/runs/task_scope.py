@@ -335,10 +335,12 @@ class TaskScope(Scope, ShardTaskScope):
 
     def _cancel_children(self, *, is_late: bool) -> None:
         """Cancel each child once. A parent goes first, because it may cancel its own children."""
+        # A generator's clean-up may need them, such as the reader of its connection.
+        is_closing = any(member.role is Role.CLOSER for member in self._members.values())
+        is_due = self.ending is Ending.RETURNED and not is_closing
         for member in list(self._members.values()):
             if member.role is not Role.OWNED or member.was_cancelled or member.is_cancelled:
                 continue
             has_parent = any(parent.task in self._members for parent in member.ancestors())
-            is_left_over = self.ending is Ending.RETURNED and not has_parent
-            if is_left_over or (is_late and not member.helps_clean_up):
+            if (is_due and not has_parent) or (is_late and not member.helps_clean_up):
                 member.cancel()

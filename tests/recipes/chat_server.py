@@ -1,0 +1,70 @@
+"""A local stand-in for Telegram's and Slack's servers, with endless numbered messages."""
+
+import asyncio
+import contextlib
+import itertools
+from collections import defaultdict
+
+from aiohttp import web
+from aiohttp.test_utils import TestServer
+
+INTERVAL_S = 0.3
+
+
+class ChatServer:
+    """Sends a tenant's messages to every client, until one of them acknowledges each."""
+
+    def __init__(self):
+        self._offsets, self._acknowledged = defaultdict(int), defaultdict(set)
+
+    @contextlib.asynccontextmanager
+    async def listening(self):
+        app = web.Application()
+        app.router.add_post("/bot{tenant}:test/getMe", self._get_me)
+        app.router.add_post("/bot{tenant}:test/getUpdates", self._get_updates)
+        app.router.add_post("/slack/{method}", self._call_slack)
+        app.router.add_get("/socket/{tenant}", self._serve_socket)
+        async with TestServer(app) as server:
+            yield str(server.make_url(""))
+
+    async def _get_me(self, _request):
+        user = {"id": 1, "is_bot": True, "first_name": "bot"}
+        return web.json_response({"ok": True, "result": user})
+
+    async def _get_updates(self, request):
+        tenant, offset = request.match_info["tenant"], int((await request.post()).get("offset", 0))
+        number = self._offsets[tenant] = max(offset, self._offsets[tenant])
+        await asyncio.sleep(INTERVAL_S)
+        chat = {"id": 1, "type": "private"}
+        message = {"message_id": number, "date": 1, "chat": chat, "text": str(number)}
+        update = {"update_id": number, "message": message}
+        return web.json_response({"ok": True, "result": [update]})
+
+    async def _call_slack(self, request):
+        """Answer both `auth.test` and `apps.connections.open`."""
+        tenant = request.headers["Authorization"].removeprefix("Bearer ")
+        url = f"ws://{request.host}/socket/{tenant}"
+        identity = {"team_id": "T", "user_id": "bot", "bot_id": "B"}
+        return web.json_response({"ok": True, "url": url, **identity})
+
+    async def _serve_socket(self, request):
+        socket = web.WebSocketResponse()
+        await socket.prepare(request)
+        acknowledged = self._acknowledged[request.match_info["tenant"]]
+        sender = asyncio.create_task(self._send_events(socket, acknowledged))
+        try:
+            async for message in socket:
+                acknowledged.add(message.json()["envelope_id"])
+        finally:
+            sender.cancel()
+        return socket
+
+    async def _send_events(self, socket, acknowledged):
+        with contextlib.suppress(ConnectionError):
+            for number in map(str, itertools.count()):
+                if number not in acknowledged:
+                    event = {"type": "message", "text": number, "user": "U", "channel": "C"}
+                    payload = {"type": "event_callback", "team_id": "T", "event": event}
+                    envelope = {"type": "events_api", "envelope_id": number, "payload": payload}
+                    await socket.send_json(envelope)
+                    await asyncio.sleep(INTERVAL_S)

@@ -1,0 +1,47 @@
+"""Runs one example of docs/task-libraries.md against the server at `url`, and records its jobs."""
+
+import asyncio
+import re
+import sys
+from pathlib import Path
+
+from shard_coordinator import Executor
+
+PAGE = Path(__file__).parents[2] / "docs/task-libraries.md"
+TENANTS = ("1", "2")
+
+
+async def main(title, name, endpoints, url, journal):
+    def record(*words):
+        with Path(journal).open("a") as file:
+            file.write(" ".join((name, *words)) + "\n")
+
+    async def handle(tenant, job):
+        record("began", tenant, job)
+        await asyncio.sleep(0.5)  # longer than the time between two chat messages
+        record("done", tenant, job)
+
+    def new_bot(tenant):
+        from aiogram import Bot
+        from aiogram.client.session.aiohttp import AiohttpSession
+        from aiogram.client.telegram import TelegramAPIServer
+
+        return Bot(f"{tenant}:test", session=AiohttpSession(api=TelegramAPIServer.from_base(url)))
+
+    def new_app(tenant):
+        from slack_bolt.async_app import AsyncApp
+        from slack_sdk.web.async_client import AsyncWebClient
+
+        client = AsyncWebClient(tenant, base_url=f"{url}/slack/")
+        return AsyncApp(client=client, process_before_response=True, signing_secret="test")
+
+    names = {"handle": handle, "new_bot": new_bot, "new_app": new_app, "app_token_of": str}
+    names |= {"DATABASE_URL": url, "REDIS_URL": url}
+    section = PAGE.read_text().partition(f"\n## {title}\n")[2]
+    source = re.search(r"```python\n(.*?)```", section, re.DOTALL)[1]
+    exec(source, names)  # noqa: S102 - our own page
+    await names["run_worker"](Executor(endpoints, namespace="tenants", name=name, keys=TENANTS))
+
+
+if __name__ == "__main__":
+    asyncio.run(main(*sys.argv[1:]))

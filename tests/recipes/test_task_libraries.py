@@ -1,0 +1,120 @@
+"""With the examples of docs/task-libraries.md, no tenant works on beside its next owner."""
+
+import contextlib
+import importlib.util
+import itertools
+import os
+import signal
+import sys
+
+import psycopg
+import pytest
+import redis
+
+from shard_coordinator import Operator
+from tests.client.fencing import servers as databases
+from tests.recipes import task_worker
+from tests.recipes.chat_server import ChatServer
+from tests.recipes.task_worker import TENANTS
+from tests.waiting import until
+
+MISSING = [name for name in ("aiogram", "slack_bolt") if importlib.util.find_spec(name) is None]
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.timeout(400),
+    pytest.mark.skipif(bool(MISSING), reason=f"needs {MISSING}: run `make test-recipes`"),
+]
+
+JOBS = [(tenant, str(number)) for tenant in TENANTS for number in range(800)]
+
+
+@contextlib.asynccontextmanager
+async def jobs_in_postgresql():
+    with databases.postgresql() as login:
+        url = "postgresql://{user}:{password}@{host}:{port}/fence".format(**login)
+        with psycopg.connect(url) as connection:
+            connection.execute("CREATE TABLE jobs (tenant text, payload text, id serial)")
+            connection.cursor().executemany("INSERT INTO jobs VALUES (%s, %s)", JOBS)
+            # Otherwise a frozen process keeps its job's row locked.
+            connection.execute(
+                "ALTER DATABASE fence SET idle_in_transaction_session_timeout = '10s'"
+            )
+        yield url
+
+
+@contextlib.asynccontextmanager
+async def jobs_in_redis():
+    with databases.redis_server() as port:
+        url = f"redis://127.0.0.1:{port}"
+        with redis.Redis.from_url(url) as client, client.pipeline() as pipeline:
+            for tenant, payload in JOBS:
+                pipeline.xadd(tenant, {"payload": payload})
+            pipeline.execute()
+        yield url
+
+
+SOURCES = {
+    "psycopg": jobs_in_postgresql,
+    "redis-py": jobs_in_redis,
+    "aiogram": lambda: ChatServer().listening(),
+    "Slack Bolt": lambda: ChatServer().listening(),
+}
+
+
+@pytest.mark.parametrize("title", SOURCES)
+async def test_tenants_move_at_a_drain_a_freeze_and_an_exit(title, servers):
+    journal, processes = servers.folder / "journal", servers.processes
+    journal.touch()
+
+    def jobs(step, tenant):
+        """Return the executor and the number of each job that has reached this step."""
+        lines = [line.split() for line in journal.read_text().splitlines()]
+        return [(line[0], int(line[3])) for line in lines if line[1:3] == [step, tenant]]
+
+    async def wait_for_work_on(name):
+        def counts():
+            return [[by for by, _ in jobs("done", tenant)].count(name) for tenant in TENANTS]
+
+        enough = max(counts()) + 5
+        await until(lambda: min(counts()) >= enough, within_s=120)
+
+    async def start(name):
+        arguments = [task_worker.__file__, title, name, servers.endpoints, url, str(journal)]
+        proxies = [variable for variable in os.environ if variable.lower().endswith("_proxy")]
+        await processes.start(name, [sys.executable, *arguments], without=proxies)
+
+    async def have_both_joined():
+        executors = await operator.executors("tenants")
+        return [executor.status for executor in executors] == ["active", "active"]
+
+    await servers.start_dev_node()
+    async with SOURCES[title]() as url, Operator(servers.endpoints, timeout_s=60) as operator:
+        await operator.create_namespace("tenants", policy={"balancer": {"mode": "off"}})
+        await start("a")
+        await wait_for_work_on("a")
+        await start("b")
+        await until(have_both_joined, within_s=120)
+
+        await operator.drain_executor("tenants", "a", reason="test")
+        await wait_for_work_on("b")
+        for tenant in TENANTS:  # no job was skipped
+            numbers = {number for _, number in jobs("began", tenant)}
+            assert numbers == set(range(len(numbers)))
+        await operator.undrain_executor("tenants", "a")
+
+        processes.send_signal("b", signal.SIGSTOP)
+        await wait_for_work_on("a")  # so its shared pool has survived the drain
+        processes.send_signal("b", signal.SIGCONT)
+        await wait_for_work_on("a")
+        await until(have_both_joined)
+
+        assert await processes.terminate("a") == 0, servers.read_log("a")
+        await wait_for_work_on("b")
+        assert await processes.terminate("b") == 0, servers.read_log("b")
+
+    for tenant in TENANTS:
+        began = jobs("began", tenant)
+        assert [name for name, _ in itertools.groupby(by for by, _ in began)] == list("abab")
+        assert {job for job in began if job[0] == "a"} <= set(jobs("done", tenant))
+    assert "Traceback" not in servers.read_log("a")
