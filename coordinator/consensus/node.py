@@ -234,9 +234,8 @@ class ConsensusNode:
         self._notify_listeners()
         self._confirmations.notify(started_s)
         self._reads.after_step()
-        has_disk_work = log.is_behind and not log.is_syncing
         has_stored_more = stored != (raft.engine.last_index, log.syncs_done)
-        if raft.has_unsent_entries or has_disk_work or raft.engine.is_behind:
+        if raft.has_unsent_entries or raft.is_sync_due or raft.engine.is_behind:
             self._schedule_step()  # work remains, and nothing else may trigger a step soon
         elif has_stored_more and raft.quorum.is_majority({raft.name}):
             self._schedule_step()  # the only voter counts itself in its next step

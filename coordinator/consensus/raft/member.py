@@ -296,13 +296,24 @@ class RaftMember:
                 f"applied index {self.engine.applied_index} exceeds commit index "
                 f"{self.engine.commit_index}"
             )
-        if not log.is_syncing and (log.has_unsynced_changes or log.is_behind):
+        if self.is_sync_due:
             if self.send_early is not None:
                 self.send_early(self._outbox.take())
             self._sync()
         if log.is_syncing:
             for peer in self._outbox.take_unanswered():
                 self.send_keepalive(peer)
+
+    @property
+    def is_sync_due(self) -> bool:
+        """Whether the disk is idle, and has work to do."""
+        engine, log = self.engine, self.engine.log
+        if log.is_syncing:
+            return False
+        if log.has_unsynced_changes:
+            return True
+        # Compaction waits for the term's first commit, or an election would queue behind it.
+        return log.is_behind and engine.entry_term(engine.commit_index) == engine.term
 
     def _is_retry_due(self) -> bool:
         return self.disk_fault is not None and self.fatal is None and self.now >= self._disk_retry_s
