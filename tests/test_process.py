@@ -11,7 +11,7 @@ import signal
 import socket
 import sys
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -200,3 +200,31 @@ def test_changed_sections_names_the_settings_sections_that_differ() -> None:
     )
     assert changed_sections(before, before) == set()
     assert changed_sections(before, after) == {"node", "log", "namespaces"}
+
+
+async def test_a_node_whose_log_is_not_read_serves_and_stops(tmp_path: Path) -> None:
+    raft, api = free_ports(2)
+    config = tmp_path / "n1.toml"
+    config.write_text(SETTINGS.format(raft=raft, api=api, level="info"))
+    unread, stderr = socket.socketpair()
+    with unread, stderr:
+        with suppress(BlockingIOError):
+            while True:
+                stderr.send(bytes(4096), socket.MSG_DONTWAIT)
+        process = await asyncio.create_subprocess_exec(
+            *(sys.executable, "-S", str(DIE_WITH_PARENT_SCRIPT), str(os.getpid())),
+            *(sys.executable, "-m", "coordinator", "--config", str(config)),
+            stderr=stderr,
+        )
+
+        async def is_ready() -> bool:
+            with suppress(aiohttp.ClientError):
+                async with aiohttp.request("GET", f"http://127.0.0.1:{api}/readyz") as response:
+                    return response.ok
+            return False
+
+        try:
+            await until(is_ready, within_s=50.0)
+        finally:
+            process.terminate()
+        assert await process.wait() == 0

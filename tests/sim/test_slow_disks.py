@@ -39,17 +39,17 @@ def test_a_leader_stays_and_is_confirmed_at_once(syncs_s):
     assert len(cluster.checker.acknowledged) >= 20
 
 
-@pytest.mark.parametrize("at_s", [2.2, 3.7], ids=["early in a sync", "late in a sync"])
+@pytest.mark.parametrize("at_s", [2.2, 3.5], ids=["early in a sync", "late in a sync"])
 @pytest.mark.parametrize("fault", ["kill", "pause"])
 @pytest.mark.parametrize(
     "syncs_s", [(0, 0, 0), (1.2,) * 3, (2, 2, 2), (2, 0, 2), (2,) * 5], ids=str
 )
-def test_a_failover_takes_at_most_three_syncs_longer(syncs_s, fault, at_s):
+def test_a_failover_takes_about_three_syncs(syncs_s, fault, at_s):
     cluster = busy_cluster(syncs_s)
     cluster.run_for(at_s)
     term = cluster.leader().raft.engine.term
     getattr(cluster, fault)(cluster.leader().name)
-    cluster.run_for(1.2 + 3 * max(syncs_s))
+    cluster.run_for(max(1.2, 0.4 + 3 * max(syncs_s)))
     assert max(cluster.checker.ready_s) == term + 1
 
 

@@ -6,6 +6,7 @@ ID, and the two empty nodes then join it.
 
 import asyncio
 import shutil
+from pathlib import Path
 
 import pytest
 
@@ -18,6 +19,7 @@ LEASE_S = 45.0
 
 
 FORCE = "--force-new-cluster"
+RUNBOOK = Path(__file__).parents[2] / "docs/runbook.md"
 
 
 @pytest.mark.slow
@@ -59,6 +61,41 @@ async def test_survivor_keeps_all_shards_and_two_new_members_join_it(tmp_path):
         await nodes.start("n1", FORCE, old_cluster_id)
         await nodes.wait_until_ready(nodes.names)
         assert await nodes.cluster_id_of("n1") == new_cluster_id
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(400)
+async def test_the_runbook_recovers_a_cluster_in_which_no_journal_opens(tmp_path):
+    section = RUNBOOK.read_text().partition("#### No journal opens")[2]
+    commands = section.partition("```bash")[2].partition("```")[0]
+    async with running_fleet(
+        tmp_path, executors=2, shards=10, has_routers=False, has_journal=True
+    ) as fleet:
+        nodes = fleet.nodes
+        await nodes.create_namespace_with_retries("kept")
+        await until(nodes.replicas_are_equal)
+        await nodes.terminate("n1")  # this copies the write-ahead file into the main one
+        await nodes.start("n1")
+        await nodes.wait_until_ready(nodes.names)
+        await nodes.create_namespace_with_retries("lost")
+        await until(nodes.replicas_are_equal)
+        await nodes.kill_all()
+        for name in nodes.names:
+            (nodes.journal_dir(name) / "journal.sqlite-wal").unlink()
+            assert "No journal opens" in await nodes.start_and_expect_failure(name)
+
+        shell = await asyncio.create_subprocess_shell(
+            commands, cwd=nodes.journal_dir("n1"), stdout=asyncio.subprocess.PIPE
+        )
+        cluster_id, _ = await shell.communicate()
+        await nodes.start("n1", FORCE, cluster_id.decode().strip())
+        for name in ("n2", "n3"):
+            shutil.rmtree(nodes.journal_dir(name))
+            await nodes.start(name)
+        await nodes.wait_until_ready(nodes.names)
+        assert {"kept", "lost"}.intersection(await nodes.namespaces_on("n3")) == {"kept"}
+        await until(fleet.serves_lookups, within_s=60.0)
+        await until(lambda: len(fleet.running_shards()) == 10, within_s=60.0)
 
 
 async def check_operator_mistakes_are_rejected(nodes: NodeProcesses, old_cluster_id):

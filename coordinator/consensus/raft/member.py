@@ -306,14 +306,22 @@ class RaftMember:
 
     @property
     def is_sync_due(self) -> bool:
-        """Whether the disk is idle, and has work to do."""
+        """Whether to start a sync. Other work waits if an election would queue behind it."""
         engine, log = self.engine, self.engine.log
         if log.is_syncing:
             return False
         if log.has_unsynced_changes:
-            return True
-        # Compaction waits for the term's first commit, or an election would queue behind it.
-        return log.is_behind and engine.entry_term(engine.commit_index) == engine.term
+            return log.has_unsynced_vote or not self._expects_slow_election()
+        if not log.is_behind or self._expects_slow_election():
+            return False
+        return engine.entry_term(engine.commit_index) == engine.term  # the election is over
+
+    def _expects_slow_election(self) -> bool:
+        """Whether the leader has just missed two pings, and a sync would outlast the timeout."""
+        shortest_s, longest_s = self.config.election_timeout_s
+        if self._last_sync_s < shortest_s or self.engine.is_leader or self._heard_at_s is None:
+            return False
+        return 2 * self.config.ping_interval_s < self.now - self._heard_at_s < longest_s
 
     def _is_retry_due(self) -> bool:
         return self.disk_fault is not None and self.fatal is None and self.now >= self._disk_retry_s

@@ -3,20 +3,25 @@
 `Harness` runs member n1 of three on a manual clock, and the test plays n2 and n3. Its `engine` is
 the Raft library's object, with the term and the log. `SimDisk` is an in-memory disk, which the
 member writes to in each `step`. `raft.disk_fault` describes a fault that the node can outlast, and
-`raft.fatal` one that makes it exit. A log starts with a placeholder at index 1. The last test uses
+`raft.fatal` one that makes it exit. A log starts with a placeholder at index 1. The last tests use
 a real node and SQLite.
 
 Unless its arguments say otherwise, `receive_append` delivers entries from the leader n2 in term 1,
 which follow the placeholder entry at index 1 and are not committed.
 """
 
+import asyncio
+import threading
+
 import pytest
 
 from coordinator.consensus import NotLeader, OutcomeUnknown
 from coordinator.consensus.raft.member import DISK_RETRY_S
+from coordinator.consensus.storage.sqlite import JournalFile
 from tests.consensus.cluster import running_cluster
 from tests.consensus.harness import Harness, entry
 from tests.sim.disk import Fault, SimDisk
+from tests.waiting import until
 
 
 def test_a_leader_with_a_full_disk_steps_down_and_sends_nothing():
@@ -113,3 +118,24 @@ async def test_a_node_whose_disk_fills_up_reports_unknown_outcomes(tmp_path):
         await cluster.wait_for_leader()
         assert node.status().disk_fault is None
         assert cluster.machines["n1"].values == ["x"]  # the unknown outcome was a late commit
+
+
+async def test_a_node_confirms_its_leadership_while_a_write_waits_for_the_disk(
+    tmp_path, monkeypatch
+):
+    began, may_end, commit = threading.Event(), threading.Event(), JournalFile.commit
+
+    def slow_commit(file, batch):
+        began.set()
+        may_end.wait(30)
+        commit(file, batch)
+
+    async with running_cluster(size=1, storage_dir=str(tmp_path)) as cluster:
+        node = await cluster.wait_for_leader()
+        monkeypatch.setattr(JournalFile, "commit", slow_commit)
+        write = asyncio.create_task(node.propose(b"x", timeout_s=30))
+        await until(began.is_set)
+        assert await node.confirm_leadership() == node.status().term
+        assert not write.done()
+        may_end.set()
+        assert await write == 1

@@ -22,7 +22,7 @@ FAULTS = {
 
 def stops_on_slow_disks(fault, seed=1):
     # The cordons keep the disks busy, and prevent balancing.
-    cordons = [lines.cordon(f"e{n}", at_s=FAULT_AT_S - 0.7 * n) for n in (1, 2, 3)]
+    cordons = [lines.cordon(f"e{n}", at_s=FAULT_AT_S - 0.7 * (n - 1)) for n in (1, 2, 3)]
     script = [lines.make_leader("n1", at_s=BOOT_S + 2), *cordons, fault]
     scenario = scripted_scenario(script, seed=seed, has_disks=True, lease_s=10.0, faults_s=END_S)
     for host in scenario.nodes.values():
