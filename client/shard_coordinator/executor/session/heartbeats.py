@@ -40,6 +40,9 @@ _TIMEOUT_MIN_S: Final = 0.25
 _TIMEOUT_MAX_S: Final = 2.5
 _JOB_AGES_MAX: Final = 100  # nodes accept no more
 _JOB_AGE_MIN_S: Final = 1.0  # keeps short requests out of heartbeats
+# Without a leader, a retry waits at most this part of the remaining lease. An election on slow
+# disks takes most of a lease, and a full backoff would miss its end.
+_ELECTION_RETRY_RATIO: Final = 0.125
 _CLUSTER_FULL: Final = "cluster_full"
 # The longest backoff after that refusal. It allows several attempts within the join timeout.
 _FULL_RETRY_MAX_S: Final = 15.0
@@ -410,7 +413,11 @@ class HeartbeatSender:
 
     def _retry_s(self, error: errors.ShardCoordinatorError, failures: int) -> float:
         has_joined = self.joined.is_set()
-        return retry_delay_s(error, failures, self.interval_s, self._rng, has_joined=has_joined)
+        wait_s = retry_delay_s(error, failures, self.interval_s, self._rng, has_joined=has_joined)
+        lease, now = self._runner.lease, self._clock()
+        if isinstance(error, errors.NoLeader) and lease.is_renewal_due(now):
+            return min(wait_s, _ELECTION_RETRY_RATIO * max(lease.act_until - now, self.interval_s))
+        return wait_s
 
 
 def attempt_timeout_s(lease_ttl_s: float, interval_s: float) -> float:
