@@ -16,6 +16,7 @@ from tests.rig.releases import RELEASE_COMMITS
 STAGES = {
     "ownership": [
         *sorted({bug.check for bug in BUGS.values()}),
+        "tests/consensus/storage/test_failing_writes.py",
         "tests/core/test_properties.py",
         "tests/core/test_replicas.py",
         "tests/sim/system/test_recovery.py",
