@@ -8,6 +8,7 @@ from typing import Any, Final
 
 from shard_coordinator.stored.json_values import Path, colliding_keys, path_text
 from shard_coordinator.stored.parts import (
+    JSON_SCALARS,
     MISSING,
     find_step,
     is_container,
@@ -77,7 +78,10 @@ def require_true_row(value: Any, loaded: Any, path: Path, enclosing: Ids = ()) -
     if isinstance(value, Mapping) and len(loaded_parts) < len(parts):
         _require_distinct_keys(value, path)
     for step, part in list(parts.items()):
-        if (loaded_step := find_step(step, loaded_parts)) is not MISSING:
+        loaded_step = find_step(step, loaded_parts)
+        if loaded_step is MISSING and hasattr(step, "get_secret_value"):  # a secret as a dict's key
+            require_true_row(step, next(iter(loaded_parts), None), [*path, step])
+        if loaded_step is not MISSING and type(part) not in JSON_SCALARS:
             require_true_row(
                 part, loaded_parts[loaded_step], [*path, step], (*enclosing, id(value))
             )

@@ -6,7 +6,7 @@ from collections.abc import Callable, Hashable, Mapping
 from typing import Any
 
 from shard_coordinator.stored import json_values
-from shard_coordinator.stored.parts import parts_of, step_text
+from shard_coordinator.stored.parts import JSON_SCALARS, parts_of, step_text
 
 Items = Mapping[int, Any]  # by index
 
@@ -67,8 +67,13 @@ def _group(items: Items, label: Callable[[Any], Hashable]) -> defaultdict[Hashab
 
 
 def _scalars(item: Any) -> dict[Any, str]:
-    parts = parts_of(item) or {}
-    return {step: step_text(part) for step, part in parts.items() if parts_of(part) is None}
+    scalars = {}
+    for step, part in (parts_of(item) or {}).items():
+        if type(part) in JSON_SCALARS:
+            scalars[step] = str(part)
+        elif parts_of(part) is None:
+            scalars[step] = step_text(part)
+    return scalars
 
 
 def _content(item: Any) -> Hashable:

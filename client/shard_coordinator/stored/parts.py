@@ -5,8 +5,9 @@ from a value to one of its parts: a field's name, a dict's key, or an item's ind
 """
 
 import dataclasses
+import functools
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
 import msgspec
@@ -15,7 +16,8 @@ from shard_coordinator.stored import json_values
 
 SEQUENCES: Final = (list, tuple, deque, set, frozenset)
 MISSING: Final = object()
-_JSON_SCALARS: Final = {str, int, float, bool, type(None)}
+JSON_SCALARS: Final = {str, int, float, bool, type(None)}
+_CLASSES_MAX: Final = 1024
 
 
 class FieldName(str):
@@ -26,7 +28,7 @@ class FieldName(str):
 
 def parts_of(value: Any) -> Mapping[Any, Any] | None:
     """Return the value's parts by step, or None if it is neither a record nor a container."""
-    if type(value) in _JSON_SCALARS:
+    if type(value) in JSON_SCALARS:
         return None
     if isinstance(value, Mapping):
         return value
@@ -34,14 +36,10 @@ def parts_of(value: Any) -> Mapping[Any, Any] | None:
         return dict(enumerate(value))
     if isinstance(value, msgspec.Struct):
         return _struct_parts(value)
-    if hasattr(type(value), "model_fields"):  # Pydantic
-        names = [*type(value).model_fields, *value.__private_attributes__]
-        return _attributes(value, names) | dict(value.model_extra or {})
-    if dataclasses.is_dataclass(value):
-        return _attributes(value, [field.name for field in dataclasses.fields(value)])
-    if hasattr(type(value), "__attrs_attrs__"):
-        return _attributes(value, [field.name for field in value.__attrs_attrs__])
-    return None
+    if (names := _field_names(value.__class__)) is None:
+        return None
+    extra = getattr(value, "model_extra", None) or {}  # of a Pydantic model
+    return {name: getattr(value, name, None) for name in names} | extra
 
 
 def is_container(value: Any) -> bool:
@@ -72,13 +70,25 @@ def step_text(step: Any) -> str:
         return repr(step)
 
 
-def _attributes(value: Any, names: list[str]) -> dict[Any, Any]:
-    return {FieldName(name): getattr(value, name, None) for name in names}
+@functools.lru_cache(maxsize=_CLASSES_MAX)
+def _field_names(kind: Any) -> list[FieldName] | None:
+    names: Iterable[str]
+    if issubclass(kind, msgspec.Struct):
+        names = kind.__struct_encode_fields__
+    elif hasattr(kind, "model_fields"):  # Pydantic
+        names = [*kind.model_fields, *kind.__private_attributes__]
+    elif dataclasses.is_dataclass(kind):
+        names = [field.name for field in dataclasses.fields(kind)]
+    elif hasattr(kind, "__attrs_attrs__"):
+        names = [field.name for field in kind.__attrs_attrs__]
+    else:
+        return None
+    return [FieldName(name) for name in names]
 
 
-def _struct_parts(value: msgspec.Struct) -> dict[Any, Any]:
+def _struct_parts(value: Any) -> dict[Any, Any]:
     """The steps are those of the JSON form, where fields can be renamed or be items of an array."""
     config, values = value.__struct_config__, msgspec.structs.astuple(value)
     if config.array_like:
         return dict(enumerate(values if config.tag is None else (config.tag, *values)))
-    return dict(zip(map(FieldName, value.__struct_encode_fields__), values, strict=True))
+    return dict(zip(_field_names(value.__class__) or (), values, strict=True))

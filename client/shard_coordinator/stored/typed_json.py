@@ -5,7 +5,7 @@ import functools
 import inspect
 import sys
 import typing
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final
 
 import msgspec
@@ -29,7 +29,7 @@ class TypedJson(UserCodec):
         self._decode: Final = _decoder(kind)
         classes = set(_classes_in(kind, set()))
         self._finder: Final = Finder([one for one in classes if hasattr(one, "__required_keys__")])
-        self._has_serializers: Final = any(hasattr(one, "model_fields") for one in classes)
+        self._has_serializers: Final = any(map(_has_serializer, classes))
         self._losses: Final = FieldWarnings(
             "unknown_fields_dropped",
             "they left with their item; if a new item is its copy, change items in place instead",
@@ -48,9 +48,8 @@ class TypedJson(UserCodec):
         return self._has_serializers and super().is_same_value(snapshot, previous)
 
     def _load_identically(self, snapshot: bytes, previous: bytes) -> bool:
-        value, former = self.decode(snapshot), self.decode(previous)
         # Most changes show in this comparison, which is much cheaper than the exact one.
-        if any(differences(value, former, [])):
+        if any(differences(self.decode(snapshot), self.decode(previous), [])):
             return False
         return super()._load_identically(snapshot, previous)
 
@@ -59,7 +58,7 @@ class TypedJson(UserCodec):
         snapshot = self.encode(value)
         if text is None or text == snapshot:
             return self, snapshot
-        tree = self._finder.find(value, json_values.decode(text))
+        tree = self._finder.find(value, json_values.decode(text), json_values.decode(snapshot))
         if not tree.fields():
             return self, snapshot
         codec = _WithUnknownFields(self, UnknownFields(tree, self._losses.warn))
@@ -88,13 +87,11 @@ class _WithUnknownFields(Codec):
         """
         tree, data = self._unknown.follow(value), json_values.decode(bare)
         expected = self._loaded_form(bare)
-        # A serializer that encrypts gives another result each time.
-        varying = _differing_paths(expected, self._loaded_form(bare))
 
         def try_fields(fields: list[Field]) -> bytes | None:
             snapshot = json_values.encode(tree.add_to(data, set(fields)))
             with contextlib.suppress(Exception):  # the user's validators
-                if _differing_paths(expected, self._loaded_form(snapshot)) <= varying:
+                if not self._has_effect(snapshot, bare, expected):
                     return snapshot
             return None
 
@@ -105,6 +102,12 @@ class _WithUnknownFields(Codec):
             if try_fields([*kept, field]) is not None:
                 kept.append(field)
         return try_fields(kept) or bare
+
+    def _has_effect(self, snapshot: bytes, bare: bytes, expected: tuple[Any, Any]) -> bool:
+        paths = _differing_paths(expected, self._loaded_form(snapshot))
+        if paths:  # a field that is encrypted, for example, differs between any two loads
+            paths -= _differing_paths(expected, self._loaded_form(bare))
+        return bool(paths)
 
     def _loaded_form(self, snapshot: bytes) -> tuple[Any, Any]:
         """Return the loaded value, and also its JSON form, because its `==` may ignore fields."""
@@ -152,6 +155,25 @@ def _classes_in(kind: Any, seen: set[type]) -> Iterator[type]:
                 nested += typing.get_type_hints(kind).values()
     for annotation in nested:
         yield from _classes_in(annotation, seen)
+
+
+def _has_serializer(kind: type) -> bool:
+    """Whether this is a Pydantic model that may call a function to serialise one of its parts."""
+    if not getattr(kind, "__pydantic_complete__", True):  # its schema is not built yet
+        return True
+    unseen, seen = [getattr(kind, "__pydantic_core_schema__", None)], set()
+    while unseen:
+        schema = unseen.pop()
+        if id(schema) in seen:
+            continue
+        seen.add(id(schema))
+        if isinstance(schema, Mapping):
+            if "serialization" in schema:
+                return True
+            unseen += schema.values()
+        elif isinstance(schema, list | tuple):
+            unseen += schema
+    return False
 
 
 def _load_other(kind: Any, data: Any) -> Any:

@@ -15,6 +15,7 @@ import msgspec
 from shard_coordinator.stored import item_pairs
 from shard_coordinator.stored.json_values import Path
 from shard_coordinator.stored.parts import (
+    JSON_SCALARS,
     MISSING,
     SEQUENCES,
     find_step,
@@ -33,7 +34,24 @@ class Node:
 
     part: Any
     unknown: Mapping[Any, Any]  # the JSON values of its unknown fields
-    children: dict[Any, "Node"]
+    children: dict[Any, "Node"]  # empty unless there are unknown fields below
+
+    @classmethod
+    def pruned(cls, part: Any, unknown: Mapping[Any, Any], children: dict[Any, "Node"]) -> "Node":
+        """Return a node, with its children only if they lead to unknown fields."""
+        is_needed = any(child.unknown or child.children for child in children.values())
+        return cls(part, unknown, children if is_needed else {})
+
+    def is_in_place(self, part: Any) -> bool:
+        """Whether the part still consists of the objects that this tree has."""
+        if part is not self.part:
+            return False
+        if not self.children:
+            return True
+        parts = _nested_parts(part)
+        if parts.keys() != self.children.keys():
+            return False
+        return all(child.is_in_place(parts[step]) for step, child in self.children.items())
 
     def walk(self) -> Iterator["Node"]:
         """Yield this node and all below it."""
@@ -48,7 +66,8 @@ class Node:
 
     def add_to(self, data: Any, fields: Container[Field]) -> Any:
         """Return a copy of the part's JSON form that also has these unknown fields."""
-        if (data_parts := parts_of(data)) is None:
+        data_parts = parts_of(data)
+        if data_parts is None or not (self.unknown or self.children):
             return data
         merged = dict(data_parts)
         parts = {step: child.part for step, child in self.children.items()}
@@ -67,20 +86,22 @@ class Finder:
         """The type's `TypedDict`s are needed because their values are plain dicts."""
         self._typed_dicts: Final = typed_dicts
 
-    def find(self, part: Any, row: Any) -> Node:
-        """Return the tree for a value that was just loaded from this JSON value."""
+    def find(self, part: Any, row: Any, data: Any) -> Node:
+        """Return the tree for a part that was just loaded from `row`, and is saved as `data`."""
         part = without_root_model(part)
-        row_parts, parts = parts_of(row) or {}, _nested_parts(part)
-        steps = _steps_in_json(part, parts, row_parts)
+        if not _has_more(row, data):
+            return Node(part, {}, {})
+        parts = _nested_parts(part)
+        in_row, in_data = _json_forms(part, parts, row), _json_forms(part, parts, data)
         children = {
-            step: self.find(child, row_parts.get(steps.get(step, MISSING)))
+            step: self.find(child, in_row.get(step), in_data.get(step))
             for step, child in parts.items()
         }
-        declared = self._declared_names(part)
-        if declared is None:
-            return Node(part, {}, children)
-        unknown = {name: content for name, content in row_parts.items() if name not in declared}
-        return Node(part, unknown, children)
+        unknown = {}
+        if (declared := self._declared_names(part)) is not None:
+            row_parts = parts_of(row) or {}
+            unknown = {name: row_parts[name] for name in row_parts if name not in declared}
+        return Node.pruned(part, unknown, children)
 
     def _declared_names(self, part: Any) -> Container[Any] | None:
         """Return None unless the part is a record, or a dict that fits one of the `TypedDict`s."""
@@ -106,6 +127,8 @@ class UnknownFields:
     def follow(self, value: Any) -> Node:
         """Return the tree for the value as it is now."""
         value = without_root_model(value)
+        if self._last is self._loaded and self._loaded.is_in_place(value):
+            return self._loaded
         known = {id(node.part): node for node in (*self._loaded.walk(), *self._last.walk())}
         staying = {id(part): known[id(part)] for part in _walk(value) if id(part) in known}
         self._last = self._follow(value, self._last, staying, [])
@@ -128,7 +151,7 @@ class UnknownFields:
             step: self._follow(child, former_children.get(step), staying, [*path, step])
             for step, child in parts.items()
         }
-        return Node(part, former.unknown, children)
+        return Node.pruned(part, former.unknown, children)
 
     def _former_items(
         self, items: dict[int, Any], former: Node, staying: dict[int, Node], path: Path
@@ -155,12 +178,13 @@ def _is_same_kind(part: Any, other: Any) -> bool:
 def _nested_parts(value: Any) -> dict[Any, Any]:
     """Return the saved parts that are records or containers themselves."""
     unsaved = _unsaved_names(value.__class__)
-    parts = {step: without_root_model(part) for step, part in (parts_of(value) or {}).items()}
-    return {
-        step: part
-        for step, part in parts.items()
-        if step not in unsaved and parts_of(part) is not None
-    }
+    nested = {}
+    for step, part in (parts_of(value) or {}).items():
+        if type(part) not in JSON_SCALARS and step not in unsaved:
+            content = without_root_model(part)
+            if parts_of(content) is not None:
+                nested[step] = content
+    return nested
 
 
 @functools.cache
@@ -176,6 +200,23 @@ def _walk(value: Any) -> Iterator[Any]:
     yield value
     for part in _nested_parts(value).values():
         yield from _walk(part)
+
+
+def _has_more(row: Any, data: Any) -> bool:
+    """Whether one JSON value has a name or an item that the other lacks. It saves most searches."""
+    if not isinstance(row, dict | list) or row == data:
+        return False
+    if type(row) is not type(data):
+        return True
+    if isinstance(row, list):
+        return len(row) > len(data) or any(map(_has_more, row, data))
+    return any(name not in data or _has_more(row[name], data[name]) for name in row)
+
+
+def _json_forms(value: Any, parts: dict[Any, Any], data: Any) -> dict[Any, Any]:
+    """Return what the value's JSON form has for each of these nested parts."""
+    json_parts = parts_of(data) or {}
+    return {step: json_parts[at] for step, at in _steps_in_json(value, parts, json_parts).items()}
 
 
 def _steps_in_json(

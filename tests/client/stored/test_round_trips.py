@@ -63,6 +63,10 @@ class Secret(pydantic.BaseModel):
     keys: list[pydantic.SecretStr]
 
 
+class SecretKeys(pydantic.BaseModel):
+    quotas: dict[pydantic.SecretStr, int]
+
+
 def with_private_attribute():
     model = Hidden()
     model._private = 1
@@ -76,6 +80,7 @@ FLAWS = [
     (Hidden, Hidden(excluded=1), False),
     (Hidden, with_private_attribute(), False),
     (Secret, Secret(keys=["key"]), True),
+    (SecretKeys, SecretKeys(quotas={"key": 1}), True),
     (Any, Secret(keys=["key"]), True),
     (Any, {"1": 20, 1: 1}, True),
     (Any, {str(ID): 20, ID: 1}, True),
