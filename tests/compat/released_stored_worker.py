@@ -1,6 +1,6 @@
-"""A web worker named "old" with a counter per key in a `SqlStore`. Runs inside an unpacked release.
+"""A web worker with a counter per key in a `SqlStore`. Runs inside an unpacked release.
 
-The arguments are `PORT STORE_URL NAMESPACE ENDPOINT...`.
+The arguments are `NAME PORT STORE_URL NAMESPACE ENDPOINT...`.
 """
 
 import sys
@@ -12,13 +12,13 @@ from shard_coordinator.asgi import ShardMiddleware
 from tests.asgi.stored_app import build_app
 
 if __name__ == "__main__":
-    port, store_url, namespace, *endpoints = sys.argv[1:]
-    app = build_app("old")
+    name, port, store_url, namespace, *endpoints = sys.argv[1:]
+    app = build_app(name)
     app.add_middleware(
         ShardMiddleware,
         namespace=namespace,
         endpoints=endpoints,
-        name="old",
+        name=name,
         key="/k/{key}",
         shard_count=1,
         state=SqlStore(store_url, default={"count": 0}, timeout_s=60),

@@ -19,6 +19,7 @@ from tests.compat.released_programs import script_command
 from tests.compat.sql_script import EPOCH, KINDS, VALUES, database_login, empty_database
 from tests.compat.typed_script import TYPED_VALUES
 from tests.ports import free_port
+from tests.rig.releases import ReleaseUnavailableError, unpack_release
 from tests.waiting import until
 
 TABLES = read_fixture_of_each_release("sql.msgpack.gz")
@@ -100,25 +101,34 @@ async def count(http, url):
     return None
 
 
+@pytest.fixture(scope="module")
+def release_dirs(tmp_path_factory):
+    """The source of each release that has a `SqlStore`, by version."""
+    try:
+        return {v: unpack_release(tmp_path_factory.mktemp("release"), v) for v in TABLES}
+    except ReleaseUnavailableError as error:
+        pytest.skip(str(error))
+
+
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("creator", ["old", "new"])
-async def test_workers_of_both_versions_share_a_table_through_moves(
-    empty, workers: WebWorkers, processes, release_dir, creator
+@pytest.mark.parametrize("creator", [*TABLES, "new"])
+async def test_workers_of_all_versions_share_a_table_through_moves(
+    empty, workers: WebWorkers, processes, release_dirs, creator
 ):
-    """All keys are in one shard, which moves while both workers receive requests for them."""
+    """All keys are in one shard, which moves while all workers receive requests for them."""
     _database, store_url = empty
     await workers.operator.delete_namespace(NAMESPACE)
     await workers.operator.create_namespace(NAMESPACE, kind="fixed", shard_count=1)
     await workers.cluster.close_claim_window(NAMESPACE)
     urls = {}
 
-    async def start_old():
+    async def start_released(version):
         port = free_port()
-        command = script_command(release_dir, "released_stored_worker")
-        arguments = [str(port), store_url, NAMESPACE, *workers.endpoints]
-        await processes.start("old", [*command, *arguments])
-        urls["old"] = f"http://127.0.0.1:{port}"
+        command = script_command(release_dirs[version], "released_stored_worker")
+        arguments = [version, str(port), store_url, NAMESPACE, *workers.endpoints]
+        await processes.start(version, [*command, *arguments])
+        urls[version] = f"http://127.0.0.1:{port}"
 
     async def start_new():
         app = build_app("new")
@@ -128,9 +138,11 @@ async def test_workers_of_both_versions_share_a_table_through_moves(
         await workers.serve("new", app)
         urls["new"] = workers.url("", via="new")
 
-    other = "new" if creator == "old" else "old"
-    for name in (creator, other):
-        await {"old": start_old, "new": start_new}[name]()
+    names = [creator, *(name for name in [*TABLES, "new"] if name != creator)]
+    # The shard goes round in both directions, so each version takes it over from the others.
+    owners = [*names[1:], creator, *reversed(names)]
+    for name in names:
+        await (start_new() if name == "new" else start_released(name))
         first = await until(lambda n=name: count(workers.http, f"{urls[n]}/k/first"), within_s=60)
         assert first["worker"] == creator
 
@@ -149,8 +161,8 @@ async def test_workers_of_both_versions_share_a_table_through_moves(
     async with asyncio.TaskGroup() as clients:
         clients.create_task(keep_counting("awaited", "?waits=1"))
         clients.create_task(keep_counting("unawaited", ""))
-        for turn, owner in enumerate([other, creator, other, creator]):
-            # This row is created by one version, and then changed by the other.
+        for turn, owner in enumerate(owners):
+            # This row is created by one version, and then changed by another.
             assert (await count(workers.http, f"{urls[owner]}/k/row-{turn}"))["count"] == 1
             await workers.begin_handoff("0", to=owner)
             await until(lambda o=owner: list(served_by.values()) == [o, o], within_s=60)
@@ -158,8 +170,9 @@ async def test_workers_of_both_versions_share_a_table_through_moves(
             assert (response["worker"], response["count"]) == (owner, 2)
         may_end.set()
 
-    await processes.terminate("old")
-    counts |= {"first": 2} | {f"row-{turn}": 2 for turn in range(4)}
+    for version in TABLES:
+        await processes.terminate(version)
+    counts |= {"first": len(names)} | {f"row-{turn}": 2 for turn in range(len(owners))}
     for key, expected in counts.items():
         response = await count(workers.http, f"{urls['new']}/k/{key}?waits=1")
         assert (response["worker"], response["count"]) == ("new", expected + 1)

@@ -78,3 +78,16 @@ async def test_one_tenants_own_database_gives_a_warning_and_moves_nothing(tmp_pa
             await asyncio.sleep(40)
             assert (len(a.running()), len(b.running())) == (4, 4)
             assert "cannot use its store" in await holds(cluster)
+
+
+@pytest.mark.long
+async def test_an_empty_executor_takes_the_shards_of_one_without_its_database(tmp_path):
+    broken, working = SqlStore(tmp_path / "missing/db"), SqlStore(tmp_path / "db")
+    async with (
+        LocalCluster(shard_count=8, policy={"balancer": {"mode": "on"}}) as cluster,
+        executor_with(cluster, "a", lambda _key: broken),
+    ):
+        await asyncio.sleep(15)
+        async with executor_with(cluster, "b", lambda _key: working) as b:
+            await asyncio.sleep(90)
+            assert len(b.running()) == 8
