@@ -3,7 +3,8 @@
 import copy
 import dataclasses
 import json
-from typing import Annotated, Any
+import runpy
+from typing import Annotated
 
 import msgspec
 import pydantic
@@ -11,6 +12,7 @@ import pytest
 from typing_extensions import TypedDict
 
 from shard_coordinator.stored.typed_json import TypedJson
+from tests.asgi.examples import write_examples
 
 
 @dataclasses.dataclass(frozen=True)
@@ -119,17 +121,7 @@ class Migrated(pydantic.BaseModel):
         return data | {"title": data["name"]} if "name" in data else data
 
 
-@dataclasses.dataclass
-class Renamed:
-    title: str = ""
-    name: Any = msgspec.UNSET
-
-    def __post_init__(self):
-        if self.name is not msgspec.UNSET:
-            self.title, self.name = self.name, msgspec.UNSET
-
-
-@pytest.mark.parametrize("kind", [Aliased, Migrated, Renamed])
+@pytest.mark.parametrize("kind", [Aliased, Migrated])
 def test_a_former_name_does_not_stay_to_override_the_new_one(kind):
     row = rewritten(kind, {"name": "old", "later": 1}, lambda value: setattr(value, "title", "new"))
     assert row == {"title": "new", "later": 1}
@@ -144,3 +136,14 @@ def test_what_the_program_removes_stays_removed():
     assert rewritten(Open, {"a": 1, "gone": 2}, lambda value: delattr(value, "a")) == {}
     sparse = msgspec.defstruct("Sparse", [("a", int, 0)], omit_defaults=True, rename="upper")
     assert rewritten(sparse, {"A": 1, "B": 2}, lambda _old: sparse()) == {"B": 2}
+
+
+async def test_the_guides_example_renames_and_removes_a_field(used, tmp_path, caplog):
+    write_examples("docs/stored.md", tmp_path)
+    profile = runpy.run_path(tmp_path / "profiles.py")["Profile"]
+    async with used() as stored:
+        stored.value = {"name": "Ann", "fax": "1", "later": 2}
+    async with used(type=profile) as stored:
+        await stored.save()
+    assert used.sql("SELECT value FROM shard_state") == [('{"full_name":"Ann","later":2}',)]
+    assert not caplog.text
