@@ -267,7 +267,9 @@ def _fitted(columns: list[list[str]], width: int) -> list[list[str]]:
     if errors[0] != "LAST-ERROR" or _width_of(columns) <= width:
         return columns
     others = [cells for cells in others if cells[0] != "EPOCH" and set(cells[1:]) != {_EMPTY}]
-    room = max(_ERROR_CHARS_MIN, width - _width_of(others) - len(_GAP))
+    room = width - _width_of(others) - len(_GAP)
+    if room < _ERROR_CHARS_MIN:
+        return others
     return [*others, [_shortened(error, room) for error in errors]]
 
 

@@ -194,6 +194,8 @@ async def test_failing_shards_with_long_keys_fit_into_100_columns():
     assert max(map(cell_len, lines)) == 100
     assert lines[0].split() == ["KEY", "STATE", "EXECUTOR", "HEALTH", "LAST-ERROR"]
     assert lines[1].startswith(str(UUID(int=0)))
+    narrow = format_list(body, SHARDS, "table", has_header=True, width=80)
+    assert max(map(cell_len, narrow.splitlines())) <= 80
 
 
 async def test_the_age_of_a_shards_oldest_job_is_shown(shardctl, cluster, operator, namespace):

@@ -7,7 +7,7 @@ import pytest
 from coordinator.core.queries.conditions import blame
 from coordinator.core.queries.conditions.model import Severity
 from coordinator.core.queries.conditions.table import CONDITIONS
-from tests.core.controller.test_task_failures import TaskWorld
+from tests.core.controller.test_task_failures import ERROR, TaskWorld
 from tests.core.controller_world import fast_balancing_policy
 from tests.core.queries.world_queries import current_holds
 
@@ -82,3 +82,11 @@ def test_a_broken_shard_hides_neither_the_next_one_nor_an_outage(place):
     break_shards(world, 20, place)
     # An alert fires only if the same kind of hold lasts through the retries.
     assert PAGING.intersection(*samples(world.run_for(70), 60))
+
+
+def test_a_host_whose_shards_have_moved_away_is_named_with_its_error():
+    world = new_world()
+    world.fails = lambda executor, _key: executor == "e1"
+    world.run_until(lambda w: w.backed_off and not w.keys_owned_by("e1"), within_s=40)
+    (hold,) = (hold for hold in current_holds(world) if hold.kind == "backed_off")
+    assert hold.message.endswith(f"Last error there: {ERROR}.")

@@ -36,14 +36,15 @@ def failing_shards(seen: Observation) -> Iterator[Finding]:
     failing = (namespace.shards[key] for key in failing_keys(namespace, soft))
     examined = list(islice(filterfalse(soft.failures.is_blamed, failing), EXAMINED_MAX))
     shards = [shard for shard in examined if _keeps_failing(soft, shard)]
-    new = [shard for shard in _blamed_shards(seen) if _broke_recently(seen, shard)]
-    if len(new) > max(FEW_SHARDS, FEW_SHARDS_RATIO * len(namespace.shards)):
-        shards += new
+    total, sentences = len(namespace.shards), []
     if shards:
-        count = f"{len(shards)} of {len(namespace.shards)} shard(s)"
-        if len(examined) == EXAMINED_MAX:
-            count = f"At least {count}"
-        yield Finding(f"{count} keep failing. {describe_errors(soft, shards[:EXAMINED_MAX])}")
+        count = f"At least {len(shards)}" if len(examined) == EXAMINED_MAX else len(shards)
+        sentences += [f"{count} of {total} shard(s) keep failing.", describe_errors(soft, shards)]
+    new = sum(_broke_recently(seen, shard) for shard in _blamed_shards(seen))
+    if new > max(FEW_SHARDS, FEW_SHARDS_RATIO * total):  # `broken_shards` quotes their errors
+        sentences.append(f"{new} of {total} shards broke in the last {RECENT_MINUTES} minutes.")
+    if sentences:
+        yield Finding(" ".join(sentences))
 
 
 def _keeps_failing(soft: SoftState, shard: Shard) -> bool:
@@ -112,6 +113,9 @@ def backed_off_executors(seen: Observation) -> Iterator[Finding]:
             )
             cause = "failed tasks or starts" if reason is Fault.FAILURES else "crashes"
             message = f"Executors that get no shards after {cause}: {list_names(names)}. {probe}"
+            error = seen.soft.errors.newest_on(set(names))
+            if error is not None and reason is Fault.FAILURES:
+                message += f" Last error there: {error.text.rstrip('.')}."
             yield Finding(message, reason.value, retry_in_s=left_s)
 
 

@@ -63,6 +63,11 @@ class LastErrors:
         if len(self._errors) > ERRORS_MAX:
             self._errors.popitem(last=False)
 
+    def newest_on(self, executors: set[str]) -> ShardError | None:
+        """The newest error that any shard had on one of these executors."""
+        errors = reversed(self._errors.values())
+        return next((error for error in errors if error.executor in executors), None)
+
     def get(self, key: str) -> ShardError | None:
         """The shard's last error, if this leader has seen one."""
         return self._errors.get(key)
