@@ -7,7 +7,7 @@ from typing import Final
 
 from coordinator.core.controller.balancing.quiet import is_quiet
 from coordinator.core.controller.fleet import Fleet, build_fleet, load_distribution
-from coordinator.core.controller.poison import count_parked, count_suspected
+from coordinator.core.controller.poison import count_suspected
 from coordinator.core.controller.strays import find_strays
 from coordinator.core.model.eligibility import Obstacle
 from coordinator.core.model.shard import ShardState
@@ -93,7 +93,7 @@ def add_replicated_state(
     is_paused = pause is not None and (pause.until_ms is None or at_ms < pause.until_ms)
     families.add("balance_paused", is_paused, name)
     families.add("lease_seconds", info.policy.lease_ttl_s, name)
-    families.add("shards_parked_for_poison", count_parked(namespace), name)
+    families.add("shards_parked_for_poison", namespace.strikes.parked, name)
     families.add("shards_suspected_of_poison", count_suspected(namespace), name)
 
 

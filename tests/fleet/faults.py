@@ -6,7 +6,7 @@ Each scenario breaks some tenants or hosts. A `Signal` decides what that does to
 
 import asyncio
 import contextlib
-from collections.abc import AsyncGenerator, Collection
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -64,9 +64,9 @@ class StoreWorker(TenantWorker):
     _failed_at: float | None = None
 
     def _create_executor(self, **options: Any) -> Executor:
-        return super()._create_executor(traffic=self._report_store, **options)
+        return super()._create_executor(traffic=self._report_traffic, **options)
 
-    def _report_store(self) -> Traffic | None:
+    def _report_traffic(self) -> Traffic | None:
         now = self._now()
         if not self.start_count:
             return None
@@ -84,6 +84,25 @@ class StoreWorker(TenantWorker):
             super()._raise_if_failing(key)
 
 
+class LinkWorker(StoreWorker):
+    """Reports that it cannot reach the broken hosts."""
+
+    def _report_traffic(self) -> Traffic:
+        broken, now = self._workload.failing_executors - {self.name}, self._now()
+        self._failed_at = (self._failed_at or now) if broken else None
+        return Traffic(unreachable=dict.fromkeys(sorted(broken), now - (self._failed_at or now)))
+
+
+class CrashWorker(TenantWorker):
+    """The error ends its process."""
+
+    def _raise_if_failing(self, key: str) -> None:
+        try:
+            super()._raise_if_failing(key)
+        except ConnectionError:
+            self.kill()
+
+
 @dataclass(frozen=True)
 class Signal:
     """How a fault shows, and how soon tenants must work elsewhere or after a repair."""
@@ -99,14 +118,31 @@ SIGNALS: Final = {
     # It takes two attempts to see that a task keeps failing, and one more to compare.
     "timeout": Signal(TimeoutWorker, deadline_s=30.0 + 3 * TIMEOUT_S),
     "store": Signal(StoreWorker),
+    "link": Signal(LinkWorker),
+    # It takes two crashes, and each is noticed only when a lease expires.
+    "crash": Signal(CrashWorker, deadline_s=45.0),
 }
 
 
-async def _start(fleet: SimulatedFleet, signal: Signal, warm_up_s: float = 45.0) -> None:
-    """By default, the fault comes while the revoked tenants are still being tried elsewhere."""
+async def play(
+    scope: Callable[[SimulatedFleet, Signal], Awaitable[None]],
+    signal: Signal,
+    fleet: SimulatedFleet,
+) -> None:
+    """Play a scope's scenario, while a supervisor restarts the processes that crash."""
     fleet.worker_class = signal.worker
+    scenario = asyncio.ensure_future(scope(fleet, signal))
+    while not scenario.done():
+        await asyncio.wait([scenario], timeout=2)
+        for process in fleet.killed_executors:
+            fleet.launch_executor(process.name, process.version)
+    await scenario
+
+
+async def _start(fleet: SimulatedFleet) -> None:
+    """The fault comes while the revoked tenants are still being tried elsewhere."""
     await fleet.start_and_warm_up(
-        fleet.requested_size(default=4), utilisation=UTILISATION, version="1", warm_up_s=warm_up_s
+        fleet.requested_size(default=4), utilisation=UTILISATION, version="1", warm_up_s=45
     )
 
 
@@ -138,7 +174,7 @@ def _working(fleet: SimulatedFleet) -> set[str]:
 async def _require_work(fleet: SimulatedFleet, after_event_s: float, *, probes: int = 0) -> None:
     """Every healthy tenant must work at some time in the 3 s before the deadline."""
     idle = _tenants(fleet) - fleet.workload.failing_shards
-    if fleet.worker_class is StoreWorker:
+    if issubclass(fleet.worker_class, StoreWorker):
         idle -= fleet.workload.backlog_tenants  # their moves wait for running jobs
     for left_s in (3, 2, 1, 0):
         await fleet.sleep_until(after_event_s - left_s)
@@ -152,7 +188,7 @@ def _require_parked(fleet: SimulatedFleet, keys: Collection[str]) -> None:
 
 
 async def _break_tenants(fleet: SimulatedFleet, signal: Signal, share: float) -> None:
-    await _start(fleet, signal)
+    await _start(fleet)
     tenants, attempts = sorted(_tenants(fleet)), fleet.ledger.attempts_by_shard
     broken = set(fleet.rng.sample(tenants, max(1, round(share * len(tenants)))))
     fleet.workload.failing_shards |= broken
@@ -195,18 +231,21 @@ async def _break_hosts(
 
 async def one_host(fleet: SimulatedFleet, signal: Signal) -> None:
     """One host breaks. Its tenants leave, it gets only probes, and it returns after its repair."""
-    await _start(fleet, signal)
+    await _start(fleet)
     host = fleet.serving_executors[0]
     await _break_hosts(fleet, signal, [host])
     fleet.workload.failing_executors.clear()
     await asyncio.sleep(200)
-    views = (await fleet.operator.balance(NAMESPACE)).executors
-    fleet.require(not any(view.backed_off for view in views), "an executor is still backed off")
+    views = await fleet.operator.executors(NAMESPACE)
+    fleet.require(
+        not any(view.backed_off or view.cut_off for view in views),
+        "an executor is still backed off",
+    )
 
 
 async def most_hosts(fleet: SimulatedFleet, signal: Signal) -> None:
     """All hosts but one break."""
-    await _start(fleet, signal)
+    await _start(fleet)
     await _break_hosts(fleet, signal, fleet.serving_executors[1:])
 
 
@@ -217,7 +256,7 @@ async def host_and_many_tenants(fleet: SimulatedFleet, signal: Signal) -> None:
         await asyncio.sleep(5)
         await fleet.cluster.elect()
 
-    await _start(fleet, signal)
+    await _start(fleet)
     tenants = sorted(_tenants(fleet))
     fleet.workload.failing_shards.update(fleet.rng.sample(tenants, round(0.3 * len(tenants))))
     await asyncio.gather(elect(), _break_hosts(fleet, signal, fleet.serving_executors[:1], 10))
@@ -225,7 +264,6 @@ async def host_and_many_tenants(fleet: SimulatedFleet, signal: Signal) -> None:
 
 async def only_busy_host(fleet: SimulatedFleet, signal: Signal) -> None:
     """The host that has every tenant breaks, beside an empty one."""
-    fleet.worker_class = signal.worker
     await fleet.start_and_warm_up(1, utilisation=UTILISATION, warm_up_s=45)
     spare = fleet.launch_executor()
     await asyncio.sleep(0.1)
@@ -237,7 +275,7 @@ async def only_busy_host(fleet: SimulatedFleet, signal: Signal) -> None:
 
 async def new_release(fleet: SimulatedFleet, signal: Signal) -> None:
     """Two hosts of a broken release join, and an old one leaves them its tenants."""
-    await _start(fleet, signal)
+    await _start(fleet)
     old = fleet.serving_executors[0]
     new = fleet.launch_executors(2, version="2")
     fleet.workload.failing_executors.update(process.name for process in new)
@@ -248,7 +286,7 @@ async def new_release(fleet: SimulatedFleet, signal: Signal) -> None:
 
 async def everything(fleet: SimulatedFleet, signal: Signal) -> None:
     """The database is down for 4 minutes, while a host joins and the leader changes."""
-    await _start(fleet, signal)
+    await _start(fleet)
     fleet.workload.failing_executors.update(process.name for process in fleet.live_executors)
     await _begin_fault(fleet, signal)
     await asyncio.sleep(60)
@@ -268,5 +306,12 @@ async def everything(fleet: SimulatedFleet, signal: Signal) -> None:
     _require_parked(fleet, ())
 
 
-TENANT_SCOPES: Final = (one_tenant, many_tenants, host_and_many_tenants)
-HOST_SCOPES: Final = (one_host, most_hosts, only_busy_host, new_release, everything)
+_HOST_SCOPES: Final = (one_host, most_hosts, only_busy_host, new_release, everything)
+_ALL_SCOPES: Final = (one_tenant, many_tenants, host_and_many_tenants, *_HOST_SCOPES)
+SCOPES_BY_SIGNAL: Final = dict.fromkeys(SIGNALS, _ALL_SCOPES) | {
+    # Reports of stores and links name no tenant.
+    "store": _HOST_SCOPES,
+    # Overload also breaks links and crashes processes, so a majority is never excluded for those.
+    "link": (one_host, new_release, everything),
+    "crash": (one_tenant, one_host, new_release, everything),
+}

@@ -122,6 +122,12 @@ class SimulatedFleet:
             and process.name not in self.workload.failing_executors
         ]
 
+    @property
+    def killed_executors(self) -> list[ExecutorProcess]:
+        """The killed processes whose name has not been started again."""
+        newest = {process.name: process for process in self._processes}
+        return [process for process in newest.values() if process.is_killed]
+
     # Actions
 
     async def declare_shards(

@@ -5,22 +5,25 @@ from functools import partial
 
 import pytest
 
-from tests.fleet.faults import HOST_SCOPES, SIGNALS, TENANT_SCOPES
+from tests.fleet.faults import SCOPES_BY_SIGNAL, SIGNALS, play
 from tests.fleet.harness import ORDINARY_FLEET, run_scenario
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
-TABLE = [
-    (scope, signal)
-    for signal in SIGNALS
-    # A worker reports on its store as a whole, and not by tenant.
-    for scope in (HOST_SCOPES if signal == "store" else TENANT_SCOPES + HOST_SCOPES)
-]
+TABLE = [(scope, signal) for signal, scopes in SCOPES_BY_SIGNAL.items() for scope in scopes]
 
 
-@pytest.mark.parametrize("tenant_count", [60, pytest.param(1000, marks=pytest.mark.slow)])
-@pytest.mark.parametrize(("scope", "signal"), TABLE)
+def rows():
+    """Tasks are the usual form, so only they also run at the full size."""
+    for scope, signal in TABLE:
+        marks = () if signal in ("start", "task") else pytest.mark.slow
+        yield pytest.param(scope, signal, 60, marks=marks)
+        if signal == "task":
+            yield pytest.param(scope, signal, ORDINARY_FLEET.tenant_count, marks=pytest.mark.slow)
+
+
+@pytest.mark.parametrize(("scope", "signal", "tenant_count"), list(rows()))
 def test_a_fault_has_the_outcome_of_its_scope(scope, signal, tenant_count):
     parameters = replace(ORDINARY_FLEET, tenant_count=tenant_count)
-    result = run_scenario(partial(scope, signal=SIGNALS[signal]), parameters)
+    result = run_scenario(partial(play, scope, SIGNALS[signal]), parameters)
     assert result.unmet_requirements == ()

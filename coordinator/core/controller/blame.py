@@ -5,7 +5,7 @@ failing task is treated like a failed start.
 """
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from heapq import nlargest
 from math import ceil, inf
 from typing import Final
@@ -96,12 +96,13 @@ def _follow_failed_shards(namespace: NamespaceState, soft: SoftState, now: float
             continue
         elif is_working(soft, shard):
             known.works_since, known.last_at = min(known.works_since, now), now
-            if soft.heard_at(shard.executor or "") - known.works_since >= known.proof_s:
-                if known.standing is Standing.PARKED:
-                    repaired_since.append(known.since)
-                elif not known.failed_everywhere and soft.tasks.of_shard(shard) is None:
-                    _blame_earlier_owners(soft, key, now)
-                soft.failures[key] = FailedShard(now, now, Standing.WORKS, known.executors)
+            if soft.heard_at(shard.executor or "") - known.works_since < known.proof_s:
+                continue
+            if known.standing is Standing.PARKED:
+                repaired_since.append(known.since)
+            elif not known.failed_everywhere and soft.tasks.of_shard(shard) is None:
+                _blame_earlier_owners(soft, key, now)
+            soft.failures[key] = FailedShard(now, now, Standing.WORKS, known.executors)
         elif soft.tasks.of_shard(shard) is not None:
             known.works_since, known.last_at = inf, now
     if repaired_since:
@@ -190,12 +191,15 @@ def _judge_tasks(namespace: NamespaceState, soft: SoftState, now: float) -> None
         for name in judge(interrupted, pools, excluded).blamed
         if interrupted[name].failing >= INCIDENTS_MIN or name in excluded
     }
-    for executor, key, series in _undecided(soft):
-        _decide(namespace, soft, key, series, is_owner_blamed=executor in blamed)
-        if executor in blamed:
-            _blame_executor(soft, executor, key, PROOF_S + series.attempt_s, now)
-    if verdict.is_outage and (suspects := verdict.suspects - blamed):
-        _test_elsewhere(soft, suspects)
+    for executor, key, series in _undecided(soft, blamed):
+        _blame_executor(soft, executor, key, PROOF_S + series.attempt_s, now)
+        # A broken shard makes each executor look broken on which it runs alone.
+        is_broken = series.signal is Signal.TASK and _failed_everywhere(soft, key)
+        tasks.given_up[key] = GivenUp(series, blames_shard=is_broken)
+    if verdict.is_outage:
+        _test_elsewhere(soft, verdict.suspects)
+    else:
+        _give_up_broken_shards(namespace, soft)
 
 
 def _task_evidence(
@@ -220,34 +224,26 @@ def _without_small_samples(evidence: dict[str, Evidence]) -> dict[str, Evidence]
     }
 
 
-def _undecided(soft: SoftState) -> Iterator[tuple[str, str, FailureSeries]]:
+def _undecided(soft: SoftState, owners: Iterable[str]) -> Iterator[tuple[str, str, FailureSeries]]:
     """Yield the owner, key and series of each task that fails repeatedly and is not given up."""
-    for executor in soft.tasks.executors:
+    for executor in sorted(owners):
         for key, series in soft.tasks.of_executor(executor).items():
             if series.signal and key not in soft.tasks.given_up:
                 yield executor, key, series
 
 
-def _decide(
-    namespace: NamespaceState,
-    soft: SoftState,
-    key: str,
-    series: FailureSeries,
-    *,
-    is_owner_blamed: bool,
-) -> None:
-    """Give a failing shard up, if that can help."""
-    failed_everywhere = key in soft.failures and soft.failures[key].failed_everywhere
-    is_down = series.signal is Signal.TASK
-    if is_owner_blamed:
-        # A broken shard makes each executor look broken on which it runs alone.
-        soft.tasks.given_up[key] = GivenUp(series, blames_shard=is_down and failed_everywhere)
-    elif failed_everywhere and namespace.info.policy.poison_threshold is None:
-        return  # it will not be parked, and another move would only reset its restart delay
-    elif series.keeps_failing(since=soft.verdicts.last_outage_at) or (
-        is_down and soft.failures.standing(key) is Standing.PARKED
-    ):
-        soft.tasks.given_up[key] = GivenUp(series, blames_shard=True)
+def _failed_everywhere(soft: SoftState, key: str) -> bool:
+    return key in soft.failures and soft.failures[key].failed_everywhere
+
+
+def _give_up_broken_shards(namespace: NamespaceState, soft: SoftState) -> None:
+    for _, key, series in _undecided(soft, soft.tasks.executors):
+        if namespace.info.policy.poison_threshold is None and _failed_everywhere(soft, key):
+            continue  # it will not be parked, and another move would only reset its restart delay
+        has_failed = series.signal is Signal.TASK and series.last_at > soft.verdicts.last_outage_at
+        is_relapse = has_failed and soft.failures.standing(key) is Standing.PARKED
+        if is_relapse or series.keeps_failing(since=soft.verdicts.last_outage_at):
+            soft.tasks.given_up[key] = GivenUp(series, blames_shard=True)
 
 
 def _test_elsewhere(soft: SoftState, suspects: set[str]) -> None:
@@ -259,12 +255,10 @@ def _test_elsewhere(soft: SoftState, suspects: set[str]) -> None:
         if key in tasks.given_up or soft.failures.standing(key) is Standing.UNEXPLAINED
     }
     untested = {}
-    for executor, key, series in _undecided(soft):
-        if executor not in suspects or series.signal is not Signal.TASK:
-            continue
+    for _, key, series in _undecided(soft, suspects):
         if key in tasks.tests and series.keeps_failing():
             tasks.given_up[key] = GivenUp(series)
-        elif soft.failures.standing(key) is Standing.WORKS:
+        elif series.signal is Signal.TASK and soft.failures.standing(key) is Standing.WORKS:
             untested[key] = series
     # Half of them stay for comparison. Those that worked most recently make the best tests.
     count = min(TRIED_MAX, ceil((len(untested) + len(tasks.tests)) / 2)) - len(tasks.tests)

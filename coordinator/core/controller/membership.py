@@ -84,7 +84,7 @@ def join_command(
         at_ms=at_ms,
         predecessor_dead=heartbeat.predecessor_dead,
         claimed=claimed,
-        **verdict.fields(),
+        **verdict._asdict(),
     )
 
 
@@ -178,7 +178,7 @@ def plan_expiries(
                 executor=executor,
                 predecessor=incarnation,
                 at_ms=at_ms,
-                **assess_crash(namespace, soft, executor, incarnation, now).fields(),
+                **assess_crash(namespace, soft, executor, incarnation, now)._asdict(),
             )
         )
     for record, _ in gone:
@@ -210,7 +210,7 @@ def _closing_commands(
         namespace, soft, fleet, record, count=count, now=now, is_kept=is_kept
     )
     verdict = assess_crash(namespace, soft, record.id, record.incarnation, now)
-    close = replace(close, placements=first, **verdict.fields())
+    close = replace(close, placements=first, **verdict._asdict())
     return [close, *_continuations(namespace, record, rest, at_ms)]
 
 

@@ -23,22 +23,16 @@ from coordinator.core.model.types import Placement
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state.poison import (
     PoisonContext,
-    crash_exemption,
     failed_starts_of,
+    is_poison,
     most_crashes,
 )
 from coordinator.core.state.strike_index import crashes_of
-from coordinator.core.tracking.failures.crashes import CrashTracker
+from coordinator.core.tracking.failures.crashes import SCAN_MAX, CrashTracker
 from coordinator.core.tracking.soft_state import SoftState
-
-KEYS_MAX: Final = 500
-"""Shards per command: 500 keys of 256 bytes fit in a quarter of a log entry."""
 
 PARKS_MAX: Final = 200
 """Shards that one step parks or retries. Each takes a command of its own."""
-
-FORGOTTEN_MAX: Final = 1_000
-"""Shards whose strikes are cleared per step, which takes 10 ms to apply."""
 
 TRIAL_LEASES: Final = 1.5
 """How long a lone executor must survive half of the suspects before it gets the rest. A crash is
@@ -50,15 +44,17 @@ def plan_poison(
 ) -> list[Command]:
     """Retry parked shards, clear outdated strikes, or park a poison shard."""
     if not namespace.strikes:
-        soft.crashes.reset_scan()
         return []
     name = namespace.info.name
     retries: list[Command] = [
         UnparkShard(namespace=name, key=key, reason="automatic retry", by=COORDINATOR, at_ms=at_ms)
         for key in _take_due_retries(namespace, soft, now)
     ]
-    if commands := retries or _plan_strike_expiry(namespace, soft, now, at_ms):
-        return commands
+    if retries:
+        return retries
+    keys, reason = _to_forget(namespace, soft.crashes, now, at_ms)
+    if keys:
+        return [ForgetStrikes(namespace=name, keys=tuple(keys), reason=reason, at_ms=at_ms)]
     return [
         ParkPoison(
             namespace=name,
@@ -113,58 +109,32 @@ def _park_note(soft: SoftState, shard: Shard) -> str:
     return f"{note}; last error: {error.text}"
 
 
-def _plan_strike_expiry(
-    namespace: NamespaceState, soft: SoftState, now: float, at_ms: int
-) -> list[Command]:
-    keys, reason = _to_forget(namespace, soft.crashes, now)
-    return [
-        ForgetStrikes(
-            namespace=namespace.info.name,
-            keys=tuple(keys[start : start + KEYS_MAX]),
-            reason=reason,
-            at_ms=at_ms,
-        )
-        for start in range(0, len(keys), KEYS_MAX)
-    ]
-
-
 def _to_forget(
-    namespace: NamespaceState, tracker: CrashTracker, now: float
+    namespace: NamespaceState, tracker: CrashTracker, now: float, at_ms: int
 ) -> tuple[list[str], str]:
     """The shards whose strikes are no longer evidence, and the reason."""
     if now < tracker.storm_until:
         # A crash storm has a common cause, which also discredits earlier strikes.
         shards = (namespace.shards[key] for key in namespace.strikes)
         keys = (shard.key for shard in shards if shard.fate is None)
-        return [*islice(keys, FORGOTTEN_MAX)], "storm"
-    if tracker.is_trial_over(now) and _has_suspects(namespace):
+        return [*islice(keys, SCAN_MAX)], "storm"
+    if tracker.is_trial_over(now) and any(not s.pin for s in _waiting_suspects(namespace)):
         # Clear the suspects that ran through the trial.
-        shards = (
-            namespace.shards[key] for key in namespace.strikes.with_crashes(_max_crashes(namespace))
-        )
-        proven = (s.key for s in shards if s.executor is not None and s.fate is None)
-        return [*islice(proven, FORGOTTEN_MAX)], "outlived a trial"
+        proven = (s.key for s in _suspects(namespace) if s.executor is not None and s.fate is None)
+        return [*islice(proven, SCAN_MAX)], "outlived a trial"
     if now >= tracker.next_scan_at:
-        return tracker.scan_expired(namespace, now), "ran well"
+        return tracker.scan_expired(namespace, now, at_ms), "ran well"
     return [], ""
 
 
-def _max_crashes(namespace: NamespaceState) -> int:
-    """The highest crash count of any unassigned shard."""
-    return namespace.strikes.most_waiting
+def _suspects(namespace: NamespaceState) -> Iterator[Shard]:
+    """The shards with the highest crash count of any unassigned shard, if it is above one."""
+    keys = namespace.strikes.with_crashes(namespace.strikes.most_waiting)
+    return (namespace.shards[key] for key in keys)
 
 
-def _top_suspects(namespace: NamespaceState) -> Iterator[Shard]:
-    """The unassigned shards with the highest crash count, if it is above one."""
-    shards = (
-        namespace.shards[key] for key in namespace.strikes.with_crashes(_max_crashes(namespace))
-    )
-    return (shard for shard in shards if shard.key in namespace.placeable)
-
-
-def _has_suspects(namespace: NamespaceState) -> bool:
-    """Whether any suspect is waiting to be placed."""
-    return any(not shard.pin for shard in _top_suspects(namespace))
+def _waiting_suspects(namespace: NamespaceState) -> Iterator[Shard]:
+    return (shard for shard in _suspects(namespace) if shard.key in namespace.placeable)
 
 
 def _to_park(namespace: NamespaceState, soft: SoftState, now: float) -> list[Shard]:
@@ -175,10 +145,10 @@ def _to_park(namespace: NamespaceState, soft: SoftState, now: float) -> list[Sha
     retried = (key for key in on_crash_trial(soft, now) if key in namespace.placeable)
     if relapsed := [shard for shard in namespace.shards.get_all(retried) if crashes_of(shard)]:
         return relapsed
-    crash_count = _max_crashes(namespace)
-    if crash_count >= threshold and namespace.strikes.at_least(crash_count) == 1:
+    crash_count = namespace.strikes.most_waiting
+    if crash_count >= threshold and namespace.strikes.at_least(crash_count) == 1:  # no tie
         context = _poison_context(namespace, threshold)
-        if poison := [s for s in _top_suspects(namespace) if not crash_exemption(s, 0, context)]:
+        if poison := [s for s in _waiting_suspects(namespace) if is_poison(s, context)]:
             return poison
     failed = namespace.shards.get_all(namespace.strikes.failed)
     return [shard for shard in failed if _fails_everywhere(soft, shard, threshold)][:PARKS_MAX]
@@ -196,17 +166,12 @@ def _poison_context(namespace: NamespaceState, threshold: int) -> PoisonContext:
     parked = namespace.shards.get_all(namespace.strikes.auto_parked)
     return PoisonContext(
         threshold=threshold,
-        shards=len(namespace.shards) - count_parked(namespace),
+        shards=len(namespace.shards) - namespace.strikes.parked,
         parked=sum(_park_fault(shard) is Fault.SHARD_CRASHES for shard in parked),
         executors=len(namespace.executors),
         crashes=namespace.strikes.crashes_by_executor(),
         prompt_s=TRIAL_LEASES * namespace.info.lease_bound_s,
     )
-
-
-def count_parked(namespace: NamespaceState) -> int:
-    """How many shards are parked with strikes."""
-    return namespace.strikes.parked
 
 
 def count_suspected(namespace: NamespaceState) -> int:

@@ -79,10 +79,6 @@ class Exclusions:
         """Those that are excluded for this fault, by name."""
         return {name: row for name, row in self.rows[fault].items() if row.is_active}
 
-    def has(self, fault: Fault, name: str) -> bool:
-        """Whether the executor or shard is excluded for this fault."""
-        return name in self.rows[fault] and self.rows[fault][name].is_active
-
     def exclude(self, fault: Fault, name: str, now: float, scale: float = 1.0) -> Exclusion:
         """Begin the next delay, which lasts `scale` times its nominal length."""
         row, delays = self.rows[fault].setdefault(name, Exclusion(now)), DELAYS[fault]
@@ -111,16 +107,13 @@ class Exclusions:
 
     def probe_at(self, executor: str) -> float | None:
         """When a backed-off executor is due for its probe; None while the probe runs."""
-        rows = self._backoffs(executor)
+        rows = self.backoffs(executor)
         return max((row.until for row in rows if row.tested_at is None), default=None)
 
-    def record_probe(self, executor: str, newest_epoch: int, now: float) -> None:
-        """Record that a probe is being moved to an executor, whose shards have up to this epoch."""
-        for row in self._backoffs(executor):
-            row.tested_at, row.epoch = now, newest_epoch
-
-    def _backoffs(self, executor: str) -> list[Exclusion]:
-        return [self.rows[fault][executor] for fault in BACKOFFS if self.has(fault, executor)]
+    def backoffs(self, executor: str) -> list[Exclusion]:
+        """The rows for which an executor is backed off."""
+        rows = (self.rows[fault].get(executor) for fault in BACKOFFS)
+        return [row for row in rows if row is not None and row.is_active]
 
     def park_of(self, key: str) -> Exclusion | None:
         """The row of the shard's last automatic park."""

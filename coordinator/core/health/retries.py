@@ -121,11 +121,6 @@ class FailedShards(dict[str, FailedShard]):
             return frozenset()
         return frozenset(known.executors)
 
-    def all_bans(self, open_names: Collection[str]) -> dict[str, frozenset[str]]:
-        """The non-empty `bans` of all shards."""
-        bans = {key: self.bans(key, open_names) for key in self}
-        return {key: banned for key, banned in bans.items() if banned}
-
     def next_retry(self, after: float) -> float | None:
         """When the next retry delay ends."""
         return min((r.retry_at for r in self.values() if r.retry_at > after), default=None)

@@ -9,7 +9,6 @@ over all executors, until only one of them has been involved in every crash.
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from enum import StrEnum
 from itertools import pairwise
 from math import ceil, comb, inf
 from typing import Final
@@ -47,22 +46,6 @@ SLOW_CHANCE_MAX: Final = 0.001
 """Replaces `CHANCE_MAX` if executors ran the shard for a while between the crashes. Unrelated kills
 look like that, so it takes two or three more crashes to blame the shard (seven with two
 executors)."""
-
-
-class ParkExemption(StrEnum):
-    """Why a suspected shard is not parked."""
-
-    BELOW_THRESHOLD = "below_threshold"
-    NOT_ALONE = "not_alone"
-    """Other shards were involved in as many crashes."""
-    ONE_PLACE = "one_place"
-    """The shard failed on too few executors to rule them out as the cause."""
-    CHANCE = "chance"
-    """With this many shards per executor, the crashes could be coincidence."""
-    OTHER_CRASHES = "other_crashes"
-    """Most crashes did not involve the shard."""
-    LIMIT = "limit"
-    """The limit of parks for crashes is reached."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -109,31 +92,19 @@ def scatter_threshold(threshold: int) -> int:
     return max(2, threshold - 1)
 
 
-def crash_exemption(suspect: Shard, peers: int, context: PoisonContext) -> ParkExemption | None:
-    """Return why the shard's crashes do not justify parking it, or None if they do.
-
-    `peers` is the number of other shards with as many crashes.
-    """
+def is_poison(suspect: Shard, context: PoisonContext) -> bool:
+    """Whether to park the shard that has more crashes than any other."""
     crashes = crashes_of(suspect)
-    if crashes < context.threshold:
-        return ParkExemption.BELOW_THRESHOLD
-    if peers:
-        return ParkExemption.NOT_ALONE
+    if crashes < context.threshold or context.parked >= parked_max(context.shards):
+        return False
     if 2 * crashes < sum(context.crashes.values()):
-        return ParkExemption.OTHER_CRASHES
-    by_executor = Counter(
-        strike.executor for strike in suspect.strikes if strike.kind is StrikeKind.CRASH
-    )
-    implicated = [
-        name for name, count in by_executor.items() if 2 * count > context.crashes.get(name, 0)
-    ]
-    if len(implicated) < CRASHED_EXECUTORS_MIN:
-        return ParkExemption.ONE_PLACE
-    if _expected_false_positives(suspect, context) > (
-        CHANCE_MAX if _is_prompt(suspect, context) else SLOW_CHANCE_MAX
-    ):
-        return ParkExemption.CHANCE
-    return ParkExemption.LIMIT if context.parked >= parked_max(context.shards) else None
+        return False  # most crashes did not involve the shard
+    by_executor = Counter(s.executor for s in suspect.strikes if s.kind is StrikeKind.CRASH)
+    implicated = sum(2 * n > context.crashes.get(name, 0) for name, n in by_executor.items())
+    if implicated < CRASHED_EXECUTORS_MIN:
+        return False
+    chance_max = CHANCE_MAX if _is_prompt(suspect, context) else SLOW_CHANCE_MAX
+    return _expected_false_positives(suspect, context) <= chance_max
 
 
 def _is_prompt(suspect: Shard, context: PoisonContext) -> bool:

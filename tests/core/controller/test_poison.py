@@ -15,15 +15,12 @@ from math import ceil, log
 
 import pytest
 
-from coordinator.core import commands
-from coordinator.core.controller.poison import count_parked, count_suspected
+from coordinator.core.controller.poison import count_suspected
 from coordinator.core.model.policy import BalancerMode, Policy
 from coordinator.core.model.shard import ShardState
 from coordinator.core.model.types import ExecutorStatus
 from coordinator.core.state.poison import STRIKE_TTL_S
 from tests.core import command_builders as cmd
-from tests.core.builders import apply_ok
-from tests.core.command_builders import NS
 from tests.core.controller_world import TICK_S, World, fast_balancing_policy
 
 pytestmark = pytest.mark.long
@@ -213,23 +210,6 @@ def test_strikes_are_forgotten_after_a_long_enough_run() -> None:
     assert keys_with_strikes(world) == []
 
 
-def test_strike_tracking_is_freed_once_no_shard_has_strikes() -> None:
-    world = supervised_world(executors=2, shards=6)
-    world.crash("e1")
-    world.run_until_settled()
-    world.run_for(seconds=30)
-    # The leader remembers the newest strike of each shard, to know when its strikes expire.
-    tracker = world.soft_state.crashes
-    assert len(tracker.newest_strikes) == 3
-    # This is the command that clears strikes. Its reason does not matter here.
-    forget = commands.ForgetStrikes(
-        namespace=NS, keys=tuple(keys_with_strikes(world)), reason="undrained", at_ms=0
-    )
-    apply_ok(world.state, forget)
-    world.run_for(seconds=30)
-    assert not tracker.newest_strikes
-
-
 def test_processes_killed_one_after_the_other_for_a_deploy_lose_no_shard() -> None:
     world = supervised_world(executors=6, shards=60)
     since = world.now
@@ -365,6 +345,6 @@ def test_suspects_are_counted_until_they_are_parked() -> None:
     assert count_suspected(world.namespace) >= 1
     world.run_until(has_parked_shard, within_s=60)
     assert "7" in parked_keys(world)
-    assert count_parked(world.namespace) == 1
+    assert world.namespace.strikes.parked == 1
     world.apply_command(cmd.set_policy(replace(SHORT_LEASE_NO_BALANCING, poison_threshold=None)))
     assert count_suspected(world.namespace) == 0

@@ -280,6 +280,14 @@ def test_a_nearly_empty_executor_is_tested_when_everything_fails_on_the_other(ba
     assert world.run_for(26).shard_counts["e1"] == 0
 
 
+@pytest.mark.parametrize("shards", [12, 36])
+def test_ten_broken_executors_beside_two_that_work_get_no_shard_parked(shards):
+    world = TaskWorld(executors=12, shards=shards)
+    world.fails = lambda executor, _key: executor not in ("e1", "e2")
+    assert world.run_for(70).counts == {Health.RUNNING: shards}
+    assert not world.leader_commands(commands.ParkPoison)
+
+
 def test_an_only_shard_is_tried_on_each_standby_and_never_parked():
     world = TaskWorld(shards=1)
     since = world.now

@@ -1,16 +1,5 @@
 """When a shard's strikes identify it as poison, so that the leader parks it.
 
-`crash_exemption` returns the reason not to park a suspect, or None if it is poison. `peers` is the
-number of other shards with as many crashes, and the context holds the namespace's totals.
-The reasons are:
-
-- BELOW_THRESHOLD: the shard has too few strikes.
-- NOT_ALONE: other shards were in as many crashes.
-- ONE_PLACE: too few executors failed to rule them out as the cause.
-- CHANCE: the crashes could be coincidence.
-- OTHER_CRASHES: most crashes did not involve the shard.
-- LIMIT: no more shards may be parked automatically.
-
 Executors are single letters, so `shard_with_crashes("aba")` was in two crashes of a and one of b,
 and `crashes=Counter("abc")` says that a, b and c have each crashed once in the namespace.
 """
@@ -22,11 +11,10 @@ import pytest
 
 from coordinator.core.model.shard import Marks, Shard, Strike, StrikeKind
 from coordinator.core.state.poison import (
-    ParkExemption,
     PoisonContext,
-    crash_exemption,
     crashes_of,
     failed_starts_of,
+    is_poison,
     is_storm,
     most_crashes,
     parked_max,
@@ -73,35 +61,28 @@ def test_crashes_and_failed_starts_are_counted_separately() -> None:
 
 
 def test_the_only_shard_that_was_in_every_crash_is_poison() -> None:
-    assert crash_exemption(shard_with_crashes("abc"), peers=0, context=CONTEXT) is None
+    assert is_poison(shard_with_crashes("abc"), CONTEXT)
 
 
 @pytest.mark.parametrize(
-    ("suspect", "context_changes", "reason"),
+    ("suspect", "context_changes"),
     [
-        (shard_with_crashes("ab"), {}, ParkExemption.BELOW_THRESHOLD),
-        (shard_with_crashes("abc"), {"crashes": Counter("abcdddd")}, ParkExemption.OTHER_CRASHES),
-        (shard_with_crashes("aaa"), {}, ParkExemption.ONE_PLACE),
-        (shard_with_crashes("aaa"), {"executors": 1}, ParkExemption.ONE_PLACE),
+        (shard_with_crashes("ab"), {}),  # below the threshold
+        (shard_with_crashes("abc"), {"crashes": Counter("abcdddd")}),  # most were without it
+        (shard_with_crashes("aaa"), {}),
+        (shard_with_crashes("aaa"), {"executors": 1}),
         # a and b crashed as often without the shard as with it, which leaves only c as evidence.
-        (shard_with_crashes("abc"), {"crashes": Counter("aabbc")}, ParkExemption.ONE_PLACE),
+        (shard_with_crashes("abc"), {"crashes": Counter("aabbc")}),
         # Of 1,000 shards on ten executors, one is in three crashes by chance.
-        (shard_with_crashes("abc"), {"executors": 10}, ParkExemption.CHANCE),
+        (shard_with_crashes("abc"), {"executors": 10}),
         # A restart in place keeps the same shards together, so it is no new evidence.
-        (shard_with_crashes("abc", restarts_in_place=2), {}, ParkExemption.CHANCE),
+        (shard_with_crashes("abc", restarts_in_place=2), {}),
         # At most 1 % of the 1,000 shards are parked automatically.
-        (shard_with_crashes("abc"), {"parked": 10}, ParkExemption.LIMIT),
+        (shard_with_crashes("abc"), {"parked": 10}),
     ],
 )
-def test_crash_exemptions(suspect: Shard, context_changes: dict, reason: ParkExemption) -> None:
-    assert crash_exemption(suspect, peers=0, context=replace(CONTEXT, **context_changes)) is reason
-
-
-def test_a_shard_is_not_poison_while_another_was_in_as_many_crashes() -> None:
-    assert (
-        crash_exemption(shard_with_crashes("abc"), peers=1, context=CONTEXT)
-        is ParkExemption.NOT_ALONE
-    )
+def test_weaker_evidence_is_not_enough(suspect: Shard, context_changes: dict) -> None:
+    assert not is_poison(suspect, replace(CONTEXT, **context_changes))
 
 
 def test_two_executors_need_14_crashes_for_1000_shards() -> None:
@@ -109,30 +90,27 @@ def test_two_executors_need_14_crashes_for_1000_shards() -> None:
     # chance. For 13 of 14 crashes, 1000 * 14 / 2^13 = 1.7 are, and for all, 1000 / 2^14 = 0.06.
     in_13_crashes = shard_with_crashes("ab" * 6 + "a")
     context = replace(CONTEXT, executors=2, crashes=Counter("ab" * 7))
-    assert crash_exemption(in_13_crashes, peers=0, context=context) is ParkExemption.CHANCE
-    assert crash_exemption(shard_with_crashes("ab" * 7), peers=0, context=context) is None
+    assert not is_poison(in_13_crashes, context)
+    assert is_poison(shard_with_crashes("ab" * 7), context)
 
 
 def test_single_executor_counts_as_two() -> None:
     # With one executor left, the chance is computed as for two: 3 / 2^5 is just below 0.1.
     context = replace(CONTEXT, executors=1, shards=3, crashes=Counter("ababa"))
-    assert (
-        crash_exemption(shard_with_crashes("abab"), peers=0, context=context)
-        is ParkExemption.CHANCE
-    )
-    assert crash_exemption(shard_with_crashes("ababa"), peers=0, context=context) is None
+    assert not is_poison(shard_with_crashes("abab"), context)
+    assert is_poison(shard_with_crashes("ababa"), context)
 
 
 def test_unrelated_crashes_raise_chance_of_coincidence() -> None:
     suspect = shard_with_crashes("abc")
     # 100 / 10^3 is just at the limit of 0.1.
     small_fleet = replace(CONTEXT, shards=100, executors=10)
-    assert crash_exemption(suspect, peers=0, context=small_fleet) is None
+    assert is_poison(suspect, small_fleet)
     # A fourth crash makes a match four times as likely, which only the larger fleet tolerates.
     small_fleet = replace(small_fleet, crashes=Counter("abcd"))
     large_fleet = replace(CONTEXT, executors=50, crashes=Counter("abcd"))
-    assert crash_exemption(suspect, peers=0, context=small_fleet) is ParkExemption.CHANCE
-    assert crash_exemption(suspect, peers=0, context=large_fleet) is None
+    assert not is_poison(suspect, small_fleet)
+    assert is_poison(suspect, large_fleet)
 
 
 @pytest.mark.parametrize(

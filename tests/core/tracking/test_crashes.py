@@ -1,7 +1,7 @@
 """`CrashTracker`: which ends of an incarnation count as crashes, and when their strikes expire.
 
 A crash adds a strike to each shard of the executor, and a shard keeps its newest `STRIKES_MAX`.
-They are due to be forgotten `STRIKE_TTL_S` after the scan that first saw the newest one.
+They are due to be forgotten `STRIKE_TTL_S` after the newest one, if the shard has run since.
 `scan_expired` returns the keys of the shards that are due.
 
 `state_with` assigns the shards "0", "1", ... to the executors e1, e2, ... in turn. The incarnations
@@ -9,8 +9,6 @@ of e1 are e1-1, e1-2 and so on.
 """
 
 from dataclasses import replace
-
-import pytest
 
 from coordinator.core import commands
 from coordinator.core.controller.health import assess_crash
@@ -23,15 +21,13 @@ from tests.core import command_builders as cmd
 from tests.core.builders import apply_ok, namespace_of, state_with
 from tests.core.command_builders import NS
 
-FORGET_STRIKES = commands.ForgetStrikes(namespace=NS, keys=("0",), reason="ran well", at_ms=0)
-
 
 def add_strike(state: ClusterState) -> None:
     """Crash e1, and give shard "0" to its next incarnation. Each strike gets a later time."""
     incarnation = namespace_of(state).executors["e1"].incarnation
     next_number = int(incarnation.removeprefix("e1-")) + 1
     close = cmd.close_incarnation("e1", incarnation=incarnation)
-    apply_ok(state, replace(close, is_crash=True, at_ms=next_number))
+    apply_ok(state, replace(close, is_crash=True, at_ms=cmd.AT_MS + next_number))
     apply_ok(state, cmd.join("e1", incarnation=f"e1-{next_number}"))
     apply_ok(state, cmd.move_shard("0", target="e1"))
 
@@ -41,27 +37,10 @@ def test_a_new_strike_delays_the_expiry_although_it_only_replaces_the_oldest() -
     namespace, tracker = namespace_of(state), CrashTracker()
     for _ in range(STRIKES_MAX):
         add_strike(state)
-    assert tracker.scan_expired(namespace, now=0.0) == []
+    expires_ms = namespace.shards["0"].strikes[-1].at_ms + 1000 * STRIKE_TTL_S
+    assert tracker.scan_expired(namespace, 0.0, expires_ms) == ["0"]
     add_strike(state)
-    assert tracker.scan_expired(namespace, now=300.0) == []
-    assert tracker.scan_expired(namespace, now=STRIKE_TTL_S) == []
-    assert tracker.scan_expired(namespace, now=300.0 + STRIKE_TTL_S) == ["0"]
-
-
-@pytest.mark.parametrize("first_strikes", [1, STRIKES_MAX])
-def test_a_strike_that_replaces_forgotten_ones_between_two_scans_delays_the_expiry(
-    first_strikes: int,
-) -> None:
-    state = state_with(executors=1, shards=1)
-    namespace, tracker = namespace_of(state), CrashTracker()
-    for _ in range(first_strikes):
-        add_strike(state)
-    assert tracker.scan_expired(namespace, now=0.0) == []
-    apply_ok(state, FORGET_STRIKES)
-    add_strike(state)
-    assert tracker.scan_expired(namespace, now=STRIKE_TTL_S) == []
-    assert tracker.scan_expired(namespace, now=2 * STRIKE_TTL_S - 10) == []
-    assert tracker.scan_expired(namespace, now=2 * STRIKE_TTL_S) == ["0"]
+    assert tracker.scan_expired(namespace, 0.0, expires_ms) == []
 
 
 def test_remembered_crashes_are_bounded_and_unique() -> None:

@@ -175,7 +175,8 @@ class _InputBuilder:
         fresh = sum(self._fresh[name] for name in present)
         has_load = any(self._shard_loads[name].total for name in present)
         by_count = is_by_count(namespace.info.policy, has_load=has_load)
-        bans = soft.failures.all_bans({member.name for member in executors if member.is_open})
+        available = {member.name for member in executors if member.is_open}
+        bans = {k: banned for k in soft.failures if (banned := soft.failures.bans(k, available))}
         for key, names in soft.key_lists.bans().items():
             bans[key] = names | bans[key] if key in bans else names
         holdings = Holdings(

@@ -8,7 +8,7 @@ from itertools import islice
 from typing import Final
 
 from coordinator.core.commands import Command, StartHandoffs
-from coordinator.core.controller.fleet import Fleet, build_fleet
+from coordinator.core.controller.fleet import build_fleet
 from coordinator.core.controller.health import backed_off
 from coordinator.core.health.exclusions import DELAYS, Fault
 from coordinator.core.health.retries import Standing
@@ -32,35 +32,32 @@ def plan_probe(namespace: NamespaceState, soft: SoftState, now: float, at_ms: in
     if balancer.budget_caps_all and not soft.balancer.budget.available(len(namespace.shards), now):
         return []
     if soft.traffic.has_failing_store(besides=soft.cut_off):
-        move = _probe_store(namespace, soft, now)
+        target = _target_for_store(namespace, soft, now)
     elif soft.failures.unexplained():
-        move = _probe_fleet(namespace, soft, now)
+        target = _target_for_starts(namespace, soft, now)
     else:
         soft.balancer.fleet_probe_at = None
-        move = _probe_executor(namespace, soft, now)
-    if move is None:
+        target = _backed_off_target(namespace, soft, now)
+    if not target or (move := _lightest_move(namespace, soft, target, now)) is None:
         return []
     return [StartHandoffs(namespace=namespace.info.name, moves=(move,), at_ms=at_ms)]
 
 
-def _probe_store(namespace: NamespaceState, soft: SoftState, now: float) -> HandoffStart | None:
-    """Test an empty executor. It reports on its store only once a shard has opened that."""
+def _target_for_store(namespace: NamespaceState, soft: SoftState, now: float) -> str:
+    """An executor on which nothing works yet. It reports on its store once a shard opens that."""
     has_unsaved = any(traffic.unsaved_s for _, traffic in soft.traffic.reports())
     if has_unsaved or Signal.STORE not in soft.verdicts.outages:
-        return None
+        return ""
     fleet = build_fleet(namespace, soft, now)
-    for name in fleet.open_executors:
-        runs_nothing = fleet.counts[name] == soft.tasks.failing_count(name)
-        if runs_nothing and soft.traffic.of(name) is None:
-            return _lightest_move(namespace, soft, fleet, name, now)
-    return None
+    unknown = (name for name in fleet.open_executors if soft.traffic.of(name) is None)
+    return next((n for n in unknown if fleet.counts[n] == soft.tasks.failing_count(n)), "")
 
 
-def _probe_fleet(namespace: NamespaceState, soft: SoftState, now: float) -> HandoffStart | None:
+def _target_for_starts(namespace: NamespaceState, soft: SoftState, now: float) -> str:
     delays = DELAYS[Fault.FAILURES]
     soft.balancer.fleet_probe_at = soft.balancer.fleet_probe_at or now + delays.first_s
     if now < soft.balancer.fleet_probe_at:
-        return None
+        return ""
     soft.balancer.fleet_probe_at = now + delays.max_s
     fleet = build_fleet(namespace, soft, now)
     targets = (
@@ -70,27 +67,27 @@ def _probe_fleet(namespace: NamespaceState, soft: SoftState, now: float) -> Hand
         if len(pool) > 1
         and (fleet.room is None or fleet.room.usage(executor.name).largest_fit >= 0)
     )
-    target = min(targets, key=fleet.counts.__getitem__, default="")
-    return _lightest_move(namespace, soft, fleet, target, now) if target else None
+    return min(targets, key=fleet.counts.__getitem__, default="")
 
 
-def _probe_executor(namespace: NamespaceState, soft: SoftState, now: float) -> HandoffStart | None:
+def _backed_off_target(namespace: NamespaceState, soft: SoftState, now: float) -> str:
     for executor in sorted(backed_off(namespace, soft, now)):
         probe_at = soft.exclusions.probe_at(executor)
         if probe_at is not None and probe_at <= now:
-            soft.exclusions.record_probe(executor, soft.unstarted.started_epoch(executor), now)
-            fleet = build_fleet(namespace, soft, now)
-            return _lightest_move(namespace, soft, fleet, executor, now)
-    return None
+            for row in soft.exclusions.backoffs(executor):
+                row.tested_at, row.epoch = now, soft.unstarted.started_epoch(executor)
+            return executor
+    return ""
 
 
 def _lightest_move(
-    namespace: NamespaceState, soft: SoftState, fleet: Fleet, target: str, now: float
+    namespace: NamespaceState, soft: SoftState, target: str, now: float
 ) -> HandoffStart | None:
     """Choose the probe: a light shard that is not known to fail.
 
     It is taken from the executor with the most shards in the target's pool.
     """
+    fleet = build_fleet(namespace, soft, now)
     pool = namespace.pool_of(namespace.executors[target])
     sources = (e.name for e in fleet.open_executors.values() if e.name != target and e.pool == pool)
     source = max(sources, key=fleet.counts.__getitem__, default="")

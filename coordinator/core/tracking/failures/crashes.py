@@ -7,9 +7,9 @@ adds evidence against a shard.
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from itertools import islice
-from typing import Any, Final
+from typing import Final, NamedTuple
 
-from coordinator.core.model.shard import Shard, Strike, StrikeKind
+from coordinator.core.model.shard import Shard, StrikeKind
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state.poison import (
     STORM_LEASES,
@@ -23,23 +23,18 @@ from coordinator.core.state.strike_index import crashes_of
 FORGET_EVERY_S: Final = 10.0
 """Time between scans for expired strikes, which are kept for minutes."""
 
-SCAN_MAX: Final = 1_000
-"""Shards scanned per step, in about 1 ms. A tenth of a large namespace may have strikes."""
+SCAN_MAX: Final = 500
+"""Shards whose strikes one step examines or clears. 500 long keys fill a quarter of a log entry."""
 
 CRASHES_MAX: Final = 1024
 """Crashes kept. More than this in ten minutes is a storm in any fleet."""
 
 
-@dataclass(frozen=True, slots=True)
-class CrashVerdict:
+class CrashVerdict(NamedTuple):
     """Whether an incarnation crashed, and which shards its successor must not inherit."""
 
     is_crash: bool = False
     withhold_at: int = 0
-
-    def fields(self) -> dict[str, Any]:
-        """The verdict as keyword arguments of a command."""
-        return {"is_crash": self.is_crash, "withhold_at": self.withhold_at}
 
 
 NO_CRASH: Final = CrashVerdict()
@@ -63,13 +58,10 @@ class CrashTracker:
 
     storm_until: float = float("-inf")
     last_at: float = float("-inf")
-    newest_strikes: dict[str, tuple[Strike, float]] = field(default_factory=dict)
-    """Each shard's newest strike, and when this leader first saw it."""
     next_scan_at: float = float("-inf")
     """When the next scan for expired strikes is due."""
     _scan: Iterator[str] | None = None
     """The keys that remain in the current scan."""
-    _scan_began_at: float = 0.0
     _trial: tuple[float, float] = (0.0, 0.0)
     """The time of the crash that started the trial, and the end of the trial."""
     _crashes: dict[tuple[str, str], _Crash] = field(default_factory=dict)
@@ -128,45 +120,24 @@ class CrashTracker:
             for (name, other), crash in self._crashes.items()
         )
 
-    def scan_expired(self, namespace: NamespaceState, now: float) -> list[str]:
+    def scan_expired(self, namespace: NamespaceState, now: float, at_ms: int) -> list[str]:
         """Scan up to `SCAN_MAX` shards, and return the running ones whose strikes expired.
 
-        The scan is complete when `next_scan_at` is in the future.
+        The scan is complete when `next_scan_at` is in the future. A wrong wall clock only shifts
+        the expiry.
         """
         if self._scan is None:
-            gone = [key for key in self.newest_strikes if key not in namespace.strikes]
-            self._scan = iter([*namespace.strikes, *gone])
-            self._scan_began_at = now
+            self._scan = iter([*namespace.strikes])
         batch = [*islice(self._scan, SCAN_MAX)]
-        result: list[str] = []
-        fresh: dict[Strike, tuple[Strike, float]] = {}  # shared: saves 14 MB per 100,000 shards
-        for key, shard in zip(batch, map(namespace.shards.get, batch), strict=True):
-            if shard is None or not shard.strikes or shard.fate is not None:
-                self.newest_strikes.pop(key, None)
-                continue
-            newest = shard.strikes[-1]
-            seen = self.newest_strikes.get(key)
-            if seen is None or seen[0] != newest or shard.executor is None:
-                seen = fresh.setdefault(newest, (newest, now))
-            self.newest_strikes[shard.key] = seen
-            since = seen[1]
-            if now - since >= STRIKE_TTL_S:
-                result.append(shard.key)
         if len(batch) < SCAN_MAX:
-            self._scan = None
-            self.next_scan_at = self._scan_began_at + FORGET_EVERY_S
-        return result
-
-    def reset_scan(self) -> None:
-        """Reset the scan when no shard has strikes."""
-        self.newest_strikes.clear()
-        self._scan = None
+            self._scan, self.next_scan_at = None, now + FORGET_EVERY_S
+        shards = (namespace.shards[key] for key in batch if key in namespace.strikes)
+        running = (shard for shard in shards if shard.executor is not None and shard.fate is None)
+        oldest_ms = at_ms - 1000 * STRIKE_TTL_S
+        return [s.key for s in running if max(s.since_ms, s.strikes[-1].at_ms) <= oldest_ms]
 
     def _forget_old(self, now: float) -> None:
-        for name in [
-            name for name, crash in self._crashes.items() if now - crash.at > STRIKE_TTL_S
-        ]:
-            del self._crashes[name]
+        self._crashes = {k: c for k, c in self._crashes.items() if now - c.at <= STRIKE_TTL_S}
         while len(self._crashes) > CRASHES_MAX:
             del self._crashes[next(iter(self._crashes))]
 
