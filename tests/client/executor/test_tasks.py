@@ -127,7 +127,7 @@ async def test_restarts_back_off_until_a_run_lasts():
         await cluster.until(lambda: len(starts) == 10, within_s=300)
         delays = [after - before for before, after in itertools.pairwise(starts)]
         assert delays[0] <= 0.5
-        assert 15 <= delays[-1] <= 30
+        assert 12.5 <= delays[-1] <= 25
         await cluster.advance(RECOVERED_S + 1)
         assert "0" not in failing(a)
         await cluster.until(lambda: len(starts) > 10)
@@ -465,6 +465,26 @@ async def test_shards_whose_tasks_all_fail_on_one_executor_move_to_a_healthy_one
         async with task_executor(cluster, raise_error, "bad"):
             await cluster.place({"x": "bad"})
             await cluster.until(lambda: "x" in a.running(), within_s=120)
+
+
+@pytest.mark.parametrize(
+    ("ran_s", "jobs", "error", "did_work", "is_prompt"),
+    [
+        (60, (0, 0), ConnectionResetError(), None, True),
+        (3, (5, 1), TimeoutError(), True, True),
+        (0.1, (5, 1), ValueError(), None, False),
+        (60, (0, 1), PermissionError(), False, False),
+        (60, (0, 0), ExceptionGroup("", [TimeoutError()]), False, False),
+    ],
+)
+def test_only_a_run_that_worked_restarts_promptly(ran_s, jobs, error, did_work, is_prompt):
+    failures, shard = FailureLog(lambda: 0.0), LoneShard("a")
+    for _ in range(5):
+        shard.activity.jobs_done, shard.activity.jobs_failed = jobs
+        _, delay_s = failures.record(shard, error, ran_s)
+    assert (delay_s <= 0.5) is is_prompt
+    assert failures.report(0)["a"].did_work is did_work
+    assert failures.report(0, with_work=False)["a"].did_work is None
 
 
 def test_a_report_lists_every_failing_shard_but_only_the_latest_errors():
