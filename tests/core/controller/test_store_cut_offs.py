@@ -8,6 +8,7 @@ from coordinator.core import commands
 from coordinator.core.controller import cut_offs
 from coordinator.core.model.pools import Pool
 from coordinator.core.model.types import TargetKind
+from coordinator.core.queries.shard_health import Health, executor_health, health_of
 from tests.core import command_builders as cmd
 from tests.core.controller.pools_and_ceilings import hold_messages, reason_for_staying
 from tests.core.controller.test_cut_offs import A, B, C, block, cut_off, ever_cordoned, web_world
@@ -189,3 +190,11 @@ def test_an_empty_executor_gets_one_shard_to_test_its_store(has_unsaved, probes)
     set_failing(world, ["e1"], has_unsaved=has_unsaved)
     world.run_for(seconds=3).add_executor("spare")
     assert world.run_for(seconds=40).shard_counts["spare"] == probes
+
+
+def test_the_shards_of_a_worker_without_its_store_are_failing():
+    world = stored_world()
+    set_failing(world, ["c0"])
+    namespace, soft, keys = world.run_for(3).namespace, world.soft_state, world.keys_owned_by("c0")
+    assert executor_health(namespace, soft, "c0", world.now) == {Health.FAILING: len(keys)}
+    assert health_of(namespace, soft, namespace.shards[keys[0]], world.now) is Health.FAILING

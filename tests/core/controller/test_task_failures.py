@@ -5,6 +5,7 @@ failures, and stops a shard that it is told to give up.
 """
 
 from dataclasses import dataclass, replace
+from types import SimpleNamespace
 
 import pytest
 
@@ -199,13 +200,13 @@ def test_an_outage_of_every_task_moves_only_a_few_as_tests(executors, shards, sp
     since, order = world.now, sorted(world.owners, key=world.owners.get)
     delay_s = {key: spread_s * turn / (shards - 1) for turn, key in enumerate(order)}
     world.fails = lambda _executor, key: 0 < world.now - since - delay_s[key] < 150
-    world.run_for(120)
+    world.run_for(145)
     assert world.counts == {Health.FAILING: shards}
     assert world.warning.startswith(f"{shards} of {shards} shard(s) keep failing")
     assert "too few other shards run" in world.why_no_move("0")
     assert world.soft_state.loads.smoothed("0") == pytest.approx(1.0)
     assert why_idle(world.namespace, world.soft_state, world.now, world.wall_ms) == "tasks_failing"
-    world.run_for(130)
+    world.run_for(105)
     assert world.counts == {Health.RUNNING: shards}
     assert world.warning == ""
     assert len(world.shards_moved_since(since)) <= (2 if spread_s else 0)
@@ -288,6 +289,19 @@ def test_ten_broken_executors_beside_two_that_work_get_no_shard_parked(shards):
     assert not world.leader_commands(commands.ParkPoison)
 
 
+def test_a_repair_does_not_retry_a_shard_that_broke_long_before():
+    world = TaskWorld(executors=1, shards=6)
+    broken = {"0"}
+    world.fails = lambda _executor, key: key in broken
+    world.run_for(500)
+    broken.add("1")
+    world.run_until(lambda w: w.is_parked("1"), within_s=150)
+    broken.remove("1")
+    world.run_until(lambda w: not w.is_parked("1"), within_s=65)
+    retry_at = world.soft_state.exclusions.retry_at("0")
+    assert world.run_for(20).soft_state.exclusions.retry_at("0") == retry_at
+
+
 def test_an_only_shard_is_tried_on_each_standby_and_never_parked():
     world = TaskWorld(shards=1)
     since = world.now
@@ -332,8 +346,9 @@ def test_a_parked_shard_stays_blamed_through_an_election_and_a_retry_until_it_is
         assert world.soft_state.failures.is_blamed(world.namespace.shards["0"])
         world.run_for(1)
     assert len(world.leader_commands(commands.ParkPoison)) == 2
-    for key in ("0", "1"):
-        world.soft_state.forgive(key, world.now)
+    key_list = SimpleNamespace(digest="", unlisted=(), declined=(), updated=("0", "1"))
+    heartbeat = replace(world._next_heartbeat(world.executors["e1"]), key_list=key_list)
+    record_heartbeat(world.namespace, world.soft_state, heartbeat)
     assert world.run_for(1.5).owners["0"]
     assert not world.soft_state.failures.is_blamed(world.namespace.shards["0"])
 

@@ -274,3 +274,12 @@ def test_one_saturated_executor_is_a_fault_only_if_loads_are_ignored(by):
     # Balancing by load could relieve e1, so its saturation is then no hold.
     expected = {"saturated/by_count"} if by is BalanceBy.COUNT else {"saturated/relievable"}
     assert holds_by_name(world).keys() - {"skipped/off"} == expected
+
+
+def test_failed_starts_of_most_shards_are_an_outage_although_the_others_start():
+    world = World()
+    for executor in world.executors.values():
+        executor.fails_to_start = set(world.owners) - {"7", "8", "9"}  # these are placed last
+    hold = run_until_hold(world.run_for(seconds=40), "starts_failing/starts_failing")
+    assert "most shards fail to start" in hold.message
+    assert not world.namespace.strikes.auto_parked
