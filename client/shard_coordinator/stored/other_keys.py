@@ -20,6 +20,8 @@ def is_own(run: OpenShard, key: str, request_key: str | None) -> bool:
 
 async def may_change(cache: Cache, run: OpenShard, key: str, request_key: str | None) -> bool:
     """Whether a key that is not the shard's own can be taken for one that its home does not use."""
+    if key == run.shard.key and request_key is not None and request_key.isdigit():
+        return False  # requests have numeric keys, so this is one of them, and not the shard's name
     namespace, home = run.shard.namespace, run.home_of(key)
     is_held_at_home = cache.holds(namespace, home, key)
     is_made_from_request_key = request_key is not None and _has_word(key, request_key)

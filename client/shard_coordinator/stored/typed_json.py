@@ -86,7 +86,10 @@ class _WithUnknownFields(Codec):
         If it stayed in the row, its old content would replace the present one at the next load.
         """
         tree, data = self._unknown.follow(value), json_values.decode(bare)
-        expected = self._loaded_form(bare)
+        try:
+            expected = self._loaded_form(bare)
+        except Exception:  # noqa: BLE001 - the key can still be read, and `check` refuses a write
+            return json_values.encode(tree.add_to(data, set(tree.fields())))
 
         def try_fields(fields: list[Field]) -> bytes | None:
             snapshot = json_values.encode(tree.add_to(data, set(fields)))

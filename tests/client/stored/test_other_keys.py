@@ -93,3 +93,9 @@ async def test_a_key_that_its_own_shard_holds_in_this_process_can_only_be_read(u
 async def test_a_child_key_is_saved_in_the_background(user):
     ann, bob = await user("ann"), await user("bob")
     assert [await ann.add("ann/cart"), await bob.add("ann/cart", 0)] == [1, 0]
+
+
+async def test_an_account_is_not_taken_for_the_shard_with_its_number(user):
+    payer = await user("1")
+    with pytest.raises(Misdirected, match="another shard"):
+        await payer.add(payer.shard.key)

@@ -147,3 +147,12 @@ async def test_the_guides_example_renames_and_removes_a_field(used, tmp_path, ca
         await stored.save()
     assert used.sql("SELECT value FROM shard_state") == [('{"full_name":"Ann","later":2}',)]
     assert not caplog.text
+
+
+def test_a_row_that_cannot_be_saved_can_still_be_read():
+    model = pydantic.create_model("User", token=(str, pydantic.Field(exclude=True)))
+    typed, text = TypedJson(model), b'{"token":"a","later":1}'
+    value = typed.decode(text)
+    codec, snapshot = typed.for_key(value, text)
+    with pytest.raises(ValueError, match="token"):
+        codec.check(value, snapshot)
