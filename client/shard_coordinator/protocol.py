@@ -195,6 +195,7 @@ class HeartbeatAnswer(Struct, frozen=True):
     accepts_store: bool = False  # older nodes reject the `store_*` fields of `Traffic`
     accepts_notice: bool = False  # older nodes reject `notice`, `job_ages` and `key_list`
     listed_elsewhere: list[str] = []  # of `key_list.unlisted`
+    report_starts: bool = False  # the leader wants a heartbeat as soon as new shards run
 
 
 class Assignment(Struct, frozen=True):

@@ -27,6 +27,7 @@ from coordinator.core.model.types import ExecutorStatus
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.claims import chunk_claims, rejected_claims, stray_keys
 from coordinator.core.tracking.heartbeat import Heartbeat, RequiredAction
+from coordinator.core.tracking.in_flight import wants_start_reports
 from coordinator.core.tracking.intake import record_heartbeat, validate_heartbeat
 from coordinator.core.tracking.soft_state import SoftState
 from coordinator.leader.departures import Departures
@@ -65,6 +66,7 @@ class HeartbeatResult(NamedTuple):
     release_timeout_s: float
     can_hand_off: bool
     listed_elsewhere: list[str]
+    report_starts: bool
     is_cut_off: bool
     give_up: list[tuple[str, int]]
 
@@ -327,6 +329,7 @@ def _heartbeat_result(
         release_timeout_s=policy.handoff.release_timeout_s,
         can_hand_off=heartbeat.profile.status is not ExecutorStatus.LEAVING
         or any(map(state.accepts, state.executors.values())),
+        report_starts=wants_start_reports(state, soft, heartbeat),
         is_cut_off=heartbeat.executor in soft.cut_off,
         give_up=soft.tasks.to_give_up(heartbeat.executor),
     )

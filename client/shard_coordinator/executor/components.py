@@ -15,6 +15,7 @@ from shard_coordinator.executor.session.profile import ExecutorProfile
 from shard_coordinator.executor.session.retirement import RetirementReporter
 from shard_coordinator.executor.session.sampling import LoadSampler, LoadsCallback
 from shard_coordinator.executor.session.siblings import SiblingWatcher
+from shard_coordinator.executor.session.start_reports import StartReporter
 from shard_coordinator.executor.shards.failures import FailureLog
 from shard_coordinator.executor.shards.runner import ShardRunner
 from shard_coordinator.lease import LeaseState
@@ -30,6 +31,7 @@ class Components:
     runner: ShardRunner
     heartbeats: HeartbeatSender
     poller: AssignmentPoller
+    starts: StartReporter
     acks: AckSender
     retirements: RetirementReporter
     loads: LoadSampler
@@ -117,6 +119,7 @@ def build_components(
         traffic=traffic,
         on_rejoin=acks.clear,
     )
+    starts = StartReporter(runner, heartbeats, clock)
     poller = AssignmentPoller(
         profile,
         connection,
@@ -125,6 +128,7 @@ def build_components(
         clock=clock,
         rng=rng,
         on_closed=on_closed,
+        on_assigned=starts.watch,
     )
     retirements = RetirementReporter(
         profile, connection, runner, incarnation=incarnation, clock=clock
@@ -139,5 +143,5 @@ def build_components(
             interval_s=lambda: heartbeats.interval_s,
         )
     return Components(
-        connection, runner, heartbeats, poller, acks, retirements, loads, lock, siblings
+        connection, runner, heartbeats, poller, starts, acks, retirements, loads, lock, siblings
     )

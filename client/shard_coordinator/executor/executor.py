@@ -340,6 +340,7 @@ class Executor:
         for work in (
             self._components.heartbeats.run(),
             self._components.poller.run(),
+            self._components.starts.run(),
             self._components.acks.run(),
             self._components.retirements.run(),
             self._components.runner.watch_lease(),

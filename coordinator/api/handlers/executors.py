@@ -232,6 +232,7 @@ def _heartbeat_response(app: AppContext, result: HeartbeatResult) -> HeartbeatRe
         release_timeout_s=result.release_timeout_s,
         can_hand_off=UNSET if result.can_hand_off else False,
         listed_elsewhere=result.listed_elsewhere or UNSET,
+        report_starts=result.report_starts or UNSET,
         is_cut_off=result.is_cut_off or UNSET,
         give_up=[*starmap(ClaimRecord, result.give_up)] if result.give_up else UNSET,
     )

@@ -205,6 +205,9 @@ class HeartbeatResponse(Struct, frozen=True, kw_only=True):
     """Heartbeats may include `notice`, `job_ages` and `key_list`. Older nodes omit this."""
     listed_elsewhere: list[str] | UnsetType = UNSET
     """The keys in `key_list.unlisted` that another executor may list. Do not end these."""
+    report_starts: bool | UnsetType = UNSET
+    """True if further moves may wait for this executor's starts. To speed them up, send a heartbeat
+    with `shards` as soon as newly assigned shards run."""
     is_cut_off: bool | UnsetType = UNSET
     """True if the executor's shards move away, because it and other executors cannot reach each
     other, or because it cannot use its store while they can. It should then fail its readiness

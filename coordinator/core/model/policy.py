@@ -155,7 +155,8 @@ class BalancerPolicy:
     max_in_flight: int = _setting(
         32,
         "Maximum concurrent balancing moves, including urgent ones. A move counts until the new "
-        "owner has started the shard, for at most 5 minutes.",
+        "owner has started the shard, for at most 5 minutes. While this and "
+        "`max_in_flight_per_executor` have their default values, quick urgent moves raise both.",
         ge=1,
         le=10_000,
     )

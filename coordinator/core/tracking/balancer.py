@@ -8,10 +8,14 @@ from typing import Final
 from coordinator.core.model.balance_series import RecentPoints
 from coordinator.core.planner import HashBaseline, Incremental, MoveBudget, Plan, Rejection
 from coordinator.core.tracking.decisions import DecisionLog, PlanInputs
+from coordinator.core.tracking.pace import MovePace
 from coordinator.core.tracking.urgency import UrgencyTracker, UrgencyTrigger
 
 URGENT_INTERVAL_S: Final = 0.25
 """Time between the passes of an urgent rebalance."""
+
+QUICK_INTERVAL_S: Final = 0.1
+"""The same while its moves are quick."""
 
 URGENT_SHARDS_PER_S: Final = 100_000
 """Shards per second that urgent passes may read, which uses about a tenth of a core. Large
@@ -55,6 +59,8 @@ class BalancerState:
     """When the smoothed loads are based on enough reports for fine tuning."""
     running_pass: Incremental[BalancePass] | None = None
     """The pass in progress, which advances one slice per step."""
+    pace: MovePace | None = None
+    """Set during an urgent rebalance or a refill."""
     last_pass: BalancePass | None = None
     capacity: CapacityEstimate | None = None
     is_descending: bool = False
@@ -66,6 +72,11 @@ class BalancerState:
     fleet_probe_at: float | None = None
     """While no start succeeds, when a healthy shard is next moved as a probe."""
 
+    @property
+    def extra_moves(self) -> int:
+        """How many urgent moves may be in flight beyond the policy's limits."""
+        return 0 if self.pace is None else self.pace.extra
+
     def request_rebalance(self, now: float) -> None:
         """Start an urgent rebalance with the next step, however small the imbalance."""
         self.urgency.trigger = UrgencyTrigger.OPERATOR
@@ -73,7 +84,8 @@ class BalancerState:
 
     def schedule_early_pass(self, shards: int, now: float) -> None:
         """Run the next pass as soon as its cost allows."""
-        pause_s = max(URGENT_INTERVAL_S, shards / URGENT_SHARDS_PER_S)
+        interval_s = QUICK_INTERVAL_S if self.extra_moves else URGENT_INTERVAL_S
+        pause_s = max(interval_s, shards / URGENT_SHARDS_PER_S)
         self.next_pass_at = min(self.next_pass_at, now + pause_s)
 
     def start_cooldown(self, key: str, seconds: float, now: float) -> None:

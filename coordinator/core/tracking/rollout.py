@@ -1,11 +1,12 @@
 """Tracks joins, deploys and restarts of executors."""
 
 from dataclasses import dataclass, field
+from math import inf
 from typing import Final, NamedTuple
 
 from coordinator.core.commands import Outcome, Reason, Refused
 from coordinator.core.state.namespace import NamespaceState
-from coordinator.core.tracking.fleet_restart import FleetRestart
+from coordinator.core.tracking.fleet_restart import SETTLE_S, FleetRestart
 from coordinator.core.tracking.roster import Roster
 
 _LIMIT_REASONS: Final = (Reason.CLUSTER_FULL, Reason.QUOTA_EXCEEDED, Reason.CONFLICT)
@@ -30,6 +31,10 @@ class RolloutTracker:
     last_join_at: float
     arrivals: dict[tuple[str, str], float | None] = field(default_factory=dict)
     """By (executor, incarnation): the join time of a newcomer, or None for other executors."""
+    settled_at: float = -inf
+    """`SETTLE_S` after the last departure. Until then, a deploy may be about to continue."""
+    has_newcomer: bool = False
+    """Whether a newcomer has joined for which no balancing pass was scheduled yet."""
     versions_since: dict[str, float] = field(default_factory=dict)
     away_since: dict[tuple[str, str], float] = field(default_factory=dict)
     """By (executor, incarnation): when its shards were reserved for its return."""
@@ -46,7 +51,7 @@ class RolloutTracker:
             self.refused_join = None
 
     def record_arrivals(self, namespace: NamespaceState, now: float) -> None:
-        """Record joins. A newcomer is an executor that joins empty while others own shards.
+        """Record joins and departures. A newcomer joins empty while others own shards.
 
         There are no newcomers before the first assignment or during a claim window. A new leader
         treats every empty executor as a newcomer.
@@ -65,6 +70,9 @@ class RolloutTracker:
             else:
                 self.last_join_at = now
                 self.arrivals[name] = now if may_be_new and not namespace.owned(name[0]) else None
+                self.has_newcomer |= self.arrivals[name] is not None
+        if known.keys() - self.arrivals.keys():
+            self.settled_at = now + SETTLE_S
 
     def record_reservations(self, namespace: NamespaceState, now: float) -> None:
         """Start timers for new reservations and drop those that ended."""

@@ -80,17 +80,14 @@ class PendingStarts:
             if shard.cause in PACED_CAUSES and shard.state is ShardState.OWNED:
                 self._starts.setdefault(key, _Start(shard.cause, heartbeat.executor))
 
-    def confirm(self, heartbeat: Heartbeat) -> None:
-        """Drop the starts that a heartbeat shows complete; all of them if it lists no shards."""
-        if not self._starts:
-            return
-        for key in [
-            key for key, start in self._starts.items() if start.executor == heartbeat.executor
-        ]:
-            if heartbeat.shards is None or (
-                key in heartbeat.shards and key not in heartbeat.starting
-            ):
-                del self._starts[key]
+    def confirm(self, heartbeat: Heartbeat) -> list[str]:
+        """Drop and return the starts that a heartbeat shows complete; all if it lists no shards."""
+        keys = [key for key, start in self._starts.items() if start.executor == heartbeat.executor]
+        if keys and (listed := heartbeat.shards) is not None:
+            keys = [key for key in keys if key in listed and key not in heartbeat.starting]
+        for key in keys:
+            del self._starts[key]
+        return keys
 
     def expire(self, now: float) -> None:
         """Drop the starts that timed out."""

@@ -5,7 +5,7 @@ import contextlib
 import dataclasses
 import logging
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import replace
 from itertools import islice
 from typing import Final, NamedTuple, Self
@@ -100,6 +100,7 @@ class AssignmentPoller:
         clock: Callable[[], float],
         rng: random.Random,
         on_closed: Callable[[], object],
+        on_assigned: Callable[[Iterable[str]], object],
     ) -> None:
         self._profile: Final = profile
         self._connection: Final = connection
@@ -108,6 +109,7 @@ class AssignmentPoller:
         self._clock: Final = clock
         self._rng: Final = rng
         self._on_closed: Final = on_closed  # called when a node reports the incarnation closed
+        self._on_assigned: Final = on_assigned
         self._limiter: Final = PollLimiter()
         self._lease_s: float | None = None  # from the last poll that reported it
         self._failures = 0
@@ -204,6 +206,7 @@ class AssignmentPoller:
         self._runner.feed(SetArrived(AssignmentSet(cursor, entries, causes), delta))
         if self._runner.reconciler.cursor == cursor:
             self._stale_responses = 0
+            self._on_assigned(_newly_owned(response, base))
             return
         # The set was ignored: it is older than the lease, or comes from another cluster.
         self._stale_responses += 1
@@ -232,6 +235,13 @@ class AssignmentPoller:
             return logging.DEBUG
         # Recovery is normal for a new namespace or node.
         return logging.INFO if isinstance(error, errors.Recovering) else logging.WARNING
+
+
+def _newly_owned(response: AssignmentsAnswer, base: AssignmentSet | None) -> Iterable[str]:
+    known = {} if base is None else base.entries
+    for entry in response.assignments:
+        if entry.state == "run" and known.get(entry.key) != (entry.epoch, entry.state):
+            yield entry.key
 
 
 class AckSender:

@@ -71,6 +71,7 @@ class HeartbeatSender:
         self.incarnation = mint()
         self.status = "active"  # as reported by the coordinator
         self.is_cut_off = False  # likewise
+        self.should_report_starts = False  # likewise
         self.joined: Final = asyncio.Event()  # set by the first acknowledged heartbeat
         self.leave_acknowledged: Final = asyncio.Event()
         self.can_hand_off = True  # false once the coordinator says that nobody takes the shards
@@ -87,7 +88,7 @@ class HeartbeatSender:
         self._rng: Final = rng
         self._new_id: Final = mint
         self._lock: Final = lock
-        self._monitor: Final = monitor
+        self.monitor: Final = monitor
         self._sampler: Final = sampler
         self._reports: Final = ReportSchedule()
         self._recorded_loads: Final = recorded_loads
@@ -165,7 +166,7 @@ class HeartbeatSender:
             async with asyncio.timeout(wait_s):
                 await self._wakeup.wait()
         except TimeoutError:
-            self._monitor.observe_lag(self._clock() - due_at)
+            self.monitor.observe_lag(self._clock() - due_at)
 
     async def _send(self) -> None:
         self._sequence += 1
@@ -210,7 +211,7 @@ class HeartbeatSender:
             self._sampler.acknowledge()
         elif not renewal.report_interval_s:
             self.send_now()  # the leader is new, or expects other shards
-        self._monitor.acknowledge()
+        self.monitor.acknowledge()
         self._runner.waits.interrupted -= heartbeat.interrupted
         self._runner.renew(
             sent_at, renewal.lease_ttl_s, self.interval_s, cursor, renewal.not_renewed
@@ -262,6 +263,7 @@ class HeartbeatSender:
         self._sends_store = renewal.accepts_store
         self._sends_notice = renewal.accepts_notice
         self.is_cut_off = renewal.is_cut_off
+        self.should_report_starts = renewal.report_starts
         self.reports_stops = renewal.release_timeout_s is not None
         self.continues_on_loss = renewal.on_lease_loss == "continue"
         self._runner.stops.release_timeout_s = renewal.release_timeout_s or RELEASE_TIMEOUT_S
@@ -297,7 +299,7 @@ class HeartbeatSender:
             max_shards=profile.max_shards,
             max_memory=profile.max_memory,
             memory=self._runner.memory() if self._sends_starting else {},
-            process=self._monitor.read(now),
+            process=self.monitor.read(now),
             traffic=self._read_traffic(),
             warning=redacted(self._warnings()) if self.reports_failures else "",
             notice=redacted(self._runner.notice()) if self._sends_notice else "",

@@ -53,7 +53,8 @@ from coordinator.core.planner.incremental import EXECUTOR_WORK
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.balancer import BalancePass
 from coordinator.core.tracking.decisions import INPUT_SHARDS_MAX, Decision, PassEntry, PlanInputs
-from coordinator.core.tracking.in_flight import free_handoffs, moves_in_flight
+from coordinator.core.tracking.in_flight import free_handoffs, is_pace_adaptive, moves_in_flight
+from coordinator.core.tracking.pace import MovePace
 from coordinator.core.tracking.soft_state import SoftState
 from coordinator.core.tracking.urgency import UrgencyTrigger
 
@@ -82,11 +83,13 @@ def plan_balance(
         may_give_back = restart is not None and not why_stopped(namespace, soft, now, at_ms)
         if restart and may_give_back and (moves := plan_give_backs(namespace, soft, restart, now)):
             return [StartHandoffs(namespace=namespace.info.name, moves=moves, at_ms=at_ms)]
+        _schedule_fill(namespace, soft, now)
         if now < soft.balancer.next_pass_at:
             _measure(soft)
             return []
         soft.balancer.next_pass_at = now + namespace.info.policy.balancer.interval_s
         soft.balancer.expire_cooldowns(now)
+        _review_pace(namespace, soft, now)
         soft.exclusions.forget_old(now)
         soft.forget_retired(namespace)
         measure_effects(namespace, soft, now, at_ms)
@@ -106,10 +109,26 @@ def plan_balance(
     return _finish_pass(namespace, soft, result, now, at_ms)
 
 
+def _schedule_fill(namespace: NamespaceState, soft: SoftState, now: float) -> None:
+    """Bring the next pass forward for a new executor. A term's first pass waits for all reports."""
+    if soft.rollout.has_newcomer and now >= soft.rollout.settled_at:
+        soft.rollout.has_newcomer = False
+        if soft.balancer.last_pass is not None:
+            soft.balancer.schedule_early_pass(len(namespace.shards), now)
+
+
+def _review_pace(namespace: NamespaceState, soft: SoftState, now: float) -> None:
+    if soft.balancer.pace is not None and is_pace_adaptive(namespace, soft, now):
+        soft.balancer.pace.expire(now)
+    else:
+        soft.balancer.pace = None
+
+
 def _finish_pass(
     namespace: NamespaceState, soft: SoftState, result: BalancePass, now: float, at_ms: int
 ) -> list[Command]:
     """Record a completed pass, and return the handoffs that are still valid."""
+    pace, soft.balancer.pace = soft.balancer.pace, None  # kept only while urgent moves continue
     skipped = result.skipped or why_held_up(namespace, soft, now, at_ms)
     if skipped in (*OUTAGE_SKIPS, "mixed_versions", "paused", "off"):
         soft.balancer.urgency.changed_at = now  # catch up when the hold ends
@@ -129,6 +148,8 @@ def _finish_pass(
     is_cut_short = plan.stop is StopReason.BUDGET or bool(plan.held_back)
     soft.balancer.is_descending = is_cut_short and not is_dry and not is_urgent
     if is_urgent and not is_dry and (plan.moves or moves_in_flight(namespace, soft, Cause.BALANCE)):
+        soft.balancer.pace = pace or MovePace()
+        soft.balancer.pace.record_moves((move.key for move in plan.moves), now)
         soft.balancer.schedule_early_pass(len(namespace.shards), now)
     decision = _log_decision(soft, result, plan, now, at_ms, is_dry=is_dry)
     blocked = "" if plan.blocked is None else f"{plan.blocked.executor}: {plan.blocked.reason}"

@@ -202,12 +202,14 @@ def build_urgent_inputs(
 ) -> PlanInputs:
     """The input of an urgent plan, whether or not one is due."""
     balancer, trigger = namespace.info.policy.balancer, soft.balancer.urgency.trigger
+    extra = soft.balancer.extra_moves
     options = replace(
         tuning,
         is_urgent=True,
         start_gap=balancer.start_gap if trigger is None else 0.0,
         stop_gap=0.0 if snapshot.is_by_count else balancer.stop_gap,  # counts have no noise
-        budget=tuning.budget if balancer.budget_caps_all else free_handoffs(namespace, soft),
+        budget=tuning.budget if balancer.budget_caps_all else free_handoffs(namespace, soft, extra),
+        per_executor=tuning.per_executor and tuning.per_executor + extra,
         busy=find_busy(namespace, soft, balancer, snapshot, now),
         evens_counts=trigger in (None, UrgencyTrigger.FLEET_CHANGE)
         and balancer.by is not BalanceBy.LOAD,

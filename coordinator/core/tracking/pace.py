@@ -1,0 +1,76 @@
+"""Adapts the number of concurrent urgent moves to what the fleet can take.
+
+Each move that goes well allows one more at a time, and each that does not allows one fewer. So the
+pace doubles with every round of quick moves, and one round of slow moves undoes all growth.
+"""
+
+from collections.abc import Collection, Iterable
+from typing import Final
+
+from coordinator.core.model.policy import BalancerPolicy
+from coordinator.core.tracking.heartbeat import Heartbeat
+from coordinator.core.tracking.loads.tracker import STRAINED_LAG_S
+
+QUICK_S: Final = 1.0
+"""A move is quick if its shard is reported as running within this time of the decision."""
+
+EXTRA_MAX: Final = 124
+"""With the default limit, 128 shards of one executor can be down if starts suddenly turn slow."""
+
+_DEFAULTS: Final = BalancerPolicy()
+
+
+def has_own_limits(balancer: BalancerPolicy) -> bool:
+    """Whether the user has limited urgent moves. The pace is then fixed."""
+    return (
+        balancer.max_in_flight != _DEFAULTS.max_in_flight
+        or balancer.max_in_flight_per_executor != _DEFAULTS.max_in_flight_per_executor
+        or balancer.budget_caps_all
+    )
+
+
+class MovePace:
+    """The pace of one urgent rebalance."""
+
+    def __init__(self) -> None:
+        self.extra = 0
+        """How many moves may be in flight beyond the policy's limits."""
+        self.struggling: set[str] = set()
+        """The executors whose latest starts lagged or mostly failed."""
+        self._deadlines: dict[str, float] = {}
+        """By key, until when a move in flight counts as quick."""
+        self._gone_well: set[str] = set()
+
+    def record_moves(self, keys: Iterable[str], now: float) -> None:
+        """Start timing these moves."""
+        self._deadlines.update(dict.fromkeys(keys, now + QUICK_S))
+
+    def record_heartbeat(self, heartbeat: Heartbeat, started: Collection[str]) -> None:
+        """Judge the moves whose starts this heartbeat confirms, and those whose tasks now fail."""
+        lag_s = heartbeat.process and heartbeat.process.event_loop_lag_s
+        is_strained = heartbeat.is_late or (lag_s or 0.0) >= STRAINED_LAG_S
+        failing = set(heartbeat.failing or ())
+        if is_strained or 2 * len(failing.intersection(started)) > len(started):
+            self.struggling.add(heartbeat.executor)
+        elif started:
+            self.struggling.discard(heartbeat.executor)
+        change = 0
+        for key in filter(self._deadlines.__contains__, started):
+            if heartbeat.received_at > self._deadlines.pop(key) or is_strained:
+                change -= 1
+            else:
+                change += 1
+                self._gone_well.add(key)
+        failing &= self._gone_well
+        self._gone_well -= failing
+        self._adjust(change - 2 * len(failing))  # each had added one
+
+    def expire(self, now: float) -> None:
+        """Judge the moves that are still in flight, have failed or were withdrawn."""
+        slow = [key for key, deadline in self._deadlines.items() if now > deadline]
+        for key in slow:
+            del self._deadlines[key]
+        self._adjust(-len(slow))
+
+    def _adjust(self, change: int) -> None:
+        self.extra = min(max(0, self.extra + change), EXTRA_MAX)

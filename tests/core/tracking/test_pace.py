@@ -1,0 +1,78 @@
+"""The pace of urgent moves grows with each move that goes well, and falls with each other one."""
+
+import pytest
+
+from coordinator.core.model.types import ExecutorProfile
+from coordinator.core.tracking.heartbeat import Heartbeat
+from coordinator.core.tracking.in_flight import wants_start_reports
+from coordinator.core.tracking.loads.tracker import ProcessSignals
+from coordinator.core.tracking.pace import EXTRA_MAX, MovePace
+from tests.core.controller_world import World
+
+
+def heartbeat(received_at=0.1, executor="e1", **fields):
+    return Heartbeat(
+        executor=executor,
+        incarnation="i",
+        sequence=1,
+        joining=False,
+        profile=ExecutorProfile(host="h"),
+        shards={},
+        received_at=received_at,
+        at_ms=0,
+        **fields,
+    )
+
+
+def pace_after_quick_moves(count):
+    pace, keys = MovePace(), [str(number) for number in range(count)]
+    pace.record_moves(keys, now=0.0)
+    pace.record_heartbeat(heartbeat(), started=keys)
+    return pace
+
+
+@pytest.mark.parametrize(
+    ("fields", "extra"),
+    [
+        ({}, 12),
+        ({"received_at": 1.5}, 8),
+        ({"is_late": True}, 8),
+        ({"process": ProcessSignals(event_loop_lag_s=0.2)}, 8),
+        ({"failing": {"a": None, "b": None}}, 8),
+        ({"failing": {"0": None}}, 10),  # it had moved earlier
+        ({"failing": {"never moved": None}}, 12),
+    ],
+)
+def test_each_confirmed_start_changes_the_pace(fields, extra):
+    pace = pace_after_quick_moves(10)
+    pace.record_moves(["a", "b"], now=0.0)
+    pace.record_heartbeat(heartbeat(**fields), started=["a", "b", "drained"])
+    assert pace.extra == extra
+
+
+def test_one_round_of_unconfirmed_moves_undoes_the_highest_pace():
+    pace = pace_after_quick_moves(1000)
+    pace.record_moves(map(str, range(EXTRA_MAX + 4)), now=0.0)
+    pace.expire(now=0.5)
+    assert pace.extra == EXTRA_MAX
+    pace.expire(now=1.5)
+    assert pace.extra == 0
+
+
+def test_early_reports_are_requested_only_when_moves_may_speed_up():
+    def is_requested(name, **fields):
+        sent = heartbeat(world.now, name, **fields)
+        return wants_start_reports(world.namespace, world.soft_state, sent)
+
+    world = World().run_until_settled()
+    assert not is_requested("e1")
+    assert is_requested("new")
+    assert not is_requested("new", is_late=True)
+    pace = world.soft_state.balancer.pace = MovePace()
+    pace.record_heartbeat(heartbeat(failing={"a": None}), started=["a"])
+    assert not is_requested("e1")
+    pace.record_heartbeat(heartbeat(failing={"a": None}), started=["b"])
+    assert is_requested("e1")
+    world.stop_and_leave("e2")
+    world.run_for(seconds=1)
+    assert not is_requested("new")

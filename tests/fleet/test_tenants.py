@@ -1,0 +1,55 @@
+"""How fast workers that run a task per tenant get their share, in virtual time."""
+
+import asyncio
+
+import pytest
+
+from tests.fleet.tenants import tenant_fleet
+
+
+@pytest.mark.parametrize("load", [None, 0.005])
+async def test_an_added_worker_has_its_share_within_two_seconds(load):
+    async with tenant_fleet(240, load=load) as fleet:
+        await fleet.start("added")
+        await asyncio.sleep(2)
+        assert 76 <= fleet.counts["added"] == fleet.start_count <= 80
+
+
+@pytest.mark.parametrize("limit", [{"max_in_flight": 3}, {"max_in_flight_per_executor": 3}])
+async def test_a_limit_of_the_user_fixes_the_pace(limit):
+    async with tenant_fleet(90, **limit) as fleet:
+        await fleet.start("added")
+        await asyncio.sleep(3)
+        assert fleet.counts["added"] == 6  # three for each regular heartbeat
+
+
+async def test_tenants_that_load_slowly_do_not_pile_up_at_their_connection_pool():
+    pool, waits_s = asyncio.Semaphore(5), []
+
+    async def load_state(shard):
+        began_at = fleet.cluster.now()
+        with shard.in_use():
+            async with pool:
+                waits_s.append(fleet.cluster.now() - began_at)
+                await asyncio.sleep(2)
+
+    async with tenant_fleet(120) as fleet:
+        fleet.load_state = load_state
+        await fleet.start("added")
+        await asyncio.sleep(30)
+        assert fleet.counts["added"] == 40
+        assert max(waits_s) < 2
+
+
+async def test_a_worker_whose_tasks_fail_gets_few_tenants():
+    tried = set()
+
+    async def load_state(shard):
+        tried.add(shard.key)
+        raise ConnectionError("no database")
+
+    async with tenant_fleet(240) as fleet:
+        fleet.load_state = load_state
+        await fleet.start("added")
+        await asyncio.sleep(3)
+        assert 0 < len(tried) <= 12
