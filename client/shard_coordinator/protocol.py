@@ -124,6 +124,7 @@ class Heartbeat(Struct, frozen=True, omit_defaults=True):
     notice: str = ""  # like `warning`, but `cluster check` does not fail for it
     job_ages: dict[str, float] = {}  # by key, the seconds that its oldest job has run
     key_list: KeyListReport | UnsetType = UNSET
+    runs_tasks: bool = False  # its shards are spread even under a low load
 
 
 class EpochRef(Struct, frozen=True):
@@ -193,7 +194,7 @@ class HeartbeatAnswer(Struct, frozen=True):
     accepts_failing: bool = False  # older nodes reject `failing`, `warning` and `fence_epoch`
     give_up: list[EpochRef] = []  # failing shards to stop, and then to acknowledge as `failed`
     accepts_store: bool = False  # older nodes reject the `store_*` fields of `Traffic`
-    accepts_notice: bool = False  # older nodes reject `notice`, `job_ages` and `key_list`
+    accepts_notice: bool = False  # older nodes reject the heartbeat's fields from `notice` on
     listed_elsewhere: list[str] = []  # of `key_list.unlisted`
     report_starts: bool = False  # the leader wants a heartbeat as soon as new shards run
 

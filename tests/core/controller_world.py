@@ -410,6 +410,7 @@ class World:
             shards={key: ReportedShard(epoch, self.load_of(key)) for key, epoch in running.items()},
             starting=executor.starts_slowly & running.keys(),
             # The shards that have open client connections.
+            runs_tasks=executor.runs_tasks,
             connected=executor.connected & running.keys(),
             busy=executor.working & running.keys() if executor.reports_busy else (),
             waiting=dict.fromkeys(executor.waiting, Work(1, 5.0, "job", executor.work_left_s)),

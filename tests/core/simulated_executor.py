@@ -41,6 +41,7 @@ class SimExecutor:
     """Shards that it cannot start."""
     starts_slowly: set[str] = field(default_factory=set)
     """Shards that it reports as still starting."""
+    runs_tasks: bool = False
     connected: set[str] = field(default_factory=set)
     """Shards that have open connections while it runs them."""
     working: set[str] = field(default_factory=set)

@@ -7,12 +7,23 @@ import pytest
 from tests.fleet.tenants import tenant_fleet
 
 
-@pytest.mark.parametrize("load", [None, 0.005])
+@pytest.mark.parametrize("load", [None, 0.0001, 0.005], ids=["no load", "quiet", "busy"])
 async def test_an_added_worker_has_its_share_within_two_seconds(load):
     async with tenant_fleet(240, load=load) as fleet:
         await fleet.start("added")
         await asyncio.sleep(2)
         assert 76 <= fleet.counts["added"] == fleet.start_count <= 80
+
+
+async def test_a_quiet_fleet_is_even_soon_after_a_deploy_and_is_not_filled_during_it():
+    async with tenant_fleet(120, load=0.0001, workers=4) as fleet:
+        for name, worker in list(fleet.workers.items()):
+            await asyncio.sleep(5)
+            await worker.leave()
+            await fleet.start(name)
+        await asyncio.sleep(19)
+        assert set(fleet.counts.values()) == {30}
+        assert fleet.start_count <= 1.5 * 120
 
 
 @pytest.mark.parametrize("limit", [{"max_in_flight": 3}, {"max_in_flight_per_executor": 3}])

@@ -311,6 +311,7 @@ class Executor:
             return partial(self.task, owns_tasks=owns_tasks)
         self._code.register_task(function, self._recorder, owns_tasks=owns_tasks)
         self._components.runner.waits.enable(FINISH_TIMEOUT_S)
+        self._components.heartbeats.runs_tasks = True
         return function
 
     def shard(self, function: ShardGenerator) -> ShardGenerator:

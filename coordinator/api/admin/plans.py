@@ -35,7 +35,7 @@ from coordinator.api.schemas.plans import (
 from coordinator.config.policy import PolicyFields, contradictions, merged
 from coordinator.core.controller.balancing.capacity import simulation_options, update_capacity
 from coordinator.core.controller.balancing.passes import plan_options, why_held_up, why_not_tuning
-from coordinator.core.controller.balancing.quiet import find_busy, quiet_mark
+from coordinator.core.controller.balancing.quiet import find_busy, find_spreading, quiet_mark
 from coordinator.core.controller.balancing.urgent import (
     awaits_urgent_moves,
     has_work,
@@ -162,6 +162,7 @@ async def simulate_fleet(ctx: RequestContext[WhatIfRequest]) -> web.Response:
         start_gap=balancer.start_gap,
         stop_gap=stop_gap,
         busy=find_busy(namespace, soft, balancer, inputs, now),
+        spreading=find_spreading(soft, balancer),
         evens_counts=balancer.by is not BalanceBy.LOAD,
     )
     is_due = urgent_inputs(namespace, soft, inputs, tuning, now) is not None

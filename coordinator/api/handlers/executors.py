@@ -176,6 +176,7 @@ def _authorized_heartbeat(ctx: BaseContext, body: HeartbeatRequest) -> Heartbeat
         traffic=None if body.traffic is None else _traffic(body.traffic),
         warning=body.warning and one_line(body.warning, ERROR_CHARS_MAX),
         notice=body.notice and one_line(body.notice, ERROR_CHARS_MAX),
+        runs_tasks=body.runs_tasks,
         job_ages=body.job_ages,
         memory=body.memory,
         key_list=None if body.key_list is None else KeyListReport(**asdict(body.key_list)),

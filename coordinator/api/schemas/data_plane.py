@@ -161,6 +161,9 @@ class HeartbeatRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     `accepts_notice`, does not depend on `shards`, and is empty if omitted."""
     key_list: KeyListRecord | None = None
     """In every heartbeat of an executor that runs only certain keys. It needs `accepts_notice`."""
+    runs_tasks: bool = False
+    """Whether its shards are background tasks, which are spread over all executors even under a low
+    load. It needs `accepts_notice`."""
     last_held: dict[ShardKey, Epoch] = {}  #: Epochs of shards stopped because the lease expired.
     lease_ttl_s: LeaseSeconds | None = None
     """The value from the last response. A cluster that lost its state waits this long before it
@@ -202,7 +205,8 @@ class HeartbeatResponse(Struct, frozen=True, kw_only=True):
     """Failing shards to try elsewhere. Stop each, and then acknowledge it as `failed`."""
     accepts_store: bool = False  #: `traffic` may include `store_*`. Older nodes omit this.
     accepts_notice: bool = False
-    """Heartbeats may include `notice`, `job_ages` and `key_list`. Older nodes omit this."""
+    """Heartbeats may include `notice`, `job_ages`, `key_list` and `runs_tasks`. Older nodes omit
+    this."""
     listed_elsewhere: list[str] | UnsetType = UNSET
     """The keys in `key_list.unlisted` that another executor may list. Do not end these."""
     report_starts: bool | UnsetType = UNSET

@@ -4,6 +4,7 @@ These moves do not use the balancer's budget. `drain_in_flight` limits them inst
 """
 
 from collections.abc import Iterator
+from dataclasses import replace
 from heapq import nsmallest
 from itertools import islice
 from math import inf
@@ -11,6 +12,7 @@ from typing import Final
 
 from coordinator.core.commands import AssignShards, Command, StartHandoffs
 from coordinator.core.controller import messages
+from coordinator.core.controller.balancing.quiet import quiet_mark
 from coordinator.core.controller.cut_offs import cut_off_from, gives_up_busy_shards, must_be_emptied
 from coordinator.core.controller.fleet import Fleet, build_fleet
 from coordinator.core.controller.health import open_names
@@ -25,7 +27,7 @@ from coordinator.core.controller.placement import (
     step_size,
 )
 from coordinator.core.controller.poison import place_suspects, suspects_among
-from coordinator.core.model.policy import InitialPlacement
+from coordinator.core.model.policy import BalanceBy, InitialPlacement
 from coordinator.core.model.shard import Cause, Shard, ShardState
 from coordinator.core.model.types import ExecutorStatus, HandoffStart, Placement
 from coordinator.core.planner import hash_place
@@ -42,6 +44,9 @@ SEARCH_INTERVAL_S: Final = 1.0
 
 SEARCHED_SHARDS_PER_S: Final = 50_000
 """How fast shards that must move, but found no room, are examined again."""
+
+START_UP_S: Final = 60.0
+"""For this long after the first join, the loads of tasks mostly show the cost of starting them."""
 
 HOLDS_MAX: Final = 6.0
 """The longest initial hold in multiples of `initial_hold_s`: 30 s by default. It keeps an executor
@@ -123,8 +128,25 @@ def _place(
         ]
     hashed = {placement.key for placement in by_hash}
     vacant = [shard for shard in vacant if shard.key not in hashed]
+    if _places_by_count(namespace, soft, fleet, vacant, now):
+        fleet = replace(fleet, is_by_count=True)
     by_load = choose_executors(soft, fleet, vacant, backlog=len(namespace.placeable) - PLANNED_MAX)
     return apart + by_hash + by_load
+
+
+def _places_by_count(
+    namespace: NamespaceState, soft: SoftState, fleet: Fleet, shards: list[Shard], now: float
+) -> bool:
+    """Whether these are unmeasured tasks, and no executor is known to be too busy for its share."""
+    balancer = namespace.info.policy.balancer
+    if not soft.reports.task_runners or balancer.by is BalanceBy.LOAD:
+        return False
+    if any(soft.loads.smoothed(shard.key) is not None for shard in shards):
+        return False
+    if now < soft.rollout.first_join_at + START_UP_S:
+        return True
+    mark = quiet_mark(namespace, soft, balancer, by_count=False) or 0.0
+    return all(fleet.loads[one.name] <= mark * one.capacity for one in fleet.executors)
 
 
 def plan_required_moves(

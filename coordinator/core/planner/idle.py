@@ -35,7 +35,8 @@ def plan_idle_moves(
 
     A shard is idle only if no plan would move it for its load; otherwise the two could move it back
     and forth forever. An urgent plan leaves no slack, once an executor is `start_gap` below its
-    share. It also moves the currently unused shards of quiet executors, whatever their mean load.
+    share. It also moves the currently unused shards of quiet executors, whatever their mean load,
+    and any shard of those in `options.spreading`.
     """
     state = WorkingState(executors, holdings)
     yield len(state.executors) * EXECUTOR_WORK
@@ -98,13 +99,14 @@ class _IdleLeveller:
         """Return the executor's movable idle shards, lightest last."""
         state, options = self._state, self._options
         owned, holdings = state.shard_loads[index], state.holdings
-        name, unused = state.executors[index].name, set()
+        name, spare = state.executors[index].name, set()
         if options.is_urgent and options.is_quiet(name, state.utilisation(index)):
-            unused = holdings.unused.get(name, UnusedShards()).as_set()
+            unused = holdings.unused.get(name, UnusedShards())
+            spare = set(owned.keys) if name in options.spreading else unused.as_set()
         candidates = [
             (-load, key)
             for load, key in zip(owned.loads, owned.keys, strict=True)
-            if (load <= self._idle_load or key in unused)
+            if (load <= self._idle_load or key in spare)
             and key not in holdings.holds
             and key not in holdings.connected
         ]

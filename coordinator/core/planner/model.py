@@ -320,6 +320,8 @@ class PlanOptions:
     """Plan urgent moves instead of fine tuning."""
     evens_counts: bool = False
     """An urgent plan also evens out shard counts, by moving idle shards."""
+    spreading: frozenset[str] = frozenset()
+    """Executors that, while quiet, give up even their used shards to even out the counts."""
 
     def is_quiet(self, executor: str, utilisation: float) -> bool:
         """Whether the executor keeps its load at this utilisation."""

@@ -157,6 +157,7 @@ class Heartbeat:
     memory: Mapping[str, int] | None = None
     """The memory of the shards that report it, by key."""
     key_list: KeyListReport | None = None
+    runs_tasks: bool = False
     declares_capacity: bool = False
     """Whether the heartbeat named `capacity`; otherwise the profile holds the default."""
     process: ProcessSignals | None = None

@@ -33,6 +33,8 @@ class ExecutorReports:
         """Incarnations that announced a shutdown. Their end never counts as a crash."""
         self.declared_capacity: set[str] = set()
         """Executors whose heartbeats include a capacity."""
+        self.task_runners: set[str] = set()
+        """Executors whose shards are background tasks or commands."""
         self.listing: set[str] = set()
         """Executors that have listed their shards. They omit the list only if it is unchanged."""
         self.keys: dict[str, tuple[str, ...]] = {}
@@ -61,21 +63,7 @@ class ExecutorReports:
         name = (heartbeat.executor, heartbeat.incarnation)
         is_repeated = self.sequences.get(name) == heartbeat.sequence
         self.sequences[name] = heartbeat.sequence
-        self.stopping[heartbeat.executor] = heartbeat.stopping
-        if heartbeat.warning:
-            self.warnings[heartbeat.executor] = heartbeat.warning
-        else:
-            self.warnings.pop(heartbeat.executor, None)
-        if heartbeat.notice:
-            self.notices[heartbeat.executor] = heartbeat.notice
-        else:
-            self.notices.pop(heartbeat.executor, None)
-        if heartbeat.profile.status is ExecutorStatus.LEAVING:
-            self.leaving.add(name)
-        if heartbeat.process is not None:
-            self._loads.observe_process(heartbeat.executor, heartbeat.process)
-        if heartbeat.declares_capacity:
-            self.declared_capacity.add(heartbeat.executor)
+        self._record_executor(heartbeat)
         if heartbeat.is_list_unread:
             self._unread.add(heartbeat.executor)
             if heartbeat.executor in self._recorded_at:
@@ -93,6 +81,26 @@ class ExecutorReports:
                 self._recorded_at[heartbeat.executor] = heartbeat.received_at
                 self._unread.discard(heartbeat.executor)
                 self._record_shards(namespace, heartbeat)
+
+    def _record_executor(self, heartbeat: Heartbeat) -> None:
+        """Record the fields that do not depend on the shard list."""
+        self.stopping[heartbeat.executor] = heartbeat.stopping
+        if heartbeat.warning:
+            self.warnings[heartbeat.executor] = heartbeat.warning
+        else:
+            self.warnings.pop(heartbeat.executor, None)
+        if heartbeat.notice:
+            self.notices[heartbeat.executor] = heartbeat.notice
+        else:
+            self.notices.pop(heartbeat.executor, None)
+        if heartbeat.profile.status is ExecutorStatus.LEAVING:
+            self.leaving.add((heartbeat.executor, heartbeat.incarnation))
+        if heartbeat.process is not None:
+            self._loads.observe_process(heartbeat.executor, heartbeat.process)
+        if heartbeat.runs_tasks:
+            self.task_runners.add(heartbeat.executor)
+        if heartbeat.declares_capacity:
+            self.declared_capacity.add(heartbeat.executor)
 
     def _can_wait(self, namespace: NamespaceState, heartbeat: Heartbeat) -> bool:
         """Whether to skip the loads of a late heartbeat, which take most of its time.
@@ -115,6 +123,7 @@ class ExecutorReports:
     def reset(self, executor: str) -> None:
         """Forget what the executor's previous incarnation reported."""
         self.declared_capacity.discard(executor)
+        self.task_runners.discard(executor)
         self.listing.discard(executor)
         self._loads.restart(executor)
         self.keys.pop(executor, None)

@@ -6,7 +6,7 @@ from typing import Final, NamedTuple
 
 from coordinator.core.commands import Outcome, Reason, Refused
 from coordinator.core.state.namespace import NamespaceState
-from coordinator.core.tracking.fleet_restart import SETTLE_S, FleetRestart
+from coordinator.core.tracking.fleet_restart import POSTPONED_MAX_S, SETTLE_S, FleetRestart
 from coordinator.core.tracking.roster import Roster
 
 _LIMIT_REASONS: Final = (Reason.CLUSTER_FULL, Reason.QUOTA_EXCEEDED, Reason.CONFLICT)
@@ -33,6 +33,7 @@ class RolloutTracker:
     """By (executor, incarnation): the join time of a newcomer, or None for other executors."""
     settled_at: float = -inf
     """`SETTLE_S` after the last departure. Until then, a deploy may be about to continue."""
+    unsettled_since: float = -inf
     has_newcomer: bool = False
     """Whether a newcomer has joined for which no balancing pass was scheduled yet."""
     versions_since: dict[str, float] = field(default_factory=dict)
@@ -72,6 +73,13 @@ class RolloutTracker:
                 self.arrivals[name] = now if may_be_new and not namespace.owned(name[0]) else None
                 self.has_newcomer |= self.arrivals[name] is not None
         if known.keys() - self.arrivals.keys():
+            self._record_departure(now)
+
+    def _record_departure(self, now: float) -> None:
+        if now >= self.settled_at:
+            self.unsettled_since = now
+        # An executor in a restart loop must not keep the others empty for good.
+        if now < self.unsettled_since + POSTPONED_MAX_S:
             self.settled_at = now + SETTLE_S
 
     def record_reservations(self, namespace: NamespaceState, now: float) -> None:

@@ -79,6 +79,7 @@ class HeartbeatSender:
         self.warning: Callable[[], str] = str  # returns a problem that operators should see
         self.key_list: Callable[[], KeyListReport | None] = lambda: None
         self.on_key_list_response: Callable[[KeyListReport, list[str]], None] = lambda *_: None
+        self.runs_tasks = False
         self.interval_s = _INTERVAL_S
         self.last_error: errors.ShardCoordinatorError | None = None
         self._profile: Final = profile
@@ -228,7 +229,8 @@ class HeartbeatSender:
         """Stop sending the fields that an older leader may have rejected. Return False if none."""
         has_work = rejected.busy or rejected.waiting or rejected.interrupted
         has_did_work = any(f.did_work is not None for f in (rejected.failing or {}).values())
-        if any((has_did_work, rejected.key_list is not UNSET, rejected.notice, rejected.job_ages)):
+        has_task_fields = has_did_work or rejected.job_ages or rejected.runs_tasks
+        if has_task_fields or rejected.key_list is not UNSET or rejected.notice:
             self._sends_notice = False  # a node of 0.5.0 leads now
         elif rejected.failing is not UNSET or rejected.warning:  # a node of 0.4.0 leads now
             self.reports_failures = False
@@ -298,6 +300,7 @@ class HeartbeatSender:
             labels=dict(profile.labels),
             max_shards=profile.max_shards,
             max_memory=profile.max_memory,
+            runs_tasks=self.runs_tasks and self._sends_notice,
             memory=self._runner.memory() if self._sends_starting else {},
             process=self.monitor.read(now),
             traffic=self._read_traffic(),

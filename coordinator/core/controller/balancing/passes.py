@@ -16,7 +16,7 @@ from coordinator.core.controller.balancing.capacity import update_capacity
 from coordinator.core.controller.balancing.effects import measure_effects
 from coordinator.core.controller.balancing.planner_input import PlannerInput, build_planner_input
 from coordinator.core.controller.balancing.probes import plan_probe
-from coordinator.core.controller.balancing.quiet import quiet_mark, water_marks
+from coordinator.core.controller.balancing.quiet import find_spreading, quiet_mark, water_marks
 from coordinator.core.controller.balancing.restarts import (
     plan_give_backs,
     refill_inputs,
@@ -364,6 +364,7 @@ def base_plan_options(
         load_cost=balancer.load_cost,
         quiet_mark=quiet_mark(namespace, soft, balancer, by_count=by_count),
         marks=water_marks(soft, balancer),
+        spreading=find_spreading(soft, balancer),
         busy=frozenset() if soft.balancer.urgency.trigger is None else soft.balancer.urgency.busy,
     )
 

@@ -44,6 +44,14 @@ def quiet_mark(
     return DEFAULT_QUIET_RATIO * min(1.0, balancer.high_mark or 1.0)
 
 
+def find_spreading(soft: SoftState, balancer: BalancerPolicy) -> frozenset[str]:
+    """The executors whose shards are spread by count below the default quiet mark.
+
+    One crash would otherwise stop all tasks. A web worker's keys stay, because users notice a move.
+    """
+    return frozenset(soft.reports.task_runners if balancer.quiet_mark is None else ())
+
+
 def find_busy(
     namespace: NamespaceState,
     soft: SoftState,

@@ -203,6 +203,9 @@ def build_urgent_inputs(
     """The input of an urgent plan, whether or not one is due."""
     balancer, trigger = namespace.info.policy.balancer, soft.balancer.urgency.trigger
     extra = soft.balancer.extra_moves
+    is_fleet_change = trigger in (None, UrgencyTrigger.FLEET_CHANGE)
+    # If a deploy continues, the next executor to leave fills the empty one without extra moves.
+    awaits_deploy = bool(tuning.spreading) and now < soft.rollout.settled_at
     options = replace(
         tuning,
         is_urgent=True,
@@ -211,8 +214,7 @@ def build_urgent_inputs(
         budget=tuning.budget if balancer.budget_caps_all else free_handoffs(namespace, soft, extra),
         per_executor=tuning.per_executor and tuning.per_executor + extra,
         busy=find_busy(namespace, soft, balancer, snapshot, now),
-        evens_counts=trigger in (None, UrgencyTrigger.FLEET_CHANGE)
-        and balancer.by is not BalanceBy.LOAD,
+        evens_counts=is_fleet_change and not awaits_deploy and balancer.by is not BalanceBy.LOAD,
     )
     draining = {record.id for record in soft.roster.refreshed(namespace).draining}
     executors = tuple(executor for executor in snapshot.executors if executor.name not in draining)
