@@ -56,11 +56,16 @@ in a restart loop from delaying assignment forever."""
 def hold_until(namespace: NamespaceState, soft: SoftState) -> float:
     """When the first assignment may start: `initial_hold_s` after the last join.
 
-    There is no hold once any shard has an owner.
+    There is no hold once any shard has an owner, or once a restarted fleet is complete.
     """
     if namespace.has_owners:
         return soft.began_at
-    hold_s = namespace.info.policy.initial_hold_s
+    policy = namespace.info.policy
+    # Imported owners and hashing depend on which executors join, not only on how many.
+    needs_names = namespace.imported or policy.initial_placement is InitialPlacement.HASH
+    if not needs_names and soft.rollout.has_returned(namespace):
+        return soft.began_at
+    hold_s = policy.initial_hold_s
     return min(soft.rollout.last_join_at + hold_s, soft.rollout.first_join_at + HOLDS_MAX * hold_s)
 
 

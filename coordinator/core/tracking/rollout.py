@@ -5,8 +5,14 @@ from math import inf
 from typing import Final, NamedTuple
 
 from coordinator.core.commands import Outcome, Reason, Refused
+from coordinator.core.model.types import CloseCause
 from coordinator.core.state.namespace import NamespaceState
-from coordinator.core.tracking.fleet_restart import POSTPONED_MAX_S, SETTLE_S, FleetRestart
+from coordinator.core.tracking.fleet_restart import (
+    COMPLETE_AFTER_S,
+    POSTPONED_MAX_S,
+    SETTLE_S,
+    FleetRestart,
+)
 from coordinator.core.tracking.roster import Roster
 
 _LIMIT_REASONS: Final = (Reason.CLUSTER_FULL, Reason.QUOTA_EXCEEDED, Reason.CONFLICT)
@@ -34,6 +40,9 @@ class RolloutTracker:
     settled_at: float = -inf
     """`SETTLE_S` after the last departure. Until then, a deploy may be about to continue."""
     unsettled_since: float = -inf
+    size_before_leaving: int | None = None
+    """The fleet's size at `unsettled_since`, if it had run shards and all have left cleanly."""
+    has_run_shards: bool = False
     has_newcomer: bool = False
     """Whether a newcomer has joined for which no balancing pass was scheduled yet."""
     versions_since: dict[str, float] = field(default_factory=dict)
@@ -58,6 +67,7 @@ class RolloutTracker:
         treats every empty executor as a newcomer.
         """
         has_owners = namespace.has_owners or bool(namespace.reservations)
+        self.has_run_shards |= has_owners
         may_be_new = has_owners and namespace.info.window is None
         present = self.roster.refreshed(namespace).present
         if present == [*self.arrivals]:  # the common case
@@ -72,15 +82,25 @@ class RolloutTracker:
                 self.last_join_at = now
                 self.arrivals[name] = now if may_be_new and not namespace.owned(name[0]) else None
                 self.has_newcomer |= self.arrivals[name] is not None
-        if known.keys() - self.arrivals.keys():
-            self._record_departure(now)
+        for name in known.keys() - self.arrivals.keys():
+            self._record_departure(namespace.closed.get(name), len(known), now)
 
-    def _record_departure(self, now: float) -> None:
+    def _record_departure(self, cause: CloseCause | None, fleet_size: int, now: float) -> None:
         if now >= self.settled_at:
-            self.unsettled_since = now
+            self.unsettled_since, self.size_before_leaving = now, fleet_size
+        if cause is not CloseCause.LEFT or not self.has_run_shards:
+            self.size_before_leaving = None
         # An executor in a restart loop must not keep the others empty for good.
         if now < self.unsettled_since + POSTPONED_MAX_S:
             self.settled_at = now + SETTLE_S
+
+    def has_returned(self, namespace: NamespaceState) -> bool:
+        """Whether a fleet that recently left cleanly has its former size again."""
+        is_recent = self.last_join_at < self.unsettled_since + COMPLETE_AFTER_S
+        if self.size_before_leaving is None or not is_recent:
+            return False
+        executors = self.roster.refreshed(namespace).executors.values()
+        return sum(executor.is_open for executor in executors) >= self.size_before_leaving
 
     def record_reservations(self, namespace: NamespaceState, now: float) -> None:
         """Start timers for new reservations and drop those that ended."""
