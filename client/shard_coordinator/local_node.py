@@ -22,6 +22,7 @@ from shard_coordinator._support.forks import register_after_fork
 from shard_coordinator._support.local import local_folder
 from shard_coordinator._support.local.local_choice import FolderChoice
 from shard_coordinator._support.local.local_marks import Mark, mark_client
+from shard_coordinator._support.user_code.child_processes import kits_own_child
 from shard_coordinator.transport import AiohttpTransport, Response, TransportFailed
 
 _NAMESPACE: Final = re.compile(rf"{LOCAL}/v1/namespaces/([^/?]+)")
@@ -201,6 +202,7 @@ def _has_server() -> bool:
     return importlib.util.find_spec("pysyncobj") is not None
 
 
+@kits_own_child()
 def _spawn(choice: FolderChoice, lock: int, log: BinaryIO) -> "subprocess.Popen[bytes]":
     """Run the node in its own session. Of the caller's descriptors, it gets only the lock."""
     # The node must not report to systemd in the name of the caller's service.

@@ -21,6 +21,7 @@ from urllib.parse import urlsplit
 import pytest
 
 from shard_coordinator import Misdirected
+from shard_coordinator._support import private_folder
 from shard_coordinator.asgi.link import identity, unix
 from shard_coordinator.asgi.link.identity import Credentials, Purpose, WorkerNumber, local_ip
 from shard_coordinator.asgi.link.peers import PeerClient
@@ -57,12 +58,12 @@ def test_a_worker_without_a_temporary_folder_uses_shared_memory_or_says_what_it_
         raise FileNotFoundError("No usable temporary directory found")
 
     monkeypatch.setattr(tempfile, "gettempdir", read_only)
-    monkeypatch.setattr(identity, "_SHARED_MEMORY", str(tmp_path))
+    monkeypatch.setattr(private_folder, "_SHARED_MEMORY", str(tmp_path))
     WorkerNumber("shop").close()
     Credentials().server_context()
     # The key pair has left no file. Only the lock file of worker 0 of "shop" remains.
     assert [path.name for path in tmp_path.glob("*/*")] == ["shop+0"]
-    monkeypatch.setattr(identity, "_SHARED_MEMORY", str(tmp_path / "missing"))
+    monkeypatch.setattr(private_folder, "_SHARED_MEMORY", str(tmp_path / "missing"))
     with pytest.raises(OSError, match=r"need a writable folder .* set TMPDIR"):
         WorkerNumber("shop")
 

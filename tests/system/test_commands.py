@@ -174,6 +174,24 @@ async def test_a_celery_workers_job_survives_a_drain_and_an_exit_but_not_a_freez
     assert steps == ["a works", "a done", "b works", "b done", "c works", "d works"]
 
 
+async def test_a_crash_needs_no_lease_to_end_but_waits_for_the_supervisor(replicas):
+    arguments = ["--shards-from", "echo acme", "--", "sh", "-c", SERVICE]
+    first = await replicas.start("first", *arguments)
+    await until(lambda: lines("notes"), PATIENCE_S)
+    await replicas.operator.change_policy(NAMESPACE, {"lease_ttl_s": 10 * PATIENCE_S})
+    await replicas.start("other", *arguments)
+    await until(lambda: replicas.have_joined("other"), PATIENCE_S)
+    supervisor = with_descendants(first.pid)[1]
+    os.kill(supervisor, signal.SIGSTOP)
+    try:
+        first.kill()
+        await asyncio.sleep(2)
+        assert lines("notes") == ["acme start"]
+    finally:
+        os.kill(supervisor, signal.SIGCONT)
+    await until(lambda: lines("notes") == ["acme start"] * 2, PATIENCE_S)
+
+
 async def test_the_options_for_containers(replicas):
     script = "trap 'echo quit >&2; kill $!' QUIT; sleep 300 & printf '1\\n2'; echo > notes; wait"
     options = ["--host=node-7", "--prefix-output", "--stop-signal=sigquit", "--stop-timeout=2m"]

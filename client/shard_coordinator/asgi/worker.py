@@ -20,6 +20,7 @@ from shard_coordinator import errors
 from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator._support.connection.endpoints import LOCAL, parse_endpoints
 from shard_coordinator._support.connection.environment import read_endpoints
+from shard_coordinator._support.private_folder import private_folder
 from shard_coordinator._support.user_code.callbacks import cancel_tasks
 from shard_coordinator.asgi.always import Always, start_all
 from shard_coordinator.asgi.exchange import OpenRequests
@@ -28,7 +29,7 @@ from shard_coordinator.asgi.limits import TimeLimits
 from shard_coordinator.asgi.link.addresses import PeerAddress
 from shard_coordinator.asgi.link.channels import Link
 from shard_coordinator.asgi.link.health import TICK_S
-from shard_coordinator.asgi.link.identity import Credentials, WorkerNumber, local_ip, private_folder
+from shard_coordinator.asgi.link.identity import Credentials, WorkerNumber, local_ip
 from shard_coordinator.asgi.link.peers import PeerClient
 from shard_coordinator.asgi.link.repair import LinkRepair
 from shard_coordinator.asgi.link.server import PeerServer

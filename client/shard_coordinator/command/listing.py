@@ -9,6 +9,8 @@ import signal
 import subprocess
 from typing import Final
 
+from shard_coordinator._support.user_code.child_processes import kits_own_child
+
 _Row = tuple[str | None, str | None]  # a key and its version
 
 _NULLS: Final = frozenset({"NULL", "null", r"\N"})
@@ -56,9 +58,10 @@ class ListingCommand:
             is_dash = os.path.realpath("/bin/sh").endswith("dash")  # noqa: ASYNC240 - one link
             echo = "-O" if is_dash else "+O"  # whether `echo` expands \n
             arguments = [self._bash, "--posix", echo, "xpg_echo", "-c", self._text + _CHECK_STAGES]
-        process = await asyncio.create_subprocess_exec(
-            *arguments, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, start_new_session=True
-        )
+        with kits_own_child():
+            process = await asyncio.create_subprocess_exec(
+                *arguments, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, start_new_session=True
+            )
         try:
             return await _read_output(process), await process.wait()
         except (asyncio.CancelledError, ValueError):

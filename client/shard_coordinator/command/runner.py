@@ -16,6 +16,7 @@ from typing import IO, Any, Final, NamedTuple, TypedDict, Unpack
 
 from shard_coordinator._support.clock import system_now_s
 from shard_coordinator._support.forks import close_in_children
+from shard_coordinator._support.user_code.child_processes import kits_own_child, proof_descriptors
 from shard_coordinator.command import messages
 from shard_coordinator.command.messages import Channel
 from shard_coordinator.errors import LeaseLost
@@ -166,6 +167,7 @@ class _Run:
         """Whether other processes were left when the first had exited."""
         return messages.OUTLIVED in self._reported
 
+    @kits_own_child()
     def _spawn(self, files: tuple[int, ...], options: ProcessOptions) -> subprocess.Popen[bytes]:
         environment = options.get("env")
         variables = {
@@ -180,7 +182,7 @@ class _Run:
             stdin=subprocess.DEVNULL,
             stdout=options.get("stdout"),
             stderr=options.get("stderr"),
-            pass_fds=files,
+            pass_fds=[*files, *proof_descriptors()],
             start_new_session=True,  # Ctrl-C and Ctrl-Z then reach only the executor
         )
 

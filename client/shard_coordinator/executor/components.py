@@ -9,12 +9,11 @@ from shard_coordinator.connection import Connection
 from shard_coordinator.executor.runs.code import ShardCode
 from shard_coordinator.executor.session.assignments import AckSender, AssignmentPoller
 from shard_coordinator.executor.session.heartbeats import HeartbeatSender
-from shard_coordinator.executor.session.name_lock import MachineLock, NameLock
+from shard_coordinator.executor.session.name_lock import NameLock
 from shard_coordinator.executor.session.process_monitor import BacklogCallback, ProcessMonitor
 from shard_coordinator.executor.session.profile import ExecutorProfile
 from shard_coordinator.executor.session.retirement import RetirementReporter
 from shard_coordinator.executor.session.sampling import LoadSampler, LoadsCallback
-from shard_coordinator.executor.session.siblings import SiblingWatcher
 from shard_coordinator.executor.session.start_reports import StartReporter
 from shard_coordinator.executor.shards.failures import FailureLog
 from shard_coordinator.executor.shards.runner import ShardRunner
@@ -35,8 +34,11 @@ class Components:
     acks: AckSender
     retirements: RetirementReporter
     loads: LoadSampler
-    lock: NameLock | None
-    siblings: SiblingWatcher | None
+
+    @property
+    def lock(self) -> NameLock | None:
+        """The lock that proves this process's exit."""
+        return self.heartbeats.lock
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,15 +135,4 @@ def build_components(
     retirements = RetirementReporter(
         profile, connection, runner, incarnation=incarnation, clock=clock
     )
-    siblings = None
-    if isinstance(lock, MachineLock):
-        siblings = SiblingWatcher(
-            profile.namespace,
-            lock,
-            connection,
-            clock=clock,
-            interval_s=lambda: heartbeats.interval_s,
-        )
-    return Components(
-        connection, runner, heartbeats, poller, starts, acks, retirements, loads, lock, siblings
-    )
+    return Components(connection, runner, heartbeats, poller, starts, acks, retirements, loads)

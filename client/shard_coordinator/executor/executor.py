@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import logging
 import os
+import platform
 import random
 import signal
 import socket
@@ -13,6 +14,8 @@ from collections.abc import Callable, Coroutine, Mapping, Sequence
 from functools import partial
 from types import TracebackType
 from typing import Final, Self, TypeVar, Unpack, overload
+
+from msgspec import UNSET, UnsetType
 
 from shard_coordinator import errors
 from shard_coordinator._support import signals as exit_signals
@@ -34,6 +37,8 @@ from shard_coordinator.executor.session.name_lock import MachineLock, NameLock
 from shard_coordinator.executor.session.process_monitor import BacklogCallback
 from shard_coordinator.executor.session.profile import ExecutorProfile
 from shard_coordinator.executor.session.sampling import LoadsCallback
+from shard_coordinator.executor.session.siblings import SiblingWatcher
+from shard_coordinator.executor.session.task_lock import take_task_lock
 from shard_coordinator.executor.shutdown import GracefulShutdown, validate_back_within
 from shard_coordinator.lease import LeaseState
 from shard_coordinator.load import LoadRecorder
@@ -41,7 +46,7 @@ from shard_coordinator.protocol import UNDECLARED_CAPACITY
 from shard_coordinator.router import Router
 from shard_coordinator.shard import Shard
 from shard_coordinator.traffic import Traffic
-from shard_coordinator.transport import Transport
+from shard_coordinator.transport import Transport, is_in_process
 
 _log: Final = logging.getLogger("client.executor")
 
@@ -118,6 +123,8 @@ class Executor:
         lock_dir: A local folder such as `/run/NAME`. After a crash, a file lock in it proves that
             the previous process is dead, so its shards return without waiting for the lease. Safe
             only if the file system enforces locks and child processes die with their parent.
+            By default, an executor with a `task` on Linux uses a private folder, until it starts
+            a child process. None always waits for the lease.
         watch_siblings: With `lock_dir`, on Linux: also report the crashes of the executors whose
             names differ in their final number, so that their shards move if no restart follows.
         mint: Generates incarnation IDs.
@@ -165,7 +172,7 @@ class Executor:
         other_work: Activity | None = None,  # the middleware's requests of `Sticky` sessions
         traffic: Callable[[], Traffic] | None = None,
         back_within_s: float | None = None,
-        lock_dir: str | os.PathLike[str] | None = None,
+        lock_dir: str | os.PathLike[str] | UnsetType | None = UNSET,
         watch_siblings: bool = False,
         transport: Transport | None = None,
         rng: random.Random | None = None,
@@ -196,6 +203,11 @@ class Executor:
             max_shards,
             max_memory,
         )
+        self._clock: Final = clock
+        # A test's transport stands for processes and machines that share no folder.
+        self._may_lock_by_default: Final = lock_dir is UNSET and transport is None
+        if lock_dir is UNSET:
+            lock_dir = None
         if watch_siblings and lock_dir is None:
             raise ValueError("watch_siblings needs the `lock_dir` that the executors share")
         lock_type = MachineLock if watch_siblings else NameLock
@@ -334,8 +346,7 @@ class Executor:
         if self._user_task is not None:
             raise RuntimeError("an Executor can be entered only once; create a new one")
         self._code.require_configured()
-        if self._components.lock is not None:
-            self._components.lock.take()
+        self._take_lock()
         self._user_task, self._pid = asyncio.current_task(), os.getpid()
         exit_signals.reset_in_children(self)
         for work in (
@@ -351,8 +362,15 @@ class Executor:
             ),
         ):
             self._spawn(work)
-        if self._components.siblings is not None:
-            self._spawn(self._components.siblings.run())
+        if isinstance(lock := self._components.lock, MachineLock):
+            siblings = SiblingWatcher(
+                self._profile.namespace,
+                lock,
+                self._components.connection,
+                clock=self._clock,
+                interval_s=lambda: self._components.heartbeats.interval_s,
+            )
+            self._spawn(siblings.run())
         try:
             await self._join()
         except BaseException:
@@ -366,6 +384,14 @@ class Executor:
     async def _follow_keys(self, key_list: CompleteList) -> None:
         async with self._router:
             await key_list.run()
+
+    def _take_lock(self) -> None:
+        heartbeats, endpoints = self._components.heartbeats, self._components.connection.endpoints
+        is_supported = platform.system() == "Linux" and not any(map(is_in_process, endpoints))
+        if heartbeats.lock is not None:
+            heartbeats.lock.take()
+        elif heartbeats.runs_tasks and self._may_lock_by_default and is_supported:
+            heartbeats.lock = take_task_lock(endpoints, self._profile.namespace, self.name)
 
     async def __aexit__(
         self,

@@ -9,12 +9,10 @@ import ipaddress
 import os
 import socket
 import ssl
-import stat
 import sys
 import tempfile
 from collections.abc import Sequence
 from datetime import UTC, datetime
-from pathlib import Path
 from typing import Final
 from urllib.parse import quote, urlsplit
 
@@ -25,13 +23,13 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey,
 
 from shard_coordinator._support.connection.endpoints import LOCAL
 from shard_coordinator._support.forks import register_after_fork
+from shard_coordinator._support.private_folder import private_folder
 from shard_coordinator.asgi.link.addresses import WorkerAddress
 from shard_coordinator.transport import is_in_process
 
 _WORKERS_MAX: Final = 4096
 # IPV6_ADDR_PREFERENCES and IPV6_PREFER_SRC_PUBLIC. A temporary address would expire in a few days.
 _PREFER_LASTING_ADDRESS: Final = 72, 2
-_SHARED_MEMORY: Final = "/dev/shm"  # noqa: S108 - `private_folder` checks its folder there
 
 
 class Purpose(bytes, enum.Enum):
@@ -86,27 +84,6 @@ class WorkerNumber:
         file, self._file = self._file, None
         if file is not None:
             os.close(file)
-
-
-def private_folder() -> Path:
-    """Return this user's folder for lock files. A read-only container still has /dev/shm."""
-    try:
-        parent = tempfile.gettempdir()
-    except FileNotFoundError:
-        parent = _SHARED_MEMORY
-    folder = Path(parent) / f"shard-coordinator-{os.geteuid()}"
-    try:
-        folder.mkdir(mode=0o700, exist_ok=True)
-    except OSError as error:
-        raise OSError(
-            f"workers need a writable folder for lock files ({error}); set TMPDIR to one"
-        ) from None
-    info = folder.lstat()
-    if not stat.S_ISDIR(info.st_mode) or info.st_uid != os.geteuid() or info.st_mode & 0o022:
-        raise PermissionError(
-            f"{folder} must be a folder that only this user can write to; remove it or set TMPDIR"
-        )
-    return folder
 
 
 def local_ip(endpoints: Sequence[str]) -> str:

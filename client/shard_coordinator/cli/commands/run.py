@@ -105,7 +105,7 @@ def _parse_signal(_context: click.Context, _option: click.Parameter, text: str) 
     "--lock-dir",
     metavar="FOLDER",
     help="With --name: a local folder that lets a restart after a crash skip the wait for the"
-    " lease.",
+    " lease. Linux needs none: a private folder in TMPDIR is used, with any name.",
 )
 @click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED)
 @click.pass_context
@@ -143,7 +143,9 @@ def run(
         if " " in command[0]:
             advice = "leave out the quotes, or write sh -c 'COMMAND'"
         raise click.UsageError(f"cannot run {command[0]!r}: {advice}")
-    if options["lock_dir"] is not None and name is None:
+    if options["lock_dir"] is None:
+        del options["lock_dir"]  # None would turn the default lock off
+    elif name is None:
         raise click.UsageError("--lock-dir needs a --name that stays the same across restarts")
     if stop_timeout <= 0:
         raise click.UsageError("--stop-timeout must be more than 0 seconds")

@@ -88,7 +88,7 @@ class HeartbeatSender:
         self._clock: Final = clock
         self._rng: Final = rng
         self._new_id: Final = mint
-        self._lock: Final = lock
+        self.lock = lock
         self.monitor: Final = monitor
         self._sampler: Final = sampler
         self._reports: Final = ReportSchedule()
@@ -204,8 +204,8 @@ class HeartbeatSender:
         self._apply_settings(renewal)
         self._is_joining = False
         self._silent_since = None
-        if self._lock is not None:
-            self._lock.write(self.incarnation)
+        if self.lock is not None:
+            self.lock.write(self.incarnation)
         if has_report:
             self._reports.record_sent(report, sent_at)
             self._runner.acknowledge_report()
@@ -351,10 +351,10 @@ class HeartbeatSender:
 
         Checked on every joining heartbeat, because the previous process may still be exiting.
         """
-        if self._lock is None or not self._is_joining:
+        if self.lock is None or not self._is_joining:
             return ""
-        self._lock.try_take()
-        return self._lock.predecessor
+        self.lock.try_take()
+        return self.lock.predecessor
 
     def _handle_closed(self, closed: errors.IncarnationClosed) -> None:
         _log.warning(

@@ -150,6 +150,10 @@ class MachineLock(NameLock):
     ignores the file if the checksum does not match.
     """
 
+    grace_s = 1.25
+    """How long siblings delay a report. A replacement that joins by then inherits the shards."""
+    checks_per_grace = 5
+
     def __init__(self, folder: str | os.PathLike[str], namespace: str, name: str) -> None:
         super().__init__(folder, namespace, name)
         self._replaced: Final[list[tuple[int, tuple[int, int] | None]]] = []
@@ -162,7 +166,7 @@ class MachineLock(NameLock):
 
     def write(self, incarnation: str) -> None:
         """Record the incarnation, in a new file if the previous one was deleted or replaced."""
-        is_lost = _identity(self._path) != self._identity
+        is_lost = self._is_file_lost()
         if self._file is not None and is_lost and len(self._replaced) < _REPLACED_MAX:
             # It stays locked: it may be moved back, or a copy may get its inode number.
             self._replaced.append((self._file, self._identity))
@@ -177,25 +181,32 @@ class MachineLock(NameLock):
             super().close()
 
     def erase(self) -> None:
-        """Empty the file after a clean exit, so that no other executor reports a crash."""
-        if self._file is not None and _identity(self._file) == self._identity:
-            with contextlib.suppress(OSError):
-                os.ftruncate(self._file, 0)
+        """Empty the file, as after a clean exit, so that no other executor reports a crash."""
+        for file, identity in [(self._file, self._identity), *self._replaced]:
+            if file is not None and _identity(file) == identity:
+                with contextlib.suppress(OSError):
+                    os.ftruncate(file, 0)
 
     def exited_siblings(self) -> dict[str, str]:
         """Return the name and incarnation of each sibling whose process has died.
 
         Siblings are executors whose names differ only in the final number, such as web-0 and web-1.
         """
-        exited: dict[str, str] = {}
+        exited: dict[str, str | None] = {}
         with contextlib.suppress(OSError):
             for path in sorted(os.listdir(self._path.parent)):  # noqa: PTH208 - much faster
                 if path != self._path.name and (match := self._siblings.fullmatch(path)):
                     exited[match[1]] = self._probe(self._path.with_name(path))
         return {name: incarnation for name, incarnation in exited.items() if incarnation}
 
-    def _probe(self, path: Path) -> str:
-        """Return the incarnation in another executor's file if its process is dead, or else "".
+    def forget(self, name: str, incarnation: str) -> None:
+        """Note that the leader has removed a sibling. Its file stays, because its name returns."""
+
+    def _is_file_lost(self) -> bool:
+        return _identity(self._path) != self._identity
+
+    def _probe(self, path: Path) -> str | None:
+        """Return the incarnation in another executor's file, or None if its process may be alive.
 
         A live process holds an exclusive lock, so taking a shared lock succeeds only after its end.
         """
@@ -205,7 +216,7 @@ class MachineLock(NameLock):
             fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
             stack.callback(fcntl.flock, file, fcntl.LOCK_UN)  # another thread may have forked
             return self._read(file)
-        return ""
+        return None
 
     def _checksum(self, incarnation: bytes, file: int) -> int:
         info = os.fstat(file)

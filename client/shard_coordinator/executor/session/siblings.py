@@ -14,10 +14,6 @@ from shard_coordinator.executor.session.name_lock import MachineLock
 
 _log: Final = logging.getLogger("client.executor")
 
-# A replacement that joins within this time inherits the shards, so that nothing moves. It is at
-# most a heartbeat interval, to stay well below a short lease.
-_GRACE_MAX_S: Final = 1.25
-_CHECKS_PER_GRACE: Final = 5
 _TIMEOUT_S: Final = 1.0
 _REPEAT_MAX_S: Final = 5.0
 
@@ -50,21 +46,25 @@ class SiblingWatcher:
 
     async def run(self) -> None:
         """Check the locks until cancelled."""
+        checks = self._lock.checks_per_grace
         while True:
-            grace_s = min(_GRACE_MAX_S, self._interval_s())
-            await asyncio.sleep(grace_s / _CHECKS_PER_GRACE)
+            grace_s = min(self._lock.grace_s, self._interval_s())  # well below a short lease
+            await asyncio.sleep(grace_s / checks)
             now = self._clock()
-            for name, incarnation in self._lock.exited_siblings().items():
+            found = self._lock.exited_siblings()
+            for name, incarnation in found.items():
                 if name not in self._exits or self._exits[name].incarnation != incarnation:
-                    due_at = now + grace_s * (1 - 0.5 / _CHECKS_PER_GRACE)  # between two checks
+                    due_at = now + grace_s * (1 - 0.5 / checks)  # between two checks
                     self._exits[name] = _Exit(incarnation, due_at, due_at)
             # An exit is reported even if a replacement has the lock by now: this check may have
             # kept it from reading the record before it joined.
-            for name, exited in self._exits.items():
+            for name, exited in list(self._exits.items()):
                 if exited.next_report_at <= now:
                     delay_s = min(now - exited.first_report_at, _REPEAT_MAX_S)
                     is_done = await self._report(name, exited.incarnation)
                     exited.next_report_at = inf if is_done else now + delay_s
+                elif exited.next_report_at == inf and name not in found:
+                    del self._exits[name]
 
     async def _report(self, name: str, incarnation: str) -> bool:
         """Return whether no repetition is needed. An election forgets an accepted report."""
@@ -82,4 +82,7 @@ class SiblingWatcher:
                 "its shards wait for its replacement or its lease",
             )
             return True
-        return response.status != HTTPStatus.ACCEPTED
+        if response.status == HTTPStatus.ACCEPTED:
+            return False
+        self._lock.forget(name, incarnation)
+        return True

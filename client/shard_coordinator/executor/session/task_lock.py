@@ -1,0 +1,110 @@
+"""The lock that an executor with tasks takes by default, to prove its exit after a crash.
+
+Its user has promised nothing about child processes, so the first one ends the proof for good: even
+a child that has exited may have left its own children behind.
+"""
+
+import contextlib
+import logging
+import os
+import zlib
+from bisect import bisect_right
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final
+
+from shard_coordinator._support.private_folder import private_folder
+from shard_coordinator._support.user_code import child_processes
+from shard_coordinator.executor.session.name_lock import MachineLock
+
+_log: Final = logging.getLogger("client.name_lock")
+
+
+def take_task_lock(endpoints: Sequence[str], namespace: str, name: str) -> "TaskLock | None":
+    """Return the executor's lock, or None if there is no usable folder."""
+    cluster = zlib.crc32(",".join(sorted(endpoints)).encode())
+    try:
+        lock = TaskLock(private_folder() / "tasks", f"{namespace}+{cluster:08x}", name)
+        lock.take()
+    except OSError as error:
+        _log.info("crash_waits_for_lease why=%s", error)
+        return None
+    child_processes.watch(lock)
+    return lock
+
+
+class TaskLock(MachineLock):
+    """Its siblings have any name. Names may never return, so files are deleted after use."""
+
+    grace_s = 0.4  # a task moves cheaply, so its worker's replacement gets little time
+    checks_per_grace = 2
+
+    def __init__(self, folder: Path, group: str, name: str) -> None:
+        super().__init__(folder, group, name)
+        self._prefix: Final = f"{group}+"
+        self._is_withdrawn = False
+        self._is_shared = False
+
+    def write(self, incarnation: str) -> None:
+        """Record the incarnation, unless a process without the lock could be working for it."""
+        if self._is_shared and self._is_file_lost():
+            self.withdraw()  # the running commands would not hold a new file's lock
+        if not self._is_withdrawn:
+            super().write(incarnation)
+        if self._is_withdrawn:  # perhaps by another thread, during the write
+            self.erase()
+
+    def withdraw(self) -> None:
+        """Prove nothing from now on."""
+        was_withdrawn, self._is_withdrawn = self._is_withdrawn, True
+        self.erase()
+        if not was_withdrawn:
+            _log.info("crash_waits_for_lease why=%s", "a child process could outlive this one")
+
+    def share(self) -> list[int]:
+        """Return the descriptors with which a child process keeps the lock held."""
+        self._is_shared = True
+        return [] if self._file is None else [self._file]
+
+    def close(self) -> None:
+        """Release the lock, and delete its file if that proves nothing."""
+        child_processes.unwatch(self)
+        super().close()
+        self._inspect(self._path)
+
+    def exited_siblings(self) -> dict[str, str]:
+        """Check the following names, in a ring, up to the first live one, which checks the rest."""
+        child_processes.check()  # this regular call also keeps this process's own proof true
+        try:
+            files = sorted(os.listdir(self._path.parent))  # noqa: PTH208 - much faster
+        except OSError:
+            return {}
+        after = bisect_right(files, self._path.name)
+        exited = {}
+        for file in files[after:] + files[:after]:
+            if file.startswith(self._prefix) and file != self._path.name:
+                incarnation = self._inspect(self._path.with_name(file))
+                if incarnation is None:
+                    break
+                if incarnation:
+                    exited[file.removeprefix(self._prefix).removesuffix(".lock")] = incarnation
+        return exited
+
+    def forget(self, name: str, incarnation: str) -> None:
+        """Delete the file of an incarnation that the leader has removed."""
+        path = self._path.with_name(f"{self._prefix}{name}.lock")
+        if self._probe(path) == incarnation:
+            _delete(path)
+
+    def _inspect(self, path: Path) -> str | None:
+        """Like `_probe`, and delete a free file without a valid record."""
+        incarnation = self._probe(path)
+        if incarnation == "":
+            _delete(path)
+        return incarnation
+
+
+def _delete(path: Path) -> None:
+    """If a process has just locked the file, its next heartbeat creates a new one."""
+    with contextlib.suppress(OSError):
+        path.unlink()
