@@ -6,6 +6,8 @@ import pytest
 
 from tests.fleet.tenants import tenant_fleet
 
+pytestmark = pytest.mark.long
+
 
 @pytest.mark.parametrize("load", [None, 0.0001, 0.005], ids=["no load", "quiet", "busy"])
 async def test_an_added_worker_has_its_share_within_two_seconds(load):

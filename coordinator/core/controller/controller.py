@@ -246,7 +246,7 @@ class Controller:
         is_leaving = any(move.cause is Cause.LEAVING for move in command.moves)
         if is_leaving and soft.balancer.last_pass is not None:
             # A heavy shard may fit nowhere, so its target must shed lighter ones at once.
-            soft.balancer.schedule_early_pass(len(namespace.shards), now)
+            soft.balancer.schedule_early_pass(namespace, now)
 
     def record_stall(self, gap_s: float) -> None:
         """Extend all timers by a period in which the leader's event loop did not run."""

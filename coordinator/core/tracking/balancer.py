@@ -7,6 +7,7 @@ from typing import Final
 
 from coordinator.core.model.balance_series import RecentPoints
 from coordinator.core.planner import HashBaseline, Incremental, MoveBudget, Plan, Rejection
+from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.decisions import DecisionLog, PlanInputs
 from coordinator.core.tracking.pace import MovePace
 from coordinator.core.tracking.urgency import UrgencyTracker, UrgencyTrigger
@@ -20,6 +21,9 @@ QUICK_INTERVAL_S: Final = 0.1
 URGENT_SHARDS_PER_S: Final = 100_000
 """Shards per second that urgent passes may read, which uses about a tenth of a core. Large
 namespaces therefore wait longer between passes."""
+
+SHARDS_PER_EXECUTOR: Final = 20
+"""For that limit, reading an executor counts as reading this many shards."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,9 +86,10 @@ class BalancerState:
         self.urgency.trigger = UrgencyTrigger.OPERATOR
         self.running_pass, self.next_pass_at = None, now
 
-    def schedule_early_pass(self, shards: int, now: float) -> None:
+    def schedule_early_pass(self, namespace: NamespaceState, now: float) -> None:
         """Run the next pass as soon as its cost allows."""
         interval_s = QUICK_INTERVAL_S if self.extra_moves else URGENT_INTERVAL_S
+        shards = len(namespace.shards) + SHARDS_PER_EXECUTOR * len(namespace.executors)
         pause_s = max(interval_s, shards / URGENT_SHARDS_PER_S)
         self.next_pass_at = min(self.next_pass_at, now + pause_s)
 

@@ -40,6 +40,7 @@ class RolloutTracker:
     settled_at: float = -inf
     """`SETTLE_S` after the last departure. Until then, a deploy may be about to continue."""
     unsettled_since: float = -inf
+    """When the latest series of departures began."""
     size_before_leaving: int | None = None
     """The fleet's size at `unsettled_since`, if it had run shards and all have left cleanly."""
     has_run_shards: bool = False

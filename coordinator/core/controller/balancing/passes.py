@@ -114,7 +114,7 @@ def _schedule_fill(namespace: NamespaceState, soft: SoftState, now: float) -> No
     if soft.rollout.has_newcomer and now >= soft.rollout.settled_at:
         soft.rollout.has_newcomer = False
         if soft.balancer.last_pass is not None:
-            soft.balancer.schedule_early_pass(len(namespace.shards), now)
+            soft.balancer.schedule_early_pass(namespace, now)
 
 
 def _review_pace(namespace: NamespaceState, soft: SoftState, now: float) -> None:
@@ -150,7 +150,7 @@ def _finish_pass(
     if is_urgent and not is_dry and (plan.moves or moves_in_flight(namespace, soft, Cause.BALANCE)):
         soft.balancer.pace = pace or MovePace()
         soft.balancer.pace.record_moves((move.key for move in plan.moves), now)
-        soft.balancer.schedule_early_pass(len(namespace.shards), now)
+        soft.balancer.schedule_early_pass(namespace, now)
     decision = _log_decision(soft, result, plan, now, at_ms, is_dry=is_dry)
     blocked = "" if plan.blocked is None else f"{plan.blocked.executor}: {plan.blocked.reason}"
     soft.stats.record_pass_end(plan.stop.value, plan, now, is_by_count=result.is_by_count)
