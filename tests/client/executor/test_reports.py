@@ -141,6 +141,13 @@ async def test_an_older_node_is_not_sent_connections():
         assert {"connected" in body for body in service.heartbeats} == {False}
 
 
+async def test_a_change_that_is_tiny_for_the_capacity_waits_for_the_periodic_report():
+    async with settled_service(capacity=100.0) as service:
+        service.shards["0"].set_load(0.5)
+        await service.wait_for_heartbeats(total=3)
+        assert not any(service.report_flags)
+
+
 async def test_a_nearly_full_executor_always_reports():
     # Nearly full means above 85 % of the capacity. The four shards have a load of 0.4 in total.
     async with settled_service(capacity=0.45) as service:

@@ -340,7 +340,7 @@ class HeartbeatSender:
         is_drained = self.status in {"draining", "drained"}
         return replace(
             heartbeat,
-            busy=waits.busy(self._runner.started(), now),
+            busy=waits.busy(self._runner.in_use(), now),
             waiting=waits.waiting(now),
             interrupted=waits.interrupted,
             other_work=waits.other_work(other, now, is_drained=is_drained) if other else UNSET,

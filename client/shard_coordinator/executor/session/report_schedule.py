@@ -11,6 +11,8 @@ from shard_coordinator.protocol import UNDECLARED_CAPACITY, Heartbeat
 
 # A total load that differs from the last report by this fraction is reported at once.
 LOAD_CHANGE_RATIO: Final = 0.1
+# A change below this fraction of the capacity can wait: an idle process's load is mostly noise.
+NOISE_RATIO: Final = 0.01
 # From this fraction of its capacity, an executor always reports: a small rise would saturate it.
 NEARLY_FULL_RATIO: Final = 0.85
 
@@ -26,6 +28,7 @@ class Report:
     load: float
     needs_attention: bool
     """Whether the leader must follow the executor closely even if nothing changes."""
+    noise: float = 0.0
 
     @classmethod
     def of(cls, heartbeat: Heartbeat) -> Self:
@@ -39,6 +42,7 @@ class Report:
             connected=heartbeat.connected,
             measured=len(loads),
             load=sum(loads),
+            noise=NOISE_RATIO * capacity if capacity < math.inf else 0.0,
             needs_attention=bool(heartbeat.starting or heartbeat.last_held or heartbeat.failing)
             or heartbeat.status != "active"
             or sum(loads) >= NEARLY_FULL_RATIO * capacity,
@@ -50,7 +54,7 @@ class Report:
             not (self.needs_attention or last.needs_attention)
             and (self.epochs, self.memory, self.connected, self.measured)
             == (last.epochs, last.memory, last.connected, last.measured)
-            and abs(self.load - last.load) <= LOAD_CHANGE_RATIO * last.load
+            and abs(self.load - last.load) <= max(LOAD_CHANGE_RATIO * last.load, self.noise)
         )
 
 

@@ -1,7 +1,7 @@
 """The reconciler's per-shard state, and its record of released epochs."""
 
 import enum
-from collections.abc import Iterable
+from collections.abc import Callable, Container, Iterable
 from dataclasses import dataclass
 from typing import Final
 
@@ -36,6 +36,7 @@ class Phase(enum.Enum):
 
 IN_CALLBACK: Final = (Phase.PREPARING, Phase.STARTING, Phase.STOPPING)
 LIVE: Final = (*IN_CALLBACK, Phase.PREPARED, Phase.RUNNING)
+_AFTER_START: Final = (Phase.RUNNING, Phase.STOPPING)  # hashing an enum for a set is much slower
 
 
 @dataclass(slots=True)
@@ -62,7 +63,7 @@ class LocalShard:
     @property
     def is_running(self) -> bool:
         """Whether the shard started successfully and has not finished stopping."""
-        return self.was_started and self.phase in {Phase.RUNNING, Phase.STOPPING}
+        return self.was_started and self.phase in _AFTER_START
 
     def blocks(self, epoch: int) -> bool:
         """Whether this shard's unfinished stop delays an assignment of `epoch`.
@@ -131,7 +132,7 @@ class ReleasedEpochs:
         """Forget the shards of a lost lease, once new assignments have arrived."""
         self._last_held.clear()
 
-    def last_held(self, held: Iterable[str]) -> dict[str, int]:
-        """Return the epochs that were lost with the lease, except for the keys in `held`."""
-        held_keys = set(held)
+    def last_held(self, held: Callable[[], Container[str]]) -> dict[str, int]:
+        """Return the epochs that were lost with the lease, except for the keys that are held."""
+        held_keys = held() if self._last_held else ()
         return {key: epoch for key, epoch in self._last_held.items() if key not in held_keys}

@@ -126,7 +126,7 @@ class Reconciler:
 
     def last_held(self) -> dict[str, int]:
         """Return the epochs of shards stopped by a lost lease, until the next assignment set."""
-        return self._released.last_held(self.held())
+        return self._released.last_held(self.held)
 
     def withheld(self, cursor: Cursor, overdue: Collection[str]) -> list[str]:
         """Return the keys in `overdue` that have not been granted again since `cursor`."""

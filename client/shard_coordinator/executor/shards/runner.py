@@ -243,7 +243,7 @@ class ShardRunner:
 
     def oldest_jobs(self, now: float) -> dict[str, float]:
         """Return the age in seconds of the oldest running work of each shard that has any."""
-        work = {shard.key: shard.activity.work() for shard in self.started()}
+        work = {shard.key: shard.activity.work() for shard in self.in_use()}
         return {key: max(0.0, now - min(began.values())) for key, began in work.items() if began}
 
     def notice(self) -> str:
@@ -307,6 +307,10 @@ class ShardRunner:
         return [
             s.handle for s in self._shards.values() if s.state.is_started and s.state.is_granted
         ]
+
+    def in_use(self) -> list[Shard]:
+        """Like `started`, but only the shards with a request or job in progress."""
+        return [shard for shard in self.started() if shard.activity.requests()]
 
     def granted(self) -> list[Shard]:
         """Like `started`, but with the shards whose start is in progress."""
