@@ -509,6 +509,7 @@ async def no_shard_can_start(site):
     await site.start_fleet(2)
     site.set_behaviour("e2", Behaviour(failing_starts=KEYS))
     await site.processes.terminate("e1")
+    await site.wait_for_check("have no owner")
 
 
 @fault("ExecutorBackedOff", warning="no shards after failed tasks or starts: e3", minutes=11)
@@ -522,6 +523,7 @@ async def one_executor_cannot_start_shards(site):
 async def ceiling_leaves_no_room(site):
     await site.start_fleet(2, max_shards_per_executor=6)
     await site.processes.terminate("e1")
+    await site.wait_for_check("have no owner")
     yield
     await site.start_executor("e3")
 

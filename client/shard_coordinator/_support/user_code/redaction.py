@@ -16,11 +16,13 @@ _MASK: Final = "***"
 
 _CREDENTIAL: Final = (
     r"(?:password|passwd|passphrase|pwd|secret|token|signature|credentials?|authorization|cookie"
-    r"|(?:api|access|account|secret|private)[-_ ]?key|\bauth|\bpass)"
+    r"|(?:api|access|account|secret|private)[-_ ]?key|(?<![a-z])(?:auth|pass))"
 )
 _CREDENTIAL_HINTS: Final = "pass pwd secret token signature credential auth cookie key"
 # A quoted or bracketed value may have lost its end, if a library shortened the text.
-_VALUE: Final = r"""(?:b?'(?:\\.|[^'])*'?|"(?:\\.|[^"])*"?|\{[^}]*\}?|\([^)]*\)?|\S+)"""
+_VALUE: Final = (
+    r"""(?:b?'(?:\\.|[^'])*'?|b?"(?:\\.|[^"])*"?|\\+"[^"]*"?|\{[^}]*\}?|\([^)]*\)?|\S+)"""
+)
 _NO_WORD: Final = r"(?!(?-i:[A-Z]?[a-z]{1,15})[.,:;]?(?:\s|$))"
 
 # Each pattern keeps its first group, and the rest of its match is masked. It runs only if the text
@@ -30,13 +32,16 @@ _RULES: Final = tuple(
     for hints, pattern in (
         # A URL's user and password, which may contain "@" and "/". A web URL's path may have "@".
         ("@", r"(\b(?!https?://[\w.-]+(?::\d+)?[/?])\w+://)\S*(?=@)"),
+        # The same without a scheme, as in app:password@tcp(db)
+        ("@", r"""((?<![^\s'"=(])[\w.-]+:)(?!//)[^\s'"]+(?=@)"""),
         # A URL's whole query or fragment, because a key can have any name.
         ("? #", r"""(/[^\s/?#]*[?#])\S*[^\s'"),.>]"""),
         # HTTP headers
         ("authorization cookie", r"((?:authorization|cookie): )[^\r\n]+"),
         ("bearer basic", rf"(\b(?:bearer|basic) ){_NO_WORD}[^\s'\"]+"),
-        # password=x and 'password': 'x'
-        (_CREDENTIAL_HINTS, rf"({_CREDENTIAL}(?: ?= ?|['\"]: ?)){_VALUE}"),
+        ("header", rf"(header value:? )(?=b?['\"]){_VALUE}"),
+        # password=x, 'password': 'x' and ('password', 'x'), also with escaped quotes
+        (_CREDENTIAL_HINTS, rf"({_CREDENTIAL}(?: ?= ?|\\*['\"][:,] ?)){_VALUE}"),
         # "token: x", but not "InvalidToken: it has expired" or MySQL's "using password: YES".
         (_CREDENTIAL_HINTS, rf"((?<!using ){_CREDENTIAL}: ){_NO_WORD}{_VALUE}"),
         # --password x
