@@ -1,9 +1,9 @@
 """The router's in-memory table. One thread applies updates, and any thread may look up owners."""
 
 import threading
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import KeysView, Mapping
 from dataclasses import dataclass
-from itertools import filterfalse, islice
+from itertools import islice
 from typing import Final
 
 from shard_coordinator._support.parsing.keys import Key, optional_key_text
@@ -40,6 +40,7 @@ class RoutingTable:
         self._fleet: Final = None if fallback_fleet is None else dict(fallback_fleet)
         self._fleet_names: Final = sorted(fallback_fleet or ())
         self.cursor: Cursor | None = None
+        self.key_changes = 0  # rises when the owned or parked keys change, but not for a move
         self._executors: dict[str, RoutedExecutor] = {}
         self._owners: dict[str, tuple[str, int]] = {}
         self._moving: dict[str, str] = {}
@@ -79,13 +80,9 @@ class RoutingTable:
         """Whether the updates so far give the shard an owner."""
         return key in self._owners
 
-    def unowned(self, keys: Iterable[str]) -> list[str]:
-        """Return the keys without an entry."""
-        return list(filterfalse(self._owners.__contains__, keys))
-
-    def owned_except(self, keys: Container[str]) -> set[str]:
-        """Return all other keys with an entry. Only for the thread that applies the updates."""
-        return set(filterfalse(keys.__contains__, self._owners))
+    def owned_keys(self) -> KeysView[str]:
+        """Return the keys with an entry. Only for the thread that applies the updates."""
+        return self._owners.keys()
 
     def add_looked_up(self, owner: Owner, cursor: Cursor) -> bool:
         """Use a lookup's result until an update has the shard. Return whether it was added."""
@@ -135,6 +132,7 @@ class RoutingTable:
         return True
 
     def _replace(self, answer: RoutingAnswer) -> None:
+        self.key_changes += 1
         self._executors = dict(answer.executors)
         self._snapshot_executors = len(answer.executors)
         self._owners = dict(answer.owners)
@@ -147,6 +145,8 @@ class RoutingTable:
             self._executors |= answer.executors
             self._cache = {}
         for key, row in answer.owners.items():
+            if key not in self._owners:
+                self.key_changes += 1
             self._owners[key] = row
             self._parked.discard(key)
             self._moving.pop(key, None)  # restored below if the shard is still moving
@@ -161,6 +161,7 @@ class RoutingTable:
             self._remove(key)
 
     def _remove(self, key: str) -> None:
+        self.key_changes += 1
         self._owners.pop(key, None)
         self._moving.pop(key, None)
         self._parked.discard(key)

@@ -142,7 +142,7 @@ subprocess.run(["sh", "child"])
 @pytest.mark.parametrize(
     ("script", "timeout_s", "signals"),
     [
-        ("exec $PYTHON parent asked", 100, 0),  # like a Celery worker
+        pytest.param("exec $PYTHON parent asked", 100, 0, id="pool"),  # like a Celery worker
         ("$PYTHON parent asked; true", 100, 0),  # below a shell that dies
         ("trap 'sleep 0.2; kill $!; wait' TERM; sh child & wait", 100, 1),
         ("sh child; true", 100, 1),

@@ -342,7 +342,7 @@ async def test_a_lookup_does_not_run_a_removed_key(monkeypatch, rows, is_node_ol
             assert len(runs.starts) == 6
 
 
-async def test_a_new_key_that_is_looked_up_starts_before_the_next_regular_read():
+async def test_a_declared_key_starts_or_ends_before_the_next_regular_read():
     table = Table("a")
     async with LocalCluster() as cluster, follower(cluster, table, keys_interval_s=600) as a:
         await cluster.advance(10)
@@ -351,6 +351,8 @@ async def test_a_new_key_that_is_looked_up_starts_before_the_next_regular_read()
         assert "b" not in cluster.owners()
         await cluster.declare("b")
         await cluster.until(lambda: "b" in a.running(), within_s=0.5)
+        await cluster.declare("unlisted")
+        await cluster.until(lambda: "unlisted" not in cluster.owners(), within_s=5)
 
 
 async def test_an_executor_that_never_got_a_list_runs_the_existing_shards():

@@ -15,8 +15,8 @@ from typing import Final
 
 from shard_coordinator import errors
 from shard_coordinator.executor.components import Components
-from shard_coordinator.executor.key_lists.follower import KeyFollower
-from shard_coordinator.executor.key_lists.listing import Changes
+from shard_coordinator.executor.key_lists.follower import READ_EVERY_S, KeyFollower
+from shard_coordinator.executor.key_lists.listing import Changes, missing_from
 from shard_coordinator.executor.key_lists.reports import ListReports
 from shard_coordinator.executor.key_lists.source import KeySource
 from shard_coordinator.executor.session.retirement import BATCH_MAX
@@ -103,9 +103,10 @@ class CompleteList(KeyFollower):
             return
         with contextlib.suppress(errors.TimedOut):
             await self._router.ready(_TABLE_TIMEOUT_S)
+        await self._compare_with_table()
         assigned, now = self._assigned(), loop.time()
         own = {key for key in assigned if key not in self._listing.versions}
-        unlisted = own | self._find_unlisted()
+        unlisted = own | self._unlisted_in_table
         self._refused &= own
         self._kept &= own
         self._last_versions = {k: v for k, v in self._last_versions.items() if k in own}
@@ -115,17 +116,23 @@ class CompleteList(KeyFollower):
         if changes is None:
             return
         if not self._reader.is_constant:  # which cannot be the result of a wrong query
-            running = len(self._table) + len(self._table.unowned(assigned))
+            running = len(self._table) + sum(not self._table.has_entry(key) for key in assigned)
             self._holds.inherit(unlisted, running, len(self._listing.versions), now)
         self._record_unlisted(unlisted, own, now)
         self._end_started(now)
         await self._end_unstarted(assigned, now)
 
-    def _find_unlisted(self) -> set[str]:
+    def _pause_s(self) -> float:
+        confirmed = {key for key, missing in self._missing.items() if missing.is_confirmed}
+        if self._refused - confirmed:  # their shards count as starting until the next read
+            return min(self._interval_s, READ_EVERY_S)
+        return self._interval_s
+
+    async def _compare_with_table(self) -> None:
         if self._compared != self._comparison():
             self._compared = self._comparison()
-            self._unlisted_in_table = self._table.owned_except(self._listing.versions)
-        return self._unlisted_in_table
+            unlisted = await missing_from(self._listing.versions, self._table.owned_keys())
+            self._unlisted_in_table = set(unlisted)
 
     def _restart_updated(self, changes: Changes) -> None:
         updated = set(changes.updated)

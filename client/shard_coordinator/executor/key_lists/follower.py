@@ -17,7 +17,7 @@ from shard_coordinator.executor.key_lists.creation import (
     describe_refusal,
 )
 from shard_coordinator.executor.key_lists.holds import Holds
-from shard_coordinator.executor.key_lists.listing import Changes, Listing
+from shard_coordinator.executor.key_lists.listing import Changes, Listing, missing_from
 from shard_coordinator.executor.key_lists.problems import Problems
 from shard_coordinator.executor.key_lists.source import KeySource, RowReader
 from shard_coordinator.router import Router
@@ -82,10 +82,13 @@ class KeyFollower(abc.ABC):
     async def _update(self) -> None:
         """Read the list, and act on it."""
 
+    def _pause_s(self) -> float:
+        return self._interval_s
+
     async def _wait(self) -> None:
         loop = asyncio.get_running_loop()
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(self._interval_s):
+            async with asyncio.timeout(self._pause_s()):
                 await self._read_due.wait()
                 await asyncio.sleep(max(0.0, self._early_read_at - loop.time()))
                 self._early_read_at = loop.time() + _EARLY_READ_EVERY_S
@@ -142,8 +145,8 @@ class KeyFollower(abc.ABC):
         shard.finish()
 
     def _comparison(self) -> object:
-        """Return a value that changes whenever the listed keys or the routing table do."""
-        return self._listing.digest, self._router.cursor
+        """Return a value that changes whenever the listed keys or those of the table do."""
+        return self._listing.digest, self._table.key_changes
 
     async def _keep_creating(self) -> None:
         await self._router.ready()
@@ -151,10 +154,12 @@ class KeyFollower(abc.ABC):
         while True:
             await self._creation_due.wait()
             self._creation_due.clear()
-            if complete == self._comparison():
+            comparison = self._comparison()
+            if comparison == complete:
                 continue
-            keys = list(filter(self._needs_shard, self._table.unowned(self._listing.versions)))
-            complete = None if keys else self._comparison()
+            unowned = await missing_from(self._table.owned_keys(), self._listing.versions)
+            keys = [key for key in unowned if not self._table.is_parked(key)]
+            complete = None if keys else comparison
             self._report_creation(await create_shards(self._router, keys, self._needs_shard))
 
     def _needs_shard(self, key: str) -> bool:

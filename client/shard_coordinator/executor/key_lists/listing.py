@@ -3,7 +3,7 @@
 import asyncio
 import enum
 import hashlib
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Container, Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field
 from typing import Any, Final, TypeVar
@@ -62,11 +62,10 @@ class Listing:
                 else:
                     invalid.add(key)
                     del versions[key]
-        async for keys in _slices(list(self.versions)):
+        async for keys in _slices(await missing_from(versions, self.versions)):
             for key in keys:
-                if key not in versions:
-                    changes.removed[key] = self.versions[key]
-                    digest ^= _hash(key)
+                changes.removed[key] = self.versions[key]
+                digest ^= _hash(key)
         self.versions, self.invalid, self.digest = versions, invalid, digest
         self._rows = rows if is_immutable else None
         return changes
@@ -130,6 +129,11 @@ def _is_hashable(value: object) -> bool:
 
 def _hash(key: str) -> int:
     return int.from_bytes(hashlib.blake2b(key.encode(), digest_size=16).digest())
+
+
+async def missing_from(known: Container[str], keys: Iterable[str]) -> list[str]:
+    """Return the keys that are not known."""
+    return [key async for part in _slices(list(keys)) for key in part if key not in known]
 
 
 async def _slices(items: Sequence[T]) -> AsyncIterator[Sequence[T]]:
