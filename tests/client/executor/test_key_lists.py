@@ -471,3 +471,30 @@ async def test_a_new_version_restarts_only_its_key_and_cuts_no_job(between):
         await cluster.advance(60)
     assert [line for line in log if line[0] == "a"] == ["a starts", "a done"] * 2
     assert log.count("b starts") == 1
+
+
+@pytest.mark.parametrize("state", ["backoff", "parked", "parked by an operator"])
+async def test_a_new_version_ends_a_backoff_or_an_automatic_park(state):
+    table, working = Table((key, "old") for key in SIX), set()
+
+    async def run(shard):
+        if shard.key == "f" and ("f", "old") in table.rows:
+            raise PermissionError("token revoked")
+        working.add(shard.key)
+        await forever()
+
+    async with (
+        LocalCluster(policy={"initial_hold_s": 1}) as cluster,
+        cluster.router() as router,
+        follower(cluster, table, "a", run, keys_interval_s=1),
+        follower(cluster, table, "b", run, keys_interval_s=1),
+    ):
+        await cluster.advance(20)
+        if state == "parked by an operator":
+            await cluster.operator().drain_shard("test", "f", reason="unpaid")
+        if state != "backoff":
+            await cluster.until(lambda: router.is_parked("f"), within_s=600)
+            await cluster.elect()
+        table.rows ^= {("f", "old"), ("f", "new")}
+        await cluster.advance(3)
+        assert ("f" in working) == (state != "parked by an operator")
