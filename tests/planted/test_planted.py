@@ -34,7 +34,7 @@ def test_a_bug_applies_to_one_place_and_names_a_test_that_ci_runs(name):
     source = (ROOT / bug.file).read_text()
     assert bug.planted_in(source) != source
     compile(bug.planted_in(source), bug.file, "exec")
-    file, _, function = bug.check.partition("::")
+    file, _, function = bug.check.partition("[")[0].partition("::")
     module = importlib.import_module(file.removesuffix(".py").replace("/", "."))
     assert "slow" not in marks_of(module) | marks_of(getattr(module, function))
 

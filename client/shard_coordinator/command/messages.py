@@ -11,6 +11,7 @@ TERMINATE = "terminate"  # with the number of the signal
 STARTED = "started"  # with the ID of the process group
 NOT_STARTED = "not_started"  # with an errno
 CPU = "cpu"  # with the seconds used so far
+SIGNALLED = "signalled"  # with the time at which another process was asked to stop
 KILLED = "killed"  # the deadline came before the command's first process had ended
 EXITED = "exited"  # with the first process's return code
 OUTLIVED = "outlived"  # other processes were left when the first had exited

@@ -81,6 +81,7 @@ async def run_command(
         shard: The shard that the command works on.
         command: The program and its arguments. No shell is used.
         stop_timeout_s: The time between SIGTERM and SIGKILL, unless the lease ends earlier.
+            Children are signalled after their parents, so a stop can take twice as long.
         **options: `env`, `cwd`, `stdout` and `stderr`, as for `subprocess.Popen`.
 
     Raises:
@@ -206,7 +207,9 @@ class _Run:
                 loop.remove_reader(descriptor)
         waited_s = round(self._kill_at - self._terminated_at, 1)
         if self._was_killed() and waited_s > 0.0 and not self._is_abandoned:
-            raise subprocess.TimeoutExpired(self._command, waited_s)
+            raise subprocess.TimeoutExpired(
+                self._command, min(waited_s, self._stop_options.timeout_s)
+            )
         if cancellation is not None:
             raise cancellation
         if self._was_killed() or not self.was_stopped:
@@ -256,11 +259,17 @@ class _Run:
             self.was_stopped = messages.EXITED not in self._reported
             self._channel.send(messages.TERMINATE, int(self._stop_options.signum))
 
+    def _stop_ends_at(self) -> float:
+        """Count the timeout from the latest signal, but allow at most two timeouts in all."""
+        timeout_s = self._stop_options.timeout_s
+        signalled_at = self._reported.get(messages.SIGNALLED, self._terminated_at)
+        return min(signalled_at, self._terminated_at + timeout_s) + timeout_s
+
     def _send_deadlines(self) -> None:
         now = system_now_s()  # first, so that a pause here cannot make a deadline later
         left_s, margin_s = _lease_left_and_margin_s(self._shard)
         lease_kill_at = now + max(0.0, left_s - margin_s)
-        kill_at = min(lease_kill_at, self._terminated_at + self._stop_options.timeout_s)
+        kill_at = min(lease_kill_at, self._stop_ends_at())
         if self._is_abandoned:
             kill_at = now
         if max(kill_at, self._kill_at) <= now and self._kill_at > -math.inf:

@@ -12,10 +12,12 @@ from collections.abc import Iterable
 
 from shard_coordinator.command import kernel
 
-# A shell runs its trap only when its foreground child has ended, so that child needs most of the
-# time. But it cannot be signalled at once: a trap may pass the signal on, and two cut a clean-up.
-_SHELL_CHILDREN_RATIO = 0.3
-_ALL_PROCESSES_RATIO = 0.8
+# A shell runs its trap only when its foreground child has ended. But its children cannot be
+# signalled at once: a trap may pass the signal on, and a second one cuts a clean-up.
+_SHELL_CHILDREN_RATIO = 0.3  # of the time until SIGKILL
+# All others are signalled this long before SIGKILL, which lets the executor postpone that.
+_LAST_SIGNAL_RATIO = 0.2
+_LAST_SIGNAL_MAX_S = 1.0
 _SHELLS = frozenset({"sh", "ash", "bash", "busybox", "dash", "ksh", "ksh93", "mksh", "zsh"})
 
 
@@ -24,6 +26,7 @@ class StopOrder:
 
     def __init__(self, first: int, signum: int, now: float) -> None:
         """`first` is the ID of the command's first process, and so of its group."""
+        self.signalled_at = now  # of the latest signal
         self._first = first
         self._signum = signum
         self._began_at = now
@@ -32,9 +35,10 @@ class StopOrder:
 
     def advance(self, now: float, kill_at: float, *, has_first_exited: bool) -> float:
         """Send the signals that are due, and return when the next ones are."""
+        sent_before = len(self._sent)
         time_s = kill_at - self._began_at
         shell_children_at = self._began_at + _SHELL_CHILDREN_RATIO * time_s
-        all_at = self._began_at + _ALL_PROCESSES_RATIO * time_s
+        all_at = kill_at - min(_LAST_SIGNAL_RATIO * time_s, _LAST_SIGNAL_MAX_S)
         if has_first_exited:
             self._send(kernel.children(os.getpid()), self._signum)  # their parents have ended
         else:
@@ -47,6 +51,8 @@ class StopOrder:
             self._send(others, signal.SIGTERM)
         if not self._original and (has_first_exited or now >= all_at):
             self._send([-self._first], signal.SIGTERM)  # outside Linux, only the group is known
+        if len(self._sent) > sent_before:
+            self.signalled_at = now
         return min(at for at in (shell_children_at, all_at, math.inf) if at > now)
 
     def _signal_children_of_shells(self) -> None:

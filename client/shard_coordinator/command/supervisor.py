@@ -116,7 +116,10 @@ class Supervisor:
         if self._stop is None:
             self._stop = StopOrder(self._group, self._stop_signal, now)
             self._signal_all(signal.SIGCONT)  # a stopped process could not handle a signal
-        return self._stop.advance(now, self._kill_at, has_first_exited=self._has_exited) - now
+        next_at = self._stop.advance(now, self._kill_at, has_first_exited=self._has_exited)
+        if self._stop.signalled_at == now:
+            self._channel.send(messages.SIGNALLED, now)
+        return next_at - now
 
     def _receive(self) -> None:
         received = self._channel.receive()

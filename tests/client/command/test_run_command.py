@@ -130,7 +130,7 @@ CHILD = """
 trap 'echo signal >> log; touch asked' TERM
 echo $PPID $$ > pids
 for _ in $(seq 1000); do [ -e asked ] || sleep 0.1; done
-sleep 0.5; echo done >> log
+sleep 1.5; echo done >> log
 """
 PARENT = """
 import pathlib, signal, subprocess, sys
@@ -148,7 +148,7 @@ subprocess.run(["sh", "child"])
         ("sh child; true", 100, 1),
         ("trap true TERM; sh child; true", 8, 1),
         ("trap wait TERM; sh child & wait", 8, 1),
-        ("exec $PYTHON parent ignored", 20, 1),
+        ("exec $PYTHON parent ignored", 8, 1),  # ends after its parent's timeout
     ],
 )
 async def test_a_child_is_signalled_only_if_its_parent_does_not_end_it(script, timeout_s, signals):

@@ -12,6 +12,7 @@ from shard_coordinator import Executor
 from shard_coordinator.executor.key_lists import listing, reports
 from shard_coordinator.executor.key_lists.holds import is_mass_removal
 from shard_coordinator.executor.key_lists.partial import PartialList
+from shard_coordinator.executor.key_lists.source import StrictKeys
 from shard_coordinator.testing import LocalCluster
 
 SIX = set("abcdef")
@@ -102,10 +103,11 @@ async def test_an_error_or_a_mass_removal_ends_nothing_and_is_reported(rows, pro
         assert not (await cluster.operator().executor("test", "a")).problem
 
 
-async def test_a_mass_removal_is_still_held_after_a_restart():
+@pytest.mark.parametrize("keys", [Table("a"), ["a"]])
+async def test_a_mass_removal_is_still_held_after_a_restart(keys):
     async with LocalCluster() as cluster:
         await cluster.declare(*SIX)
-        async with follower(cluster, Table("a")) as a:
+        async with follower(cluster, keys) as a:
             await cluster.advance(60)
             assert a.running().keys() == SIX
 
@@ -363,8 +365,8 @@ async def test_an_executor_that_never_got_a_list_runs_the_existing_shards():
         assert a.running().keys() == SIX
 
 
-@pytest.mark.parametrize(("keys", "running"), [(Table("0"), "01"), (["0"], "0")])
-async def test_a_shard_that_cannot_end_runs_unless_the_list_is_constant(keys, running):
+@pytest.mark.parametrize(("keys", "running"), [(["0"], "01"), (StrictKeys("0"), "0")])
+async def test_a_shard_that_cannot_end_runs_unless_the_list_is_strict(keys, running):
     async with LocalCluster(shard_count=2) as cluster, follower(cluster, keys) as a:
         await cluster.advance(45)
         assert a.running().keys() == set(running)

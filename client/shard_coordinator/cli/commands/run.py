@@ -24,7 +24,7 @@ from shard_coordinator.command.service import Service
 from shard_coordinator.errors import ShardCoordinatorError
 from shard_coordinator.executor.executor import LEAVE_TIMEOUT_S, Executor
 from shard_coordinator.executor.key_lists.follower import READ_EVERY_S
-from shard_coordinator.executor.key_lists.source import KeySource
+from shard_coordinator.executor.key_lists.source import KeySource, StrictKeys
 
 _log: Final = logging.getLogger("client.command")
 
@@ -164,7 +164,8 @@ def run(
             labels=_parse_labels(labels),
             capacity=capacity or _available_cores(),
             max_concurrent_callbacks=_CONCURRENT_STOPS_MAX,
-            leave_timeout_s=max(LEAVE_TIMEOUT_S, stop_timeout + _LEAVE_MARGIN_S),
+            # A child can be signalled at the end of its parent's timeout, and has one of its own.
+            leave_timeout_s=max(LEAVE_TIMEOUT_S, 2 * stop_timeout + _LEAVE_MARGIN_S),
             **options,
             **credentials(
                 token_file=settings.token_file,
@@ -225,7 +226,7 @@ def _key_source(shards: tuple[str, ...], shell_command: str | None) -> KeySource
     for key in shards:
         if not is_valid_key(key):
             raise click.UsageError(f"--shard takes 1 to 256 bytes of printable text, not {key!r}")
-    return shards or None
+    return StrictKeys(shards) or None
 
 
 def _parse_labels(labels: tuple[str, ...]) -> dict[str, str]:

@@ -18,7 +18,7 @@ from shard_coordinator.executor.components import Components
 from shard_coordinator.executor.key_lists.follower import READ_EVERY_S, KeyFollower
 from shard_coordinator.executor.key_lists.listing import Changes, missing_from
 from shard_coordinator.executor.key_lists.reports import ListReports
-from shard_coordinator.executor.key_lists.source import KeySource
+from shard_coordinator.executor.key_lists.source import KeySource, StrictKeys
 from shard_coordinator.executor.session.retirement import BATCH_MAX
 from shard_coordinator.executor.shards.events import TimePassed
 from shard_coordinator.protocol import EpochRef, KeyListReport
@@ -45,6 +45,7 @@ class CompleteList(KeyFollower):
         self._runner: Final = components.runner
         self._heartbeats: Final = components.heartbeats
         self._retirements: Final = components.retirements
+        self._is_strict: Final = isinstance(source, StrictKeys)
         self._reports: Final = ListReports()
         self._has_list: bool | None = None  # None until the first read has ended
         self._refused: set[str] = set()  # the keys whose start `may_start` has prevented
@@ -115,7 +116,7 @@ class CompleteList(KeyFollower):
         self._report(own, unlisted, began_at)
         if changes is None:
             return
-        if not self._reader.is_constant:  # which cannot be the result of a wrong query
+        if not self._is_strict:
             running = len(self._table) + sum(not self._table.has_entry(key) for key in assigned)
             self._holds.inherit(unlisted, running, len(self._listing.versions), now)
         self._record_unlisted(unlisted, own, now)
@@ -194,6 +195,6 @@ class CompleteList(KeyFollower):
             for ref in batch:
                 if ref.key not in kept:
                     del self._missing[ref.key]  # another lookup may create it again
-                elif not self._reader.is_constant:
+                elif not self._is_strict:
                     self._kept.add(ref.key)
         self._start_allowed()

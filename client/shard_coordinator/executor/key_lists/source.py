@@ -16,12 +16,20 @@ KeySource: TypeAlias = Iterable[Key] | Callable[[], _Rows | Awaitable[_Rows]]
 _THREADS_MAX: Final = 8  # for a plain function that keeps hanging
 
 
+class StrictKeys(tuple[str, ...]):
+    """A list whose executor runs no other key, not even one that is held or cannot end.
+
+    The command of `--shard` may ignore its key, so another shard would be a second copy of it.
+    """
+
+    __slots__ = ()
+
+
 class RowReader:
     """Reads the rows of a `KeySource`."""
 
     def __init__(self, source: KeySource) -> None:
         """Raises TypeError or ValueError for a wrong constant list."""
-        self.is_constant: Final = not callable(source)
         self._function: Final[Callable[[], Any]] = source if callable(source) else _constant(source)
         self._threads: Final = threading.Semaphore(_THREADS_MAX)
 
