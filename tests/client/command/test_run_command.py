@@ -262,8 +262,11 @@ async def test_a_killed_supervisor_is_a_failure_of_the_command():
     await until(lambda: not alive(pids))
 
 
-async def test_a_frozen_supervisor_does_not_hold_up_a_stop():
-    task = start(held_shard()[0], SLEEPS, stop_timeout_s=0.2)
+async def test_a_frozen_supervisor_does_not_hold_up_a_stop(monkeypatch):
+    shard, loads = held_shard()[0], []
+    monkeypatch.setattr(type(shard), "add_load", lambda _, amount: loads.append(amount))
+    task = start(shard, SLEEPS, stop_timeout_s=0.2)
+    await until(lambda: loads)  # the supervisor has reported the start
     supervisor, pids = await started()
     os.kill(supervisor, signal.SIGSTOP)
     task.cancel()

@@ -500,3 +500,31 @@ async def test_a_new_version_ends_a_backoff_or_an_automatic_park(state):
         table.rows ^= {("f", "old"), ("f", "new")}
         await cluster.advance(3)
         assert ("f" in working) == (state != "parked by an operator")
+
+
+@pytest.mark.parametrize("is_outage", [False, True])
+async def test_a_restart_waits_for_the_end_of_a_start_or_an_outage(is_outage):
+    table, started = Table([("k", 1)]), []
+
+    async def start(_shard):
+        started.append(dict(table.rows)["k"])
+        await asyncio.sleep(8)
+
+    async def stop(_shard):
+        pass
+
+    options = {"namespace": "test", "name": "a", "keys": table, "on_start": start, "on_stop": stop}
+    async with (
+        LocalCluster(policy={"on_lease_loss": "continue"}) as cluster,
+        Executor(cluster.endpoints, **options) as a,
+    ):
+        await cluster.until(lambda: started)
+        if is_outage:
+            cluster.down()
+            await cluster.advance(20)
+        table.rows = {("k", 2)}
+        await cluster.advance(20)
+        assert a.owned("k")
+        cluster.up()
+        await cluster.advance(20)
+        assert started == [1, 2]

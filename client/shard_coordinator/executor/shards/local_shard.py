@@ -49,6 +49,7 @@ class LocalShard:
     is_orphan: bool = False  # its incarnation has been closed
     is_revoked: bool = False  # lost ownership while starting, or while its stop was queued
     is_given_up: bool = False  # its task keeps failing, so its stop ends in FAILED
+    must_restart: bool = False  # its settings have changed since its start began
     was_prepared: bool = False
     was_started: bool = False
     attempts: int = 0

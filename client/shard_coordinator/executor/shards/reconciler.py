@@ -214,7 +214,7 @@ class Reconciler:
             case GivenUp():
                 return self._given_up(event, now)
             case RestartRequested(key):
-                return self._restart(key)
+                return self._restart(key, now)
             case CallbackEnded(key, error):
                 return self._callback_ended(key, error, event.fence_epoch, now)
             case Leaving(stops_all):
@@ -278,11 +278,11 @@ class Reconciler:
         shard.is_given_up, shard.error, shard.fence_epoch = True, event.error, event.fence_epoch
         return self._converge(event.key, now)
 
-    def _restart(self, key: str) -> list[Action]:
-        shard = self._shards.get(key)
-        if shard is None or shard.phase is not Phase.RUNNING:
+    def _restart(self, key: str, now: float) -> list[Action]:
+        if (shard := self._shards.get(key)) is None:
             return []
-        return self._stop(shard)  # it is still assigned, so it starts again afterwards
+        shard.must_restart = True
+        return self._converge(key, now)
 
     def _callback_skipped(self, key: str, now: float, *, was_cancelled: bool) -> list[Action]:
         shard = self._shards.get(key)
@@ -431,6 +431,8 @@ class Reconciler:
             return True
         if shard.is_given_up:
             return True
+        if shard.must_restart and self._lease is LeaseState.CONNECTED:  # or it could not start
+            return True
         if self._assigned is None:
             return False
         assignment = self._assignment(shard.key)
@@ -509,6 +511,7 @@ class Reconciler:
         if now < shard.retry_at or not is_same or not self._may_begin(shard.key, shard.epoch):
             return []
         shard.phase, shard.is_revoked = Phase.STARTING, False
+        shard.must_restart = False
         return [Start(shard.key, shard.epoch)]
 
     def _assignment(self, key: str) -> tuple[int, DesiredState] | None:
