@@ -330,6 +330,8 @@ class Activity:
 
     def work(self) -> dict[object, float]:
         """Return the requests for which a move waits, and when each began."""
+        if not self._requests:  # every heartbeat asks every shard
+            return {}
         requests = self._requests.copy().items()
         return {use: at for use, at in requests if not isinstance(use, Use) or use.is_work}
 

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import contextvars
 import math
+import threading
 from collections.abc import Callable
 from typing import Final
 
@@ -13,11 +14,12 @@ _DELAY_MIN_S: Final = 0.001  # a timer can fire just before its time on another 
 class Alarm:
     """Calls `review` on the event loop, in the context in which the alarm was created."""
 
-    __slots__ = ("_context", "_is_due", "_loop", "_review", "_timer")
+    __slots__ = ("_context", "_is_due", "_loop", "_review", "_thread", "_timer")
 
     def __init__(self, review: Callable[[], object]) -> None:
         self._review: Final = review
         self._loop: Final = asyncio.get_running_loop()
+        self._thread: Final = threading.get_ident()
         self._context: Final = contextvars.copy_context()
         self._timer: asyncio.TimerHandle | None = None
         self._is_due = False
@@ -29,10 +31,11 @@ class Alarm:
         """
         if not self._is_due:
             self._is_due = True
+            loop = self._loop
+            is_on_loop = threading.get_ident() == self._thread  # which saves a system call
+            schedule = loop.call_soon if is_on_loop else loop.call_soon_threadsafe
             with contextlib.suppress(RuntimeError):  # the event loop has closed
-                self._loop.call_soon_threadsafe(
-                    self._loop.call_soon, self._call, context=self._context
-                )
+                schedule(loop.call_soon, self._call, context=self._context)
 
     def set(self, delay_s: float) -> None:
         """Replace the timer. An infinite delay removes it."""

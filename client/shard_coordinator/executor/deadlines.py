@@ -27,7 +27,9 @@ class StopLimits(NamedTuple):
     finish_s: float = 0.0  # `finish_timeout_s`
     exit_began_at: float = NEVER
     exit_s: float = 0.0  # `leave_timeout_s`
-    grace_s: float = 0.0  # for a task that goes on after its cancellation
+    # The defaults are long, because released programs may catch a cancellation and save afterwards.
+    repeat_s: float = 30.0  # for a task that has dropped its cancellation, while the lease lasts
+    clean_up_min_s: float = 30.0  # for a `finally`, even if the lease is over
 
 
 class Deadlines(NamedTuple):
@@ -65,7 +67,7 @@ def stop_deadlines(
     if overdue_at < lease_ends_at:
         save_at = min(save_at, overdue_at + _OVERDUE_WORK_SHARE * (lease_ends_at - overdue_at))
     last_at = lease_ends_at - _LEASE_MARGIN_S
-    repeat_at = min(cancellation_lost_at + limits.grace_s, last_at)
+    repeat_at = min(cancellation_lost_at + limits.repeat_s, last_at)
     return Deadlines(
         close_at=min(finish_at, limits.exit_began_at + exit_work_s / 2),
         interrupt_at=min(
@@ -76,5 +78,5 @@ def stop_deadlines(
         repeat_at=max(repeat_at, cancellation_lost_at + _REPEAT_MIN_S),
         cancel_all_at=last_at,
         # A process that wakes up after its lease must still close its connections.
-        cut_at=max(last_at, cancelled_at + limits.grace_s),
+        cut_at=max(last_at, cancelled_at + limits.clean_up_min_s),
     )

@@ -144,3 +144,24 @@ async def test_a_callback_that_is_cancelled_while_paused_can_clean_up():
     with pytest.raises(asyncio.CancelledError):
         await task
     assert log == ["cleaned up"]
+
+
+@pytest.mark.usefixtures("virtual_time")
+async def test_after_a_stall_a_stop_does_not_wait_behind_the_steps_of_all_tasks():
+    now, order = 0.0, []
+    pacer = pacing.Pacer(lambda: now, lambda: False)
+
+    async def step():
+        await pacer.steps(asyncio.sleep(0))
+        order.append("step")
+
+    async def stop():
+        await pacer.enter()
+        await asyncio.sleep(0)
+        await asyncio.sleep(0)
+        order.append("stop")
+
+    await step()
+    now = 1.0
+    await asyncio.gather(*(step() for _ in range(1000)), stop())
+    assert order.index("stop") < 200

@@ -244,6 +244,11 @@ async def ask_in_a_callback(_shard, child):
     child.add_done_callback(lambda task: task.exception())
 
 
+async def poll(_shard, _child):
+    while True:  # noqa: ASYNC110
+        await asyncio.sleep(1)
+
+
 async def do_jobs(shard, _child):
     while True:
         with shard.in_use():
@@ -257,6 +262,7 @@ async def do_jobs(shard, _child):
         (ignore, "task", True),
         (do_jobs, "owner", True),
         (do_jobs, "task", False),
+        (poll, "task", False),
         (await_later, "owner", False),
         (gather_errors, "owner", False),
         (ask_in_a_callback, "owner", False),
@@ -278,7 +284,14 @@ async def test_an_unobserved_error_of_a_child_fails_the_run(parent, kind, is_res
         await cluster.advance(25)
     children[0].exception()  # or asyncio would log it during another test
     assert len(children) == (2 if is_restarted else 1)
-    assert ("ConnectionResetError" in caplog.text) == (parent in {ignore, do_jobs})
+    assert ("ConnectionResetError" in caplog.text) == (parent in {ignore, poll, do_jobs})
+
+
+@pytest.mark.skipif(not hasattr(asyncio, "eager_task_factory"), reason="needs Python 3.12")
+@pytest.mark.parametrize("kind", ["owner", "task"])
+async def test_children_end_under_the_eager_task_factory(kind):
+    asyncio.get_running_loop().set_task_factory(asyncio.eager_task_factory)
+    assert await log_of_move(iterate_in_a_child, kind) == ["saved"]
 
 
 # Lost cancellations
@@ -311,12 +324,20 @@ async def lose_with_a_result(_shard, log):
         await forever()
 
 
-@pytest.mark.parametrize(("kind", "within_s"), [("owner", 12), ("task", 20)])
 @pytest.mark.parametrize(
     "run", [lose_two, lose_in_a_group, lose_in_an_awaited_task, lose_with_a_result]
 )
-async def test_a_lost_cancellation_is_repeated_and_the_save_is_not_cut(run, kind, within_s):
-    assert await log_of_move(run, kind, within_s=within_s, recorder=LoadRecorder()) == ["saved"]
+async def test_a_lost_cancellation_is_repeated_and_the_save_is_not_cut(run):
+    assert await log_of_move(run, within_s=12, recorder=LoadRecorder()) == ["saved"]
+
+
+async def test_without_the_option_a_task_may_catch_its_cancellation_and_save_afterwards():
+    async def run(_shard, log):
+        async with saving(log, 25):
+            with contextlib.suppress(asyncio.CancelledError):
+                await forever()
+
+    assert await log_of_move(run, "task", within_s=26) == ["saved"]
 
 
 async def save_after_a_failed_group(_shard, log):

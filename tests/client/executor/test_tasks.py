@@ -246,6 +246,20 @@ async def test_an_error_in_the_clean_up_is_a_failed_stop():
         assert await failed_stops(cluster) == [("error", "OSError: disk full")]
 
 
+async def test_a_job_that_fails_while_a_move_waits_is_no_failed_stop(caplog):
+    async def run(shard):
+        with shard.in_use():
+            await asyncio.sleep(3)
+            raise ConnectionError
+
+    async with LocalCluster(shard_count=1) as cluster, task_executor(cluster, run) as a:
+        await cluster.until(a.running)
+        async with task_executor(cluster, forever, "b"):
+            await cluster.move("0", to="b")
+        assert await failed_stops(cluster) == []
+    assert "shard_body_failed" in caplog.text
+
+
 async def test_a_lost_lease_cancels_all_tasks_although_stops_take_turns():
     working = set()
 
@@ -283,7 +297,7 @@ async def test_a_task_that_swallows_its_cancellation_is_cancelled_again(caplog):
     async with LocalCluster(shard_count=1) as cluster, task_executor(cluster, run) as a:
         await cluster.until(a.running)
         await cluster.operator().drain_shard("test", "0", reason="test")
-        await cluster.until(lambda: log, within_s=6)
+        await cluster.until(lambda: log)
     assert "task_cancelled_again" in caplog.text
 
 

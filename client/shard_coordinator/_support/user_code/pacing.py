@@ -13,6 +13,7 @@ import sys
 import threading
 import time
 import types
+from collections import deque
 from collections.abc import Awaitable, Callable, Generator, Iterator
 from typing import Any, Final, TypeVar
 
@@ -23,6 +24,8 @@ _POLL_S: Final = 0.02
 _RENEWAL_POLLS: Final = 25  # how long callbacks wait for a renewal that is due, after each stall
 # How long a thread waits for the loop to run at all. The loop may need a lock that the thread has.
 _LOOP_POLLS: Final = 3
+# Per loop iteration. Waking thousands at once would itself be a stall, and they would wait again.
+_WAKE_MAX: Final = 32
 _CHECK_S: Final = 0.001  # between a thread's checks
 _MANY_CALLS: Final = 10_000  # calls and returns, which the checks slow down by 3 ms in all
 _COMPUTING_MAX_S: Final = 5.0  # how long other threads make way for one that computes
@@ -55,7 +58,9 @@ class Pacer:
         self._stalls_at = math.inf  # infinite unless a tick is scheduled
         self._excused_until = -math.inf  # threads do not wait for a loop that is blocked otherwise
         self._is_holding = False
-        self._released: Final = asyncio.Event()  # pulses
+        # Starts and stops hold a slot while they wait, so they go before the steps of tasks.
+        self._entering: Final[deque[asyncio.Future[None]]] = deque()
+        self._resuming: Final[deque[asyncio.Future[None]]] = deque()
         self._thread_count = 0
         self._unchecked: Final = threading.Lock()  # held by the one thread that makes no checks
         self._computing: tuple[float, Callable[[], float]] = (-math.inf, time.process_time)
@@ -65,11 +70,22 @@ class Pacer:
     async def enter(self) -> None:
         """Pace the callbacks of this task and of the tasks that it creates, and wait for a turn."""
         _current.set(self)
-        await self._turn()
+        await self._turn(self._entering)
 
-    async def _turn(self) -> None:
+    async def _turn(self, queue: deque[asyncio.Future[None]]) -> None:
         while self._clock() > self._stalls_at:
-            await self._released.wait()
+            queue.append(asyncio.get_running_loop().create_future())
+            await queue[-1]
+
+    def _wake_some(self) -> None:
+        if self._clock() > self._stalls_at:
+            return  # the next tick goes on
+        for _ in range(_WAKE_MAX):
+            if not (queue := self._entering or self._resuming):
+                return
+            if not (waiter := queue.popleft()).done():
+                waiter.set_result(None)
+        asyncio.get_running_loop().call_soon(self._wake_some)
 
     @types.coroutine
     def steps(self, awaitable: Awaitable[T]) -> Generator[Any, Any, T]:
@@ -79,7 +95,7 @@ class Pacer:
         while True:
             try:
                 if error is None:
-                    yield from self._turn().__await__()
+                    yield from self._turn(self._resuming).__await__()
             except asyncio.CancelledError as cancelled:
                 error = cancelled
             self._schedule_tick()
@@ -121,8 +137,7 @@ class Pacer:
             asyncio.get_running_loop().call_later(_POLL_S, self._tick, polls + 1)
             return
         self._stalls_at = math.inf
-        self._released.set()
-        self._released.clear()
+        self._wake_some()
         if self._thread_count:
             self._schedule_tick()
 

@@ -47,8 +47,7 @@ class Ending(enum.IntEnum):
 class Scope:
     """What one run has started. `TaskScope` adds the rules for `@executor.task`."""
 
-    # The stop code of a generator or a callback ends its tasks itself, and may take its time.
-    _limits = StopLimits(grace_s=30.0)
+    _limits = StopLimits()
     _owns_all = False
 
     def __init__(self, shard: Shard, survivors: Survivors | None) -> None:
@@ -61,6 +60,7 @@ class Scope:
         self._members: Final[dict[asyncio.Task[Any] | None, Member]] = {}
         self._generators: weakref.WeakKeyDictionary[Any, None] | None = None  # oldest first
         self._thread_calls: Final[dict[concurrent.futures.Future[None], None]] = {}
+        self._stepped_at = -NEVER
         self._cancelled_at = NEVER
         self._has_clean_up_raised = False
         self._all_ended: asyncio.Event | None = None
@@ -150,6 +150,7 @@ class Scope:
         error: BaseException | None = None
         while True:
             member.note_step(error)
+            self._stepped_at = self._clock()
             signals.keep_handlers()
             try:
                 awaited = work.send(None) if error is None else work.throw(error)
@@ -258,13 +259,15 @@ class Scope:
         awaited = self._awaited()
         if self._all_ended is not None and not (awaited or self._thread_calls):
             self._all_ended.set()
-        if awaited and now >= self._deadlines(cancelled_at=self._cancelled_at).cut_at:
+        cut_at = self._deadlines(cancelled_at=self._cancelled_at).cut_at
+        if awaited and now >= cut_at:
             _log.error("task_outlasted_lease shard=%r", self._shard.key)
             self.error = TimeoutError("the task did not end after its cancellation")
             self._cancelled_at = now
+            cut_at = self._deadlines(cancelled_at=now).cut_at
             for member in awaited:
                 member.cancel()
-        yield self._deadlines(cancelled_at=self._cancelled_at).cut_at
+        yield cut_at
         for member in awaited:
             if member.has_lost_cancellation:
                 yield self._repeat_cancellation(member, now)

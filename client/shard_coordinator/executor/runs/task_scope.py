@@ -30,6 +30,8 @@ from shard_coordinator.shard import Shard
 
 _log: Final = logging.getLogger("client.bodies")
 
+_LIMITS: Final = StopLimits(repeat_s=CLEANUP_S, clean_up_min_s=CLEANUP_S)
+_LIMITS_WITHOUT_OPTION: Final = StopLimits(clean_up_min_s=OWN_END_S)
 # How long a child's error may stay unobserved. Its parent may be about to await it.
 _UNOBSERVED_S: Final = 5.0
 _UNOBSERVED_WITHOUT_OPTION_S: Final = 20.0
@@ -49,8 +51,7 @@ class TaskScope(Scope, ShardTaskScope):
         super().__init__(shard, survivors if owns_tasks is None else None)
         self.activity = shard.activity
         self._owns_all = bool(owns_tasks)
-        # Programs without the option may catch their cancellation first, and save afterwards.
-        self._limits = StopLimits(grace_s=CLEANUP_S if owns_tasks else OWN_END_S)
+        self._limits = _LIMITS if owns_tasks else _LIMITS_WITHOUT_OPTION
         self._on_child_error: Final = on_child_error
         self._loop: Final = asyncio.get_running_loop()
         self._main: Final = Member(Role.OWNED, None)
@@ -62,6 +63,8 @@ class TaskScope(Scope, ShardTaskScope):
         self._work_ended_at = NEVER
         self._is_move_queued = False
         self._waits_for_jobs = True
+        self.was_told = False
+        """Whether any of the run's code was cancelled or refused a job, or has seen the stop."""
         self.has_held_refusal = False
         """Whether a thread's `Misdirected` was kept from the task until its cancellation."""
 
@@ -123,10 +126,10 @@ class TaskScope(Scope, ShardTaskScope):
         if failed.was_observed or failed.error is self.error:
             return
         # Programs without the option may have optional children, and work well without them.
-        still_works = not self._owns_all and self.activity.was_used(
-            _UNOBSERVED_WITHOUT_OPTION_S / 2
-        )
-        if still_works or self.is_ending:
+        recent_s = _UNOBSERVED_WITHOUT_OPTION_S / 2
+        has_run = self._clock() - self._stepped_at < recent_s
+        still_works = has_run or self.activity.was_used(recent_s)
+        if self.is_ending or (still_works and not self._owns_all):
             _log.error(
                 "shard_task_failed shard=%s namespace=%s hint=%s",
                 self._shard.key,
@@ -218,6 +221,7 @@ class TaskScope(Scope, ShardTaskScope):
 
     def refuse_work(self) -> None:
         """End the run, because its code has asked for a job that it may not begin."""
+        self.was_told = True
         task = current_task()
         if task is None or task.get_loop() is not self._loop:
             with contextlib.suppress(RuntimeError):  # the event loop has closed
@@ -254,6 +258,7 @@ class TaskScope(Scope, ShardTaskScope):
 
     def set_stop_seen(self, *, is_seen: bool) -> None:
         """Note whether the current task knows of the stop, and so may be cleaning up."""
+        self.was_told |= is_seen
         if (member := self._members.get(current_task())) is None:
             return
         if is_seen:
@@ -272,7 +277,11 @@ class TaskScope(Scope, ShardTaskScope):
     def end(self) -> None:
         """Cancel the task as soon as it has no job, unless it ends by itself."""
         self._ask_to_end()
-        self.review()
+        is_alone = self._body is not None and len(self._members) == 1
+        if self.ending is Ending.ASKED and is_alone and not (self._saw_stop or self._has_jobs()):
+            self._cancel_main()  # an idle task ends before it needs any deadline
+        else:
+            self.review()
 
     def interrupt(self, block: Block) -> None:
         """Cancel the task although this job runs. It passes that on to the tasks that it awaits."""
@@ -325,10 +334,14 @@ class TaskScope(Scope, ShardTaskScope):
                     self._shard.key,
                     "it saw the stop but did not end in time, so its clean-up may be incomplete",
                 )
-        self.begin_clean_up()
-        self._dispatch_at = now + CLEANUP_S  # the jobs that they would take now are refused
-        self._main.cancel()
+        self._cancel_main()
         return NEVER
+
+    def _cancel_main(self) -> None:
+        self.begin_clean_up()
+        self.was_told = True
+        self._dispatch_at = self._cancelled_at + CLEANUP_S  # new jobs would be refused
+        self._main.cancel()
 
     def _is_saving_after_refusal(self, member: Member) -> bool:
         return member.was_refused and member.is_handling_cancellation and member not in self._held

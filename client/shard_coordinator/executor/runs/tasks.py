@@ -9,7 +9,7 @@ from typing import Any, Final
 from shard_coordinator._support.user_code import pacing
 from shard_coordinator._support.user_code.callbacks import CallbackThread, error_text, is_async
 from shard_coordinator._support.user_code.run_context import shared_context, watch_thread_calls
-from shard_coordinator.errors import LeaseLost, Misdirected
+from shard_coordinator.errors import LeaseLost, Misdirected, OutcomeUnknown
 from shard_coordinator.executor.runs.run import Run
 from shard_coordinator.executor.runs.scope import Ending
 from shard_coordinator.executor.runs.survivors import Survivors
@@ -93,7 +93,9 @@ class TaskRun(Run):
         shard, activity = self._shard, self._shard.activity
         if self.scope.is_ending or shard.is_finished:
             return True
-        return activity.is_wanted or activity.is_stopping or not shard.may_act()
+        # `may_act` would count as the function having seen the stop.
+        is_owned = shard._is_owned()  # noqa: SLF001 - part of the kit
+        return activity.is_wanted or activity.is_stopping or not is_owned
 
     async def _run(self) -> None:
         await asyncio.sleep(0)  # an eager task factory would run this before `start` returns
@@ -104,7 +106,9 @@ class TaskRun(Run):
             if error is not None and not is_stop_near:
                 self.scope.release_variables(error)
             await self.scope.close_run(waits_for_jobs=is_stop_near)
-        if is_stop_near and isinstance(error, Exception):
+        # Code that knew of no stop has an ordinary failure, unless a store failed to save.
+        may_have_cost_state = self.scope.was_told or isinstance(error, OutcomeUnknown)
+        if is_stop_near and may_have_cost_state and isinstance(error, Exception):
             self._stop_error = error
         elif is_stop_near and self.scope.error is not None:
             self._stop_error = _without_refusals(self.scope.error)

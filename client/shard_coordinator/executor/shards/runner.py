@@ -153,11 +153,13 @@ class ShardRunner:
     def feed(self, event: Event) -> None:
         """Pass an event to the reconciler and perform the resulting actions."""
         cursors = (self.reconciler.cursor, self.reconciler.floor)
+        may_change_ownership = isinstance(event, SetArrived | Renewed | Lost | Closed | Leaving)
+        affected = self._affected_stops(event) if may_change_ownership else []
         for action in self.reconciler.step(event, self._clock()):
             self._perform(action)
-        if isinstance(event, SetArrived | Renewed | Lost | Closed | Leaving):
-            for key in self._affected_stops(event, cursors[0]):
-                self._queue_stop(self._shards[key])
+        for key in filter(self.stops.keys.__contains__, affected):  # some were withdrawn
+            self._queue_stop(self._shards[key])
+        if may_change_ownership:
             for check in list(self._slow_starts.values()):
                 check()
         self._begin_due_stops()
@@ -167,11 +169,20 @@ class ShardRunner:
             self._timer_changed.set()  # successful callbacks start no timer
         self.changed.set()
 
-    def _affected_stops(self, event: Event, cursor_before: Cursor | None) -> list[str]:
-        delta = event.delta if isinstance(event, SetArrived) else None
-        if delta is None or delta.since != cursor_before:
-            return list(self.stops.keys)
-        return [key for key in dict.fromkeys(delta.keys) if key in self.stops.keys]
+    def _affected_stops(self, event: Event) -> list[str]:
+        """Return the queued stops that the event may change. An exit can have thousands."""
+        before = self.reconciler.assigned
+        keys: Collection[str]
+        match event:
+            case Renewed():
+                keys = sorted(event.overdue)
+            case SetArrived(assigned) if assigned is before:
+                keys = ()
+            case SetArrived(_, delta) if delta and before and delta.since == before.cursor:
+                keys = dict.fromkeys(delta.keys)
+            case _:
+                keys = self.stops.keys
+        return [key for key in keys if key in self.stops.keys]
 
     def observe_lease(self) -> None:
         """Report a changed lease state, first to the user and then to the reconciler.

@@ -115,6 +115,8 @@ class ShardRun:
     def _run_ended(self, run: Run, error: BaseException | None) -> None:
         shard = self.handle
         if self.stage is Stage.STOPPING:
+            if error is not None:
+                _log.info("run_failed_during_stop shard=%r error=%r", self.key, error_text(error))
             return
         if error is None and shard.is_finished and not shard.activity.was_unlisted:
             self._failures.forget(shard)

@@ -287,7 +287,8 @@ class WorkWaits:
 
 
 def _has_long_work(shard: Shard, now: float) -> bool:
-    return any(_is_long(use, now - at) for use, at in shard.activity.work().items())
+    work = shard.activity.work()
+    return bool(work) and any(_is_long(use, now - at) for use, at in work.items())
 
 
 def _is_long(use: object, age_s: float) -> bool:
