@@ -84,6 +84,11 @@ async def test_tenants_move_at_a_drain_a_freeze_and_an_exit(title, servers):
         proxies = [variable for variable in os.environ if variable.lower().endswith("_proxy")]
         await processes.start(name, [sys.executable, *arguments], without=proxies)
 
+    async def leave(name):
+        processes.send_signal(name, signal.SIGTERM)
+        assert await processes.running[name].wait() == 0, servers.read_log(name)
+        assert "shards_not_saved" not in servers.read_log(name)
+
     async def have_both_joined():
         executors = await operator.executors("tenants")
         return [executor.status for executor in executors] == ["active", "active"]
@@ -109,9 +114,9 @@ async def test_tenants_move_at_a_drain_a_freeze_and_an_exit(title, servers):
         await wait_for_work_on("a")
         await until(have_both_joined)
 
-        assert await processes.terminate("a") == 0, servers.read_log("a")
+        await leave("a")
         await wait_for_work_on("b")
-        assert await processes.terminate("b") == 0, servers.read_log("b")
+        await leave("b")
 
     for tenant in TENANTS:
         began = jobs("began", tenant)

@@ -65,8 +65,45 @@ class Backlog:
             while await slots.acquire():
                 tasks.create_task(self.job(shard)).add_done_callback(lambda _: slots.release())
 
+    async def batch_with_helpers(self, shard):
+        items = asyncio.Queue()
 
-SHAPES = ["work", "group", "gather", "working_parent", "batches", "task_per_job"]
+        async def help_with_items():
+            while await items.get():
+                with shard.in_use():
+                    await asyncio.sleep(self._job_s / 4)
+                items.task_done()
+
+        async def do_batches():
+            while True:
+                with shard.in_use():
+                    self.begun += 1
+                    for _ in range(8):
+                        items.put_nowait("item")
+                    await items.join()
+                    self.done += 1
+
+        await asyncio.gather(do_batches(), help_with_items(), help_with_items())
+
+    async def poll_with_timeout(self, shard):
+        async with asyncio.TaskGroup() as tasks:
+            while True:
+                tasks.create_task(self.job(shard))
+                for _ in range(12):
+                    async with asyncio.timeout(self._job_s / 8):
+                        await asyncio.sleep(self._job_s / 10)
+
+
+SHAPES = [
+    "batch_with_helpers",
+    "poll_with_timeout",
+    "work",
+    "group",
+    "gather",
+    "working_parent",
+    "batches",
+    "task_per_job",
+]
 
 
 @pytest.mark.parametrize(("kind", "job_s"), [("owner", 20), ("task", 1)])
@@ -80,7 +117,7 @@ async def test_a_drain_moves_a_busy_task_after_its_current_jobs(shape, kind, job
         await cluster.advance(1.5 * job_s)
         async with new_executor(cluster, "b", forever) as b:
             await cluster.operator().drain_executor("test", "a", reason="test")
-            await cluster.advance(2 * job_s + 2)
+            await cluster.advance(3 * job_s)
             assert b.running()
     assert backlog.begun == backlog.done > 0
     assert not [record for record in caplog.records if record.levelname == "ERROR"]
@@ -136,10 +173,10 @@ async def test_the_threads_of_a_plain_task_stop_although_their_jobs_overlap():
 
     def run(shard):
         with ThreadPoolExecutor() as pool:
-            pool.submit(long_job, shard)
             try:
                 for _ in range(2):
                     with shard.in_use():
+                        pool.submit(long_job, shard)
                         jobs.append(shard.wait_for_stop())
             finally:
                 is_refused.set()

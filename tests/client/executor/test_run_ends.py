@@ -62,6 +62,7 @@ async def log_of_move(run, kind="owner", *, within_s=10, is_cut_off=False, **opt
             await cluster.advance(within_s)
             assert seen
             cluster.heal("a")
+            await cluster.advance(5 if is_cut_off else 0)  # so that it rejoins before it leaves
     return seen[0]
 
 
@@ -75,8 +76,11 @@ async def saving(log, duration_s=2):
 
 
 async def save_at_end(log):
-    async with saving(log):
+    try:
         await forever()
+    finally:
+        await asyncio.sleep(2)
+        log.append("saved")
 
 
 def start_in_library(work, **options):
@@ -244,6 +248,11 @@ async def ask_in_a_callback(_shard, child):
     child.add_done_callback(lambda task: task.exception())
 
 
+async def wait_in_a_job(shard, _child):
+    with shard.in_use():
+        await forever()
+
+
 async def poll(_shard, _child):
     while True:  # noqa: ASYNC110
         await asyncio.sleep(1)
@@ -262,6 +271,7 @@ async def do_jobs(shard, _child):
         (ignore, "task", True),
         (do_jobs, "owner", True),
         (do_jobs, "task", False),
+        (wait_in_a_job, "owner", True),
         (poll, "task", False),
         (await_later, "owner", False),
         (gather_errors, "owner", False),
@@ -281,10 +291,12 @@ async def test_an_unobserved_error_of_a_child_fails_the_run(parent, kind, is_res
         await forever()
 
     async with LocalCluster(shard_count=1) as cluster, new_executor(cluster, "a", run, kind):
-        await cluster.advance(25)
+        await cluster.advance(40)
     children[0].exception()  # or asyncio would log it during another test
     assert len(children) == (2 if is_restarted else 1)
-    assert ("ConnectionResetError" in caplog.text) == (parent in {ignore, poll, do_jobs})
+    assert ("ConnectionResetError" in caplog.text) == (
+        parent in {ignore, wait_in_a_job, poll, do_jobs}
+    )
 
 
 @pytest.mark.skipif(not hasattr(asyncio, "eager_task_factory"), reason="needs Python 3.12")

@@ -1,14 +1,17 @@
-"""Predicts from a task's earlier jobs when its running ones end, for the sake of balancing.
+"""Learns from a task's earlier jobs which workers a move may end, and when.
 
 A worker that is refused a job ends, and its shard then does less until it has moved. Balancing is
 worth that only if the jobs of the other workers are about to end too.
 """
 
+import asyncio
 import weakref
+from collections.abc import Mapping
 from typing import Final
 
 SOON_S: Final = 30.0  # balancing waits for a job that should end within this time
 _SLACK_S: Final = 1.0  # short jobs vary by more than their own length
+_PEER_RATIO: Final = 3.0  # under a decorator, only the lengths tell a batch from its items
 _DECAY: Final = 0.9  # per job, so that one long job is forgotten after some dozens of short ones
 
 
@@ -17,19 +20,24 @@ class JobTimes:
 
     def __init__(self) -> None:
         self._usual_s: Final = weakref.WeakKeyDictionary[object, float]()
-        self._single_job_s = 0.0  # the same for all the tasks that each do one job
+        self._helpers: Final = weakref.WeakSet[object]()
 
-    def record(self, worker: object, duration_s: float) -> None:
-        """Record a job that has ended."""
+    def record(self, worker: object, duration_s: float, spanning: Mapping[object, float]) -> None:
+        """Record a job that has ended. `spanning` has the ages of the older jobs, by worker."""
         self._usual_s[worker] = max(duration_s, _DECAY * self._usual_s.get(worker, 0.0))
+        if all(self._is_peer(worker, other, age_s) for other, age_s in spanning.items()):
+            self._helpers.discard(worker)
+        else:
+            self._helpers.add(worker)
 
-    def record_last_job(self, worker: object) -> None:
-        """Record the end of a task that was started for one job."""
-        self._single_job_s = max(self._usual_s[worker], _DECAY * self._single_job_s)
+    def _is_peer(self, worker: object, other: object, age_s: float) -> bool:
+        """Whether the other worker runs the same function, with jobs that are not much longer."""
+        other_s = max(age_s, self._usual_s.get(other, 0.0))
+        return _kind(other) is _kind(worker) and other_s <= _PEER_RATIO * self._usual_s[worker]
 
-    def pause_s(self) -> float:
-        """Return for how long to start no such task, so that the running ones end."""
-        return min(SOON_S, 2 * self._single_job_s + _SLACK_S)
+    def may_be_helper(self, worker: object) -> bool:
+        """Whether other jobs may be waiting for its jobs, as a batch does for its items."""
+        return worker in self._helpers
 
     def has_done_job(self, worker: object) -> bool:
         """Whether the worker has ended a job before."""
@@ -45,3 +53,22 @@ class JobTimes:
         if usual_s is None or self.is_long(worker, age_s):
             return False
         return age_s <= 2 * usual_s + _SLACK_S
+
+
+def _kind(worker: object) -> object:
+    """Return what is the same for the tasks that run one coroutine function."""
+    if isinstance(worker, asyncio.Task):
+        return getattr(worker.get_coro(), "cr_code", worker)
+    return worker
+
+
+def is_waiting_for_slot(coroutine: object) -> bool:
+    """Whether a suspended coroutine is acquiring a semaphore, which may always take longer.
+
+    Pausing it at any other `await` could trigger a timeout, or keep a connection from others.
+    """
+    while coroutine is not None:
+        if getattr(coroutine, "cr_code", None) is asyncio.Semaphore.acquire.__code__:
+            return True
+        coroutine = getattr(coroutine, "cr_await", None)
+    return False

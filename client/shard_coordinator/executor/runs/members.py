@@ -29,7 +29,6 @@ class Member:
     lost_at = NEVER  # when the loss of its cancellation was noticed
     was_cancelled = False  # by the run, which does that once unless it is lost or late
     was_refused = False  # `in_use` has raised a cancellation in it
-    is_dispatcher = False  # it starts a task for each job
     _earlier_requests = 0  # the part of `task.cancelling()` that is not about this stop
     _delivered_requests = 0  # `task.cancelling()` when it last resumed
     _errors: tuple[weakref.ref[BaseException], ...] = ()
@@ -47,11 +46,6 @@ class Member:
         member: Member | None = self
         while member and member._parent and (member := member._parent()):  # noqa: SLF001
             yield member
-
-    def mark_parent_as_dispatcher(self) -> None:
-        """Note that this task was started for a job, which it has done."""
-        if (parent := next(self.ancestors(), None)) is not None:
-            parent.is_dispatcher = True
 
     @property
     def is_cancelled(self) -> bool:

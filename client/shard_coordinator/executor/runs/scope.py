@@ -165,15 +165,14 @@ class Scope:
                 self.note_change()
             try:
                 yield awaited
-                if member.is_dispatcher:
-                    yield from self._before_dispatching(member)
+                yield from self._before_resuming(member, work)
             except GeneratorExit:
                 work.close()
                 raise
             except BaseException as thrown:  # noqa: BLE001 - passed on to the coroutine
                 error = thrown
 
-    def _before_dispatching(self, _member: Member) -> Iterable[Any]:
+    def _before_resuming(self, _member: Member, _work: object) -> Iterable[Any]:
         return ()
 
     def _before_raising(self, member: Member, error: BaseException) -> Iterable[Any]:

@@ -6,9 +6,10 @@ left, and its remaining children when it has returned.
 
 import asyncio
 import contextlib
+import itertools
 import logging
 import sys
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Callable, Coroutine, Iterable, Iterator
 from typing import Any, Final
 
 from shard_coordinator._support.user_code.stepped import Stepped
@@ -22,7 +23,7 @@ from shard_coordinator.executor.deadlines import (
     StopLimits,
 )
 from shard_coordinator.executor.runs.frame_rules import is_creating_child
-from shard_coordinator.executor.runs.jobs import SOON_S, JobTimes
+from shard_coordinator.executor.runs.jobs import SOON_S, JobTimes, is_waiting_for_slot
 from shard_coordinator.executor.runs.members import Member, Role, TaskError
 from shard_coordinator.executor.runs.scope import Ending, Scope
 from shard_coordinator.executor.runs.survivors import Survivors
@@ -58,10 +59,9 @@ class TaskScope(Scope, ShardTaskScope):
         self._body: object = None  # the function's own coroutine, while it runs
         self._times: Final = JobTimes()
         self._saw_stop: Final[set[Member]] = set()
-        self._held: Final[dict[Member, asyncio.Event]] = {}
-        self._dispatch_at = self._pause_again_at = -NEVER
+        self._held: Final[dict[Member, tuple[asyncio.Event, float]]] = {}  # and until when
         self._work_ended_at = NEVER
-        self._is_move_queued = False
+        self._move_queued_at = NEVER
         self._waits_for_jobs = True
         self.was_told = False
         """Whether any of the run's code was cancelled or refused a job, or has seen the stop."""
@@ -86,7 +86,6 @@ class TaskScope(Scope, ShardTaskScope):
             await self.close()
         finally:
             self.activity.unwatch(self._alarm.wake)
-            self._dispatch_at = -NEVER
             self._release_held(NEVER)
         for block in self._own_blocks():
             block.cancel_task()  # a task that is no child, but works on the shard
@@ -103,9 +102,6 @@ class TaskScope(Scope, ShardTaskScope):
     def _forget(self, task: asyncio.Task[Any]) -> None:
         if (member := self._members.get(task)) is not None:
             self._saw_stop.discard(member)
-            if self._times.has_done_job(task) and not member.was_refused:
-                member.mark_parent_as_dispatcher()
-                self._times.record_last_job(task)
         super()._forget(task)
 
     def _before_raising(self, member: Member, error: BaseException) -> Iterator[Any]:
@@ -114,10 +110,9 @@ class TaskScope(Scope, ShardTaskScope):
             return
         if self.ending is Ending.ASKED and (member.was_refused or isinstance(error, Misdirected)):
             # Its end would reach `gather` or a task group, while the other workers have jobs.
-            member.is_dispatcher = False
             self.has_held_refusal |= isinstance(error, Misdirected)
             with contextlib.suppress(asyncio.CancelledError):
-                yield from self._hold(member)
+                yield from self._hold(member, until=NEVER)
         elif isinstance(error, Exception) and member.role is Role.OWNED:
             wait_s = _UNOBSERVED_S if self._owns_all else _UNOBSERVED_WITHOUT_OPTION_S
             self._loop.call_later(wait_s, self._check_observed, TaskError(member.task, error))
@@ -139,25 +134,25 @@ class TaskScope(Scope, ShardTaskScope):
             )
         else:
             self._on_child_error(failed.error)
+            self.end()
+            self._loop.call_later(SOON_S, self._end_jobs)  # they may be waiting for that child
 
-    def _before_dispatching(self, member: Member) -> Iterator[Any]:
-        """Pause a task that starts a task per job, so that a stop finds a moment without work."""
-        now = self._clock()
-        # Each pause is limited, because the jobs may need this task, or a lock that it holds.
-        if self._is_move_queued and self.ending <= Ending.ASKED:
-            if self.activity.is_stopping:  # the job that it would take now would be refused
-                self._dispatch_at = now + SOON_S
-            elif now >= self._pause_again_at:
-                pause_s = self._times.pause_s()
-                self._dispatch_at, self._pause_again_at = now + pause_s, now + 3 * pause_s
-        if now >= self._dispatch_at or member.is_cancelled or member in self._saw_stop:
-            return
-        if not any(job.worker() is member.task and job.is_work for job in self._own_blocks()):
-            yield from self._hold(member)
+    def _before_resuming(self, member: Member, work: object) -> Iterable[Any]:
+        """Keep a task that starts a task per job from starting more, while the run should end."""
+        if not self._is_end_wanted or self._are_jobs_over or not is_waiting_for_slot(work):
+            return ()
+        jobs = [job for job in self._own_blocks() if job.is_work]
+        own_line = [member.task, *(parent.task for parent in member.ancestors())]
+        is_inside_job = any(job.worker() in own_line for job in jobs)
+        if is_inside_job or (jobs and not any(map(self._would_cancel, jobs))):
+            return ()
+        is_for_balance = self._move_queued_at < NEVER and not self.activity.is_wanted
+        return self._hold(member, until=self._move_queued_at + SOON_S if is_for_balance else NEVER)
 
-    def _hold(self, member: Member) -> Iterator[Any]:
-        """Suspend the current task until `_release_held`, or until it is cancelled."""
-        released = self._held[member] = asyncio.Event()
+    def _hold(self, member: Member, *, until: float) -> Iterator[Any]:
+        """Suspend the current task until that time, the end of all jobs or its cancellation."""
+        released = asyncio.Event()
+        self._held[member] = released, until
         self._alarm.wake()
         try:
             yield from released.wait().__await__()
@@ -165,10 +160,17 @@ class TaskScope(Scope, ShardTaskScope):
             del self._held[member]
 
     def _release_held(self, now: float) -> None:
-        are_jobs_over = self._work_ended_at < NEVER or self.ending > Ending.ASKED
-        for member, released in self._held.items():
-            if now >= self._dispatch_at if member.is_dispatcher else are_jobs_over:
+        for released, until in self._held.values():
+            if now >= until or self._are_jobs_over or not self._is_end_wanted:
                 released.set()
+
+    @property
+    def _is_end_wanted(self) -> bool:
+        return self._move_queued_at < NEVER or self.is_ending
+
+    @property
+    def _are_jobs_over(self) -> bool:
+        return self._work_ended_at < NEVER or self.ending > Ending.ASKED
 
     # Jobs
 
@@ -179,7 +181,7 @@ class TaskScope(Scope, ShardTaskScope):
     def admits(self, block: Block) -> bool:
         """Whether a new block may begin, if the shard is owned."""
         activity = self.activity
-        if not (self._is_move_queued or self.is_ending or activity.is_stopping):
+        if not (self._is_end_wanted or activity.is_stopping):
             return True
         if self.ending is Ending.COMPLETE or not self._waits_for_jobs:
             return False
@@ -189,7 +191,9 @@ class TaskScope(Scope, ShardTaskScope):
         if activity.is_stopping or self.ending > Ending.ASKED:
             return False
         if not self._times.has_done_job(block.worker()):
-            return True  # its dispatcher has taken this job from a queue, and would go on taking
+            return True  # its parent has taken this job from a queue, and would take the next
+        if others and self._times.may_be_helper(block.worker()):
+            return True
         return not (activity.is_wanted or self._does_work_end_soon(block))
 
     def _would_cancel(self, job: Block) -> bool:
@@ -217,7 +221,9 @@ class TaskScope(Scope, ShardTaskScope):
     def note_job_end(self, block: Block, duration_s: float) -> None:
         """Record a block that was admitted, and has ended."""
         if not block.is_part_of_job and (worker := block.worker()) is not None:
-            self._times.record(worker, duration_s)
+            older = itertools.takewhile(lambda use: use is not block, self._own_blocks())
+            spanning = {job.worker(): self.activity.age_s(job) for job in older if job.is_work}
+            self._times.record(worker, duration_s, spanning)
 
     def refuse_work(self) -> None:
         """End the run, because its code has asked for a job that it may not begin."""
@@ -268,10 +274,17 @@ class TaskScope(Scope, ShardTaskScope):
 
     def set_move_queued(self, *, is_queued: bool) -> None:
         """Note that a stop waits for the jobs, or that it was withdrawn."""
-        self._is_move_queued = is_queued
-        if not is_queued and not self.is_ending:
+        self._move_queued_at = self._clock() if is_queued else NEVER
+        if is_queued:
+            return
+        if self.ending is Ending.ASKED:
+            _log.warning(
+                "task_restarts_after_jobs shard=%r hint=%s",
+                self._shard.key,
+                "its move was withdrawn after some of its workers had ended",
+            )
+        elif not self.is_ending:
             self._saw_stop.clear()
-            self._dispatch_at = self._pause_again_at = -NEVER
             self._alarm.wake()
 
     def end(self) -> None:
@@ -285,15 +298,17 @@ class TaskScope(Scope, ShardTaskScope):
 
     def interrupt(self, block: Block) -> None:
         """Cancel the task although this job runs. It passes that on to the tasks that it awaits."""
-        if self.ending >= Ending.RETURNED and block.worker() not in self._owned_tasks():
+        member = self._members.get(block.worker())
+        is_child = member is not None and member.role is Role.OWNED
+        if self.ending >= Ending.RETURNED and not is_child:
             block.cancel_task()
         elif self._waits_for_jobs:
             _log.warning("work_interrupted_by_shard_stop what=%r", block.what)
+        self._end_jobs()
+
+    def _end_jobs(self) -> None:
         self._waits_for_jobs = False
         self.end()
-
-    def _owned_tasks(self) -> list[asyncio.Task[Any]]:
-        return [member.task for member in self._members.values() if member.role is Role.OWNED]
 
     def _ask_to_end(self) -> None:
         if not self.is_ending:
@@ -312,7 +327,7 @@ class TaskScope(Scope, ShardTaskScope):
             if is_late or (self.ending is Ending.RETURNED and not self._has_jobs()):
                 self._cancel_children(is_late=is_late)
         self._release_held(now)
-        yield self._dispatch_at
+        yield from (until for _, until in self._held.values())
         yield from super()._take_due_steps(now)
 
     def _has_jobs(self) -> bool:
@@ -340,7 +355,6 @@ class TaskScope(Scope, ShardTaskScope):
     def _cancel_main(self) -> None:
         self.begin_clean_up()
         self.was_told = True
-        self._dispatch_at = self._cancelled_at + CLEANUP_S  # new jobs would be refused
         self._main.cancel()
 
     def _is_saving_after_refusal(self, member: Member) -> bool:

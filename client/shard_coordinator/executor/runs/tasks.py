@@ -53,7 +53,9 @@ class TaskRun(Run):
         self._recorder: Final = recorder
         self._on_end: Callable[[BaseException | None], object] | None = None
         self._stop_error: Exception | None = None
-        self.scope = TaskScope(shard, survivors, owns_tasks=owns_tasks, on_child_error=self._fail)
+        self.scope = TaskScope(
+            shard, survivors, owns_tasks=owns_tasks, on_child_error=self._report_end
+        )
         if owns_tasks:
             watch_thread_calls()
 
@@ -79,10 +81,6 @@ class TaskRun(Run):
         self.scope.begin_clean_up()
         self._shard.activity.set_wanted(is_wanted=True)
         return self._task if self._task.cancel() else None
-
-    def _fail(self, error: Exception) -> None:
-        self._report_end(error)
-        self.scope.end()
 
     def _report_end(self, error: BaseException | None) -> None:
         on_end, self._on_end = self._on_end, None
