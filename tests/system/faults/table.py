@@ -164,7 +164,7 @@ async def node_is_starved_of_cpu(site):
     site.repeat(pause, every_s=0.4)
 
 
-@fault("DiskSlow", "CommitsSlow", warning="its disk takes over", minutes=12)
+@fault("DiskSlow", "CommitsSlow", warning="WARNING: n1: its disk takes over", minutes=12)
 async def disk_is_slow(site):
     site.set_defect("n1", "slow_disk")
     paths = (f"/v1/namespaces/new{number}" for number in itertools.count())
