@@ -6,8 +6,6 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import replace
 
-from shard_coordinator._support.user_code.redaction import redacted
-
 UNREACHABLE_MAX: Final = 64
 
 
@@ -48,8 +46,7 @@ def without_store(traffic: Traffic) -> Traffic:
 
 
 def bounded(traffic: Traffic) -> Traffic:
-    """Redact the error, and keep only as many unreachable executors as a heartbeat may have."""
-    traffic = replace(traffic, store_error=redacted(traffic.store_error))
+    """Keep only as many unreachable executors as a heartbeat may have."""
     ages = traffic.unreachable
     if len(ages) <= UNREACHABLE_MAX:
         return traffic

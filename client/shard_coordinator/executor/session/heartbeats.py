@@ -329,7 +329,7 @@ class HeartbeatSender:
         try:
             if (traffic := self._traffic()) is None:
                 return UNSET
-            traffic = bounded(traffic)
+            traffic = bounded(replace(traffic, store_error=redacted(traffic.store_error)))
             return traffic if self._sends_store else without_store(traffic)
         except Exception:  # noqa: BLE001 - user code must not cost the lease
             _log.exception("callback_failed callback=traffic")
