@@ -75,6 +75,7 @@ REQUESTS: list[tuple[Record, Record]] = [
     (protocol.Work, data_plane.RunningWork),
     (protocol.Failures, data_plane.TaskFailures),
     (traffic.Traffic, data_plane.TrafficReport),
+    (protocol.KeyListReport, data_plane.KeyListRecord),
     (protocol.Heartbeat, data_plane.HeartbeatRequest),
     (protocol.EpochRef, data_plane.ClaimRecord),
     (protocol.FailedStart, data_plane.FailedClaim),
