@@ -178,9 +178,12 @@ async def test_an_owner_ends_the_tasks_of_libraries_and_cuts_no_clean_up():
             await forever()
 
     async def run(_shard, log):
-        await asyncio.wait([start_in_library(serve(log))])
+        started.append(start_in_library(serve(log)))
+        await asyncio.wait(started)
 
+    started = []
     assert await log_of_move(run) == ["saved", "saved"]
+    assert started[0].cancelled()
 
 
 async def test_an_owner_leaves_a_task_with_another_context_and_ends_one_from_a_timer():

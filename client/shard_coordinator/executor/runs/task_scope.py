@@ -33,6 +33,7 @@ _log: Final = logging.getLogger("client.bodies")
 
 _LIMITS: Final = StopLimits(repeat_s=CLEANUP_S, clean_up_min_s=CLEANUP_S)
 _LIMITS_WITHOUT_OPTION: Final = StopLimits(clean_up_min_s=OWN_END_S)
+_COMPARED_JOBS_MAX: Final = 16  # at the end of each job; a shard can have thousands open
 # How long a child's error may stay unobserved. Its parent may be about to await it.
 _UNOBSERVED_S: Final = 5.0
 _UNOBSERVED_WITHOUT_OPTION_S: Final = 20.0
@@ -221,8 +222,10 @@ class TaskScope(Scope, ShardTaskScope):
     def note_job_end(self, block: Block, duration_s: float) -> None:
         """Record a block that was admitted, and has ended."""
         if not block.is_part_of_job and (worker := block.worker()) is not None:
-            older = itertools.takewhile(lambda use: use is not block, self._own_blocks())
-            spanning = {job.worker(): self.activity.age_s(job) for job in older if job.is_work}
+            oldest = self.activity.requests()[:_COMPARED_JOBS_MAX]
+            older = itertools.takewhile(lambda use: use is not block, oldest)
+            jobs = [use for use in older if isinstance(use, Block) and use.is_work]
+            spanning = {job.worker(): self.activity.age_s(job) for job in jobs}
             self._times.record(worker, duration_s, spanning)
 
     def refuse_work(self) -> None:
