@@ -118,6 +118,10 @@ class TenantWorker(ExecutorProcess):
                 yield Job(key, queue, position)
                 position += 1
                 wait_s = JOB_INTERVAL_S - SHORT_JOB_S
+        except ConnectionError:
+            # If two workers fail together, their own task group cancels the second one's save.
+            workload.saved_positions[key, queue] = position
+            raise
         finally:
             await asyncio.sleep(BACKLOG_SAVE_S if has_backlog else SHARD_STOP_S)
             workload.saved_positions[key, queue] = position
