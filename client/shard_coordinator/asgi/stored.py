@@ -25,7 +25,7 @@ from shard_coordinator.shard import Shard
 from shard_coordinator.stored import Stored, StoredValue
 from shard_coordinator.stored.health import HealthTracker, StoreHealth
 from shard_coordinator.stored.stores import open_shard, watched_cache
-from shard_coordinator.stored.values import last_failure, require_readable
+from shard_coordinator.stored.values import last_failure
 
 _log: Final = logging.getLogger("client.asgi")
 
@@ -86,9 +86,9 @@ class StoredKeys:
         state, response = scope["state"], None
         shard = state["shard"]
         try:
-            async with self._stored.borrow(shard, self._key_of(scope, shard)) as stored:
-                if scope.get("method") != "DELETE":  # its handler may not need the value
-                    require_readable(stored)
+            key = self._key_of(scope, shard)
+            may_delete = scope.get("method") == "DELETE"
+            async with self._stored.borrow(shard, key, allow_unreadable=may_delete) as stored:
                 response = _Response(stored, send, self._report, app, scope)
                 with stored.for_request(state):
                     await app(scope, receive, response.send)

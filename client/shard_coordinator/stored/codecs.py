@@ -46,6 +46,10 @@ class Codec(abc.ABC):
         """Whether two different snapshots hold the same value, as they do if they are encrypted."""
         return False
 
+    def is_repeatable(self, snapshot: bytes) -> bool:  # noqa: ARG002 - for subclasses
+        """Whether the snapshot's value gives the same bytes again. In doubt, it does."""
+        return True
+
     def check(self, value: Any, snapshot: bytes) -> None:  # noqa: B027 - a pickle needs none
         """Before a save: warn of parts that will not come back, and raise if the row is wrong."""
 
@@ -87,18 +91,20 @@ class UserCodec(Codec):
                 self._warn_if_always_changed(previous)
                 return False
             # `pickle` may leave out what `encode` saves, so a repeatable output has the last word.
-            return self._encode_again(previous) != previous
+            return not self.is_repeatable(previous)
         except Exception:  # noqa: BLE001 - user code; `check` reports what matters
             return False
 
-    def _load_identically(self, snapshot: bytes, previous: bytes) -> bool:
+    def is_repeatable(self, snapshot: bytes) -> bool:
+        """See `Codec`."""
         try:
-            return fingerprint(self.decode(snapshot)) == fingerprint(self.decode(previous))
-        except (TypeError, pickle.PicklingError):
-            return False
+            return self.for_key(self.decode(snapshot), snapshot)[1] == snapshot
+        except Exception:  # noqa: BLE001 - as above
+            return True
 
-    def _encode_again(self, snapshot: bytes) -> bytes:
-        return self.for_key(self.decode(snapshot), snapshot)[1]
+    def _load_identically(self, snapshot: bytes, previous: bytes) -> bool:
+        loaded = fingerprint(self.decode(snapshot))
+        return loaded is not None and loaded == fingerprint(self.decode(previous))
 
     def _warn_if_always_changed(self, snapshot: bytes) -> None:
         if self._has_tested_output:
@@ -106,7 +112,7 @@ class UserCodec(Codec):
         self._has_tested_output = True
         value = self.decode(snapshot)
         first, second = self.encode(value), self.encode(value)
-        if first != second and not self._load_identically(first, second):
+        if first != second and fingerprint(value) is None:
             hint = (
                 "its encoding differs each time and `pickle` cannot compare it, so idle keys are"
                 " written too; register the type with copyreg.pickle"

@@ -79,7 +79,7 @@ def require_true_row(value: Any, loaded: Any, path: Path, enclosing: Ids = ()) -
         _require_distinct_keys(value, path)
     for step, part in list(parts.items()):
         loaded_step = find_step(step, loaded_parts)
-        if loaded_step is MISSING and hasattr(step, "get_secret_value"):  # a secret as a dict's key
+        if hasattr(step, "get_secret_value"):  # a secret as a dict's key
             require_true_row(step, next(iter(loaded_parts), None), [*path, step])
         if loaded_step is not MISSING and type(part) not in JSON_SCALARS:
             require_true_row(

@@ -28,6 +28,7 @@ from typing import Any, Final, NamedTuple
 
 from shard_coordinator.shard import Shard
 from shard_coordinator.stored.codecs import Codec
+from shard_coordinator.stored.fingerprints import fingerprint
 from shard_coordinator.stored.late_saves import LateSaves
 from shard_coordinator.stored.uses import Uses
 
@@ -50,7 +51,7 @@ _WRITABLE: Final = (Phase.LIVE, Phase.DELETING)
 
 
 class Unreadable(NamedTuple):
-    """Stands in for a value whose row cannot be decoded. It can be deleted or replaced."""
+    """Stands in for a value whose row cannot be decoded. It can be deleted, but not changed."""
 
     message: str
     cause: Exception
@@ -71,6 +72,7 @@ class Entry:
 
     __slots__ = (
         "__weakref__",
+        "_fingerprinted",
         "_pending_before_deletion",
         "codec",
         "error",
@@ -108,6 +110,8 @@ class Entry:
         self.was_written = False
         """Whether `saved` comes from a write, and not from the load."""
         self._pending_before_deletion: bytes | None = None
+        self._fingerprinted: tuple[bytes, bytes | None] | None = None
+        """A snapshot that is not repeatable, and the fingerprint that the value had then."""
 
     @property
     def size(self) -> int:
@@ -139,6 +143,8 @@ class Entry:
         """Take the value from the store."""
         self._move(Phase.LOADING, Phase.LIVE)
         self.value, self.saved, self.codec, self.is_confirmed, self.receipt = loaded
+        if self.is_readable and not self.codec.is_repeatable(loaded.snapshot):
+            self._fingerprinted = (loaded.snapshot, fingerprint(self.value))
 
     @property
     def is_readable(self) -> bool:
@@ -158,10 +164,21 @@ class Entry:
         snapshot = self.codec.encode(self.value)
         if snapshot == previous or self.codec.is_same_value(snapshot, previous):
             return previous
+        if self.codec.is_repeatable(previous):
+            return snapshot
+        # Two loads of one value can differ too, as in a timestamp or the order of a set.
+        if (before := fingerprint(self.value)) is None:
+            return snapshot
+        if self._fingerprinted == (previous, before):
+            return previous
+        snapshot = self.codec.encode(self.value)
+        if fingerprint(self.value) == before:  # no thread has changed it during `encode`
+            self._fingerprinted = (snapshot, before)
         return snapshot
 
     def assign(self, value: Any) -> None:
         """Replace the value. Safe in any thread."""
+        self.require_readable()
         self.value = value
 
     # Writes

@@ -1,9 +1,10 @@
-"""Compares two loaded values exactly.
+"""Compares two values exactly.
 
 `==` is not exact enough to decide that a change needs no write. It takes 1 for True, ignores the
 order of a dict, and may compare only an ID.
 """
 
+import hashlib
 import io
 import pickle
 import threading
@@ -24,8 +25,11 @@ class _Pickler(pickle.Pickler):
         return NotImplemented
 
 
-def fingerprint(value: Any) -> bytes:
-    """Return bytes that differ for different values. Raises if `pickle` cannot read the value."""
+def fingerprint(value: Any) -> bytes | None:
+    """Return bytes that differ for different values, or None if `pickle` cannot read the value."""
     file = io.BytesIO()
-    _Pickler(file, pickle.HIGHEST_PROTOCOL).dump(value)
-    return file.getvalue()
+    try:
+        _Pickler(file, pickle.HIGHEST_PROTOCOL).dump(value)
+    except Exception:  # noqa: BLE001 - the value's own `__reduce__`
+        return None
+    return hashlib.sha256(file.getbuffer()).digest()

@@ -27,16 +27,18 @@ def pair_with_json(items: Items, json_items: Items) -> dict[int, int]:
     return pairing.pairs
 
 
-def pair_with_former(items: Items, former: Items) -> dict[int, int]:
-    """Return the index of the former item that each item is, equals, or is a changed copy of.
+def pair_with_originals(items: Items, originals: Items) -> dict[int, int]:
+    """Return the index of the original of each item that is an unchanged copy.
 
-    A changed copy has the same first field, which is usually an ID. The position proves nothing,
-    because one item may have been removed and another added.
+    Neither a position nor a shared field identifies an item, because one item may have been
+    removed and a similar one added.
     """
-    pairing = _Pairing(items, former)
-    pairing.pair_by(id)
-    pairing.pair_by(_content)
-    pairing.pair_by(_first_field, only_unique=True)
+    ours = {index: content_of(item) for index, item in items.items()}
+    theirs = {index: content_of(item) for index, item in originals.items()}
+    if ours == theirs:
+        return {index: index for index in ours}
+    pairing = _Pairing(ours, theirs)
+    pairing.pair_by(lambda content: content, only_unique=True)
     return pairing.pairs
 
 
@@ -76,13 +78,9 @@ def _scalars(item: Any) -> dict[Any, str]:
     return scalars
 
 
-def _content(item: Any) -> Hashable:
+def content_of(item: Any) -> Hashable:
+    """Return what is saved of the item. Its own `==` may ignore fields."""
     try:
         return json_values.encode(json_values.to_builtins(item))
     except (TypeError, ValueError):  # only the enclosing model can serialise it
         return repr(item)
-
-
-def _first_field(item: Any) -> Hashable:
-    parts = parts_of(item) or {}
-    return _content(next(iter(parts.values()), None))

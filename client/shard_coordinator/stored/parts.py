@@ -4,8 +4,10 @@ A *record* is a dataclass, an attrs class, a msgspec `Struct` or a Pydantic mode
 from a value to one of its parts: a field's name, a dict's key, or an item's index.
 """
 
+import contextlib
 import dataclasses
 import functools
+import sys
 from collections import deque
 from collections.abc import Iterable, Mapping
 from typing import Any, Final
@@ -59,6 +61,9 @@ def find_step(step: Any, others: Mapping[Any, Any]) -> Any:
     if step in others:
         return step
     text = step_text(step)
+    if text not in others and (pydantic_core := sys.modules.get("pydantic_core")):
+        with contextlib.suppress(TypeError, ValueError):  # it has its own text for a `timedelta`
+            (text,) = pydantic_core.to_jsonable_python({step: None})
     return text if text in others else MISSING
 
 

@@ -43,7 +43,7 @@ _POLL_S: Final = 0.05
 _WRITTEN_AGAIN: Final = (
     "its row is older than a confirmed write, so the value in memory replaces it"
 )
-_NOT_JSON: Final = b"unreadable"  # differs from the snapshot of any value that replaces such a row
+_NOT_JSON: Final = b"unreadable"  # stands in for the snapshot of a row that cannot be decoded
 _ABOVE_ALL_EPOCHS: Final = 2**63 - 1  # a read under this epoch gets no value
 
 

@@ -189,12 +189,15 @@ class Stored(Generic[T]):
         return cache
 
     @contextlib.asynccontextmanager
-    async def use(self, shard: Shard, key: Key | None = None) -> AsyncIterator[StoredValue[T]]:
+    async def use(
+        self, shard: Shard, key: Key | None = None, *, allow_unreadable: bool = False
+    ) -> AsyncIterator[StoredValue[T]]:
         """Load a key of an open shard if necessary, and keep it in memory during the block.
 
         The key defaults to the shard's own. The block counts as `shard.in_use()`. Raises what
         `load` raises, `Misdirected` if the shard is stopping, `FencedOut` if it has a newer owner,
-        and `Unavailable` while saves fail.
+        and `Unavailable` while saves fail. A row that cannot be decoded raises `ValueError`. With
+        `allow_unreadable`, the block begins nevertheless, so that it can `delete` the key.
 
         A key of another shard is read from the store for each block, and a change is saved before
         the block ends. If that shard may be using the key, a change raises `Misdirected`.
@@ -206,24 +209,27 @@ class Stored(Generic[T]):
             cache = self._open_cache(shard)
             run = cache.admitting(shard)
             if key is None or other_keys.is_own(run, name, request_key):
-                async with self.borrow(shard, name) as value:
+                async with self.borrow(shard, name, allow_unreadable=allow_unreadable) as value:
                     with keeping_for_jobs(cache, value):
                         yield value
                 return
             await cache.refresh(run, name)
             if await other_keys.may_change(cache, run, name, request_key):
-                async with self.borrow(shard, name) as value, saving_at_end(cache, value):
+                async with (
+                    self.borrow(shard, name, allow_unreadable=allow_unreadable) as value,
+                    saving_at_end(cache, value),
+                ):
                     with keeping_for_jobs(cache, value):
                         yield value
             else:
                 async with ForeignValue[T](cache, shard, name) as value:
                     yield value
 
-    def borrow(self, shard: Shard, key: str) -> StoredValue[T]:
+    def borrow(self, shard: Shard, key: str, *, allow_unreadable: bool = False) -> StoredValue[T]:
         """`use` for a caller that counts the shard's work itself, as the middleware does."""
         if self._table_user is not None:
             self._table_user.claim(shard, key)
-        return StoredValue(self._open_cache(shard), shard, key)
+        return StoredValue(self._open_cache(shard), shard, key, allow_unreadable=allow_unreadable)
 
     def memory(self) -> tuple[int, float]:
         """Return this event loop's number of keys, and the age of its oldest unsaved change."""

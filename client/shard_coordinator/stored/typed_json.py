@@ -28,12 +28,17 @@ class TypedJson(UserCodec):
             raise TypeError(f"`type` cannot be loaded from JSON: {error}") from error
         self._decode: Final = _decoder(kind)
         classes = set(_classes_in(kind, set()))
-        self._finder: Final = Finder([one for one in classes if hasattr(one, "__required_keys__")])
         self._has_serializers: Final = any(map(_has_serializer, classes))
         self._losses: Final = FieldWarnings(
             "unknown_fields_dropped",
-            "they left with their item; if a new item is its copy, change items in place instead",
+            "their record was removed, or replaced by a copy; to keep them, change it in place",
         )
+        self._inheritances: Final = FieldWarnings(
+            "unknown_fields_inherited",
+            "they passed to a new record in the same place; if it is no copy, check the row",
+        )
+        typed_dicts = [one for one in classes if hasattr(one, "__required_keys__")]
+        self._finder: Final = Finder(typed_dicts, self._losses.warn)
 
     def encode(self, value: Any) -> bytes:
         """See `Codec`."""
@@ -47,6 +52,10 @@ class TypedJson(UserCodec):
         """See `Codec`. Only a Pydantic serializer can give other bytes for the same value."""
         return self._has_serializers and super().is_same_value(snapshot, previous)
 
+    def is_repeatable(self, snapshot: bytes) -> bool:
+        """See `Codec`."""
+        return not self._has_serializers or super().is_repeatable(snapshot)
+
     def _load_identically(self, snapshot: bytes, previous: bytes) -> bool:
         # Most changes show in this comparison, which is much cheaper than the exact one.
         if any(differences(self.decode(snapshot), self.decode(previous), [])):
@@ -58,10 +67,11 @@ class TypedJson(UserCodec):
         snapshot = self.encode(value)
         if text is None or text == snapshot:
             return self, snapshot
-        tree = self._finder.find(value, json_values.decode(text), json_values.decode(snapshot))
+        tree = self._finder.find(value, json_values.decode(text), json_values.decode(snapshot), [])
         if not tree.fields():
             return self, snapshot
-        codec = _WithUnknownFields(self, UnknownFields(tree, self._losses.warn))
+        unknown = UnknownFields(tree, self._losses.warn, self._inheritances.warn)
+        codec = _WithUnknownFields(self, unknown)
         return codec, codec.encode(value)
 
 
@@ -82,7 +92,7 @@ class _WithUnknownFields(Codec):
     def _add_fields(self, value: Any, bare: bytes) -> bytes:
         """Add each field that has no effect on a load.
 
-        A field that does is known after all, as the former name that an alias or a validator reads.
+        A field that does is known after all, as the former name that a validator reads.
         If it stayed in the row, its old content would replace the present one at the next load.
         """
         tree, data = self._unknown.follow(value), json_values.decode(bare)
@@ -122,6 +132,9 @@ class _WithUnknownFields(Codec):
 
     def is_same_value(self, snapshot: bytes, previous: bytes) -> bool:
         return self._typed.is_same_value(snapshot, previous)
+
+    def is_repeatable(self, snapshot: bytes) -> bool:
+        return self._typed.is_repeatable(snapshot)
 
     def check(self, value: Any, snapshot: bytes) -> None:
         self._typed.check(value, snapshot)

@@ -1,18 +1,19 @@
 """Keeps the fields of a row that the store's type does not declare, as a later release adds them.
 
 The value has no room for such fields, so a tree of `Node`s beside it holds them. They belong to a
-record, and follow it when it moves within the value. A new record of the same class inherits the
-fields of the one that it replaces, so that `dataclasses.replace` and `model_copy` lose nothing.
+record, and follow it when it moves within the value. In a place that has a name, unlike a list's
+item, a new record of the same class inherits the fields of the one that it replaces, so that
+`dataclasses.replace` and `model_copy` lose nothing.
 """
 
 import functools
-from collections.abc import Callable, Container, Iterator, Mapping
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
 import msgspec
 
-from shard_coordinator.stored import item_pairs
+from shard_coordinator.stored.item_pairs import content_of, pair_with_json, pair_with_originals
 from shard_coordinator.stored.json_values import Path
 from shard_coordinator.stored.parts import (
     JSON_SCALARS,
@@ -26,6 +27,9 @@ from shard_coordinator.stored.parts import (
 
 Field = tuple[type, Any]
 """A record's class, and the name of a field that this class lacks."""
+
+Warn = Callable[[Path, str], None]
+"""Gets a path, and the names of unknown fields there."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,6 +63,13 @@ class Node:
         for child in self.children.values():
             yield from child.walk()
 
+    def owners(self, path: Path) -> Iterator[tuple[Path, "Node"]]:
+        """Yield each node that has unknown fields, with its path."""
+        if self.unknown:
+            yield path, self
+        for step, child in self.children.items():
+            yield from child.owners([*path, step])
+
     def fields(self) -> list[Field]:
         """Return the distinct unknown fields in this node and below it."""
         found = ((type(node.part), name) for node in self.walk() for name in node.unknown)
@@ -82,25 +93,31 @@ class Node:
 class Finder:
     """Finds the unknown fields in the rows of one type."""
 
-    def __init__(self, typed_dicts: list[Any]) -> None:
+    def __init__(self, typed_dicts: list[Any], on_loss: Warn) -> None:
         """The type's `TypedDict`s are needed because their values are plain dicts."""
         self._typed_dicts: Final = typed_dicts
+        self._on_loss: Final = on_loss
 
-    def find(self, part: Any, row: Any, data: Any) -> Node:
+    def find(self, part: Any, row: Any, data: Any, path: Path) -> Node:
         """Return the tree for a part that was just loaded from `row`, and is saved as `data`."""
         part = without_root_model(part)
         if not _has_more(row, data):
             return Node(part, {}, {})
-        parts = _nested_parts(part)
+        parts, row = _nested_parts(part), _by_field_name(part, row)
         in_row, in_data = _json_forms(part, parts, row), _json_forms(part, parts, data)
         children = {
-            step: self.find(child, in_row.get(step), in_data.get(step))
+            step: self.find(child, in_row.get(step), in_data.get(step), [*path, step])
             for step, child in parts.items()
         }
         unknown = {}
         if (declared := self._declared_names(part)) is not None:
             row_parts = parts_of(row) or {}
             unknown = {name: row_parts[name] for name in row_parts if name not in declared}
+        elif unmatched := parts.keys() - in_row.keys():  # a validator has changed keys or items
+            matched = {id(form) for form in in_row.values()}
+            rest = [form for form in _nested_parts(row).values() if id(form) not in matched]
+            if lost := _names_in(rest) - _names_in([in_data.get(step) for step in unmatched]):
+                self._on_loss(path, _listed(lost))
         return Node.pruned(part, unknown, children)
 
     def _declared_names(self, part: Any) -> Container[Any] | None:
@@ -119,10 +136,11 @@ class Finder:
 class UnknownFields:
     """The unknown fields of one key."""
 
-    def __init__(self, loaded: Node, on_loss: Callable[[Path, str], None]) -> None:
+    def __init__(self, loaded: Node, on_loss: Warn, on_inheritance: Warn) -> None:
         self._loaded: Final = loaded  # a record may be out of the value during one snapshot
         self._last = loaded
         self._on_loss: Final = on_loss
+        self._on_inheritance: Final = on_inheritance
 
     def follow(self, value: Any) -> Node:
         """Return the tree for the value as it is now."""
@@ -131,8 +149,13 @@ class UnknownFields:
             return self._loaded
         known = {id(node.part): node for node in (*self._loaded.walk(), *self._last.walk())}
         staying = {id(part): known[id(part)] for part in _walk(value) if id(part) in known}
-        self._last = self._follow(value, self._last, staying, [])
-        return self._last
+        tree = self._follow(value, self._last, staying, [])
+        kept = {id(node.unknown) for node in tree.walk()}
+        for path, node in self._last.owners([]):
+            if id(node.unknown) not in kept:
+                self._on_loss(path, _listed(node.unknown))
+        self._last = tree
+        return tree
 
     def _follow(
         self, part: Any, replaced: Node | None, staying: dict[int, Node], path: Path
@@ -142,29 +165,58 @@ class UnknownFields:
             former = staying[id(part)]
         elif replaced and id(replaced.part) not in staying and _is_same_kind(part, replaced.part):
             former = replaced
+            # The whole value is always its key's record. A nested one may be another record.
+            if path and former.unknown and content_of(part) != content_of(former.part):
+                self._on_inheritance(path, _listed(former.unknown))
         else:
             former = Node(part, {}, {})
         parts, former_children = _nested_parts(part), former.children
         if isinstance(part, SEQUENCES):
-            former_children = self._former_items(parts, former, staying, path)
+            former_children = _originals(part, former, staying)
         children = {
             step: self._follow(child, former_children.get(step), staying, [*path, step])
             for step, child in parts.items()
         }
         return Node.pruned(part, former.unknown, children)
 
-    def _former_items(
-        self, items: dict[int, Any], former: Node, staying: dict[int, Node], path: Path
-    ) -> dict[int, Node]:
-        """Return the former node of each item. Warn if a new item may be a copy of a lost one."""
-        nodes = dict(former.children)
-        pairs = item_pairs.pair_with_former(items, {index: nodes[index].part for index in nodes})
-        paired = {index: nodes.pop(former_index) for index, former_index in pairs.items()}
-        if len(paired) < len(items):
-            for index, node in nodes.items():
-                if id(node.part) not in staying and (fields := node.fields()):
-                    self._on_loss([*path, index], ", ".join(str(name) for _, name in fields))
-        return paired
+
+def _originals(sequence: Any, former: Node, staying: Container[int]) -> dict[int, Node]:
+    """Return the former nodes of the items, if the sequence is a deep copy.
+
+    In any other sequence, a new item is another record, even if it equals a removed one.
+    """
+    originals = {index: node.part for index, node in former.children.items()}
+    if not originals or any(id(part) in staying for part in (former.part, *originals.values())):
+        return {}
+    pairs = pair_with_originals(_nested_parts(sequence), originals)
+    return {index: former.children[original] for index, original in pairs.items()}
+
+
+def _by_field_name(record: Any, row: Any) -> Any:
+    """Return a Pydantic record's row with names in place of aliases, and no computed fields."""
+    kind = type(record)
+    fields = getattr(kind, "model_fields", None) or getattr(kind, "__pydantic_fields__", None)
+    if not fields or not isinstance(row, dict):
+        return row
+    computed = getattr(kind, "model_computed_fields", ())
+    renamed = {name: content for name, content in row.items() if name not in computed}
+    for name, field in fields.items():
+        aliases = getattr(field.validation_alias, "choices", [field.validation_alias])
+        present = [alias for alias in aliases if isinstance(alias, str) and alias in row]
+        if present:
+            renamed[name] = row[present[0]]
+        for alias in present:
+            if alias not in fields:
+                renamed.pop(alias, None)
+    return renamed
+
+
+def _names_in(data: Any) -> set[str]:
+    return {name for part in _walk(data) if isinstance(part, dict) for name in part}
+
+
+def _listed(names: Iterable[Any]) -> str:
+    return ", ".join(sorted(map(str, names)))
 
 
 def _is_same_kind(part: Any, other: Any) -> bool:
@@ -224,6 +276,6 @@ def _steps_in_json(
 ) -> dict[Any, Any]:
     """Return where these nested parts of the value are in its JSON form."""
     if isinstance(value, SEQUENCES):
-        return item_pairs.pair_with_json(parts, _nested_parts(json_parts))
+        return pair_with_json(parts, _nested_parts(json_parts))
     steps = {step: find_step(step, json_parts) for step in parts}
     return {step: found for step, found in steps.items() if found is not MISSING}

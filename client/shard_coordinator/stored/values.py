@@ -27,9 +27,12 @@ _of_request: Final = contextvars.ContextVar["StoredValue[Any] | None"]("stored",
 class StoredValue(Generic[T]):
     """One use of a key. The key stays in memory, and is watched for changes, until it ends."""
 
-    __slots__ = ("_cache", "_failure", "_key", "_shard", "_use")
+    __slots__ = ("_allow_unreadable", "_cache", "_failure", "_key", "_shard", "_use")
 
-    def __init__(self, cache: Cache, shard: Shard, key: str) -> None:
+    def __init__(
+        self, cache: Cache, shard: Shard, key: str, *, allow_unreadable: bool = False
+    ) -> None:
+        self._allow_unreadable: Final = allow_unreadable
         self._cache: Final = cache
         self._shard: Final = shard
         self._key: Final = key
@@ -38,6 +41,9 @@ class StoredValue(Generic[T]):
 
     async def __aenter__(self) -> Self:
         await self._cache.begin(self._shard, self._key, self._use)
+        if not (self._use.entry.is_readable or self._allow_unreadable):
+            self._cache.end(self._use)
+            self._use.entry.require_readable()
         return self
 
     async def __aexit__(
@@ -67,7 +73,7 @@ class StoredValue(Generic[T]):
     def value(self) -> T:
         """The key's value, which all its uses share. Change it in place, or assign to it.
 
-        Raises `ValueError` if the key's row cannot be decoded. You can still assign or `delete`.
+        Reading and assigning raise `ValueError` if the key's row cannot be decoded.
         """
         entry = self._use.entry
         if entry.is_deleted:
@@ -166,11 +172,6 @@ def last_failure(stored: StoredValue[Any]) -> Exception | None:
     return stored._failure  # noqa: SLF001 - a public attribute would have to be kept
 
 
-def require_readable(stored: StoredValue[Any]) -> None:
-    """Raise ValueError if the key's row cannot be decoded."""
-    stored._use.entry.require_readable()  # noqa: SLF001 - as above
-
-
 @contextlib.asynccontextmanager
 async def saving_at_end(cache: Cache, stored: StoredValue[Any]) -> AsyncIterator[None]:
     """Await the save of any change before the block ends."""
@@ -232,6 +233,7 @@ class ForeignValue(StoredValue[T]):
         if isinstance(loaded, Exception):
             raise loaded
         entry.finish_load(loaded)
+        entry.require_readable()
         self._use.entry = entry
 
     def _refusal(self) -> Misdirected:

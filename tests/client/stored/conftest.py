@@ -14,9 +14,12 @@ def used(tmp_path):
     """Return a function that uses the key "k" in a new store. Its `sql` runs a statement."""
 
     @contextlib.asynccontextmanager
-    async def use(**options):
+    async def use(*, allow_unreadable=False, **options):
         store, shard = SqlStore(tmp_path / "db", timeout_s=120, **options), running_shard().shard
-        async with store.open(shard), store.use(shard, "k") as stored:
+        async with (
+            store.open(shard),
+            store.use(shard, "k", allow_unreadable=allow_unreadable) as stored,
+        ):
             yield stored
 
     def sql(statement):

@@ -23,6 +23,7 @@ from shard_coordinator import (
     shard_for,
 )
 from shard_coordinator.fencing import Token
+from shard_coordinator.stored.codecs import PlainJson
 from shard_coordinator.stored.entries import DELETION, Entry, Loaded
 from shard_coordinator.stored.stores import watched_cache
 from tests.client.handles import running_shard
@@ -554,7 +555,7 @@ async def test_functions_count_as_failing_only_if_several_keys_fail(store):
 async def test_an_entry_refuses_what_would_break_an_invariant(steps, illegal):
     entry = Entry(None, "k")
     calls = {
-        "load": lambda: entry.finish_load(Loaded(0, b"0", None, is_confirmed=True)),
+        "load": lambda: entry.finish_load(Loaded(0, b"0", PlainJson(), is_confirmed=True)),
         "queue": lambda: entry.queue(b"1"),
         "queue_deletion": lambda: entry.queue(DELETION),
         "end": lambda: entry.end(OSError()),

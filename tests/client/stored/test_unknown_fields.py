@@ -2,6 +2,7 @@
 
 import copy
 import dataclasses
+import datetime as dt
 import json
 import runpy
 from typing import Annotated
@@ -70,15 +71,52 @@ async def test_a_rollback_keeps_a_new_field_until_the_key_is_deleted(used):
         (lambda items, _new: items[::-1], ["B", "A"]),
         (lambda items, _new: copy.deepcopy(items)[1:], ["B"]),
         (lambda items, new: [new(sku="c", count=1), *items], [None, "A", "B"]),
-        (lambda items, new: [items[1], new(sku="a", count=2)], ["B", "A"]),
+        (lambda items, new: [items[1], new(sku="a", count=2)], ["B", None]),
+        (lambda items, new: [items[1], new(sku="a", count=1)], ["B", None]),
         (lambda items, new: [new(sku="c", count=1), items[1]], [None, "B"]),
     ],
-    ids=["reversed", "copied", "inserted", "changed copy", "other item"],
+    ids=["reversed", "copied", "inserted", "similar item", "equal item", "other item"],
 )
 def test_fields_stay_with_their_item(kind, change, notes, caplog):
     row = rewritten(list[kind], [A, B], lambda items: change(items, kind))
     assert [item.get("note") for item in row] == notes
-    assert ("unknown_fields_dropped field=value[0]" in caplog.text) == (notes == [None, "B"])
+    assert ("unknown_fields_dropped field=value[0]" in caplog.text) == ("A" not in notes)
+
+
+def test_a_copy_of_one_of_two_equal_items_gets_the_fields_of_neither(caplog):
+    row = rewritten(list[Item], [A, A | {"note": "B"}], lambda items: copy.deepcopy(items)[1:])
+    assert row == [{"sku": "a", "count": 1}]
+    assert "unknown_fields_dropped" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("key", "note", "event"), [("a", "A", "inherited"), ("b", None, "dropped")]
+)
+def test_a_changed_copy_in_a_dict_is_named(key, note, event, caplog):
+    row = rewritten(dict[str, Item], {"a": A}, lambda _old: {key: Item("a", 2)})
+    assert row[key].get("note") == note
+    assert f"unknown_fields_{event} field=value['a'] found='note'" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("key", "note"),
+    [(dt.timedelta, "A"), (Annotated[str, pydantic.AfterValidator(str.lower)], None)],
+)
+def test_fields_below_a_converted_key_are_kept_or_named(key, note, caplog):
+    (item,) = rewritten(pydantic.RootModel[dict[key, Item]], {"PT1H": A}).values()
+    assert item.get("note") == note
+    assert ("unknown_fields_dropped" in caplog.text) == (note is None)
+
+
+def test_aliases_and_computed_fields_are_not_unknown():
+    class Order(pydantic.BaseModel):
+        item: Item = pydantic.Field(validation_alias=pydantic.AliasChoices("item", "article"))
+
+        @pydantic.computed_field
+        def total(self) -> int:
+            return self.item.count
+
+    assert rewritten(Order, {"article": A, "total": 9, "later": 1}) == {"item": A, "later": 1}
 
 
 def test_fields_move_with_their_record_and_do_not_return_after_its_removal():

@@ -191,22 +191,25 @@ async def test_a_row_with_a_secret_can_be_read_and_is_never_masked(used):
     assert used.sql("SELECT value FROM shard_state") == [('{"key":"first"}',)]
 
 
-@pytest.mark.parametrize("repair", ["delete", "assign", "edit"])
+@pytest.mark.parametrize("repair", ["delete", "edit"])
 async def test_a_row_that_does_not_fit_the_type_stays_until_it_is_repaired(used, repair):
     async with used() as stored:
         stored.value["ratio"] = "high"
-    async with used(type=Plain) as stored:
+    with pytest.raises(ValueError, match="cannot be read"):
+        async with used(type=Plain):
+            pytest.fail("the block began")
+    async with used(type=Plain, allow_unreadable=True) as stored:
+        with pytest.raises(ValueError, match="cannot be read"):
+            stored.value = Plain()
         with pytest.raises(ValueError, match=r"key 'k' cannot be read.*\$.ratio"):
             _ = stored.value
         for call in (stored.save, stored.reload):
             with pytest.raises(ValueError, match="cannot be read"):
                 await call()
     assert used.sql("SELECT value FROM shard_state") == [('{"ratio":"high"}',)]
-    async with used(type=Plain) as stored:
+    async with used(type=Plain, allow_unreadable=True) as stored:
         if repair == "delete":
             await stored.delete()
-        elif repair == "assign":
-            stored.value = Plain()
         else:
             used.sql("UPDATE shard_state SET value = '{}'")
             await stored.reload()
@@ -247,6 +250,24 @@ async def test_an_encrypted_value_is_written_once_for_each_change(used, options,
             assert used.sql("SELECT version FROM shard_state") == [(version,)]
         await stored.delete()
     assert (used.sql("SELECT * FROM shard_state"), caplog.text) == ([], "")
+
+
+async def test_an_encrypted_value_whose_loads_differ_is_written_once_for_each_change(used):
+    class Text:
+        def __init__(self, text=b""):
+            self.text, self.load_id = text, uuid.uuid4()
+
+    options = {
+        "default": Text,
+        "encode": lambda one: FERNET.encrypt(one.text),
+        "decode": lambda token: Text(FERNET.decrypt(token)),
+    }
+    async with used(**options) as stored:
+        for stored.value.text in (b"a", b"a", b"b", b"a"):
+            await stored.save()
+    async with used(**options) as stored:
+        assert stored.value.text == b"a"
+    assert used.sql("SELECT version FROM shard_state") == [(3,)]
 
 
 async def test_a_change_that_only_encode_sees_is_saved(used):
