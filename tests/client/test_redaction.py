@@ -48,7 +48,7 @@ UUID = "0b9f6c1e-7a52-4d3b-9c80-5e1f2a6d7b34"
         "Incorrect key provided: «sk-made-Up4Xq9Lm2Zr7Tb1Vc8Nd». Check it.",
         "[SQL: UPDATE t SET a=?]\n[parameters: «('abc',)]»\n(Background)",
         "[type=missing, input_value=«{'k': 'abc'}, input_type=dict]»",
-        "cannot parse -----BEGIN PRIVATE KEY-----«\nabc\ndef»",
+        "cannot parse -----BEGIN RSA PRIVATE KEY-----«\nabc\ndef»",
     ],
 )
 def test_the_marked_parts_are_masked(marked):
