@@ -155,6 +155,7 @@ async def _begin_fault(fleet: SimulatedFleet, signal: Signal) -> None:
             *(fleet.operator.drain_shard(NAMESPACE, key, reason="restart") for key in keys)
         )
         await asyncio.sleep(1)
+        fleet.parked_shards.clear()  # these parks are not the leader's
         await asyncio.gather(*(fleet.operator.undrain_shard(NAMESPACE, key) for key in keys))
 
 

@@ -349,7 +349,7 @@ class SimulatedFleet:
         async for page in self.operator.watch_events(NAMESPACE, kinds=kinds):
             for event in page.events:
                 is_expected = event.shard in self.workload.revoked_tenants
-                if event.kind == "shard_parked" and event.cause == "poison" and not is_expected:
+                if event.kind == "shard_parked" and not is_expected:
                     self.parked_shards.extend([event.shard or ""] * event.count)
                 names = ("shard", "executor", "target", "cause", "reason", "detail")
                 fields = [

@@ -7,11 +7,12 @@ where None is the scenario's own, and `load_file` names the data that shard load
 
 import pytest
 
+from tests.fleet import scenarios
 from tests.fleet.harness import RunParameters, run_scenario
 from tests.fleet.loads import LOAD_FILES
 from tests.fleet.mixed import mixed
 from tests.fleet.scenarios import RECOVERY_SCENARIOS
-from tests.fleet.stability import STABILITY_SCENARIOS
+from tests.fleet.stability import STABILITY_SCENARIOS, poison_start
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
@@ -58,3 +59,20 @@ def test_other_seeds_sizes_and_loads_meet_the_requirements(scenario, seed, size,
 def test_the_fleet_is_balanced_five_minutes_after_a_random_mix_of_events(seed):
     load_file = list(LOAD_FILES)[seed % len(LOAD_FILES)]
     assert_requirements_met(mixed, RunParameters(seed, load_file=load_file))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "scenario",
+    [
+        scenarios.rolling_restart,
+        scenarios.database_down,
+        scenarios.half_killed,
+        scenarios.all_replaced,
+        scenarios.join_then_leave,
+        scenarios.kills_and_pauses,
+        poison_start,
+    ],
+)
+def test_the_ordinary_fleet_meets_the_requirements(scenario):
+    assert_requirements_met(scenario, RunParameters(size=4, load_file="mergify", tenant_count=300))

@@ -53,7 +53,7 @@ def _record_aborted_warmups(namespace: NamespaceState, soft: SoftState, now: flo
 
 def _record_failures(namespace: NamespaceState, soft: SoftState, now: float) -> None:
     failed = soft.failures
-    shards = namespace.shards.get_all(namespace.strikes.failed)
+    shards = (namespace.shards[key] for key in namespace.strikes.failed)
     new = [s for s in shards if s.key not in failed or failed[s.key].last_epoch != s.epoch]
     if not new:
         return

@@ -88,8 +88,8 @@ async def test_a_backed_off_executor_is_shown_in_the_list_check_status_and_metri
         await until(is_marked)
         check = await shardctl("cluster check")
         assert check.status == 1  # WARNING
-        assert "failed starts: e2" in check.out
-        assert "failed starts: e2" in (await shardctl("balance status")).out
+        assert "failed tasks or starts: e2" in check.out
+        assert "failed tasks or starts: e2" in (await shardctl("balance status")).out
         text = await read_metrics(cluster)
         # The metric is 1 for the kind of hold that applies, and 0 for another kind.
         assert f'hold{{kind="backed_off",namespace="{namespace}"}} 1.0' in text
