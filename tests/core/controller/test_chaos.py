@@ -17,6 +17,7 @@ import pytest
 from coordinator.core import commands
 from coordinator.core.commands import Refused
 from coordinator.core.controller.mass_failure import proceed_command
+from coordinator.core.health.retries import PROOF_S
 from coordinator.core.model.policy import HandoffPolicy, Policy
 from coordinator.core.model.types import CloseCause, ExecutorStatus, NamespaceKind, TargetKind
 from tests.core import command_builders as cmd
@@ -221,8 +222,8 @@ def test_the_fleet_converges_after_any_faults_and_then_stays_idle(seed: int) -> 
     world = world_after_faults(seed)
     # Two leases, plus 15 s for handoff timeouts, retry delays and a heartbeat.
     world.run_until_settled(within_s=2 * LEASE_EXPIRY_S + 15)
-    # Let the balancer finish its moves.
-    world.run_for(seconds=60)
+    # Let the balancer finish its moves. A backed-off executor first has to run a probe shard.
+    world.run_for(seconds=60 + PROOF_S)
     assert world.is_settled()
 
     since, steps, command_count = world.now, world.steps, len(world.command_log)
