@@ -19,7 +19,6 @@ from shard_coordinator.executor.deadlines import (
     CLEANUP_S,
     LONG_WORK_S,
     NEVER,
-    OWN_END_S,
     StopLimits,
 )
 from shard_coordinator.executor.runs.frame_rules import is_creating_child
@@ -32,7 +31,7 @@ from shard_coordinator.shard import Shard
 _log: Final = logging.getLogger("client.bodies")
 
 _LIMITS: Final = StopLimits(repeat_s=CLEANUP_S, clean_up_min_s=CLEANUP_S)
-_LIMITS_WITHOUT_OPTION: Final = StopLimits(clean_up_min_s=OWN_END_S)
+_LIMITS_WITHOUT_OPTION: Final = StopLimits()
 _COMPARED_JOBS_MAX: Final = 16  # at the end of each job; a shard can have thousands open
 # How long a child's error may stay unobserved. Its parent may be about to await it.
 _UNOBSERVED_S: Final = 5.0
