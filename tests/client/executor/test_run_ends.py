@@ -417,6 +417,17 @@ async def test_children_end_with_the_lease_although_their_parent_is_still_saving
     assert await log_of_move(run, "task", within_s=20, is_cut_off=True) == ["saved"]
 
 
+async def test_without_the_option_a_fenced_save_may_outlast_the_lease():
+    saves = []
+
+    async def run(_shard, **_):
+        async with saving(saves, 20):
+            await forever()
+
+    await log_of_move(run, "task", within_s=40, is_cut_off=True)
+    assert saves == ["saved"]
+
+
 async def test_a_clean_up_that_hangs_ends_before_the_next_owner_starts(caplog):
     async def run(_shard, log):
         async with saving(log, 0), saving([], 1000):
