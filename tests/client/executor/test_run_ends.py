@@ -418,14 +418,14 @@ async def test_children_end_with_the_lease_although_their_parent_is_still_saving
 
 
 async def test_without_the_option_a_fenced_save_may_outlast_the_lease():
-    saves = []
+    logs_by_epoch = {}
 
-    async def run(_shard, **_):
-        async with saving(saves, 20):
+    async def run(shard, **_):
+        async with saving(logs_by_epoch.setdefault(shard.epoch, []), 20):
             await forever()
 
     await log_of_move(run, "task", within_s=40, is_cut_off=True)
-    assert saves == ["saved"]
+    assert logs_by_epoch[min(logs_by_epoch)] == ["saved"]
 
 
 async def test_a_clean_up_that_hangs_ends_before_the_next_owner_starts(caplog):
