@@ -114,7 +114,7 @@ CASES = {
             lines.partition("e1", "n3", at_s=8.0, for_s=7.0),
             lines.isolate_node("n1", at_s=9.1, for_s=7.0),
         ],
-        seeds=range(1, 6),
+        seeds=range(16, 60),  # about one seed in twenty has the necessary timing
         clock_rates={"n1": 0.3},
     ),
     # A shard whose stop hangs is reassigned only after its own lease has run out, and heartbeat
