@@ -62,6 +62,7 @@ def test_resizing_a_fleet_neither_loses_nor_duplicates_shards(
     if after.unplaced == 0:
         assert assigned_keys(after) == assigned_keys(before)
         assert after.load == pytest.approx(before.load)
+        assert after.heaviest == before.heaviest
 
 
 def test_the_shards_of_a_removed_executor_go_to_the_least_loaded() -> None:

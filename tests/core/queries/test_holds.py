@@ -137,6 +137,8 @@ def test_pins_block_a_pass():
     for key in world.namespace.shards:
         world.apply_command(cmd.pin(key, "e1"))
     assert run_until_hold(world, "blocked/pinned").needs_attention
+    world.apply_command(cmd.pause_balancer())
+    assert "blocked/pinned" not in holds_by_name(world)
 
 
 @pytest.mark.parametrize(

@@ -7,6 +7,7 @@ import pytest
 from coordinator.core.queries.conditions import blame
 from coordinator.core.queries.conditions.model import Severity
 from coordinator.core.queries.conditions.table import CONDITIONS
+from tests.core.controller.test_poison import has_parked_shard, make_poisonous, supervised_world
 from tests.core.controller.test_task_failures import ERROR, TaskWorld
 from tests.core.controller_world import fast_balancing_policy
 from tests.core.queries.world_queries import current_holds
@@ -82,6 +83,14 @@ def test_a_broken_shard_hides_neither_the_next_one_nor_an_outage(place):
     break_shards(world, 20, place)
     # An alert fires only if the same kind of hold lasts through the retries.
     assert PAGING.intersection(*samples(world.run_for(70), 60))
+
+
+def test_a_shard_that_crashes_its_executors_becomes_a_notice_too():
+    world = supervised_world(executors=3, shards=12)
+    make_poisonous(world, "7")
+    world.run_until(has_parked_shard, within_s=120)
+    assert printed(world)["parked"] is Severity.WARNING
+    assert printed(world.run_for(200))["parked"] is Severity.NOTICE
 
 
 def test_a_host_whose_shards_have_moved_away_is_named_with_its_error():
