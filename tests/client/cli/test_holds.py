@@ -89,7 +89,8 @@ async def test_a_backed_off_executor_is_shown_in_the_list_check_status_and_metri
         check = await shardctl("cluster check")
         assert check.status == 1  # WARNING
         assert "failed tasks or starts: e2" in check.out
-        assert "failed tasks or starts: e2" in (await shardctl("balance status")).out
+        status = await shardctl("balance status")  # wrapped to the terminal's width
+        assert "failed tasks or starts: e2" in " ".join(status.out.split())
         text = await read_metrics(cluster)
         # The metric is 1 for the kind of hold that applies, and 0 for another kind.
         assert f'hold{{kind="backed_off",namespace="{namespace}"}} 1.0' in text
