@@ -26,16 +26,16 @@ from coordinator.consensus.patches.base import RaftPatch
 from coordinator.consensus.patches.durable import DurableLog
 from coordinator.consensus.patches.election import PreVote, StepDown
 from coordinator.consensus.patches.install_snapshot import SafeSnapshots
-from coordinator.consensus.patches.limits import (
+from coordinator.consensus.patches.membership import MembershipChanges
+from coordinator.consensus.patches.network import LinkKeepalive, PeerAuthentication
+from coordinator.consensus.patches.quarantine import Quarantine
+from coordinator.consensus.patches.replication import AckTerm, MismatchReply, PrefixMatch
+from coordinator.consensus.patches.safeguards import (
     CatchApplyErrors,
     NoForwarding,
     NonEmptyLog,
     ResourceLimits,
 )
-from coordinator.consensus.patches.membership import MembershipChanges
-from coordinator.consensus.patches.network import LinkKeepalive, PeerAuthentication
-from coordinator.consensus.patches.quarantine import Quarantine
-from coordinator.consensus.patches.replication import AckTerm, MismatchReply, PrefixMatch
 from coordinator.consensus.raft.confirmations import (
     TIMEOUT_S,
     Confirmation,

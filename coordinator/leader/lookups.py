@@ -2,8 +2,8 @@
 
 from coordinator.core.commands import Reason, Refused
 from coordinator.core.model.shard import Fate, Shard
-from coordinator.core.state.limits import describe_wait
 from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.state.room import describe_wait
 from coordinator.leader.declarations import Declarations
 from coordinator.leader.loop import LeaderLoop
 from coordinator.runtime.clock import Clock

@@ -31,11 +31,11 @@ from coordinator.core.commands import (
     Refused,
 )
 from coordinator.core.controller.controller import Controller
-from coordinator.core.controller.restart import plan_ignored_assignments
+from coordinator.core.controller.ignored_assignments import plan_ignored_assignments
 from coordinator.core.model.types import EPOCH_SHIFT_BITS
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.admission import Admission
-from coordinator.core.tracking.restart import RestartGuard
+from coordinator.core.tracking.cluster_restart import RestartGuard
 from coordinator.core.tracking.soft_state import SoftState
 from coordinator.core.tracking.timers import ClusterTimers
 from coordinator.leader.configured_namespaces import ConfiguredNamespaces

@@ -5,11 +5,11 @@ from collections.abc import Callable
 from coordinator.consensus import Confirmation, ConsensusError
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.soft_state import SoftState
+from coordinator.leader.cluster_restart import RestartChecks
 from coordinator.leader.departures import Departures
 from coordinator.leader.heartbeats import ConfirmedTerm, Heartbeats
 from coordinator.leader.lookups import Lookups
 from coordinator.leader.loop import LeaderLoop
-from coordinator.leader.restart_checks import RestartChecks
 from coordinator.leader.shard_reports import ShardReports
 from coordinator.runtime.clock import Clock
 from coordinator.store.store import ReplicatedStore

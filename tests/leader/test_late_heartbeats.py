@@ -5,9 +5,9 @@ from contextlib import asynccontextmanager
 
 import pytest
 
+from coordinator.core.tracking.cluster_restart import RestartGuard
 from coordinator.core.tracking.loads.tracker import LoadTracker
 from coordinator.core.tracking.reports import ExecutorReports
-from coordinator.core.tracking.restart import RestartGuard
 from coordinator.leader.heartbeats import OVERLOADED_S, Heartbeats
 from shard_coordinator.testing import LocalCluster
 from shard_coordinator.testing.node import SingleNodeConsensus

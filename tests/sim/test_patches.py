@@ -39,23 +39,23 @@ DEDICATED_TESTS = {
         "test_a_flapping_minority_changes_no_leader_only_with_pre_vote",
     ),
     "once": (
-        "consensus/patches/test_limits.py",
+        "consensus/patches/test_safeguards.py",
         "test_a_proposal_that_a_snapshot_covers_gets_a_result_only_with_the_patch",
     ),
     "bounded": (
-        "consensus/patches/test_limits.py",
+        "consensus/patches/test_safeguards.py",
         "test_a_log_that_nobody_acknowledges_stops_growing_only_with_the_patch",
     ),
     "total-apply": (
-        "consensus/patches/test_limits.py",
+        "consensus/patches/test_safeguards.py",
         "test_without_total_apply_one_entry_is_fatal",
     ),
     "journal-floor": (
-        "consensus/patches/test_limits.py",
+        "consensus/patches/test_safeguards.py",
         "test_without_journal_floor_deleting_the_whole_log_is_fatal",
     ),
     "membership-gate": (
-        "consensus/patches/test_limits.py",
+        "consensus/patches/test_safeguards.py",
         "test_only_the_patch_keeps_a_library_entry_from_changing_the_members",
     ),
     "own-links": (

@@ -42,7 +42,6 @@ from coordinator.core.planner import Incremental, ShardHold, ShardLoads, fleet_s
 from coordinator.core.planner.incremental import EXECUTOR_WORK
 from coordinator.core.planner.pools import pooled_bound
 from coordinator.core.queries.failures import error_text, group_by_error
-from coordinator.core.queries.restarts import restart_times, unclean_ends
 from coordinator.core.queries.shard_health import (
     EXAMINED_MAX,
     Health,
@@ -52,8 +51,9 @@ from coordinator.core.queries.shard_health import (
     namespace_health,
 )
 from coordinator.core.queries.status import current_baseline
-from coordinator.core.state.limits import live_limits
+from coordinator.core.queries.unclean_ends import restart_times, unclean_ends
 from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.state.room import live_limits
 from coordinator.core.tracking.capacity import has_known_capacity, is_saturated
 from coordinator.core.tracking.soft_state import SoftState
 from coordinator.leader.plan_worker import run_cooperatively

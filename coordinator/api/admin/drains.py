@@ -46,8 +46,8 @@ from coordinator.core.commands import (
 from coordinator.core.model.actions import Cordon, Drain, Target, targets_of
 from coordinator.core.model.shard import Shard
 from coordinator.core.model.types import TargetKind
-from coordinator.core.state.limits import accepting, current_room
 from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.state.room import accepting, current_room
 
 routes: Final = RouteTable()
 BLOCKED_LISTED_MAX: Final = 100

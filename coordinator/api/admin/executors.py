@@ -29,11 +29,11 @@ from coordinator.core.commands import Applied, EvictExecutor
 from coordinator.core.model.actions import Cordon
 from coordinator.core.model.shard import ShardState
 from coordinator.core.model.types import Executor, ExecutorProfile, ExecutorStatus
-from coordinator.core.queries.restarts import restart_times
 from coordinator.core.queries.shard_health import Health, executor_health
 from coordinator.core.queries.status import ExecutorStats, all_executor_stats, executor_stats
-from coordinator.core.state.limits import live_limits
+from coordinator.core.queries.unclean_ends import restart_times
 from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.state.room import live_limits
 from coordinator.core.tracking.soft_state import SoftState
 
 routes: Final = RouteTable()

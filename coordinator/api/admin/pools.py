@@ -12,8 +12,8 @@ from coordinator.api.dispatch.route import LeaderForwarding
 from coordinator.api.schemas.pools import PoolsResponse, PoolView
 from coordinator.core.controller.fleet import build_fleet
 from coordinator.core.queries.pools import pool_statuses
-from coordinator.core.state.limits import describe_wait
 from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.state.room import describe_wait
 from coordinator.core.tracking.soft_state import SoftState
 
 routes: Final = RouteTable()

@@ -42,10 +42,10 @@ from coordinator.core.commands import (
 from coordinator.core.model.actions import Cordon, Drain
 from coordinator.core.model.policy import Policy
 from coordinator.core.model.types import Pause
-from coordinator.core.rules.limits import imported_pin_conflict, pin_conflicts
+from coordinator.core.rules.memory_and_pins import imported_pin_conflict, pin_conflicts
 from coordinator.core.rules.transfer import takes_preference
-from coordinator.core.state.limits import current_room
 from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.state.room import current_room
 from coordinator.core.tracking.loads.seeding import seed_loads
 
 routes: Final = RouteTable()

@@ -23,8 +23,8 @@ from coordinator.api.schemas.data_plane import (
 from coordinator.core.commands import Reason, Refused
 from coordinator.core.model.shard import Fate, Shard, ShardState, key_error
 from coordinator.core.model.types import NamespaceKind
-from coordinator.core.state.limits import describe_wait
 from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.state.room import describe_wait
 from coordinator.core.state.routing import is_routable
 from coordinator.store.watches import ROUTES
 

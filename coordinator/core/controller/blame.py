@@ -16,9 +16,9 @@ from coordinator.core.health.retries import MEMORY_S, PROOF_S, TRIED_MAX, Failed
 from coordinator.core.health.verdict import Evidence, Signal, Verdict, judge
 from coordinator.core.model.eligibility import eligible_among
 from coordinator.core.model.shard import Shard
-from coordinator.core.state.limits import current_room
 from coordinator.core.state.namespace import NamespaceState
-from coordinator.core.tracking.failures.tasks import FailureSeries, GivenUp
+from coordinator.core.state.room import current_room
+from coordinator.core.tracking.failures.tasks import FailureSeries, StopOrder
 from coordinator.core.tracking.soft_state import SoftState
 
 DECISION_INTERVAL_S: Final = 0.5
@@ -37,7 +37,7 @@ def judge_failures(namespace: NamespaceState, soft: SoftState, now: float) -> No
     end_backoffs(namespace, soft, now)
     if soft.failures:
         _judge_starts(namespace, soft, now)
-    if soft.tasks.executors or soft.tasks.given_up:
+    if soft.tasks.executors or soft.tasks.stop_orders:
         _judge_tasks(namespace, soft, now)
 
 
@@ -70,7 +70,7 @@ def _record_failures(namespace: NamespaceState, soft: SoftState, now: float) -> 
 
 def _failed_while_others_work(soft: SoftState, shard: Shard) -> bool:
     """Note how the shard failed. A start must have failed both before and after another worked."""
-    known, order = soft.failures[shard.key], soft.tasks.given_up.get(shard.key)
+    known, order = soft.failures[shard.key], soft.tasks.stop_orders.get(shard.key)
     if order is not None and order.series.epoch == shard.epoch:
         known.first_epoch, known.success_epoch = 0, inf
         known.proof_s = PROOF_S + order.series.attempt_s
@@ -167,9 +167,9 @@ def _record_verdict(
 
 def _judge_tasks(namespace: NamespaceState, soft: SoftState, now: float) -> None:
     tasks = soft.tasks
-    for key, order in list(tasks.given_up.items()):
+    for key, order in list(tasks.stop_orders.items()):
         if key not in namespace.shards or namespace.shards[key].epoch != order.series.epoch:
-            del tasks.given_up[key]
+            del tasks.stop_orders[key]
     if namespace.info.window is not None or namespace.info.mass_failure is not None:
         soft.verdicts.last_outage_at = now
         return
@@ -195,7 +195,7 @@ def _judge_tasks(namespace: NamespaceState, soft: SoftState, now: float) -> None
         _blame_executor(soft, executor, key, PROOF_S + series.attempt_s, now)
         # A broken shard makes each executor look broken on which it runs alone.
         is_broken = series.signal is Signal.TASK and _failed_everywhere(soft, key)
-        tasks.given_up[key] = GivenUp(series, blames_shard=is_broken)
+        tasks.stop_orders[key] = StopOrder(series, blames_shard=is_broken)
     if verdict.is_outage:
         _test_elsewhere(soft, verdict.suspects)
     else:
@@ -228,7 +228,7 @@ def _undecided(soft: SoftState, owners: Iterable[str]) -> Iterator[tuple[str, st
     """Yield the owner, key and series of each task that fails repeatedly and is not given up."""
     for executor in sorted(owners):
         for key, series in soft.tasks.of_executor(executor).items():
-            if series.signal and key not in soft.tasks.given_up:
+            if series.signal and key not in soft.tasks.stop_orders:
                 yield executor, key, series
 
 
@@ -243,7 +243,7 @@ def _give_up_broken_shards(namespace: NamespaceState, soft: SoftState) -> None:
         has_failed = series.signal is Signal.TASK and series.last_at > soft.verdicts.last_outage_at
         is_relapse = has_failed and soft.failures.standing(key) is Standing.PARKED
         if is_relapse or series.keeps_failing(since=soft.verdicts.last_outage_at):
-            soft.tasks.given_up[key] = GivenUp(series, blames_shard=True)
+            soft.tasks.stop_orders[key] = StopOrder(series, blames_shard=True)
 
 
 def _test_elsewhere(soft: SoftState, suspects: set[str]) -> None:
@@ -252,12 +252,12 @@ def _test_elsewhere(soft: SoftState, suspects: set[str]) -> None:
     tasks.tests = {
         key
         for key in tasks.tests
-        if key in tasks.given_up or soft.failures.standing(key) is Standing.UNEXPLAINED
+        if key in tasks.stop_orders or soft.failures.standing(key) is Standing.UNEXPLAINED
     }
     untested = {}
     for _, key, series in _undecided(soft, suspects):
         if key in tasks.tests and series.keeps_failing():
-            tasks.given_up[key] = GivenUp(series)
+            tasks.stop_orders[key] = StopOrder(series)
         elif series.signal is Signal.TASK and soft.failures.standing(key) is Standing.WORKS:
             untested[key] = series
     # Half of them stay for comparison. Those that worked most recently make the best tests.
@@ -265,5 +265,5 @@ def _test_elsewhere(soft: SoftState, suspects: set[str]) -> None:
     for key in nlargest(count, untested, key=lambda key: untested[key].first_at):
         series = untested[key]
         if series.last_at - series.first_at >= PROOF_S / 3:  # every peer has reported since
-            tasks.given_up[key] = GivenUp(series)
+            tasks.stop_orders[key] = StopOrder(series)
             tasks.tests.add(key)

@@ -39,10 +39,14 @@ from coordinator.core.controller.elections import (
     resume_timers,
 )
 from coordinator.core.controller.failover import plan_failover
-from coordinator.core.controller.limits import plan_last_resort, plan_memory, plan_memory_reset
 from coordinator.core.controller.mass_failure import plan_mass_failure
 from coordinator.core.controller.membership import next_return, plan_expiries, plan_returns
 from coordinator.core.controller.poison import plan_poison
+from coordinator.core.controller.pools_and_ceilings import (
+    plan_last_resort,
+    plan_memory,
+    plan_memory_reset,
+)
 from coordinator.core.controller.repacking import plan_repacking
 from coordinator.core.controller.required_moves import (
     hold_until,

@@ -13,8 +13,8 @@ from coordinator.core.model.eligibility import Room, eligible_among
 from coordinator.core.model.policy import BalanceBy, Policy
 from coordinator.core.model.shard import Shard
 from coordinator.core.planner import FleetStats, PlanExecutor, PlanShard, fleet_stats
-from coordinator.core.state.limits import current_room
 from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.state.room import current_room
 from coordinator.core.tracking.capacity import has_known_capacities
 from coordinator.core.tracking.loads.totals import moving_out
 from coordinator.core.tracking.roster import to_plan_executor

@@ -17,7 +17,6 @@ from coordinator.core.controller.cut_offs import cut_off_from, gives_up_busy_sha
 from coordinator.core.controller.fleet import Fleet, build_fleet
 from coordinator.core.controller.health import open_names
 from coordinator.core.controller.imported import imported_batches
-from coordinator.core.controller.limits import has_violations, keys_that_fit, shards_to_evict
 from coordinator.core.controller.mass_failure import is_withheld
 from coordinator.core.controller.placement import (
     PLANNED_MAX,
@@ -27,12 +26,17 @@ from coordinator.core.controller.placement import (
     step_size,
 )
 from coordinator.core.controller.poison import place_suspects, suspects_among
+from coordinator.core.controller.pools_and_ceilings import (
+    has_violations,
+    keys_that_fit,
+    shards_to_evict,
+)
 from coordinator.core.model.policy import BalanceBy, InitialPlacement
 from coordinator.core.model.shard import Cause, Shard, ShardState
 from coordinator.core.model.types import ExecutorStatus, HandoffStart, Placement
 from coordinator.core.planner import hash_place
-from coordinator.core.state.limits import current_room
 from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.state.room import current_room
 from coordinator.core.tracking.in_flight import active_handoffs, moves_in_flight
 from coordinator.core.tracking.roster import is_expected
 from coordinator.core.tracking.soft_state import SoftState

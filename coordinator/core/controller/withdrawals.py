@@ -4,8 +4,8 @@ from collections.abc import Container
 
 from coordinator.core.model.shard import Cause, Shard
 from coordinator.core.model.types import ExecutorStatus
-from coordinator.core.state.limits import current_room
 from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.state.room import current_room
 
 
 def should_withdraw(namespace: NamespaceState, shard: Shard, cut_off: Container[str] = ()) -> bool:

@@ -13,7 +13,6 @@ from coordinator.core.planner.hash_baseline import (
     hash_baseline_incrementally,
 )
 from coordinator.core.planner.incremental import Incremental, run_to_completion
-from coordinator.core.planner.limits import MoveBudget
 from coordinator.core.planner.marks import find_shedding
 from coordinator.core.planner.model import (
     BlockedExecutor,
@@ -38,6 +37,7 @@ from coordinator.core.planner.model import (
     by_pool,
     fleet_stats,
 )
+from coordinator.core.planner.move_limits import MoveBudget
 from coordinator.core.planner.placement import hash_place, place
 from coordinator.core.planner.rebalance import plan_incrementally, plan_pass
 from coordinator.core.planner.rejections import (

@@ -8,7 +8,6 @@ from bisect import insort
 from collections.abc import Sequence
 
 from coordinator.core.planner.incremental import EXECUTOR_WORK, Incremental
-from coordinator.core.planner.limits import RampUse
 from coordinator.core.planner.model import (
     Holdings,
     Move,
@@ -18,6 +17,7 @@ from coordinator.core.planner.model import (
     PlanShard,
     UnusedShards,
 )
+from coordinator.core.planner.move_limits import RampUse
 from coordinator.core.planner.placement import IDLE_RATIO
 from coordinator.core.planner.steps import score_threshold, typical_shard
 from coordinator.core.planner.urgent import unmoved_load

@@ -9,7 +9,6 @@ from heapq import heapify, heappop, heappush, heapreplace
 from math import fsum, inf
 
 from coordinator.core.model.eligibility import Room
-from coordinator.core.planner.limits import RampUse
 from coordinator.core.planner.model import (
     Placement,
     Placements,
@@ -18,6 +17,7 @@ from coordinator.core.planner.model import (
     RampAllowance,
     interleave_zones,
 )
+from coordinator.core.planner.move_limits import RampUse
 
 # Shards below this fraction of the mean executor load are spread by count. By load they would all
 # go to one executor, and even idle shards cost memory and handoffs.

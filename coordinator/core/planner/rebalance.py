@@ -18,7 +18,6 @@ from coordinator.core.planner.incremental import (
     metered,
     run_to_completion,
 )
-from coordinator.core.planner.limits import MoveLimiter
 from coordinator.core.planner.make_room import find_room
 from coordinator.core.planner.marks import plan_shedding
 from coordinator.core.planner.model import (
@@ -31,6 +30,7 @@ from coordinator.core.planner.model import (
     PlanOptions,
     StopReason,
 )
+from coordinator.core.planner.move_limits import MoveLimiter
 from coordinator.core.planner.pools import plan_each_pool
 from coordinator.core.planner.steps import CostModel, score_threshold, typical_shard
 from coordinator.core.planner.urgent import plan_urgent

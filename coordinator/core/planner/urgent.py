@@ -15,7 +15,6 @@ from typing import Final
 
 from coordinator.core.planner.bounds import compute_bound
 from coordinator.core.planner.incremental import EXECUTOR_WORK, Incremental, metered
-from coordinator.core.planner.limits import MoveLimiter
 from coordinator.core.planner.model import (
     Holdings,
     ImbalanceBound,
@@ -25,6 +24,7 @@ from coordinator.core.planner.model import (
     ShardLoads,
     StopReason,
 )
+from coordinator.core.planner.move_limits import MoveLimiter
 from coordinator.core.planner.steps import (
     CostModel,
     Step,

@@ -32,8 +32,8 @@ from coordinator.core.planner import (
 )
 from coordinator.core.queries.conditions.balancing import why_idle
 from coordinator.core.queries.failures import shown_note
-from coordinator.core.state.limits import current_room, describe_wait
 from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.state.room import current_room, describe_wait
 from coordinator.core.tracking.decisions import Decision
 from coordinator.core.tracking.soft_state import SoftState
 

@@ -12,9 +12,9 @@ from coordinator.core.model.pools import DEFAULT_POOL, PoolMap
 from coordinator.core.planner import PlanExecutor, by_pool
 from coordinator.core.planner.capacity import executors_for_capacity
 from coordinator.core.planner.whatif import executors_for_ceilings, typical_ceilings
-from coordinator.core.state.limits import accepting, live_limits
 from coordinator.core.state.namespace import NamespaceState
-from coordinator.core.tracking.limits import UnassignedShards
+from coordinator.core.state.room import accepting, live_limits
+from coordinator.core.tracking.pool_indexes import UnassignedShards
 from coordinator.core.tracking.soft_state import SoftState
 
 _POOLS_NAMED_MAX: Final = 10

@@ -22,7 +22,7 @@ from coordinator.core.model.actions import Cordon, Drain, Target, UndoState
 from coordinator.core.model.events import EventKind
 from coordinator.core.model.types import Pause, TargetKind, kind_error
 from coordinator.core.rules import reservations
-from coordinator.core.rules.limits import pin_conflicts
+from coordinator.core.rules.memory_and_pins import pin_conflicts
 from coordinator.core.state.transaction import Transaction
 
 TARGETS_MAX: Final = 10_000

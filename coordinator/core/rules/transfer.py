@@ -27,7 +27,7 @@ from coordinator.core.model.policy import SHARDS_MAX
 from coordinator.core.model.shard import Cause, Fate, Shard, ShardState
 from coordinator.core.model.types import ClaimWindow, NamespaceKind
 from coordinator.core.rules import admin, shards
-from coordinator.core.rules.limits import imported_pin_conflict
+from coordinator.core.rules.memory_and_pins import imported_pin_conflict
 from coordinator.core.state.transaction import Transaction
 
 _Action = TypeVar("_Action", Drain, Cordon)

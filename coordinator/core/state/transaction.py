@@ -19,8 +19,8 @@ from coordinator.core.model.shard import (
 from coordinator.core.model.types import Executor
 from coordinator.core.state.changes import ChangeSet
 from coordinator.core.state.claims import effective_epoch
-from coordinator.core.state.limits import describe_obstacle, live_limits
 from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.state.room import describe_obstacle, live_limits
 
 
 @dataclass(slots=True)

@@ -27,9 +27,9 @@ from coordinator.core.tracking.failures.tasks import TaskFailureTracker
 from coordinator.core.tracking.handoffs import HandoffTracker
 from coordinator.core.tracking.key_lists import KeyLists
 from coordinator.core.tracking.leases import LeaseTracker
-from coordinator.core.tracking.limits import LimitTracker
 from coordinator.core.tracking.loads.checkpoint import LoadCheckpointer
 from coordinator.core.tracking.loads.tracker import LoadTracker
+from coordinator.core.tracking.pool_indexes import LimitTracker
 from coordinator.core.tracking.reports import ExecutorReports
 from coordinator.core.tracking.rollout import RolloutTracker
 from coordinator.core.tracking.roster import Roster
@@ -121,7 +121,7 @@ class SoftState:
     def forgive(self, key: str, now: float) -> None:
         """Forget a shard's failures, and make the retry of its automatic park due."""
         self.failures.pop(key, None)
-        self.tasks.given_up.pop(key, None)
+        self.tasks.stop_orders.pop(key, None)
         if (row := self.exclusions.park_of(key)) is not None:
             row.until, row.delay_s = now, 0.0
 

@@ -13,7 +13,7 @@ delay, by its reason. The reason "misplaced" means that running shards exceed a 
 import pytest
 
 from coordinator.core import commands
-from coordinator.core.controller.limits import RESET_INTERVAL_S
+from coordinator.core.controller.pools_and_ceilings import RESET_INTERVAL_S
 from tests.core import command_builders as cmd
 from tests.core.command_builders import NS
 from tests.core.controller.pools_and_ceilings import (

@@ -21,7 +21,7 @@ from coordinator.core.model.policy import BalancerPolicy, Policy
 from coordinator.core.model.pools import Pool, PoolMap, WhenEmpty
 from coordinator.core.model.shard import Cause
 from coordinator.core.queries.pools import placement_warnings, total_needed
-from coordinator.core.tracking import limits
+from coordinator.core.tracking import pool_indexes
 from tests.core import command_builders as cmd
 from tests.core.builders import apply_ok
 from tests.core.command_builders import NS
@@ -88,7 +88,7 @@ def test_a_new_pool_gets_its_shards_by_handoff_once_it_has_an_executor():
 
 
 def test_waiting_shards_are_not_read_and_do_not_delay_other_work(monkeypatch):
-    monkeypatch.setattr(limits, "SCANNED_MAX", 100)  # so that no step can scan all waiting shards
+    monkeypatch.setattr(pool_indexes, "SCANNED_MAX", 100)  # no step can scan all waiting shards
     world = world_with_executors(["us1"], pools=(replace(EU_POOL, keys=(), prefixes=("eu/",)),))
     # These 500 shards wait, because their pool has no executor.
     world.apply_command(cmd.declare_shards(*(f"eu/{n}" for n in range(500))))

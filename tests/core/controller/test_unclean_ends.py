@@ -6,7 +6,7 @@ import pytest
 
 from coordinator.core.controller.membership import plan_expiries
 from coordinator.core.queries.explain import explain
-from coordinator.core.queries.restarts import RESTARTS_WINDOW_MS, restart_times
+from coordinator.core.queries.unclean_ends import RESTARTS_WINDOW_MS, restart_times
 from tests.core import command_builders as cmd
 from tests.core.controller_world import NO_BALANCING, World
 

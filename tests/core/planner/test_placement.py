@@ -17,7 +17,7 @@ from coordinator.core.planner import (
     ShardHold,
     place,
 )
-from coordinator.core.planner.limits import RampUse
+from coordinator.core.planner.move_limits import RampUse
 
 A, B, C = PlanExecutor("a"), PlanExecutor("b"), PlanExecutor("c")
 

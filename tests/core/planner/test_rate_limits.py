@@ -23,7 +23,7 @@ from coordinator.core.planner import (
     RampAllowance,
     StopReason,
 )
-from coordinator.core.planner.limits import RampUse
+from coordinator.core.planner.move_limits import RampUse
 from tests.core.planner.fleets import (
     fleet_with_loads,
     keys_sources_and_targets,

@@ -14,7 +14,7 @@ import pytest
 from coordinator.core import commands
 from coordinator.core.model.policy import HandoffPolicy, Policy
 from coordinator.core.model.pools import Pool
-from coordinator.core.rules.limits import pin_conflicts
+from coordinator.core.rules.memory_and_pins import pin_conflicts
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.store.codec import FORMATS, NotReadableYetError, encode_snapshot
 from tests.core import command_builders as cmd

@@ -17,8 +17,8 @@ from typing import Any, Final
 from coordinator.consensus import ConsensusNode
 from coordinator.core.controller import claim_window, deadlines, membership
 from coordinator.core.rules import executors, handoffs
+from coordinator.core.tracking.cluster_restart import RestartGuard
 from coordinator.core.tracking.leases import LeaseTracker
-from coordinator.core.tracking.restart import RestartGuard
 from coordinator.core.tracking.soft_state import SoftState
 from coordinator.leader import heartbeats
 from shard_coordinator import lease

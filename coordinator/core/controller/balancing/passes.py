@@ -17,7 +17,7 @@ from coordinator.core.controller.balancing.effects import measure_effects
 from coordinator.core.controller.balancing.planner_input import PlannerInput, build_planner_input
 from coordinator.core.controller.balancing.probes import plan_probe
 from coordinator.core.controller.balancing.quiet import find_spreading, quiet_mark, water_marks
-from coordinator.core.controller.balancing.restarts import (
+from coordinator.core.controller.balancing.refill import (
     plan_give_backs,
     refill_inputs,
     track_restart,

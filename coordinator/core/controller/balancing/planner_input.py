@@ -20,8 +20,8 @@ from coordinator.core.planner import (
     ShardLoads,
     run_to_completion,
 )
-from coordinator.core.state.limits import frozen_limits
 from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.state.room import frozen_limits
 from coordinator.core.tracking.loads.totals import held_keys, moving_out
 from coordinator.core.tracking.reports import REPORT_INTERVALS
 from coordinator.core.tracking.roster import to_plan_executor

@@ -13,7 +13,7 @@ from coordinator.core.queries.shard_health import (
     EXAMINED_MAX,
 )
 from coordinator.core.queries.traffic import list_names
-from coordinator.core.state.limits import describe_wait
+from coordinator.core.state.room import describe_wait
 
 UNASSIGNED_S: Final = 60.0
 """How long shards may be without an owner. A failover or a new namespace takes less."""

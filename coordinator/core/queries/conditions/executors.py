@@ -7,8 +7,8 @@ from typing import Final
 from coordinator.core.controller.strays import find_strays
 from coordinator.core.model.events import EventKind
 from coordinator.core.queries.conditions.model import Finding, Observation, Severity
-from coordinator.core.queries.restarts import unclean_ends
 from coordinator.core.queries.traffic import NAMES_MAX, list_names
+from coordinator.core.queries.unclean_ends import unclean_ends
 
 RECENT_MINUTES: Final = 15
 """How long a failed stop, a crash or a broken shard counts as news."""

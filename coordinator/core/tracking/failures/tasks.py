@@ -38,7 +38,7 @@ class FailureSeries:
         return self.signal is Signal.TASK and lasted_s >= FAILING_MIN_S + self.attempt_s
 
 
-class GivenUp(NamedTuple):
+class StopOrder(NamedTuple):
     """The order to stop a failing shard and report it as failed."""
 
     series: FailureSeries
@@ -54,7 +54,7 @@ class TaskFailureTracker:
         self._failing_counts: Counter[str] = Counter()
         self.evidence: dict[str, dict[Signal, Evidence]] = {}
         """By executor that reports failures. The silence of the others proves nothing."""
-        self.given_up: dict[str, GivenUp] = {}
+        self.stop_orders: dict[str, StopOrder] = {}
         self.tests: set[str] = set()
         """The shards that were given up only to see whether they work elsewhere."""
         self.failures_total = 0
@@ -137,12 +137,12 @@ class TaskFailureTracker:
 
     def to_give_up(self, executor: str) -> list[tuple[str, int]]:
         """The keys and epochs that the executor is told to give up."""
-        if not self.given_up:
+        if not self.stop_orders:
             return []
         return [
             (key, series.epoch)
             for key, series in self.of_executor(executor).items()
-            if key in self.given_up and self.given_up[key].series.epoch == series.epoch
+            if key in self.stop_orders and self.stop_orders[key].series.epoch == series.epoch
         ]
 
 

@@ -27,7 +27,7 @@ from coordinator.consensus.base.adapter import (
 from coordinator.consensus.base.codec import pack
 from coordinator.consensus.base.interface import IN_FLIGHT_MAX
 from coordinator.consensus.patches.engine import GROUP_WAIT_S
-from coordinator.consensus.patches.limits import (
+from coordinator.consensus.patches.safeguards import (
     APPEND_ENTRIES_MAX,
     APPENDS_PER_STEP_MAX,
     LOG_BYTES_MAX,

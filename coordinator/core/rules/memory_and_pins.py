@@ -8,8 +8,8 @@ from coordinator.core.model.eligibility import Room
 from coordinator.core.model.policy import Policy
 from coordinator.core.model.pools import PoolMap
 from coordinator.core.model.shard import ShardState
-from coordinator.core.state.limits import current_room, describe_obstacle
 from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.state.room import current_room, describe_obstacle
 from coordinator.core.state.transaction import Transaction
 
 

@@ -17,8 +17,8 @@ from coordinator.core.model.policy import BalancerMode
 from coordinator.core.model.shard import Cause, ShardState
 from coordinator.core.model.types import HandoffStart, Placement
 from coordinator.core.planner import Incremental, ShardHold
-from coordinator.core.state.limits import current_room
 from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.state.room import current_room
 from coordinator.core.tracking.decisions import PlanInputs
 from coordinator.core.tracking.fleet_restart import FleetRestart
 from coordinator.core.tracking.in_flight import moves_in_flight

@@ -11,8 +11,8 @@ from typing import Final
 
 from coordinator.core.model.shard import Shard, ShardState
 from coordinator.core.state.indexes import index_add, index_remove
-from coordinator.core.state.limits import live_limits
 from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.state.room import live_limits
 
 SCANNED_MAX: Final = 2_000
 """Shards indexed per step after an election or a change of the pools, in a few milliseconds."""

@@ -12,9 +12,9 @@ from coordinator.core.controller.imported import awaited_executors
 from coordinator.core.model.eligibility import Room
 from coordinator.core.model.shard import Cause, Shard, ShardState
 from coordinator.core.model.types import Placement
-from coordinator.core.state.limits import accepting, current_room, live_limits
 from coordinator.core.state.namespace import NamespaceState
-from coordinator.core.tracking.limits import PoolIndex
+from coordinator.core.state.room import accepting, current_room, live_limits
+from coordinator.core.tracking.pool_indexes import PoolIndex
 from coordinator.core.tracking.soft_state import SoftState
 
 BATCH_SHARDS: Final = 500
