@@ -10,6 +10,7 @@ COMMANDS: Final = {
     "all": ("bench.suite", "run the benchmarks below, and update docs/benchmarks.md"),
     "balance": ("bench.balance.command", "balance on real loads, compared with other methods"),
     "tenants": ("bench.tenants.command", "a task per tenant, compared with database locks"),
+    "commands": ("bench.commands", "`shardctl run` under faults, compared with `etcdctl lock`"),
     "fleet": ("bench.fleet", "recovery with the default policy, in virtual time"),
     "failover": ("bench.failover", "the outage after the leader or an executor is lost"),
     "handoff": ("bench.handoff", "a planned move, compared with etcd"),

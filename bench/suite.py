@@ -37,6 +37,7 @@ ARGUMENTS_BY_BENCHMARK: Final = {
         full=f"--spread --data {DATA} --solver-seconds 1", quick="--spread --solver-seconds 1"
     ),
     "tenants": Arguments(full="", quick="--rounds 1 --quick"),
+    "commands": Arguments(full="", quick="--rounds 1"),
     "fleet": Arguments(
         full="scale_out hot_shard rolling_restart half_killed database_down kills_and_pauses",
         quick="scale_out --size 4 --seeds 0",

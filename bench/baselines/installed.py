@@ -11,10 +11,11 @@ from tests.rig.results import print_progress
 
 @dataclass(frozen=True, slots=True)
 class Program:
-    """A server that is looked up on the PATH."""
+    """A program that is looked up on the PATH."""
 
     name: str
     debian_package: str
+    version_argument: str = "--version"
 
     @property
     def is_installed(self) -> bool:
@@ -33,10 +34,12 @@ class Program:
             warning = f"{self.name} is skipped: install it (Debian: {self.debian_package})."
             print_progress(warning)
             return warning
-        output = subprocess.run([self.name, "--version"], capture_output=True, check=False).stdout
+        argv = [self.name, self.version_argument]
+        output = subprocess.run(argv, capture_output=True, check=False).stdout
         version = re.search(r"\d+\.\d+\.\d+", output.decode())
         return f"Compared with {self.name} {version[0] if version else 'of unknown version'}."
 
 
 ETCD: Final = Program("etcd", "etcd-server")
+ETCDCTL: Final = Program("etcdctl", "etcd-client", version_argument="version")
 REDIS: Final = Program("redis-server", "redis-server")
