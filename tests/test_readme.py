@@ -85,7 +85,7 @@ def test_the_web_example_keeps_a_board_in_one_worker_and_saves_it():
 
 @pytest.mark.long
 @pytest.mark.timeout(300)
-async def test_the_executor_example_runs_word_for_word_and_ctrl_c_frees_the_ports(tmp_path):
+async def test_the_task_and_command_examples_run_word_for_word_and_ctrl_c_frees_the_ports(tmp_path):
     """The folder has no pyproject.toml, so `make cluster` fails if it tries to install anything."""
     on_free_ports = write_node_configs(tmp_path)
     write_examples("README.md", tmp_path)
@@ -95,7 +95,7 @@ async def test_the_executor_example_runs_word_for_word_and_ctrl_c_frees_the_port
     (tmp_path / ".venv/bin").mkdir(parents=True)
     for program in ("python", "shard-coordinator", "shardctl"):
         (tmp_path / ".venv/bin" / program).symlink_to(Path(sys.executable).with_name(program))
-    section = on_free_ports(README.partition("## Shard any program")[2])
+    section = on_free_ports(README.partition("## Run a task per tenant")[2])
     start_nodes = re.search(r"```bash\n(.*?)```", section, re.DOTALL)[1]
     nodes = await asyncio.create_subprocess_exec(
         *start_nodes.split(),
@@ -112,6 +112,7 @@ async def test_the_executor_example_runs_word_for_word_and_ctrl_c_frees_the_port
         async with open_shell(tmp_path, SHARDCTL_ENDPOINTS=endpoint) as shell:
             for command, output in transcripts(section):
                 await shell.run(command, output)
+            assert "a runs umbrella" in shell.lines()
             assert not re.search("Traceback|error: 503", "".join(shell.lines()))
         os.killpg(nodes.pid, signal.SIGINT)  # Ctrl-C
         await asyncio.wait_for(nodes.wait(), WAIT_S)

@@ -59,19 +59,22 @@ nav:
   - Home: README.md
   - Get started:
       - docs/tutorial.md
+      - docs/install.md
       - docs/concepts.md
       - docs/guarantees.md
   - Write a service:
+      - docs/client.md
+      - docs/keys.md
+      - docs/task-libraries.md
+      - docs/queue-consumer.md
+      - docs/commands.md
       - docs/web.md
       - docs/stored.md
       - docs/routing.md
       - docs/recipes.md
-      - docs/task-libraries.md
-      - docs/queue-consumer.md
-      - docs/client.md
-      - docs/keys.md
-      - docs/commands.md
       - docs/fencing.md
+      - docs/testing.md
+      - docs/adoption.md
       - docs/curl-tour.md
       - docs/protocol.md
   - Run a cluster:

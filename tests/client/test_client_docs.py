@@ -1,4 +1,4 @@
-"""Runs the code blocks of docs/client.md, the guide to the kit.
+"""Runs the code blocks of the guides to the kit: client.md, testing.md and adoption.md.
 
 Each block has a name after its language, as in "python router". The tests supply the functions that
 a block leaves to the reader, and run it against a `LocalCluster` (an in-process coordinator on
@@ -31,14 +31,15 @@ from shard_coordinator.testing import LocalCluster
 from tests.client import cli_run
 from tests.client.callback_log import noop
 
-PAGE = (Path(__file__).parents[2] / "docs" / "client.md").read_text()
+DOCS = Path(__file__).parents[2] / "docs"
+PAGE = "".join((DOCS / name).read_text() for name in ("client.md", "testing.md", "adoption.md"))
 PYTHON_BLOCKS = dict(re.findall(r"```python (\S+)\n(.*?)```", PAGE, re.DOTALL))
 SHELL_BLOCKS = dict(re.findall(r"```bash (\S+)\n(.*?)```", PAGE, re.DOTALL))
 
 
 def run_block(name, **variables):
     """Execute a code block and return its globals."""
-    exec(compile(PYTHON_BLOCKS[name], f"client.md:{name}", "exec"), variables)  # noqa: S102 - our own page
+    exec(compile(PYTHON_BLOCKS[name], f"guide:{name}", "exec"), variables)  # noqa: S102 - our own page
     return variables
 
 
@@ -46,6 +47,7 @@ def test_every_code_block_is_tested():
     assert PAGE.count("```") == 2 * (len(PYTHON_BLOCKS) + len(SHELL_BLOCKS))
     assert set(PYTHON_BLOCKS) == {
         "task",
+        "loading",
         "thread",
         "cursor",
         "executor",
@@ -117,6 +119,23 @@ async def test_the_task_example_follows_its_table_and_leaves_on_a_signal():
         os.kill(os.getpid(), signal.SIGTERM)
         await running
         assert cluster.owners() == {}
+
+
+async def test_an_exit_waits_while_the_loading_example_loads():
+    steps = []
+
+    async def load_rules(_key):
+        steps.append("loading")
+        await asyncio.sleep(10)
+        steps.append("loaded")
+
+    async with LocalCluster(shard_count=1) as cluster:
+        executor = Executor(cluster.endpoints, namespace="test", name="a")
+        queues = {"0": FakeJobQueue(job_count=1)}
+        run_block("loading", executor=executor, load_rules=load_rules, jobs_of=queues.get)
+        async with executor:
+            await cluster.until(lambda: steps)
+    assert steps == ["loading", "loaded"]
 
 
 async def test_the_cursor_example_continues_on_the_next_executor():
@@ -272,7 +291,7 @@ async def test_the_fallback_router_hashes_until_it_has_a_table(tmp_path):
     # Replace the page's folder with a temporary one.
     source = PYTHON_BLOCKS["fallback"].replace("/var/lib/tenants", str(tmp_path))
     page = {}
-    exec(compile(source, "client.md:fallback", "exec"), page)  # noqa: S102
+    exec(compile(source, "adoption.md:fallback", "exec"), page)  # noqa: S102
     policy = {"initial_placement": "hash", "initial_hold_s": 60, "balancer": {"mode": "dry_run"}}
     keys = [f"tenant-{number}" for number in range(30)]
     async with contextlib.AsyncExitStack() as stack:

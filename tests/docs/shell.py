@@ -24,9 +24,11 @@ REPEATABLE = re.compile(r"shardctl \w+ (list|status)|curl .*/owner$")
 VOLATILE = (
     (r"\b\d{16}\b", "EPOCH"),
     (r"d-[0-9a-f]{12}", "DRAIN"),
-    (r'("address":"[^"]*",).*', r"\1"),  # the README omits the rest of a lookup
+    (r'("address":"[^"]*",).*', r"\1"),  # the host, epoch and cursor of a lookup
     (r"^n\d +(leader|follower) +\S+ +yes .*", r"NODE \1"),
     (r"^\w ships tea", "CONSUMER ships tea"),
+    (r"(?<= )0\.\d+(?= )", "LOAD"),
+    (r"^(\w runs) \w+", r"\1 TENANT"),  # on a busy machine, other tenants may move
     (r"\s+", " "),
 )
 
