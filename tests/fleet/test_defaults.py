@@ -65,6 +65,8 @@ def test_the_fleet_is_balanced_five_minutes_after_a_random_mix_of_events(seed):
 @pytest.mark.parametrize(
     "scenario",
     [
+        scenarios.scale_out,
+        scenarios.mostly_idle,
         scenarios.rolling_restart,
         scenarios.database_down,
         scenarios.half_killed,

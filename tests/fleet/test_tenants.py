@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from tests.fleet.tenants import tenant_fleet
+from tests.fleet.tenants import NAMESPACE, tenant_fleet
 
 pytestmark = pytest.mark.long
 
@@ -66,3 +66,39 @@ async def test_a_worker_whose_tasks_fail_gets_few_tenants():
         await fleet.start("added")
         await asyncio.sleep(3)
         assert 0 < len(tried) <= 12
+
+
+async def test_a_worker_that_failed_under_too_many_starts_is_then_filled_slowly():
+    pool = asyncio.Semaphore(5)
+
+    async def load_state(shard):  # without `in_use`, so each start looks quick
+        if fleet.cluster.owners(NAMESPACE).get(shard.key) == "added":
+            async with asyncio.timeout(5), pool:
+                await asyncio.sleep(2)
+
+    async with tenant_fleet(180, workers=1) as fleet:
+        fleet.load_state = load_state
+        await fleet.start("added")
+        await asyncio.sleep(40)
+        assert fleet.counts["added"] < 45  # the others went back
+        while fleet.counts["added"] < 90:
+            assert fleet.counts.total() >= 160
+            await asyncio.sleep(1)
+
+
+@pytest.mark.parametrize(
+    "disturb",
+    [
+        lambda cluster: cluster.elect(),
+        lambda cluster: cluster.operator().drain_executor(NAMESPACE, "w0", reason="replaced"),
+    ],
+    ids=["election", "drain"],
+)
+async def test_a_disturbed_fill_is_completed(disturb):
+    async with tenant_fleet(120, load=0.0001) as fleet:
+        await fleet.start("added")
+        await asyncio.sleep(0.45)
+        await disturb(fleet.cluster)
+        await asyncio.sleep(20)
+        assert fleet.counts["added"] == fleet.counts["w1"]
+        assert fleet.counts.total() == 120

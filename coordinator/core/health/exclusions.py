@@ -115,6 +115,11 @@ class Exclusions:
         rows = (self.rows[fault].get(executor) for fault in BACKOFFS)
         return [row for row in rows if row is not None and row.is_active]
 
+    def was_backed_off(self, executor: str) -> bool:
+        """Whether a backoff of this executor is so recent that another would be a relapse."""
+        rows = (self.rows[fault].get(executor) for fault in BACKOFFS)
+        return any(row is not None and row.delay_s > 0.0 for row in rows)
+
     def park_of(self, key: str) -> Exclusion | None:
         """The row of the shard's last automatic park."""
         rows = (self.rows[fault].get(key) for fault in (Fault.SHARD_FAILS, Fault.SHARD_CRASHES))

@@ -38,5 +38,7 @@ def wants_start_reports(namespace: NamespaceState, soft: SoftState, heartbeat: H
         is_target = heartbeat.executor not in soft.balancer.pace.struggling
     if heartbeat.is_late or not is_target:
         return False
+    if soft.exclusions.was_backed_off(heartbeat.executor):
+        return False  # too many starts at once may have been the cause
     next_at = heartbeat.received_at + namespace.info.policy.heartbeat_interval_s
     return is_pace_adaptive(namespace, soft, next_at)

@@ -2,6 +2,7 @@
 
 import pytest
 
+from coordinator.core.health.exclusions import Fault
 from coordinator.core.model.types import ExecutorProfile
 from coordinator.core.tracking.heartbeat import Heartbeat
 from coordinator.core.tracking.in_flight import wants_start_reports
@@ -73,6 +74,9 @@ def test_early_reports_are_requested_only_when_moves_may_speed_up():
     assert not is_requested("e1")
     pace.record_heartbeat(heartbeat(failing={"a": None}), started=["b"])
     assert is_requested("e1")
+    world.soft_state.exclusions.exclude(Fault.FAILURES, "e1", world.now)
+    world.soft_state.exclusions.release(Fault.FAILURES, "e1", world.now)
+    assert not is_requested("e1")
     world.stop_and_leave("e2")
     world.run_for(seconds=1)
     assert not is_requested("new")
