@@ -113,7 +113,7 @@ async def test_the_task_and_command_examples_run_word_for_word_and_ctrl_c_frees_
             for command, output in transcripts(section):
                 await shell.run(command, output)
             assert "a runs umbrella" in shell.lines()
-            assert not re.search("Traceback|error: 503", "".join(shell.lines()))
+            assert not re.search("Traceback|error: 503|recovering", "".join(shell.lines()))
         os.killpg(nodes.pid, signal.SIGINT)  # Ctrl-C
         await asyncio.wait_for(nodes.wait(), WAIT_S)
         for address in on_free_ports(":7070 :7170 :7270").split():

@@ -313,11 +313,23 @@ class Router:
         self._failures += 1
         if self._table.cursor is not None:
             self._is_ready.set()  # serve the table restored from disk
+        level = self._log_level(error)
         self._last_error = error
-        level = logging.WARNING if self._failures == 1 else logging.DEBUG
         _log.log(level, "routing_failed namespace=%s error=%s", self._namespace, error)
         requested_s = spread_s(error.retry_after_s or 0.0, self._rng, cap_s=CAP_S)
         await asyncio.sleep(max(requested_s, full_jitter_s(self._failures, self._rng)))
+
+    def _log_level(self, error: errors.ShardCoordinatorError) -> int:
+        """Warn once for each outage. The wait for a new namespace's first table is no outage."""
+        is_first = self._failures == 1
+        if self._is_initial_wait(error):
+            return logging.INFO if is_first else logging.DEBUG
+        if is_first or self._is_initial_wait(self._last_error):
+            return logging.WARNING
+        return logging.DEBUG
+
+    def _is_initial_wait(self, error: errors.ShardCoordinatorError | None) -> bool:
+        return isinstance(error, errors.Recovering) and self._table.cursor is None
 
     async def _refresh_once(self) -> None:
         now = self._clock()

@@ -57,6 +57,24 @@ async def test_the_timeout_for_retrying_a_failed_poll_grows_with_the_table(monke
         await wait_for_epoch(router, 6)
 
 
+@pytest.mark.parametrize(
+    ("responses", "levels"),
+    [
+        ([problem(503, "recovering")] * 2, ["INFO"]),
+        ([problem(503, "recovering"), problem(503, "no_leader")], ["INFO", "WARNING"]),
+        ([snapshot(revision=5, epoch=5), *[problem(503, "recovering")] * 2], ["WARNING"]),
+    ],
+)
+async def test_only_the_wait_for_a_new_namespace_is_no_warning(responses, levels, caplog):
+    caplog.set_level("INFO", "client.router")
+    async with (
+        scripted_server(*responses, snapshot(revision=6, epoch=6), never_respond) as node,
+        Router([node.url], namespace="jobs") as router,
+    ):
+        await wait_for_epoch(router, 6)
+    assert [r.levelname for r in caplog.records if "routing_failed" in r.message] == levels
+
+
 async def test_an_older_table_never_replaces_a_newer_one():
     async with (
         scripted_server(
