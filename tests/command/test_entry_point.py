@@ -39,6 +39,19 @@ def test_a_missing_extra_gives_one_line_of_install_advice(package: str) -> None:
     assert package in result.stderr.partition("pip install")[2].replace("-", "_")
 
 
+@pytest.mark.parametrize(
+    ("pip", "expected"),
+    [
+        (object(), "Run: '/my tools/python' -m pip install 'click"),
+        (None, "Run: uv pip install --python '/my tools/python' 'click"),
+    ],
+)
+def test_the_advice_installs_into_the_environment_of_the_program(monkeypatch, pip, expected):
+    monkeypatch.setattr(sys, "executable", "/my tools/python")
+    monkeypatch.setattr("importlib.util.find_spec", {"pip": pip}.get)
+    assert expected in install_advice("cli")
+
+
 def test_the_optional_modules_match_the_extra() -> None:
     extra = PROJECT["optional-dependencies"]["server"]
     names = {re.split("[<>=]", requirement)[0].replace("-", "_") for requirement in extra}

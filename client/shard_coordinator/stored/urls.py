@@ -9,6 +9,8 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 from urllib.parse import parse_qsl, unquote, urlsplit
 
+from shard_coordinator._support.extras import install_command
+
 _log: Final = logging.getLogger("client.stored")
 
 _URL: Final = re.compile(
@@ -76,7 +78,7 @@ def _import(module: str, package: str) -> Any:
     try:
         return importlib.import_module(module)
     except ImportError as error:
-        raise ImportError(f"this database needs a driver: pip install '{package}'") from error
+        raise ImportError(f"this database needs a driver: {install_command(package)}") from error
 
 
 def _bare_path(text: str) -> str:
