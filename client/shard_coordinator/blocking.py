@@ -340,8 +340,12 @@ class Router(_Facade[shard_coordinator.Router]):
 class Executor(_Facade[shard_coordinator.Executor]):
     """Blocking version of `shard_coordinator.Executor`. Each callback runs in its own thread.
 
-        with blocking.Executor(endpoints, namespace="jobs", name="jobs-1",
-                               on_start=start, on_stop=stop) as executor:
+        executor = blocking.Executor(endpoints, namespace="jobs", name="jobs-1")
+
+        @executor.task
+        def run_tenant(shard): ...
+
+        with executor:
             executor.run_until_signalled()
 
     If the executor is evicted or superseded, `wait` and `run_until_signalled` return and the `with`

@@ -6,6 +6,7 @@ import re
 
 import pytest
 
+from shard_coordinator import Executor
 from tests.docs.pages import ROOT
 
 ROWS = re.findall(
@@ -29,6 +30,11 @@ def test_a_row_lists_what_its_module_exports(name, cell):
     if "the exceptions" in cell:
         listed |= exported_names(importlib.import_module("shard_coordinator.errors"))
     assert listed == exported_names(importlib.import_module(name))
+
+
+def test_each_argument_of_an_executor_is_in_one_group():
+    described = re.findall(r"^    \**(\w+): ", inspect.getdoc(Executor), re.MULTILINE)
+    assert sorted(described) == sorted(inspect.signature(Executor).parameters)
 
 
 def test_the_site_has_a_reference_for_each_public_module():

@@ -70,8 +70,12 @@ TaskT = TypeVar("TaskT", bound=ShardTask)
 class Executor:
     """Joins a namespace and runs the shards assigned to this process.
 
-        async with Executor(endpoints, namespace="jobs", name="jobs-1",
-                            on_start=start, on_stop=stop) as executor:
+        executor = Executor(endpoints, namespace="jobs", name="jobs-1")
+
+        @executor.task(owns_tasks=True)
+        async def run_tenant(shard): ...
+
+        async with executor:
             await executor.run_until_signalled()
 
     Entering waits for the first acknowledged heartbeat. Exiting hands shards off, stops the rest
@@ -82,7 +86,7 @@ class Executor:
     Shard callbacks receive a `Shard`. Coroutines run on the event loop and plain functions in
     threads. The callbacks of one shard never overlap.
 
-    Args:
+    Args: Common arguments
         endpoints: The nodes' addresses, as a list or comma-separated. See `Access` for the default.
         namespace: The namespace to join.
         name: Identifies the executor across restarts. Only one live process may use it.
@@ -90,32 +94,38 @@ class Executor:
             them, or rows of a key and a version. New keys get a shard, a new version restarts it,
             and shards that no executor lists end. An error changes nothing, and neither does the
             removal of most keys.
-        keys_interval_s: The time between the calls of `keys`.
+        recorder: Reports each shard's CPU use as its load.
+        capacity: The load that this executor can carry. Defaults to one core with a `recorder`, and
+            otherwise to no declared limit.
+        address: Where callers reach this process. Routers receive it unchanged.
+        host: The machine's name, for drains. It defaults to the hostname, so set it in a container.
+        version: Your service's release. In a deploy, shards that must move prefer the newest.
         router_token_file: With `keys`, a token with the router role, which may create shards.
             Without `endpoints`, it defaults to `SHARDCTL_ROUTER_TOKEN_FILE`.
+        **access: `token`, `token_file` and `tls`; see `Access`.
+
+    Args: Advanced arguments
+        keys_interval_s: The time between the calls of `keys`.
         on_start: Starts a shard. If it raises it must clean up, because no `on_stop` follows.
         on_stop: Stops a shard. Also called for a prepared shard that was assigned elsewhere.
         on_prepare: Warms up a shard before this executor owns it. Must clean up if it raises.
-        address: Where callers reach this process. Routers receive it unchanged.
-        capacity: The load that this executor can carry. Defaults to one core with a `recorder`, and
-            otherwise to no declared limit.
+        on_lease: Called on the event loop when the lease state changes, before any other callback.
+            Must be a plain function and must not block.
+        zone: The group of hosts, such as an availability zone.
+        labels: Names and values by which pools select executors.
         max_shards: The most shards that this executor is given, if lower than the policy's limit.
         max_memory: The same for the total of `Shard.set_memory`.
         loads: Returns the load of each shard, replacing `Shard.add_load` and `Shard.set_load`.
-        recorder: Reports each shard's CPU use as its load.
         backlog: Returns the amount of queued work. Must not block.
-        on_lease: Called on the event loop when the lease state changes, before any other callback.
-            Must be a plain function and must not block.
         max_concurrent_callbacks: How many starts, and how many stops, run at a time. A shard keeps
             serving while its stop waits for a turn.
+        join_timeout_s: How long entering waits for the first acknowledged heartbeat.
         finish_timeout_s: Makes moves wait for running work: `Shard.in_use` blocks and the calls of
             a `Switchboard`. The shard keeps serving meanwhile. Balancing never interrupts work,
             and a drain or another required move does so after this many seconds. With `task`, it
             defaults to 300.
         idle_timeout_s: Ends the shards that are unused for this many seconds, in place of the
             namespace's `idle_shard_ttl_s`.
-        traffic: Returns the figures of the requests that this process runs and forwards, for each
-            heartbeat. Must not block. The ASGI middleware passes it.
         leave_timeout_s: The time for all stops on exit. The most recently used shards go first, and
             those that remain are logged and reported to the coordinator.
         back_within_s: On exit, stop the shards and reserve them for this name for so many seconds,
@@ -127,8 +137,15 @@ class Executor:
             a child process. None always waits for the lease.
         watch_siblings: With `lock_dir`, on Linux: also report the crashes of the executors whose
             names differ in their final number, so that their shards move if no restart follows.
+
+    Args: Internal arguments, for the middleware and for tests
+        other_work: The requests of `Sticky` sessions. The ASGI middleware passes it.
+        traffic: Returns the figures of the requests that this process runs and forwards, for each
+            heartbeat. Must not block. The ASGI middleware passes it.
+        transport: Sends the requests to the coordinator.
+        rng: The source of randomness, as for retry delays.
+        clock: Returns the time in seconds, by which the lease expires.
         mint: Generates incarnation IDs.
-        **access: `token`, `token_file` and `tls`; see `Access`.
 
     """
 
@@ -169,7 +186,7 @@ class Executor:
         leave_timeout_s: float = LEAVE_TIMEOUT_S,
         finish_timeout_s: float | None = None,
         idle_timeout_s: float | None = None,
-        other_work: Activity | None = None,  # the middleware's requests of `Sticky` sessions
+        other_work: Activity | None = None,
         traffic: Callable[[], Traffic] | None = None,
         back_within_s: float | None = None,
         lock_dir: str | os.PathLike[str] | UnsetType | None = UNSET,

@@ -113,7 +113,7 @@ class BalancerPolicy:
     )
     quiet_mark: float | None = _setting(
         None,
-        "The balancer takes no load off an executor at or below this utilization (load / "
+        "The balancer takes no load off an executor at or below this utilisation (load / "
         "capacity). If unset, and executors declare their capacity, it is 0.25 (of `high_mark`, if "
         "that is below 1), and `shardctl balance now` ignores it.",
         gt=0,
@@ -121,7 +121,7 @@ class BalancerPolicy:
     )
     high_mark: float | None = _setting(
         None,
-        "The highest acceptable utilization. `shardctl balance capacity` sizes the fleet by it, "
+        "The highest acceptable utilisation. `shardctl balance capacity` sizes the fleet by it, "
         "and a drain that would raise the mean above it is rejected unless forced. It starts "
         "moves only if `low_mark` is set.",
         gt=0,
@@ -185,7 +185,7 @@ class BalancerPolicy:
     )
     low_mark: float | None = _setting(
         None,
-        "If set, balancing takes load only off an executor whose utilization has passed "
+        "If set, balancing takes load only off an executor whose utilisation has passed "
         "`high_mark`, and only until it is down to this value. It must be below `high_mark`, and "
         "replaces `quiet_mark`. `shardctl balance now` ignores both marks.",
         gt=0,
