@@ -14,8 +14,12 @@ import uvicorn
 from fastapi import Request, Response
 
 from shard_coordinator import asgi
-from shard_coordinator.asgi import peers
 from tests.asgi.service import build_app
+
+try:
+    from shard_coordinator.asgi.link import peers
+except ImportError:  # before 0.5.0
+    from shard_coordinator.asgi import peers
 
 
 def state(shard):
