@@ -17,9 +17,9 @@ from shard_coordinator import asgi
 from tests.asgi.service import build_app
 
 try:
-    from shard_coordinator.asgi.link import peers
+    from shard_coordinator.asgi.link import unix
 except ImportError:  # before 0.5.0
-    from shard_coordinator.asgi import peers
+    from shard_coordinator.asgi import peers as unix
 
 
 def state(shard):
@@ -37,7 +37,7 @@ async def session(request: Request, response: Response):
 if __name__ == "__main__":
     port, key, namespace, *endpoints = sys.argv[1:]
     if os.environ.get("RELEASED_LINK") == "tls":
-        peers.HAS_UNIX_LINKS = False
+        unix.HAS_UNIX_LINKS = False
     # Nothing here reads the list of events that handlers record, or lets the slow route end.
     app = build_app("old", [], asyncio.Event())
     app.get("/session")(session)
