@@ -1,6 +1,8 @@
 """The default lock of tasks proves an exit only if no child process can still be working."""
 
+import asyncio
 import os
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -8,6 +10,7 @@ import tempfile
 import pytest
 
 from shard_coordinator.executor.session.task_lock import TaskLock, take_task_lock
+from tests.waiting import until
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs the kernel's boot ID")
 
@@ -15,6 +18,9 @@ CRASHING_WORKER = """
 import asyncio, ctypes, multiprocessing, os, pathlib, subprocess, sys
 from shard_coordinator._support.user_code import child_processes
 from shard_coordinator.executor.session.task_lock import TaskLock
+
+def wait():
+    os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOWAIT)
 
 {before}
 lock = TaskLock(pathlib.Path(sys.argv[1]), "jobs", "crashed")
@@ -56,10 +62,44 @@ def test_a_child_from_before_the_executor_ends_the_proof(tmp_path):
         "multiprocessing.get_context('spawn').Process().start()",
         "import uvloop; uvloop.run(asyncio.create_subprocess_exec('true'))",
         "ctypes.CDLL(None).popen(b'true', b'r'); lock.exited_siblings()",
+        "ctypes.CDLL(None).popen(b'exec setsid true', b'r'); wait(); lock.exited_siblings()",
+        "ctypes.CDLL(None).system(b'true'); lock.exited_siblings()",
+        "os.posix_spawnp('true', ['true'], {})",
     ],
 )
 def test_other_ways_to_start_a_child_end_the_proof(tmp_path, code):
     assert exits_after_crash(tmp_path, after=code) == {}
+
+
+@pytest.mark.long
+def test_multiprocessing_ends_the_proof_also_if_it_was_imported_earlier(tmp_path):
+    before = "import multiprocessing.popen_spawn_posix"
+    after = "multiprocessing.get_context('spawn').Process().start()"
+    assert exits_after_crash(tmp_path, before=before, after=after) == {}
+
+
+def test_a_daemon_of_a_c_library_delays_the_proof_until_it_ends(tmp_path):
+    after = "ctypes.CDLL(None).system(b'exec 9<&0; setsid cat <&9 &')"
+    command = [sys.executable, "-c", CRASHING_WORKER.format(before="", after=after), tmp_path]
+    other = TaskLock(tmp_path, "jobs", "other")
+    with subprocess.Popen(command, stdin=subprocess.PIPE) as worker:
+        assert worker.wait(timeout=50) == 0
+        assert other.exited_siblings() == {}
+    asyncio.run(until(lambda: other.exited_siblings() == {"crashed": "i1"}))
+
+
+async def test_an_exit_wakes_the_sibling_also_after_the_folder_was_cleaned(tmp_path):
+    folder = tmp_path / "private/tasks"
+    exiting, sibling = TaskLock(folder, "jobs", "a.1"), TaskLock(folder, "jobs", "a.2")
+    exiting.write("i1")
+    assert sibling.exited_siblings() == {}
+    shutil.rmtree(folder.parent)
+    assert not await sibling.wait_for_exit(3600)  # it has to poll
+    exiting.write("i1")
+    assert folder.parent.stat().st_mode & 0o077 == 0
+    asyncio.get_running_loop().call_later(0.01, exiting.close)
+    assert await sibling.wait_for_exit(3600)
+    assert sibling.exited_siblings() == {"a.1": "i1"}
 
 
 def test_each_executor_checks_the_names_up_to_the_next_live_one(tmp_path):
@@ -74,11 +114,13 @@ def test_each_executor_checks_the_names_up_to_the_next_live_one(tmp_path):
         lock.close()
 
 
-def test_a_deleted_file_is_not_replaced_while_commands_hold_the_old_one(tmp_path):
+@pytest.mark.parametrize("had_lock", [True, False])
+def test_no_lock_is_taken_that_running_commands_would_not_hold(tmp_path, had_lock):
     lock = TaskLock(tmp_path, "jobs", "a")
-    lock.write("i1")
+    if had_lock:
+        lock.write("i1")
+        (tmp_path / "jobs+a.lock").unlink()
     lock.share()
-    (tmp_path / "jobs+a.lock").unlink()
     lock.write("i1")
     lock.close()
     assert TaskLock(tmp_path, "jobs", "b").exited_siblings() == {}

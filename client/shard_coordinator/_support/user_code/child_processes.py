@@ -3,14 +3,21 @@
 import contextlib
 import functools
 import os
-import sys
-from collections.abc import Iterator
+import threading
+from collections.abc import Callable, Iterator
 from contextvars import ContextVar
-from typing import Final, Protocol
+from multiprocessing.process import BaseProcess
+from subprocess import Popen
+from typing import Any, Final, Protocol
 
-_SPAWN_EVENTS: Final = frozenset({"subprocess.Popen", "os.posix_spawn", "os.system"})
-# multiprocessing spawns without an audit event, but imports this module for its first process.
-_MULTIPROCESSING: Final = "multiprocessing.popen_fork"
+# These are wrapped, because an audit hook would double the time of `deepcopy` and of logging.
+_STARTERS: Final = (
+    (Popen, "__init__"),
+    (BaseProcess, "start"),
+    (os, "system"),
+    (os, "posix_spawn"),
+    (os, "posix_spawnp"),
+)
 
 
 class ExitProof(Protocol):
@@ -23,32 +30,39 @@ class ExitProof(Protocol):
         """Return the descriptors with which a child process keeps the lock held."""
 
 
-_proofs: Final[set[ExitProof]] = set()
+_proofs: Final[dict[ExitProof, int]] = {}  # with `_ended_children_usage` when the watch began
 _is_kits_own: Final = ContextVar("is_kits_own", default=False)
+_has_kits_children: Final = threading.Event()
 
 
 def watch(proof: ExitProof) -> None:
     """Withdraw the proof before Python code starts a child process, or now if there is one."""
     _install_hooks()
-    _proofs.add(proof)
+    _proofs[proof] = _ended_children_usage()
     if _has_child(os.P_ALL, 0):
         proof.withdraw()
 
 
 def unwatch(proof: ExitProof) -> None:
     """Undo `watch`."""
-    _proofs.discard(proof)
+    _proofs.pop(proof, None)
 
 
 def check() -> None:
     """Look for children that C code has started. The kit's own are in other process groups."""
-    if _has_child(os.P_PGID, os.getpgrp()):
-        _withdraw_proofs()
+    for proof, usage in list(_proofs.items()):
+        if _has_kits_children.is_set():
+            has_had_child = _has_child(os.P_PGID, os.getpgrp())
+        else:
+            has_had_child = _has_child(os.P_ALL, 0) or _ended_children_usage() != usage
+        if has_had_child:
+            proof.withdraw()
 
 
 @contextlib.contextmanager
 def kits_own_child() -> Iterator[None]:
     """Exempt a child that works on no shard, or that gets the `proof_descriptors`."""
+    _has_kits_children.set()
     token = _is_kits_own.set(True)
     try:
         yield
@@ -69,15 +83,28 @@ def _has_child(id_type: int, number: int) -> bool:
     return True
 
 
+def _ended_children_usage() -> int:
+    """Return a count that grows with each child that has ended, however briefly it ran."""
+    import resource  # noqa: PLC0415 - Windows lacks it
+
+    return resource.getrusage(resource.RUSAGE_CHILDREN).ru_minflt
+
+
 @functools.cache
 def _install_hooks() -> None:
-    sys.addaudithook(_audit)
+    for owner, name in _STARTERS:
+        if hasattr(owner, name):
+            setattr(owner, name, _withdrawing(getattr(owner, name)))
     os.register_at_fork(before=_withdraw_proofs)  # uvloop's subprocesses also run this
 
 
-def _audit(event: str, arguments: tuple[object, ...]) -> None:
-    if event in _SPAWN_EVENTS or (event == "import" and arguments[0] == _MULTIPROCESSING):
+def _withdrawing(start: Callable[..., Any]) -> Callable[..., Any]:
+    @functools.wraps(start)
+    def withdraw_and_start(*args: Any, **kwargs: Any) -> Any:
         _withdraw_proofs()
+        return start(*args, **kwargs)
+
+    return withdraw_and_start
 
 
 def _withdraw_proofs() -> None:

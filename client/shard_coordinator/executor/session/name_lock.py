@@ -11,7 +11,8 @@ Three rules apply:
 - Only the process that holds the lock writes to the file, and only after the coordinator has
   acknowledged its incarnation. Before that it owns no shards. If it crashes earlier, the file still
   names the previous incarnation, which is the one that the coordinator is waiting for.
-- Child processes do not inherit the lock. They may still be working when the lock is free.
+- Child processes do not inherit the lock, except as in `TaskLock`. They may still be working when
+  the lock is free.
 - An executor that closes while some of its shards still run keeps the lock until its process ends.
 
 `NameLock` trusts that its folder is on a local disk and is never copied. `MachineLock` does not
@@ -152,7 +153,6 @@ class MachineLock(NameLock):
 
     grace_s = 1.25
     """How long siblings delay a report. A replacement that joins by then inherits the shards."""
-    checks_per_grace = 5
 
     def __init__(self, folder: str | os.PathLike[str], namespace: str, name: str) -> None:
         super().__init__(folder, namespace, name)
@@ -166,7 +166,7 @@ class MachineLock(NameLock):
 
     def write(self, incarnation: str) -> None:
         """Record the incarnation, in a new file if the previous one was deleted or replaced."""
-        is_lost = self._is_file_lost()
+        is_lost = _identity(self._path) != self._identity
         if self._file is not None and is_lost and len(self._replaced) < _REPLACED_MAX:
             # It stays locked: it may be moved back, or a copy may get its inode number.
             self._replaced.append((self._file, self._identity))
@@ -182,10 +182,13 @@ class MachineLock(NameLock):
 
     def erase(self) -> None:
         """Empty the file, as after a clean exit, so that no other executor reports a crash."""
-        for file, identity in [(self._file, self._identity), *self._replaced]:
-            if file is not None and _identity(file) == identity:
-                with contextlib.suppress(OSError):
-                    os.ftruncate(file, 0)
+        for file in self._open_files():
+            with contextlib.suppress(OSError):
+                os.ftruncate(file, 0)
+
+    def _open_files(self) -> list[int]:
+        files = [(self._file, self._identity), *self._replaced]
+        return [file for file, known in files if file is not None and _identity(file) == known]
 
     def exited_siblings(self) -> dict[str, str]:
         """Return the name and incarnation of each sibling whose process has died.
@@ -199,11 +202,12 @@ class MachineLock(NameLock):
                     exited[match[1]] = self._probe(self._path.with_name(path))
         return {name: incarnation for name, incarnation in exited.items() if incarnation}
 
+    async def wait_for_exit(self, timeout_s: float) -> bool:  # noqa: ARG002 - for `TaskLock`
+        """Wait until a sibling may have exited, at most so long. False if the caller must poll."""
+        return False
+
     def forget(self, name: str, incarnation: str) -> None:
         """Note that the leader has removed a sibling. Its file stays, because its name returns."""
-
-    def _is_file_lost(self) -> bool:
-        return _identity(self._path) != self._identity
 
     def _probe(self, path: Path) -> str | None:
         """Return the incarnation in another executor's file, or None if its process may be alive.

@@ -14,6 +14,7 @@ from shard_coordinator.executor.session.name_lock import MachineLock
 
 _log: Final = logging.getLogger("client.executor")
 
+_CHECKS_PER_GRACE: Final = 5
 _TIMEOUT_S: Final = 1.0
 _REPEAT_MAX_S: Final = 5.0
 
@@ -46,15 +47,13 @@ class SiblingWatcher:
 
     async def run(self) -> None:
         """Check the locks until cancelled."""
-        checks = self._lock.checks_per_grace
         while True:
             grace_s = min(self._lock.grace_s, self._interval_s())  # well below a short lease
-            await asyncio.sleep(grace_s / checks)
             now = self._clock()
             found = self._lock.exited_siblings()
             for name, incarnation in found.items():
                 if name not in self._exits or self._exits[name].incarnation != incarnation:
-                    due_at = now + grace_s * (1 - 0.5 / checks)  # between two checks
+                    due_at = now + grace_s * (1 - 0.5 / _CHECKS_PER_GRACE)  # between two checks
                     self._exits[name] = _Exit(incarnation, due_at, due_at)
             # An exit is reported even if a replacement has the lock by now: this check may have
             # kept it from reading the record before it joined.
@@ -65,6 +64,9 @@ class SiblingWatcher:
                     exited.next_report_at = inf if is_done else now + delay_s
                 elif exited.next_report_at == inf and name not in found:
                     del self._exits[name]
+            has_reports = any(exited.next_report_at < inf for exited in self._exits.values())
+            if has_reports or not await self._lock.wait_for_exit(self._interval_s()):
+                await asyncio.sleep(grace_s / _CHECKS_PER_GRACE)
 
     async def _report(self, name: str, incarnation: str) -> bool:
         """Return whether no repetition is needed. An election forgets an accepted report."""
