@@ -146,6 +146,7 @@ class Activity:
         "jobs_done",
         "jobs_failed",
         "last_worker",
+        "on_begin",
         "scope",
         "was_requested",
         "was_unlisted",
@@ -173,6 +174,8 @@ class Activity:
         """The current run of the shard's task, if it has one."""
         self.is_kept: Callable[[], bool] = bool
         """Whether a list of keys keeps the shard, however long it is idle."""
+        self.on_begin: Callable[[], object] = bool
+        """Called in the thread of each request, once `requests` includes it."""
         self.was_unlisted = False
         """Whether a list of keys finished the shard. If that is refused, its task must go on."""
         self.was_requested = False
@@ -219,6 +222,7 @@ class Activity:
     def begin(self, request: object) -> None:
         """Record that a request has begun. Any object that is unique to it identifies it."""
         self._requests[request] = self.clock()
+        self.on_begin()
         if self._on_change:
             self.notify()
 
@@ -330,7 +334,7 @@ class Activity:
 
     def work(self) -> dict[object, float]:
         """Return the requests for which a move waits, and when each began."""
-        if not self._requests:  # every heartbeat asks every shard
+        if not self._requests:
             return {}
         requests = self._requests.copy().items()
         return {use: at for use, at in requests if not isinstance(use, Use) or use.is_work}
@@ -416,6 +420,8 @@ class Block(Use):
     @property
     def is_part_of_job(self) -> bool:
         """Whether it began inside an `in_use` block that is still open."""
+        if not self.enclosing:
+            return False
         is_open = self._activity.is_open
         return any(block.what != STATE_USE and is_open(block) for block in self.enclosing)
 

@@ -19,7 +19,11 @@ from typing import Any, Final
 EXIT_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
 # A wrapper such as `uv run` forwards a signal that its child has also received.
 DUPLICATE_S: Final = 1.0
-_KEEP_S: Final = 0.05  # the longest time for which a library's handler replaces the kit's
+# The longest time for which a library's handler replaces the kit's. Each check wakes the process,
+# so they become rare once the shard's code has run for a while and no such library has appeared.
+_KEEP_S: Final = 0.05
+_KEEP_LATER_S: Final = 1.0
+_START_UP_S: Final = 10.0
 
 _Listener = Callable[[signal.Signals], object]
 
@@ -128,16 +132,18 @@ def listening(
         _handlers.restore_if_unused()
 
 
-def keep_handlers() -> None:
+def keep_handlers(run_age_s: float) -> None:
     """Undo shortly what a shard's code, which is about to run, does to the kit's handlers.
 
     A library such as aiogram installs its own, and the executor would then never leave. Its handler
     is still called.
     """
-    now = time.monotonic()
-    if _handlers.listeners and now >= _handlers.reinstall_at and _is_main_thread():
-        _handlers.reinstall_at = now + _KEEP_S
-        asyncio.get_running_loop().call_later(_KEEP_S, _handlers.reinstall)
+    is_likely = run_age_s < _START_UP_S or _handlers.of_libraries
+    now, delay_s = time.monotonic(), _KEEP_S if is_likely else _KEEP_LATER_S
+    is_scheduled = now < _handlers.reinstall_at <= now + delay_s
+    if _handlers.listeners and not is_scheduled and _is_main_thread():
+        _handlers.reinstall_at = now + delay_s
+        asyncio.get_running_loop().call_later(delay_s, _handlers.reinstall)
 
 
 def hold(holder: object) -> None:

@@ -14,6 +14,7 @@ from shard_coordinator.executor.session.process_monitor import BacklogCallback, 
 from shard_coordinator.executor.session.profile import ExecutorProfile
 from shard_coordinator.executor.session.retirement import RetirementReporter
 from shard_coordinator.executor.session.sampling import LoadSampler, LoadsCallback
+from shard_coordinator.executor.session.shard_reports import ShardReports
 from shard_coordinator.executor.session.start_reports import StartReporter
 from shard_coordinator.executor.shards.failures import FailureLog
 from shard_coordinator.executor.shards.runner import ShardRunner
@@ -82,6 +83,7 @@ def build_components(
         heartbeats.send_now()
 
     recorder = sources.recorder
+    recorded_loads = None if recorder is None else lambda: recorder.take(profile.namespace)
     loads = LoadSampler(sources.loads)
     acks = AckSender(
         profile,
@@ -115,8 +117,7 @@ def build_components(
         mint=mint,
         lock=lock,
         monitor=ProcessMonitor(clock, sources.backlog),
-        sampler=loads,
-        recorded_loads=None if recorder is None else lambda: recorder.take(profile.namespace),
+        reports=ShardReports(runner, loads, recorded_loads),
         other_work=other_work,
         traffic=traffic,
         on_rejoin=acks.clear,

@@ -15,6 +15,8 @@ from dataclasses import replace
 
 import pytest
 
+from shard_coordinator import LoadRecorder
+from shard_coordinator.executor.shards.reconciler import Reconciler
 from shard_coordinator.testing import LocalCluster
 
 
@@ -120,6 +122,23 @@ async def test_after_a_change_every_heartbeat_is_a_report_for_one_report_interva
         await service.wait_for_heartbeats(total=10)
         assert all(service.report_flags[:5])
         assert not all(service.report_flags[5:])
+
+
+async def test_idle_shards_are_visited_only_for_a_report_and_a_rise_in_cpu_causes_one(monkeypatch):
+    cpu_s, visits, held = 0.0, [], Reconciler.held
+    recorder = LoadRecorder(cpu_clock=lambda: cpu_s)
+    async with settled_service(recorder=recorder) as service:
+        for shard in service.shards.values():
+            shard.set_load(0.0)
+        await asyncio.sleep(40)
+        await service.wait_for_report()
+        monkeypatch.setattr(Reconciler, "held", lambda self: visits.append(self) or held(self))
+        await service.wait_for_heartbeats(total=2)
+        assert not visits
+        with recorder.busy("1"):
+            cpu_s += 3.0
+        await service.wait_for_heartbeats(total=3)
+        assert service.reported_totals == pytest.approx([0.5], rel=0.15)  # over three heartbeats
 
 
 async def test_heartbeats_list_a_shard_as_connected_while_its_in_use_block_is_open():

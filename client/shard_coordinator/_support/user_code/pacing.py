@@ -94,7 +94,7 @@ class Pacer:
         error: BaseException | None = None
         while True:
             try:
-                if error is None:
+                if error is None and self._clock() > self._stalls_at:
                     yield from self._turn(self._resuming).__await__()
             except asyncio.CancelledError as cancelled:
                 error = cancelled

@@ -11,6 +11,8 @@ import asyncio
 import contextlib
 import logging
 import math
+from collections.abc import Mapping
+from itertools import filterfalse
 from typing import Final
 
 from shard_coordinator import errors
@@ -87,10 +89,10 @@ class CompleteList(KeyFollower):
         self._reports.record_response(sent, set(listed_elsewhere), now)
         self._start_allowed()
 
-    def _assigned(self) -> dict[str, tuple[int, str]]:
+    def _assigned(self) -> Mapping[str, tuple[int, str]]:
         """Return the epoch and desired state of each key that is assigned to this executor."""
         assigned = self._runner.reconciler.assigned
-        return {} if assigned is None else dict(assigned.entries)
+        return {} if assigned is None else assigned.entries
 
     async def _update(self) -> None:
         loop = asyncio.get_running_loop()
@@ -106,17 +108,17 @@ class CompleteList(KeyFollower):
             await self._router.ready(_TABLE_TIMEOUT_S)
         await self._compare_with_table()
         assigned, now = self._assigned(), loop.time()
-        own = {key for key in assigned if key not in self._listing.versions}
+        own = set(filterfalse(self._listing.versions.__contains__, assigned))
         unlisted = own | self._unlisted_in_table
         self._refused &= own
         self._kept &= own
         self._last_versions = {k: v for k, v in self._last_versions.items() if k in own}
         # A new key may have arrived during the read. After a failed read, the old list is final.
-        own &= assigned_before.keys()
+        own = {key for key in own if key in assigned_before}
         self._report(own, unlisted, began_at)
         if changes is None:
             return
-        if not self._is_strict:
+        if not self._is_strict and self._holds.may_inherit(now):
             running = len(self._table) + sum(not self._table.has_entry(key) for key in assigned)
             self._holds.inherit(unlisted, running, len(self._listing.versions), now)
         self._record_unlisted(unlisted, own, now)
@@ -175,7 +177,7 @@ class CompleteList(KeyFollower):
             if shard.key in self._reports.listed_nowhere or cannot_move:
                 self._finish(shard, now)
 
-    async def _end_unstarted(self, assigned: dict[str, tuple[int, str]], now: float) -> None:
+    async def _end_unstarted(self, assigned: Mapping[str, tuple[int, str]], now: float) -> None:
         unstarted = [key for key in self._missing if key in self._refused]
         self.problems.set_keys(
             "keys_not_started",

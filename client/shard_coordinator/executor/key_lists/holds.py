@@ -48,11 +48,15 @@ class Holds:
         if vanished and not is_correction:
             self._judge(vanished, listed - len(self._added_at), listed)
 
+    def may_inherit(self, now: float) -> bool:
+        """Whether the process is still new enough for `inherit`."""
+        return now <= self._inherit_until
+
     def inherit(self, unlisted: set[str], running: int, listed: int, now: float) -> None:
         """Treat the first running shards that a process sees as its previous list."""
         if running:
             self._inherit_until = min(self._inherit_until, now + _INHERIT_S)
-        if now > self._inherit_until or not (vanished := unlisted - self.held):
+        if not self.may_inherit(now) or not (vanished := unlisted - self.held):
             return
         if self._holds:
             self._holds[0].keys |= vanished

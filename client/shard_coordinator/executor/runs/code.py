@@ -34,7 +34,7 @@ class ShardCode:
         self.starts_in_thread = False  # such a start cannot be cancelled
         self.is_leaving = False  # the executor is, so no run is restarted
         self._new_run: Callable[[Shard], Run] | None = None
-        self._has_task = False
+        self.has_task = False
         if on_start is not None and on_stop is not None:
             self.starts_in_thread = not is_async(on_start)
             self._new_run = partial(CallbackRun, on_start, on_stop, self.survivors)
@@ -43,7 +43,7 @@ class ShardCode:
         """Set the generator function to run for each shard."""
         if self.on_start is not None:
             raise RuntimeError("cannot combine `@executor.shard` with `on_start` and `on_stop`")
-        if self._has_task:
+        if self.has_task:
             raise RuntimeError("cannot combine `@executor.shard` with `@executor.task`")
         generate: Any = function
         self.starts_in_thread = inspect.isgeneratorfunction(function)
@@ -67,7 +67,7 @@ class ShardCode:
             )
         require_task_function(function)
         self._new_run = partial(TaskRun, function, recorder, self.survivors, owns_tasks=owns_tasks)
-        self._has_task = True
+        self.has_task = True
 
     def require_configured(self) -> Callable[[Shard], Run]:
         """Return what creates a run. Raises RuntimeError if no code is registered."""

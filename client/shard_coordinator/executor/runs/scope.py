@@ -60,6 +60,7 @@ class Scope:
         self._members: Final[dict[asyncio.Task[Any] | None, Member]] = {}
         self._generators: weakref.WeakKeyDictionary[Any, None] | None = None  # oldest first
         self._thread_calls: Final[dict[concurrent.futures.Future[None], None]] = {}
+        self._began_at: Final = self._clock()
         self._stepped_at = -NEVER
         self._cancelled_at = NEVER
         self._has_clean_up_raised = False
@@ -151,7 +152,7 @@ class Scope:
         while True:
             member.note_step(error)
             self._stepped_at = self._clock()
-            signals.keep_handlers()
+            signals.keep_handlers(self._stepped_at - self._began_at)
             try:
                 awaited = work.send(None) if error is None else work.throw(error)
             except StopIteration as stop:

@@ -6,7 +6,6 @@ left, and its remaining children when it has returned.
 
 import asyncio
 import contextlib
-import itertools
 import logging
 import sys
 from collections.abc import Callable, Coroutine, Iterable, Iterator
@@ -220,12 +219,15 @@ class TaskScope(Scope, ShardTaskScope):
 
     def note_job_end(self, block: Block, duration_s: float) -> None:
         """Record a block that was admitted, and has ended."""
-        if not block.is_part_of_job and (worker := block.worker()) is not None:
-            oldest = self.activity.requests()[:_COMPARED_JOBS_MAX]
-            older = itertools.takewhile(lambda use: use is not block, oldest)
-            jobs = [use for use in older if isinstance(use, Block) and use.is_work]
-            spanning = {job.worker(): self.activity.age_s(job) for job in jobs}
-            self._times.record(worker, duration_s, spanning)
+        if block.is_part_of_job or (worker := block.worker()) is None:
+            return
+        spanning = {}
+        for use in self.activity.requests()[:_COMPARED_JOBS_MAX]:
+            if use is block:
+                break
+            if isinstance(use, Block) and use.is_work:
+                spanning[use.worker()] = self.activity.age_s(use)
+        self._times.record(worker, duration_s, spanning)
 
     def refuse_work(self) -> None:
         """End the run, because its code has asked for a job that it may not begin."""

@@ -182,7 +182,7 @@ class AssignmentPoller:
         """Reapply the current assignments, which resends any lost acknowledgements."""
         assigned = self._runner.reconciler.assigned
         if assigned is not None:
-            self._runner.feed(SetArrived(assigned))
+            self._runner.feed(SetArrived(assigned, Delta(assigned.cursor, ())))
 
     async def _apply(self, response: AssignmentsAnswer, base: AssignmentSet | None) -> None:
         """Pass on the new set. `base` is the set whose cursor the request named."""

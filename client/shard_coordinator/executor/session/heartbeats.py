@@ -3,7 +3,7 @@
 import asyncio
 import logging
 import random
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from heapq import nlargest
 from typing import Final
 
@@ -18,8 +18,7 @@ from shard_coordinator.connection import Connection, decoded_answer
 from shard_coordinator.executor.session.name_lock import NameLock
 from shard_coordinator.executor.session.process_monitor import ProcessMonitor
 from shard_coordinator.executor.session.profile import ExecutorProfile
-from shard_coordinator.executor.session.report_schedule import Report, ReportSchedule
-from shard_coordinator.executor.session.sampling import LoadSampler
+from shard_coordinator.executor.session.shard_reports import ShardReports
 from shard_coordinator.executor.shards.runner import ShardRunner
 from shard_coordinator.executor.shards.stop_queue import RELEASE_TIMEOUT_S
 from shard_coordinator.protocol import Cursor, Heartbeat, HeartbeatAnswer, KeyListReport
@@ -62,8 +61,7 @@ class HeartbeatSender:
         mint: Callable[[], str],
         lock: NameLock | None,
         monitor: ProcessMonitor,
-        sampler: LoadSampler,
-        recorded_loads: Callable[[], Mapping[str, float]] | None,
+        reports: ShardReports,
         other_work: Activity | None,
         traffic: Callable[[], Traffic] | None,
         on_rejoin: Callable[[], object],
@@ -90,9 +88,7 @@ class HeartbeatSender:
         self._new_id: Final = mint
         self.lock = lock
         self.monitor: Final = monitor
-        self._sampler: Final = sampler
-        self._reports: Final = ReportSchedule()
-        self._recorded_loads: Final = recorded_loads
+        self._reports: Final = reports
         self._other_work: Final = other_work
         self._traffic: Final = traffic or runner.stores.traffic
         self._on_rejoin: Final = on_rejoin
@@ -178,11 +174,10 @@ class HeartbeatSender:
         key_list = self.key_list()
         if key_list is not None and self._sends_notice:
             heartbeat = replace(heartbeat, key_list=key_list)
-        report = Report.of(heartbeat)
-        has_report = self._reports.is_due(report, sent_at, self.interval_s)
-        if not has_report:
-            heartbeat = replace(heartbeat, shards=UNSET, memory={}, connected=[], failing=UNSET)
-        self._reports.set_interval(0.0)  # after any failure, the next heartbeat has a report
+        heartbeat, report = self._reports.complete(
+            heartbeat, sent_at, self.interval_s, with_starting=self._sends_starting
+        )
+        self._reports.schedule.set_interval(0.0)  # after a failure, the next heartbeat has a report
         call = calls.heartbeat(self._profile.namespace, self._profile.name, heartbeat)
         was_leaving = self._is_leaving
         seen = self._runner.reconciler.cursor
@@ -190,7 +185,7 @@ class HeartbeatSender:
             response = await self._connection.once(call, timeout_s=timeout_s)
             renewal = decoded_answer(call, response)
         except (errors.IncarnationClosed, errors.Recovering):
-            if has_report:
+            if report is not None:
                 raise
             await self._send()  # a cluster that lost state accepts only an executor that reports
             return
@@ -206,10 +201,8 @@ class HeartbeatSender:
         self._silent_since = None
         if self.lock is not None:
             self.lock.write(self.incarnation)
-        if has_report:
-            self._reports.record_sent(report, sent_at)
-            self._runner.acknowledge_report()
-            self._sampler.acknowledge()
+        if report is not None:
+            self._reports.acknowledge(report)
         elif not renewal.report_interval_s:
             self.send_now()  # the leader is new, or expects other shards
         self.monitor.acknowledge()
@@ -270,20 +263,15 @@ class HeartbeatSender:
         self.continues_on_loss = renewal.on_lease_loss == "continue"
         self._runner.stops.release_timeout_s = renewal.release_timeout_s or RELEASE_TIMEOUT_S
         self._runner.set_idle_ttl(renewal.idle_shard_ttl_s)
-        self._reports.set_interval(renewal.report_interval_s)
+        self._reports.schedule.set_interval(renewal.report_interval_s)
 
     def _build_heartbeat(self, now: float) -> Heartbeat:
         profile = self._profile
-        if self._recorded_loads is not None:
-            self._runner.add_loads(self._recorded_loads())
-        loads = self._sampler.take()
         stopping = self._runner.stopping(is_leaving=self._is_leaving)
-        connected = [shard.key for shard in self._runner.started() if shard.activity.is_connected]
+        connected = [shard.key for shard in self._runner.in_use() if shard.activity.is_connected]
         heartbeat = Heartbeat(
             incarnation=self.incarnation,
             sequence=self._sequence,
-            shards=self._runner.report(now, loads, window_min_s=self.interval_s / 2),
-            starting=self._runner.reconciler.starting() if self._sends_starting else [],
             stopping=stopping if self.reports_stops else [],
             connected=connected if self.reports_stops else [],  # the same nodes accept both
             last_held=self._runner.reconciler.last_held(),
@@ -301,7 +289,6 @@ class HeartbeatSender:
             max_shards=profile.max_shards,
             max_memory=profile.max_memory,
             runs_tasks=self.runs_tasks and self._sends_notice,
-            memory=self._runner.memory() if self._sends_starting else {},
             process=self.monitor.read(now),
             traffic=self._read_traffic(),
             warning=redacted(self._warnings()) if self.reports_failures else "",
@@ -311,8 +298,7 @@ class HeartbeatSender:
         failing = self._runner.failures.report(now, with_work=self._sends_notice)
         # An empty report tells the leader that tasks work here. Plain callbacks cannot tell that.
         if self.reports_failures and self._runner.failures.is_in_use:
-            held = heartbeat.shards or {}  # without the shards of a closed incarnation
-            heartbeat = replace(heartbeat, failing={k: v for k, v in failing.items() if k in held})
+            heartbeat = replace(heartbeat, failing=failing)
         return self._with_work(heartbeat, now) if self._sends_waiting else heartbeat
 
     def _job_ages(self, now: float) -> dict[str, float]:

@@ -29,6 +29,7 @@ class Report:
     needs_attention: bool
     """Whether the leader must follow the executor closely even if nothing changes."""
     noise: float = 0.0
+    nearly_full: float = math.inf
 
     @classmethod
     def of(cls, heartbeat: Heartbeat) -> Self:
@@ -43,6 +44,7 @@ class Report:
             measured=len(loads),
             load=sum(loads),
             noise=NOISE_RATIO * capacity if capacity < math.inf else 0.0,
+            nearly_full=NEARLY_FULL_RATIO * capacity,
             needs_attention=bool(heartbeat.starting or heartbeat.last_held or heartbeat.failing)
             or heartbeat.status != "active"
             or sum(loads) >= NEARLY_FULL_RATIO * capacity,
@@ -54,8 +56,13 @@ class Report:
             not (self.needs_attention or last.needs_attention)
             and (self.epochs, self.memory, self.connected, self.measured)
             == (last.epochs, last.memory, last.connected, last.measured)
-            and abs(self.load - last.load) <= max(LOAD_CHANGE_RATIO * last.load, self.noise)
+            and last.covers(self.load)
         )
+
+    def covers(self, load: float) -> bool:
+        """Whether a total load is close enough to this report's to wait for the next."""
+        is_close = abs(load - self.load) <= max(LOAD_CHANGE_RATIO * self.load, self.noise)
+        return is_close and load < self.nearly_full
 
 
 class ReportSchedule:
@@ -68,16 +75,22 @@ class ReportSchedule:
         self._interval_s = 0.0
 
     def is_due(self, report: Report, now: float, heartbeat_interval_s: float) -> bool:
-        """Whether the heartbeat sent at `now` must include the report.
+        """Whether the heartbeat sent at `now` must include the report."""
+        last = self.current(now, heartbeat_interval_s)
+        return last is None or not report.repeats(last)
+
+    def current(self, now: float, heartbeat_interval_s: float) -> Report | None:
+        """Return the last report, or None if another is due even without a change.
 
         After a change, reports continue for one interval, so that the leader's averages follow it.
         """
-        return (
+        is_due = (
             self._last is None
+            or self._last.needs_attention
             or now + heartbeat_interval_s > self._sent_at + self._interval_s
             or now < self._changed_at + self._interval_s
-            or not report.repeats(self._last)
         )
+        return None if is_due else self._last
 
     def record_sent(self, report: Report, sent_at: float) -> None:
         """Record an acknowledged report."""

@@ -3,11 +3,13 @@
 import asyncio
 import contextlib
 import logging
+import math
 from collections import deque
 from collections.abc import Callable, Collection, Coroutine, Mapping
 from functools import partial
 from typing import Final, assert_never
 
+from shard_coordinator._support.alarm import Alarm
 from shard_coordinator._support.forks import register_after_fork
 from shard_coordinator._support.store_reports import StoreReports
 from shard_coordinator._support.user_code.callbacks import (
@@ -118,6 +120,9 @@ class ShardRunner:
         self._on_error: Final = on_error  # called when an internal task fails
         self._state = LeaseState.SUSPENDED
         self._shards: dict[str, ShardRun] = {}
+        self._used: Final[set[str]] = set()  # includes each key in use; any thread adds to it
+        self.report_version = 0
+        """Changes with the held shards and their epochs, and when user code gives a figure."""
         self._tasks: set[asyncio.Task[None]] = set()
         self._start_queue: Final = StartQueue(concurrency_max)
         self._pacer: Final = Pacer(clock, lambda: self.lease.is_renewal_due(clock()))
@@ -155,8 +160,11 @@ class ShardRunner:
         cursors = (self.reconciler.cursor, self.reconciler.floor)
         may_change_ownership = isinstance(event, SetArrived | Renewed | Lost | Closed | Leaving)
         affected = self._affected_stops(event) if may_change_ownership else []
-        for action in self.reconciler.step(event, self._clock()):
+        actions = self.reconciler.step(event, self._clock())
+        for action in actions:
             self._perform(action)
+        if actions or not isinstance(event, Renewed | SetArrived):
+            self._outdate_report()
         for key in filter(self.stops.keys.__contains__, affected):  # some were withdrawn
             self._queue_stop(self._shards[key])
         if may_change_ownership:
@@ -168,6 +176,9 @@ class ShardRunner:
         if not (isinstance(event, CallbackEnded) and event.error is None):
             self._timer_changed.set()  # successful callbacks start no timer
         self.changed.set()
+
+    def _outdate_report(self) -> None:
+        self.report_version += 1
 
     def _affected_stops(self, event: Event) -> list[str]:
         """Return the queued stops that the event may change. An exit can have thousands."""
@@ -286,19 +297,33 @@ class ShardRunner:
         """Handle lease deadlines and reconciler timers until cancelled."""
         while True:
             self._timer_changed.clear()
+            checked_at = self._clock()  # first, so that no change of the lease goes unseen
             self.observe_lease()
             self._begin_due_stops()  # a stop may have become hung
-            now = self._clock()
-            wakes = (self.lease.changes_at(now), self.reconciler.wake_at())
-            delay_s = min((at - now for at in wakes if at is not None), default=_CHECK_INTERVAL_S)
-            try:
-                async with asyncio.timeout(max(0.0, min(delay_s, _CHECK_INTERVAL_S))):
-                    await self._timer_changed.wait()
-            except TimeoutError:
-                retry_at = self.reconciler.wake_at()
-                if retry_at is not None and retry_at <= self._clock():
-                    self.observe_lease()
-                    self.feed(TimePassed())
+            retry_at = self.reconciler.wake_at()
+            wakes = (self.lease.changes_at(checked_at), retry_at)
+            due_at = min((at for at in wakes if at is not None), default=math.inf)
+            await self._wait_until(due_at)
+            if retry_at is not None and retry_at <= self._clock():
+                self.observe_lease()
+                self.feed(TimePassed())
+
+    async def _wait_until(self, due_at: float) -> None:
+        """Wait for that time on the lease clock, an event, or the next check for hung stops."""
+
+        def check() -> None:
+            left_s = due_at - self._clock()
+            if left_s <= 0.0 or not self.stops.is_empty:
+                self._timer_changed.set()
+            else:
+                alarm.set(min(left_s, _CHECK_INTERVAL_S))
+
+        alarm = Alarm(check)
+        alarm.set(min(due_at - self._clock(), _CHECK_INTERVAL_S))
+        try:
+            await self._timer_changed.wait()
+        finally:
+            alarm.set(math.inf)
 
     def owned(self, key: str) -> Shard | None:
         """Return the shard's handle if it has started, may act and admits requests."""
@@ -321,7 +346,15 @@ class ShardRunner:
 
     def in_use(self) -> list[Shard]:
         """Like `started`, but only the shards with a request or job in progress."""
-        return [shard for shard in self.started() if shard.activity.requests()]
+        in_use = []
+        for key in sorted(self._used.copy()):
+            self._used.remove(key)  # first, so that no request begins unseen
+            shard = self._shards.get(key)
+            if shard is not None and shard.handle.activity.requests():
+                self._used.add(key)
+                if shard.state.is_started and shard.state.is_granted:
+                    in_use.append(shard.handle)
+        return in_use
 
     def granted(self) -> list[Shard]:
         """Like `started`, but with the shards whose start is in progress."""
@@ -466,6 +499,8 @@ class ShardRunner:
             self._begin_due_stops()
 
     def _begin_due_stops(self) -> None:
+        if self.stops.is_empty:
+            return
         now, has_free_turn = self._clock(), True
         while has_free_turn:
             has_free_turn = False
@@ -510,9 +545,11 @@ class ShardRunner:
         state = HandleState(key, epoch, self.lease, self._clock())
         state.on_finish = partial(self._queue_finished, asyncio.get_running_loop())
         state.on_failure = self._report_crash
+        state.on_figure = self._outdate_report
         state.stores = self.stores
         handle = Shard(self._namespace, state, self._clock)
         handle.activity.is_kept = partial(self.is_kept, key)
+        handle.activity.on_begin = partial(self._used.add, key)
         self._shards[key] = ShardRun(handle, state, self._code, self.failures, self._work_changed)
         return self._shards[key]
 
@@ -553,6 +590,8 @@ class ShardRunner:
     ) -> BaseException | None:
         """Run a start or prepare callback. Raises TimeoutError if it was slow and unwanted."""
         code = self._code
+        if is_start and code.has_task:  # that start returns at once
+            return await catch_callback(shard.start(), shard.start, shard.handle)
         callback: object
         if is_start or code.on_prepare is None:
             call, callback, is_in_thread = shard.start, code.on_start, code.starts_in_thread

@@ -41,6 +41,11 @@ class StopQueue:
         """A live view of the keys whose stop has not begun."""
         return self._waiting.keys()
 
+    @property
+    def is_empty(self) -> bool:
+        """Whether no stop is queued or in progress."""
+        return not (self._waiting or self._began_at)
+
     def report(self, others: Iterable[Shard], now: float) -> list[str]:
         """Return the keys of the stops that have not hung, in order, with `others` as if queued.
 

@@ -1,0 +1,79 @@
+"""Adds the list of shards to the heartbeats that need it. The others visit no idle shard."""
+
+from collections import Counter
+from collections.abc import Callable, Mapping
+from typing import Final
+
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from shard_coordinator.executor.session.report_schedule import Report, ReportSchedule
+from shard_coordinator.executor.session.sampling import LoadSampler
+from shard_coordinator.executor.shards.runner import ShardRunner
+from shard_coordinator.protocol import Heartbeat
+
+
+class ShardReports:
+    """Collects one executor's loads, and builds its reports."""
+
+    def __init__(
+        self,
+        runner: ShardRunner,
+        sampler: LoadSampler,
+        recorded_loads: Callable[[], Mapping[str, float]] | None,
+    ) -> None:
+        self.schedule: Final = ReportSchedule()
+        self._runner: Final = runner
+        self._sampler: Final = sampler
+        self._recorded_loads: Final = recorded_loads
+        self._unmetered: Final = Counter[str]()  # recorded, and not yet in the shards' meters
+        self._built_version = 0
+        self._reported_version: int | None = None
+        self._built_at = 0.0
+
+    def complete(
+        self, heartbeat: Heartbeat, now: float, interval_s: float, *, with_starting: bool
+    ) -> tuple[Heartbeat, Report | None]:
+        """Return the heartbeat to send, and its report if one is due."""
+        if self._recorded_loads is not None:
+            self._unmetered.update(self._recorded_loads())
+        loads = self._sampler.take()
+        if loads is not None or self._may_be_due(heartbeat, now, interval_s):
+            full = self._with_shards(heartbeat, loads, now, interval_s)
+            if with_starting:
+                starting = self._runner.reconciler.starting()
+                full = replace(full, starting=starting, memory=self._runner.memory())
+            report = Report.of(full)
+            if self.schedule.is_due(report, now, interval_s):
+                return full, report
+        return replace(heartbeat, connected=[], failing=UNSET), None
+
+    def acknowledge(self, report: Report) -> None:
+        """Record that the leader has the report that `complete` last returned."""
+        self.schedule.record_sent(report, self._built_at)
+        self._reported_version = self._built_version
+        self._runner.acknowledge_report()
+        self._sampler.acknowledge()
+
+    def _may_be_due(self, heartbeat: Heartbeat, now: float, interval_s: float) -> bool:
+        last = self.schedule.current(now, interval_s)
+        if last is None or self._runner.report_version != self._reported_version:
+            return True
+        if heartbeat.failing or heartbeat.connected != last.connected:
+            return True
+        # If user code gave part of the last load, this differs from it, and the meters decide.
+        window_s = now - self._built_at
+        return window_s <= 0.0 or not last.covers(self._unmetered.total() / window_s)
+
+    def _with_shards(
+        self, heartbeat: Heartbeat, loads: Mapping[str, float] | None, now: float, interval_s: float
+    ) -> Heartbeat:
+        self._built_version, self._built_at = self._runner.report_version, now
+        if self._recorded_loads is not None:
+            self._runner.add_loads(self._unmetered)
+            self._unmetered.clear()
+        held = self._runner.report(now, loads, window_min_s=interval_s / 2)
+        failing = heartbeat.failing
+        if failing:  # without the shards of a closed incarnation
+            failing = {key: series for key, series in failing.items() if key in held}
+        return replace(heartbeat, shards=held, failing=failing)
