@@ -1,6 +1,7 @@
 """Creates the shards that lookups ask for, with one command for keys that arrive together."""
 
 import asyncio
+from collections.abc import Collection
 from typing import Final
 
 from coordinator.core.commands import DeclareShards, Refused
@@ -10,7 +11,7 @@ from coordinator.store.store import ReplicatedStore
 KEYS_MAX: Final = 128
 """Keys per command, which takes under a millisecond to apply."""
 
-_Refusals = dict[str, Refused]
+Refusals = dict[str, Refused]
 
 
 class Declarations:
@@ -18,17 +19,20 @@ class Declarations:
 
     def __init__(self, store: ReplicatedStore) -> None:
         self._store = store
-        self._tasks: dict[tuple[str, str], asyncio.Task[_Refusals]] = {}
+        self._tasks: dict[tuple[str, str], asyncio.Task[Refusals]] = {}
         """The task that declares each namespace and key."""
-        self._open: dict[str, tuple[list[str], asyncio.Task[_Refusals]]] = {}
+        self._open: dict[str, tuple[list[str], asyncio.Task[Refusals]]] = {}
         """By namespace, the keys of a task that has not started yet."""
 
-    async def declare(self, namespace: str, key: str) -> Refused | None:
-        """Declare a shard, even if the caller is cancelled. Raises like `execute`."""
-        task = self._tasks.get((namespace, key)) or self._join(namespace, key)
-        return (await asyncio.shield(task)).get(key)
+    async def declare(self, namespace: str, keys: Collection[str]) -> Refusals:
+        """Declare shards, even if the caller is cancelled. Raises like `execute`."""
+        tasks = [self._tasks.get((namespace, key)) or self._join(namespace, key) for key in keys]
+        refusals: Refusals = {}
+        for task in dict.fromkeys(tasks):
+            refusals |= await asyncio.shield(task)
+        return {key: refusals[key] for key in keys if key in refusals}
 
-    def _join(self, namespace: str, key: str) -> asyncio.Task[_Refusals]:
+    def _join(self, namespace: str, key: str) -> asyncio.Task[Refusals]:
         group = self._open.get(namespace)
         if group is None or len(group[0]) >= KEYS_MAX:
             keys: list[str] = []
@@ -40,7 +44,7 @@ class Declarations:
         self._tasks[namespace, key] = group[1]
         return group[1]
 
-    async def _run(self, namespace: str, keys: list[str]) -> _Refusals:
+    async def _run(self, namespace: str, keys: list[str]) -> Refusals:
         if not keys:  # an eager task factory has begun this task inside `_join`
             await asyncio.sleep(0)
         self._open.pop(namespace, None)
@@ -50,7 +54,7 @@ class Declarations:
             for key in keys:
                 del self._tasks[namespace, key]
 
-    async def _commit(self, namespace: str, keys: list[str]) -> _Refusals:
+    async def _commit(self, namespace: str, keys: list[str]) -> Refusals:
         command = added_fields.limited_to(
             DeclareShards(namespace=namespace, keys=tuple(keys), are_temporary=True),
             self._store.consensus.format_for_all,

@@ -1,10 +1,12 @@
 """Serves owner lookups that create a shard or wait for its owner."""
 
+from collections.abc import Collection
+
 from coordinator.core.commands import Reason, Refused
 from coordinator.core.model.shard import Fate, Shard
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state.room import describe_wait
-from coordinator.leader.declarations import Declarations
+from coordinator.leader.declarations import Declarations, Refusals
 from coordinator.leader.loop import LeaderLoop
 from coordinator.runtime.clock import Clock
 from coordinator.store.store import ReplicatedStore
@@ -26,32 +28,36 @@ class Lookups:
             view[0].info.policy.idle_shard_ttl_s or view[1].stats.ended_total
         )
 
-    async def owner_of(
-        self, namespace: str, key: str, *, create: bool, timeout_s: float
-    ) -> Refused | None:
-        """Declare the shard if `create` is set, and wait up to `timeout_s` for it to get an owner.
+    async def wait_for_owners(
+        self, namespace: str, keys: Collection[str], *, create: bool, timeout_s: float
+    ) -> Refusals:
+        """Declare the shards if `create` is set, and wait up to `timeout_s` for their owners.
 
-        A shard that is being retired is declared again once it is gone. Returns None unless the
-        shard is missing and cannot be declared. The caller then reads the state.
+        A shard that is being retired is declared again once it is gone. Returns the refusals of
+        the shards that are missing and cannot be declared. The caller then reads the state.
         """
         self._loop.current()
         deadline = self._clock.monotonic() + timeout_s
+        refusals: Refusals = {}
         while True:
             state = self._store.state.namespaces.get(namespace)
             if state is None:
-                return self._loop.refuse_missing(namespace)
-            shard = state.shards.get(key)
-            if shard is None:
-                if not create:
-                    return Refused(Reason.SHARD_NOT_FOUND, f"no shard {key!r}")
-                if (refusal := await self._declarations.declare(namespace, key)) is not None:
-                    return refusal
+                return refusals | dict.fromkeys(keys, self._loop.refuse_missing(namespace))
+            shards = {key: state.shards.get(key) for key in keys if key not in refusals}
+            keys = [key for key, one in shards.items() if not one or _gets_owner_soon(state, one)]
+            if not keys:
+                return refusals
+            if missing := [key for key in keys if shards[key] is None]:
+                refusals |= await self._declare(namespace, missing, create=create)
                 continue
-            if not _gets_owner_soon(state, shard):
-                return None
             left_s = deadline - self._clock.monotonic()
             if not await self._store.watches.wait((namespace, None), state.revision, left_s):
-                return None
+                return refusals
+
+    async def _declare(self, namespace: str, keys: list[str], *, create: bool) -> Refusals:
+        if create:
+            return await self._declarations.declare(namespace, keys)
+        return {key: Refused(Reason.SHARD_NOT_FOUND, f"no shard {key!r}") for key in keys}
 
 
 def _gets_owner_soon(state: NamespaceState, shard: Shard) -> bool:

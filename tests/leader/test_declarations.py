@@ -49,8 +49,9 @@ def proposed_sizes(store, monkeypatch):
     return sizes
 
 
-def declare_all(declarations, keys):
-    return asyncio.gather(*(declarations.declare("jobs", str(key)) for key in keys))
+async def declare_all(declarations, keys):
+    results = await asyncio.gather(*(declarations.declare("jobs", [str(key)]) for key in keys))
+    return [refusals.get(str(key)) for key, refusals in zip(keys, results, strict=True)]
 
 
 async def test_concurrent_keys_share_commands_of_a_bounded_size(store, proposed_sizes):
@@ -76,13 +77,23 @@ async def test_keys_are_accepted_up_to_max_shards_and_then_refused_without_a_pro
     assert proposed_sizes == []
 
 
+async def test_a_batch_gets_only_the_refusals_of_its_own_keys(store):
+    declarations, keys = Declarations(store), [str(key) for key in range(SHARDS_MAX + 2)]
+    batch, other = await asyncio.gather(
+        declarations.declare("jobs", keys), declarations.declare("jobs", ["other"])
+    )
+    shards = store.state.namespaces["jobs"].shards
+    assert list(batch) == [key for key in keys if key not in shards]
+    assert len(batch) + len(other) == 3
+
+
 async def test_a_cancelled_caller_does_not_affect_the_others(store):
     declarations = Declarations(store)
-    first = asyncio.create_task(declarations.declare("jobs", "a"))
-    second = asyncio.create_task(declarations.declare("jobs", "b"))
+    first = asyncio.create_task(declarations.declare("jobs", ["a"]))
+    second = asyncio.create_task(declarations.declare("jobs", ["b"]))
     await asyncio.sleep(0)  # both tasks queue their keys
     first.cancel()
-    assert await second is None
+    assert await second == {}
     assert sorted(store.state.namespaces["jobs"].shards) == ["a", "b"]
 
 
@@ -95,6 +106,6 @@ async def test_a_failed_declaration_can_be_repeated(store, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(store, "execute", refuse)
         with pytest.raises(NotLeader):
-            await declarations.declare("jobs", "a")
-    assert await declarations.declare("jobs", "a") is None
+            await declarations.declare("jobs", ["a"])
+    assert await declarations.declare("jobs", ["a"]) == {}
     assert "a" in store.state.namespaces["jobs"].shards

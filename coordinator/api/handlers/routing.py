@@ -1,6 +1,5 @@
 """Handlers for routers: owner lookups and the routing table."""
 
-import asyncio
 from collections.abc import Mapping
 from functools import partial
 from typing import Any, Final, Literal
@@ -20,7 +19,7 @@ from coordinator.api.schemas.data_plane import (
     OwnersRequest,
     OwnersResponse,
 )
-from coordinator.core.commands import Reason, Refused
+from coordinator.core.commands import Reason
 from coordinator.core.model.shard import Fate, Shard, ShardState, key_error
 from coordinator.core.model.types import NamespaceKind
 from coordinator.core.state.namespace import NamespaceState
@@ -100,10 +99,10 @@ async def _wait_for_owner(ctx: RequestContext[Any]) -> web.Response:
         reason = "no_leader" if app.leader_url is None else "shard_unassigned"
         raise ApiError(reason, f"shard {key!r} has no owner, as far as this node knows")
     with app.polls.slot():
-        outcome = await app.leader.lookups.owner_of(
-            name, key, create=create, timeout_s=OWNER_WAIT_S
+        refusals = await app.leader.lookups.wait_for_owners(
+            name, [key], create=create, timeout_s=OWNER_WAIT_S
         )
-    if isinstance(outcome, Refused):
+    if (outcome := refusals.get(key)) is not None:
         if outcome.reason is Reason.QUOTA_EXCEEDED and app.leader.lookups.expects_room(name):
             detail = f"{outcome.detail}; retry, because other shards end"
             raise ApiError("quota_exceeded", detail, retry_after_s=ROOM_RETRY_S)
@@ -126,11 +125,10 @@ async def owners(ctx: RequestContext[OwnersRequest]) -> web.Response:
     create = namespace.info.kind is NamespaceKind.OPEN and ctx.caller.may(Permission.CREATE)
     if create:
         app.access.check_shard_creation(ctx.request)
-    wait = partial(
-        app.leader.lookups.owner_of, namespace.info.name, create=create, timeout_s=OWNERS_WAIT_S
-    )
     with app.polls.slot():
-        await asyncio.gather(*map(wait, keys))
+        await app.leader.lookups.wait_for_owners(
+            namespace.info.name, keys, create=create, timeout_s=OWNERS_WAIT_S
+        )
     namespace = ctx.ready_namespace()
     shards = filter(is_routable, filter(None, map(namespace.shards.get, keys)))
     found = [_owner_response(app, namespace, shard) for shard in shards]
