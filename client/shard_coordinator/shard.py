@@ -84,7 +84,8 @@ class LoadMeter:
         self._lock = threading.Lock()
 
     def _integrate_gauge(self, now: float) -> None:
-        self._total += self._gauge * max(0.0, now - self._gauge_at)
+        if self._gauge:
+            self._total += self._gauge * max(0.0, now - self._gauge_at)
         self._gauge_at = now
 
 

@@ -16,7 +16,9 @@ from dataclasses import replace
 import pytest
 
 from shard_coordinator import LoadRecorder
+from shard_coordinator.executor.session.report_schedule import Report
 from shard_coordinator.executor.shards.reconciler import Reconciler
+from shard_coordinator.protocol import Heartbeat, HeldShard
 from shard_coordinator.testing import LocalCluster
 
 
@@ -165,6 +167,13 @@ async def test_a_change_that_is_tiny_for_the_capacity_waits_for_the_periodic_rep
         service.shards["0"].set_load(0.5)
         await service.wait_for_heartbeats(total=3)
         assert not any(service.report_flags)
+
+
+def test_the_cpu_of_a_large_report_does_not_cause_the_next():
+    shards = {str(key): HeldShard(1, 0.0) for key in range(2500)}
+    report = Report.of(Heartbeat(incarnation="i", sequence=1, shards=shards, capacity=1.0))
+    assert report.covers(0.02)
+    assert not report.covers(0.03)
 
 
 async def test_a_nearly_full_executor_always_reports():

@@ -13,6 +13,9 @@ from shard_coordinator.protocol import UNDECLARED_CAPACITY, Heartbeat
 LOAD_CHANGE_RATIO: Final = 0.1
 # A change below this fraction of the capacity can wait: an idle process's load is mostly noise.
 NOISE_RATIO: Final = 0.01
+# A report itself uses CPU. With thousands of shards, that would be a change, and cause the next.
+_NOISE_RATIO_PER_SHARD: Final = 1e-5
+_NOISE_RATIO_MAX: Final = 0.05
 # From this fraction of its capacity, an executor always reports: a small rise would saturate it.
 NEARLY_FULL_RATIO: Final = 0.85
 
@@ -37,13 +40,14 @@ class Report:
         shards = heartbeat.shards or {}
         loads = [held.load for held in shards.values() if held.load is not UNSET]
         capacity = math.inf if heartbeat.capacity is UNDECLARED_CAPACITY else heartbeat.capacity
+        report_ratio = min(_NOISE_RATIO_PER_SHARD * len(shards), _NOISE_RATIO_MAX)
         return cls(
             epochs={key: held.epoch for key, held in shards.items()},
             memory=heartbeat.memory,
             connected=heartbeat.connected,
             measured=len(loads),
             load=sum(loads),
-            noise=NOISE_RATIO * capacity if capacity < math.inf else 0.0,
+            noise=max(NOISE_RATIO, report_ratio) * capacity if capacity < math.inf else 0.0,
             nearly_full=NEARLY_FULL_RATIO * capacity,
             needs_attention=bool(heartbeat.starting or heartbeat.last_held or heartbeat.failing)
             or heartbeat.status != "active"
