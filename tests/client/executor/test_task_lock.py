@@ -64,6 +64,7 @@ def test_a_child_from_before_the_executor_ends_the_proof(tmp_path):
         "ctypes.CDLL(None).popen(b'true', b'r'); lock.exited_siblings()",
         "ctypes.CDLL(None).popen(b'exec setsid true', b'r'); wait(); lock.exited_siblings()",
         "ctypes.CDLL(None).system(b'true'); lock.exited_siblings()",
+        "import pickle; pickle.loads(pickle.dumps(os.system))('true')",
         "os.posix_spawnp('true', ['true'], {})",
     ],
 )
@@ -86,6 +87,16 @@ def test_a_daemon_of_a_c_library_delays_the_proof_until_it_ends(tmp_path):
         assert worker.wait(timeout=50) == 0
         assert other.exited_siblings() == {}
     asyncio.run(until(lambda: other.exited_siblings() == {"crashed": "i1"}))
+
+
+def test_a_live_process_that_has_closed_its_descriptors_keeps_the_lock(tmp_path):
+    after = "os.closerange(3, 100); print(flush=True); sys.stdin.read()"
+    command = [sys.executable, "-c", CRASHING_WORKER.format(before="", after=after), tmp_path]
+    other = TaskLock(tmp_path, "jobs", "other")
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as worker:
+        worker.stdout.readline()
+        assert other.exited_siblings() == {}
+    assert other.exited_siblings() == {"crashed": "i1"}
 
 
 async def test_an_exit_wakes_the_sibling_also_after_the_folder_was_cleaned(tmp_path):

@@ -6,18 +6,8 @@ import os
 import threading
 from collections.abc import Callable, Iterator
 from contextvars import ContextVar
-from multiprocessing.process import BaseProcess
 from subprocess import Popen
 from typing import Any, Final, Protocol
-
-# These are wrapped, because an audit hook would double the time of `deepcopy` and of logging.
-_STARTERS: Final = (
-    (Popen, "__init__"),
-    (BaseProcess, "start"),
-    (os, "system"),
-    (os, "posix_spawn"),
-    (os, "posix_spawnp"),
-)
 
 
 class ExitProof(Protocol):
@@ -92,9 +82,16 @@ def _ended_children_usage() -> int:
 
 @functools.cache
 def _install_hooks() -> None:
-    for owner, name in _STARTERS:
+    """Wrap what starts a child. An audit hook would double the time of `deepcopy` and logging."""
+    from multiprocessing.process import BaseProcess  # noqa: PLC0415 - only tasks need it
+
+    methods = [(Popen, "__init__"), (BaseProcess, "start")]
+    for owner, name in [*methods, (os, "system"), (os, "posix_spawn"), (os, "posix_spawnp")]:
         if hasattr(owner, name):
-            setattr(owner, name, _withdrawing(getattr(owner, name)))
+            wrapper = _withdrawing(getattr(owner, name))
+            if owner is os:
+                wrapper.__module__ = "os"  # where pickle finds it, as for `pool.map(os.system)`
+            setattr(owner, name, wrapper)
     os.register_at_fork(before=_withdraw_proofs)  # uvloop's subprocesses also run this
 
 

@@ -8,6 +8,7 @@ those inherit the lock.
 import asyncio
 import contextlib
 import logging
+import mmap
 import os
 import threading
 import zlib
@@ -49,6 +50,7 @@ class TaskLock(MachineLock):
         self._is_shared = False
         self._writing: Final = threading.RLock()  # no child may start during a write
         self._pipe: Final = ExitPipe(_pipe_of(self._path))
+        self._mappings: Final[dict[int, mmap.mmap]] = {}  # by descriptor
         self._next_live: Path | None = None
 
     def take(self) -> bool:
@@ -70,6 +72,7 @@ class TaskLock(MachineLock):
         with self._writing:
             if not self._is_withdrawn:
                 super().write(incarnation)
+                self._map_file()
         self._keep_pipe_open()
 
     def withdraw(self) -> None:
@@ -86,6 +89,12 @@ class TaskLock(MachineLock):
         self._is_shared = True
         return self._open_files()
 
+    def _map_file(self) -> None:
+        """Keep the lock held even if user code closes every descriptor, as a daemon may."""
+        if self._file is not None and self._file not in self._mappings:
+            with contextlib.suppress(OSError, ValueError):  # such as after a failed write
+                self._mappings[self._file] = mmap.mmap(self._file, 0, prot=mmap.PROT_READ)
+
     def _set_inheritable(self) -> None:
         for file in self._open_files():
             os.set_inheritable(file, not self._is_withdrawn)
@@ -97,6 +106,8 @@ class TaskLock(MachineLock):
     def close(self) -> None:
         """Release the lock, and delete its file if that proves nothing."""
         child_processes.unwatch(self)
+        for file in self._mappings.keys() & self._open_files():
+            self._mappings.pop(file).close()
         super().close()
         self._inspect(self._path)
         self._pipe.close()
