@@ -82,7 +82,7 @@ async def run(options: StartOptions) -> int:
     if not failed.done():
         await node.transfer_leadership()
     stop_requested.cancel()
-    await watchdog.stop()
+    watchdog.stop()
     await node.stop()
     notifier.close()
     return 1 if failed.done() else 0

@@ -4,17 +4,14 @@ Pings are sent only while both the event loop and consensus make progress. They 
 other nodes; otherwise a network partition would restart every node.
 """
 
-import asyncio
 from collections.abc import Callable
 from typing import Final
 
 from coordinator.consensus import Status
 from coordinator.runtime.systemd import Notifier
+from coordinator.runtime.ticker import TICK_S, Ticker
 from coordinator.store.stats import NodeStats
 from coordinator.store.symptoms import Symptoms
-
-TICK_S: Final = 0.1
-"""Interval between lag measurements, well below the election timeout."""
 
 STATUS_EVERY_S: Final = 1.0
 """Minimum interval between updates of the systemd status line."""
@@ -24,7 +21,7 @@ PINGS_PER_TIMEOUT: Final = 3
 
 
 class Watchdog:
-    """The background task that measures event loop lag and pings systemd."""
+    """Measures event loop lag and pings systemd."""
 
     def __init__(
         self, stats: NodeStats, notifier: Notifier, status: Callable[[], Status], name: str
@@ -35,29 +32,24 @@ class Watchdog:
         self._name = name
         self._status_line = ""
         self._status_at = self._pinged_at = float("-inf")
-        self._task: asyncio.Task[None] | None = None
+        self._symptoms = Symptoms(stats)
+        self._ticker: Ticker | None = None
 
     def start(self) -> None:
-        """Start the task on the running event loop."""
-        self._task = asyncio.get_running_loop().create_task(self._run(), name="watchdog")
+        """Start ticking on the running event loop."""
+        self._ticker = Ticker(self._tick)
 
-    async def stop(self) -> None:
-        """Cancel the task and wait for it."""
-        if self._task is not None:
-            self._task.cancel()
-            await asyncio.gather(self._task, return_exceptions=True)
+    def stop(self) -> None:
+        """Stop ticking."""
+        if self._ticker is not None:
+            self._ticker.cancel()
 
-    async def _run(self) -> None:
-        monotonic = self._stats.monotonic
-        symptoms = Symptoms(self._stats)
-        while True:
-            due = monotonic() + TICK_S
-            await asyncio.sleep(TICK_S)
-            now = monotonic()
-            self._stats.loop_lag.observe(max(0.0, now - due))
-            symptoms.update(now)
-            if self._notifier.is_enabled:
-                self.notify(now)
+    def _tick(self, lag_s: float) -> None:
+        now = self._stats.monotonic()
+        self._stats.loop_lag.observe(lag_s)
+        self._symptoms.update(now)
+        if self._notifier.is_enabled:
+            self.notify(now)
 
     def notify(self, now: float) -> None:
         """Send the watchdog ping and the status line, if they are due."""

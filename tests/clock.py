@@ -15,8 +15,9 @@ IDLE_STEP_S = 0.01
 """The longest wait of a loop on `idle_time`, so that the clock also advances for other threads."""
 
 MAX_STEP_S = 0.05
-"""The most that the clock advances between two readings. It exceeds the Raft tick of 30 ms, so the
-clock of an idle node keeps real time."""
+"""The most that the clock advances between two readings."""
+READ_EVERY_S = 0.03
+"""The clock reads itself this often, so that it keeps real time while its nodes are idle."""
 
 
 class StallFreeClock(SystemClock):
@@ -29,6 +30,12 @@ class StallFreeClock(SystemClock):
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._now = self._read_at = time.monotonic()
+        with contextlib.suppress(RuntimeError):  # without a running loop, no node runs either
+            self._keep_reading()
+
+    def _keep_reading(self) -> None:
+        self.monotonic()
+        asyncio.get_running_loop().call_later(READ_EVERY_S, self._keep_reading)
 
     def monotonic(self) -> float:
         with self._lock:

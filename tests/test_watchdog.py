@@ -5,7 +5,6 @@ which shows in `stepped_age_s`: the time since its loop last ran. They must not 
 nodes. `STATUS` is the consensus status of a healthy single node.
 """
 
-import asyncio
 import time
 from dataclasses import dataclass, field, replace
 from typing import cast
@@ -96,8 +95,7 @@ async def test_a_blocked_loop_shows_in_the_lag() -> None:
     stats = NodeStats()
     watchdog = Watchdog(stats, Notifier({}), lambda: STATUS, "n1")
     watchdog.start()
-    await asyncio.sleep(0)  # let it start its first sleep
     time.sleep(TICK_S + 0.15)  # noqa: ASYNC251 - blocks the loop on purpose
     await until(lambda: stats.loop_lag.total_s)
-    await watchdog.stop()
+    watchdog.stop()
     assert stats.loop_lag.total_s >= 0.14  # the 0.15 s beyond its tick, less timer rounding

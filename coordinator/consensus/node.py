@@ -45,8 +45,8 @@ from coordinator.consensus.raft.confirmations import (
 )
 from coordinator.consensus.raft.member import RaftMember
 from coordinator.consensus.raft.read_index import PendingRead, ReadIndex
+from coordinator.consensus.raft.step_timer import StepTimer
 from coordinator.consensus.raft.transfer import LeadershipTransfer
-from coordinator.consensus.storage.snapshots import SLICE_EVERY_S
 from coordinator.consensus.transport.pool import LinkPool
 from coordinator.consensus.transport.streams import Multiplexer
 from coordinator.runtime.expiry import Expiry
@@ -70,9 +70,6 @@ PATCHES: Final[tuple[type[RaftPatch], ...]] = (
     LinkKeepalive,
     PeerAuthentication,
 )
-
-SYNC_POLL_S: Final = 0.01
-"""Interval of the steps that check on a slow sync."""
 
 
 class ConsensusNode:
@@ -118,7 +115,9 @@ class ConsensusNode:
         self._format_in_force = 0
         self._moved: dict[str, tuple[int, str]] = {}
         self._links: LinkPool | None = None
-        self._timer: asyncio.Task[None] | None = None
+        self._timer = StepTimer(self._raft, self._schedule_step)
+        self._next_tick_s = -math.inf
+        """The first step from this time on also checks the timeouts of callers and links."""
         self._is_scheduled = False
         self._is_stopped = False
         self._results: list[tuple[asyncio.Future[Any], Any, int]] = []
@@ -154,6 +153,7 @@ class ConsensusNode:
         self._raft.is_upgraded = lambda peer: links.supports(peer, 2)
         self._raft.is_congested, self._raft.send_early = links.is_congested, links.send
         self._raft.engine.call_soon = self._raft.snapshots.call_soon = self._loop.call_soon
+        links.needs_step = self._raft.needs_step
         links.on_refusal = self._raft.link_refused
         links.on_foreign_majority = self._on_foreign_majority
         links.services = self.services
@@ -162,16 +162,14 @@ class ConsensusNode:
         self._links = links
         if not self.config.listens:  # there is no other leader to wait for
             self._raft.engine.set_election_deadline(self._monotonic())
-        self._timer = asyncio.create_task(self._tick_forever(), name="raft timer")
+        self._schedule_step()
 
     async def stop(self) -> None:
         """Close the links and the log. Pending callers get OutcomeUnknown."""
         if self._is_stopped:
             return
         self._is_stopped = True
-        if self._timer is not None:
-            self._timer.cancel()
-            await asyncio.gather(self._timer, return_exceptions=True)
+        self._timer.cancel()
         if self._links is not None:
             await self._links.stop()
         self._fail_pending("the node stopped")
@@ -183,22 +181,6 @@ class ConsensusNode:
             if not future.done():
                 future.set_exception(OutcomeUnknown(reason))
         self._confirmations.fail_all(reason)
-
-    async def _tick_forever(self) -> None:
-        while True:
-            self._expire()
-            self._schedule_step()
-            delay_s = self._raft.engine.election_deadline_s - self._monotonic()
-            # This node leads, or the step just scheduled handles the election deadline.
-            if delay_s <= 0.0:
-                delay_s = self.config.tick_interval_s
-            if self._raft.snapshots.is_working:
-                delay_s = min(delay_s, SLICE_EVERY_S)
-            if self._raft.engine.log.is_syncing:
-                delay_s = min(delay_s, SYNC_POLL_S)
-            if self._raft.disk_fault is not None:
-                delay_s = self.config.tick_interval_s  # no election can start, so do not wake early
-            await asyncio.sleep(min(self.config.tick_interval_s, max(delay_s, 0.001)))
 
     # Stepping: once per event loop iteration that has work.
 
@@ -217,17 +199,29 @@ class ConsensusNode:
         self._is_scheduled = False
         if self._is_stopped or self._links is None:
             return
+        try:
+            self._step_member(self._links)
+            if self._raft.now >= self._next_tick_s:
+                self._next_tick_s = self._raft.now + self.config.tick_interval_s
+                self._expire()
+                self._links.keep_alive()
+        finally:
+            self._timer.update()
+
+    def _step_member(self, links: LinkPool) -> None:
         raft, started_s = self._raft, self._monotonic()
         log = raft.engine.log
         stored = (raft.engine.last_index, log.syncs_done)
         if raft.fatal is None:
             raft.step()
+        else:
+            raft.update_clock()
         if raft.fatal is not None or raft.disk_fault is not None:
             self._suspend(raft.fatal or "this node's journal cannot be written")
             return
         self._is_suspended = False
-        self._links.send(raft.take_outbox())
-        self._link_members(self._links)  # after sending, so that a removed member is informed
+        links.send(raft.take_outbox())
+        self._link_members(links)  # after sending, so that a removed member is informed
         results, self._results = self._results, []
         for future, result, error in results:
             self._resolve(future, result, error)

@@ -43,7 +43,7 @@ RETRY_S = 15.0
 RETRY_FACTOR: Final = 5
 """Rounds are also at least this many times as far apart as the last hashing took."""
 POLL_S = 2.0
-"""How often a node fetches the reports of its peers."""
+"""How often a node fetches the reports of its peers, until a round is complete."""
 FETCH_TIMEOUT_S: Final = 2.0
 SLICE_S: Final = 0.002
 PAUSE_S: Final = 0.02
@@ -85,6 +85,9 @@ class DivergenceCheck:
         self._began_at = clock.monotonic()
         self._hashing_s = 0.0
         self._logged_round = ""
+        self._complete: dict[str, tuple[Multiplexer, _Reports]] = {}
+        """By peer, its link and a response with every member's report for the current round. That
+        response cannot change until the next round, or until the peer restarts and reconnects."""
         machine.on_marker = self._begin_round
         store.consensus.services[SERVICE] = self._serve
 
@@ -109,6 +112,7 @@ class DivergenceCheck:
                     await self._lead(answers)
 
     def _begin_round(self, round_id: str) -> None:
+        self._complete.clear()
         now = self._clock.monotonic()
         # A node that is catching up may apply thousands of old markers in a row, so it skips
         # most of them. If it skips the current one, the leader starts another round.
@@ -142,11 +146,22 @@ class DivergenceCheck:
         answers: dict[str, _Reports] = {}
         for peer, streams in sorted(self._consensus.peer_streams.items()):
             with contextlib.suppress(OSError, ValueError, msgspec.DecodeError):
-                answers[peer] = answer = await _fetch(streams)
+                answers[peer] = answer = await self._reports_of(peer, streams)
                 if answer.round == self._comparison.round:
                     node = self._comparison.node
                     self._add({name: new for name, new in answer.by_node.items() if name != node})
         return answers
+
+    async def _reports_of(self, peer: str, streams: Multiplexer) -> _Reports:
+        if peer in self._complete:
+            fetched_on, answer = self._complete[peer]
+            if fetched_on is streams:
+                return answer
+        answer = await _fetch(streams)
+        has_all = answer.by_node.keys() >= self._consensus.membership.addresses.keys()
+        if has_all and answer.round == self._comparison.round:
+            self._complete[peer] = streams, answer
+        return answer
 
     def _add(self, reports: dict[str, Report]) -> None:
         comparison, was_outvoted = self._comparison, self._comparison.is_outvoted

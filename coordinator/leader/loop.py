@@ -42,14 +42,12 @@ from coordinator.leader.configured_namespaces import ConfiguredNamespaces
 from coordinator.leader.reach_log import ReachLog
 from coordinator.runtime.busy_time import busy_s
 from coordinator.runtime.clock import Clock
+from coordinator.runtime.ticker import TICK_S, Ticker
 from coordinator.store import added_fields
 from coordinator.store.codec import COMMAND_TAGS
 from coordinator.store.store import ReplicatedStore
 
 log = logging.getLogger("coordinator.leader")
-
-TICK_S = 0.1
-"""Interval of the tick that detects event loop stalls and samples how busy the leader is."""
 
 STALL_S = 0.4
 """A tick this late counts as a stall. Shorter than any practical heartbeat interval."""
@@ -287,7 +285,7 @@ class LeaderLoop:
                 await asyncio.sleep(TICK_S)
 
     async def _run(self, controller: Controller, configured: ConfiguredNamespaces) -> None:
-        ticker = asyncio.get_running_loop().create_task(self._tick())
+        ticker = Ticker(self._tick)
         busy, reach_log = 0, ReachLog(controller)
         try:
             while True:
@@ -328,13 +326,13 @@ class LeaderLoop:
                     await asyncio.sleep(delay_s)
                 await self._state_changed.wait()
 
-    async def _tick(self) -> None:
-        while True:
-            if self.admission.is_sample_due(now := self._clock.monotonic()):
-                self.admission.record_sample(self._store.state, busy_s(), now)
-            await asyncio.sleep(TICK_S)
-            if self._clock.monotonic() - self._ticked_at < TICK_S + STALL_S:
-                self._ticked_at = self._clock.monotonic()
+    def _tick(self, _lag_s: float) -> None:
+        """Leave a stall for the next step to find, and sample how busy the leader is."""
+        now = self._clock.monotonic()
+        if now - self._ticked_at < TICK_S + STALL_S:
+            self._ticked_at = now
+        if self.admission.is_sample_due(now):
+            self.admission.record_sample(self._store.state, busy_s(), now)
 
     async def _recover_from_stall(self, controller: Controller) -> None:
         """Exclude a stall from lease timing, and let queued heartbeats be processed."""

@@ -13,8 +13,8 @@ from tests.waiting import PATIENCE_S
 async def test_a_single_voter_commits_without_waiting_for_a_tick():
     async with running_cluster(size=1) as cluster:
         leader = await cluster.wait_for_leader()
-        # `_timer` is the task that runs the periodic tick. If a commit needed the tick, `propose`
-        # would now never succeed.
+        # If a commit needed the timer, `propose` would now never succeed.
+        leader._timer.update = lambda: None
         leader._timer.cancel()
         async with asyncio.timeout(PATIENCE_S):
             await leader.propose(b"a")

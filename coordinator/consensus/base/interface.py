@@ -84,12 +84,12 @@ class ConsensusConfig:
     fallback_timeout_s: float = 0.45
     """How long a leader keeps leading without responses from a majority. It is below the shortest
     election timeout, so an isolated leader steps down first."""
-    ping_interval_s: float = 0.1
-    """Interval of leader heartbeats and link pings: five per shortest election timeout."""
+    ping_interval_s: float = 0.12
+    """Interval of leader heartbeats: four per shortest election timeout."""
     link_dead_after_s: float = 1.0
-    """Silence after which a link is replaced: ten missed pings. `AdaptiveTimeout` adds to it."""
+    """Silence after which a link is replaced. `AdaptiveTimeout` adds to it."""
     tick_interval_s: float = 0.03
-    """Timer resolution. Incoming work triggers a step immediately."""
+    """Timer resolution while the node is not idle. Incoming work triggers a step immediately."""
     compaction_min_entries: int = 100_000
     """Log length that triggers a snapshot: over a second at the peak rate, about 40 MB."""
     compaction_min_bytes: int = 64 << 20
@@ -174,7 +174,7 @@ class Status:
     file_fault: str | None = None
     """Why a restart would not find the journal. The node keeps working, as one without would."""
     stepped_age_s: float = 0.0
-    """Time since the last step. A value far above the tick interval means consensus is stuck."""
+    """Time since the last step. A value far above the ping interval means consensus is stuck."""
     certificate_left_s: float | None = None
     """Time until this node's certificate expires. None without peer TLS."""
     formats: tuple[int, int] = (1, 1)

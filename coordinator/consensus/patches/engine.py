@@ -67,6 +67,9 @@ class Engine(SyncObj):  # type: ignore[misc]  # PySyncObj is untyped
         self._apply = apply
         self._may_campaign = may_campaign
         self.sent = (0, 0)
+        self.heartbeat_due_s = 0.0
+        """On the leader, when PySyncObj sends appends again, even without new entries."""
+        self._heartbeat_interval_s: float = settings["appendEntriesPeriod"]
         self.append_entries_max: int | None = None
         """Most entries per message (set by `limits.ResourceLimits`)."""
         self._commands: list[bytes] = []
@@ -156,6 +159,7 @@ class Engine(SyncObj):  # type: ignore[misc]  # PySyncObj is untyped
 
     def _SyncObj__sendAppendEntries(self) -> None:
         self.sent = (self.last_index, self.commit_index)
+        self.heartbeat_due_s = read_clock() + self._heartbeat_interval_s
         super()._SyncObj__sendAppendEntries()
 
     def _SyncObj__getEntries(

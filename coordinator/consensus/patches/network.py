@@ -23,7 +23,8 @@ class LinkKeepalive(RaftPatch):
     def prepare(self, options: MemberOptions) -> None:
         """Set the ping and reconnect intervals."""
         links, config = options.links, options.config
-        links.ping_interval_s = config.ping_interval_s
+        # Longer than the gap between heartbeats, so that a leader's links need no pings.
+        links.ping_after_s = 1.5 * config.ping_interval_s
         links.dead_after_s = config.link_dead_after_s
         links.redial_min_s = REDIAL_MIN_S
         links.redial_max_s = REDIAL_MAX_S

@@ -207,6 +207,12 @@ class RaftMember:
         for patch in self._attached:
             patch.members_changed(previous)
 
+    def needs_step(self, peer: str, message: Message) -> bool:
+        """Return False for an acknowledgement from a peer that is known to have the whole log."""
+        if message["type"] != "next_node_idx" or not message["success"]:
+            return True
+        return self.engine.match_index.get(self.members[peer]) != self.engine.last_index
+
     def receive(self, peer: str, message: Message) -> None:
         """Handle a message, unless the disk is unwritable or the peer's journal is outdated."""
         self.update_clock()

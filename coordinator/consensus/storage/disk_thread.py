@@ -16,7 +16,7 @@ from coordinator.consensus.storage.disk import (
 from coordinator.consensus.storage.sqlite import JournalFile
 
 WAIT_S: Final = 0.05
-"""How long the event loop waits for a commit before it continues: half a ping interval.
+"""How long the event loop waits for a commit before it continues: under half a ping interval.
 
 Beside a busy loop, the thread would wait for the interpreter lock after each SQL statement.
 """

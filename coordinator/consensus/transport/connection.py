@@ -33,8 +33,8 @@ from coordinator.consensus.transport.tls import TlsSession, Untrusted
 class LinkPolicy:
     """Settings for all links of a node. The defaults mimic PySyncObj; patches override them."""
 
-    ping_interval_s: float = 3600.0
-    """Time between pings. The default is long because PySyncObj sends nothing on an idle link."""
+    ping_after_s: float = 3600.0
+    """Time without a write after which a link is pinged. PySyncObj sends no pings."""
     dead_after_s: float = 3.5
     extra_timeout_s: Callable[[], float] = float
     """Returns what `AdaptiveTimeout` currently adds to `dead_after_s`."""
@@ -130,7 +130,7 @@ class Link(asyncio.Protocol):
         self.peer_links: tuple[object, ...] | None = None
         """The members that the peer is connected to. None if it has not reported them."""
         self.is_up = False
-        self.heard_at_s = 0.0
+        self.heard_at_s = self.written_at_s = 0.0
         self.closed: asyncio.Future[None] = owner.loop.create_future()
         self._budget_used = 0
         self._is_paused = False
@@ -276,6 +276,7 @@ class Link(asyncio.Protocol):
                 parts.append(SIZE.pack(len(frame)))
                 parts.append(frame)
             data = b"".join(parts)
+        self.written_at_s = self._owner.loop.time()
         self.transport.write(data if self._session is None else self._session.encrypt(data))
         if self.transport.get_write_buffer_size() > self._owner.policy.buffered_bytes_max:
             self._owner.warn("link_overflow", self.hello.name if self.hello else "", "")

@@ -66,12 +66,16 @@ class LinkPool:
         """Called when a majority of the members is in another cluster."""
         self.on_refusal: Callable[[], None] = lambda: None
         """Called when a member is running, but one side refuses the link."""
+        self.needs_step: Callable[[str, Message], bool] = lambda _peer, _message: True
+        """Whether a message that is about to be delivered must be followed by `after_read`."""
         self._rng = rng
         self._on_opened = on_opened
         self._on_closed = on_closed
         self._on_message = on_message
         self._on_moved = on_moved
-        self.after_read = after_read
+        self._after_read = after_read
+        self._is_step_needed = False
+        self._checked_at_s = self._excused_until_s = self._next_reload_s = self.loop.time()
         self._certificates: Certificates | None = None
         self._unidentified: list[Link] = []
         self._server: asyncio.Server | None = None
@@ -101,7 +105,6 @@ class LinkPool:
         except OSError as error:
             raise ConsensusError(f"cannot bind the Raft port {address}: {error}") from error
         self._update_peers()
-        self._tasks.append(asyncio.create_task(self._ping_forever(), name="ping"))
 
     async def stop(self) -> None:
         """Cancel all tasks and close all sockets."""
@@ -270,6 +273,8 @@ class LinkPool:
             if "moved" in message:
                 self.learn_moves(decode_moved(message["moved"]))
             return
+        if self.needs_step(link.hello.name, message):
+            self._is_step_needed = True
         try:
             self.handlers.get(message["type"], self._on_message)(link.hello.name, message)
         except Malformed:
@@ -277,6 +282,12 @@ class LinkPool:
         except Exception:  # noqa: BLE001 - a bad message closes only its link
             logger.exception("message_failed node=%s peer=%s", self.config.name, link.hello.name)
             link.abort()
+
+    def after_read(self) -> None:
+        """Let the node take a step, if one of the delivered messages needs it."""
+        if self._is_step_needed:
+            self._is_step_needed = False
+            self._after_read()
 
     def _on_streams(self, peer: str, message: Message) -> None:
         if peer not in self.streams:
@@ -388,21 +399,22 @@ class LinkPool:
             self._warned_at[(event, peer)] = now
             logger.log(level, "%s node=%s peer=%s why=%r", event, self.config.name, peer, reason)
 
-    async def _ping_forever(self) -> None:
-        interval_s = self.policy.ping_interval_s
-        next_reload_s = 0.0
-        while True:
-            before = self.loop.time()
-            await asyncio.sleep(interval_s)
-            now = self.loop.time()
-            if self._certificates is not None and now >= next_reload_s:
-                next_reload_s = now + RELOAD_INTERVAL_S
-                self._certificates.refresh()
-            # After an event loop stall, pings may be waiting unread, so skip this check.
-            is_late = now - before > self.policy.dead_after_s / 2
-            timeout_s = self.policy.dead_after_s + self.policy.extra_timeout_s()
-            for link in list(self.up.values()):
-                if not is_late and now - link.heard_at_s > timeout_s:
-                    link.abort()
-                else:
-                    link.write((PING,))
+    def keep_alive(self) -> None:
+        """Ping unused links, abort silent ones, and reload changed certificates.
+
+        The node calls this after its steps, because a separate timer would wake it more often.
+        """
+        policy, now = self.policy, self.loop.time()
+        if self._certificates is not None and now >= self._next_reload_s:
+            self._next_reload_s = now + RELOAD_INTERVAL_S
+            self._certificates.refresh()
+        if now - self._checked_at_s > policy.dead_after_s / 2:
+            # After an event loop stall, messages may be waiting unread.
+            self._excused_until_s = now + policy.ping_after_s
+        self._checked_at_s = now
+        timeout_s = policy.dead_after_s + policy.extra_timeout_s()
+        for link in list(self.up.values()):
+            if now >= self._excused_until_s and now - link.heard_at_s > timeout_s:
+                link.abort()
+            elif now - link.written_at_s >= policy.ping_after_s:
+                link.write((PING,))

@@ -191,9 +191,10 @@ async def test_by_default_a_link_may_be_silent_for_one_second():
 
 async def test_an_idle_link_carries_pings(n1: LoneMember):
     n2 = await n1.connect_as_member("n2")
-    # The other messages are n1's requests to join the cluster.
-    kinds = [unpack(await n2.read_frame())["type"] for _ in range(8)]
-    assert "ping" in kinds
+    # n1 also asks to join the cluster every 0.1 s, so the link is idle only briefly.
+    n1.link_policy.ping_after_s = 0.0
+    messages = [unpack(await n2.read_frame()) for _ in range(8)]
+    assert {"type": "ping"} in messages
 
 
 async def test_another_cluster_is_refused_with_advice_only_with_the_authentication_patch():

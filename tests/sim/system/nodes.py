@@ -29,9 +29,7 @@ from tests.sim.world import World
 API_PORT = 7070
 RAFT_PORT = 7071
 TICK_S = 0.05
-PING_S = 0.12
-"""The intervals of Raft's timer and of the pings between nodes. Both are as long as the timeouts
-allow, because they are a third of a run's work."""
+"""The interval of Raft's ticks. It is as long as the timeouts allow, to make runs faster."""
 RESTART_DELAY_S = 0.3
 """Restart delay after a power cut."""
 
@@ -116,7 +114,6 @@ def build_consensus_class(
                 config,
                 compaction_min_entries=compaction_entries,
                 tick_interval_s=TICK_S,
-                ping_interval_s=PING_S,
             )
             super().__init__(relaxed, machine, rng=rng, monotonic=monotonic)
 
