@@ -3,7 +3,7 @@
 No job may run once its shard's stop callback has begun, or beside a new owner. The kit may
 interrupt a job only if:
 
-- a required move, a park or a deletion has waited for `finish_timeout_s`;
+- a required move, a park, a deletion or a key's new version has waited for `finish_timeout_s`;
 - the executor is leaving, or has lost the shard or its lease.
 
 Balancing is therefore never a reason. The checker learns of releases from the responses that the
@@ -55,6 +55,10 @@ class _Knowledge:
     """By key, when it first saw a release that is not for balancing."""
     taken: set[str] = field(default_factory=set)
     """The keys that it no longer owns, or whose lease is not renewed."""
+    rows: set[tuple[str, int]] = field(default_factory=set)
+    """The keys and versions in its latest list."""
+    updated_s: dict[str, float] = field(default_factory=dict)
+    """By key, when its list first had a new row for it after the shard's start."""
 
 
 class JobChecker:
@@ -97,9 +101,17 @@ class JobChecker:
                 if entry["state"] == "release" and entry.get("cause") != "balance":
                     known.required_s.setdefault(entry["key"], self._world.now)
 
+    def record_list(self, process: Process, rows: list[tuple[str, int]]) -> None:
+        """Note the keys that may have started with another version, and so may be restarted."""
+        known = self._known[process]
+        for key, _ in set(rows) - known.rows:
+            known.updated_s.setdefault(key, self._world.now)
+        known.rows = set(rows)
+
     def record_start(self, process: Process, shard: Shard) -> None:
         self._newest[shard.key] = shard
         self._known[process].taken.discard(shard.key)
+        self._known[process].updated_s.pop(shard.key, None)
 
     def record_stop(self, process: Process, shard: Shard) -> None:
         """Check that the stop callback can save the results of every job."""
@@ -144,7 +156,8 @@ class JobChecker:
 
     def _may_be_interrupted(self, job: _Job) -> bool:
         known, key = self._known[job.process], job.shard.key
-        waited_s = self._world.now - known.required_s.get(key, inf)
+        wanted_s = min(known.required_s.get(key, inf), known.updated_s.get(key, inf))
+        waited_s = self._world.now - wanted_s
         return (
             known.is_leaving
             or known.lease_lost_s >= job.began_s

@@ -141,6 +141,11 @@ class CallbackProgram(ExecutorProgram):
 
     tenants: Tenants
 
+    async def read_keys(self) -> list[tuple[str, int]]:
+        rows = await self.tenants.read(self.name)
+        self.context.jobs.record_list(asyncio.get_running_loop()._process, rows)
+        return rows
+
     async def _start(self, process: Process, shard: Shard, rng: random.Random) -> None:
         tenants = self.tenants
         if shard.key in tenants.changing and tenants.has_fault("hang_starts"):
@@ -233,7 +238,7 @@ class TaskScenario(Scenario):
         for name, plain in super()._make_executors().items():
             program = program_type(self.context, plain.machine, name, plain._shard_loads)
             program.tenants = self.tenants
-            program.options = {"keys": partial(self.tenants.read, name), "keys_interval_s": 0.5}
+            program.options = {"keys": program.read_keys, "keys_interval_s": 0.5}
             programs[name] = program
         return programs
 
