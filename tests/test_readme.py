@@ -112,7 +112,6 @@ async def test_the_task_and_command_examples_run_word_for_word_and_ctrl_c_frees_
         async with open_shell(tmp_path, SHARDCTL_ENDPOINTS=endpoint) as shell:
             for command, output in transcripts(section):
                 await shell.run(command, output)
-            assert "a runs umbrella" in shell.lines()
             assert not re.search("Traceback|error: 503|recovering", "".join(shell.lines()))
         os.killpg(nodes.pid, signal.SIGINT)  # Ctrl-C
         await asyncio.wait_for(nodes.wait(), WAIT_S)

@@ -28,7 +28,8 @@ VOLATILE = (
     (r"^n\d +(leader|follower) +\S+ +yes .*", r"NODE \1"),
     (r"^\w ships tea", "CONSUMER ships tea"),
     (r"(?<= )0\.\d+(?= )", "LOAD"),
-    (r"^(\w runs) \w+", r"\1 TENANT"),  # on a busy machine, other tenants may move
+    # On a busy machine, any of the README's first four tenants may move.
+    (r"^(\w runs) (acme|globex|hooli|initech)", r"\1 TENANT"),
     (r"\s+", " "),
 )
 
