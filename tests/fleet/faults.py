@@ -296,7 +296,9 @@ async def everything(fleet: SimulatedFleet, signal: Signal) -> None:
     await asyncio.sleep(90)
     await fleet.cluster.elect()
     await asyncio.sleep(90)
-    if signal.worker is not StartWorker:  # whose tenants have no owner, and are tried in turn
+    # Tenants whose starts fail have no owner, and are tried in turn. Broken links do not stop
+    # balancing, because overload breaks them too, and then the new host is the remedy.
+    if signal.worker not in (StartWorker, LinkWorker):
         views = {view.executor: view for view in await fleet.operator.executors(NAMESPACE)}
         tests_max = 8 + len(fleet.workload.revoked_tenants)
         fleet.require_at_most("tenants on the new host", views[joined.name].shards, tests_max)

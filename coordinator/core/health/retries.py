@@ -69,6 +69,8 @@ class FailedShards(dict[str, FailedShard]):
 
     started_epoch = 0
     """The newest epoch that is known to have started."""
+    probe_at: float | None = None
+    """While no start succeeds, when a healthy shard is next moved as a probe."""
 
     def record_failure(self, shard: Shard, open_names: Collection[str], now: float) -> FailedShard:
         """Count the failure that left `shard` unassigned, and schedule its retry."""
@@ -93,7 +95,7 @@ class FailedShards(dict[str, FailedShard]):
         for known in self.values():
             if self.started_epoch < known.first_epoch < epoch:  # the outage may be over
                 known.retry_at = min(known.retry_at, known.last_at + RETRY_FIRST_S)
-        self.started_epoch = epoch
+        self.started_epoch, self.probe_at = epoch, None
 
     def unexplained(self) -> int:
         """Count the shards since whose first failed start no shard has started."""

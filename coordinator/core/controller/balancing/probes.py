@@ -36,7 +36,7 @@ def plan_probe(namespace: NamespaceState, soft: SoftState, now: float, at_ms: in
     elif soft.failures.unexplained():
         target = _target_for_starts(namespace, soft, now)
     else:
-        soft.balancer.fleet_probe_at = None
+        soft.failures.probe_at = None
         target = _backed_off_target(namespace, soft, now)
     if not target or (move := _lightest_move(namespace, soft, target, now)) is None:
         return []
@@ -55,10 +55,10 @@ def _target_for_store(namespace: NamespaceState, soft: SoftState, now: float) ->
 
 def _target_for_starts(namespace: NamespaceState, soft: SoftState, now: float) -> str:
     delays = DELAYS[Fault.FAILURES]
-    soft.balancer.fleet_probe_at = soft.balancer.fleet_probe_at or now + delays.first_s
-    if now < soft.balancer.fleet_probe_at:
+    soft.failures.probe_at = soft.failures.probe_at or now + delays.first_s
+    if now < soft.failures.probe_at:
         return ""
-    soft.balancer.fleet_probe_at = now + delays.max_s
+    soft.failures.probe_at = now + delays.max_s
     fleet = build_fleet(namespace, soft, now)
     targets = (
         executor.name
