@@ -1,11 +1,13 @@
 """Evens out the number of shards per executor, by moving idle shards.
 
 Idle shards are not moved for their load, so thousands could collect on a few executors. A shard
-with an open connection is never idle. No move raises an executor above the hottest one.
+with an open connection is never idle. No move raises an executor above the hottest one, unless it
+runs tasks and stays quiet.
 """
 
 from bisect import insort
 from collections.abc import Sequence
+from heapq import nlargest
 
 from coordinator.core.planner.incremental import EXECUTOR_WORK, Incremental
 from coordinator.core.planner.model import (
@@ -96,7 +98,7 @@ class _IdleLeveller:
         return None
 
     def _list_idle(self, index: int) -> list[PlanShard]:
-        """Return the executor's movable idle shards, lightest last."""
+        """Return as many of the executor's idle shards as may move, lightest last."""
         state, options = self._state, self._options
         owned, holdings = state.shard_loads[index], state.holdings
         name, spare = state.executors[index].name, set()
@@ -110,7 +112,8 @@ class _IdleLeveller:
             and key not in holdings.holds
             and key not in holdings.connected
         ]
-        return [holdings.shard(key, -load) for load, key in sorted(candidates)]
+        lightest = nlargest(options.budget, candidates)
+        return [holdings.shard(key, -load) for load, key in reversed(lightest)]
 
     def _share(self, index: int) -> float:
         return self._counts[index] / self._state.capacities[index]
@@ -131,7 +134,10 @@ class _IdleLeveller:
             return False
         is_smaller = (self._counts[index] + 1) / state.capacities[index] < share
         after = (state.loads[index] + shard.load) / state.capacities[index]
-        stays = shard.load <= self._idle_load or self._options.is_quiet(name, after)
+        is_quiet = self._options.is_quiet(name, after)
+        if is_quiet and name in self._options.spreading:
+            return is_smaller  # the starts alone may make it the hottest for a while
+        stays = is_quiet or shard.load <= self._idle_load
         return is_smaller and stays and after <= self._hottest
 
     def _is_below_limit(self, index: int) -> bool:

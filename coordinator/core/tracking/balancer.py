@@ -73,8 +73,6 @@ class BalancerState:
     """The executors that have passed the high water mark and are not yet down to the low one."""
     cooldown_until: dict[str, float] = field(default_factory=dict)
     decisions: DecisionLog = field(default_factory=DecisionLog)
-    fleet_probe_at: float | None = None
-    """While no start succeeds, when a healthy shard is next moved as a probe."""
 
     @property
     def extra_moves(self) -> int:
@@ -92,6 +90,11 @@ class BalancerState:
         shards = len(namespace.shards) + SHARDS_PER_EXECUTOR * len(namespace.executors)
         pause_s = max(interval_s, shards / URGENT_SHARDS_PER_S)
         self.next_pass_at = min(self.next_pass_at, now + pause_s)
+
+    def postpone_for_starts(self, now: float) -> None:
+        """Delay a due pass that would add few moves, because each pass reads every shard."""
+        if now >= self.next_pass_at and self.pace is not None and self.pace.awaits_starts(now):
+            self.next_pass_at = now + QUICK_INTERVAL_S / 2
 
     def start_cooldown(self, key: str, seconds: float, now: float) -> None:
         """Keep the balancer from moving a shard for a while."""

@@ -65,6 +65,11 @@ class MovePace:
         self._gone_well -= failing
         self._adjust(change - 2 * len(failing))  # each had added one
 
+    def awaits_starts(self, now: float) -> bool:
+        """Whether moves that may still be quick use over half of the added limit."""
+        pending = sum(now <= deadline for deadline in self._deadlines.values())
+        return 0 < self.extra < 2 * pending
+
     def expire(self, now: float) -> None:
         """Judge the moves that are still in flight, have failed or were withdrawn."""
         slow = [key for key, deadline in self._deadlines.items() if now > deadline]

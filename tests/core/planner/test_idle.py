@@ -86,3 +86,10 @@ def test_nothing_moves_without_an_open_executor() -> None:
 def test_an_executor_with_four_times_the_capacity_may_have_four_times_the_shards() -> None:
     fleet = fleet_with_loads(a=[0.0] * 20, b=[0.0] * 5).with_executors_changed("a", capacity=4.0)
     assert plan_idle_levelling(fleet) == ()
+
+
+@pytest.mark.parametrize(("start_load", "count"), [(0.1, 10), (0.3, 1)], ids=["quiet", "busy"])
+def test_tasks_spread_to_the_hottest_executor_while_it_is_quiet(start_load, count):
+    fleet = fleet_with_loads(a=[0.001] * 19, b=[start_load])
+    options = {"is_urgent": True, "quiet_mark": 0.25, "spreading": frozenset("ab")}
+    assert shard_counts_after_plan(fleet, **options)["b"] == count

@@ -80,3 +80,15 @@ def test_early_reports_are_requested_only_when_moves_may_speed_up():
     world.stop_and_leave("e2")
     world.run_for(seconds=1)
     assert not is_requested("new")
+
+
+def test_the_next_pass_waits_for_half_of_the_quick_moves():
+    pace = pace_after_quick_moves(4)
+    pace.record_moves("abcdefgh", now=1.0)
+    balancer = World().run_until_settled().soft_state.balancer
+    balancer.pace, balancer.next_pass_at = pace, 1.1
+    balancer.postpone_for_starts(now=1.1)
+    assert balancer.next_pass_at > 1.1
+    assert not pace.awaits_starts(now=2.1)  # they were slow
+    pace.record_heartbeat(heartbeat(1.2), started="abcd")
+    assert not pace.awaits_starts(now=1.2)

@@ -84,6 +84,7 @@ def plan_balance(
         if restart and may_give_back and (moves := plan_give_backs(namespace, soft, restart, now)):
             return [StartHandoffs(namespace=namespace.info.name, moves=moves, at_ms=at_ms)]
         _schedule_fill(namespace, soft, now)
+        soft.balancer.postpone_for_starts(now)
         if now < soft.balancer.next_pass_at:
             _measure(soft)
             return []
