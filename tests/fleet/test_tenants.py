@@ -4,6 +4,8 @@ import asyncio
 
 import pytest
 
+from coordinator.core.controller.balancing import passes
+from coordinator.core.planner import plan_incrementally
 from tests.fleet.tenants import NAMESPACE, tenant_fleet
 
 pytestmark = pytest.mark.long
@@ -102,3 +104,18 @@ async def test_a_disturbed_fill_is_completed(disturb):
         await asyncio.sleep(20)
         assert fleet.counts["added"] == fleet.counts["w1"]
         assert fleet.counts.total() == 120
+
+
+async def test_a_fill_continues_if_its_moves_end_during_a_pass(monkeypatch):
+    def slow_plan(*inputs):
+        ends_at = fleet.cluster.now() + 0.4
+        while fleet.cluster.now() < ends_at:
+            fleet.cluster.block(0.005)
+            yield passes.SLICE_WORK
+        return (yield from plan_incrementally(*inputs))
+
+    async with tenant_fleet(60, load=0.0001, max_in_flight=5) as fleet:
+        monkeypatch.setattr(passes, "plan_incrementally", slow_plan)
+        await fleet.start("added")
+        await asyncio.sleep(11)  # four moves for each heartbeat
+        assert fleet.counts["added"] == 20

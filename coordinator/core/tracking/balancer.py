@@ -63,6 +63,8 @@ class BalancerState:
     """When the smoothed loads are based on enough reports for fine tuning."""
     running_pass: Incremental[BalancePass] | None = None
     """The pass in progress, which advances one slice per step."""
+    began_with_moves: bool = False
+    """Whether balancing moves were in flight when the latest pass began."""
     pace: MovePace | None = None
     """Set during an urgent rebalance or a refill."""
     last_pass: BalancePass | None = None
