@@ -52,7 +52,10 @@ async def _rest(seconds: float) -> None:
 
 
 async def first_placement(fleet: Fleet, sizes: Sizes) -> Rows:
-    yield "First start: until all are placed", await _start_workers(fleet), "s"
+    placed_s = await _start_workers(fleet)
+    yield "First start: until all are placed", placed_s, "s"
+    after_hold_s = fleet.ledger.last_start_at - fleet.servers.hold_ends_at
+    yield "First start: without a new namespace's wait", min(placed_s, after_hold_s), "s"
     mean = fleet.tenant_count / WORKER_COUNT
     yield "First start: fullest worker ÷ mean", max(fleet.counts) / mean, ""
     await _rest(sizes.rest_s)

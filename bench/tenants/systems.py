@@ -7,6 +7,7 @@ is promoted at once, so the databases' figures omit the time to detect the failu
 import asyncio
 import contextlib
 import signal
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
@@ -19,7 +20,7 @@ from redis.asyncio import Redis
 import tests.client.fencing.servers as databases
 from bench.baselines.installed import REDIS
 from bench.cli import create_round_folder
-from bench.tenants.workers.app import NAMESPACE
+from bench.tenants.workers.app import LEASE_S, NAMESPACE
 from tests.rig.nodes import running_nodes
 from tests.rig.processes import Processes, free_ports
 from tests.rig.web_servers import wait_for_port
@@ -35,6 +36,8 @@ class Servers:
     pids: list[int]
     lose_primary: Callable[[], Awaitable[None]]
     worker_environment: Mapping[str, str] = field(default_factory=dict)
+    hold_ends_at: float = 0.0
+    """Until when the servers assign nothing, because the namespace is new."""
 
 
 @contextlib.asynccontextmanager
@@ -46,7 +49,8 @@ async def running_coordinator(folder: Path, _replica_count: int) -> AsyncIterato
 
         await nodes.create_namespace_with_retries(NAMESPACE)
         ports = [int(url.rpartition(":")[2]) for url in nodes.urls]
-        yield Servers("kit", ports, [nodes.pid(name) for name in nodes.names], kill_leader)
+        pids = [nodes.pid(name) for name in nodes.names]
+        yield Servers("kit", ports, pids, kill_leader, hold_ends_at=time.monotonic() + LEASE_S)
 
 
 @contextlib.asynccontextmanager
