@@ -102,6 +102,11 @@ def _count_crash(
         soft.stats.record_crash(shards * down_s)
 
 
+REPORT_DELAY_S = 0.2
+"""An exit is at least this old when it is reported, unless heartbeats are very frequent. The shards
+of another crash within that time cannot have caused it."""
+
+
 def record_exit(
     namespace: NamespaceState, soft: SoftState, exited: Incarnation, now: float, at_ms: int
 ) -> bool:
@@ -113,9 +118,11 @@ def record_exit(
     record = namespace.executors.get(exited.executor)
     if record is None or exited.incarnation not in (record.incarnation, record.predecessor):
         return False
-    since_ms = at_ms - 1000 * namespace.info.policy.lease_ttl_s
+    policy = namespace.info.policy
+    since_ms = at_ms - 1000 * policy.lease_ttl_s
+    exited_ms = at_ms - 1000 * min(REPORT_DELAY_S, policy.heartbeat_interval_s / 2)
     has_recent_crash = any(
-        strike.kind is StrikeKind.CRASH and strike.at_ms > since_ms
+        strike.kind is StrikeKind.CRASH and since_ms < strike.at_ms < exited_ms
         for key in namespace.strikes.owned(record.id)
         for strike in namespace.shards[key].strikes
     )

@@ -57,6 +57,18 @@ def test_executors_that_exit_together_get_no_shards_from_each_other():
     assert not {"e1", "e2", None} & set(world.owners.values())
 
 
+def test_shards_that_reach_an_executor_after_its_exit_do_not_delay_its_failover():
+    world = settled_world(executors=4)
+    owned_before = len(world.namespace.owned("e2"))
+    world.crash("e1", "e2")
+    report_exit(world, "e1")
+    world.tick()
+    assert len(world.namespace.owned("e2")) > owned_before
+    report_exit(world, "e2")
+    world.run_for(REACTION_S)
+    assert set(world.owners.values()) == {"e3", "e4"}
+
+
 def test_a_report_about_another_incarnation_changes_nothing():
     world = settled_world(executors=2)
     before = world.owners
