@@ -23,8 +23,8 @@ FAILING_SEEDS = {
     "durable": (9, 10),
     "quarantine": (50, 65, 78, 118, 145, 155),
     "step-down": (123,),
-    "snapshot-cap": (27, 77, 85),
-    "reset-order": (0, 77, 101, 122, 136, 147),
+    "snapshot-cap": (3, 55),
+    "reset-order": (106, 167),
     "prefix-match": (1, 2, 3),
 }
 """Patch -> seeds known to fail without it. Code changes alter what a seed does, so only one of them

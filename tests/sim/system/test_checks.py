@@ -135,8 +135,12 @@ def test_a_failed_save_that_is_not_reported_is_detected(monkeypatch):
 
 def test_a_shard_that_starts_before_its_previous_stop_ends_or_times_out_is_detected():
     hang = lines.hang_callbacks("e1", at_s=9.9, for_s=1.0, hang_leases=6.5)
-    scenario = scripted_scenario([hang, lines.drain("e1", at_s=10.0)])
-    # The leader rightly reassigns these shards, because their stops exceed the release timeout.
-    # To a checker that believes in an endless timeout, they start too early.
-    scenario.counters._release_timeout_s = inf
-    assert "its stop had neither ended nor timed out" in scenario.run().violation
+
+    def violation(seed):
+        scenario = scripted_scenario([hang, lines.drain("e1", at_s=10.0)], seed=seed)
+        # The leader rightly reassigns these shards, because their stops exceed the release timeout.
+        # To a checker that believes in an endless timeout, they start too early.
+        scenario.counters._release_timeout_s = inf
+        return scenario.run().violation or ""  # with a few seeds, no stop hangs
+
+    assert any("its stop had neither ended nor timed out" in violation(seed) for seed in range(4))
