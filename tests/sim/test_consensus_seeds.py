@@ -7,12 +7,13 @@ seeds, run `python -m tests.sim --seeds 0-9999`.
 
 import sys
 from dataclasses import asdict, replace
+from functools import partial
 
 import pytest
 
 from coordinator.consensus.patches import adaptive_timeout
 from coordinator.consensus.storage.snapshots import SnapshotStore
-from tests.sim import consensus, network
+from tests.sim import cluster, consensus, network
 from tests.sim.consensus import run_seed
 from tests.sim.other_process import outcome_in_another_process
 from tests.sim.runner import RunOptions, repeat_command, run
@@ -45,7 +46,9 @@ def test_two_hundred_seeds_of_faults_break_no_invariant():
 
 @pytest.fixture
 def constant_timeouts(monkeypatch):
-    """Some seeds reach their case only if delays do not lengthen the timeouts of leadership."""
+    """Some seeds reach their case only with these heartbeats, and timeouts that never grow."""
+    config = partial(cluster.ConsensusConfig, ping_interval_s=0.1)
+    monkeypatch.setattr(cluster, "ConsensusConfig", config)
     monkeypatch.setattr(adaptive_timeout, "EXTRA_MAX_S", 0.0)
 
 
