@@ -317,7 +317,9 @@ class Router:
         self._last_error = error
         _log.log(level, "routing_failed namespace=%s error=%s", self._namespace, error)
         requested_s = spread_s(error.retry_after_s or 0.0, self._rng, cap_s=CAP_S)
-        await asyncio.sleep(max(requested_s, full_jitter_s(self._failures, self._rng)))
+        # A growing delay would add up to `CAP_S` to the first start of every service.
+        failures = 1 if requested_s and self._is_initial_wait(error) else self._failures
+        await asyncio.sleep(max(requested_s, full_jitter_s(failures, self._rng)))
 
     def _log_level(self, error: errors.ShardCoordinatorError) -> int:
         """Warn once for each outage. The wait for a new namespace's first table is no outage."""

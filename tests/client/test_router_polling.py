@@ -12,6 +12,7 @@ the test if their condition does not come true.
 """
 
 import asyncio
+from unittest.mock import Mock
 
 import pytest
 from aiohttp import web
@@ -73,6 +74,17 @@ async def test_only_the_wait_for_a_new_namespace_is_no_warning(responses, levels
     ):
         await wait_for_epoch(router, 6)
     assert [r.levelname for r in caplog.records if "routing_failed" in r.message] == levels
+
+
+async def test_the_delay_does_not_grow_during_the_wait_for_a_new_namespace(monkeypatch):
+    backoff = Mock(return_value=0.0)
+    monkeypatch.setattr("shard_coordinator.router.full_jitter_s", backoff)
+    waiting, outage = problem(503, "recovering", retry_after="0.01"), problem(503, "no_leader")
+    responses = [waiting, waiting, outage, snapshot(revision=6, epoch=6), never_respond]
+    async with scripted_server(*responses) as node, Router([node.url], namespace="jobs") as router:
+        await wait_for_epoch(router, 6)
+    failure_counts = [call.args[0] for call in backoff.call_args_list]
+    assert failure_counts == [1, 1, 3]
 
 
 async def test_an_older_table_never_replaces_a_newer_one():
