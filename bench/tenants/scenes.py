@@ -42,8 +42,9 @@ Scene = Callable[[Fleet, Sizes], Rows]
 async def _start_workers(fleet: Fleet, count: int = WORKER_COUNT) -> float:
     """Return the seconds until all tenants run."""
     up_at = await fleet.start(*(f"w-{number}" for number in range(count)))
-    await fleet.settle()
-    return await fleet.wait_until_all_run() - up_at
+    await fleet.wait_until_all_run()
+    await fleet.settle()  # the first worker may have taken them all
+    return fleet.ledger.last_start_at - up_at
 
 
 async def _rest(seconds: float) -> None:
