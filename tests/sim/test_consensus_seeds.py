@@ -7,13 +7,11 @@ seeds, run `python -m tests.sim --seeds 0-9999`.
 
 import sys
 from dataclasses import asdict, replace
-from functools import partial
 
 import pytest
 
 from coordinator.consensus.patches import adaptive_timeout
-from coordinator.consensus.storage.snapshots import SnapshotStore
-from tests.sim import cluster, consensus, network
+from tests.sim import consensus, network
 from tests.sim.consensus import run_seed
 from tests.sim.other_process import outcome_in_another_process
 from tests.sim.runner import RunOptions, repeat_command, run
@@ -46,9 +44,7 @@ def test_two_hundred_seeds_of_faults_break_no_invariant():
 
 @pytest.fixture
 def constant_timeouts(monkeypatch):
-    """Some seeds reach their case only with these heartbeats, and timeouts that never grow."""
-    config = partial(cluster.ConsensusConfig, ping_interval_s=0.1)
-    monkeypatch.setattr(cluster, "ConsensusConfig", config)
+    """Some seeds reach their case only if delays do not lengthen the timeouts of leadership."""
     monkeypatch.setattr(adaptive_timeout, "EXTRA_MAX_S", 0.0)
 
 
@@ -81,11 +77,3 @@ def test_node_catches_up_once_snapshot_chunks_stop_being_duplicated():
 @pytest.mark.parametrize("seed", [3, 12])
 def test_a_seed_repeats_exactly_in_another_process(seed):
     assert outcome_in_another_process("consensus", seed) == asdict(run_seed(seed))
-
-
-@pytest.mark.usefixtures("constant_timeouts")
-def test_a_snapshot_from_a_lost_leader_is_not_installed_after_a_recovery(monkeypatch):
-    assert run_seed(seed=1202).violation is None
-    # Show that the seed still reaches this case: it fails if nodes keep the received snapshot.
-    monkeypatch.setattr(SnapshotStore, "discard_incoming", lambda _store: None)
-    assert "replaces the committed entry" in run_seed(seed=1202).violation

@@ -10,10 +10,13 @@ Unless its arguments say otherwise, `receive_append` delivers entries from the l
 which follow the placeholder entry at index 1 and are not committed.
 """
 
+import pytest
+
 from coordinator.consensus.base.adapter import SUCCESS, Member
 from coordinator.consensus.storage.snapshot_format import SnapshotReader
 from coordinator.consensus.storage.snapshots import SLICE_EVERY_S
 from tests.consensus.harness import Harness, SnapshotChunk, entry
+from tests.consensus.rejoin import receive_rejoin_ack, start_quarantined_member
 from tests.consensus.snapshots import encode_snapshot
 
 LAST_TWO_ENTRIES = (entry(index=7, term=2), entry(index=8, term=2))
@@ -253,6 +256,26 @@ def test_a_stale_leaders_append_installs_nothing():
         run_one_slice(harness)
     receive_empty_append(harness, leader="n3", term=2)
     assert harness.machine.values == []
+
+
+@pytest.mark.parametrize(
+    ("election", "values"), [({}, VALUES), ({"recovery": {}}, [])], ids=["ordinary", "recovery"]
+)
+def test_a_snapshot_from_a_lost_leader_is_not_installed_after_a_recovery(election, values):
+    """The winner of a recovery election may lack committed entries, and write others instead."""
+    harness, nonce = start_quarantined_member(machine=SlicedMachine())
+    for peer in ("n2", "n3"):
+        receive_rejoin_ack(harness, peer, nonce, term=2)
+    harness.receive_append(term=2, leader="n3", entries=[entry(index=2, term=2)], commit_index=2)
+    harness.advance(0.1)
+    assert not harness.raft.is_quarantined
+    harness.machine.values.clear()
+    harness.receive_snapshot(encode_values(*VALUES), leader="n3", term=2)
+    harness.receive("n2", "request_vote", term=5, last_log_index=2, last_log_term=2, **election)
+    while harness.raft.snapshots.is_reading:
+        run_one_slice(harness)
+    receive_empty_append(harness, leader="n2", term=5)
+    assert harness.machine.values == values
 
 
 def test_an_unreadable_snapshot_is_discarded_and_requested_again(caplog):
