@@ -14,7 +14,8 @@ from coordinator.core.model.types import Placement
 from coordinator.core.planner import PlanShard, place
 from coordinator.core.tracking.soft_state import SoftState
 
-BUNDLE_MAX: Final = 64
+BUNDLE_MAX: Final = 256
+"""After each bundle, the leader compares the executor's whole shard list with its assignments."""
 
 
 def bundle_size(fleet: Fleet, backlog: int) -> int:

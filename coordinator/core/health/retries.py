@@ -114,6 +114,8 @@ class FailedShards(dict[str, FailedShard]):
 
     def ready(self, vacant: Iterable[Shard], now: float) -> list[Shard]:
         """The given shards whose retry delay, if any, is over."""
+        if not self:
+            return list(vacant)
         return [s for s in vacant if s.key not in self or self[s.key].retry_at <= now]
 
     def bans(self, key: str, open_names: Collection[str]) -> frozenset[str]:

@@ -47,9 +47,11 @@ class UnstartedShards:
         if was_complete and not heartbeat.starting and len(listed) >= len(owned):
             return
         starts: dict[str, _Start] = {}
+        started_epochs = [self.started_epoch(name)]
         for key, epoch in owned.items():
             held = listed.get(key)
             if held is not None and held.epoch == epoch and key not in heartbeat.starting:
+                started_epochs.append(epoch)
                 continue
             start = None if before is None else before.starts.get(key)
             if start is None or start.epoch != epoch:
@@ -60,12 +62,11 @@ class UnstartedShards:
         for shard in namespace.outgoing(name):
             if shard.state is ShardState.RELEASING and shard.key not in listed:
                 del starts[shard.key]  # it has stopped
-        started = (epoch for key, epoch in owned.items() if key in listed and key not in starts)
         self._reports[name] = _Report(
             revision=revision,
             owned_count=len(owned),
             newest_epoch=max(owned.values(), default=0),
-            started_epoch=max(self.started_epoch(name), max(started, default=0)),
+            started_epoch=max(started_epochs),
             starts=starts,
             oldest_ms=min((start.since_ms for start in starts.values()), default=None),
         )

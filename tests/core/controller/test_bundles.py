@@ -56,12 +56,19 @@ def test_first_placement_follows_capacities_and_pins():
     state = state_with_unassigned_shards(capacities=[1.0, 3.0] * 25, shards=5_000)
     pinned = next(iter(namespace_of(state).placeable))
     state.apply(cmd.pin(pinned, "e8"))
-    # The first step places 1,000 shards in bundles of 64: 16 executors, plus the pinned one.
+    # The first step places 1,000 shards in bundles of 80: 13 executors, plus the pinned one.
     first_targets, *_ = place_all(state, Controller(state, now=0.0))
-    assert len(first_targets) <= 16 + 1
+    assert len(first_targets) <= 13 + 1
     # The counts follow the alternating capacities of 1 and 3.
     assert [len(namespace_of(state).owned(f"e{n}")) for n in range(50)] == [50, 150] * 25
     assert shard_record(state, pinned).executor == "e8"
+
+
+@pytest.mark.parametrize("shares", [[2_500] * 4, [50, 2_000] * 3, [10] * 20 + [8_000]])
+def test_the_largest_bundles_give_no_executor_more_than_its_share(shares):
+    state = state_with_unassigned_shards(capacities=map(float, shares), shards=sum(shares))
+    place_all(state, Controller(state, now=0.0))
+    assert [len(namespace_of(state).owned(f"e{n}")) for n in range(len(shares))] == shares
 
 
 def test_ceilings_hold_with_a_backlog():
