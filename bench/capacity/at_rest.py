@@ -84,7 +84,9 @@ async def _start_real_executors(cluster: Cluster, sizes: Sizes) -> None:
     # Wait before raising the lease, because the claim window lasts for one lease.
     await cluster.wait_for_claim_window_to_close()
     await cluster.change_policy({"lease_ttl_s": STARTING_LEASE_S})
+    await asyncio.sleep(sizes.settle_s)  # an executor gets the longer lease with its next heartbeat
     await cluster.allow_and_await_assignment()
+    await asyncio.sleep(sizes.settle_s)  # the drivers stay busy while they report the new shards
     default_lease_s = Policy().lease_ttl_s
     await cluster.change_policy({"lease_ttl_s": default_lease_s, **sizes.policy_overrides})
 
