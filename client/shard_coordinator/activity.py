@@ -174,7 +174,7 @@ class Activity:
         """The current run of the shard's task, if it has one."""
         self.is_kept: Callable[[], bool] = bool
         """Whether a list of keys keeps the shard, however long it is idle."""
-        self.on_begin: Callable[[], object] = bool
+        self.on_begin: Callable[[], object] = lambda: None
         """Called in the thread of each request, once `requests` includes it."""
         self.was_unlisted = False
         """Whether a list of keys finished the shard. If that is refused, its task must go on."""

@@ -103,8 +103,8 @@ class HandleState:
         "memory",
         "meter",
         "on_failure",
-        "on_figure",
         "on_finish",
+        "on_measurement",
         "stores",
         "was_prepared",
     )
@@ -121,7 +121,7 @@ class HandleState:
         self.memory: int | None = None
         self.stores: StoreReports | None = None
         self.handle: Shard | None = None
-        self.on_figure: Callable[[], object] = bool  # after a new load or memory, in any thread
+        self.on_measurement: Callable[[], object] = lambda: None  # called from any thread
         self.on_finish: Callable[[Shard], object] | None = None  # called from any thread
         self.on_failure: Callable[[Shard, str, BaseException | None], object] | None = None
 
@@ -327,21 +327,21 @@ class Shard:
         A positive amount also counts as a use; see `touch`.
         """
         self._state.meter.add(_validate_load(amount))
-        self._state.on_figure()
+        self._state.on_measurement()
         if amount:
             self.activity.touch()
 
     def set_load(self, level: float) -> None:
         """Set the load until the next call, in the unit of the executor's `capacity`."""
         self._state.meter.set(_validate_load(level), self._clock())
-        self._state.on_figure()
+        self._state.on_measurement()
 
     def set_memory(self, amount: float) -> None:
         """Report the shard's memory in the unit of the memory ceiling. It is rounded up."""
         if not 0 <= amount <= MEMORY_MAX:
             raise ValueError(f"memory must be between 0 and {MEMORY_MAX}, got {amount!r}")
         self._state.memory = math.ceil(amount)
-        self._state.on_figure()
+        self._state.on_measurement()
 
 
 def store_reports(shard: Shard) -> StoreReports | None:

@@ -6,13 +6,13 @@ for.
 
 import pytest
 
-from coordinator.consensus.raft.step_timer import next_step_s
+from coordinator.consensus.raft.step_timer import next_step_at
 from tests.consensus.harness import TICK_S, Harness
 
 
 def step_on_timer(harness: Harness) -> float:
     """Return how long the member waited for the step."""
-    wait_s = next_step_s(harness.raft) - harness.now
+    wait_s = next_step_at(harness.raft) - harness.now
     harness.now += wait_s
     harness.step()
     return wait_s

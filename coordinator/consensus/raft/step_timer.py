@@ -34,7 +34,7 @@ class StepTimer:
         tick_s = raft.config.tick_interval_s
         if self._handle is not None and self._due_s <= raft.now + tick_s:
             return  # a busy member takes many steps per tick
-        due_s = next_step_s(raft)
+        due_s = next_step_at(raft)
         if self._handle is not None and due_s == self._due_s:
             return
         self.cancel()
@@ -55,7 +55,7 @@ class StepTimer:
         asyncio.get_running_loop().call_soon(self._on_due)
 
 
-def next_step_s(raft: RaftMember) -> float:
+def next_step_at(raft: RaftMember) -> float:
     """Return the time of the next step."""
     engine, now = raft.engine, raft.now
     next_tick_s = now + raft.config.tick_interval_s

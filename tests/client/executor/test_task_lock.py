@@ -9,6 +9,7 @@ import tempfile
 
 import pytest
 
+from coordinator.core.controller.membership import REPORT_DELAY_S
 from shard_coordinator.executor.session.task_lock import TaskLock, take_task_lock
 from tests.waiting import until
 
@@ -35,6 +36,11 @@ def exits_after_crash(folder, *, before="", after=""):
     script = CRASHING_WORKER.format(before=before, after=after)
     subprocess.run([sys.executable, "-c", script, folder], check=True, timeout=50)
     return TaskLock(folder, "jobs", "other").exited_siblings()
+
+
+def test_an_exit_is_reported_no_sooner_than_the_leader_assumes():
+    earliest_report_s = 0.9 * TaskLock.grace_s  # `SiblingWatcher` subtracts half a check
+    assert earliest_report_s > REPORT_DELAY_S
 
 
 def test_a_crash_is_proven_to_any_name_and_its_file_is_then_deleted(tmp_path):

@@ -53,10 +53,13 @@ class Holds:
         return now <= self._inherit_until
 
     def inherit(self, unlisted: set[str], running: int, listed: int, now: float) -> None:
-        """Treat the first running shards that a process sees as its previous list."""
+        """Treat the first running shards that a process sees as its previous list.
+
+        Call this only while `may_inherit` is true.
+        """
         if running:
             self._inherit_until = min(self._inherit_until, now + _INHERIT_S)
-        if not self.may_inherit(now) or not (vanished := unlisted - self.held):
+        if not (vanished := unlisted - self.held):
             return
         if self._holds:
             self._holds[0].keys |= vanished

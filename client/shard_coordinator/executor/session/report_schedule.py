@@ -13,7 +13,8 @@ from shard_coordinator.protocol import UNDECLARED_CAPACITY, Heartbeat
 LOAD_CHANGE_RATIO: Final = 0.1
 # A change below this fraction of the capacity can wait: an idle process's load is mostly noise.
 NOISE_RATIO: Final = 0.01
-# A report itself uses CPU. With thousands of shards, that would be a change, and cause the next.
+# Building a report of thousands of shards uses measurable CPU. That use must not count as a load
+# change, or each report would cause another.
 _NOISE_RATIO_PER_SHARD: Final = 1e-5
 _NOISE_RATIO_MAX: Final = 0.05
 # From this fraction of its capacity, an executor always reports: a small rise would saturate it.

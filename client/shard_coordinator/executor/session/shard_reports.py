@@ -61,7 +61,8 @@ class ShardReports:
             return True
         if heartbeat.failing or heartbeat.connected != last.connected:
             return True
-        # If user code gave part of the last load, this differs from it, and the meters decide.
+        # This total omits loads set by user code. If the last report had any, the totals differ,
+        # and the caller builds a full report to compare.
         window_s = now - self._built_at
         return window_s <= 0.0 or not last.covers(self._unmetered.total() / window_s)
 

@@ -545,7 +545,7 @@ class ShardRunner:
         state = HandleState(key, epoch, self.lease, self._clock())
         state.on_finish = partial(self._queue_finished, asyncio.get_running_loop())
         state.on_failure = self._report_crash
-        state.on_figure = self._outdate_report
+        state.on_measurement = self._outdate_report
         state.stores = self.stores
         handle = Shard(self._namespace, state, self._clock)
         handle.activity.is_kept = partial(self.is_kept, key)

@@ -23,6 +23,8 @@ from coordinator.core.controller.balancing.refill import (
     track_restart,
 )
 from coordinator.core.controller.balancing.urgent import (
+    awaits_moves,
+    awaits_urgent_moves,
     build_urgent_inputs,
     has_work,
     observe,
@@ -148,7 +150,7 @@ def _finish_pass(
     is_urgent = soft.balancer.urgency.trigger is not None or result.is_refill
     is_cut_short = plan.stop is StopReason.BUDGET or bool(plan.held_back)
     soft.balancer.is_descending = is_cut_short and not is_dry and not is_urgent
-    if is_urgent and not is_dry and (plan.moves or _awaits_moves(namespace, soft)):
+    if is_urgent and not is_dry and (plan.moves or awaits_moves(namespace, soft)):
         soft.balancer.pace = pace or MovePace()
         soft.balancer.pace.record_moves((move.key for move in plan.moves), now)
         soft.balancer.schedule_early_pass(namespace, now)
@@ -298,7 +300,7 @@ def _refill(
     urgent = build_urgent_inputs(namespace, soft, snapshot, tuning, now)
     inputs = yield from refill_inputs(urgent, restart)
     plan = yield from plan_incrementally(inputs.executors, inputs.holdings, inputs.options)
-    if not (has_work(plan) or _awaits_moves(namespace, soft)):
+    if not (has_work(plan) or awaits_moves(namespace, soft)):
         restart.end_refill(now, has_busy_shards=ShardHold.BUSY in inputs.holdings.holds.values())
         soft.balancer.shedding = frozenset()  # only the restart took them past the high mark
         return None
@@ -314,16 +316,10 @@ def _urgent_plan(
     Returns None if there is nothing to move or wait for.
     """
     plan = yield from plan_incrementally(inputs.executors, inputs.holdings, inputs.options)
-    is_under_way = soft.balancer.urgency.trigger is not None and _awaits_moves(namespace, soft)
-    if not (has_work(plan) or is_under_way):
+    if not (has_work(plan) or awaits_urgent_moves(namespace, soft)):
         return None
     soft.balancer.urgency.trigger = soft.balancer.urgency.trigger or UrgencyTrigger.FLEET_CHANGE
     return plan
-
-
-def _awaits_moves(namespace: NamespaceState, soft: SoftState) -> bool:
-    """Whether moves in flight may have limited this pass, even if they have ended since."""
-    return soft.balancer.began_with_moves or moves_in_flight(namespace, soft, Cause.BALANCE) > 0
 
 
 def _measure(soft: SoftState) -> None:

@@ -174,10 +174,14 @@ def has_work(plan: Plan) -> bool:
     return bool(plan.moves) or plan.stop is StopReason.BUDGET
 
 
+def awaits_moves(namespace: NamespaceState, soft: SoftState) -> bool:
+    """Whether moves in flight may have limited the latest pass, even if they have ended since."""
+    return soft.balancer.began_with_moves or moves_in_flight(namespace, soft, Cause.BALANCE) > 0
+
+
 def awaits_urgent_moves(namespace: NamespaceState, soft: SoftState) -> bool:
-    """Whether an urgent rebalance still has moves in flight."""
-    is_urgent = soft.balancer.urgency.trigger is not None
-    return is_urgent and moves_in_flight(namespace, soft, Cause.BALANCE) > 0
+    """Whether an urgent rebalance must continue even if its plan is empty."""
+    return soft.balancer.urgency.trigger is not None and awaits_moves(namespace, soft)
 
 
 def urgent_inputs(
