@@ -28,7 +28,7 @@ from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.claims import chunk_claims, rejected_claims, stray_keys
 from coordinator.core.tracking.heartbeat import Heartbeat, RequiredAction
 from coordinator.core.tracking.in_flight import wants_start_reports
-from coordinator.core.tracking.intake import record_heartbeat, validate_heartbeat
+from coordinator.core.tracking.intake import can_list_wait, record_heartbeat, validate_heartbeat
 from coordinator.core.tracking.soft_state import SoftState
 from coordinator.leader.departures import Departures
 from coordinator.leader.loop import LeaderLoop
@@ -91,18 +91,24 @@ class Heartbeats:
         self.total: dict[str, int] = {}
         """The number of heartbeats by outcome."""
 
-    def can_skip_list(self, namespace: str, received_at: float) -> bool:
-        """Whether the leader is overloaded, and can renew a lease without reading the shard list.
+    def can_skip_list(
+        self, namespace: str, executor: str, received_at: float, confirmed: ConfirmedTerm
+    ) -> bool:
+        """Whether to renew a lease without reading the shard list, to save the leader's time.
 
-        It cannot during a recovery, in which the lists decide who owns each shard.
+        Lists are always read during a recovery, in which they decide who owns each shard.
         """
-        if self._wait_s(received_at) < OVERLOADED_S:
-            return False
         cluster, guard = self._store.state, self._loop.restart
-        if guard.holds_any(received_at) or guard.is_checking(cluster, received_at):
-            return False
         state = cluster.namespaces.get(namespace)
-        return state is not None and state.info.window is None
+        if state is None or state.info.window is not None:
+            return False
+        if self._wait_s(received_at) < OVERLOADED_S:
+            if not self._loop.is_current(confirmed.controller):
+                return False
+            soft = confirmed.controller.soft_state(state, self._clock.monotonic())
+            if not can_list_wait(state, soft, executor, received_at):
+                return False
+        return not (guard.holds_any(received_at) or guard.is_checking(cluster, received_at))
 
     def _wait_s(self, received_at: float) -> float:
         """How long heartbeats wait. An overloaded leader serves the newest ones first."""

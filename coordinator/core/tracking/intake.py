@@ -1,5 +1,7 @@
 """Validates a heartbeat, renews its lease, and passes its contents to the trackers."""
 
+from typing import Final
+
 from coordinator.core.commands import Reason, Refused
 from coordinator.core.commands.outcomes import incarnation_closed
 from coordinator.core.model.types import CloseCause
@@ -7,6 +9,20 @@ from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.claims import epoch_error, is_claim
 from coordinator.core.tracking.heartbeat import Heartbeat, RequiredAction, Verdict
 from coordinator.core.tracking.soft_state import SoftState
+
+LISTED_PER_S_MAX: Final = 100_000
+"""Reading this many listed shards per second takes about a third of the leader's core."""
+
+
+def can_list_wait(namespace: NamespaceState, soft: SoftState, executor: str, now: float) -> bool:
+    """Whether the namespace is too large to read every shard list, and this one is not urgent."""
+    listed_per_s = len(namespace.shards) / namespace.info.policy.heartbeat_interval_s
+    return (
+        listed_per_s > LISTED_PER_S_MAX
+        and soft.reports.is_recent(namespace, executor, now)
+        and executor not in soft.tasks.executors
+        and executor not in soft.starts.by_executor()
+    )
 
 
 def validate_heartbeat(namespace: NamespaceState, soft: SoftState, heartbeat: Heartbeat) -> Verdict:

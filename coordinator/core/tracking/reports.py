@@ -115,6 +115,11 @@ class ExecutorReports:
             return False
         return self.interval_s(namespace, heartbeat.executor) == 0.0
 
+    def is_recent(self, namespace: NamespaceState, executor: str, now: float) -> bool:
+        """Whether a list was recorded within half the time between the reports at rest."""
+        recorded_at = self._recorded_at.get(executor)
+        return recorded_at is not None and now - recorded_at < _rest_s(namespace) / 2
+
     def forget_incarnation(self, executor: str, incarnation: str) -> None:
         """Drop the state of a closed incarnation."""
         self.sequences.pop((executor, incarnation), None)

@@ -10,7 +10,8 @@ import pytest
 
 from coordinator.core.controller.balancing.planner_input import build_planner_input
 from coordinator.core.planner import run_to_completion
-from coordinator.core.tracking.intake import record_heartbeat
+from coordinator.core.tracking import intake
+from coordinator.core.tracking.intake import can_list_wait, record_heartbeat
 from tests.core.builders import namespace_of, state_with
 from tests.core.heartbeats import NOW, build_heartbeat, new_soft_state, reported_loads
 
@@ -56,6 +57,29 @@ def test_one_late_report_in_five_is_recorded_and_no_load_goes_stale(is_late, rec
         planned = run_to_completion(build_planner_input(leader.namespace, leader.soft, before_next))
         assert planned.stale_ratio == pytest.approx(1 / 3)  # the unlisted shard
     assert leader.soft.loads.report_count == recorded
+
+
+@pytest.mark.parametrize(
+    ("limit", "age_s", "failing", "starting", "waits"),
+    [
+        (1, 4.0, [], [], True),
+        (1, 4.0, ["e2"], ["e2"], True),
+        (2, 4.0, [], [], False),
+        (1, 6.0, [], [], False),
+        (1, 4.0, ["e1"], [], False),
+        (1, 4.0, [], ["e1"], False),
+    ],
+)
+def test_which_lists_of_a_very_large_namespace_wait(
+    monkeypatch, *, limit, age_s, failing, starting, waits
+):
+    monkeypatch.setattr(intake, "LISTED_PER_S_MAX", limit)
+    leader = Leader()
+    assert not can_list_wait(leader.namespace, leader.soft, "e1", leader.now)
+    leader.receive({"0": 1.0}, is_late=False)
+    leader.soft.tasks = Mock(executors=failing)
+    leader.soft.starts = Mock(by_executor=lambda: starting)
+    assert can_list_wait(leader.namespace, leader.soft, "e1", leader.now + age_s) is waits
 
 
 def test_a_late_report_of_an_executor_at_rest_is_recorded():
