@@ -191,7 +191,11 @@ async def start(service, name, last_lines):
 
 async def count_six_times(service, name, open_page):
     async with FRAMEWORKS[name].counter(service.url, open_page) as count:
-        return [await count() for _ in range(6)]
+        counts = [await count() for _ in range(3)]
+        # With an even number of requests per count, round robin would always pick the same worker.
+        async with aiohttp.request("GET", f"{service.url}/another-client"):
+            pass
+        return counts + [await count() for _ in range(3)]
 
 
 def test_every_row_of_the_table_is_tested():
