@@ -71,7 +71,7 @@ class Engine(SyncObj):  # type: ignore[misc]  # PySyncObj is untyped
         """On the leader, when PySyncObj sends appends again, even without new entries."""
         self._heartbeat_interval_s: float = settings["appendEntriesPeriod"]
         self.append_entries_max: int | None = None
-        """Most entries per message (set by `limits.ResourceLimits`)."""
+        """Most entries per message (set by `safeguards.ResourceLimits`)."""
         self._commands: list[bytes] = []
         self._callbacks: list[ResultCallback] = []
         """The proposals that are not appended yet."""
