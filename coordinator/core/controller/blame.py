@@ -131,7 +131,8 @@ def _blame_earlier_owners(soft: SoftState, key: str, now: float) -> None:
 
 def _blame_executor(soft: SoftState, executor: str, key: str, proof_s: float, now: float) -> None:
     epoch = soft.unstarted.started_epoch(executor)
-    soft.exclusions.record_incident(Fault.FAILURES, executor, key, epoch, now).proof_s = proof_s
+    row = soft.exclusions.record_incident(Fault.FAILURES, executor, key, epoch, now)
+    row.proof_s = max(row.proof_s, proof_s)
 
 
 def _judge_starts(namespace: NamespaceState, soft: SoftState, now: float) -> None:
@@ -219,7 +220,7 @@ def _without_small_samples(evidence: dict[str, Evidence]) -> dict[str, Evidence]
     most = max((seen.failing for seen in evidence.values()), default=0)
     enough = min(TRIED_MAX, most / 2)
     return {
-        name: Evidence() if seen.fails and seen.failing < enough else seen
+        name: Evidence() if seen.fails and seen.failing + seen.unproven < enough else seen
         for name, seen in evidence.items()
     }
 

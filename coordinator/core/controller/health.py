@@ -5,7 +5,7 @@ from math import inf
 from typing import Final
 
 from coordinator.core.health.exclusions import BACKOFFS, Fault
-from coordinator.core.health.retries import MEMORY_S
+from coordinator.core.health.retries import MEMORY_S, PROOF_S
 from coordinator.core.model.shard import Cause, Shard
 from coordinator.core.model.types import ExecutorStatus
 from coordinator.core.state.namespace import NamespaceState
@@ -89,7 +89,7 @@ def end_backoffs(namespace: NamespaceState, soft: SoftState, now: float) -> None
             if is_proven or now >= row.until + PROBE_WINDOW_PROOFS * row.proof_s:
                 soft.exclusions.release(fault, name, now)
             if is_proven and fault is Fault.FAILURES:
-                row.incidents.clear()
+                row.incidents, row.proof_s = set(), PROOF_S
 
 
 def on_crash_trial(soft: SoftState, now: float) -> list[str]:

@@ -32,6 +32,8 @@ class Evidence(NamedTuple):
     grace_s: float = 0.0
     """How much later than this executor a peer might notice the same fault."""
     has_worked: bool = True
+    unproven: int = 0
+    """How many more have not run for long enough to tell."""
 
     @property
     def fails(self) -> bool:

@@ -11,6 +11,7 @@ import pytest
 
 from coordinator.core import commands
 from coordinator.core.controller.health import backed_off
+from coordinator.core.health.verdict import Signal
 from coordinator.core.model.shard import ShardState
 from coordinator.core.queries.conditions.balancing import why_idle
 from coordinator.core.queries.conditions.executors import SLOW_START_S
@@ -50,12 +51,16 @@ class Task:
 
 
 class TaskWorld(World):
-    """`fails(executor, key)` says whether an attempt fails, after running for `attempt_s`."""
+    """`fails(executor, key)` says whether an attempt fails, after running for `attempt_s`.
+
+    The `revoked` keys fail everywhere, and at once.
+    """
 
     def __init__(self, *, attempt_s=0.0, policy=NO_BALANCING, **options):
         self.fails = lambda _executor, _key: False
         self.attempt_s = attempt_s
         self.did_work = False
+        self.revoked = set()
         self.old_kits = set()
         self.tasks = {}
         super().__init__(policy=policy, **options)
@@ -68,7 +73,9 @@ class TaskWorld(World):
         failing = {}
         for key, epoch in executor.running.items():
             task = self.tasks.setdefault((key, epoch), Task(self.now))
-            if self.now >= task.started_at + self.attempt_s and self.fails(executor.name, key):
+            attempt_s = 0.0 if key in self.revoked else self.attempt_s
+            fails = key in self.revoked or self.fails(executor.name, key)
+            if fails and self.now >= task.started_at + attempt_s:
                 task.first_failed_at = task.first_failed_at if task.count else self.now
                 task.started_at = self.now + min(2.0**task.count, 25.0)
                 task.count += 1
@@ -78,7 +85,7 @@ class TaskWorld(World):
             if task.count:
                 for_s = self.now - task.first_failed_at
                 failing[key] = Failures(
-                    task.count, for_s, self.attempt_s, running_s, did_work=self.did_work
+                    task.count, for_s, attempt_s, running_s, did_work=self.did_work
                 )
             if task.count and not running_s:
                 heartbeat.shards[key] = replace(heartbeat.shards[key], load=0.0)
@@ -365,6 +372,42 @@ def test_a_broken_host_gets_only_probes_until_it_is_repaired(attempt_s, did_work
     assert not world.leader_commands(commands.ParkPoison)
     world.fails = lambda _executor, _key: False
     world.run_until(lambda w: w.shard_counts["e1"] >= 3, within_s=500)
+
+
+def test_a_probe_must_outlast_a_timeout_although_another_shard_failed_at_once():
+    world = TaskWorld(attempt_s=20.0, policy=fast_balancing_policy()).run_for(20)
+    world.fails = lambda executor, _key: executor == "e1"
+    world.run_until(lambda w: w.shard_counts["e1"] == 0, within_s=100)
+    key = world.keys_owned_by("e2")[0]
+    world.revoked = {key}
+    world.apply_command(cmd.move_shard(key, target="e1"))
+    for _ in range(100):
+        assert world.run_for(1).backed_off == {"e1"}
+
+
+def test_two_broken_shards_do_not_make_an_outage_the_fault_of_their_executor():
+    world = TaskWorld(attempt_s=15.0, shards=24)
+    world.revoked = set(world.keys_owned_by("e1")[:2])
+    since = world.run_for(20).now
+    world.fails = lambda executor, _key: executor == "e1" or world.now > since + 5
+    assert not world.run_for(100).soft_state.exclusions.was_backed_off("e1")
+
+
+def test_new_shards_that_wait_for_a_timeout_do_not_hide_a_broken_host():
+    world = TaskWorld(attempt_s=20.0, shards=24).run_for(20)
+    world.fails = lambda executor, _key: executor == "e1"
+    world.run_for(15).stop_and_leave("e2")
+    world.run_until(lambda w: w.backed_off == {"e1"}, within_s=15)
+    assert world.shard_counts["e1"] == 12
+
+
+def test_a_clock_that_is_set_back_does_not_make_working_tasks_look_new():
+    world = TaskWorld(shards=24)
+    world.revoked = set(world.keys_owned_by("e1")[:2])
+    heartbeat = world.run_for(10)._next_heartbeat(world.executors["e1"])
+    heartbeat = replace(heartbeat, at_ms=heartbeat.at_ms - 3_600_000)
+    record_heartbeat(world.namespace, world.soft_state, heartbeat)
+    assert world.soft_state.tasks.evidence["e1"][Signal.TASK].working == 6
 
 
 def test_a_broken_task_is_tried_elsewhere_also_while_a_host_is_broken():

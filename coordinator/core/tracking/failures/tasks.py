@@ -4,6 +4,7 @@ from collections import Counter
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from math import inf
+from statistics import median_high
 from typing import Final, NamedTuple
 
 from coordinator.core.health.retries import PROOF_S, FailedShards, Standing
@@ -15,6 +16,10 @@ from coordinator.core.tracking.heartbeat import Heartbeat, ReportedFailures
 FAILING_MIN_S: Final = 30.0
 """A task keeps failing once its failures span this period. That outlasts the restart of a database,
 and gives the other shards time to notice an outage."""
+
+HANG_MARGIN: Final = 1.5
+"""A task counts as working once it has run this many times as long as others on its executor take
+to fail. Until then, it may be waiting for the same timeout."""
 
 
 @dataclass(slots=True)
@@ -77,35 +82,53 @@ class TaskFailureTracker:
             if name in self.evidence:  # the previous leader has counted those of a first report
                 self.failures_total += new_failures
         self._failing_counts[name] = len(self.failing(namespace, name))
-        self._weigh(name, started, now)
+        self._weigh(namespace, heartbeat, started)
 
-    def _weigh(self, executor: str, started: int, now: float) -> None:
+    def _weigh(self, namespace: NamespaceState, heartbeat: Heartbeat, started: int) -> None:
+        executor, now = heartbeat.executor, heartbeat.received_at
         reported = self.of_executor(executor)
         # Shards that fail where others work must neither accuse this executor nor hide its faults.
-        repeated = [
+        counted = [
             series
             for key, series in reported.items()
-            if series.signal
-            and self._failed.standing(key) not in (Standing.SUSPECT, Standing.PARKED)
+            if self._failed.standing(key) not in (Standing.SUSPECT, Standing.PARKED)
         ]
+        repeated = [series for series in counted if series.signal]
         down = [series for series in repeated if series.signal is Signal.TASK]
+        working = running = started - self._failing_counts[executor]
+        if down:
+            hang_s = HANG_MARGIN * median_high(series.attempt_s for series in down)
+            working = min(running, self._count_running_for(namespace, heartbeat, hang_s))
         evidence = self.evidence.setdefault(executor, {})
-        for signal, failing, working in (
-            (Signal.TASK, down, started - self._failing_counts[executor]),
-            (Signal.INTERRUPTION, repeated, started - len(reported)),
+        for signal, failing, working_count, unproven in (
+            (Signal.TASK, down, working, running - working),
+            (Signal.INTERRUPTION, repeated, started - len(reported), 0),
         ):
-            seen = Evidence(len(failing), max(0, working))
+            seen = Evidence(len(failing), max(0, working_count), unproven=unproven)
             if seen.works:
                 seen = seen._replace(works_since=min(now, evidence.get(signal, seen).works_since))
             if failing:
-                # The median, so that a few older failures do not make a new fault look old.
-                middle = sorted(failing, key=lambda series: series.first_at)[len(failing) // 2]
+                # A few older failures must not make a new fault look old, even while the other
+                # tasks have failed only once.
                 seen = seen._replace(
-                    failing_since=middle.first_at,
+                    failing_since=median_high(series.first_at for series in counted),
                     failed_at=max(series.last_at for series in failing),
-                    grace_s=PROOF_S + middle.attempt_s,
+                    grace_s=PROOF_S + median_high(series.attempt_s for series in failing),
                 )
             evidence[signal] = seen
+
+    def _count_running_for(
+        self, namespace: NamespaceState, heartbeat: Heartbeat, duration_s: float
+    ) -> int:
+        """Count the executor's tasks that have neither arrived nor failed within this time."""
+        reported, count = self.of_executor(heartbeat.executor), 0
+        for key in namespace.owned(heartbeat.executor):
+            if (series := reported.get(key)) is None:
+                age_s = (heartbeat.at_ms - namespace.shards[key].since_ms) / 1000
+                count += abs(age_s) >= duration_s  # the clock may have been set back
+            elif not series.is_failing:
+                count += heartbeat.received_at - series.last_at >= duration_s
+        return count
 
     def forget(self, executor: str) -> None:
         """Drop the report of an incarnation that has ended."""
