@@ -103,16 +103,17 @@ async def test_an_overloaded_leader_reads_no_list_and_catches_up_afterwards(monk
         assert len(stopped) == len(set(stopped)) <= 2
 
 
-async def test_a_very_large_namespace_is_balanced_from_every_third_list(monkeypatch):
+@pytest.mark.parametrize(("limit", "share"), [(1, 1 / 3), (2, 1)])
+async def test_a_very_large_namespace_is_balanced_from_every_third_list(monkeypatch, limit, share):
     stopped = []
-    monkeypatch.setattr(intake, "LISTED_PER_S_MAX", 1)
+    monkeypatch.setattr(intake, "LISTED_PER_S_MAX", limit)
     monkeypatch.setattr(ExecutorReports, "interval_s", lambda *_: 0.0)
     async with uneven_cluster(stopped) as (cluster, executors):
         heartbeats = count_calls(monkeypatch, Heartbeats, "try_heartbeat")
         await turn_on_balancing(cluster)
         await cluster.advance(360)
         read = sum(not report.is_list_unread for _, report, _ in heartbeats)
-        assert read / len(heartbeats) == pytest.approx(1 / 3, abs=0.03)
+        assert read / len(heartbeats) == pytest.approx(share, abs=0.03)
         assert heavy_counts(executors) == [1, 1]
         assert len(stopped) == len(set(stopped)) <= 2
 

@@ -89,7 +89,7 @@ def heartbeat(ctx: BaseContext) -> Result:
     app, name, confirmed = ctx.app, ctx.namespace_name, ctx.confirmed
     if confirmed is None:
         raise TypeError("the heartbeat route must require the leader")
-    if app.leader.heartbeats.can_skip_list(name, ctx.executor, ctx.received_at, confirmed):
+    if app.leader.heartbeats.can_skip_list(name, ctx.path["executor"], ctx.received_at, confirmed):
         result = _renew_without_list(ctx, confirmed)
         if result is not None:
             return Reply(_heartbeat_response(app, result))

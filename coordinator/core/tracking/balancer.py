@@ -64,7 +64,7 @@ class BalancerState:
     running_pass: Incremental[BalancePass] | None = None
     """The pass in progress, which advances one slice per step."""
     began_with_moves: bool = False
-    """Whether balancing moves were in flight when the latest pass began."""
+    """Whether balancing moves were in flight when the running pass began."""
     pace: MovePace | None = None
     """Set during an urgent rebalance or a refill."""
     last_pass: BalancePass | None = None

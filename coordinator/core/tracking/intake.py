@@ -11,15 +11,18 @@ from coordinator.core.tracking.heartbeat import Heartbeat, RequiredAction, Verdi
 from coordinator.core.tracking.soft_state import SoftState
 
 LISTED_PER_S_MAX: Final = 100_000
-"""Reading this many listed shards per second takes about a third of the leader's core."""
+"""If heartbeats can list more shards per second, reading them all would slow bulk work down."""
+
+
+def has_too_many_lists(namespace: NamespaceState) -> bool:
+    """Whether the namespace is too large for the leader to read every shard list."""
+    return len(namespace.shards) > LISTED_PER_S_MAX * namespace.info.policy.heartbeat_interval_s
 
 
 def can_list_wait(namespace: NamespaceState, soft: SoftState, executor: str, now: float) -> bool:
-    """Whether the namespace is too large to read every shard list, and this one is not urgent."""
-    listed_per_s = len(namespace.shards) / namespace.info.policy.heartbeat_interval_s
+    """Whether the executor's last list is recent, and no failure or move depends on the next."""
     return (
-        listed_per_s > LISTED_PER_S_MAX
-        and soft.reports.is_recent(namespace, executor, now)
+        soft.reports.is_recent(namespace, executor, now)
         and executor not in soft.tasks.executors
         and executor not in soft.starts.by_executor()
     )

@@ -10,7 +10,6 @@ import pytest
 
 from coordinator.core.controller.balancing.planner_input import build_planner_input
 from coordinator.core.planner import run_to_completion
-from coordinator.core.tracking import intake
 from coordinator.core.tracking.intake import can_list_wait, record_heartbeat
 from tests.core.builders import namespace_of, state_with
 from tests.core.heartbeats import NOW, build_heartbeat, new_soft_state, reported_loads
@@ -60,20 +59,16 @@ def test_one_late_report_in_five_is_recorded_and_no_load_goes_stale(is_late, rec
 
 
 @pytest.mark.parametrize(
-    ("limit", "age_s", "failing", "starting", "waits"),
+    ("age_s", "failing", "starting", "waits"),
     [
-        (1, 4.0, [], [], True),
-        (1, 4.0, ["e2"], ["e2"], True),
-        (2, 4.0, [], [], False),
-        (1, 6.0, [], [], False),
-        (1, 4.0, ["e1"], [], False),
-        (1, 4.0, [], ["e1"], False),
+        (4.0, [], [], True),
+        (4.0, ["e2"], ["e2"], True),
+        (6.0, [], [], False),
+        (4.0, ["e1"], [], False),
+        (4.0, [], ["e1"], False),
     ],
 )
-def test_which_lists_of_a_very_large_namespace_wait(
-    monkeypatch, *, limit, age_s, failing, starting, waits
-):
-    monkeypatch.setattr(intake, "LISTED_PER_S_MAX", limit)
+def test_which_lists_of_a_very_large_namespace_wait(age_s, failing, starting, waits):
     leader = Leader()
     assert not can_list_wait(leader.namespace, leader.soft, "e1", leader.now)
     leader.receive({"0": 1.0}, is_late=False)

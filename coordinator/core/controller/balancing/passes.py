@@ -109,7 +109,9 @@ def plan_balance(
     if result is None:
         return []
     soft.balancer.running_pass = None
-    return _finish_pass(namespace, soft, result, now, at_ms)
+    handoffs = _finish_pass(namespace, soft, result, now, at_ms)
+    soft.balancer.began_with_moves = False
+    return handoffs
 
 
 def _schedule_fill(namespace: NamespaceState, soft: SoftState, now: float) -> None:

@@ -175,7 +175,7 @@ def has_work(plan: Plan) -> bool:
 
 
 def awaits_moves(namespace: NamespaceState, soft: SoftState) -> bool:
-    """Whether moves in flight may have limited the latest pass, even if they have ended since."""
+    """Whether moves in flight may have limited the running pass, even if they have ended since."""
     return soft.balancer.began_with_moves or moves_in_flight(namespace, soft, Cause.BALANCE) > 0
 
 
