@@ -16,8 +16,8 @@ from coordinator.consensus.transport.peers import KnownPeers
 from coordinator.consensus.transport.resolver import Resolver
 from coordinator.runtime.addresses import split_address_lenient
 
-START_S: Final = 10.0
-"""Nodes that start together open their ports within this time, so it causes no warning."""
+WARN_AFTER_S: Final = 10.0
+"""Nodes that start or stop together are unreachable for less time, and so cause no warning."""
 
 
 class Dialler:
@@ -36,7 +36,7 @@ class Dialler:
         self._peers = peers
         self._up = up
         self._rng = rng
-        self._warns_from_s = owner.loop.time() + START_S
+        self._unlinked_at = owner.loop.time()
 
     async def run(self) -> None:
         """Connect, and reconnect with a backoff, until the task is cancelled."""
@@ -69,17 +69,18 @@ class Dialler:
         try:
             link = self._up.get(self._peer) or await self._connect(await resolver.resolve(), port)
         except OSError as error:
-            is_starting = self._owner.loop.time() < self._warns_from_s
-            level = logging.INFO if is_starting else logging.WARNING
+            is_recent = self._owner.loop.time() - self._unlinked_at < WARN_AFTER_S
+            level = logging.INFO if is_recent else logging.WARNING
             reason = str(error) or type(error).__name__
             self._owner.warn("link_unreachable", self._peer, reason, level)
             return 0.0
-        started_s = self._warns_from_s = self._owner.loop.time()
+        started_s = self._owner.loop.time()
         try:
             await link.closed
         finally:
             link.abort()
-        return self._owner.loop.time() - started_s
+        self._unlinked_at = self._owner.loop.time()
+        return self._unlinked_at - started_s
 
     async def _connect(self, hosts: list[str], port: int) -> Link:
         failure = OSError()
