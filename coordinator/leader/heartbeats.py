@@ -30,7 +30,7 @@ from coordinator.core.tracking.heartbeat import Heartbeat, RequiredAction
 from coordinator.core.tracking.in_flight import wants_start_reports
 from coordinator.core.tracking.intake import (
     can_list_wait,
-    has_too_many_lists,
+    is_very_large,
     record_heartbeat,
     validate_heartbeat,
 )
@@ -108,7 +108,7 @@ class Heartbeats:
         if state is None or state.info.window is not None:
             return False
         if self._wait_s(received_at) < OVERLOADED_S:
-            if not (has_too_many_lists(state) and self._loop.is_current(confirmed.controller)):
+            if not (is_very_large(state) and self._loop.is_current(confirmed.controller)):
                 return False
             soft = confirmed.controller.soft_state(state, self._clock.monotonic())
             if not can_list_wait(state, soft, executor, received_at):

@@ -17,7 +17,7 @@ from coordinator.consensus.transport.resolver import Resolver
 from coordinator.runtime.addresses import split_address_lenient
 
 WARN_AFTER_S: Final = 10.0
-"""Nodes that start or stop together are unreachable for less time, and so cause no warning."""
+"""How long a peer may be unreachable without a warning, as while all nodes start or stop."""
 
 
 class Dialler:

@@ -60,7 +60,7 @@ class Exclusion:
     incidents: set[str] = field(default_factory=set)
     """Some keys that failed on the executor, or its incarnations that crashed."""
     proof_s: float = PROOF_S
-    """How long the executor's probe must work: longer than the slowest of its incidents took."""
+    """How long the executor's probe must work. It exceeds the slowest failed attempt."""
     works_since: float = inf
     is_for_store: bool = False
     """Whether the worker was last cut off for its store, and not for a broken pair."""

@@ -33,7 +33,7 @@ class Evidence(NamedTuple):
     """How much later than this executor a peer might notice the same fault."""
     has_worked: bool = True
     unproven: int = 0
-    """How many more have not run for long enough to tell."""
+    """The number of running tasks that started too recently to count as working."""
 
     @property
     def fails(self) -> bool:

@@ -14,7 +14,7 @@ LISTED_PER_S_MAX: Final = 100_000
 """If heartbeats can list more shards per second, reading them all would slow bulk work down."""
 
 
-def has_too_many_lists(namespace: NamespaceState) -> bool:
+def is_very_large(namespace: NamespaceState) -> bool:
     """Whether the namespace is too large for the leader to read every shard list."""
     return len(namespace.shards) > LISTED_PER_S_MAX * namespace.info.policy.heartbeat_interval_s
 

@@ -18,8 +18,8 @@ FAILING_MIN_S: Final = 30.0
 and gives the other shards time to notice an outage."""
 
 HANG_MARGIN: Final = 1.5
-"""A task counts as working once it has run this many times as long as others on its executor take
-to fail. Until then, it may be waiting for the same timeout."""
+"""A task counts as working once it has run for this multiple of the median failed attempt on its
+executor. Until then, it may be waiting for the same timeout."""
 
 
 @dataclass(slots=True)
