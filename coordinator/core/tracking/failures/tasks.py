@@ -1,7 +1,7 @@
 """Turns the reports of failing tasks, which their owners keep restarting, into evidence."""
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from math import inf
 from typing import Final, NamedTuple
@@ -9,6 +9,7 @@ from typing import Final, NamedTuple
 from coordinator.core.health.retries import PROOF_S, FailedShards, Standing
 from coordinator.core.health.verdict import Evidence, Signal
 from coordinator.core.model.shard import Shard
+from coordinator.core.planner.whatif import median
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.heartbeat import Heartbeat, ReportedFailures
 
@@ -96,7 +97,7 @@ class TaskFailureTracker:
         down = [series for series in repeated if series.signal is Signal.TASK]
         working = running = started - self._failing_counts[executor]
         if down:
-            hang_s = HANG_MARGIN * _median(series.attempt_s for series in down)
+            hang_s = HANG_MARGIN * median(series.attempt_s for series in down)
             working = min(running, self._count_running_for(namespace, heartbeat, hang_s))
         evidence = self.evidence.setdefault(executor, {})
         for signal, failing, working_count, unproven in (
@@ -110,9 +111,9 @@ class TaskFailureTracker:
                 # A few older failures must not make a new fault look old, even while the other
                 # tasks have failed only once.
                 seen = seen._replace(
-                    failing_since=_median(series.first_at for series in counted),
+                    failing_since=median(series.first_at for series in counted),
                     failed_at=max(series.last_at for series in failing),
-                    grace_s=PROOF_S + _median(series.attempt_s for series in failing),
+                    grace_s=PROOF_S + median(series.attempt_s for series in failing),
                 )
             evidence[signal] = seen
 
@@ -166,12 +167,6 @@ class TaskFailureTracker:
             for key, series in self.of_executor(executor).items()
             if key in self.stop_orders and self.stop_orders[key].series.epoch == series.epoch
         ]
-
-
-def _median(values: Iterable[float]) -> float:
-    """The upper median. The core cannot import `statistics`, because that loads `random`."""
-    ordered = sorted(values)
-    return ordered[len(ordered) // 2]
 
 
 def _updated(
