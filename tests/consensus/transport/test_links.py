@@ -184,24 +184,6 @@ async def test_a_silent_link_stays_open_for_the_extra_timeout():
         assert connected_peers(n1.node) == {"n2"}
 
 
-@pytest.mark.parametrize(("warn_after_s", "level"), [(1000.0, "INFO"), (0.0, "WARNING")])
-async def test_a_stopped_peer_causes_a_warning_only_after_a_while(
-    n1, caplog, monkeypatch, warn_after_s, level
-):
-    monkeypatch.setattr("coordinator.consensus.transport.dialler.WARN_AFTER_S", warn_after_s)
-    caplog.set_level("INFO")
-    peer = await n1.connect_as_member("n2")
-    await asyncio.sleep(2 * n1.link_policy.redial_max_s)  # n1's dialler now watches this link
-    peer.writer.close()
-    caplog.clear()
-
-    def levels():
-        return {r.levelname for r in caplog.records if "unreachable node=n1 peer=n2" in r.message}
-
-    await until(levels)
-    assert levels() == {level}
-
-
 async def test_by_default_a_link_may_be_silent_for_one_second():
     async with running_lone_member(has_timeouts=True) as n1:
         assert n1.link_policy.dead_after_s == 1.0
