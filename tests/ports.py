@@ -1,29 +1,8 @@
-"""Loopback ports that stay free between a test choosing them and its server binding them.
+"""Loopback ports for the servers that tests and benchmarks start."""
 
-A port from `bind(0)` can go to another test process during that gap, or while a node restarts.
-Each process therefore takes its ports from a block of its own, below the ephemeral range.
-"""
+from coordinator.demo.ports import free_port, free_ports
 
-import functools
-import itertools
-import socket
-from collections.abc import Iterator
-
-BLOCK_SIZE = 200
-BLOCKS = range(12_000, 32_000, BLOCK_SIZE)
-
-
-def free_port() -> int:
-    for port in itertools.islice(_own_block(), BLOCK_SIZE):
-        with socket.socket() as probe:
-            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # as servers do
-            if _binds(probe, port):
-                return port
-    raise RuntimeError("every port of this process's block is in use")
-
-
-def free_ports(count: int) -> list[int]:
-    return [free_port() for _ in range(count)]
+__all__ = ["free_port", "free_port_pair", "free_ports"]
 
 
 def free_port_pair() -> int:
@@ -32,22 +11,3 @@ def free_port_pair() -> int:
     while (successor := free_port()) != port + 1:
         port = successor
     return port
-
-
-@functools.cache
-def _own_block() -> Iterator[int]:
-    """Claim a block by keeping its first port bound until this process exits."""
-    for first in BLOCKS:
-        with socket.socket() as claim:
-            if _binds(claim, first):
-                claim.detach()
-                return itertools.cycle(range(first + 1, first + BLOCK_SIZE))
-    raise RuntimeError(f"no free block of ports from {BLOCKS.start} to {BLOCKS.stop}")
-
-
-def _binds(probe: socket.socket, port: int) -> bool:
-    try:
-        probe.bind(("127.0.0.1", port))
-    except OSError:
-        return False
-    return True

@@ -18,7 +18,8 @@ from urllib.parse import urlsplit
 import aiohttp
 
 from bench.baselines.installed import ETCD
-from tests.rig.processes import Processes, free_ports
+from tests.ports import free_ports
+from tests.rig.processes import Processes
 
 START_TIMEOUT_S: Final = 60.0
 COLUMN: Final = "etcd, JSON gateway"

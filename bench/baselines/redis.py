@@ -10,7 +10,8 @@ from pathlib import Path
 from typing import Final
 
 from bench.baselines.installed import REDIS
-from tests.rig.processes import Processes, free_ports
+from tests.ports import free_ports
+from tests.rig.processes import Processes
 from tests.rig.web_servers import wait_for_port
 
 LEASE_S: Final = 600

@@ -21,8 +21,9 @@ import tests.client.fencing.servers as databases
 from bench.baselines.installed import REDIS
 from bench.cli import create_round_folder
 from bench.tenants.workers.app import LEASE_S, NAMESPACE
+from tests.ports import free_ports
 from tests.rig.nodes import running_nodes
-from tests.rig.processes import Processes, free_ports
+from tests.rig.processes import Processes
 from tests.rig.web_servers import wait_for_port
 
 HOST: Final = databases.HOST

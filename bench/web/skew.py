@@ -24,8 +24,8 @@ import aiohttp
 
 from bench.samples import Samples
 from bench.web.sizes import Sizes
+from tests.ports import free_ports
 from tests.rig.cpu import cpu_s
-from tests.rig.processes import free_ports
 from tests.rig.results import percentile
 from tests.rig.web_servers import Servers, wait_for_port
 

@@ -13,7 +13,8 @@ from typing import Final
 import aiohttp
 import msgspec
 
-from coordinator.demo.processes import Processes, free_ports
+from coordinator.demo.ports import free_ports
+from coordinator.demo.processes import Processes
 
 READY_S: Final = 60.0
 """Startup takes 0.5 s and an election 1 s, or up to ten times that on a busy machine."""

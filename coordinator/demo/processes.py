@@ -3,7 +3,6 @@
 import asyncio
 import os
 import signal
-import socket
 import sys
 from collections.abc import Collection, Sequence
 from pathlib import Path
@@ -125,15 +124,3 @@ class Processes:
     async def kill_all(self) -> None:
         """Kill all processes."""
         await asyncio.gather(*[self.kill(name) for name in list(self.running)])
-
-
-def free_ports(count: int) -> list[int]:
-    """Return loopback ports that are currently free."""
-    sockets = [socket.socket() for _ in range(count)]
-    try:
-        for listener in sockets:
-            listener.bind(("127.0.0.1", 0))
-        return [listener.getsockname()[1] for listener in sockets]
-    finally:
-        for listener in sockets:
-            listener.close()

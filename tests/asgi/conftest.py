@@ -15,7 +15,7 @@ from shard_coordinator import Operator
 from shard_coordinator.asgi import middleware
 from tests.asgi.workers import WebWorkers
 from tests.client.cluster import NAMESPACE, InProcessCluster
-from tests.ports import free_port_pair, free_ports
+from tests.ports import free_port_pair
 from tests.rig.web_servers import Servers, run_servers
 
 
@@ -69,9 +69,3 @@ async def http():
     """A client that opens a connection for each request, so that all workers of a port get some."""
     async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(force_close=True)) as session:
         yield session
-
-
-@pytest.fixture
-def nodes_use_test_ports(monkeypatch):
-    """Make node processes take their ports from the range that is reserved for this test run."""
-    monkeypatch.setattr("coordinator.demo.nodes.free_ports", free_ports)

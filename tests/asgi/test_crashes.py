@@ -37,7 +37,6 @@ from tests.waiting import until
 pytestmark = [pytest.mark.long, pytest.mark.timeout(240), needs_linux]
 
 
-@pytest.mark.usefixtures("nodes_use_test_ports")
 async def test_a_sibling_takes_over_from_a_killed_worker_but_not_from_a_frozen_one(
     servers: Servers, http
 ):

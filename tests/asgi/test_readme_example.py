@@ -26,7 +26,6 @@ from tests.waiting import until
 pytestmark = [
     pytest.mark.long,
     pytest.mark.timeout(240),
-    pytest.mark.usefixtures("nodes_use_test_ports"),
 ]
 
 

@@ -29,8 +29,9 @@ from tests.compat.release import (
     read_fixture_of_each_release,
     versions_and_keys,
 )
+from tests.ports import free_ports
 from tests.rig.nodes import Nodes
-from tests.rig.processes import Processes, free_ports
+from tests.rig.processes import Processes
 from tests.store.encoding import decode_snapshot
 from tests.waiting import until
 

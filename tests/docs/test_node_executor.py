@@ -17,7 +17,6 @@ import pytest
 
 from shard_coordinator import Operator
 from tests.docs.pages import ROOT
-from tests.ports import free_ports
 from tests.rig.nodes import Nodes
 from tests.rig.processes import Processes
 from tests.waiting import until
@@ -119,9 +118,7 @@ class ExampleExecutors:
 
 
 @pytest.fixture
-async def examples(tmp_path, monkeypatch):
-    # Make the nodes take their ports from the range that is reserved for this test run.
-    monkeypatch.setattr("coordinator.demo.nodes.free_ports", free_ports)
+async def examples(tmp_path):
     async with Processes(tmp_path) as processes:
         nodes = Nodes(tmp_path, processes)
         try:

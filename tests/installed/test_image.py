@@ -20,7 +20,7 @@ from tests.installed.debian import (
     time_limit,
     wait_for,
 )
-from tests.rig.processes import free_ports
+from tests.ports import free_ports
 
 pytestmark = [pytest.mark.slow, time_limit, needs_root_and_tools]
 

@@ -1,5 +1,5 @@
 """Subprocess management for benchmarks and system tests, shared with the demo."""
 
-from coordinator.demo.processes import DIE_WITH_PARENT_SCRIPT, Processes, free_ports
+from coordinator.demo.processes import DIE_WITH_PARENT_SCRIPT, Processes
 
-__all__ = ["DIE_WITH_PARENT_SCRIPT", "Processes", "free_ports"]
+__all__ = ["DIE_WITH_PARENT_SCRIPT", "Processes"]

@@ -14,7 +14,8 @@ from pathlib import Path
 from typing import Final
 
 from shard_coordinator import Operator
-from tests.rig.processes import Processes, free_ports
+from tests.ports import free_port_pair
+from tests.rig.processes import Processes
 
 WAIT_S: Final = 60.0
 """The timeout of every wait for a server; enough on a busy machine."""
@@ -64,7 +65,7 @@ class Servers:
         The node listens on `port` and `port + 1`. By default, a free pair is chosen.
         """
         if port is None:
-            port = _first_of_two_free_ports()
+            port = free_port_pair()
         await self.start("dev", port, "coordinator", "dev", "--port", str(port))
         self.endpoints = self.urls["dev"]
         async with Operator(self.endpoints, timeout_s=WAIT_S) as operator:
@@ -119,15 +120,6 @@ async def run_servers(folder: Path) -> AsyncIterator[Servers]:
             for pid in processes.pids:  # each leads its own process group
                 with contextlib.suppress(ProcessLookupError):
                     os.killpg(pid, signal.SIGKILL)
-
-
-def _first_of_two_free_ports() -> int:
-    """Return a free port whose successor is free too."""
-    while True:
-        (port,) = free_ports(1)
-        with socket.socket() as probe, contextlib.suppress(OSError):
-            probe.bind(("127.0.0.1", port + 1))
-            return port
 
 
 async def wait_for_port(port: int) -> None:

@@ -5,21 +5,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.ports import free_ports
 from tests.rig.processes import Processes
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
     item.add_marker(pytest.mark.long)
-
-
-@pytest.fixture(autouse=True)
-def _own_ports(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Give node processes ports that no parallel test process can take.
-
-    These tests start nodes with the code of `shard-coordinator demo`, which picks any free port.
-    """
-    monkeypatch.setattr("coordinator.demo.nodes.free_ports", free_ports)
 
 
 @pytest.fixture

@@ -20,6 +20,8 @@ import psycopg
 import pymysql
 import pytest
 
+from tests.ports import free_port
+
 HOST = "127.0.0.1"
 USER = "fence"
 PASSWORD = secrets.token_hex()
@@ -55,9 +57,7 @@ def folder_and_port(setup=""):
         (folder / "setup").write_text(setup)
         for path in (folder, folder / "setup"):
             os.chown(path, unprivileged_user().get("user", -1), -1)
-        with socket.create_server((HOST, 0)) as listener:
-            port = listener.getsockname()[1]
-        yield folder, port
+        yield folder, free_port()
 
 
 def run_initializer(folder, command):

@@ -20,7 +20,6 @@ from pathlib import Path
 from coordinator.consensus import ConsensusConfig, ConsensusNode
 from coordinator.core import commands
 from coordinator.core.model.types import NamespaceKind
-from coordinator.demo.processes import free_ports
 from coordinator.force_new_cluster import recover_from_journal
 from coordinator.runtime.clock import SystemClock
 from coordinator.store.codec import FORMATS
@@ -31,6 +30,7 @@ from tests.core.any_commands import NAMESPACE_KINDS as NAMESPACE_COMMAND_TYPES
 from tests.core.any_commands import any_command as random_command
 from tests.core.command_builders import DEFAULT_POLICY, create_namespace
 from tests.core.placeholders import resolve_placeholders
+from tests.ports import free_ports
 from tests.waiting import until
 
 EXPECTED_NOTES = {
