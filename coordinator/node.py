@@ -115,6 +115,7 @@ class Node:
             self.port_type,
             trusted_proxies=settings.api.trusted_proxies,
         )
+        self.app[APP_CONTEXT].polls.has_room = self._has_room_for_poll
         stats.connections = machine.connections = lambda: self._listener.count
         stats.throttled = lambda: self._listener.held_back
         stats.limit_use = self._limit_use
@@ -154,6 +155,13 @@ class Node:
                 "state_in_memory advice=%s",
                 "set storage.dir, or a restart of all nodes loses namespaces, pins and drains",
             )
+
+    def _has_room_for_poll(self) -> bool:
+        if not self.leader.is_leading or len(self.consensus.membership.addresses) == 1:
+            return True
+        return self.leader.admission.has_room_for_poll(
+            self.store.state, self._listener.count, self.app[APP_CONTEXT].polls.count
+        )
 
     def _limit_use(self) -> float:
         return max(

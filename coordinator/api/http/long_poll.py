@@ -51,12 +51,15 @@ class LongPolls:
         self._waiters_max = waiters_max
         self._rng = rng
         self.count = 0
+        self.has_room: Callable[[], bool] = lambda: True
+        """Whether the node can spare a connection for a poll that any other node could serve."""
 
     async def changed(self, topic: Topic, seen: int, wait_s: float) -> bool:
         """Wait for the topic to pass revision `seen`, and return False on timeout.
 
         Raises `ApiError` if no slot is free or the node is stopping.
         """
+        self._require_room()
         with self.slot():
             has_changed = await self._watches.wait(topic, seen, self._jittered_s(wait_s))
             if not has_changed and self._watches.is_closed:
@@ -70,6 +73,7 @@ class LongPolls:
 
         `callback` receives False on timeout, and True if the topic changed or the node is stopping.
         """
+        self._require_room()
         self._acquire_slot()
         watch = self._watches.begin(topic, seen, self._jittered_s(wait_s))
         poll = Poll(watch, self._release_slot)
@@ -107,6 +111,14 @@ class LongPolls:
             yield
         finally:
             self._release_slot()
+
+    def _require_room(self) -> None:
+        if not self.has_room():
+            raise ApiError(
+                "too_many_waiters",
+                "the leader needs its remaining connections for heartbeats; poll another node",
+                close_connection=True,
+            )
 
     def _acquire_slot(self) -> None:
         if self._watches.is_closed:

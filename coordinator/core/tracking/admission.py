@@ -30,6 +30,11 @@ MEMORY_S: Final = 120.0
 CONNECTIONS_PER_EXECUTOR: Final = 1.5
 """The leader's share: one for heartbeats, and half of the polls while a third node is down."""
 
+CONNECTIONS_USE_MAX: Final = 0.98
+"""Heartbeats and long polls leave the leader's other connections to health checks and operators."""
+POOLED_CONNECTIONS: Final = 2
+"""An executor that has sent two requests at once may keep both connections for its heartbeats."""
+
 # These name the settings in configs/large-fleet.toml.
 _MORE_CONNECTIONS: Final = (
     "for 10,000 executors set `limits.connections = 30000`, `limits.watch_waiters = 20000` and an"
@@ -89,6 +94,17 @@ class Admission:
             yield
         finally:
             self._joining -= Counter([namespace])
+
+    def has_room_for_poll(self, state: ClusterState, connections: int, polls: int) -> bool:
+        """Whether the leader can keep another long poll beside the executors' heartbeats.
+
+        Polls gather on a node while the others restart. If other clients have filled the node, the
+        polls stay, because those clients would only take their connections too.
+        """
+        limit = CONNECTIONS_USE_MAX * self.connections_max
+        return (
+            connections < limit or polls + POOLED_CONNECTIONS * _demand(state, Counter())[0] < limit
+        )
 
     def refusal(
         self, state: ClusterState, namespace: NamespaceState, heartbeat: Heartbeat

@@ -256,6 +256,24 @@ async def test_the_limit_on_open_polls_is_enforced(monkeypatch: pytest.MonkeyPat
         await wait_for_polls(api, count=0)
 
 
+async def test_a_poll_without_room_gives_up_its_connection():
+    async with ready_node_and_client() as (node, api):
+        urls = await create_poll_urls(api)
+        node.app[APP_CONTEXT].polls.has_room = lambda: False
+        response = await api.get(f"{urls.assignments}&wait=1s")
+        assert (response.reason, response.headers.get("Connection")) == (
+            "too_many_waiters",
+            "close",
+        )
+
+
+async def test_a_full_single_node_keeps_its_polls():
+    async with ready_node_and_client() as (node, api):
+        urls = await create_poll_urls(api)
+        node.leader.admission.connections_max = 1
+        assert (await api.get(f"{urls.assignments}&wait=0.01s")).status == 304
+
+
 async def test_revoked_token_gets_401_when_the_poll_ends(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):

@@ -154,3 +154,18 @@ def test_the_settings_that_refusals_recommend_match_the_large_fleet_configuratio
     # A dotted name is a path into the nested tables of the file.
     for name, value in named:
         assert reduce(dict.get, name.split("."), published) == int(value)
+
+
+@pytest.mark.parametrize(
+    ("connections", "polls", "has_room"),
+    [
+        pytest.param(97, 87, True, id="not full"),
+        pytest.param(98, 88, False, id="full of heartbeats and polls"),
+        pytest.param(98, 78, False, id="two connections for each executor's heartbeats"),
+        pytest.param(100, 10, True, id="full of other clients"),
+    ],
+)
+def test_long_polls_make_room_only_for_the_fleet(connections, polls, has_room):
+    leader = SimulatedLeader()
+    leader.admission.connections_max = 100
+    assert leader.admission.has_room_for_poll(leader.state, connections, polls) is has_room
