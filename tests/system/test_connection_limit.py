@@ -9,17 +9,17 @@ from shard_coordinator import Executor
 from tests.rig.nodes import Nodes
 from tests.waiting import until
 
-CONNECTIONS = 150
-EXECUTORS = 95
+CONNECTIONS = 300
+EXECUTORS = 200
 
 
 async def count_polls(url):
-    """Ask on a new connection, as a health check does. Return None if the node refuses it."""
+    """Return None unless the node has room for several new connections, such as health checks."""
     with contextlib.suppress(aiohttp.ClientError):
         async with aiohttp.request("GET", f"{url}/metrics", raise_for_status=True) as response:
-            return float(
-                re.search(r"\nshard_coordinator_watch_waiters (\S+)", await response.text())[1]
-            )
+            gauges = dict(re.findall(r"\nshard_coordinator_(\w+) (\S+)", await response.text()))
+            if float(gauges["http_connections"]) <= CONNECTIONS - 3:
+                return float(gauges["watch_waiters"])
     return None
 
 
@@ -31,7 +31,7 @@ async def test_long_polls_leave_a_full_leader(tmp_path, processes):
     nodes = Nodes(tmp_path, processes, extra_settings=f"[limits]\nconnections = {CONNECTIONS}\n")
 
     async def all_poll_and_every_node_has_room():
-        counts = [await count_polls(url) for url in nodes.urls]
+        counts = [await count_polls(nodes.api_urls[name]) for name in nodes.running]
         return None not in counts and sum(counts) == EXECUTORS
 
     async with contextlib.AsyncExitStack() as stack:
@@ -40,11 +40,19 @@ async def test_long_polls_leave_a_full_leader(tmp_path, processes):
         await nodes.request_leader(
             "PUT", "/v1/namespaces/jobs", {"kind": "fixed", "shard_count": 1}
         )
-        # All polls begin on the leader, as they can after both followers have restarted.
-        url = nodes.api_urls[await nodes.wait_for_leader()]
         for number in range(EXECUTORS):
             executor = Executor(
-                url, namespace="jobs", name=f"e{number}", on_start=do_nothing, on_stop=do_nothing
+                nodes.urls,
+                namespace="jobs",
+                name=f"e{number}",
+                on_start=do_nothing,
+                on_stop=do_nothing,
             )
             await stack.enter_async_context(executor)
-        await until(all_poll_and_every_node_has_room, within_s=60)
+        await until(all_poll_and_every_node_has_room)
+        followers = sorted(set(nodes.names) - {await nodes.wait_for_leader()})
+        for follower in 2 * followers:  # each restart sends some more polls to the leader
+            await nodes.kill(follower)
+            await until(all_poll_and_every_node_has_room, within_s=40)
+            await nodes.start(follower)
+            await nodes.wait_until_ready([follower])
