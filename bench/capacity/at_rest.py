@@ -15,7 +15,7 @@ import asyncio
 from pathlib import Path
 from typing import Final
 
-from bench.capacity.cluster import NAMESPACE, Cluster, running_cluster
+from bench.capacity.cluster import NAMESPACE, TIMEOUT_S, Cluster, running_cluster
 from bench.capacity.kit_driver import KitGroup
 from bench.capacity.sizes import Sizes
 from bench.samples import Samples
@@ -91,11 +91,25 @@ async def _start_real_executors(cluster: Cluster, sizes: Sizes) -> None:
     await cluster.change_policy({"lease_ttl_s": default_lease_s, **sizes.policy_overrides})
 
 
+async def _wait_for_rest(cluster: Cluster, sizes: Sizes) -> int:
+    """Wait until no shard has stopped for `settle_s`, and return the number of stops so far.
+
+    A driver's event loop lags while all its shards start, so the balancer may move some of them.
+    """
+    async with asyncio.timeout(TIMEOUT_S):
+        while True:
+            stops = (await cluster.read_counts()).stops
+            await asyncio.sleep(sizes.settle_s)
+            if (await cluster.read_counts()).stops == stops:
+                print_progress(f"at rest, after {stops} stops")
+                return stops
+
+
 async def _record_cpu(
     cluster: Cluster, sizes: Sizes, samples: Samples, row: str, executor_count: int
 ) -> None:
     """Add CPU samples to `row`. Raises RuntimeError if the fleet did not stay at rest."""
-    await asyncio.sleep(sizes.settle_s)  # heartbeats cost more just after shards are assigned
+    stops_before = await _wait_for_rest(cluster, sizes)
     leader_before = await cluster.nodes.wait_for_leader()
     for _ in range(sizes.rounds):
         leader_percent, follower_percent = await cluster.measure_cpu(sizes.cpu_window_s)
@@ -105,5 +119,6 @@ async def _record_cpu(
         samples.add(row, "Busier follower", follower_percent, "%")
     counts = await cluster.read_counts()
     has_same_leader = await cluster.nodes.wait_for_leader() == leader_before
-    if counts.lost_lease or counts.shards_owned != cluster.shard_count or not has_same_leader:
+    has_kept_shards = (counts.stops, counts.shards_owned) == (stops_before, cluster.shard_count)
+    if counts.lost_lease or not has_kept_shards or not has_same_leader:
         raise RuntimeError(f"{row}: the fleet was not at rest: {counts}, {has_same_leader=}")

@@ -95,6 +95,7 @@ class Cluster:
             refused=sum(report.refused for report in reports),
             lost_lease=sum(report.lost_lease for report in reports),
             shards_owned=sum(report.shards_owned for report in reports),
+            stops=sum(report.stops for report in reports),
             oldest_renewal_at=min(report.oldest_renewal_at for report in reports),
         )
 

@@ -2,7 +2,7 @@
 
 It is started as `python -m bench.capacity.kit_driver FILE`, where FILE holds a `KitGroup` in JSON.
 For each line on stdin, it prints a line of JSON with the number of executors that have joined, the
-shards that they run, and whether any has lost its lease.
+shards that they run, and the shards that they have stopped.
 """
 
 import asyncio
@@ -50,9 +50,7 @@ def _make_executor(group: KitGroup, name: str, counts: ExecutorCounts) -> Execut
     async def stop(shard: Shard) -> None:
         running_keys.discard(shard.key)
         counts.shards_owned -= 1
-        # No shard moves in this benchmark, so a stop means a lost lease. An executor is counted
-        # once for each of its shards, but the benchmark only checks that the count is zero.
-        counts.lost_lease += 1
+        counts.stops += 1
 
     async def loads() -> dict[str, float]:
         return {

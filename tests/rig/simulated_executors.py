@@ -75,6 +75,8 @@ class ExecutorCounts(msgspec.Struct):
     lost_lease: int = 0
     """Executors whose lease has ever run out."""
     shards_owned: int = 0
+    stops: int = 0
+    """How often real executors have stopped a shard, for a move or a lost lease."""
     oldest_renewal_at: float = NEVER
     """The monotonic time of the oldest renewal among the leases that are still valid."""
 
