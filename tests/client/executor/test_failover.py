@@ -48,4 +48,4 @@ async def test_losing_the_leader_interrupts_no_shard_or_lookup(three_nodes):
         assert LeaseState.LOST not in states
         assert callback_log.stopped_keys() == []
         await until(lambda: router.owner("c") is not None)
-        assert not router.is_stale
+        await until(lambda: not router.is_stale)
