@@ -1,14 +1,16 @@
 """Pytest options, Hypothesis settings and fixtures that apply to the whole test suite."""
 
+import asyncio
 import gc
 import logging
 import os
 import signal
-from collections.abc import Generator, Iterator
+from collections.abc import AsyncIterator, Generator, Iterator
 
 import pytest
 from hypothesis import settings
 
+from shard_coordinator.testing.virtual_time import VirtualTime
 from tests.skips import fail_unless_expected
 
 # A fixed seed makes failures reproducible, if the same tests are selected: Hypothesis also draws
@@ -96,6 +98,14 @@ def _interruptible() -> Iterator[None]:
         signal.signal(signal.SIGINT, signal.default_int_handler)
     yield
     signal.signal(signal.SIGINT, before)
+
+
+@pytest.fixture
+async def virtual_time() -> AsyncIterator[VirtualTime]:
+    """Run the test's event loop on virtual time. A stuck test fails after 600 virtual seconds."""
+    clock = VirtualTime.shared(asyncio.get_running_loop(), limit_s=600.0)
+    yield clock
+    clock.give_back()  # returns the loop to real time
 
 
 @pytest.fixture

@@ -4,14 +4,12 @@ Most tests share one node (`cluster`), and each gets a `namespace` of its own on
 `session_loop_fixture` is an async fixture that runs on the same event loop as that node.
 """
 
-import asyncio
 import itertools
 from collections.abc import AsyncIterator
 
 import pytest
 
 from shard_coordinator import Operator
-from shard_coordinator.testing.virtual_time import VirtualTime
 from tests.client.callback_log import CallbackLog
 from tests.client.cluster import TEST_POLICY, InProcessCluster, session_loop_fixture
 
@@ -25,14 +23,6 @@ def clean_environment(monkeypatch, tmp_path_factory):
         monkeypatch.delenv(f"SHARDCTL_{name}", raising=False)
     # Ignore the developer's own shardctl profiles.
     monkeypatch.setenv("SHARDCTL_CONFIG_DIR", str(tmp_path_factory.getbasetemp() / "no-profiles"))
-
-
-@pytest.fixture
-async def virtual_time() -> AsyncIterator[VirtualTime]:
-    """Run the test's event loop on virtual time. A stuck test fails after 600 virtual seconds."""
-    clock = VirtualTime.shared(asyncio.get_running_loop(), limit_s=600.0)
-    yield clock
-    clock.give_back()  # returns the loop to real time
 
 
 @session_loop_fixture(scope="session")

@@ -10,21 +10,14 @@ import pytest
 
 from coordinator.consensus.transport.connection import LinkPolicy
 from coordinator.consensus.transport.dialler import WARN_AFTER_S, Dialler
-from shard_coordinator.testing.virtual_time import VirtualTime
 
 
-@pytest.fixture
-async def virtual_loop():
-    loop = asyncio.get_running_loop()
-    clock = VirtualTime.shared(loop, limit_s=600.0)
-    yield loop
-    clock.give_back()
-
-
+@pytest.mark.usefixtures("virtual_time")
 @pytest.mark.parametrize("linked_for_s", [0, 60], ids=["never linked", "link lost"])
-async def test_an_unreachable_peer_causes_a_warning_only_after_a_while(virtual_loop, linked_for_s):
+async def test_an_unreachable_peer_causes_a_warning_only_after_a_while(linked_for_s):
+    loop = asyncio.get_running_loop()
     node = Mock(policy=LinkPolicy(redial_min_s=0.5, redial_max_s=0.5))
-    node.loop.time = virtual_loop.time
+    node.loop.time = loop.time
     node.loop.create_connection = AsyncMock(side_effect=ConnectionRefusedError)
     peers = Mock(own_name="n2")
     peers.members.addresses = {"n1": "127.0.0.1:1", "n2": "127.0.0.1:2"}
@@ -35,10 +28,10 @@ async def test_an_unreachable_peer_causes_a_warning_only_after_a_while(virtual_l
         links.clear()
 
     links = {"n1": Mock(closed=lose_link())} if linked_for_s else {}
-    unlinked_at = virtual_loop.time() + linked_for_s
+    unlinked_at = loop.time() + linked_for_s
     first_logged_after_s = {}
     node.warn = lambda _event, _peer, _reason, level: first_logged_after_s.setdefault(
-        level, virtual_loop.time() - unlinked_at
+        level, loop.time() - unlinked_at
     )
 
     with contextlib.suppress(TimeoutError):

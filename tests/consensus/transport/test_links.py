@@ -134,6 +134,18 @@ async def test_a_frame_above_the_limit_ends_the_link_before_it_is_read(n1: LoneM
     assert not connected_peers(n1.node)
 
 
+@pytest.mark.parametrize(("warn_after_s", "level"), [(3600, "INFO"), (0, "WARNING")])
+async def test_the_log_level_of_an_unreachable_peer(monkeypatch, caplog, warn_after_s, level):
+    def logged_levels():
+        return {line.levelname for line in caplog.records if "link_unreachable" in line.message}
+
+    monkeypatch.setattr("coordinator.consensus.transport.dialler.WARN_AFTER_S", warn_after_s)
+    caplog.set_level("INFO", "coordinator.consensus")
+    async with running_lone_member():
+        await until(logged_levels)
+    assert logged_levels() == {level}
+
+
 async def test_a_message_whose_handler_raises_closes_only_its_link(n1: LoneMember, caplog):
     n1.node._links._on_message = Mock(side_effect=ZeroDivisionError)
     n2 = await n1.connect_as_member("n2")
