@@ -98,8 +98,9 @@ class Admission:
     def has_room_for_poll(self, state: ClusterState, connections: int, polls: int) -> bool:
         """Whether the leader can keep another long poll beside the executors' heartbeats.
 
-        Polls gather on a node while the others restart. If other clients have filled the node, the
-        polls stay, because those clients would only take their connections too.
+        A poll is refused only if the node is nearly full, and polls and heartbeats can account for
+        that. If other clients have filled the node, refusing polls would not help: those clients
+        would take the freed connections.
         """
         limit = CONNECTIONS_USE_MAX * self.connections_max
         return (
