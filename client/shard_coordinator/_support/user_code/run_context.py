@@ -23,7 +23,13 @@ class RunContext(Protocol):
     def add_generator(self, generator: AsyncGenerator[Any, Any]) -> None:
         """Note an async generator at its first iteration."""
 
-    def add_thread_call(self, call: concurrent.futures.Future[None]) -> None:
+    def add_thread_call(
+        self,
+        call: concurrent.futures.Future[None],
+        function: Callable[..., object],
+        awaited: asyncio.Future[Any],
+        /,
+    ) -> None:
         """Note a call in a thread pool. It is done when the function has ended, or cannot begin."""
 
 
@@ -83,5 +89,11 @@ def _run_in_executor(previous: Any, executor: Any, func: Any, *args: Any) -> Any
 
     result = previous(executor, run_function)
     result.add_done_callback(lambda _: call.cancel())  # has no effect once the function runs
-    run.add_thread_call(call)
+    run.add_thread_call(call, _without_context(func), result)
     return result
+
+
+def _without_context(func: Any) -> Any:
+    """Return the function that `asyncio.to_thread` has wrapped in `Context.run`."""
+    owner = getattr(func.func, "__self__", None) if isinstance(func, functools.partial) else None
+    return func.args[0] if isinstance(owner, contextvars.Context) and func.args else func

@@ -126,7 +126,7 @@ class Scope:
         if self._open_generators():
             error.__traceback__ = None
 
-    def add_thread_call(self, call: concurrent.futures.Future[None]) -> None:
+    def add_thread_call(self, call: concurrent.futures.Future[None], *_: object) -> None:
         """Note a call in a thread pool."""
         if self._owns_all:
             self._thread_calls[call] = None
