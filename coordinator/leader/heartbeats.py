@@ -71,6 +71,7 @@ class HeartbeatResult(NamedTuple):
     release_timeout_s: float
     can_hand_off: bool
     listed_elsewhere: list[str]
+    wants_cpu_loads: bool
     report_starts: bool
     is_cut_off: bool
     give_up: list[tuple[str, int]]
@@ -340,6 +341,7 @@ def _heartbeat_result(
         release_timeout_s=policy.handoff.release_timeout_s,
         can_hand_off=heartbeat.profile.status is not ExecutorStatus.LEAVING
         or any(map(state.accepts, state.executors.values())),
+        wants_cpu_loads=soft.reports.wants_cpu_loads(heartbeat.executor),
         report_starts=wants_start_reports(state, soft, heartbeat),
         is_cut_off=heartbeat.executor in soft.cut_off,
         give_up=soft.tasks.to_give_up(heartbeat.executor),

@@ -184,7 +184,9 @@ def _executor_view(
     health = None if soft is None else executor_health(namespace, soft, executor.id, now)
     signals = None
     if stats and (process := stats.process):
-        signals = ProcessSignals(process.cpu_cores, process.event_loop_lag_s, process.backlog)
+        signals = ProcessSignals(
+            process.cpu_cores, process.event_loop_lag_s, process.backlog, process.busy_ratio
+        )
     return ExecutorView(
         executor=executor.id,
         status=shown_status(namespace, soft, executor, now),

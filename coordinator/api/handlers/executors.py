@@ -228,6 +228,8 @@ def _heartbeat_response(app: AppContext, result: HeartbeatResult) -> HeartbeatRe
         accepts_failing=True,
         accepts_store=True,
         accepts_notice=True,
+        accepts_busy_ratio=True,
+        wants_cpu_loads=result.wants_cpu_loads or UNSET,
         idle_shard_ttl_s=result.idle_shard_ttl_s or UNSET,
         report_interval_s=result.report_interval_s,
         release_timeout_s=result.release_timeout_s,
@@ -311,7 +313,9 @@ def _signals(body: HeartbeatRequest) -> ProcessSignals | None:
     process = body.process
     if process is None:
         return None
-    return ProcessSignals(process.cpu_cores, process.event_loop_lag_s, process.backlog)
+    return ProcessSignals(
+        process.cpu_cores, process.event_loop_lag_s, process.backlog, process.busy_ratio
+    )
 
 
 def _check_keys(field: str, keys: Collection[str]) -> None:

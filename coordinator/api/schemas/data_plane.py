@@ -36,6 +36,9 @@ class ProcessSignals(Struct, frozen=True, gc=False, forbid_unknown_fields=True, 
     cpu_cores: Measurement | None = None  #: CPU use of the whole process, in cores.
     event_loop_lag_s: Measurement | None = None  #: Event loop delay in seconds.
     backlog: Measurement | None = None  #: Amount of queued work.
+    busy_ratio: Annotated[float, Meta(ge=0, le=1)] | None = None
+    """The share of the time since the last heartbeat in which the process computed, was blocked or
+    was throttled. At 1 it has no time left. Needs `accepts_busy_ratio`."""
 
 
 class RunningWork(Struct, frozen=True, gc=False, forbid_unknown_fields=True, omit_defaults=True):
@@ -207,6 +210,10 @@ class HeartbeatResponse(Struct, frozen=True, kw_only=True):
     accepts_notice: bool = False
     """Heartbeats may include `notice`, `job_ages`, `key_list` and `runs_tasks`. Older nodes omit
     this."""
+    accepts_busy_ratio: bool = False  #: `process` may include `busy_ratio`. Older nodes omit this.
+    wants_cpu_loads: bool | UnsetType = UNSET
+    """True while another executor sends no `busy_ratio`. To keep loads comparable, leave blocked
+    and throttled time out of them."""
     listed_elsewhere: list[str] | UnsetType = UNSET
     """The keys in `key_list.unlisted` that another executor may list. Do not end these."""
     report_starts: bool | UnsetType = UNSET

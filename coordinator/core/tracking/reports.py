@@ -56,6 +56,7 @@ class ExecutorReports:
         """When the last report arrived that was not skipped, by executor."""
         self._unread: set[str] = set()
         """Executors whose latest shard list was left unread."""
+        self._without_busy_ratio: set[str] = set()
         self.totals = ExecutorTotals(loads, self.steady)
 
     def record(self, namespace: NamespaceState, heartbeat: Heartbeat) -> None:
@@ -97,6 +98,10 @@ class ExecutorReports:
             self.leaving.add((heartbeat.executor, heartbeat.incarnation))
         if heartbeat.process is not None:
             self._loads.observe_process(heartbeat.executor, heartbeat.process)
+        if heartbeat.process is not None and heartbeat.process.busy_ratio is not None:
+            self._without_busy_ratio.discard(heartbeat.executor)
+        elif not heartbeat.joining:  # a new process does not know yet that it may send one
+            self._without_busy_ratio.add(heartbeat.executor)
         if heartbeat.runs_tasks:
             self.task_runners.add(heartbeat.executor)
         if heartbeat.declares_capacity:
@@ -115,6 +120,13 @@ class ExecutorReports:
             return False
         return self.interval_s(namespace, heartbeat.executor) == 0.0
 
+    def wants_cpu_loads(self, executor: str) -> bool:
+        """Whether the executor should leave blocked and throttled time out of its loads.
+
+        Executors that cannot measure that time would otherwise look idle, and get its shards.
+        """
+        return bool(self._without_busy_ratio) and executor not in self._without_busy_ratio
+
     def is_recent(self, namespace: NamespaceState, executor: str, now: float) -> bool:
         """Whether a list was recorded within half the time between the reports at rest."""
         recorded_at = self._recorded_at.get(executor)
@@ -129,6 +141,7 @@ class ExecutorReports:
         """Forget what the executor's previous incarnation reported."""
         self.declared_capacity.discard(executor)
         self.task_runners.discard(executor)
+        self._without_busy_ratio.discard(executor)
         self.listing.discard(executor)
         self._loads.restart(executor)
         self.keys.pop(executor, None)

@@ -121,6 +121,18 @@ def test_saturation_signals_are_kept_until_the_executor_is_gone() -> None:
     assert soft.loads.process("e1") is None
 
 
+def test_loads_are_cpu_alone_while_another_executor_sends_no_busy_ratio() -> None:
+    state = state_with(executors=2, shards=1)
+    namespace, soft = namespace_of(state), new_soft_state(state)
+    record_heartbeat(namespace, soft, build_heartbeat(process=ProcessSignals(busy_ratio=0.0)))
+    record_heartbeat(namespace, soft, build_heartbeat("e2", joining=True))
+    assert not soft.reports.wants_cpu_loads("e1")
+    record_heartbeat(namespace, soft, build_heartbeat("e2", process=ProcessSignals(0.5)))
+    assert soft.reports.wants_cpu_loads("e1")
+    soft.forget_executor("e2", "e2-1")
+    assert not soft.reports.wants_cpu_loads("e1")
+
+
 def test_forgetting_an_old_incarnation_keeps_the_signals_of_its_successor() -> None:
     state = state_with(executors=1, shards=1)
     soft = new_soft_state(state)

@@ -100,6 +100,7 @@ class HeartbeatSender:
         self.reports_failures = False  # likewise
         self._sends_store = False  # likewise
         self._sends_notice = False  # likewise
+        self._sends_busy_ratio = False  # likewise
         self._is_joining = True
         self._is_leaving = False
         self._back_within_s: float | UnsetType = UNSET
@@ -223,7 +224,9 @@ class HeartbeatSender:
         has_work = rejected.busy or rejected.waiting or rejected.interrupted
         has_did_work = any(f.did_work is not None for f in (rejected.failing or {}).values())
         has_task_fields = has_did_work or rejected.job_ages or rejected.runs_tasks
-        if has_task_fields or rejected.key_list is not UNSET or rejected.notice:
+        if rejected.process is not UNSET and rejected.process.busy_ratio is not UNSET:
+            self._sends_busy_ratio = False  # a node of 0.6.0 leads now
+        elif has_task_fields or rejected.key_list is not UNSET or rejected.notice:
             self._sends_notice = False  # a node of 0.5.0 leads now
         elif rejected.failing is not UNSET or rejected.warning:  # a node of 0.4.0 leads now
             self.reports_failures = False
@@ -257,6 +260,7 @@ class HeartbeatSender:
         self.reports_failures = renewal.accepts_failing
         self._sends_store = renewal.accepts_store
         self._sends_notice = renewal.accepts_notice
+        self._sends_busy_ratio = renewal.accepts_busy_ratio
         self.is_cut_off = renewal.is_cut_off
         self.should_report_starts = renewal.report_starts
         self.reports_stops = renewal.release_timeout_s is not None
@@ -269,6 +273,7 @@ class HeartbeatSender:
         profile = self._profile
         stopping = self._runner.stopping(is_leaving=self._is_leaving)
         connected = [shard.key for shard in self._runner.in_use() if shard.activity.is_connected]
+        process = self.monitor.read(now)
         heartbeat = Heartbeat(
             incarnation=self.incarnation,
             sequence=self._sequence,
@@ -289,7 +294,7 @@ class HeartbeatSender:
             max_shards=profile.max_shards,
             max_memory=profile.max_memory,
             runs_tasks=self.runs_tasks and self._sends_notice,
-            process=self.monitor.read(now),
+            process=process if self._sends_busy_ratio else replace(process, busy_ratio=UNSET),
             traffic=self._read_traffic(),
             warning=redacted(self._warnings()) if self.reports_failures else "",
             notice=redacted(self._runner.notice()) if self._sends_notice else "",

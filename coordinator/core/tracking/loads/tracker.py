@@ -53,6 +53,7 @@ class ProcessSignals:
     cpu_cores: float | None = None
     event_loop_lag_s: float | None = None
     backlog: float | None = None
+    busy_ratio: float | None = None
 
 
 class RecentLoad(NamedTuple):
