@@ -10,6 +10,7 @@ RELEASE_COMMITS: Final = {
     "0.3.0": "b1cf4be9a07e5681f4efbd28481520fa70a94725",
     "0.4.0": "d4d40a171a895da1472435c2dea600498ac60823",
     "0.5.0": "50a2b94d8bd0aadfa156598128dbc1a2c9800200",
+    "0.6.0": "68207eaef0e5382dbe6d6d9dfb11fce24ad14124",
 }
 ROOT: Final = Path(__file__).parents[2]
 

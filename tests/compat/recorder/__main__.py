@@ -28,6 +28,7 @@ from tests.compat.recorder import (
 )
 from tests.compat.recorder.json_lines import format_json
 from tests.compat.socket_link_script import SOCKET_EXCHANGES, exchange_messages, link_names
+from tests.compat.task_lock_script import task_lock_files
 
 
 def write(name, value):
@@ -59,3 +60,4 @@ if __name__ == "__main__":
     write("sql.msgpack.gz", asyncio.run(sql.record_sql()))
     write("sticky.json", asyncio.run(sticky.record_sticky()))
     write("local.msgpack.gz", asyncio.run(local.record_local()))
+    write("task_lock.json", task_lock_files())
