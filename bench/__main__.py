@@ -9,6 +9,10 @@ from typing import Final
 COMMANDS: Final = {
     "all": ("bench.suite", "run the benchmarks below, and update docs/benchmarks.md"),
     "balance": ("bench.balance.command", "balance on real loads, compared with other methods"),
+    "load": (
+        "bench.load.command",
+        "job delay under changing load, compared with locks and a queue",
+    ),
     "tenants": ("bench.tenants.command", "a task per tenant, compared with database locks"),
     "commands": ("bench.commands", "`shardctl run` under faults, compared with `etcdctl lock`"),
     "fleet": ("bench.fleet", "recovery with the default policy, in virtual time"),

@@ -1,0 +1,1 @@
+"""Job delay under changing load, compared with database locks and a queue."""

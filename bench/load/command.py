@@ -1,0 +1,149 @@
+"""Measures how many jobs begin over 1 s late while the load changes, and how many tenants move.
+
+All systems get the same jobs. A scene is written as NAME, or as NAME:SECONDS to set how long a
+tenant takes to start (default 0.05). Runs use virtual time unless you pass --real.
+"""
+
+import argparse
+import asyncio
+import logging
+import re
+from collections.abc import Callable, Sequence
+from functools import partial
+from pathlib import Path
+from statistics import median
+from typing import Final
+
+from bench.cli import (
+    Result,
+    create_round_folder,
+    make_parser,
+    positive_int,
+    print_result,
+    run_benchmark,
+)
+from bench.load.jobs import Jobs, Score
+from bench.load.model import play_locks, play_queue
+from bench.load.plot import draw_delays
+from bench.load.quotas import CPU_CGROUPS
+from bench.load.real import VIRTUAL_ONLY, play_real
+from bench.load.scenes import SCENES, Scene, Setup
+from bench.load.virtual import play_ours
+from bench.load.workers import LOCKS, OURS, QUEUE, SHEDDING
+from tests.rig.results import Table, print_progress
+
+MODELS: Final[dict[str, Callable[[Jobs], Score]]] = {
+    OURS: play_ours,
+    SHEDDING: partial(play_locks, sheds=True),
+    LOCKS: play_locks,
+    QUEUE: play_queue,
+}
+REAL_SCENES: Final = ("step", "throttled", "skewed", "spikes:3")
+
+Rounds = list[dict[str, Score]]
+"""For each seed, the score of each system."""
+
+
+def build_jobs(scene: str, seed: int, args: argparse.Namespace) -> Jobs:
+    name, _, start_s = scene.partition(":")
+    setup = Setup(
+        scene=name,
+        seed=seed,
+        start_s=float(start_s or 0.05),
+        workers=args.workers,
+        seconds=args.seconds or (120 if args.real else 0),
+        warm_up_s=args.warm_up or (60 if args.real else 180),
+        series=args.series,
+        quota=args.quota,
+    )
+    return Jobs(Scene(setup))
+
+
+def measure_virtual(args: argparse.Namespace) -> Result:
+    logging.disable(logging.WARNING)  # lost workers log their failed heartbeats
+    results: dict[str, Rounds] = {scene: [] for scene in args.scenes}
+    for scene, rounds in results.items():
+        for seed in args.seeds:
+            jobs = build_jobs(scene, seed, args)
+            rounds.append({system: MODELS[system](jobs) for system in args.systems})
+            _print_round(scene, seed, rounds[-1])
+    return _summarise("load", results, args.plot)
+
+
+async def measure_real(args: argparse.Namespace, root: Path) -> Result:
+    """The systems run at the same time, so that a busy machine affects them alike."""
+    results: dict[str, Rounds] = {scene: [] for scene in args.scenes}
+    for scene, rounds in results.items():
+        for seed in args.seeds:
+            jobs = build_jobs(scene, seed, args)
+            async with asyncio.TaskGroup() as group:
+                runs = {
+                    system: group.create_task(play_real(create_round_folder(root), jobs, system))
+                    for system in args.systems
+                }
+            rounds.append({system: run.result() for system, run in runs.items()})
+            _print_round(scene, seed, rounds[-1])
+    return _summarise("load-real", results, args.plot)
+
+
+def _print_round(scene: str, seed: int, scores: dict[str, Score]) -> None:
+    for system, score in scores.items():
+        first = f", the first after {score.moves_at[0]:.1f} s" if score.moves_at else ""
+        print_progress(
+            f"{scene}, seed {seed}, {system}: {score.late_percent:.1f} % late,"
+            f" p99 {score.p99_s:.2f} s, {len(score.moves_at)} moves{first}"
+        )
+
+
+def _summarise(section: str, results: dict[str, Rounds], plot: Path | None) -> Result:
+    first_scene, first_rounds = next(iter(results.items()))
+    systems = list(first_rounds[0])
+    if plot is not None:
+        ranked = sorted(first_rounds, key=lambda scores: scores[systems[0]].late_percent)
+        plot.write_text(draw_delays(_describe(first_scene), ranked[len(ranked) // 2]))
+    lines = [
+        [f"`{scene}`: {_describe(scene)}", *(_format_cell(rounds, system) for system in systems)]
+        for scene, rounds in results.items()
+    ]
+    return Result({section: Table(["Late jobs (moves)", *systems], lines)})
+
+
+def _format_cell(rounds: Rounds, system: str) -> str:
+    late = median(scores[system].late_percent for scores in rounds)
+    moves = median(len(scores[system].moves_at) for scores in rounds)
+    return f"{late:.1f} %" if system == QUEUE else f"{late:.1f} % ({moves:g})"
+
+
+def _describe(scene: str) -> str:
+    name, _, start_s = scene.partition(":")
+    return f"{SCENES[name].__doc__}" + (f", and a start takes {start_s} s" if start_s else "")
+
+
+def main(argv: Sequence[str]) -> int:
+    parser = make_parser("load", __doc__)
+    parser.epilog = "\n".join(f"{name:15} {_describe(name)}" for name in SCENES)
+    add = parser.add_argument
+    add("scenes", nargs="*", metavar="SCENE", help="listed below")
+    add("--systems", nargs="+", choices=MODELS, default=list(MODELS))
+    add("--seeds", nargs="+", type=int, default=[11, 12, 13], help="default 11 12 13")
+    add("--workers", type=positive_int, default=0, help="default 6, with 12 tenants each")
+    add("--seconds", type=positive_int, default=0, help="how long jobs are scored")
+    add("--warm-up", type=positive_int, default=0, help="the seconds before that")
+    add("--series", default="", help="for `replay`: a gzipped CSV of key,mean_ms,minute:calls ...")
+    add("--real", action="store_true", help="real processes, whose jobs block their event loop")
+    add("--quota", type=float, default=0.0, help="with --real: jobs compute, on this many cores")
+    add("--plot", type=Path, help="draw the first scene's median run into this SVG file")
+    args = parser.parse_args(argv)
+    playable = [name for name in SCENES if name != "replay" or args.series]
+    args.scenes = args.scenes or (REAL_SCENES if args.real else [*playable, "step:3", "spikes:3"])
+    for scene in args.scenes:
+        name = re.sub(r":\d+(\.\d+)?$", "", scene)
+        if name not in playable:
+            parser.error("replay needs --series" if name in SCENES else f"unknown scene: {scene}")
+        if args.real and name in VIRTUAL_ONLY:
+            parser.error(f"{name} runs only in virtual time")
+    if args.quota and not (args.real and CPU_CGROUPS.is_dir()):
+        parser.error(f"--quota needs --real, and version 1 of cgroups at {CPU_CGROUPS}")
+    if args.real:
+        return run_benchmark(partial(measure_real, args), as_json=args.json)
+    return print_result(measure_virtual(args), as_json=args.json)
