@@ -10,7 +10,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Any, Final, TypeVar
 
-from coordinator.core.controller.balancing.passes import SLICE_WORK, why_held_up
+from coordinator.core.controller.balancing.decide import decide
+from coordinator.core.controller.balancing.passes import SLICE_WORK
 from coordinator.core.controller.balancing.planner_input import PlannerInput, build_planner_input
 from coordinator.core.planner import Incremental
 from coordinator.core.queries.status import BalanceStatus, gather_balance_status
@@ -95,13 +96,9 @@ class PlanWorker:
             cached = _CachedStatus(version, now, len(namespace.shards), result)
             self._cache[namespace.info.name] = cached
         status = await asyncio.shield(cached.result)
-        # Recompute holds, so that an operator action made in the meantime shows.
-        hold = why_held_up(namespace, soft, now, at_ms)
-        awaits_loads = status.is_stale or status.skipped == "listening"
-        not_tuning = (
-            status.skipped if awaits_loads and soft.balancer.urgency.trigger is None else ""
-        )
-        return replace(status, skipped=hold or not_tuning)
+        # Decide again, so that an operator action made in the meantime shows.
+        choice = decide(namespace, soft, now, at_ms, status.facts)
+        return replace(status, skipped=choice.why_not(soft.balancer.mode))
 
     async def run_in_thread(self, work: Callable[[], T]) -> T:
         """Run `work`, which must not touch live state. Raises BusyError if a thread is running.

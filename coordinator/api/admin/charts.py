@@ -32,7 +32,7 @@ from coordinator.api.schemas.charts import (
     SeriesResponse,
 )
 from coordinator.core.controller import messages
-from coordinator.core.controller.balancing.passes import why_held_up, why_not_tuning
+from coordinator.core.controller.balancing.decide import decide, read_facts
 from coordinator.core.controller.balancing.planner_input import PlannerInput
 from coordinator.core.controller.balancing.sampling import BOUND_MAX
 from coordinator.core.controller.health import backed_off
@@ -158,7 +158,8 @@ def _build_placement(
     holds = [*inputs.holdings.holds.values()]
     policy = namespace.info.policy.balancer
     plan = soft.balancer.last_pass.plan if soft.balancer.last_pass else None
-    skipped = why_held_up(namespace, soft, now, at_ms) or why_not_tuning(soft, inputs, now)
+    choice = decide(namespace, soft, now, at_ms, read_facts(soft, inputs, now))
+    skipped = choice.why_not(soft.balancer.mode)
     reserved = namespace.reserved_count
     unassigned = namespace.unassigned_count + reserved
     owned = sum(len(namespace.owned(name)) for name in namespace.executors)

@@ -34,15 +34,12 @@ from coordinator.api.schemas.plans import (
 )
 from coordinator.config.policy import PolicyFields, contradictions, merged
 from coordinator.core.controller.balancing.capacity import simulation_options, update_capacity
-from coordinator.core.controller.balancing.passes import plan_options, why_held_up, why_not_tuning
-from coordinator.core.controller.balancing.quiet import find_busy, find_spreading, quiet_mark
-from coordinator.core.controller.balancing.urgent import (
-    awaits_urgent_moves,
-    has_work,
-    urgent_inputs,
-)
+from coordinator.core.controller.balancing.decide import decide, read_facts
+from coordinator.core.controller.balancing.options import inputs_for, options_for
+from coordinator.core.controller.balancing.quiet import find_busy
 from coordinator.core.controller.fleet import build_fleet, is_by_count
 from coordinator.core.model.policy import BalanceBy
+from coordinator.core.model.shard import Cause
 from coordinator.core.planner import (
     MoveBudget,
     Plan,
@@ -65,7 +62,9 @@ from coordinator.core.planner.whatif import (
 from coordinator.core.queries.pools import executors_needed
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.capacity import has_known_capacities, is_saturated
-from coordinator.core.tracking.decisions import PlanInputs, replay_plan
+from coordinator.core.tracking.decisions import replay_plan
+from coordinator.core.tracking.in_flight import moves_in_flight
+from coordinator.core.tracking.modes import LEVEL, TUNE, Mode
 from coordinator.leader.plan_worker import WORK_MAX, run_cooperatively
 
 routes: Final = RouteTable()
@@ -97,33 +96,31 @@ async def show_plan(ctx: RequestContext[None]) -> web.Response:
     gaps = LEVELS[ctx.query.get("level", "default")]
     inputs = (await ctx.app.plan_worker.planner_input(namespace, soft)).weighted()
     now, at_ms = ctx.app.clock.monotonic(), ctx.app.clock.wall_ms()
-    options = plan_options(namespace, soft, inputs, now)
-    urgent = urgent_inputs(namespace, soft, inputs, options, now) if gaps is None else None
+    choice = decide(namespace, soft, now, at_ms, read_facts(soft, inputs, now))
+    by_mode = {
+        mode: await run_cooperatively(inputs_for(mode, namespace, soft, inputs, now))
+        for mode in ((TUNE,) if gaps else (*choice.urgent, TUNE))
+    }
     if gaps is not None:
-        options = replace(options, start_gap=gaps[0], stop_gap=gaps[1])
-    tuning = PlanInputs(inputs.executors, inputs.holdings, options)
-    awaits_handoffs = awaits_urgent_moves(namespace, soft)
+        options = replace(by_mode[TUNE].options, start_gap=gaps[0], stop_gap=gaps[1])
+        by_mode[TUNE] = replace(by_mode[TUNE], options=options)
+    has_moves = moves_in_flight(namespace, soft, Cause.BALANCE) > 0
+    awaiting_moves = [mode for mode in by_mode if has_moves and soft.balancer.has_begun(mode)]
 
-    def simulate() -> tuple[Plan, PlanOptions, list[Rejection]]:
-        used = urgent or tuning
-        plan = replay_plan(used)
-        if used is urgent and not (has_work(plan) or awaits_handoffs):
-            used, plan = tuning, replay_plan(tuning)
-        return (
-            plan,
-            used.options,
-            list_rejections(used.executors, used.holdings, used.options, plan),
-        )
+    def simulate() -> tuple[Mode, Plan, list[Rejection]]:
+        for mode, used in by_mode.items():
+            plan = replay_plan(used)
+            if plan.has_work or mode in awaiting_moves:
+                break
+        return mode, plan, list_rejections(used.executors, used.holdings, used.options, plan)
 
-    plan, options, rejections = await run_simulation(ctx, simulate)
-    not_tuning = "" if options.is_urgent else why_not_tuning(soft, inputs, now)
-    skipped = why_held_up(namespace, soft, now, at_ms) or not_tuning
+    mode, plan, rejections = await run_simulation(ctx, simulate)
     response = plan_view(
         plan,
-        options,
+        by_mode[mode].options,
         rejections,
         len(inputs.executors),
-        skipped=skipped,
+        skipped=choice.why_not(mode),
         by_count=inputs.is_by_count,
     )
     return ctx.respond_read(response, namespace)
@@ -150,22 +147,16 @@ async def simulate_fleet(ctx: RequestContext[WhatIfRequest]) -> web.Response:
     inputs = replace(inputs, is_by_count=by_count).weighted()
     current, waiting = Scenario(inputs.executors, inputs.holdings), _waiting_keys(namespace)
     balancer, now = policy.balancer, ctx.app.clock.monotonic()
-    tuning = replace(
-        without_limits(simulation_options(soft, balancer, now), current.shards),
-        is_urgent=False,
-        quiet_mark=quiet_mark(namespace, soft, balancer, by_count=by_count),
-    )
-    stop_gap = 0.0 if by_count else balancer.stop_gap
+    options_in = partial(options_for, by_count=by_count, policy=balancer)
+    tuning = without_limits(options_in(TUNE, namespace, soft, now), current.shards)
     urgent = replace(
-        tuning,
-        is_urgent=True,
+        without_limits(options_in(LEVEL, namespace, soft, now), current.shards),
         start_gap=balancer.start_gap,
-        stop_gap=stop_gap,
         busy=find_busy(namespace, soft, balancer, inputs, now),
-        spreading=find_spreading(soft, balancer),
         evens_counts=balancer.by is not BalanceBy.LOAD,
     )
-    is_due = urgent_inputs(namespace, soft, inputs, tuning, now) is not None
+    facts = read_facts(soft, inputs, now)
+    is_due = bool(decide(namespace, soft, now, ctx.app.clock.wall_ms(), facts).urgent)
 
     def simulate() -> WhatIfResponse:
         settled = _at_rest(current, waiting)

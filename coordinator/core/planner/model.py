@@ -249,6 +249,11 @@ class Plan:
     typical: float = 0.0  # typical shard load divided by the mean executor load
 
     @property
+    def has_work(self) -> bool:
+        """Whether there are moves to make, now or when the limits allow."""
+        return bool(self.moves) or self.stop is StopReason.BUDGET
+
+    @property
     def moved_load(self) -> float:
         """Total load of the moved shards."""
         return sum(move.load for move in self.moves)

@@ -12,8 +12,8 @@ from operator import attrgetter
 from typing import Final
 
 from coordinator.core.controller import messages
-from coordinator.core.controller.balancing.passes import base_plan_options
-from coordinator.core.controller.balancing.urgent import blocks_urgent_move
+from coordinator.core.controller.balancing.obstacles import applies, find_bans, held_shards
+from coordinator.core.controller.balancing.options import options_for
 from coordinator.core.controller.claim_window import window_ends_at
 from coordinator.core.controller.cut_offs import cut_off_from, gives_up_busy_shards, must_be_emptied
 from coordinator.core.controller.fleet import Fleet, build_fleet, counts_shards
@@ -22,19 +22,13 @@ from coordinator.core.health.verdict import Signal
 from coordinator.core.model.events import Event, EventKind
 from coordinator.core.model.ownership_history import OwnershipRecord
 from coordinator.core.model.shard import Cause, Fate, Shard, ShardState
-from coordinator.core.planner import (
-    Move,
-    MoveEvaluator,
-    PlanShard,
-    RejectionRule,
-    ShardHold,
-    by_pool,
-)
+from coordinator.core.planner import Move, MoveEvaluator, PlanShard, RejectionRule, by_pool
 from coordinator.core.queries.conditions.balancing import why_idle
 from coordinator.core.queries.failures import shown_note
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state.room import current_room, describe_wait
 from coordinator.core.tracking.decisions import Decision
+from coordinator.core.tracking.modes import LEVEL, TUNE
 from coordinator.core.tracking.soft_state import SoftState
 
 TARGETS_MAX: Final = 8
@@ -255,7 +249,7 @@ def _describe_no_move(soft: SoftState, skipped: str, elsewhere: tuple[RejectedTa
     if not elsewhere:
         return "no other executor can receive it"
     first = elsewhere[0]
-    if soft.balancer.urgency.trigger is not None and first.rule in (
+    if soft.balancer.mode.is_urgent and first.rule in (
         RejectionRule.NOT_WORTH_IT,
         RejectionRule.OUTSCORED,
     ):
@@ -273,7 +267,7 @@ def _rejected_targets(
     fleet = build_fleet(namespace, soft, now)
     plan = None if soft.balancer.last_pass is None else soft.balancer.last_pass.plan
     by_count = counts_shards(namespace.info.policy, fleet)
-    options = base_plan_options(namespace, soft, now, by_count=by_count)
+    options = options_for(TUNE, namespace, soft, now, by_count=by_count)
     totals = fleet.weights(by_count=by_count)
     evaluator = MoveEvaluator.of_totals(
         by_pool(fleet.executors)[namespace.pool_of(namespace.executors[owner])],
@@ -302,28 +296,13 @@ def _rejected_targets(
 def _to_plan_shard(
     namespace: NamespaceState, soft: SoftState, shard: Shard, fleet: Fleet, now: float
 ) -> PlanShard:
-    open_names = fleet.open_executors.keys()
-    by_count = counts_shards(namespace.info.policy, fleet)
-    is_urgent = by_count or soft.balancer.urgency.trigger is not None
+    key, by_count = shard.key, counts_shards(namespace.info.policy, fleet)
+    mode = LEVEL if by_count else soft.balancer.mode
+    unmeasured = [key] if soft.loads.smoothed(key) is None and not by_count else []
+    holds = [hold for hold, keys in held_shards(namespace, soft, unmeasured, now) if key in keys]
     return PlanShard(
-        shard.key,
+        key,
         1.0 if by_count else soft.load_of(shard, fleet.mean),
-        hold=_hold(namespace, soft, shard, now, is_urgent=is_urgent),
-        banned=soft.failures.bans(shard.key, open_names),
+        hold=holds[-1] if holds and applies(holds[-1], mode, namespace, key) else None,
+        banned=find_bans(soft, fleet.open_executors).get(key, frozenset()),
     )
-
-
-def _hold(
-    namespace: NamespaceState, soft: SoftState, shard: Shard, now: float, *, is_urgent: bool
-) -> ShardHold | None:
-    """The strongest reason that keeps the shard in place, as a pass would see it."""
-    applies = {
-        ShardHold.PINNED: shard.pin is not None,
-        ShardHold.BUSY: soft.work.is_busy(shard, now),
-        ShardHold.UNMEASURED: soft.loads.smoothed(shard.key) is None,
-        ShardHold.COOLDOWN: soft.balancer.cooldown_until.get(shard.key, now) > now,
-    }
-    for hold, is_set in applies.items():
-        if is_set and (not is_urgent or blocks_urgent_move(namespace, shard.key, hold)):
-            return hold
-    return None

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from math import inf
 from typing import Final
 
-from coordinator.core.controller.balancing.passes import STALE_DATA, why_held_up, why_not_tuning
+from coordinator.core.controller.balancing.decide import decide, read_facts
 from coordinator.core.controller.balancing.planner_input import build_planner_input
 from coordinator.core.controller.fleet import build_fleet, load_distribution
 from coordinator.core.controller.health import backed_off
@@ -20,7 +20,7 @@ from coordinator.core.planner import (
 )
 from coordinator.core.planner.pools import pooled_bound
 from coordinator.core.state.namespace import NamespaceState
-from coordinator.core.tracking.balancer import BalancePass
+from coordinator.core.tracking.balancer import BalancePass, Facts
 from coordinator.core.tracking.capacity import has_known_capacity, is_saturated
 from coordinator.core.tracking.loads.tracker import ProcessSignals
 from coordinator.core.tracking.soft_state import SoftState
@@ -68,6 +68,7 @@ class BalanceStatus:
     capacities: dict[str, float]
     skipped: str
     """Why balancing is skipped now; empty if it is not."""
+    facts: Facts
     last_pass: BalancePass | None
     in_flight: int
     moves_total: dict[str, int]
@@ -75,11 +76,6 @@ class BalanceStatus:
     saturated: tuple[str, ...]
     """Executors that have more work than their reported load shows."""
     is_by_count: bool
-
-    @property
-    def is_stale(self) -> bool:
-        """Whether too few loads are known for fine tuning."""
-        return self.skipped == STALE_DATA
 
 
 def all_executor_stats(
@@ -154,13 +150,15 @@ def gather_balance_status(
         measured += soft.loads.count_fresh(part, -inf)
         yield len(part)
     distribution = load_distribution(build_fleet(namespace, soft, now))
+    facts = read_facts(soft, snapshot, now)
     return BalanceStatus(
         figures=distribution.figures,
         bound=bound,
         hashed=hashed,
         loads=distribution.loads,
         capacities=distribution.capacities,
-        skipped=why_held_up(namespace, soft, now, at_ms) or why_not_tuning(soft, snapshot, now),
+        skipped=decide(namespace, soft, now, at_ms, facts).why_not(soft.balancer.mode),
+        facts=facts,
         last_pass=soft.balancer.last_pass,
         in_flight=len(namespace.in_flight),
         moves_total=dict(soft.stats.moves_total),

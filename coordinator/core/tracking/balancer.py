@@ -9,6 +9,7 @@ from coordinator.core.model.balance_series import RecentPoints
 from coordinator.core.planner import HashBaseline, Incremental, MoveBudget, Plan, Rejection
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.decisions import DecisionLog, PlanInputs
+from coordinator.core.tracking.modes import BY_TRIGGER, REFILL, TUNE, Mode
 from coordinator.core.tracking.pace import MovePace
 from coordinator.core.tracking.urgency import UrgencyTracker, UrgencyTrigger
 
@@ -38,8 +39,17 @@ class BalancePass:
     """The planner's input, kept here only until the decision is logged."""
     is_by_count: bool = False
     """The plan weighs every shard as 1, so its figures are shard counts."""
-    is_refill: bool = False
-    """The plan levels the shards that a restart displaced, so even a dry run carries it out."""
+    mode: Mode = TUNE
+
+
+@dataclass(frozen=True, slots=True)
+class Facts:
+    """The inputs of `decide` that take a reading of every shard."""
+
+    poor_loads: str = ""
+    """Why the loads are not good enough for fine tuning; empty if they are."""
+    needs_level: bool = False
+    """Whether to level the fleet although it has not changed recently."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,6 +78,7 @@ class BalancerState:
     pace: MovePace | None = None
     """Set during an urgent rebalance or a refill."""
     last_pass: BalancePass | None = None
+    facts: Facts = field(default_factory=Facts)
     capacity: CapacityEstimate | None = None
     is_descending: bool = False
     """A budget or a limit cut the last pass short, and the next one continues its work."""
@@ -75,6 +86,15 @@ class BalancerState:
     """The executors that have passed the high water mark and are not yet down to the low one."""
     cooldown_until: dict[str, float] = field(default_factory=dict)
     decisions: DecisionLog = field(default_factory=DecisionLog)
+
+    @property
+    def mode(self) -> Mode:
+        """The mode of the urgent rebalance in progress, or else fine tuning."""
+        return BY_TRIGGER[self.urgency.trigger]
+
+    def has_begun(self, mode: Mode) -> bool:
+        """Whether an urgent mode needs no start gap, and lasts until its moves have ended."""
+        return mode.is_urgent and mode in (self.mode, REFILL)
 
     @property
     def extra_moves(self) -> int:

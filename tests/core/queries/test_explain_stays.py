@@ -44,6 +44,8 @@ def test_a_moved_shard_reports_its_remaining_cooldown() -> None:
     world = world_with_overloaded_e1()
     world.run_until(lambda _: arrived_keys_in_cooldown(world) != [], within_s=60.0)
     key = arrived_keys_in_cooldown(world)[0]
+    assert "being moved" in explain_shard(world, key).stays  # until a heartbeat confirms its start
+    world.run_for(seconds=2.5)
     assert "is in cooldown for" in explain_shard(world, key).stays
 
 

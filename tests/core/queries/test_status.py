@@ -92,9 +92,9 @@ def test_balance_status_reports_stale_loads() -> None:
     """The status is stale while too few loads are known to balance by load."""
     state = state_with(executors=3, shards=6, policy=balancer_policy(by=BalanceBy.LOAD))
     soft = new_soft_state(state)
-    assert balance_status(namespace_of(state), soft, NOW, AT_MS).is_stale
+    assert balance_status(namespace_of(state), soft, NOW, AT_MS).skipped == "stale_data"
     report_loads(state, soft, load_of=lambda _key: 1.0)
-    assert not balance_status(namespace_of(state), soft, NOW, AT_MS).is_stale
+    assert balance_status(namespace_of(state), soft, NOW, AT_MS).skipped != "stale_data"
 
 
 def test_an_executor_that_is_removed_while_the_planner_input_is_collected_is_omitted() -> None:

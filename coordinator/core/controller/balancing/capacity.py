@@ -10,7 +10,6 @@ from typing import Final
 
 from coordinator.core.controller.balancing.planner_input import build_planner_input
 from coordinator.core.controller.balancing.quiet import water_marks
-from coordinator.core.controller.balancing.urgent import has_work
 from coordinator.core.controller.fleet import build_fleet
 from coordinator.core.model.policy import BalancerPolicy
 from coordinator.core.planner import Incremental, PlanOptions, PlanShard, Scenario, by_pool
@@ -97,7 +96,7 @@ def _from_totals(
     fleet, plan = build_fleet(namespace, soft, now), soft.stats.plan
     tolerance = 1.0 + namespace.info.policy.balancer.stop_gap / 2
     dominant = plan.bound.dominant if plan and not soft.stats.is_by_count else ()
-    is_at_rest = plan is not None and not (has_work(plan) or plan.held_back)
+    is_at_rest = plan is not None and not (plan.has_work or plan.held_back)
     # With limits, the pools' statuses count the shards that have no owner.
     absent = 0 if namespace.has_limits else namespace.unassigned_count + namespace.reserved_count
     needed: dict[str, int | None] = {}

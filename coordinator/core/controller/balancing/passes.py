@@ -1,39 +1,32 @@
-"""Runs balancing passes, and decides when they must be skipped.
+"""Runs balancing passes.
 
 A pass over many shards runs one slice per controller step. Its moves are checked against the
 current state before they are proposed.
 """
 
-from collections.abc import Mapping
-from copy import copy
 from dataclasses import replace
-from math import fsum
+from itertools import filterfalse
 from typing import Final, TypeVar
 
 from coordinator.core.commands import Command, StartHandoffs
 from coordinator.core.controller.balancing.baseline import start_baseline
 from coordinator.core.controller.balancing.capacity import update_capacity
+from coordinator.core.controller.balancing.decide import (
+    OUTAGE_SKIPS,
+    STARTS_FAILING,
+    Choice,
+    decide,
+    read_facts,
+    why_stopped,
+)
 from coordinator.core.controller.balancing.effects import measure_effects
+from coordinator.core.controller.balancing.options import inputs_for
 from coordinator.core.controller.balancing.planner_input import PlannerInput, build_planner_input
 from coordinator.core.controller.balancing.probes import plan_probe
-from coordinator.core.controller.balancing.quiet import find_spreading, quiet_mark, water_marks
-from coordinator.core.controller.balancing.refill import (
-    plan_give_backs,
-    refill_inputs,
-    track_restart,
-)
-from coordinator.core.controller.balancing.urgent import (
-    awaits_moves,
-    awaits_urgent_moves,
-    build_urgent_inputs,
-    has_work,
-    observe,
-    urgent_inputs,
-)
+from coordinator.core.controller.balancing.refill import plan_give_backs, track_restart
+from coordinator.core.controller.balancing.urgent import observe
 from coordinator.core.controller.messages import describe_move
 from coordinator.core.controller.placement import chunk_placements
-from coordinator.core.controller.ramp_up import FairShare, FillLimit, fill_limits
-from coordinator.core.health.verdict import Signal
 from coordinator.core.model.policy import BalancerMode
 from coordinator.core.model.shard import Cause, ShardState
 from coordinator.core.model.types import HandoffStart, Placement
@@ -41,11 +34,8 @@ from coordinator.core.planner import (
     Incremental,
     Move,
     Plan,
-    PlanOptions,
-    RampAllowance,
     ShardHold,
     StopReason,
-    by_pool,
     find_shedding,
     list_rejections,
     plan_incrementally,
@@ -54,21 +44,12 @@ from coordinator.core.planner.incremental import EXECUTOR_WORK
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.balancer import BalancePass
 from coordinator.core.tracking.decisions import INPUT_SHARDS_MAX, Decision, PassEntry, PlanInputs
-from coordinator.core.tracking.in_flight import free_handoffs, is_pace_adaptive, moves_in_flight
+from coordinator.core.tracking.in_flight import is_pace_adaptive, moves_in_flight
+from coordinator.core.tracking.modes import REFILL, TUNE, Mode
 from coordinator.core.tracking.pace import MovePace
 from coordinator.core.tracking.soft_state import SoftState
-from coordinator.core.tracking.urgency import UrgencyTrigger
 
 T = TypeVar("T")
-
-STALE_RATIO_MAX: Final = 0.05
-"""Fine tuning stops while a larger fraction of the shards is unmeasured or stale."""
-
-STALE_DATA: Final = "stale_data"
-
-LISTENING: Final = "listening"
-STARTS_FAILING: Final = "starts_failing"
-OUTAGE_SKIPS: Final = (STARTS_FAILING, "tasks_failing", "store_failing")
 
 SLICE_WORK: Final = 5_000
 """Work per step, in shards visited: 1 to 2 ms. A small namespace needs only one step."""
@@ -95,11 +76,8 @@ def plan_balance(
         soft.exclusions.forget_old(now)
         soft.forget_retired(namespace)
         measure_effects(namespace, soft, now, at_ms)
-        may_probe = why_stopped(namespace, soft, now, at_ms) in (
-            "",
-            STARTS_FAILING,
-            "store_failing",
-        )
+        stopped = why_stopped(namespace, soft, now, at_ms)
+        may_probe = stopped in ("", STARTS_FAILING, "store_failing")
         if may_probe and (probe := plan_probe(namespace, soft, now, at_ms)):
             return probe
         soft.stats.record_pass_start(now)
@@ -109,9 +87,7 @@ def plan_balance(
     if result is None:
         return []
     soft.balancer.running_pass = None
-    handoffs = _finish_pass(namespace, soft, result, now, at_ms)
-    soft.balancer.began_with_moves = False
-    return handoffs
+    return _finish_pass(namespace, soft, result, now, at_ms)
 
 
 def _schedule_fill(namespace: NamespaceState, soft: SoftState, now: float) -> None:
@@ -134,7 +110,7 @@ def _finish_pass(
 ) -> list[Command]:
     """Record a completed pass, and return the handoffs that are still valid."""
     pace, soft.balancer.pace = soft.balancer.pace, None  # kept only while urgent moves continue
-    skipped = result.skipped or why_held_up(namespace, soft, now, at_ms)
+    skipped = result.skipped or decide(namespace, soft, now, at_ms).why_not(result.mode)
     if skipped in (*OUTAGE_SKIPS, "mixed_versions", "paused", "off"):
         soft.balancer.urgency.changed_at = now  # catch up when the hold ends
     if skipped not in ("mass_failure", "suspect_executor"):  # these would distort the baseline
@@ -145,14 +121,12 @@ def _finish_pass(
         soft.stats.record_pass_end(skipped, None, now)
         return []
     plan = _drop_outdated_moves(namespace, result.plan)
-    soft.balancer.last_pass = BalancePass(
-        at_ms, plan, rejected=result.rejected, is_by_count=result.is_by_count
-    )
-    is_dry = namespace.info.policy.balancer.mode is BalancerMode.DRY_RUN and not result.is_refill
-    is_urgent = soft.balancer.urgency.trigger is not None or result.is_refill
+    soft.balancer.last_pass = replace(result, plan=plan, inputs=None)
+    is_dry_run = namespace.info.policy.balancer.mode is BalancerMode.DRY_RUN
+    is_dry, is_urgent = is_dry_run and not result.mode.restores_placement, result.mode.is_urgent
     is_cut_short = plan.stop is StopReason.BUDGET or bool(plan.held_back)
     soft.balancer.is_descending = is_cut_short and not is_dry and not is_urgent
-    if is_urgent and not is_dry and (plan.moves or awaits_moves(namespace, soft)):
+    if is_urgent and not is_dry and (plan.moves or soft.balancer.began_with_moves):
         soft.balancer.pace = pace or MovePace()
         soft.balancer.pace.record_moves((move.key for move in plan.moves), now)
         soft.balancer.schedule_early_pass(namespace, now)
@@ -206,51 +180,6 @@ def _log_decision(
     return soft.balancer.decisions.add(decision).id
 
 
-def why_held_up(namespace: NamespaceState, soft: SoftState, now: float, at_ms: int) -> str:
-    """Why balancing is skipped, apart from reasons that depend on loads; empty if it is not."""
-    overrides_deploy = soft.balancer.urgency.trigger in (
-        UrgencyTrigger.OVERLOAD,
-        UrgencyTrigger.OPERATOR,
-    )
-    stopped = why_stopped(namespace, soft, now, at_ms)
-    if stopped or overrides_deploy:
-        return stopped
-    if soft.rollout.is_mixed(namespace, now):
-        return "mixed_versions"
-    return "restarting" if soft.rollout.is_restarting(now) else ""
-
-
-def why_stopped(namespace: NamespaceState, soft: SoftState, now: float, at_ms: int) -> str:
-    """Why all balancing is suspended, including urgent moves; empty if it is not."""
-    info = namespace.info
-    if info.window is not None:
-        return "recovering"
-    if info.policy.balancer.mode is BalancerMode.OFF:
-        return "off"
-    if info.pause is not None and (info.pause.until_ms is None or at_ms < info.pause.until_ms):
-        return "paused"
-    if not namespace.executors:
-        return "no_executors"
-    if info.mass_failure is not None:
-        return "mass_failure"
-    if soft.leases.silent(info.policy.lease_ttl_s, now):
-        return "suspect_executor"
-    if soft.traffic.has_failing_store(besides=soft.cut_off):
-        return "store_failing"  # a move would drop keys from memory that cannot be loaded again
-    if Signal.TASK in soft.verdicts.outages:
-        return "tasks_failing"
-    return STARTS_FAILING if Signal.START in soft.verdicts.outages else ""
-
-
-def why_not_tuning(soft: SoftState, snapshot: PlannerInput, now: float) -> str:
-    """Why the loads are not good enough for fine tuning; empty during an urgent rebalance."""
-    if soft.balancer.urgency.trigger is not None or snapshot.is_by_count:
-        return ""
-    if snapshot.stale_ratio > STALE_RATIO_MAX:
-        return STALE_DATA
-    return LISTENING if now < soft.balancer.tuning_from else ""
-
-
 def _pass(
     namespace: NamespaceState, soft: SoftState, now: float, at_ms: int
 ) -> Incremental[BalancePass]:
@@ -262,66 +191,46 @@ def _pass(
         return BalancePass(at_ms, None, skipped)
     snapshot = (yield from build_planner_input(namespace, soft, now)).weighted()
     observe(namespace, soft, snapshot, now, at_ms)
-    refill = yield from _refill(namespace, soft, snapshot, now, at_ms)
-    if refill is not None:
-        return refill
-    options = plan_options(namespace, soft, snapshot, now)
-    inputs = urgent_inputs(namespace, soft, snapshot, options, now)
-    plan = None if inputs is None else (yield from _urgent_plan(namespace, soft, inputs))
-    if inputs is None or plan is None:
-        soft.balancer.urgency.trigger = None
-        skipped = why_held_up(namespace, soft, now, at_ms) or why_not_tuning(soft, snapshot, now)
-        if skipped:
-            return BalancePass(at_ms, None, skipped)
-        inputs = PlanInputs(snapshot.executors, snapshot.holdings, options)
-        plan = yield from plan_incrementally(snapshot.executors, snapshot.holdings, options)
-    soft.balancer.shedding = find_shedding(snapshot.executors, snapshot.holdings, options.marks)
-    rejections = tuple(list_rejections(inputs.executors, inputs.holdings, inputs.options, plan))
-    yield len(snapshot.executors) * EXECUTOR_WORK + SLICE_WORK // 2
-    result = BalancePass(at_ms, plan, rejected=rejections, is_by_count=snapshot.is_by_count)
+    soft.balancer.facts = read_facts(soft, snapshot, now)
+    choice = decide(namespace, soft, now, at_ms)
+    planned = yield from _first_plan(namespace, soft, snapshot, choice, now)
+    if planned is None:
+        if not choice.stopped:
+            soft.balancer.urgency.trigger = None
+        return BalancePass(at_ms, None, choice.why_not(TUNE))
+    mode, inputs, plan = planned
+    result = BalancePass(at_ms, plan, is_by_count=snapshot.is_by_count, mode=mode)
+    if mode is not REFILL:  # a refill only interrupts the rebalance in progress
+        soft.balancer.urgency.trigger, marks = mode.trigger, inputs.options.marks
+        soft.balancer.shedding = find_shedding(snapshot.executors, snapshot.holdings, marks)
+        rejected = list_rejections(inputs.executors, inputs.holdings, inputs.options, plan)
+        result = replace(result, rejected=tuple(rejected))
+        yield len(snapshot.executors) * EXECUTOR_WORK + SLICE_WORK // 2
     if plan.moves and inputs.shards <= INPUT_SHARDS_MAX:
         return replace(result, inputs=inputs)
     # Free the keys in slices: a million at once take 30 ms.
     by_executor = dict(snapshot.holdings.by_executor)
-    del snapshot, inputs
+    del snapshot, inputs, planned
     while by_executor:
         yield len(by_executor.popitem()[1].keys) // 2
     return result
 
 
-def _refill(
-    namespace: NamespaceState, soft: SoftState, snapshot: PlannerInput, now: float, at_ms: int
-) -> Incremental[BalancePass | None]:
-    """Start or continue a refill. Returns None if there is nothing to move or wait for."""
-    restart = soft.rollout.restart
-    if restart is None or now < restart.refill_at:
-        return None
-    if restart.is_giving_back or soft.rollout.is_mixed(namespace, now):
-        return None
-    tuning = plan_options(namespace, soft, snapshot, now)
-    urgent = build_urgent_inputs(namespace, soft, snapshot, tuning, now)
-    inputs = yield from refill_inputs(urgent, restart)
-    plan = yield from plan_incrementally(inputs.executors, inputs.holdings, inputs.options)
-    if not (has_work(plan) or awaits_moves(namespace, soft)):
-        restart.end_refill(now, has_busy_shards=ShardHold.BUSY in inputs.holdings.holds.values())
-        soft.balancer.shedding = frozenset()  # only the restart took them past the high mark
-        return None
-    kept = inputs if inputs.shards <= INPUT_SHARDS_MAX else None
-    return BalancePass(at_ms, plan, inputs=kept, is_by_count=snapshot.is_by_count, is_refill=True)
-
-
-def _urgent_plan(
-    namespace: NamespaceState, soft: SoftState, inputs: PlanInputs
-) -> Incremental[Plan | None]:
-    """Start or continue an urgent rebalance.
-
-    Returns None if there is nothing to move or wait for.
-    """
-    plan = yield from plan_incrementally(inputs.executors, inputs.holdings, inputs.options)
-    if not (has_work(plan) or awaits_urgent_moves(namespace, soft)):
-        return None
-    soft.balancer.urgency.trigger = soft.balancer.urgency.trigger or UrgencyTrigger.FLEET_CHANGE
-    return plan
+def _first_plan(
+    namespace: NamespaceState, soft: SoftState, snapshot: PlannerInput, choice: Choice, now: float
+) -> Incremental[tuple[Mode, PlanInputs, Plan] | None]:
+    """Plan in the first mode that has something to move or to wait for."""
+    for mode in filterfalse(choice.why_not, (*choice.urgent, TUNE)):
+        inputs = yield from inputs_for(mode, namespace, soft, snapshot, now)
+        plan = yield from plan_incrementally(inputs.executors, inputs.holdings, inputs.options)
+        awaits_moves = soft.balancer.began_with_moves and soft.balancer.has_begun(mode)
+        if plan.has_work or awaits_moves or mode is TUNE:
+            return mode, inputs, plan
+        if mode is REFILL and soft.rollout.restart is not None:
+            has_busy_shards = ShardHold.BUSY in inputs.holdings.holds.values()
+            soft.rollout.restart.end_refill(now, has_busy_shards=has_busy_shards)
+            soft.balancer.shedding = frozenset()  # only the restart took them past the high mark
+    return None
 
 
 def _measure(soft: SoftState) -> None:
@@ -343,55 +252,6 @@ def _one_slice(slices: Incremental[T]) -> T | None:
             result: T = end.value
             return result
     return None
-
-
-def plan_options(
-    namespace: NamespaceState, soft: SoftState, snapshot: PlannerInput, now: float
-) -> PlanOptions:
-    """The planner's options for fine tuning now."""
-    options = base_plan_options(namespace, soft, now, by_count=snapshot.is_by_count)
-    return replace(options, ramps=_ramps(snapshot, fill_limits(namespace, soft, now)))
-
-
-def base_plan_options(
-    namespace: NamespaceState, soft: SoftState, now: float, *, by_count: bool
-) -> PlanOptions:
-    """`plan_options` without the ramp-up limits of new executors."""
-    balancer = namespace.info.policy.balancer
-    # `available` refills the budget. Use a copy, because queries call this too.
-    allowed = copy(soft.balancer.budget).available(len(namespace.shards), now)
-    return PlanOptions(
-        # Work that a limit interrupted continues without having to reach start_gap again.
-        start_gap=balancer.stop_gap if soft.balancer.is_descending else balancer.start_gap,
-        stop_gap=balancer.stop_gap,
-        budget=min(allowed, free_handoffs(namespace, soft)),
-        per_executor=min(balancer.max_in_flight_per_executor, balancer.max_in_flight),
-        load_cost=balancer.load_cost,
-        quiet_mark=quiet_mark(namespace, soft, balancer, by_count=by_count),
-        marks=water_marks(soft, balancer),
-        spreading=find_spreading(soft, balancer),
-        busy=frozenset() if soft.balancer.urgency.trigger is None else soft.balancer.urgency.busy,
-    )
-
-
-def _ramps(snapshot: PlannerInput, limits: Mapping[str, FillLimit]) -> dict[str, RampAllowance]:
-    """How much each newly joined executor may receive now."""
-    by_executor = snapshot.holdings.by_executor
-    fair = {
-        name: FairShare.of(
-            fsum(by_executor[executor.name].total for executor in pool),
-            sum(len(by_executor[executor.name].keys) for executor in pool),
-            pool,
-        )
-        for name, pool in by_pool(snapshot.executors).items()
-    }
-    return {
-        name: fair[executor.pool].ramp(
-            executor, limits[name], by_executor[name].total, len(by_executor[name].keys)
-        )
-        for executor in snapshot.executors
-        if (name := executor.name) in limits
-    }
 
 
 def _drop_outdated_moves(namespace: NamespaceState, plan: Plan) -> Plan:

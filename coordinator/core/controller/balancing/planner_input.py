@@ -7,9 +7,11 @@ assignments changed, so that every shard appears exactly once.
 from array import array
 from collections.abc import Collection
 from dataclasses import dataclass, replace
+from itertools import chain
 from math import fsum
 from typing import Final
 
+from coordinator.core.controller.balancing.obstacles import find_bans, held_shards
 from coordinator.core.controller.fleet import is_by_count
 from coordinator.core.controller.health import backed_off
 from coordinator.core.planner import (
@@ -176,36 +178,20 @@ class _InputBuilder:
         has_load = any(self._shard_loads[name].total for name in present)
         by_count = is_by_count(namespace.info.policy, has_load=has_load)
         available = {member.name for member in executors if member.is_open}
-        bans = {k: banned for k in soft.failures if (banned := soft.failures.bans(k, available))}
-        for key, names in soft.key_lists.bans().items():
-            bans[key] = names | bans[key] if key in bans else names
+        unmeasured = () if by_count else chain(*map(self._unmeasured.__getitem__, present))
+        holds: dict[str, ShardHold] = {}
+        for hold, keys in held_shards(namespace, soft, unmeasured, self._now):
+            holds.update(dict.fromkeys(keys, hold))
         holdings = Holdings(
             by_executor={name: self._shard_loads[name] for name in present},
-            holds=self._holds([] if by_count else present),
-            bans=bans,
+            holds=holds,
+            bans=find_bans(soft, available),
             limits=frozen_limits(namespace),
             connected=frozenset().union(*soft.reports.connected.values()),
             unused=soft.reports.unused.copy(),
         )
         stale_ratio = 1.0 - fresh / held if held and not by_count else 0.0
         return PlannerInput(executors, holdings, stale_ratio, by_count)
-
-    def _holds(self, measured_by: list[str]) -> dict[str, ShardHold]:
-        """Why shards cannot move. Stronger reasons overwrite weaker ones."""
-        namespace, soft = self._namespace, self._soft
-        cooling = soft.balancer.cooldown_until.items()
-        holds = {key: ShardHold.COOLDOWN for key, until in cooling if until > self._now}
-        for executor in measured_by:
-            holds.update(dict.fromkeys(self._unmeasured[executor], ShardHold.UNMEASURED))
-        for executor in soft.tasks.executors:
-            # Only the verdict moves a failing shard. Any other move would discard its evidence.
-            failing = soft.tasks.failing(namespace, executor)
-            holds.update(dict.fromkeys(failing, ShardHold.IN_FLIGHT))
-        holds.update(dict.fromkeys(soft.work.busy_keys(self._now), ShardHold.BUSY))
-        holds.update(dict.fromkeys(namespace.pinned, ShardHold.PINNED))
-        holds.update(dict.fromkeys(namespace.in_flight, ShardHold.IN_FLIGHT))
-        holds.update(dict.fromkeys(soft.starts.keys(), ShardHold.IN_FLIGHT))
-        return holds
 
 
 def _kept(keys: list[str]) -> Collection[str]:

@@ -9,7 +9,6 @@ from coordinator.core.planner import WaterMarks
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.capacity import has_known_capacities, is_saturated
 from coordinator.core.tracking.soft_state import SoftState
-from coordinator.core.tracking.urgency import UrgencyTrigger
 
 DEFAULT_QUIET_RATIO: Final = 0.25
 """The default quiet mark, as a fraction of a known capacity, or of `high_mark` if that is lower."""
@@ -17,8 +16,7 @@ DEFAULT_QUIET_RATIO: Final = 0.25
 
 def water_marks(soft: SoftState, balancer: BalancerPolicy) -> WaterMarks | None:
     """The water marks in effect under this policy. `balance now` overrides them."""
-    is_requested = soft.balancer.urgency.trigger is UrgencyTrigger.OPERATOR
-    if balancer.low_mark is None or balancer.high_mark is None or is_requested:
+    if balancer.low_mark is None or balancer.high_mark is None or not soft.balancer.mode.uses_marks:
         return None
     return WaterMarks(balancer.high_mark, balancer.low_mark, soft.balancer.shedding)
 
@@ -37,19 +35,10 @@ def quiet_mark(
     """The quiet mark in effect under this policy. `balance now` overrides only the default."""
     if balancer.quiet_mark is not None:
         return balancer.quiet_mark
-    is_requested = soft.balancer.urgency.trigger is UrgencyTrigger.OPERATOR
-    has_marks = balancer.low_mark is not None
-    if by_count or is_requested or has_marks or not has_known_capacities(namespace, soft):
+    uses_default = soft.balancer.mode.uses_marks and balancer.low_mark is None
+    if by_count or not uses_default or not has_known_capacities(namespace, soft):
         return None
     return DEFAULT_QUIET_RATIO * min(1.0, balancer.high_mark or 1.0)
-
-
-def find_spreading(soft: SoftState, balancer: BalancerPolicy) -> frozenset[str]:
-    """The executors whose shards are spread by count below the default quiet mark.
-
-    One crash would otherwise stop all tasks. A web worker's keys stay, because users notice a move.
-    """
-    return frozenset(soft.reports.task_runners if balancer.quiet_mark is None else ())
 
 
 def find_busy(

@@ -8,18 +8,13 @@ run, water marks and a quiet mark would all leave it at that. Two things repair 
 - Otherwise, a *refill* levels the fleet once, and moves only shards that the restart displaced.
 """
 
-from dataclasses import replace
-from itertools import filterfalse
-
 from coordinator.core.controller.health import backed_off, open_names
 from coordinator.core.controller.placement import first_chunk, former_owner
 from coordinator.core.model.policy import BalancerMode
 from coordinator.core.model.shard import Cause, ShardState
 from coordinator.core.model.types import HandoffStart, Placement
-from coordinator.core.planner import Incremental, ShardHold
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state.room import current_room
-from coordinator.core.tracking.decisions import PlanInputs
 from coordinator.core.tracking.fleet_restart import FleetRestart
 from coordinator.core.tracking.in_flight import moves_in_flight
 from coordinator.core.tracking.soft_state import SoftState
@@ -80,18 +75,3 @@ def plan_give_backs(
         )
         for one in first_chunk([*placements.values()])
     )
-
-
-def refill_inputs(urgent: PlanInputs, restart: FleetRestart) -> Incremental[PlanInputs]:
-    """Turn the input of an urgent plan into that of a refill, which has no marks or cooldowns."""
-    holds = {
-        key: hold
-        for key, hold in urgent.holdings.holds.items()
-        if hold is not ShardHold.COOLDOWN  # a displaced shard has just been restarted anyway
-    }
-    for owned in urgent.holdings.by_executor.values():
-        stayed = filterfalse(restart.displaced.__contains__, owned.keys)
-        holds.update(dict.fromkeys(stayed, ShardHold.PINNED))  # for this plan only
-        yield len(owned.keys)
-    options = replace(urgent.options, start_gap=0.0, quiet_mark=None, marks=None)
-    return PlanInputs(urgent.executors, replace(urgent.holdings, holds=holds), options)

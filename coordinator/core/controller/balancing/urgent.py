@@ -1,31 +1,23 @@
-"""Detects urgent imbalance in a balancing pass, and prepares the planner's input for it."""
+"""Detects urgent imbalance in a balancing pass."""
 
 from collections.abc import Sequence
-from dataclasses import replace
 from math import fsum, hypot
 from typing import Final
 
 from coordinator.core.controller.balancing.planner_input import PlannerInput
 from coordinator.core.controller.balancing.quiet import find_busy, start_mark
-from coordinator.core.model.policy import BalanceBy, BalancerPolicy
-from coordinator.core.model.shard import Cause
-from coordinator.core.planner import Plan, PlanExecutor, PlanOptions, ShardHold, StopReason, by_pool
+from coordinator.core.model.policy import BalancerPolicy
+from coordinator.core.planner import PlanExecutor, by_pool
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.capacity import is_saturated
-from coordinator.core.tracking.decisions import PlanInputs
-from coordinator.core.tracking.in_flight import free_handoffs, moves_in_flight
 from coordinator.core.tracking.loads.tracker import RecentLoad
 from coordinator.core.tracking.soft_state import SoftState
-from coordinator.core.tracking.urgency import UrgencyTrigger
 
 OUTDATED_RATIO: Final = 0.05
 """An executor's smoothed load is out of date if its recent load differs by this fraction."""
 
 REMEASURED_QUIET_S: Final = 600.0
 """Fine tuning waits this long after loads were discarded: short samples are noisy."""
-
-MEASURING_INTERVALS: Final = 8
-"""Heartbeats for which an urgent rebalance waits for the first loads of new shards."""
 
 REVERSAL_COSINE: Final = 0.9
 """How closely the executors' loads must head back to their old values to count as a reversal."""
@@ -167,118 +159,3 @@ def find_relievable(
         and recent[executor.name].total / executor.capacity
         > floors[executor.pool][executor.name] * tolerance
     ]
-
-
-def has_work(plan: Plan) -> bool:
-    """Whether an urgent plan has moves to make, now or when the budget allows."""
-    return bool(plan.moves) or plan.stop is StopReason.BUDGET
-
-
-def awaits_moves(namespace: NamespaceState, soft: SoftState) -> bool:
-    """Whether moves in flight may have limited the running pass, even if they have ended since."""
-    return soft.balancer.began_with_moves or moves_in_flight(namespace, soft, Cause.BALANCE) > 0
-
-
-def awaits_urgent_moves(namespace: NamespaceState, soft: SoftState) -> bool:
-    """Whether an urgent rebalance must continue even if its plan is empty."""
-    return soft.balancer.urgency.trigger is not None and awaits_moves(namespace, soft)
-
-
-def urgent_inputs(
-    namespace: NamespaceState,
-    soft: SoftState,
-    snapshot: PlannerInput,
-    tuning: PlanOptions,
-    now: float,
-) -> PlanInputs | None:
-    """The input of an urgent plan, derived from the fine-tuning options; None if none is due."""
-    if not _is_due(namespace, soft, snapshot, now):
-        return None
-    return build_urgent_inputs(namespace, soft, snapshot, tuning, now)
-
-
-def build_urgent_inputs(
-    namespace: NamespaceState,
-    soft: SoftState,
-    snapshot: PlannerInput,
-    tuning: PlanOptions,
-    now: float,
-) -> PlanInputs:
-    """The input of an urgent plan, whether or not one is due."""
-    balancer, trigger = namespace.info.policy.balancer, soft.balancer.urgency.trigger
-    extra = soft.balancer.extra_moves
-    is_fleet_change = trigger in (None, UrgencyTrigger.FLEET_CHANGE)
-    # If a deploy continues, the next executor to leave fills the empty one without extra moves.
-    awaits_deploy = bool(tuning.spreading) and now < soft.rollout.settled_at
-    options = replace(
-        tuning,
-        is_urgent=True,
-        start_gap=balancer.start_gap if trigger is None else 0.0,
-        stop_gap=0.0 if snapshot.is_by_count else balancer.stop_gap,  # counts have no noise
-        budget=tuning.budget if balancer.budget_caps_all else free_handoffs(namespace, soft, extra),
-        per_executor=tuning.per_executor and tuning.per_executor + extra,
-        busy=find_busy(namespace, soft, balancer, snapshot, now),
-        evens_counts=is_fleet_change and not awaits_deploy and balancer.by is not BalanceBy.LOAD,
-    )
-    draining = {record.id for record in soft.roster.refreshed(namespace).draining}
-    executors = tuple(executor for executor in snapshot.executors if executor.name not in draining)
-    holds = {
-        key: hold
-        for key, hold in snapshot.holdings.holds.items()
-        if blocks_urgent_move(namespace, key, hold)
-    }
-    return PlanInputs(executors, replace(snapshot.holdings, holds=holds), options)
-
-
-def _is_due(namespace: NamespaceState, soft: SoftState, snapshot: PlannerInput, now: float) -> bool:
-    urgency = soft.balancer.urgency
-    if urgency.trigger in (UrgencyTrigger.OVERLOAD, UrgencyTrigger.OPERATOR):
-        return True
-    # During a deploy, new executors are filled by the ones that leave: each shard moves once.
-    if soft.rollout.is_mixed(namespace, now) or soft.rollout.is_restarting(now):
-        return False
-    if now - urgency.grown_at < MEASURING_INTERVALS * namespace.info.policy.heartbeat_interval_s:
-        return False
-    if urgency.trigger is not None or urgency.has_changed(now) or snapshot.is_by_count:
-        return True
-    return any(
-        _has_underused(snapshot, pool, trusts_loads=now >= soft.balancer.tuning_from)
-        for pool in by_pool(snapshot.executors).values()
-    )
-
-
-def _has_underused(
-    snapshot: PlannerInput, pool: Sequence[PlanExecutor], *, trusts_loads: bool
-) -> bool:
-    """Whether an open executor is empty, or has under half its share of both shards and load.
-
-    This finds the unfinished work of a previous leader. Full executors do not count.
-    """
-    limits = snapshot.holdings.limits
-    held = [
-        (s.capacity, snapshot.holdings.by_executor[s.name])
-        for s in pool
-        if s.is_open
-        and (limits is None or limits.usage[s.name].largest_fit >= limits.default_memory)
-    ]
-    capacity = fsum(size for size, _ in held)
-    shards = sum(len(shard_loads.keys) for _, shard_loads in held)
-    load = fsum(shard_loads.total for _, shard_loads in held)
-    ratio = 0.5 if trusts_loads else 0.0
-    return any(
-        len(shard_loads.keys) <= ratio * shards * size / capacity
-        and shard_loads.total <= ratio * load * size / capacity
-        for size, shard_loads in held
-    )
-
-
-def blocks_urgent_move(namespace: NamespaceState, key: str, hold: ShardHold) -> bool:
-    """Whether a hold applies to urgent moves.
-
-    A cooldown applies only if `cooldown_s` is set or an operator moved the shard.
-    """
-    if hold is not ShardHold.COOLDOWN:
-        return hold is not ShardHold.UNMEASURED
-    shard = namespace.shards.get(key)
-    is_manual = shard is not None and shard.cause is Cause.OPERATOR
-    return is_manual or namespace.info.policy.balancer.cooldown_s is not None

@@ -4,11 +4,11 @@ from collections.abc import Iterator
 from typing import Final
 
 from coordinator.core.controller import messages
-from coordinator.core.controller.balancing.passes import (
+from coordinator.core.controller.balancing.decide import (
     LISTENING,
     OUTAGE_SKIPS,
     STALE_DATA,
-    why_held_up,
+    decide,
     why_stopped,
 )
 from coordinator.core.controller.balancing.quiet import is_quiet
@@ -46,16 +46,8 @@ def why_no_rebalance(namespace: NamespaceState, soft: SoftState, now: float, at_
 
 def why_idle(namespace: NamespaceState, soft: SoftState, now: float, at_ms: int) -> str:
     """Why the balancer moves nothing. Reasons that depend on loads come from the last pass."""
-    last = (
-        soft.balancer.last_pass.skipped
-        if soft.balancer.last_pass and soft.balancer.urgency.trigger is None
-        else ""
-    )
-    return (
-        why_held_up(namespace, soft, now, at_ms)
-        or _dry_run(namespace)
-        or (last if last in (STALE_DATA, LISTENING) else "")
-    )
+    reason = decide(namespace, soft, now, at_ms).why_not(soft.balancer.mode)
+    return (_dry_run(namespace) or reason) if reason in ("", STALE_DATA, LISTENING) else reason
 
 
 def _dry_run(namespace: NamespaceState) -> str:

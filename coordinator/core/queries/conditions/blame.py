@@ -5,7 +5,7 @@ from itertools import filterfalse, islice
 from math import ceil
 from typing import Final
 
-from coordinator.core.controller.balancing.passes import STARTS_FAILING
+from coordinator.core.controller.balancing.decide import STARTS_FAILING
 from coordinator.core.controller.health import backed_off
 from coordinator.core.health.exclusions import BACKOFFS, Fault
 from coordinator.core.health.retries import Standing

@@ -1,0 +1,121 @@
+"""Decides whether the balancer plans now, and in which modes.
+
+Passes, previews, statuses and explanations all call `decide`, which changes nothing.
+"""
+
+from collections.abc import Sequence
+from math import fsum
+from typing import Final, NamedTuple
+
+from coordinator.core.controller.balancing.planner_input import PlannerInput
+from coordinator.core.health.verdict import Signal
+from coordinator.core.model.policy import BalancerMode
+from coordinator.core.planner import PlanExecutor, by_pool
+from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.tracking.balancer import Facts
+from coordinator.core.tracking.modes import LEVEL, REFILL, Mode
+from coordinator.core.tracking.soft_state import SoftState
+
+MEASURING_INTERVALS: Final = 8
+"""Heartbeats for which an urgent rebalance waits for the first loads of new shards."""
+
+STALE_RATIO_MAX: Final = 0.05
+"""Fine tuning stops while a larger fraction of the shards is unmeasured or stale."""
+
+STALE_DATA: Final = "stale_data"
+LISTENING: Final = "listening"
+STARTS_FAILING: Final = "starts_failing"
+OUTAGE_SKIPS: Final = (STARTS_FAILING, "tasks_failing", "store_failing")
+
+
+class Choice(NamedTuple):
+    """What a pass does. Each reason is a key of `messages.SKIPS`, or empty."""
+
+    stopped: str
+    urgent: tuple[Mode, ...]
+    """The urgent modes that are due. A pass uses the first that has work, or else fine tuning."""
+    not_tuning: str
+
+    def why_not(self, mode: Mode) -> str:
+        """Why a pass in this mode is skipped; empty if it is not."""
+        return self.stopped or ("" if mode in self.urgent else self.not_tuning)
+
+
+def decide(
+    namespace: NamespaceState, soft: SoftState, now: float, at_ms: int, facts: Facts | None = None
+) -> Choice:
+    """Decide what a pass would do now. `facts` defaults to those of the last pass."""
+    facts = facts or soft.balancer.facts
+    mode, urgency, restart = soft.balancer.mode, soft.balancer.urgency, soft.rollout.restart
+    # During a deploy, new executors are filled by the ones that leave: each shard moves once.
+    deploy = "restarting" if soft.rollout.is_restarting(now) else ""
+    if soft.rollout.is_mixed(namespace, now):
+        deploy = "mixed_versions"
+    measuring_s = MEASURING_INTERVALS * namespace.info.policy.heartbeat_interval_s
+    may_level = not deploy and now - urgency.grown_at >= measuring_s
+    urgent = [REFILL] if restart and now >= restart.refill_at and not deploy else []
+    if mode.runs_in_deploy:
+        urgent.append(mode)
+    elif may_level and (mode is LEVEL or urgency.has_changed(now) or facts.needs_level):
+        urgent.append(LEVEL)
+    stopped = why_stopped(namespace, soft, now, at_ms)
+    return Choice(stopped, tuple(urgent), deploy or facts.poor_loads)
+
+
+def why_stopped(namespace: NamespaceState, soft: SoftState, now: float, at_ms: int) -> str:
+    """Why all balancing is suspended, including urgent moves; empty if it is not."""
+    info = namespace.info
+    if info.window is not None:
+        return "recovering"
+    if info.policy.balancer.mode is BalancerMode.OFF:
+        return "off"
+    if info.pause is not None and (info.pause.until_ms is None or at_ms < info.pause.until_ms):
+        return "paused"
+    if not namespace.executors:
+        return "no_executors"
+    if info.mass_failure is not None:
+        return "mass_failure"
+    if soft.leases.silent(info.policy.lease_ttl_s, now):
+        return "suspect_executor"
+    if soft.traffic.has_failing_store(besides=soft.cut_off):
+        return "store_failing"  # a move would drop keys from memory that cannot be loaded again
+    if Signal.TASK in soft.verdicts.outages:
+        return "tasks_failing"
+    return STARTS_FAILING if Signal.START in soft.verdicts.outages else ""
+
+
+def read_facts(soft: SoftState, snapshot: PlannerInput, now: float) -> Facts:
+    """Reduce a snapshot to what `decide` needs."""
+    if snapshot.is_by_count:
+        return Facts(needs_level=True)
+    trusts_loads = now >= soft.balancer.tuning_from
+    pools = by_pool(snapshot.executors).values()
+    needs_level = any(_has_underused(snapshot, pool, trusts_loads=trusts_loads) for pool in pools)
+    if snapshot.stale_ratio > STALE_RATIO_MAX:
+        return Facts(STALE_DATA, needs_level)
+    return Facts("" if trusts_loads else LISTENING, needs_level)
+
+
+def _has_underused(
+    snapshot: PlannerInput, pool: Sequence[PlanExecutor], *, trusts_loads: bool
+) -> bool:
+    """Whether an open executor is empty, or has under half its share of both shards and load.
+
+    This finds the unfinished work of a previous leader. Full executors do not count.
+    """
+    limits = snapshot.holdings.limits
+    held = [
+        (s.capacity, snapshot.holdings.by_executor[s.name])
+        for s in pool
+        if s.is_open
+        and (limits is None or limits.usage[s.name].largest_fit >= limits.default_memory)
+    ]
+    capacity = fsum(size for size, _ in held)
+    shards = sum(len(shard_loads.keys) for _, shard_loads in held)
+    load = fsum(shard_loads.total for _, shard_loads in held)
+    ratio = 0.5 if trusts_loads else 0.0
+    return any(
+        len(shard_loads.keys) <= ratio * shards * size / capacity
+        and shard_loads.total <= ratio * load * size / capacity
+        for size, shard_loads in held
+    )

@@ -1,0 +1,99 @@
+"""Turns a mode and the policy into the planner's input."""
+
+from collections.abc import Mapping
+from copy import copy
+from dataclasses import replace
+from itertools import filterfalse
+from math import fsum
+
+from coordinator.core.controller.balancing.obstacles import applies
+from coordinator.core.controller.balancing.planner_input import PlannerInput
+from coordinator.core.controller.balancing.quiet import find_busy, quiet_mark, water_marks
+from coordinator.core.controller.ramp_up import FairShare, FillLimit, fill_limits
+from coordinator.core.model.policy import BalanceBy, BalancerPolicy
+from coordinator.core.planner import Incremental, PlanOptions, RampAllowance, ShardHold, by_pool
+from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.tracking.decisions import PlanInputs
+from coordinator.core.tracking.in_flight import free_handoffs
+from coordinator.core.tracking.modes import Mode
+from coordinator.core.tracking.soft_state import SoftState
+
+
+def options_for(
+    mode: Mode,
+    namespace: NamespaceState,
+    soft: SoftState,
+    now: float,
+    *,
+    by_count: bool,
+    policy: BalancerPolicy | None = None,
+) -> PlanOptions:
+    """The options that need no snapshot. `policy` defaults to that of the namespace."""
+    policy, state = policy or namespace.info.policy.balancer, soft.balancer
+    extra = state.extra_moves if mode.is_urgent else 0
+    budget = free_handoffs(namespace, soft, extra)
+    if policy.budget_caps_all or not mode.is_urgent:
+        # `available` refills the budget. Use a copy, because queries call this too.
+        budget = min(budget, copy(state.budget).available(len(namespace.shards), now))
+    start_gap = 0.0 if state.has_begun(mode) else policy.start_gap
+    if state.is_descending and not mode.is_urgent:
+        start_gap = policy.stop_gap
+    # Even light tasks are spread, or one crash would stop them all. Web users would notice a move.
+    spreading = frozenset(soft.reports.task_runners if policy.quiet_mark is None else ())
+    # If a deploy continues, the next executor to leave fills the empty one without extra moves.
+    awaits_deploy = bool(spreading) and now < soft.rollout.settled_at
+    options = PlanOptions(
+        is_urgent=mode.is_urgent,
+        start_gap=start_gap,
+        stop_gap=0.0 if by_count and mode.is_urgent else policy.stop_gap,  # counts have no noise
+        budget=budget,
+        per_executor=min(policy.max_in_flight_per_executor, policy.max_in_flight) + extra,
+        load_cost=policy.load_cost,
+        quiet_mark=quiet_mark(namespace, soft, policy, by_count=by_count),
+        marks=water_marks(soft, policy),
+        spreading=spreading,
+        busy=state.urgency.busy if state.mode.is_urgent else frozenset(),
+        evens_counts=mode.evens_counts and not awaits_deploy and policy.by is not BalanceBy.LOAD,
+    )
+    return replace(options, quiet_mark=None, marks=None) if mode.restores_placement else options
+
+
+def inputs_for(
+    mode: Mode, namespace: NamespaceState, soft: SoftState, snapshot: PlannerInput, now: float
+) -> Incremental[PlanInputs]:
+    """The whole input of a plan in this mode."""
+    options = options_for(mode, namespace, soft, now, by_count=snapshot.is_by_count)
+    options = replace(options, ramps=_ramps(snapshot, fill_limits(namespace, soft, now)))
+    holdings, restart = snapshot.holdings, soft.rollout.restart
+    if not mode.is_urgent:
+        return PlanInputs(snapshot.executors, holdings, options)
+    busy = find_busy(namespace, soft, namespace.info.policy.balancer, snapshot, now)
+    draining = {record.id for record in soft.roster.refreshed(namespace).draining}
+    executors = tuple(executor for executor in snapshot.executors if executor.name not in draining)
+    holds = {k: hold for k, hold in holdings.holds.items() if applies(hold, mode, namespace, k)}
+    if mode.restores_placement and restart is not None:
+        for owned in holdings.by_executor.values():
+            stayed = filterfalse(restart.displaced.__contains__, owned.keys)
+            holds.update(dict.fromkeys(stayed, ShardHold.PINNED))  # for this plan only
+            yield len(owned.keys)
+    return PlanInputs(executors, replace(holdings, holds=holds), replace(options, busy=busy))
+
+
+def _ramps(snapshot: PlannerInput, limits: Mapping[str, FillLimit]) -> dict[str, RampAllowance]:
+    """How much each newly joined executor may receive now."""
+    by_executor = snapshot.holdings.by_executor
+    fair = {
+        name: FairShare.of(
+            fsum(by_executor[executor.name].total for executor in pool),
+            sum(len(by_executor[executor.name].keys) for executor in pool),
+            pool,
+        )
+        for name, pool in by_pool(snapshot.executors).items()
+    }
+    return {
+        name: fair[executor.pool].ramp(
+            executor, limits[name], by_executor[name].total, len(by_executor[name].keys)
+        )
+        for executor in snapshot.executors
+        if (name := executor.name) in limits
+    }

@@ -1,0 +1,28 @@
+"""The modes in which a balancing pass can plan, and how they differ."""
+
+from typing import Final, NamedTuple
+
+from coordinator.core.tracking.urgency import UrgencyTrigger
+
+
+class Mode(NamedTuple):
+    """One way to plan. `controller/balancing/options.py` turns it into the planner's input."""
+
+    trigger: UrgencyTrigger | None
+    is_urgent: bool = True
+    """It levels the fleet fully. A budget or a cooldown applies only if the user set it."""
+    uses_marks: bool = True
+    """The water marks and the default quiet mark apply."""
+    evens_counts: bool = False
+    runs_in_deploy: bool = False
+    restores_placement: bool = False
+    """It moves only displaced shards, but does so in a dry run and despite any mark or cooldown."""
+
+
+TUNE: Final = Mode(None, is_urgent=False)
+LEVEL: Final = Mode(UrgencyTrigger.FLEET_CHANGE, evens_counts=True)
+RELIEVE: Final = Mode(UrgencyTrigger.OVERLOAD, runs_in_deploy=True)
+OPERATOR: Final = Mode(UrgencyTrigger.OPERATOR, runs_in_deploy=True, uses_marks=False)
+REFILL: Final = Mode(None, evens_counts=True, restores_placement=True)
+
+BY_TRIGGER: Final = {mode.trigger: mode for mode in (TUNE, LEVEL, RELIEVE, OPERATOR)}
