@@ -1,9 +1,12 @@
-"""Measures how much of this process's CPU time each shard uses.
+"""Measures how much of this process's time each shard uses.
 
 The kernel gives the process's total. `measure` and `call` give each shard's own thread CPU. The
 remainder (the event loop, socket reads, unmeasured code) is split among `busy` sections by how long
 they were open. If there were none, it is split among the measured shards in proportion to their
 CPU. The shares therefore add up to the process's total.
+
+An event loop that is blocked or throttled is busy for longer than it uses the CPU. The reported
+loads include that time, for the shards that held the loop.
 """
 
 import functools
@@ -15,8 +18,13 @@ from types import TracebackType
 from typing import Any, Final, ParamSpec, TypeVar
 
 from shard_coordinator._support.forks import register_after_fork
+from shard_coordinator._support.loop_time import with_lost_time
 from shard_coordinator._support.parsing.keys import Key, key_text
 from shard_coordinator._support.user_code.callbacks import is_async
+from shard_coordinator._support.user_code.run_context import (
+    install_task_factory,
+    watch_thread_calls,
+)
 from shard_coordinator._support.user_code.thread_cpu import Measured, ShardName, ThreadCpu
 from shard_coordinator.shard import Shard
 
@@ -86,15 +94,15 @@ class Busy:
 
 
 class LoadRecorder:
-    """Measures the CPU use of each shard. Thread-safe; use one per process.
+    """Measures the CPU and event loop time of each shard. Thread-safe; use one per process.
 
         recorder = LoadRecorder()
         await recorder.measure(shard, handle(request))
         recorder.call(shard, compress, data)
 
-    With `Executor(..., recorder=recorder)`, each shard's load is its mean CPU use in cores, so give
-    `capacity` in cores too. Identify a shard by its handle, or by its key if the process has one
-    namespace. Shares add up to the process's total even when work overlaps.
+    With `Executor(..., recorder=recorder)`, loads are in cores, so give any `capacity` in cores
+    too. Identify a shard by its handle, or by its key if the process has one namespace. Shares add
+    up to the process's total even when work overlaps.
     """
 
     def __init__(
@@ -108,17 +116,19 @@ class LoadRecorder:
         self._lock = threading.Lock()
         self._handles: dict[ShardName, Busy] = {}  # those used in this window or the last
         self._busy: dict[Busy, None] = {}  # sections used in this window
-        self._threads: Final = ThreadCpu(HANDLES_MAX)
+        self._threads: Final = ThreadCpu(HANDLES_MAX, _install_hooks)
+        self._loop_cores = 1.0  # the load of an event loop that is always busy
+        self._loop_busy_s = 0.0
         self._began_at = clock()
         self._cpu_s = cpu_clock()
         self._unreported: dict[str, dict[str, float]] = {}
         register_after_fork(self, LoadRecorder._after_fork)
 
     def measure(self, shard: Shard | Key, work: Coroutine[Any, Any, T]) -> Coroutine[Any, Any, T]:
-        """Wrap a coroutine to charge its CPU to the shard. Await the result or run it as a task.
+        """Wrap a coroutine to charge its time to the shard. Await the result or run it as a task.
 
-        Waiting is not charged. Child tasks are, through a task factory that wraps the loop's
-        current one. Use `call` for work sent to a thread.
+        Waiting at an `await` is not charged. Child tasks are, and so is the CPU time of
+        `asyncio.to_thread` and `run_in_executor` calls. Use `call` in other threads.
         """
         _require_coroutine(work)
         return Measured(self._threads, _name_of(shard, ""), work)
@@ -161,12 +171,14 @@ class LoadRecorder:
     def window(self) -> Window:
         """Return the current measurement window and start a new one."""
         with self._lock:
+            self._threads.loop_time().take()
             return self._close_window()
 
     def take(self, namespace: str) -> dict[str, float]:
-        """Return and reset the CPU seconds of a namespace's shards, by key.
+        """Return and reset the seconds charged to a namespace's shards, by key.
 
-        The result includes shards that were recorded without a namespace.
+        The result includes shards that were recorded without a namespace, and the time for which
+        they blocked this thread's event loop.
         """
         with self._lock:
             self._accumulate()
@@ -176,7 +188,10 @@ class LoadRecorder:
             return taken
 
     def _accumulate(self) -> None:
-        for (namespace, key), cpu_s in self._close_window().shares.items():
+        busy_s, held = self._threads.loop_time().take()
+        self._loop_busy_s += busy_s
+        shares = with_lost_time(self._close_window().shares, held, busy_s * self._loop_cores)
+        for (namespace, key), cpu_s in shares.items():
             unreported = self._unreported.setdefault(namespace, {})
             if key in unreported or len(unreported) < HANDLES_MAX:  # bounded even if never taken
                 unreported[key] = unreported.get(key, 0.0) + cpu_s
@@ -203,6 +218,11 @@ class LoadRecorder:
             return Window(window_cpu_s, window_s, weights, window_cpu_s)
         shares = {name: window_cpu_s * (used_s / total_s) for name, used_s in weights.items()}
         return Window(window_cpu_s, window_s, shares)
+
+
+def _install_hooks() -> None:
+    install_task_factory()
+    watch_thread_calls()
 
 
 def _require_coroutine(work: object) -> None:

@@ -58,6 +58,7 @@ class ProcessSignals(Struct, frozen=True, omit_defaults=True):
     event_loop_lag_s: float | UnsetType = UNSET
     backlog: float | UnsetType = UNSET
     busy_ratio: float | UnsetType = UNSET  # 1 if the process has no time left
+    move_pause_s: float | UnsetType = UNSET  # how long a stop and a start usually take
 
 
 class Work(Struct, frozen=True, omit_defaults=True):
@@ -198,7 +199,7 @@ class HeartbeatAnswer(Struct, frozen=True):
     accepts_notice: bool = False  # older nodes reject the heartbeat's fields from `notice` on
     listed_elsewhere: list[str] = []  # of `key_list.unlisted`
     report_starts: bool = False  # the leader wants a heartbeat as soon as new shards run
-    accepts_busy_ratio: bool = False  # older nodes reject `ProcessSignals.busy_ratio`
+    accepts_busy_ratio: bool = False  # older nodes reject `busy_ratio` and `move_pause_s`
     wants_cpu_loads: bool = False  # another executor's loads do not include blocked time
 
 

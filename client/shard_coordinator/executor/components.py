@@ -2,7 +2,7 @@
 
 import random
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from shard_coordinator.activity import Activity
 from shard_coordinator.connection import Connection
@@ -12,6 +12,7 @@ from shard_coordinator.executor.session.heartbeats import HeartbeatSender
 from shard_coordinator.executor.session.name_lock import NameLock
 from shard_coordinator.executor.session.process_monitor import BacklogCallback, ProcessMonitor
 from shard_coordinator.executor.session.profile import ExecutorProfile
+from shard_coordinator.executor.session.recorded_load import RecordedLoad
 from shard_coordinator.executor.session.retirement import RetirementReporter
 from shard_coordinator.executor.session.sampling import LoadSampler, LoadsCallback
 from shard_coordinator.executor.session.shard_reports import ShardReports
@@ -49,6 +50,7 @@ class LoadSources:
     loads: LoadsCallback | None = None
     recorder: LoadRecorder | None = None
     backlog: BacklogCallback | None = None
+    cpu_limit: Callable[[], float] | None = None  # None if the process is simulated
 
     def __post_init__(self) -> None:
         if self.loads is not None and self.recorder is not None:
@@ -82,8 +84,11 @@ def build_components(
     def on_closed() -> None:
         heartbeats.send_now()
 
-    recorder = sources.recorder
-    recorded_loads = None if recorder is None else lambda: recorder.take(profile.namespace)
+    recorded = None
+    if sources.recorder is not None:
+        recorded = RecordedLoad(
+            sources.recorder, profile.namespace, profile.capacity, sources.cpu_limit
+        )
     loads = LoadSampler(sources.loads)
     acks = AckSender(
         profile,
@@ -109,15 +114,15 @@ def build_components(
         on_error=on_error,
     )
     heartbeats = HeartbeatSender(
-        profile,
+        profile if recorded is None else replace(profile, capacity=recorded.capacity),
         connection,
         runner,
         clock=clock,
         rng=rng,
         mint=mint,
         lock=lock,
-        monitor=ProcessMonitor(clock, sources.backlog),
-        reports=ShardReports(runner, loads, recorded_loads),
+        monitor=ProcessMonitor(clock, sources.backlog, recorded=recorded),
+        reports=ShardReports(runner, loads, None if recorded is None else recorded.take),
         other_work=other_work,
         traffic=traffic,
         on_rejoin=acks.clear,

@@ -20,8 +20,10 @@ from msgspec import UNSET, UnsetType
 from shard_coordinator import errors
 from shard_coordinator._support import signals as exit_signals
 from shard_coordinator._support.clock import lease_now_s
+from shard_coordinator._support.cpu_limit import cpu_limit
 from shard_coordinator._support.parsing.keys import Key, optional_key_text
 from shard_coordinator._support.user_code.callbacks import cancel_tasks, is_async, is_cancelling
+from shard_coordinator._support.user_code.run_context import release_hooks, retain_hooks
 from shard_coordinator.activity import Activity
 from shard_coordinator.connection import Access, Connection
 from shard_coordinator.executor.components import LoadSources, build_components
@@ -94,9 +96,9 @@ class Executor:
             them, or rows of a key and a version. New keys get a shard, a new version restarts it,
             and shards that no executor lists end. An error changes nothing, and neither does the
             removal of most keys.
-        recorder: Reports each shard's CPU use as its load.
-        capacity: The load that this executor can carry. Defaults to one core with a `recorder`, and
-            otherwise to no declared limit.
+        recorder: Reports each shard's CPU and event loop time as its load.
+        capacity: The load that this executor can carry. With a `recorder` it defaults to one core,
+            or to the container's CPU limit if that is lower. Otherwise there is no declared limit.
         address: Where callers reach this process. Routers receive it unchanged.
         host: The machine's name, for drains. It defaults to the hostname, so set it in a container.
         version: Your service's release. In a deploy, shards that must move prefer the newest.
@@ -206,8 +208,6 @@ class Executor:
             validate_back_within(back_within_s),
         )
         host = socket.gethostname() if host is None else host
-        if recorder is not None and capacity is UNDECLARED_CAPACITY:
-            capacity = 1.0  # a recorder measures in cores, so this declares one core
         self._profile: Final = ExecutorProfile(
             namespace,
             name,
@@ -221,6 +221,7 @@ class Executor:
             max_memory,
         )
         self._clock: Final = clock
+        self._undo: Final = contextlib.ExitStack()
         # A test's transport stands for processes and machines that share no folder.
         self._may_lock_by_default: Final = lock_dir is UNSET and transport is None
         if lock_dir is UNSET:
@@ -228,11 +229,15 @@ class Executor:
         if watch_siblings and lock_dir is None:
             raise ValueError("watch_siblings needs the `lock_dir` that the executors share")
         lock_type = MachineLock if watch_siblings else NameLock
+        connection = Connection(endpoints, transport=transport, rng=rng, monotonic=clock, **access)
+        # A test's executors share one process, and may run in virtual time.
+        is_local = any(map(is_in_process, connection.endpoints))
+        self._is_simulated: Final = transport is not None or is_local
         self._components: Final = build_components(
             self._profile,
             self._code,
-            Connection(endpoints, transport=transport, rng=rng, monotonic=clock, **access),
-            LoadSources(loads, recorder, backlog),
+            connection,
+            LoadSources(loads, recorder, backlog, None if self._is_simulated else cpu_limit),
             clock=clock,
             rng=rng,
             mint=mint,
@@ -366,6 +371,8 @@ class Executor:
         self._take_lock()
         self._user_task, self._pid = asyncio.current_task(), os.getpid()
         exit_signals.reset_in_children(self)
+        retain_hooks()
+        self._undo.callback(release_hooks, asyncio.get_running_loop())
         for work in (
             self._components.heartbeats.run(),
             self._components.poller.run(),
@@ -461,8 +468,9 @@ class Executor:
                 await self._cancel_tasks(closes=False)
                 await self._shutdown.deregister()
         finally:
-            self._components.runner.stores.close()
-            await self._cancel_tasks()
+            with self._undo:
+                self._components.runner.stores.close()
+                await self._cancel_tasks()
 
     async def run_until_signalled(
         self, signals: Sequence[signal.Signals] = exit_signals.EXIT_SIGNALS

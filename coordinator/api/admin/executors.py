@@ -185,7 +185,11 @@ def _executor_view(
     signals = None
     if stats and (process := stats.process):
         signals = ProcessSignals(
-            process.cpu_cores, process.event_loop_lag_s, process.backlog, process.busy_ratio
+            process.cpu_cores,
+            process.event_loop_lag_s,
+            process.backlog,
+            process.busy_ratio,
+            process.move_pause_s,
         )
     return ExecutorView(
         executor=executor.id,

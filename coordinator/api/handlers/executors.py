@@ -314,7 +314,11 @@ def _signals(body: HeartbeatRequest) -> ProcessSignals | None:
     if process is None:
         return None
     return ProcessSignals(
-        process.cpu_cores, process.event_loop_lag_s, process.backlog, process.busy_ratio
+        process.cpu_cores,
+        process.event_loop_lag_s,
+        process.backlog,
+        process.busy_ratio,
+        process.move_pause_s,
     )
 
 

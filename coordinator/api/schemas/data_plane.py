@@ -39,6 +39,8 @@ class ProcessSignals(Struct, frozen=True, gc=False, forbid_unknown_fields=True, 
     busy_ratio: Annotated[float, Meta(ge=0, le=1)] | None = None
     """The share of the time since the last heartbeat in which the process computed, was blocked or
     was throttled. At 1 it has no time left. Needs `accepts_busy_ratio`."""
+    move_pause_s: Measurement | None = None
+    """How long a shard's stop and start usually take together. Needs `accepts_busy_ratio`."""
 
 
 class RunningWork(Struct, frozen=True, gc=False, forbid_unknown_fields=True, omit_defaults=True):
@@ -210,7 +212,8 @@ class HeartbeatResponse(Struct, frozen=True, kw_only=True):
     accepts_notice: bool = False
     """Heartbeats may include `notice`, `job_ages`, `key_list` and `runs_tasks`. Older nodes omit
     this."""
-    accepts_busy_ratio: bool = False  #: `process` may include `busy_ratio`. Older nodes omit this.
+    accepts_busy_ratio: bool = False
+    """`process` may include `busy_ratio` and `move_pause_s`. Older nodes omit this."""
     wants_cpu_loads: bool | UnsetType = UNSET
     """True while another executor sends no `busy_ratio`. To keep loads comparable, leave blocked
     and throttled time out of them."""

@@ -1,15 +1,20 @@
-"""Tells a shard's run of the async generators and threads that code in its context starts.
+"""The event loop hooks that attribute new tasks, async generators and thread calls to a shard.
 
-The task factory in `thread_cpu` does the same for tasks. Outside a run, the hooks change nothing.
+Outside a shard's run and measured code, they change nothing.
 """
 
 import asyncio
 import concurrent.futures
+import contextlib
 import contextvars
 import functools
+import inspect
 import sys
+import weakref
 from collections.abc import AsyncGenerator, Callable, Coroutine
 from typing import Any, Final, Protocol
+
+from shard_coordinator._support.user_code.thread_cpu import Measured, current
 
 CreateTask = Callable[[Coroutine[Any, Any, Any]], asyncio.Task[Any]]
 
@@ -34,6 +39,7 @@ class RunContext(Protocol):
 
 
 current_run: Final = contextvars.ContextVar[RunContext | None]("shard_run", default=None)
+_executor_counts: Final = weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, int]()
 
 
 def shared_context() -> contextvars.Context:
@@ -47,8 +53,67 @@ class _Hook(functools.partial[Any]):
     """One of the functions below, bound to the hook or method that it wraps."""
 
 
+def retain_hooks() -> None:
+    """Keep this loop's hooks until the matching `release_hooks`."""
+    loop = asyncio.get_running_loop()
+    _executor_counts[loop] = _executor_counts.get(loop, 0) + 1
+
+
+def release_hooks(loop: Any) -> None:
+    """Remove the hooks after the loop's last executor, unless other code has wrapped them."""
+    _executor_counts[loop] -= 1
+    if _executor_counts[loop] or loop.is_closed():
+        return
+    if isinstance(hook := _without_eager_start(loop.get_task_factory()), _Hook):
+        loop.set_task_factory(hook.args[0])
+    if isinstance(hook := sys.get_asyncgen_hooks().firstiter, _Hook):
+        sys.set_asyncgen_hooks(firstiter=hook.args[0])
+    if isinstance(hook := loop.run_in_executor, _Hook):
+        del loop.run_in_executor
+        if loop.run_in_executor != hook.args[0]:  # the program had replaced the method too
+            loop.run_in_executor = hook.args[0]
+
+
+def install_task_factory() -> None:
+    """Let new tasks on this loop inherit the account and the run of their creator."""
+    loop = asyncio.get_running_loop()
+    previous = loop.get_task_factory()
+    if isinstance(constructor := _without_eager_start(previous), _Hook):
+        return
+    if sys.version_info >= (3, 12) and constructor is not previous:
+        # anyio's tasks must not start eagerly, so it has to recognise the factory as an eager one.
+        hook = _Hook(_create_task, previous, constructor, loop)
+        loop.set_task_factory(asyncio.create_eager_task_factory(hook))
+    else:
+        constructor = asyncio.Task if previous is None else None
+        loop.set_task_factory(_Hook(_create_task, previous, constructor))
+
+
+def _without_eager_start(factory: Any) -> Any:
+    """Return the task constructor of an eager factory, and any other factory as it is."""
+    code = getattr(factory, "__code__", None)
+    if sys.version_info >= (3, 12) and code is asyncio.eager_task_factory.__code__:
+        return factory.__closure__[0].cell_contents
+    return factory
+
+
+def _create_task(previous: Any, constructor: Any, loop: Any, work: Any, /, **options: Any) -> Any:
+    def create(work: Any) -> Any:
+        if constructor is None:
+            return previous(loop, work, **options)
+        return constructor(work, **{"loop": loop, **options})
+
+    if not isinstance(work, Coroutine):
+        return create(work)
+    if (account := current.thread.account) is not None and not isinstance(work, Measured):
+        work = Measured(*account, work)
+    context = options.get("context")
+    run = current_run.get() if context is None else context.get(current_run)
+    return create(work) if run is None else run.start_task(work, create)
+
+
 def watch_generators() -> None:
-    """Report the async generators of this thread, until its event loop stops."""
+    """Report the async generators of this thread."""
     previous = sys.get_asyncgen_hooks().firstiter
     if not isinstance(previous, _Hook):
         sys.set_asyncgen_hooks(firstiter=_Hook(_first_iteration, previous))
@@ -68,22 +133,28 @@ def watch_thread_calls() -> None:
     """
     loop: Any = asyncio.get_running_loop()
     if not isinstance(loop.run_in_executor, _Hook):
-        loop.run_in_executor = _Hook(_run_in_executor, loop.run_in_executor)
+        with contextlib.suppress(AttributeError):  # a loop that is written in C
+            loop.run_in_executor = _Hook(_run_in_executor, loop.run_in_executor)
 
 
 def _run_in_executor(previous: Any, executor: Any, func: Any, *args: Any) -> Any:
-    run = current_run.get()
+    run, account, function = current_run.get(), current.thread.account, func
     # Other kinds of pool pickle the function.
     has_threads = executor is None or type(executor) is concurrent.futures.ThreadPoolExecutor
-    if run is None or not has_threads:
+    if not has_threads or inspect.iscoroutinefunction(func):  # which the loop may reject
         return previous(executor, func, *args)
+    if account is not None:
+        cpu, name = account
+        function = functools.partial(cpu.call, name, func)
+    if run is None:
+        return previous(executor, function, *args)
     call = concurrent.futures.Future[None]()
 
     def run_function() -> Any:
         if not call.set_running_or_notify_cancel():
             return None
         try:
-            return func(*args)
+            return function(*args)
         finally:
             call.set_result(None)
 

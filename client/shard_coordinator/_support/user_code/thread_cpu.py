@@ -1,7 +1,5 @@
-"""Charges thread CPU time to the shard whose function or coroutine step is running."""
+"""Charges CPU and event loop time to the shard whose function or coroutine step is running."""
 
-import asyncio
-import functools
 import threading
 import time
 import types
@@ -9,7 +7,7 @@ from collections.abc import Callable, Coroutine, Generator
 from typing import Any, Final, TypeVar
 
 from shard_coordinator._support.forks import register_after_fork
-from shard_coordinator._support.user_code.run_context import current_run
+from shard_coordinator._support.loop_time import LoopTime
 from shard_coordinator._support.user_code.stepped import Stepped
 
 T = TypeVar("T")
@@ -27,11 +25,11 @@ _READ_EVERY_S: Final = 0.02
 class _Thread:
     """What one thread is working on, and how much of its CPU has been charged."""
 
-    __slots__ = ("_uncharged_s", "account", "charged_s", "read_at")
+    __slots__ = ("_uncharged_s", "account", "charged_s", "held_s", "read_at")
 
     def __init__(self) -> None:
         self.account: tuple[ThreadCpu, ShardName] | None = None  # also for the tasks it creates
-        self.charged_s = 0.0
+        self.charged_s = self.held_s = 0.0
         self._uncharged_s, self.read_at = time.thread_time(), time.perf_counter()
 
     def limit(self, step_s: float, now: float) -> float:
@@ -47,13 +45,14 @@ class _Current(threading.local):
         self.thread = _Thread()
 
 
-_current: Final = _Current()
+current: Final = _Current()
 
 
 class ThreadCpu:
     """CPU seconds by shard, for at most `names_max` shards between two calls of `take`."""
 
-    def __init__(self, names_max: int) -> None:
+    def __init__(self, names_max: int, install_hooks: Callable[[], object] = bool) -> None:
+        self._install_hooks: Final = install_hooks
         self._names_max: Final = names_max
         self._reset()
         register_after_fork(self, ThreadCpu._reset)
@@ -63,13 +62,20 @@ class ThreadCpu:
         self._spans: dict[int, _Span] = {}  # by thread
         self._used: dict[ShardName, float] = {}
         self._with_long_steps: set[ShardName] = set()
+        self._local = threading.local()
+
+    def loop_time(self) -> LoopTime:
+        """Return the time of this thread's event loop."""
+        if (loop := getattr(self._local, "loop", None)) is None:
+            loop = self._local.loop = LoopTime()
+        return loop
 
     def call(self, name: ShardName, function: Callable[..., T], *args: object) -> T:
         """Run a function and charge its CPU to the shard.
 
         In nested calls, only the innermost call's shard is charged.
         """
-        thread = _current.thread
+        thread = current.thread
         account, thread.account = thread.account, (self, name)
         outer = self._switch(name)
         try:
@@ -82,18 +88,17 @@ class ThreadCpu:
     def steps(self, name: ShardName, inner: Coroutine[Any, Any, T]) -> Generator[Any, Any, T]:
         """Await a coroutine, and charge each of its steps to the shard.
 
-        A step is charged its duration. A long one may have been blocked, so it is checked against
-        the thread's CPU clock. All of the shard's steps are then measured on that clock, until
-        `take`.
+        A short step's duration counts as CPU time. A long one may have been blocked, so the
+        thread's CPU clock then measures all of the shard's steps, until `take`.
         """
-        install_task_factory()
-        thread, account = _current.thread, (self, name)
+        self._install_hooks()
+        thread, account, loop = current.thread, (self, name), self.loop_time()
         step: Callable[[Any], Any] = inner.send
         value: Any = None
         while True:
             outer_account, thread.account = thread.account, account
             outer = None if outer_account is None else self._switch(None)  # pauses a `call`
-            charged_s, began_at = thread.charged_s, time.perf_counter()
+            charged_s, held_s, began_at = thread.charged_s, thread.held_s, time.perf_counter()
             is_exact = name in self._with_long_steps
             if is_exact or began_at - thread.read_at > _READ_EVERY_S:
                 thread.limit(0.0, began_at)
@@ -104,6 +109,10 @@ class ThreadCpu:
             finally:
                 now = time.perf_counter()
                 step_s = now - began_at - (thread.charged_s - charged_s)  # without nested work
+                held_s = now - began_at - (thread.held_s - held_s)
+                thread.held_s += held_s
+                if len(held := loop.held) < self._names_max:
+                    held[name] = held.get(name, 0.0) + held_s
                 if is_exact or step_s > _SHORT_STEP_S:
                     if len(self._with_long_steps) < self._names_max:
                         self._with_long_steps.add(name)
@@ -112,7 +121,9 @@ class ThreadCpu:
                     thread.charged_s += step_s
                     with self._lock:
                         self._charge(name, step_s)
-                if outer is not None:
+                if outer_account is None:
+                    loop.step_cpu_s += thread.charged_s - charged_s
+                elif outer is not None:
                     self._switch(outer)
                 thread.account, value = outer_account, None  # an error would refer to this frame
             try:
@@ -145,7 +156,7 @@ class ThreadCpu:
             if span is None:
                 return None
             self._charge(span[0], now_s - span[1])
-            _current.thread.charged_s += now_s - span[1]
+            current.thread.charged_s += now_s - span[1]
             return span[0]
 
     def _charge(self, name: ShardName, cpu_s: float) -> None:
@@ -161,33 +172,3 @@ class Measured(Stepped[T]):
 
     def __init__(self, cpu: ThreadCpu, name: ShardName, inner: Coroutine[Any, Any, T]) -> None:
         super().__init__(inner, cpu.steps(name, inner))
-
-
-def install_task_factory() -> None:
-    """Let new tasks on this loop inherit the account and the run of their creator."""
-    loop = asyncio.get_running_loop()
-    if type(factory := loop.get_task_factory()) is not _TaskFactory:
-        loop.set_task_factory(_TaskFactory(_create_task, factory))
-
-
-class _TaskFactory(functools.partial[Any]):
-    """A loop's previous task factory, wrapped by `_create_task`."""
-
-
-def _create_task(
-    previous: Callable[..., Any] | None, loop: asyncio.AbstractEventLoop, work: Any, **options: Any
-) -> Any:
-    account = _current.thread.account
-    if account is not None and isinstance(work, Coroutine) and not isinstance(work, Measured):
-        work = Measured(*account, work)
-
-    def create(work: Any) -> Any:
-        if previous is None:
-            return asyncio.Task(work, loop=loop, **options)
-        return previous(loop, work, **options)
-
-    context = options.get("context")
-    run = current_run.get() if context is None else context.get(current_run)
-    if run is None or not isinstance(work, Coroutine):
-        return create(work)
-    return run.start_task(work, create)

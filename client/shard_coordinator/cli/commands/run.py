@@ -7,11 +7,11 @@ import os
 import shutil
 import signal
 import socket
-from pathlib import Path
 from typing import Any, Final
 
 import click
 
+from shard_coordinator._support.cpu_limit import cpu_limit
 from shard_coordinator._support.log_writer import NonBlockingHandler
 from shard_coordinator._support.parsing.keys import is_valid_key
 from shard_coordinator.cli import errors as cli_errors
@@ -33,7 +33,6 @@ _CONCURRENT_STOPS_MAX: Final = 4096
 _LEAVE_MARGIN_S: Final = 5.0  # for the handoffs before the stops, and the reports after them
 # A command takes up to six files here. Commands inherit the limit, and some close every file.
 _OPEN_FILES_WANTED: Final = 16_384
-_CPU_LIMIT: Final = Path("/sys/fs/cgroup/cpu.max")
 
 
 def _parse_signal(_context: click.Context, _option: click.Parameter, text: str) -> signal.Signals:
@@ -243,10 +242,7 @@ def _available_cores() -> float:
     """Return the cores that this process may use, or its container's CPU limit if that is lower."""
     has_affinity = hasattr(os, "sched_getaffinity")
     cores = len(os.sched_getaffinity(0)) if has_affinity else os.cpu_count() or 1
-    with contextlib.suppress(OSError, ValueError):  # without a limit, the quota is "max"
-        quota_us, period_us = map(int, _CPU_LIMIT.read_text().split())
-        return min(cores, quota_us / period_us)
-    return cores
+    return min(cores, cpu_limit())
 
 
 def _raise_open_file_limit() -> None:

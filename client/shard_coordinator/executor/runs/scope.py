@@ -18,10 +18,10 @@ from shard_coordinator._support.alarm import Alarm
 from shard_coordinator._support.user_code.run_context import (
     CreateTask,
     current_run,
+    install_task_factory,
     watch_generators,
 )
 from shard_coordinator._support.user_code.stepped import Stepped
-from shard_coordinator._support.user_code.thread_cpu import install_task_factory
 from shard_coordinator.activity import current_task
 from shard_coordinator.executor.deadlines import NEVER, Deadlines, StopLimits, stop_deadlines
 from shard_coordinator.executor.runs.members import Member, Role

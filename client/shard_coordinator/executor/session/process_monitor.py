@@ -1,6 +1,6 @@
 """Measures process saturation for heartbeats.
 
-CPU use stops rising at its limit, so it is only informational. Event loop lag and backlog
+The busy ratio says how much time is left. It stops rising at 1, so event loop lag and backlog
 distinguish an overloaded process from a busy one.
 """
 
@@ -9,32 +9,45 @@ import logging
 import math
 import time
 from collections.abc import Callable
-from typing import Final
+from typing import Final, NamedTuple
 
-from msgspec import UNSET
+from msgspec import UNSET, UnsetType
 
+from shard_coordinator.executor.session.recorded_load import RecordedLoad
 from shard_coordinator.protocol import ProcessSignals
 
 BacklogCallback = Callable[[], float]
 
 _log: Final = logging.getLogger("client.signals")
 
+_BUSY_WINDOW_MIN_S: Final = 1.0  # a heartbeat that is sent early may follow a single job
+
+
+class _Reading(NamedTuple):
+    at: float
+    cpu_s: float
+    loop_s: float
+
 
 class ProcessMonitor:
-    """Tracks CPU use, event loop lag and backlog since the last acknowledged heartbeat."""
+    """Tracks CPU use, busy time, loop lag and backlog since the last acknowledged heartbeat."""
 
     def __init__(
         self,
         clock: Callable[[], float],
         backlog: BacklogCallback | None = None,
         cpu_clock: Callable[[], float] = time.process_time,
+        recorded: RecordedLoad | None = None,
     ) -> None:
+        self.recorded: Final = recorded
         self._clock: Final = clock
         self._backlog: Final = backlog
         self._cpu_clock: Final = cpu_clock
         self._cpu_s = cpu_clock()
         self._since = clock()
         self._lag_s = 0.0
+        # The busy ratio covers the time between two readings, and so includes the round trip.
+        self._reading = self._acknowledged = self._earlier = _Reading(self._since, self._cpu_s, 0.0)
 
     def observe_lag(self, lag_s: float) -> None:
         """Record how late a timer fired."""
@@ -49,11 +62,27 @@ class ProcessMonitor:
             cpu_cores=used_s / window_s if window_s > 0.0 else UNSET,
             event_loop_lag_s=self._lag_s,
             backlog=UNSET if backlog is None else backlog,
+            busy_ratio=self._read_busy_ratio(now),
         )
 
     def acknowledge(self) -> None:
         """Start a new window after a heartbeat was acknowledged."""
         self._cpu_s, self._since, self._lag_s = self._cpu_clock(), self._clock(), 0.0
+        if self._reading.at - self._acknowledged.at >= _BUSY_WINDOW_MIN_S:
+            self._earlier, self._acknowledged = self._acknowledged, self._reading
+
+    def _read_busy_ratio(self, now: float) -> float | UnsetType:
+        if (recorded := self.recorded) is None:
+            return UNSET
+        recorded.measure(now)
+        if recorded.is_simulated:
+            return UNSET
+        cpu_s, loop_s = self._cpu_clock(), recorded.loop_busy_s
+        self._reading = _Reading(now, cpu_s, loop_s)
+        is_short = now - self._acknowledged.at < _BUSY_WINDOW_MIN_S
+        start = self._earlier if is_short else self._acknowledged
+        busy_s = max(0.0, loop_s - start.loop_s, (cpu_s - start.cpu_s) / recorded.usable_cores)
+        return min(1.0, busy_s / max(now - start.at, _BUSY_WINDOW_MIN_S))
 
     def _read_backlog(self) -> float | None:
         """Call the user's `backlog` callback. Return None if it fails or its value is invalid."""

@@ -46,6 +46,7 @@ from shard_coordinator.executor.shards.events import (
 )
 from shard_coordinator.executor.shards.failures import FailureLog, fence_epoch
 from shard_coordinator.executor.shards.local_shard import HUNG_STOP
+from shard_coordinator.executor.shards.move_pauses import MovePauses
 from shard_coordinator.executor.shards.reconciler import Reconciler
 from shard_coordinator.executor.shards.shard_run import ShardRun, Stage
 from shard_coordinator.executor.shards.slow_starts import watch_start
@@ -109,6 +110,7 @@ class ShardRunner:
         self.idle_ttl_s = self._own_idle_ttl_s = idle_timeout_s
         self.is_kept: Callable[[str], bool] = lambda _key: False  # see `Activity.is_kept`
         self.retirement_due: Final = asyncio.Event()  # wakes the retirement reporter
+        self.pauses: Final = MovePauses()
         self.stores: Final = StoreReports()
         self.finished: Final[deque[Shard]] = deque()  # any thread appends to it
         self._namespace: Final = namespace
@@ -569,7 +571,7 @@ class ShardRunner:
             # The lease may have expired while this callback was queued.
             self.observe_lease()
             was_begun = self.reconciler.is_wanted(shard.key)
-            exception = None
+            exception, began_at = None, self._clock()
             try:
                 if was_begun:
                     exception = await self._call(shard, free_slot, is_start=is_start)
@@ -583,6 +585,8 @@ class ShardRunner:
             del self._shards[shard.key]
         if error is None and was_begun:
             self.starts.wake(shard.key)
+            if is_start:
+                self.pauses.starts.append(self._clock() - began_at)
         self.feed(CallbackEnded(shard.key, error, was_begun, fence_epoch(exception)))
 
     async def _call(
@@ -591,6 +595,7 @@ class ShardRunner:
         """Run a start or prepare callback. Raises TimeoutError if it was slow and unwanted."""
         code = self._code
         if is_start and code.has_task:  # that start returns at once
+            self.pauses.watch_warm_up(shard.handle.activity)
             return await catch_callback(shard.start(), shard.start, shard.handle)
         callback: object
         if is_start or code.on_prepare is None:
@@ -616,7 +621,9 @@ class ShardRunner:
         self.observe_lease()
         is_overdue = self.reconciler.is_overdue(shard.key)
         has_work_ended = await shard.end_work(is_overdue=is_overdue)
+        began_at = self._clock()
         exception = await catch_callback(shard.stop(), self._code.on_stop or shard.stop, handle)
+        self.pauses.stops.append(self._clock() - began_at)
         error = None if exception is None else error_text(exception)
         if error is None and not has_work_ended:
             error = _STILL_IN_USE

@@ -54,6 +54,7 @@ class ProcessSignals:
     event_loop_lag_s: float | None = None
     backlog: float | None = None
     busy_ratio: float | None = None
+    move_pause_s: float | None = None
 
 
 class RecentLoad(NamedTuple):

@@ -1,0 +1,66 @@
+"""Estimates how long an event loop was busy, whether it computed, was blocked or was throttled.
+
+Neither asyncio nor uvloop reports its idle time. The steps of measured coroutines are timed, and
+the rest of the loop's work, such as parsing requests, is derived from the thread's CPU time.
+"""
+
+import time
+from collections.abc import Mapping
+from typing import TypeVar
+
+Name = TypeVar("Name")
+
+
+class LoopTime:
+    """The time of the thread that creates it. Only that thread may use it."""
+
+    def __init__(self) -> None:
+        self.held: dict[tuple[str, str], float] = {}
+        """How long the steps of each shard took, by namespace and key."""
+        self.step_cpu_s = 0.0
+        self._cpu_s, self._queued_s = time.thread_time(), _queued_s()
+
+    def take(self) -> tuple[float, dict[tuple[str, str], float]]:
+        """Return and reset the loop's busy time, and `held`."""
+        held, self.held = self.held, {}
+        cpu_s, queued_s = time.thread_time(), _queued_s()
+        busy_s = busy_time(
+            sum(held.values()), self.step_cpu_s, cpu_s - self._cpu_s, queued_s - self._queued_s
+        )
+        self.step_cpu_s, self._cpu_s, self._queued_s = 0.0, cpu_s, queued_s
+        return busy_s, held
+
+
+def busy_time(step_s: float, step_cpu_s: float, cpu_s: float, queued_s: float) -> float:
+    """Return the duration of the steps plus that of the thread's other work.
+
+    That work is slowed like the steps, as far as the thread has waited for a core (`queued_s`).
+    The wait alone would be too much, because an idle loop also waits each time it wakes up.
+    """
+    at_full_speed_s = step_s + max(0.0, cpu_s - step_cpu_s)
+    if step_cpu_s <= 0.0:
+        return at_full_speed_s
+    slowed_s = min(cpu_s * step_s / step_cpu_s, cpu_s + queued_s)
+    return max(at_full_speed_s, slowed_s)
+
+
+def with_lost_time(
+    cpu: Mapping[Name, float], held: Mapping[Name, float], total_s: float
+) -> Mapping[Name, float]:
+    """Raise the shards' CPU times to `total_s`, for those that held the loop without using CPU."""
+    lost_s, all_held_s = total_s - sum(cpu.values()), sum(held.values())
+    if lost_s <= 0.0 or all_held_s <= 0.0:
+        return cpu
+    scale = total_s / all_held_s
+    gaps = {name: max(0.0, scale * held_s - cpu.get(name, 0.0)) for name, held_s in held.items()}
+    ratio = lost_s / max(lost_s, sum(gaps.values()))
+    return {**cpu, **{name: cpu.get(name, 0.0) + ratio * gap_s for name, gap_s in gaps.items()}}
+
+
+def _queued_s() -> float:
+    """Return how long this thread has waited for a core, or 0 if the system does not say."""
+    try:
+        with open("/proc/thread-self/schedstat", "rb", buffering=0) as file:  # noqa: PTH123
+            return int(file.read(100).split()[1]) / 1e9
+    except (OSError, ValueError, IndexError):
+        return 0.0

@@ -1,0 +1,61 @@
+"""Relates a recorder's measurements to the CPU that the process may use."""
+
+import math
+from collections.abc import Callable, Mapping
+from typing import Final
+
+from shard_coordinator.load import LoadRecorder
+from shard_coordinator.protocol import UNDECLARED_CAPACITY
+
+_LIMIT_INTERVAL_S: Final = 30.0  # a container can be resized; until then, throttling shows it
+
+
+class RecordedLoad:
+    """One executor's loads, capacity and busy time. Use it on the executor's event loop."""
+
+    def __init__(
+        self,
+        recorder: LoadRecorder,
+        namespace: str,
+        capacity: float,
+        cpu_limit: Callable[[], float] | None,
+    ) -> None:
+        self.is_simulated: Final = cpu_limit is None
+        self.is_cpu_only = False
+        """Whether to report as executors do that measure only CPU time, and know of no limit."""
+        self._recorder: Final = recorder
+        self._namespace: Final = namespace
+        self._declared: Final = capacity
+        self._read_limit: Final = cpu_limit
+        self._limit, self._limit_read_at = math.inf, -math.inf
+        self._loads: Mapping[str, float] = {}
+
+    @property
+    def capacity(self) -> float:
+        """The declared capacity, or else one core, or the CPU limit if that is lower."""
+        if self._declared is not UNDECLARED_CAPACITY:
+            return self._declared
+        return 1.0 if self.is_cpu_only else min(1.0, self._limit)
+
+    @property
+    def usable_cores(self) -> float:
+        """The most CPU that the process can use. Only a capacity shows that the GIL is no limit."""
+        return min(max(1.0, self._declared), self._limit)
+
+    @property
+    def loop_busy_s(self) -> float:
+        """The event loop's total busy time, as of the last `measure`."""
+        return self._recorder._loop_busy_s  # noqa: SLF001 - part of the kit
+
+    def measure(self, now: float) -> None:
+        """Read the recorder. Call `take` before the next call."""
+        if self._read_limit is not None and now >= self._limit_read_at + _LIMIT_INTERVAL_S:
+            self._limit, self._limit_read_at = self._read_limit(), now
+        loop_cores = 0.0 if self.is_cpu_only or self.is_simulated else min(1.0, self.capacity)
+        self._recorder._loop_cores = loop_cores  # noqa: SLF001
+        self._loads = self._recorder.take(self._namespace)
+
+    def take(self) -> Mapping[str, float]:
+        """Return and reset the seconds that `measure` has charged to each shard."""
+        loads, self._loads = self._loads, {}
+        return loads

@@ -1,0 +1,51 @@
+"""Estimates how long a move interrupts a shard, from the executor's latest starts and stops."""
+
+from collections import deque
+from statistics import median_low
+from typing import Final
+
+from shard_coordinator.activity import Activity
+
+_SAMPLES: Final = 15
+
+
+class MovePauses:
+    """The latest durations of each part of a move, without the time in a queue."""
+
+    def __init__(self) -> None:
+        self.starts: Final = deque[float](maxlen=_SAMPLES)
+        self.stops: Final = deque[float](maxlen=_SAMPLES)
+        self._warm_ups: Final = deque[float](maxlen=_SAMPLES)
+
+    def watch_warm_up(self, activity: Activity) -> None:
+        """Record how much longer a task's first job takes than its second. A task has no start."""
+        activity.watch(_WarmUp(activity, self._warm_ups))
+
+    def typical_s(self) -> float | None:
+        """Return the sum of the medians, or None before the first start."""
+        if not self.starts:
+            return None
+        parts = (self.starts, self.stops, self._warm_ups)
+        return round(sum(max(0.0, median_low(part)) for part in parts if part), 3)
+
+
+class _WarmUp:
+    """Times two consecutive jobs. It is called in the thread of each job that begins or ends."""
+
+    def __init__(self, activity: Activity, results: deque[float]) -> None:
+        self._activity: Final = activity
+        self._results: Final = results
+        self._job: tuple[object, float] | None = None  # and when it began
+        self._first_s: float | None = None
+
+    def __call__(self) -> None:
+        activity, job = self._activity, self._job
+        if job is None:
+            self._job = next(reversed(activity.work().items()), None)
+        elif not activity.is_open(job[0]):
+            self._job, duration_s = None, activity.clock() - job[1]
+            if self._first_s is None:
+                self._first_s = duration_s
+            else:
+                self._results.append(self._first_s - duration_s)
+                activity.unwatch(self)
