@@ -113,7 +113,10 @@ class Connection:
 
     async def close(self) -> None:
         """Close the transport."""
-        await self._transport.close()
+        try:
+            await self._discovery.close()
+        finally:
+            await self._transport.close()
 
     @property
     def cluster_id(self) -> str:
@@ -133,6 +136,10 @@ class Connection:
     def move_on(self) -> None:
         """Send future reads to the next node, because this one is behind or partitioned."""
         self._endpoints.move_on(self._endpoints.pick(needs_leader=False))
+
+    def keep_spares(self, interval_s: float) -> None:
+        """Keep a connection to each follower ready for a failover. Call it every `interval_s`."""
+        self._discovery.keep_spares(interval_s)
 
     async def send(self, call: Call[T], *, timeout_s: float) -> T:
         """Send a request, retrying until the deadline, and return the decoded response."""

@@ -10,6 +10,8 @@ from typing import Final
 
 from shard_coordinator import errors
 from shard_coordinator._support.connection.endpoints import Endpoints
+from shard_coordinator._support.user_code.callbacks import cancel_tasks
+from shard_coordinator._support.user_code.run_context import shared_context
 from shard_coordinator.transport import Response, Transport, TransportFailed
 
 OTHER_CLUSTER: Final = "other_cluster"
@@ -17,10 +19,12 @@ OTHER_CLUSTER: Final = "other_cluster"
 _HASH_HEADER: Final = "x-cluster-hash"
 _OK: Final = 200
 _REJECTIONS: Final = frozenset(range(400, 500)) - {429}
-# A probe takes at most this part of an attempt's timeout. A heartbeat that follows a failed probe
+# An attempt waits this part of its timeout for a probe. A heartbeat that follows a failed probe
 # is then still on time.
 _PROBE_RATIO: Final = 0.2
 _PROBE_MAX_S: Final = 0.5
+# The probe of a member continues for this long, because a timeout would close its connection.
+_MEMBER_PROBE_S: Final = 2.5
 # How long a cluster without a ready node still takes precedence over another: one slow election.
 _UNREADY_MAX_S: Final = 3.0
 
@@ -41,6 +45,16 @@ class Discovery:
         self._monotonic: Final = monotonic
         self.cluster_id = ""  # from the last accepted response
         self._unready_since: float | None = None
+        self._probes: Final[dict[str, asyncio.Task[bool]]] = {}  # those that run, by URL
+
+    async def close(self) -> None:
+        """Cancel the running probes."""
+        await cancel_tasks(list(self._probes.values()))
+
+    def keep_spares(self, interval_s: float) -> None:
+        """Probe followers in the background, which keeps a connection to each open."""
+        for url in self._endpoints.begin_spare_probes(self._monotonic(), interval_s):
+            self._start_probe(url, _MEMBER_PROBE_S)
 
     async def choose(self, timeout_s: float, *, needs_leader: bool) -> tuple[str, float]:
         """Return a configured or verified URL for an attempt, and what is left of its timeout."""
@@ -56,13 +70,29 @@ class Discovery:
             url = endpoints.pick_confirmed()
         return url, timeout_s - min(self._monotonic() - began_at, probe_s)
 
-    async def _confirm(self, url: str, timeout_s: float) -> None:
+    async def _confirm(self, url: str, wait_s: float) -> None:
+        timeout_s = _MEMBER_PROBE_S if url in self._endpoints.members else wait_s
+        probe = self._start_probe(url, timeout_s)
+        await asyncio.wait([probe], timeout=wait_s)
+        if not probe.done() or probe.cancelled() or not probe.result():
+            self._endpoints.observe_failure(url, self._monotonic())
+
+    def _start_probe(self, url: str, timeout_s: float) -> asyncio.Task[bool]:
+        if url not in self._probes:
+            probe = asyncio.create_task(self._identify(url, timeout_s), context=shared_context())
+            probe.add_done_callback(lambda _: self._probes.pop(url))
+            self._probes[url] = probe
+        return self._probes[url]
+
+    async def _identify(self, url: str, timeout_s: float) -> bool:
+        """Confirm `url` if this cluster responds there, and return whether it does."""
         probe = await self._probe(f"{url}/livez", timeout_s)
         # Versions up to 0.2.0 advertise only their leader, and send no hash.
         if self._is_ours(probe) or (_lacks_hash(probe) and not self._endpoints.members):
             self._endpoints.confirm(url, self._monotonic())
-        else:
-            self._endpoints.observe_failure(url, self._monotonic())
+            return True
+        self._endpoints.observe_lost_spare(url)
+        return False
 
     async def verify(self, url: str, timeout_s: float) -> None:
         """Raise `Unreachable` unless an advertised address has a node of this cluster."""

@@ -12,6 +12,8 @@ from urllib.parse import unquote
 import aiohttp
 from yarl import URL
 
+from shard_coordinator._support.connection.connector import NodeConnector
+
 # Size limit of a response body. The largest is a routing snapshot: about 60 MiB for a million
 # shards.
 BODY_BYTES_MAX: Final = 256 * 1024 * 1024
@@ -112,13 +114,24 @@ def is_in_process(url: str) -> bool:
 def transport_to(endpoints: Sequence[str], tls: ssl.SSLContext | None = None) -> Transport:
     """Return the in-process transport registered for an endpoint, or a new aiohttp transport."""
     connect = next((_in_process[url] for url in endpoints if url in _in_process), None)
-    return AiohttpTransport(tls) if connect is None else connect()
+    return AiohttpTransport(tls, endpoints=endpoints) if connect is None else connect()
 
 
 class AiohttpTransport:
-    """The default transport. It creates its aiohttp session on first use."""
+    """The default transport. It creates its aiohttp session on first use.
 
-    def __init__(self, tls: ssl.SSLContext | None = None, *, socket_path: str = "") -> None:
+    It resolves the host names of `endpoints` and of the cluster's members before they are needed.
+    """
+
+    def __init__(
+        self,
+        tls: ssl.SSLContext | None = None,
+        *,
+        socket_path: str = "",
+        endpoints: Sequence[str] = (),
+    ) -> None:
+        self._endpoints: Final = endpoints
+        self._connector: NodeConnector | None = None
         self._tls: Final = tls
         self._socket_path: Final = socket_path
         self._session: aiohttp.ClientSession | None = None
@@ -147,10 +160,14 @@ class AiohttpTransport:
             ) as response:
                 content = await _read_body(response)
                 lowercased = {name.lower(): value for name, value in response.headers.items()}
+                if self._connector is not None:
+                    self._connector.observe_response(lowercased.get("x-members", ""))
                 return Response(response.status, lowercased, content)
         except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError) as error:
             raise TransportFailed(_describe(error), was_sent=False) from error
         except TimeoutError as error:
+            if self._connector is not None:
+                self._connector.observe_timeout(URL(url, encoded=True))
             what = f"no response within {timeout_s:.3g} s"
             raise TransportFailed(what, was_sent=True, has_timed_out=True) from error
         except (aiohttp.ClientError, OSError, ValueError) as error:
@@ -160,19 +177,23 @@ class AiohttpTransport:
     async def close(self) -> None:
         """Close all connections."""
         session, self._session = self._session, None
+        connector, self._connector = self._connector, None
         if session is not None:
-            await session.close()
+            try:
+                if connector is not None:
+                    await connector.cancel_handshakes()
+            finally:
+                await session.close()
             # Sockets finish closing in later iterations of the event loop.
             await asyncio.sleep(0)
 
     def _get_session(self) -> aiohttp.ClientSession:
         if self._session is None:
-            connector = (
-                aiohttp.UnixConnector(self._socket_path, limit=100)
-                if self._socket_path
-                # `ssl=True` verifies certificates against the system's CAs.
-                else aiohttp.TCPConnector(limit=100, ssl=self._tls or True)
-            )
+            connector: aiohttp.BaseConnector
+            if self._socket_path:
+                connector = aiohttp.UnixConnector(self._socket_path, limit=100)
+            else:
+                connector = self._connector = NodeConnector(self._tls, self._endpoints)
             self._session = aiohttp.ClientSession(
                 cookie_jar=aiohttp.DummyCookieJar(), connector=connector
             )

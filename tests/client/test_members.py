@@ -16,6 +16,7 @@ from urllib.parse import urlsplit
 import pytest
 
 from shard_coordinator import Executor, Operator, Router, errors
+from shard_coordinator._support.connection.connector import KEEPALIVE_S
 from shard_coordinator.testing import LocalCluster
 from shard_coordinator.transport import Response, TransportFailed
 from tests.client.callback_log import noop
@@ -265,3 +266,42 @@ async def test_a_client_switches_to_a_new_cluster_if_the_former_nodes_stay_witho
                 await operator.namespaces()
             await asyncio.sleep(1)
         assert operator.connection.cluster_id == "other"
+
+
+@pytest.mark.parametrize("is_reachable", [True, False])
+async def test_an_executor_probes_a_follower_just_often_enough_to_stay_connected(is_reachable):
+    async with LocalCluster(policy=POLICY) as cluster:
+        hosts = Hosts(cluster, members=OLD)
+        probed_at = []
+
+        async def follower(method, path, **options):
+            probed_at.append(cluster.now())
+            if not is_reachable:
+                raise TransportFailed("refused", was_sent=False)
+            return await hosts.send_to_node(method, path, **options)
+
+        hosts.handlers_by_host["old2"] = follower
+        async with run_clients(hosts, ["old1"]):
+            assert len(probed_at) == 1
+            await asyncio.sleep(110)
+        pauses_s = [later - earlier for earlier, later in itertools.pairwise(probed_at)]
+        assert 30 < min(pauses_s) <= max(pauses_s) < KEEPALIVE_S
+        assert "old2" not in hosts.token_recipients
+
+
+async def test_a_member_that_is_slower_than_the_wait_for_its_probe_is_still_used():
+    async with LocalCluster(policy=POLICY) as cluster:
+        hosts = Hosts(cluster, members=OLD[:2])
+
+        async def slow_node(method, path, *, timeout_s, **options):
+            if path == "/livez":
+                await asyncio.sleep(min(0.8, timeout_s))
+                if timeout_s < 0.8:
+                    raise TransportFailed("no response", was_sent=True, has_timed_out=True)
+            response = await hosts.send_to_node(method, path, timeout_s=timeout_s, **options)
+            return hosts.with_advertised_addresses(response)
+
+        hosts.handlers_by_host["old2"] = slow_node
+        async with run_clients(hosts, ["old1"]) as assert_clients_work:
+            hosts.fail_over(dead="old1", new_leader="old2")
+            await assert_clients_work()

@@ -25,6 +25,10 @@ CONFIRMED_S: Final = 30.0
 # Without a leader for longer than an election, the known members may be outdated or cut off.
 LEADERLESS_S: Final = 3.0
 MEMBERS_MAX: Final = 16
+# A spare connection carries a probe this often, which is within the pool's `KEEPALIVE_S`.
+SPARE_PROBE_EVERY_S: Final = 50.0
+# A fleet opens its spare connections over this many heartbeats.
+_SPARE_SPREAD: Final = 3
 
 
 def normalize_url(url: str) -> str:
@@ -99,6 +103,8 @@ class Endpoints:
         self._answered_at: dict[str, float] = {}
         self._probed_at: dict[str, float] = {}
         self._failed: set[str] = set()  # configured URLs, until the cluster responds there again
+        self._spare_due_at: dict[str, float] = {}
+        self._reached: set[str] = set()  # the members that have ever responded
 
     @property
     def urls(self) -> tuple[str, ...]:
@@ -160,6 +166,8 @@ class Endpoints:
         self._answered_at[url] = now
         self._probed_at.pop(url, None)
         self._failed.discard(url)
+        if url in self._members:
+            self._reached.add(url)
 
     def expire(self, now: float) -> None:
         """Forget old failures, responses and probes."""
@@ -184,6 +192,29 @@ class Endpoints:
         self._probed_at.update(dict.fromkeys(due, now))
         return due
 
+    def begin_spare_probes(self, now: float, interval_s: float) -> list[str]:
+        """Return the followers whose spare connection needs a probe. Called every `interval_s`."""
+        if self._leader is None:
+            return []
+        due, due_at = [], {}
+        for url in self._members:
+            if url == self._leader:
+                continue
+            at = self._spare_due_at.get(url)
+            if at is None:
+                at = now + self._rng.uniform(0.0, _SPARE_SPREAD * interval_s)
+            elif at <= now:
+                at = now + (SPARE_PROBE_EVERY_S - interval_s) * self._rng.uniform(0.75, 1.0)
+                due.append(url)
+            due_at[url] = at
+        self._spare_due_at = due_at
+        return due
+
+    def observe_lost_spare(self, url: str) -> None:
+        """Probe a member again soon, unless it has never responded, as behind a firewall."""
+        if url in self._reached:
+            self._spare_due_at.pop(url, None)
+
     def observe_members(self, advertised: Sequence[str]) -> None:
         """Replace the members with those in a response, except invalid and insecure ones."""
         if advertised == self._advertised:
@@ -191,6 +222,7 @@ class Endpoints:
         self._advertised = advertised
         usable = filter(None, map(self.usable_url, advertised[:MEMBERS_MAX]))
         self._members = tuple(dict.fromkeys(usable))
+        self._reached.intersection_update(self._members)
         added = [url for url in self._members if url not in self._queue]
         self._rng.shuffle(added)
         kept = [url for url in self._queue if url in self._urls or url in self._members]
@@ -220,6 +252,7 @@ class Endpoints:
     def observe_failure(self, url: str, now: float) -> None:
         """Record a connection error or timeout."""
         self._answered_at.pop(url, None)
+        self.observe_lost_spare(url)
         if url in self._urls:
             self._failed.add(url)
         if url == self._leader:

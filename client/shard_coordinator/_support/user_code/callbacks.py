@@ -38,7 +38,7 @@ def is_cancelling() -> bool:
     return task is not None and task.cancelling() > 0
 
 
-async def cancel_tasks(tasks: Iterable[asyncio.Task[None]]) -> None:
+async def cancel_tasks(tasks: Iterable[asyncio.Task[object]]) -> None:
     """Cancel tasks and wait for them to end.
 
     The wait is limited to `CANCEL_TIMEOUT_S`, because user code may ignore the cancellation.

@@ -15,6 +15,7 @@ from collections.abc import Collection
 from typing import Any, Final
 
 from shard_coordinator._support.clock import lease_now_s
+from shard_coordinator._support.connection.host_names import host_name
 from shard_coordinator._support.user_code.callbacks import cancel_tasks
 from shard_coordinator.asgi.link import unix
 from shard_coordinator.asgi.link.addresses import WorkerAddress
@@ -153,14 +154,25 @@ class PeerClient:
 
     async def _connect_by_tls(self, address: str) -> Wire:
         target = WorkerAddress.parse(address)
-        _, wire = await asyncio.get_running_loop().create_connection(
-            Wire, target.host, target.port, ssl=self._context
-        )
+        wire = await self._connect_to_host(target.host, target.port)
         certificate = wire.tls and wire.tls.getpeercert(binary_form=True)
         if hashlib.sha256(certificate or b"").digest() != target.fingerprint:
             wire.abort()
             raise ConnectionRefusedError("another process has the worker's port")
         return wire
+
+    async def _connect_to_host(self, host: str, port: int) -> Wire:
+        failure = OSError()
+        for address in await host_name(host).resolve():
+            try:
+                _, wire = await asyncio.get_running_loop().create_connection(
+                    Wire, address.ip, port, ssl=self._context, server_hostname=host
+                )
+            except OSError as error:
+                failure = error
+            else:
+                return wire
+        raise failure
 
     async def _shake_hands(self, wire: Wire, address: str, name: str) -> None:
         purpose = Purpose.TLS_CALL if wire.tls else Purpose.UNIX_CALL

@@ -39,9 +39,9 @@ _TIMEOUT_MIN_S: Final = 0.25
 _TIMEOUT_MAX_S: Final = 2.5
 _JOB_AGES_MAX: Final = 100  # nodes accept no more
 _JOB_AGE_MIN_S: Final = 1.0  # keeps short requests out of heartbeats
-# Without a leader, a retry waits at most this part of the remaining lease. An election on slow
-# disks takes most of a lease, and a full backoff would miss its end.
-_ELECTION_RETRY_RATIO: Final = 0.125
+# A retry waits at most this part of the remaining lease. An election on slow disks takes most of a
+# lease, as does a proxy's detection of a frozen node, and a full backoff would miss its end.
+_RETRY_RATIO: Final = 0.125
 _CLUSTER_FULL: Final = "cluster_full"
 # The longest backoff after that refusal. It allows several attempts within the join timeout.
 _FULL_RETRY_MAX_S: Final = 15.0
@@ -153,6 +153,7 @@ class HeartbeatSender:
                 wait_s = self._retry_s(error, failures)
             else:
                 failures = 0
+                self._connection.keep_spares(self.interval_s)
                 # Jitter spreads out executors that started together.
                 pause_s = self.interval_s * self._rng.uniform(0.9, 1.0)
                 wait_s = max(0.0, began_at + pause_s - self._clock())
@@ -411,8 +412,9 @@ class HeartbeatSender:
         has_joined = self.joined.is_set()
         wait_s = retry_delay_s(error, failures, self.interval_s, self._rng, has_joined=has_joined)
         lease, now = self._runner.lease, self._clock()
-        if isinstance(error, errors.NoLeader) and lease.is_renewal_due(now):
-            return min(wait_s, _ELECTION_RETRY_RATIO * max(lease.act_until - now, self.interval_s))
+        is_failover = isinstance(error, errors.NoLeader | errors.Unreachable | errors.TimedOut)
+        if is_failover and lease.is_renewal_due(now):
+            return min(wait_s, _RETRY_RATIO * max(lease.act_until - now, self.interval_s))
         return wait_s
 
 

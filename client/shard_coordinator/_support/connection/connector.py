@@ -1,0 +1,187 @@
+"""The pool of connections to the nodes. See "Failover" in docs/design/client.md."""
+
+import asyncio
+import contextlib
+import math
+import socket
+import ssl
+import time
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, Final
+
+import aiohttp
+from aiohttp.abc import AbstractResolver, ResolveResult
+from aiohttp.connector import Connection
+from yarl import URL
+
+from shard_coordinator._support.connection.endpoints import MEMBERS_MAX
+from shard_coordinator._support.connection.host_names import host_name
+from shard_coordinator._support.user_code.callbacks import cancel_tasks
+from shard_coordinator._support.user_code.run_context import shared_context
+
+KEEPALIVE_S: Final = 55.0  # nodes close an idle connection after 75 s, and many proxies after 60 s
+HANDSHAKE_MAX_S: Final = 5.0  # nodes allow no more by default
+# The connections of a burst are closed after this long. aiohttp uses idle connections in turn, so
+# they would not reach `KEEPALIVE_S`.
+BURST_S: Final = 15.0
+_IDLE_MAX: Final = 2  # per server, outside a burst
+_NAMES_REFRESH_S: Final = 60.0
+
+_Origin = tuple[str | None, int | None]  # a host and a port
+
+
+@dataclass(slots=True)
+class _Server:
+    """The connections to one origin that no request uses."""
+
+    idle: set[asyncio.Transport] = field(default_factory=set)
+    abandoned: list[asyncio.Task[Connection]] = field(default_factory=list)
+    """Running handshakes whose request has given up."""
+    opened_at: float = -math.inf
+
+
+class NodeConnector(aiohttp.TCPConnector):
+    """Resolves names ahead of their use, and completes the TLS handshakes that it starts."""
+
+    def __init__(self, tls: ssl.SSLContext | None, endpoints: Sequence[str]) -> None:
+        super().__init__(
+            limit=100,
+            ssl=tls or True,  # True verifies certificates against the system's CAs
+            keepalive_timeout=KEEPALIVE_S,
+            resolver=_Resolver(),
+            use_dns_cache=False,
+        )
+        self._endpoints: Final = _origins(endpoints)
+        self._advertised = ""
+        self._members: set[_Origin] = set()
+        self._names_due_at = -math.inf
+        self._servers: Final[defaultdict[_Origin, _Server]] = defaultdict(_Server)
+        self._timed_out: Final[set[_Origin]] = set()  # since the last response
+
+    def observe_response(self, advertised: str) -> None:
+        """Record a response with this `X-Members` header, which may be empty."""
+        self._timed_out.clear()
+        now = time.monotonic()
+        if advertised and advertised != self._advertised:
+            self._advertised, self._names_due_at = advertised, now
+            self._members = _origins(advertised.split(", ")[:MEMBERS_MAX])
+        if now >= self._names_due_at:  # DNS may be down by the time that another node is needed
+            self._names_due_at = now + _NAMES_REFRESH_S
+            for host, _ in self._endpoints | self._members:
+                if host:
+                    host_name(host).refresh()
+
+    def observe_timeout(self, url: URL) -> None:
+        """Record a timeout. Close all idle connections if a second server has timed out.
+
+        A firewall may have dropped all of them, and trying each would take longer than a lease.
+        """
+        self._timed_out.add(_origin(url))
+        if len(self._timed_out) > 1:
+            for server in self._servers.values():
+                while server.idle:
+                    _discard(server.idle.pop())
+
+    async def connect(
+        self,
+        req: aiohttp.ClientRequest,
+        traces: list[Any],  # noqa: ARG002 - the session has none
+        timeout: aiohttp.ClientTimeout,  # noqa: ASYNC109 - aiohttp's signature
+    ) -> Connection:
+        """Return an idle connection or a new one. aiohttp calls this for each request."""
+        server, now = self._servers[_origin(req.url)], time.monotonic()
+        server.idle -= {transport for transport in server.idle if transport.is_closing()}
+        while len(server.idle) > _IDLE_MAX and now > server.opened_at + BURST_S:
+            _discard(server.idle.pop())
+        if not server.idle:
+            server.opened_at = now
+        # At a load balancer's address, a retry needs a new connection to reach another node.
+        if server.idle or not req.is_ssl() or _origin(req.url) not in self._members:
+            return await self._acquire(server, req, timeout)
+        return await self._shake_hands(server, req, timeout.sock_connect)
+
+    async def cancel_handshakes(self) -> None:
+        """End the handshakes that no request waits for."""
+        await cancel_tasks([task for server in self._servers.values() for task in server.abandoned])
+
+    async def _acquire(
+        self, server: _Server, request: aiohttp.ClientRequest, limits: aiohttp.ClientTimeout
+    ) -> Connection:
+        connection = await super().connect(request, [], limits)
+        if (transport := connection.transport) is not None:
+            server.idle.discard(transport)
+            connection.add_callback(partial(server.idle.add, transport))
+        return connection
+
+    async def _shake_hands(
+        self, server: _Server, request: aiohttp.ClientRequest, wait_s: float | None
+    ) -> Connection:
+        """Wait for a new TLS connection. After a timeout, leave the handshake to a retry."""
+        if server.abandoned:
+            handshake = server.abandoned.pop(0)
+        else:
+            limits = aiohttp.ClientTimeout(connect=HANDSHAKE_MAX_S, ceil_threshold=math.inf)
+            handshake = asyncio.create_task(
+                self._acquire(server, request, limits), context=shared_context()
+            )
+        try:
+            async with asyncio.timeout(wait_s):
+                await asyncio.wait([handshake])
+        except (TimeoutError, asyncio.CancelledError):
+            server.abandoned.append(handshake)
+            handshake.add_done_callback(partial(_release_if_abandoned, server))
+            raise
+        return handshake.result()
+
+
+def _release_if_abandoned(server: _Server, handshake: asyncio.Task[Connection]) -> None:
+    if handshake in server.abandoned:
+        server.abandoned.remove(handshake)
+        if not handshake.cancelled() and handshake.exception() is None:
+            handshake.result().release()
+
+
+def _discard(transport: asyncio.Transport) -> None:
+    if not transport.is_closing():
+        transport.close()
+
+
+def _origin(url: URL) -> _Origin:
+    return url.raw_host, url.port
+
+
+def _origins(urls: Iterable[str]) -> set[_Origin]:
+    origins = set()
+    for url in urls:
+        with contextlib.suppress(ValueError):
+            origins.add(_origin(URL(url)))
+    return origins
+
+
+class _Resolver(AbstractResolver):
+    """Begins each connection at a host's next address, in case the one before has frozen."""
+
+    def __init__(self) -> None:
+        self._turns: Final[Counter[tuple[str, int]]] = Counter()
+
+    async def resolve(
+        self,
+        host: str,
+        port: int = 0,
+        family: socket.AddressFamily = socket.AF_UNSPEC,  # noqa: ARG002 - the connector allows any
+    ) -> list[ResolveResult]:
+        addresses = await host_name(host).resolve()
+        first = self._turns[host, port] % len(addresses)
+        self._turns[host, port] += 1
+        return [
+            ResolveResult(
+                hostname=host, host=address.ip, port=port, family=address.family, proto=0, flags=0
+            )
+            for address in addresses[first:] + addresses[:first]
+        ]
+
+    async def close(self) -> None:
+        """Do nothing: the addresses belong to the process."""

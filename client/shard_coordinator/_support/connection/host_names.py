@@ -1,0 +1,103 @@
+"""Resolves host names in the kit's own threads, and remembers the last addresses of each.
+
+asyncio resolves in the loop's default thread pool, which the application may keep full.
+"""
+
+import asyncio
+import contextlib
+import ipaddress
+import math
+import socket
+import threading
+import time
+from concurrent.futures import Future
+from functools import lru_cache
+from typing import Final, NamedTuple
+
+from shard_coordinator._support.forks import register_after_fork
+
+FRESH_S: Final = 1.0  # connections that are opened together share a lookup
+REFRESH_WAIT_S: Final = 0.1  # how long a lookup may delay the use of known addresses
+_HOSTS_MAX: Final = 4096
+
+
+class Address(NamedTuple):
+    """One IP address of a host."""
+
+    family: socket.AddressFamily
+    ip: str
+
+
+class HostName:
+    """The addresses of one host, shared by all threads and event loops of the process."""
+
+    def __init__(self, host: str) -> None:
+        self._host: Final = host
+        self._addresses: list[Address] = []
+        self._is_literal = False
+        with contextlib.suppress(ValueError):
+            family = socket.AF_INET if ipaddress.ip_address(host).version == 4 else socket.AF_INET6
+            self._addresses, self._is_literal = [Address(family, host)], True
+        self._forget_lookup()
+        register_after_fork(self, HostName._forget_lookup)  # a child does not inherit the thread
+
+    def _forget_lookup(self) -> None:
+        self._lookup: Future[None] = Future()
+        self._lookup.set_result(None)
+        self._began_at = -math.inf
+        self._error = ""
+
+    async def resolve(self) -> list[Address]:
+        """Return the addresses, or the last known ones if DNS is slow or down. Raises OSError."""
+        self.refresh()
+        wait_s = self._began_at + REFRESH_WAIT_S - time.monotonic()
+        if not self._addresses:
+            await asyncio.wrap_future(self._lookup)
+        elif wait_s > 0.0 and not self._lookup.done():
+            await asyncio.wait([asyncio.wrap_future(self._lookup)], timeout=wait_s)
+        if not self._addresses:
+            raise socket.gaierror(socket.EAI_FAIL, self._error)
+        return self._addresses
+
+    def refresh(self) -> None:
+        """Start a lookup, unless one is running or the addresses are fresh."""
+        now = time.monotonic()
+        is_fresh = bool(self._addresses) and now < self._began_at + FRESH_S
+        if self._is_literal or is_fresh or not self._lookup.done():
+            return
+        lookup: Future[None] = Future()
+        lookup.set_running_or_notify_cancel()  # so that a caller's timeout cannot cancel it
+        self._lookup, self._began_at = lookup, now
+        try:
+            # A daemon thread, because a lookup that hangs must not delay the exit.
+            threading.Thread(
+                target=self._look_up, args=[lookup], name="shard-resolver", daemon=True
+            ).start()
+        except RuntimeError as error:  # the process is at its limit of threads
+            self._error = str(error)
+            lookup.set_result(None)
+
+    def _look_up(self, lookup: Future[None]) -> None:
+        try:
+            entries = socket.getaddrinfo(self._host, 0, type=socket.SOCK_STREAM)
+            self._addresses = [Address(entry[0], _ip(entry[4])) for entry in entries]
+        except OSError as error:
+            self._error = error.strerror or str(error)
+        except ValueError as error:  # the name cannot be encoded
+            self._error = str(error)
+        finally:
+            lookup.set_result(None)
+
+
+def _ip(socket_address: tuple[object, ...]) -> str:
+    match socket_address:
+        case (ip, _, _, interface) if interface:  # a link-local IPv6 address
+            return f"{ip}%{interface}"
+        case _:
+            return str(socket_address[0])
+
+
+@lru_cache(_HOSTS_MAX)
+def host_name(host: str) -> HostName:
+    """Return the process's entry for a host name or an IP address."""
+    return HostName(host)

@@ -1,0 +1,244 @@
+"""The default transport on real sockets: name lookups, slow handshakes and idle connections."""
+
+import asyncio
+import contextlib
+import socket
+import ssl
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from shard_coordinator import transport as transport_module
+from shard_coordinator._support.connection import connector, host_names
+from shard_coordinator._support.connection.host_names import host_name
+from shard_coordinator.transport import AiohttpTransport, TransportFailed
+from tests.clock import idle_time
+from tests.system.proxies import make_certificate
+from tests.waiting import PATIENCE_S, until
+
+
+class Dns:
+    """Replaces the system's resolver. Every name has the addresses in `ips`."""
+
+    def __init__(self):
+        self.ips = ["127.0.0.1"]
+        self.names = []
+        self.may_respond = threading.Event()
+        self.may_respond.set()
+
+    def getaddrinfo(self, host, port, *_, **__):
+        ips = self.ips
+        self.names.append(host)
+        self.may_respond.wait()
+        if not ips:
+            raise socket.gaierror(socket.EAI_AGAIN, "Temporary failure in name resolution")
+        return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", (ip, port)) for ip in ips]
+
+
+class Server:
+    """Responds with an empty 200 that advertises `members`."""
+
+    def __init__(self, tls):
+        self.tls = tls
+        self.url = self.members = ""
+        self.accepted = self.closed = 0
+        self.dropped = 0  # the first so many connections get no more responses
+        self.may_shake_hands = asyncio.Event()
+        self.tasks = []
+
+    def accept(self, reader, writer):
+        self.accepted += 1
+        if self.tls:
+            writer.transport.pause_reading()
+        self.tasks.append(asyncio.create_task(self.serve(self.accepted, reader, writer)))
+
+    async def serve(self, number, reader, writer):
+        with contextlib.suppress(OSError, EOFError), contextlib.ExitStack() as stack:
+            stack.callback(writer.transport.abort)
+            if self.tls:
+                await self.may_shake_hands.wait()
+                await writer.start_tls(self.tls)
+            while await reader.readuntil(b"\r\n\r\n"):
+                if number > self.dropped:
+                    headers = f"X-Members: {self.members}\r\nContent-Length: 0"
+                    writer.write(f"HTTP/1.1 200 OK\r\n{headers}\r\n\r\n".encode())
+        self.closed += 1
+
+
+@contextlib.asynccontextmanager
+async def running_server(name, tls=None, ip="127.0.0.1", port=0):
+    server = Server(tls)
+    async with await asyncio.start_server(server.accept, ip, port) as listening:
+        server.port = listening.sockets[0].getsockname()[1]
+        server.url = f"{'https' if tls else 'http'}://{name}.example:{server.port}"
+        try:
+            yield server
+        finally:
+            for task in server.tasks:
+                task.cancel()
+            await asyncio.gather(*server.tasks, return_exceptions=True)
+
+
+@pytest.fixture(autouse=True)
+def dns(monkeypatch):
+    fake = Dns()
+    monkeypatch.setattr(socket, "getaddrinfo", fake.getaddrinfo)
+    monkeypatch.setattr(host_names, "FRESH_S", 0.0)
+    monkeypatch.setattr(transport_module, "CONNECT_TIMEOUT_S", PATIENCE_S)
+    host_name.cache_clear()
+    yield fake
+    fake.may_respond.set()
+    host_name.cache_clear()
+
+
+@pytest.fixture(scope="module")
+def certificates(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("tls")
+    make_certificate(folder)
+    return folder
+
+
+@pytest.fixture
+def server_tls(certificates):
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(certificates / "proxy.pem", certificates / "proxy.pem.key")
+    return context
+
+
+@pytest.fixture
+async def transport(certificates):
+    opened = AiohttpTransport(ssl.create_default_context(cafile=certificates / "api-ca.pem"))
+    yield opened
+    await opened.close()
+
+
+async def responds(transport, server, timeout_s=PATIENCE_S):
+    try:
+        await transport.request("GET", server.url, headers={}, body=None, timeout_s=timeout_s)
+    except TransportFailed:
+        return False
+    return True
+
+
+async def advertise(transport, members):
+    async with running_server("n1") as first:
+        first.members = members
+        assert await responds(transport, first)
+
+
+async def test_a_full_thread_pool_delays_no_request(transport):
+    loop, is_done = asyncio.get_running_loop(), threading.Event()
+    loop.set_default_executor(ThreadPoolExecutor(1))
+    async with running_server("n1") as server:
+        loop.run_in_executor(None, is_done.wait)
+        try:
+            assert await responds(transport, server)
+        finally:
+            is_done.set()
+
+
+@pytest.mark.parametrize("fault", ["DNS fails", "DNS hangs", "no thread starts"])
+async def test_a_member_is_first_used_at_its_last_known_address(transport, dns, monkeypatch, fault):
+    def refuse(_thread):
+        raise RuntimeError("can't start new thread")
+
+    async with running_server("n2") as second:
+        await advertise(transport, f"http://[invalid, {second.url}")
+        await until(lambda: "n2.example" in dns.names and host_name("n2.example")._lookup.done())
+        with monkeypatch.context() as patch:
+            dns.ips = []
+            if fault == "DNS hangs":
+                dns.may_respond.clear()
+            if fault == "no thread starts":
+                patch.setattr(threading.Thread, "start", refuse)
+            assert await responds(transport, second)
+
+
+async def test_retries_share_a_slow_lookup(transport, dns):
+    async with running_server("n1") as server:
+        dns.may_respond.clear()
+        for _ in range(3):
+            assert not await responds(transport, server, timeout_s=0.01)
+        await until(lambda: dns.names)
+        assert dns.names == ["n1.example"]
+        dns.may_respond.set()
+        assert await responds(transport, server)
+
+
+async def test_a_name_is_followed_when_it_appears_and_when_it_moves(transport, dns):
+    async with running_server("n1") as old:
+        dns.ips = []
+        with pytest.raises(TransportFailed, match=r"n1\.example.*name resolution") as raised:
+            await transport.request("GET", old.url, headers={}, body=None, timeout_s=PATIENCE_S)
+        assert not raised.value.was_sent
+        dns.ips = ["127.0.0.1"]
+        assert await responds(transport, old)
+    async with running_server("n1", ip="127.0.0.2", port=old.port) as new:
+        dns.ips = ["127.0.0.2"]
+        await until(lambda: responds(transport, new))
+
+
+async def test_a_retry_avoids_the_frozen_one_of_two_addresses(transport, dns):
+    dns.ips = ["127.0.0.1", "127.0.0.2"]
+    async with (
+        running_server("n1") as frozen,
+        running_server("n1", ip="127.0.0.2", port=frozen.port) as working,
+    ):
+        frozen.dropped = 1_000_000
+        await until(lambda: responds(transport, working, timeout_s=0.2))
+
+
+@pytest.mark.parametrize(("is_member", "handshakes"), [(True, 1), (False, 4)])
+async def test_retries_share_a_slow_handshake_unless_a_balancer_may_choose_another_node(
+    transport, server_tls, monkeypatch, is_member, handshakes
+):
+    monkeypatch.setattr(connector, "HANDSHAKE_MAX_S", 600.0)
+    async with running_server("n2", server_tls) as slow:
+        await advertise(transport, slow.url if is_member else "")
+        with idle_time():
+            for _ in range(3):
+                assert not await responds(transport, slow, timeout_s=0.2)
+        slow.may_shake_hands.set()
+        assert await responds(transport, slow)
+        assert slow.accepted == handshakes
+
+
+async def test_a_handshake_that_hangs_is_given_up(transport, server_tls, monkeypatch):
+    monkeypatch.setattr(connector, "HANDSHAKE_MAX_S", 0.1)
+    monkeypatch.setattr(transport_module, "CONNECT_TIMEOUT_S", 0.02)
+    async with running_server("n2", server_tls) as frozen:
+        await advertise(transport, frozen.url)
+
+        async def has_connected_again():
+            with pytest.raises(TransportFailed) as raised:
+                await transport.request("PUT", frozen.url, headers={}, body=b"", timeout_s=600)
+            assert not raised.value.was_sent
+            return frozen.accepted > 1
+
+        await until(has_connected_again)
+
+
+@pytest.mark.parametrize(("silent", "connections"), [([0, 0], 1), ([0, 1], 2)])
+async def test_idle_connections_are_replaced_once_two_servers_are_silent(
+    transport, silent, connections
+):
+    async with running_server("n1") as a, running_server("n2") as b, running_server("n3") as last:
+        for server in (a, b, last):
+            assert await responds(transport, server)
+        a.dropped = b.dropped = 2
+        with idle_time():
+            for index in silent:
+                assert not await responds(transport, (a, b)[index], timeout_s=0.05)
+        assert await responds(transport, last)
+        assert last.accepted == connections
+
+
+async def test_the_connections_of_a_burst_are_reused_and_later_closed(transport, monkeypatch):
+    async with running_server("n1") as server:
+        for _ in range(2):
+            assert all(await asyncio.gather(*(responds(transport, server) for _ in range(10))))
+        assert (server.accepted, server.closed) == (10, 0)
+        monkeypatch.setattr(connector, "BURST_S", 0.0)
+        assert await responds(transport, server)
+        await until(lambda: server.closed == 8)
