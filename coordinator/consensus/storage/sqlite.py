@@ -5,6 +5,7 @@ open the database.
 """
 
 import contextlib
+import errno
 import fcntl
 import os
 import sqlite3
@@ -76,6 +77,11 @@ _UNWRITABLE: Final = frozenset(
 )
 """Primary result codes that say nothing about the file's contents."""
 _WRITE_ADVICE: Final = "free disk space or quota, or make it writable"
+_IO_ERROR_ADVICE: Final = (
+    "the disk is failing or a quota is exceeded: check the kernel's log, and repair or replace the"
+    " disk, or raise the quota"
+)
+"""SQLite has one result code for both causes."""
 RECOVERY_ADVICE: Final = (
     "if the other members are healthy, move the directory aside and restart, and the node will "
     "catch up from them; otherwise keep it, and see 'No journal opens' in the runbook"
@@ -162,7 +168,8 @@ def _create(path: Path, node: str) -> None:
             db.execute("commit")
     except (OSError, sqlite3.Error) as error:
         raise JournalRefused(
-            f"{path}: cannot be created ({error}); free disk space, or set another storage.dir"
+            f"{path}: cannot be created ({error}); {_write_advice(error)},"
+            " or set another storage.dir"
         ) from error
 
 
@@ -193,6 +200,14 @@ def _sync_folder(folder: Path) -> None:
         os.fsync(descriptor)
     finally:
         os.close(descriptor)
+
+
+def _write_advice(error: sqlite3.Error | OSError) -> str:
+    if isinstance(error, OSError):
+        is_io_error = error.errno == errno.EIO
+    else:
+        is_io_error = _result_code(error) & 0xFF == sqlite3.SQLITE_IOERR
+    return _IO_ERROR_ADVICE if is_io_error else _WRITE_ADVICE
 
 
 def _sibling(path: Path, suffix: str) -> Path:
@@ -260,7 +275,9 @@ class JournalFile:
         if code in {sqlite3.SQLITE_IOERR_READ, sqlite3.SQLITE_IOERR_SHORT_READ}:
             return self._damaged(f"cannot be read ({error})")
         if primary_code in _UNWRITABLE:
-            return JournalRefused(f"{self.path}: cannot be written ({error}); {_WRITE_ADVICE}")
+            return JournalRefused(
+                f"{self.path}: cannot be written ({error}); {_write_advice(error)}"
+            )
         return self._damaged(f"is damaged ({error})")
 
     def _damaged(self, reason: str) -> JournalRefused:
@@ -318,7 +335,8 @@ class JournalFile:
             self._record_file.open()
         except OSError as error:
             raise JournalRefused(
-                f"{self._record_file.path}: cannot be written ({error.strerror}); {_WRITE_ADVICE}"
+                f"{self._record_file.path}: cannot be written ({error.strerror});"
+                f" {_write_advice(error)}"
             ) from error
 
     def _set_open(self, db: sqlite3.Connection, *, is_open: bool) -> None:
@@ -397,7 +415,7 @@ class JournalFile:
                     db.execute("rollback")
             except sqlite3.Error as rollback_error:
                 raise DiskFailed(f"{reason}, then {rollback_error}") from error
-            raise DiskUnwritable(f"{reason}; {_WRITE_ADVICE}") from error
+            raise DiskUnwritable(f"{reason}; {_write_advice(error)}") from error
         self._record_file.write_commit(self._record, read_salt(self._open_files["wal"].descriptor))
         if not _CHECKPOINTED_NOTES.isdisjoint(batch.notes):
             with contextlib.suppress(sqlite3.Error):  # the batch is already durable in the WAL

@@ -31,7 +31,7 @@ RUNS = [
 """The batches of the process that creates the journal, and of the next one."""
 
 
-def use_journal(folder, killed):
+def use_journal(folder, killed, error_number):
     """Return the entries acknowledged before the first lasting error.
 
     `killed` gets the files as they were before the journal was last closed.
@@ -50,6 +50,7 @@ def use_journal(folder, killed):
         except (JournalRefused, DiskUnwritable, DiskFailed) as error:
             assert "damaged" not in str(error), error  # noqa: PT017 - most runs have no error
             assert "aside" not in str(error), error  # noqa: PT017
+            assert error_number != errno.EIO or "free disk" not in str(error), error  # noqa: PT017
             break
     return acknowledged
 
@@ -61,7 +62,7 @@ def fail_each_write(root, error, length):
     folders = (root / "stopped", root / "killed")
     for first in itertools.count(1):
         fail_calls(first, first + length - 1, error)
-        acknowledged = use_journal(*folders)
+        acknowledged = use_journal(*folders, error)
         calls = fail_calls(0, 0, 0)
         for folder in folders:
             log = Harness(disk=sqlite.open_journal(str(folder), "n1")).engine.log
