@@ -10,6 +10,9 @@ write through every node all the time. Each round has three failures:
 A leader's outage ends when a write succeeds, and an executor's when others own its shards. The run
 fails if an acknowledged write is lost, a term has two leaders, or the loss of a leader ends a lease
 or moves a shard.
+
+With `--fleet`, real executors run instead, and the nodes have TLS, tokens and host names, as in the
+deployment guide. It times the renewals after each loss of a leader, and fails if a lease ends.
 """
 
 import asyncio
@@ -21,7 +24,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from bench.cli import Result, add_rounds_option, make_parser, run_benchmark
+from bench import fleet_failover
+from bench.cli import Result, add_rounds_option, make_parser, positive_int, run_benchmark
 from bench.namespaces import NAMESPACE, create_namespace, wait_until_assigned
 from bench.samples import Samples
 from tests.rig.elections import election_conflicts
@@ -95,5 +99,11 @@ async def measure(folder: Path, rounds: int) -> Result:
 def main(argv: Sequence[str]) -> int:
     parser = make_parser("failover", __doc__)
     add_rounds_option(parser, default=5)
+    parser.add_argument("--fleet", type=positive_int, metavar="N", help="run N real executors")
     args = parser.parse_args(argv)
+    if args.fleet:
+        return run_benchmark(
+            lambda folder: fleet_failover.measure(folder, args.rounds, args.fleet),
+            as_json=args.json,
+        )
     return run_benchmark(lambda folder: measure(folder, args.rounds), as_json=args.json)

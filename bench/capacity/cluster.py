@@ -8,6 +8,8 @@ shards.
 
 import asyncio
 import contextlib
+import os
+import signal
 import time
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -56,6 +58,12 @@ class Cluster:
     nodes: Nodes
     shard_count: int
     drivers: list[Driver] = field(default_factory=list)
+
+    async def create_namespace(self, policy: Mapping[str, object]) -> None:
+        """Create the namespace, whose shards stay unassigned at first."""
+        policy = {**policy, "initial_hold_s": INITIAL_HOLD_S}
+        namespace = {"kind": "fixed", "shard_count": self.shard_count, "policy": policy}
+        await self.nodes.request_leader("PUT", NAMESPACE_PATH, namespace)
 
     async def change_policy(self, policy: Mapping[str, object]) -> None:
         """Change these fields of the namespace's policy."""
@@ -133,6 +141,25 @@ class Cluster:
         await self.change_policy({"initial_hold_s": 0.0})
         await self.wait_for_counts(are_all_assigned)
 
+    async def fail_leader(self, failure: signal.Signals) -> tuple[float, int]:
+        """Signal the leader, wait until every lease is renewed or lost, and restart the node.
+
+        Returns the seconds of that wait, and the number of lost leases.
+        """
+        nodes = self.nodes
+        lost_before = (await self.read_counts()).lost_lease
+        leader = await nodes.wait_for_leader()
+        os.kill(nodes.pid(leader), failure)
+        failed_at = time.monotonic()
+        # `oldest_renewal_at` is the time of the least recent renewal among the leases still valid.
+        await self.wait_for_counts(lambda counts: counts.oldest_renewal_at > failed_at)
+        failover_s = time.monotonic() - failed_at
+        lost = (await self.read_counts()).lost_lease - lost_before
+        await nodes.kill(leader)
+        await nodes.start(leader)
+        await nodes.wait_until_ready([leader])
+        return failover_s, lost
+
     async def measure_cpu(self, window_s: float) -> CpuUse:
         """Measure the nodes' CPU use over the next `window_s`."""
         nodes = self.nodes
@@ -170,9 +197,8 @@ async def running_cluster(
         )
         try:
             await nodes.start_all()
-            policy = {**policy, "initial_hold_s": INITIAL_HOLD_S}
-            namespace = {"kind": "fixed", "shard_count": shard_count, "policy": policy}
-            await nodes.request_leader("PUT", NAMESPACE_PATH, namespace)
-            yield Cluster(folder, processes, nodes, shard_count)
+            cluster = Cluster(folder, processes, nodes, shard_count)
+            await cluster.create_namespace(policy)
+            yield cluster
         finally:
             await nodes.close_connections()

@@ -15,6 +15,7 @@ crashes, called victims, run in this process. No shard is assigned until the joi
 
 import asyncio
 import contextlib
+import signal
 import time
 import tomllib
 from collections.abc import Sequence
@@ -132,21 +133,10 @@ async def _record_size_and_cpu(
 
 
 async def _record_leader_failover(cluster: Cluster, samples: Samples, column: str) -> None:
-    """Kill the leader, wait until every lease is renewed or lost, and restart the node."""
-    nodes = cluster.nodes
-    lost_before = (await cluster.read_counts()).lost_lease
-    leader = await nodes.wait_for_leader()
-    await nodes.kill(leader)
-    killed_at = time.monotonic()
-    # `oldest_renewal_at` is the time of the least recent renewal among the leases still valid.
-    await cluster.wait_for_counts(lambda counts: counts.oldest_renewal_at > killed_at)
-    failover_s = time.monotonic() - killed_at
-    lost = (await cluster.read_counts()).lost_lease - lost_before
+    failover_s, lost = await cluster.fail_leader(signal.SIGKILL)
     print_progress(f"{column}: {lost} leases lost, and the others renewed after {failover_s:.1f} s")
     samples.add("Leader killed: until every lease is renewed", column, failover_s, "s")
     samples.add("Leader killed: leases lost", column, lost)
-    await nodes.start(leader)
-    await nodes.wait_until_ready([leader])
 
 
 async def _record_executor_failovers(

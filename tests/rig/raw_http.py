@@ -34,13 +34,35 @@ class RawHttpClient:
         """Start with a random one of `urls`.
 
         Connections come from `local_address`, which matters because a node limits the connections
-        per address. With `follows_leader`, switch to the node that a response names as the leader.
+        per address. With `follows_leader`, switch to the node that a response names as the leader,
+        and keep the connections to the others as spares.
         """
         self._urls = urls
         self._local_address = local_address
         self._follows_leader = follows_leader
         self._url = rng.choice(urls)
         self._connection: _Connection | None = None
+        self._spares: dict[str, _Connection] = {}
+
+    @property
+    def url(self) -> str:
+        """The server of the next request."""
+        return self._url
+
+    async def probe(self, url: str) -> bool:
+        """Open or refresh a spare connection to another server. Return whether that responded."""
+        try:
+            spare = await self._usable(self._spares.pop(url, None), url)
+        except OSError:
+            return False
+        request = f"GET /livez HTTP/1.1\r\nHost: {spare.host}\r\n\r\n"
+        try:
+            response = await spare.exchange(request.encode(), CONNECT_TIMEOUT_S)
+        except asyncio.CancelledError:
+            spare.transport.close()
+            raise
+        self._keep_spare(url, spare)
+        return bool(response)
 
     async def request(
         self, method: str, path: str, body: bytes = b"", *, timeout_s: float, headers: str = ""
@@ -49,7 +71,7 @@ class RawHttpClient:
         if body:
             headers += f"Content-Type: application/json\r\nContent-Length: {len(body)}\r\n"
         try:
-            connection = await self._connect()
+            connection = self._connection = await self._usable(self._connection, self._url)
             request = f"{method} {path} HTTP/1.1\r\nHost: {connection.host}\r\n{headers}\r\n"
             response = await connection.exchange(request.encode() + body, timeout_s)
         except OSError:
@@ -67,30 +89,38 @@ class RawHttpClient:
         return status, content
 
     def close(self) -> None:
-        """Close the connection. The next request opens another."""
-        if self._connection is not None:
-            self._connection.transport.close()
-            self._connection = None
+        """Close all connections. The next request opens another."""
+        for connection in filter(None, [self._connection, *self._spares.values()]):
+            connection.transport.close()
 
     def _switch_to_next_url(self) -> None:
         index = self._urls.index(self._url) if self._url in self._urls else -1
         self._switch_to(self._urls[(index + 1) % len(self._urls)])
 
     def _switch_to(self, url: str) -> None:
-        self.close()
-        self._url = url
+        if self._connection is not None:
+            self._keep_spare(self._url, self._connection)
+        self._url, self._connection = url, self._spares.pop(url, None)
 
-    async def _connect(self) -> "_Connection":
-        if self._connection is None or self._connection.transport.is_closing():
-            url = urlsplit(self._url)
-            async with asyncio.timeout(CONNECT_TIMEOUT_S):
-                _, self._connection = await asyncio.get_running_loop().create_connection(
-                    lambda: _Connection(url.netloc),
-                    url.hostname or "",
-                    url.port or 80,
-                    local_addr=(self._local_address, 0),
-                )
-        return self._connection
+    def _keep_spare(self, url: str, connection: "_Connection") -> None:
+        if self._follows_leader and url not in self._spares:
+            self._spares[url] = connection
+        else:
+            connection.transport.close()
+
+    async def _usable(self, connection: "_Connection | None", url: str) -> "_Connection":
+        """Return the connection if it is open, and otherwise a new one."""
+        if connection is not None and not connection.transport.is_closing():
+            return connection
+        parts = urlsplit(url)
+        async with asyncio.timeout(CONNECT_TIMEOUT_S):
+            _, opened = await asyncio.get_running_loop().create_connection(
+                lambda: _Connection(parts.netloc),
+                parts.hostname or "",
+                parts.port or 80,
+                local_addr=(self._local_address, 0),
+            )
+        return opened
 
 
 class _Connection(asyncio.Protocol):

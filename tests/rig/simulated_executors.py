@@ -28,6 +28,7 @@ import msgspec
 import uvloop
 
 from shard_coordinator import calls
+from shard_coordinator._support.connection.endpoints import Endpoints
 from shard_coordinator._support.connection.retry import DEFAULT_LEASE_S, poll_wait_s
 from shard_coordinator.connection import error_of
 from shard_coordinator.errors import ShardCoordinatorError, TimedOut
@@ -82,7 +83,7 @@ class ExecutorCounts(msgspec.Struct):
 
 
 class SimulatedExecutor:
-    """One executor, with one connection for heartbeats and one for long polls."""
+    """One executor, with a connection to each node for heartbeats, and one for long polls."""
 
     def __init__(self, group: SimulatedGroup, number: int) -> None:
         self.name = f"{group.name_prefix}-{number}"
@@ -107,6 +108,9 @@ class SimulatedExecutor:
         )
         self._poll_client = RawHttpClient(group.urls, self._rng, local_address=local_address)
         self._tasks: list[asyncio.Task[None]] = []
+        self._probes: set[asyncio.Task[None]] = set()
+        self._endpoints = Endpoints(group.urls, self._rng)  # schedules the probes
+        self._endpoints.observe_members([] if group.heartbeat_urls else group.urls)
         self._joined = asyncio.Event()
         self._sequence = 0
         self._encoded_loads: msgspec.Raw | None = None
@@ -126,7 +130,7 @@ class SimulatedExecutor:
 
     def crash(self) -> None:
         """Stop at once, without telling the coordinator. Re-raise any error of its tasks."""
-        tasks, self._tasks = self._tasks, []
+        tasks, self._tasks = [*self._tasks, *self._probes], []
         self._heartbeat_client.close()
         self._poll_client.close()
         for task in tasks:
@@ -199,6 +203,7 @@ class SimulatedExecutor:
                 await asyncio.sleep(self._retry_delay_s(failures))
                 continue
             failures = 0
+            self._keep_spares(renewal.heartbeat_interval_s)
             # The response says for how long loads may be left out. With 0, the leader needs them.
             schedule.set_interval(renewal.report_interval_s)
             if has_report:
@@ -207,6 +212,22 @@ class SimulatedExecutor:
                 continue  # send them at once
             pause_s = renewal.heartbeat_interval_s * self._rng.uniform(0.9, 1.0)
             await asyncio.sleep(sent_at + pause_s - time.monotonic())
+
+    def _keep_spares(self, interval_s: float) -> None:
+        leader, now = self._heartbeat_client.url, time.monotonic()
+        if leader != self._endpoints.leader:
+            self._endpoints.observe_leader(leader, now)
+            self._endpoints.confirm(leader, now)
+        for url in self._endpoints.begin_spare_probes(now, interval_s):
+            probe = asyncio.create_task(self._probe(url))
+            self._probes.add(probe)
+            probe.add_done_callback(self._probes.discard)
+
+    async def _probe(self, url: str) -> None:
+        if await self._heartbeat_client.probe(url):
+            self._endpoints.confirm(url, time.monotonic())
+        else:
+            self._endpoints.observe_lost_spare(url)
 
     def _retry_delay_s(self, failures: int) -> float:
         interval_s, has_joined = self._last_renewal.heartbeat_interval_s, self._joined.is_set()
