@@ -19,6 +19,7 @@ from coordinator.api import (
 )
 from coordinator.config.settings import Settings, SettingsError
 from coordinator.consensus import ConsensusConfig, ConsensusError, ConsensusNode, name_warnings
+from coordinator.core.tracking.connection_budget import unused_after_s
 from coordinator.force_new_cluster import recover_from_journal, recovery_payload
 from coordinator.leader.divergence import DivergenceCheck
 from coordinator.leader.loop import LeaderLoop
@@ -107,6 +108,7 @@ class Node:
         self._forwarder.tls = self._credentials.tls.client
         self._credentials.on_tls = self._apply_tls
         self.fatal: asyncio.Future[str] | None = None
+        self._budget = self.leader.admission.budget = self.app[APP_CONTEXT].polls.budget
         self._listener = Listener(
             self.app,
             settings.limits,
@@ -114,6 +116,8 @@ class Node:
             self.app[FAST_PATH],
             self.port_type,
             trusted_proxies=settings.api.trusted_proxies,
+            budget=self._budget,
+            unused_after_s=lambda: unused_after_s(self.store.state),
         )
         self.app[APP_CONTEXT].polls.has_room = self._has_room_for_poll
         stats.connections = machine.connections = lambda: self._listener.count
@@ -138,7 +142,6 @@ class Node:
         self.consensus.on_fatal = self._fail
         try:
             await self._listener.start(*self.settings.api_address, self._credentials.tls.server)
-            self.leader.admission.connections_max = self._listener.capacity
             self.consensus.services.update(self._listener.peer_services())
             await self.consensus.start()
             self._divergence.start()
@@ -159,15 +162,11 @@ class Node:
     def _has_room_for_poll(self) -> bool:
         if not self.leader.is_leading or len(self.consensus.membership.addresses) == 1:
             return True
-        return self.leader.admission.has_room_for_poll(
-            self.store.state, self._listener.count, self.app[APP_CONTEXT].polls.count
-        )
+        return self._budget.fits_poll_on_leader(self.store.state)
 
     def _limit_use(self) -> float:
-        return max(
-            self._listener.count / max(1, self._listener.capacity),
-            self.app[APP_CONTEXT].polls.count / self.settings.limits.watch_waiters,
-        )
+        budget = self._budget
+        return max(self._listener.count / budget.total, budget.polls / budget.polls_max)
 
     def _config_faults(self) -> list[str]:
         return [

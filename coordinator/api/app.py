@@ -20,6 +20,7 @@ from coordinator.api.openapi import document
 from coordinator.api.routes import ROUTES
 from coordinator.api.server.fast_path import FastPath
 from coordinator.config.settings import Settings
+from coordinator.core.tracking.connection_budget import ConnectionBudget
 from coordinator.leader.plan_worker import PlanWorker
 from coordinator.leader.service import LeaderService
 from coordinator.metrics.collector import NodeMetrics
@@ -47,7 +48,8 @@ def make_app(
     rng = rng or random.Random()
     access = access or AccessControl(settings, clock)
     access.count_into(store.stats.rejected)
-    polls = LongPolls(store.watches, settings.limits.watch_waiters, rng)
+    budget = ConnectionBudget(settings.limits.connections, settings.limits.watch_waiters)
+    polls = LongPolls(store.watches, budget, rng)
     context = AppContext(
         store=store,
         leader=leader,
@@ -57,7 +59,7 @@ def make_app(
         forwarder=Forwarder(
             settings.node.name, store.consensus, is_secured=settings.api_url.startswith("https://")
         ),
-        metrics=NodeMetrics(store, leader, clock, settings.limits, waiters=lambda: polls.count),
+        metrics=NodeMetrics(store, leader, clock, budget),
         plan_worker=PlanWorker(clock),
         access=access,
         response_cache=ResponseCache(clock),

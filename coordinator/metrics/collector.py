@@ -5,14 +5,14 @@ between namespaces and between batches of executors, and a thread encodes large 
 """
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from typing import Any, Final
 
 from prometheus_client import ProcessCollector
 from prometheus_client.exposition import choose_encoder
 from prometheus_client.metrics_core import Metric
 
-from coordinator.config.settings import LimitSettings
+from coordinator.core.tracking.connection_budget import ConnectionBudget
 from coordinator.leader.service import LeaderService
 from coordinator.metrics.definitions import MetricFamilies
 from coordinator.metrics.namespaces import (
@@ -54,15 +54,12 @@ class NodeMetrics:
         store: ReplicatedStore,
         leader: LeaderService,
         clock: Clock,
-        limits: LimitSettings,
-        *,
-        waiters: Callable[[], int],
+        budget: ConnectionBudget,
     ) -> None:
         self._store = store
         self._leader = leader
         self._clock = clock
-        self._limits = limits
-        self._waiters = waiters
+        self._budget = budget
         self._process = ProcessCollector(registry=None)
         self._scrape_lock = asyncio.Lock()
 
@@ -107,11 +104,11 @@ class NodeMetrics:
 
     def _add_service(self, families: MetricFamilies) -> None:
         stats = self._store.stats
-        families.add("watch_waiters", self._waiters())
-        families.add("watch_waiters_max", self._limits.watch_waiters)
+        families.add("watch_waiters", self._budget.polls)
+        families.add("watch_waiters_max", self._budget.polls_max)
         families.add("http_connections", stats.connections())
         families.add("http_connections_held_back", stats.throttled())
-        families.add("http_connections_max", self._limits.connections)
+        families.add("http_connections_max", self._budget.total)
         left_s = stats.api_certificate_left_s()
         if left_s is not None:
             families.add("api_certificate_left_seconds", left_s)

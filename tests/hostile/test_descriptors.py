@@ -82,9 +82,9 @@ async def test_connection_flood_cannot_use_reserved_descriptors(tmp_path: Path):
         port = int(nodes.urls[0].rpartition(":")[2])
         with RawClients(port) as clients:
             statuses = [await status_on_new_connection(clients) for _ in range(FILES)]
-            # Connections get at most half of the descriptors. Later ones get a 503 or are reset.
+            # Connections get at most half of the descriptors. Later ones serve one request.
             assert statuses.count(200) >= FILES // 4
-            assert set(statuses[-10:]) - {None} == {503}
+            assert set(statuses[-10:]) - {None} == {200}
             # A write over an existing connection still commits.
             await nodes.create_namespace_with_retries("during-the-flood", timeout_s=20)
             clients.close_all()

@@ -1,11 +1,13 @@
 """A fleet whose heartbeats and long polls fit the cluster's connections, but not the leader's."""
 
+import asyncio
 import contextlib
 import re
 
 import aiohttp
+import pytest
 
-from shard_coordinator import Executor
+from shard_coordinator import Executor, LeaseState
 from tests.rig.nodes import Nodes
 from tests.waiting import until
 
@@ -56,3 +58,30 @@ async def test_long_polls_leave_a_full_leader(tmp_path, processes):
             await until(all_poll_and_every_node_has_room, within_s=40)
             await nodes.start(follower)
             await nodes.wait_until_ready([follower])
+
+
+@pytest.mark.parametrize("executor_count", [120, 160])
+async def test_operators_reach_nodes_that_the_fleet_fills(tmp_path, processes, executor_count):
+    nodes = Nodes(tmp_path, processes, extra_settings="[limits]\nconnections = 128\n")
+    states = set()
+
+    async def assert_nodes_respond_for_a_lease():
+        for _ in range(20):
+            await asyncio.sleep(0.5)
+            for name in nodes.running:
+                async with aiohttp.request("GET", f"{nodes.api_urls[name]}/metrics") as response:
+                    assert response.status == 200
+
+    async with contextlib.AsyncExitStack() as stack:
+        stack.push_async_callback(nodes.close_connections)
+        await nodes.start_all()
+        await nodes.request_leader("PUT", "/v1/namespaces/jobs", {"kind": "open"})
+        callbacks = {"on_start": do_nothing, "on_stop": do_nothing, "on_lease": states.add}
+        for number in range(executor_count):
+            executor = Executor(nodes.urls, namespace="jobs", name=f"e{number}", **callbacks)
+            await stack.enter_async_context(executor)
+        await assert_nodes_respond_for_a_lease()
+        await nodes.kill(await nodes.wait_for_leader())
+        await nodes.wait_for_leader()
+        await assert_nodes_respond_for_a_lease()
+        assert LeaseState.LOST not in states

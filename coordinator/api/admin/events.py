@@ -200,7 +200,9 @@ async def _wait_for_events(
     deadline = clock.monotonic() + ctx.wait_s
     while (remaining_s := deadline - clock.monotonic()) > 0.0:
         revision = namespace.events.last_revision
-        if not await ctx.app.polls.changed((namespace.info.name, EVENTS), revision, remaining_s):
+        if not await ctx.app.polls.changed(
+            ctx.request, (namespace.info.name, EVENTS), revision, remaining_s
+        ):
             break
         namespace = ctx.namespace
         if events := _read_page(namespace, position_at(revision), matches, limit):

@@ -5,7 +5,8 @@ Every request goes this way unless `api.server.fast_path` answers it first.
 
 import asyncio
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Mapping, Sequence
+from functools import partial
 from typing import Any, Final
 
 from aiohttp import hdrs, web
@@ -24,6 +25,7 @@ from coordinator.api.http.problems import PROBLEM_TYPE, ApiError, FieldError
 from coordinator.api.http.query import idempotency_key, wait_s
 from coordinator.api.http.request_ids import HEADER as ID_HEADER
 from coordinator.api.http.request_ids import RequestIds
+from coordinator.api.http.reserve import IN_RESERVE, lend_reserve
 from coordinator.consensus import (
     NotLeader,
     OutcomeUnknown,
@@ -37,6 +39,7 @@ log = logs.LimitedLogger("coordinator.api", logs.RATE_LIMITER)
 REQUEST_ID: Final = web.RequestKey("request_id", str)
 EXTRA_TIMEOUT_S: Final = web.RequestKey("extra_timeout_s", float)
 _TRACE_PARENT: Final = re.compile(r"[0-9a-f]{2}-([0-9a-f]{32})-[0-9a-f]{16}-[0-9a-f]{2}")
+_FLEET: Final = frozenset({"executor", "router"})
 _CONSENSUS_ERRORS: Final = (NotLeader, OutcomeUnknown, Overloaded, ProbeTimeout, TooLarge)
 
 
@@ -53,7 +56,17 @@ class Pipeline:
 
     def bind(self, route: Route) -> PathHandler:
         """Return the complete handler for a route."""
-        return self.wrap(self._build_handler(route), route.path)
+        serve = self._build_handler(route)
+        if route.audience in _FLEET:
+            serve = partial(self._serve_fleet, serve)
+        return self.wrap(serve, route.path)
+
+    def _serve_fleet(
+        self, serve: PathHandler, request: web.Request, path: Mapping[str, str]
+    ) -> Awaitable[web.StreamResponse]:
+        if IN_RESERVE in request:
+            return lend_reserve(self._app.polls.budget, partial(serve, request, path))
+        return serve(request, path)
 
     def wrap(self, handler: PathHandler, name: str) -> PathHandler:
         """Add request ids, error responses, common headers and metrics to a handler."""
@@ -159,7 +172,7 @@ class Pipeline:
     def _record_missing_namespace(
         self, route: Route, ctx: RequestContext[Any], error: ApiError
     ) -> None:
-        if error.reason == "namespace_not_found" and route.audience in {"executor", "router"}:
+        if error.reason == "namespace_not_found" and route.audience in _FLEET:
             self._app.missing_namespaces.record(ctx.path["namespace"], ctx.received_at)
 
     def _add_common_headers(self, request: web.Request, response: web.StreamResponse) -> None:

@@ -76,7 +76,9 @@ class SharedHandler:
                 return ctx.respond_bytes(result.body, 200, headers)
             if isinstance(result, Wait):
                 topic, revision, wait_s, namespace = result
-                if has_waited or not await ctx.app.polls.changed(topic, revision, wait_s):
+                if has_waited or not await ctx.app.polls.changed(
+                    ctx.request, topic, revision, wait_s
+                ):
                     return web.Response(status=304, headers=ctx.freshness(namespace))
                 has_waited = True
             elif (response := await result.run(ctx)) is not None:

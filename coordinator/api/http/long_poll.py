@@ -6,8 +6,12 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Final
 
+from aiohttp import web
+
 from coordinator.api.http.cursor import Cursor
 from coordinator.api.http.problems import ApiError
+from coordinator.api.http.reserve import IN_RESERVE
+from coordinator.core.tracking.connection_budget import ConnectionBudget
 from coordinator.store.watches import Topic, Watch, Watches
 
 CATCH_UP_S: Final = 1.0
@@ -46,20 +50,26 @@ class Poll:
 class LongPolls:
     """The open long polls of a node."""
 
-    def __init__(self, watches: Watches, waiters_max: int, rng: random.Random) -> None:
+    def __init__(self, watches: Watches, budget: ConnectionBudget, rng: random.Random) -> None:
         self._watches = watches
-        self._waiters_max = waiters_max
+        self.budget: Final = budget
         self._rng = rng
-        self.count = 0
         self.has_room: Callable[[], bool] = lambda: True
         """Whether the node can spare a connection for a poll that any other node could serve."""
 
-    async def changed(self, topic: Topic, seen: int, wait_s: float) -> bool:
+    @property
+    def count(self) -> int:
+        """The number of open polls."""
+        return self.budget.polls
+
+    async def changed(
+        self, request: web.BaseRequest, topic: Topic, seen: int, wait_s: float
+    ) -> bool:
         """Wait for the topic to pass revision `seen`, and return False on timeout.
 
         Raises `ApiError` if no slot is free or the node is stopping.
         """
-        self._require_room()
+        self._require_room(is_in_reserve=IN_RESERVE in request)
         with self.slot():
             has_changed = await self._watches.wait(topic, seen, self._jittered_s(wait_s))
             if not has_changed and self._watches.is_closed:
@@ -112,20 +122,20 @@ class LongPolls:
         finally:
             self._release_slot()
 
-    def _require_room(self) -> None:
-        if not self.has_room():
+    def _require_room(self, *, is_in_reserve: bool = False) -> None:
+        if is_in_reserve or not self.has_room():
             raise ApiError(
                 "too_many_waiters",
-                "the leader needs its remaining connections for heartbeats; poll another node",
+                "this node has no connection left for a long poll; poll another node",
                 close_connection=True,
             )
 
     def _acquire_slot(self) -> None:
         if self._watches.is_closed:
             raise ApiError("shutting_down", "the node is stopping; retry on another node")
-        if self.count >= self._waiters_max:
+        if self.count >= self.budget.polls_max:
             raise ApiError("too_many_waiters", f"{self.count} long polls are open on this node")
-        self.count += 1
+        self.budget.polls += 1
 
     def _release_slot(self) -> None:
-        self.count -= 1
+        self.budget.polls -= 1

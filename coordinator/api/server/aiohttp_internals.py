@@ -188,6 +188,9 @@ class FastConnection(HttpConnection):
         """Offer a request to the fast path, and return whether it was taken."""
         if self._finished != self._request_count or self._paused or self._fast_path is None:
             return False
+        self._slot.on_request()
+        if self._slot.is_in_reserve:
+            return False
         result = self._fast_path.take(message, payload, self)
         if result is None:
             return False
@@ -227,6 +230,7 @@ class FastConnection(HttpConnection):
     def _write(self, response: bytes) -> None:
         if self.transport is not None:
             self.transport.write(response)
+            self._slot.on_idle()
 
     def _hold(self, data: bytes) -> None:
         """Keep pipelined bytes and pause reading, so that at most one read is buffered."""

@@ -13,6 +13,7 @@ from aiohttp import StreamReader, hdrs, web
 
 from coordinator.api.auth.proxies import TrustedProxies
 from coordinator.api.http.problems import PROBLEM_TYPE, PROBLEMS, Problem
+from coordinator.api.http.reserve import IN_RESERVE
 from coordinator.api.server.slot import ConnectionEvents
 from coordinator.config.settings import LimitSettings
 
@@ -38,7 +39,7 @@ def install_hooks(server: web.Server, proxies: TrustedProxies) -> None:
 
     def request_factory(*args: Any, **kwargs: Any) -> web.BaseRequest:
         request = make_request(*args, **kwargs)
-        cast("HttpConnection", request.protocol).request_started()
+        cast("HttpConnection", request.protocol).request_started(request)
         return proxies.resolve(request)
 
     async def reject(request: web.BaseRequest) -> web.StreamResponse:
@@ -98,10 +99,13 @@ class HttpConnection(web.RequestHandler):
             # If the header is complete, aiohttp's task runs first and calls `request_started`.
             asyncio.get_running_loop().call_soon(self._check_header)
 
-    def request_started(self) -> None:
+    def request_started(self, request: web.BaseRequest) -> None:
         """Stop the header timeout: aiohttp has parsed a complete header."""
         self._is_handling = True
         self._end_header()
+        self._slot.on_request()
+        if self._slot.is_in_reserve:
+            request[IN_RESERVE] = True
 
     def _check_header(self) -> None:
         if not self._header_bytes or self.transport is None:
@@ -169,6 +173,8 @@ class HttpConnection(web.RequestHandler):
         self, request: web.BaseRequest, resp: web.StreamResponse, start_time: float | None
     ) -> tuple[web.StreamResponse, bool]:
         """Send the response, then deal with any unread request body."""
+        if self._slot.is_in_reserve:
+            resp.force_close()
         result = await super().finish_response(request, resp, start_time)
         self._response_sent(resp)
         if isinstance(resp, web.Response):
@@ -181,6 +187,7 @@ class HttpConnection(web.RequestHandler):
         if has_unread_body:
             await self._linger(request.content, is_last=not resp.keep_alive)
         self._is_handling = False
+        self._slot.on_idle()
         return result
 
     def _response_sent(self, response: web.StreamResponse) -> None:
@@ -214,6 +221,11 @@ class HttpConnection(web.RequestHandler):
             return False
         return body.at_eof()
 
+    @property
+    def has_unsent_data(self) -> bool:
+        """Whether `abort` would cut a response."""
+        return self.transport is not None and self.transport.get_write_buffer_size() > 0
+
     def abort(self) -> None:
         """Close the connection without flushing."""
         transport: Any = self.transport
@@ -233,5 +245,4 @@ class HttpConnection(web.RequestHandler):
         if self._header_timer is not None:
             self._header_timer.cancel()
             self._header_timer = None
-            self._slot.on_request()
         self._header_bytes = 0

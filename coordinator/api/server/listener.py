@@ -5,7 +5,7 @@ import logging
 import math
 import socket
 import ssl
-from collections import Counter
+from collections import Counter, OrderedDict
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
@@ -24,6 +24,7 @@ from coordinator.api.server.fast_path import FastPath
 from coordinator.api.server.slot import ConnectionEvents, ConnectionSlot
 from coordinator.api.server.throttle import AddressThrottle, HandshakeQueue
 from coordinator.config.settings import LimitSettings
+from coordinator.core.tracking.connection_budget import UNUSED_MIN_S, ConnectionBudget
 from coordinator.runtime.fd_limits import max_connections
 
 log = logging.getLogger("coordinator.api")
@@ -56,6 +57,8 @@ class Listener:
         acceptor_type: Callable[[OnAccept], Acceptor] = Acceptor,
         *,
         trusted_proxies: tuple[str, ...] = (),
+        budget: ConnectionBudget | None = None,
+        unused_after_s: Callable[[], float] = lambda: UNUSED_MIN_S,
     ) -> None:
         """Requests go to `fast_path`, then to `wrap_handler`, then to the application's router."""
         self._limits = limits
@@ -70,8 +73,8 @@ class Listener:
         )
         self._acceptor = acceptor_type(self._on_accept)
         self._tls: ssl.SSLContext | None = None
-        self.capacity = 0
-        """The connection limit, known from `start` on."""
+        self._budget = budget or ConnectionBudget(limits.connections, limits.watch_waiters)
+        self._unused_after_s = unused_after_s
         self._slots: set[ConnectionSlot] = set()
         self._by_network: Counter[str] = Counter()
         self._throttle: AddressThrottle[ConnectionSlot] = AddressThrottle(limits.suspects_per_s)
@@ -83,10 +86,13 @@ class Listener:
         """Connections that have not sent a request yet, oldest first."""
         self._lingering: dict[ConnectionSlot, None] = {}
         """Connections that have been sent their last response, oldest first."""
+        self._kept: set[ConnectionSlot] = set()
+        self._idle_since: OrderedDict[ConnectionSlot, float] = OrderedDict()
+        """Kept connections that are between requests, oldest first."""
 
     async def start(self, host: str, port: int, tls: ssl.SSLContext | None = None) -> None:
         """Start serving, or raise `OSError` if the address cannot be bound."""
-        self.capacity = max_connections(self._limits.connections)
+        self._budget.total = max_connections(self._limits.connections)
         self._tls = tls
         await self._runner.setup()
         server = self._server
@@ -157,13 +163,27 @@ class Listener:
 
         Real clients send a request at once, so idle connections cannot lock them out.
         """
-        if self.count < self.capacity:
+        if self.count < self._budget.total:
             return True
-        oldest = next(iter(self._lingering or self._silent), None)
+        oldest = (
+            next(iter(self._lingering), None) or self._unused() or next(iter(self._silent), None)
+        )
         if oldest is None:
             return False
         self._abort(oldest)
         return True
+
+    def _unused(self) -> ConnectionSlot | None:
+        """Return the longest idle connection, unless it may be waiting for its next heartbeat."""
+        now = _now()
+        while self._idle_since:
+            slot, since = next(iter(self._idle_since.items()))
+            if now - since < self._unused_after_s():
+                break
+            if not slot.has_unsent_data:
+                return slot
+            self.on_idle(slot)
+        return None
 
     @property
     def _server(self) -> web.Server:
@@ -223,13 +243,35 @@ class Listener:
             next_slot.begin(self._make_connection, self._tls)
 
     def on_request(self, slot: ConnectionSlot) -> None:
-        """Protect a connection from eviction once it has sent a request."""
-        self._silent.pop(slot, None)
+        """Protect a connection during a request. At its first one, decide whether to keep it."""
+        self._idle_since.pop(slot, None)
+        if slot not in self._silent:
+            return
+        del self._silent[slot]
+        if not self._budget.can_keep and (unused := self._unused()):
+            self._abort(unused)
+        if self._budget.can_keep:
+            self._kept.add(slot)
+            self._budget.kept = len(self._kept)
+        else:
+            slot.is_in_reserve = True
+
+    def on_idle(self, slot: ConnectionSlot) -> None:
+        """Start a kept connection's idle time. One in the reserve is being closed."""
+        if slot in self._kept:
+            self._idle_since[slot] = _now()
+            self._idle_since.move_to_end(slot)
+
+    def _stop_keeping(self, slot: ConnectionSlot) -> None:
+        self._kept.discard(slot)
+        self._budget.kept = len(self._kept)
+        self._idle_since.pop(slot, None)
 
     def on_linger(self, slot: ConnectionSlot) -> None:
         """Mark a connection that has sent its last response as the first to close for room."""
         if slot in self._slots:
             self._lingering[slot] = None
+            self._stop_keeping(slot)
 
     def on_closed(self, slot: ConnectionSlot) -> None:
         """Free the slot. Idempotent."""
@@ -238,6 +280,7 @@ class Listener:
         self._slots.remove(slot)
         self._silent.pop(slot, None)
         self._lingering.pop(slot, None)
+        self._stop_keeping(slot)
         self._throttle.remove(slot)
         self.on_handshake_done(slot)
         self._by_network[slot.network] -= 1

@@ -21,6 +21,9 @@ class SlotOwner(Protocol):
     def on_request(self, slot: "ConnectionSlot") -> None:
         """Handle a complete request header."""
 
+    def on_idle(self, slot: "ConnectionSlot") -> None:
+        """Handle a connection whose response has been sent."""
+
     def on_strike(self, slot: "ConnectionSlot") -> None:
         """Handle a rejected request, a failed handshake or a timeout."""
 
@@ -37,6 +40,10 @@ class ConnectionProtocol(Protocol):
     def abort(self) -> None:
         """Close the connection without flushing."""
 
+    @property
+    def has_unsent_data(self) -> bool:
+        """Whether `abort` would cut a response."""
+
     def connection_lost(self, exc: BaseException | None) -> None:
         """Clean up after a close or a failed handshake."""
 
@@ -44,8 +51,14 @@ class ConnectionProtocol(Protocol):
 class ConnectionEvents:
     """Receives the events of a connection and ignores them, as is right for a peer's stream."""
 
+    is_in_reserve = False
+    """Whether the connection may serve only one request. Known after `on_request`."""
+
     def on_request(self) -> None:
         """Handle a complete request header."""
+
+    def on_idle(self) -> None:
+        """Handle a sent response."""
 
     def on_strike(self) -> None:
         """Handle a rejection or timeout."""
@@ -94,6 +107,11 @@ class ConnectionSlot(ConnectionEvents):
         self._handshake = loop.create_task(connect)
         self._handshake.add_done_callback(self._finish_handshake)
 
+    @property
+    def has_unsent_data(self) -> bool:
+        """Whether `abort` would cut a response."""
+        return self._protocol is not None and self._protocol.has_unsent_data
+
     def abort(self) -> None:
         """Close the connection, whatever stage it is in."""
         self._queue_timer.cancel()
@@ -107,6 +125,10 @@ class ConnectionSlot(ConnectionEvents):
     def on_request(self) -> None:
         """Report a complete request header."""
         self._owner.on_request(self)
+
+    def on_idle(self) -> None:
+        """Report a sent response."""
+        self._owner.on_idle(self)
 
     def on_strike(self) -> None:
         """Report a rejection or timeout."""

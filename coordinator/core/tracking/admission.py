@@ -7,12 +7,12 @@ rate that it could serve on this machine, including the polls and planning that 
 from collections import Counter, deque
 from collections.abc import Iterator
 from contextlib import contextmanager
-from math import inf
 from typing import Final, NamedTuple
 
 from coordinator.core.commands import Reason, Refused
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state_machine import ClusterState
+from coordinator.core.tracking.connection_budget import ConnectionBudget
 from coordinator.core.tracking.heartbeat import Heartbeat
 
 SMALL_FLEET = 2_000
@@ -26,14 +26,6 @@ WINDOW_SAMPLES: Final = 5
 """An estimate spans this many samples, and so includes a balancing pass."""
 MEMORY_S: Final = 120.0
 """The highest estimate of this period applies, so that a stall or bulk work refuses nobody."""
-
-CONNECTIONS_PER_EXECUTOR: Final = 1.5
-"""The leader's share: one for heartbeats, and half of the polls while a third node is down."""
-
-CONNECTIONS_USE_MAX: Final = 0.98
-"""Heartbeats and long polls leave the leader's other connections to health checks and operators."""
-POOLED_CONNECTIONS: Final = 2
-"""An executor that has sent two requests at once may keep both connections for its heartbeats."""
 
 # These name the settings in configs/large-fleet.toml.
 _MORE_CONNECTIONS: Final = (
@@ -56,7 +48,7 @@ class Admission:
     """One node's estimate of the fleet that it can lead."""
 
     def __init__(self) -> None:
-        self.connections_max: float = inf
+        self.budget: ConnectionBudget | None = None
         self.heartbeats = 0
         """All heartbeats answered, including refused ones."""
         self._joining: Counter[str] = Counter()
@@ -95,18 +87,6 @@ class Admission:
         finally:
             self._joining -= Counter([namespace])
 
-    def has_room_for_poll(self, state: ClusterState, connections: int, polls: int) -> bool:
-        """Whether the leader can keep another long poll beside the executors' heartbeats.
-
-        A poll is refused only if the node is nearly full, and polls and heartbeats can account for
-        that. If other clients have filled the node, refusing polls would not help: those clients
-        would take the freed connections.
-        """
-        limit = CONNECTIONS_USE_MAX * self.connections_max
-        return (
-            connections < limit or polls + POOLED_CONNECTIONS * _demand(state, Counter())[0] < limit
-        )
-
     def refusal(
         self, state: ClusterState, namespace: NamespaceState, heartbeat: Heartbeat
     ) -> Refused | None:
@@ -114,8 +94,8 @@ class Admission:
         executors, rate = _demand(state, self._joining + Counter([namespace.info.name]))
         if executors <= SMALL_FLEET:
             return None
-        if executors * CONNECTIONS_PER_EXECUTOR > self.connections_max:
-            why = f"its {self.connections_max} connections; {_MORE_CONNECTIONS}"
+        if self.budget is not None and not self.budget.fits_fleet(executors):
+            why = f"its {self.budget.total} connections; {_MORE_CONNECTIONS}"
         elif rate > max((allowed for _, allowed in self._rates), default=0.0):
             why = f"its CPU time; give it a faster core, {_FEWER_REQUESTS}"
         else:

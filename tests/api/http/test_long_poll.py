@@ -12,6 +12,7 @@ import random
 import pytest
 
 from coordinator.api.http.long_poll import ALIGN_S, ALIGN_WAITERS_MAX, JITTER, LongPolls
+from coordinator.core.tracking.connection_budget import ConnectionBudget
 from coordinator.store.watches import Watches
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
@@ -25,9 +26,9 @@ pytestmark = pytest.mark.asyncio(loop_scope="session")
 async def test_waits_end_within_their_jitter_and_align_only_if_few_and_long(
     *, wait_s: float, open_polls: int, are_aligned: bool
 ):
-    polls = LongPolls(Watches(), waiters_max=10_000, rng=random.Random(1))
+    polls = LongPolls(Watches(), ConnectionBudget(20_000, 10_000), rng=random.Random(1))
     now = asyncio.get_running_loop().time
-    polls.count = open_polls
+    polls.budget.polls = open_polls
     aligned_count = 0
     for _ in range(200):
         length_s = polls._jittered_s(wait_s)

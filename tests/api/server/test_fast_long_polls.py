@@ -270,7 +270,7 @@ async def test_a_poll_without_room_gives_up_its_connection():
 async def test_a_full_single_node_keeps_its_polls():
     async with ready_node_and_client() as (node, api):
         urls = await create_poll_urls(api)
-        node.leader.admission.connections_max = 1
+        node.leader.admission.budget.total = 1
         assert (await api.get(f"{urls.assignments}&wait=0.01s")).status == 304
 
 

@@ -16,6 +16,7 @@ import pytest
 from coordinator.core.commands import Reason
 from coordinator.core.tracking import admission
 from coordinator.core.tracking.admission import MEMORY_S, Admission
+from coordinator.core.tracking.connection_budget import ConnectionBudget
 from tests.core import command_builders as cmd
 from tests.core.builders import apply_ok, leave_for_restart, namespace_of, state_with
 from tests.core.command_builders import NS
@@ -134,9 +135,9 @@ def test_a_full_cluster_admits_returning_executors():
 def test_connections_limit_a_fast_leader():
     leader = SimulatedLeader().run_for(seconds=10, busy_share=0.01)
     # An executor takes 1.5 of the leader's connections, so 18 suffice for 12 executors.
-    leader.admission.connections_max = 18
+    leader.admission.budget = ConnectionBudget(18, watch_waiters=10)
     assert leader.count_admitted() == 2
-    leader.admission.connections_max = 15
+    leader.admission.budget = ConnectionBudget(15, watch_waiters=10)
     assert "short of its 15 connections" in leader.refusal_of_join().detail
 
 
@@ -146,7 +147,7 @@ def test_the_settings_that_refusals_recommend_match_the_large_fleet_configuratio
     published |= published["namespaces"]["fleet"]["policy"]
     leader = SimulatedLeader().run_for(seconds=10, busy_share=1.0)
     details = leader.refusal_of_join().detail
-    leader.admission.connections_max = 15
+    leader.admission.budget = ConnectionBudget(15, watch_waiters=10)
     details += leader.refusal_of_join().detail
     # The refusals recommend settings in the form `name = 123`.
     named = re.findall(r"`([a-z_.]+) = (\d+)`", details)
@@ -154,18 +155,3 @@ def test_the_settings_that_refusals_recommend_match_the_large_fleet_configuratio
     # A dotted name is a path into the nested tables of the file.
     for name, value in named:
         assert reduce(dict.get, name.split("."), published) == int(value)
-
-
-@pytest.mark.parametrize(
-    ("connections", "polls", "has_room"),
-    [
-        pytest.param(97, 87, True, id="not full"),
-        pytest.param(98, 88, False, id="full of heartbeats and polls"),
-        pytest.param(98, 78, False, id="two connections for each executor's heartbeats"),
-        pytest.param(100, 10, True, id="full of other clients"),
-    ],
-)
-def test_long_polls_make_room_only_for_the_fleet(connections, polls, has_room):
-    leader = SimulatedLeader()
-    leader.admission.connections_max = 100
-    assert leader.admission.has_room_for_poll(leader.state, connections, polls) is has_room
