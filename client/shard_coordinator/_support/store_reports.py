@@ -12,6 +12,9 @@ from shard_coordinator.traffic import Traffic
 
 _WARN_AFTER_S: Final = 10.0  # a database's restart or switchover usually takes less
 
+VALUE_LOST: Final = "the stored value can no longer be saved"
+"""The message with which a store cancels the task that uses such a value."""
+
 
 class Store(Protocol):
     """What an executor needs of a store."""

@@ -11,6 +11,8 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Any, Final, Generic, TypeVar
 
+from shard_coordinator._support.store_reports import VALUE_LOST
+
 E = TypeVar("E")  # the record of a key
 
 PAUSE_S: Final = 0.1  # how long new uses wait while a snapshot waits for the running ones
@@ -39,7 +41,7 @@ class KeyUse(Generic[E]):
     def _cancel(self) -> None:
         if self.task is not None:
             self.is_cancelled = True
-            self.task.cancel()
+            self.task.cancel(VALUE_LOST)
 
 
 class Uses(Generic[E]):

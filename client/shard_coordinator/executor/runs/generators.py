@@ -10,6 +10,7 @@ import logging
 from collections.abc import AsyncGenerator, Callable, Generator
 from typing import Any, Final
 
+from shard_coordinator._support.store_reports import VALUE_LOST
 from shard_coordinator._support.user_code.pacing import paced
 from shard_coordinator.executor.runs.frame_rules import held_tasks
 from shard_coordinator.executor.runs.run import Run
@@ -20,6 +21,8 @@ from shard_coordinator.shard import Shard
 ShardGenerator = Callable[[Shard], AsyncGenerator[None, None] | Generator[None, None, None]]
 
 _log: Final = logging.getLogger("client.bodies")
+
+_EARLY_STOP_MAX_S: Final = 30.0  # the stop code may wait for `may_act()`, which stays true
 
 
 class GeneratorRun(Run):
@@ -99,14 +102,18 @@ class GeneratorRun(Run):
         try:
             await self._may_stop.wait()
         except asyncio.CancelledError as error:
-            # A task group in the generator cancels this task when a child fails. Pass the
-            # cancellation in so that the group raises the child's error.
             self._may_stop.set()
             self.is_serving = False
-            self.scope.begin_clean_up()
-            with contextlib.suppress(StopAsyncIteration):
-                await self._generator.athrow(error)
-            return
+            if error.args != (VALUE_LOST,):
+                # A task group in the generator cancels this task when a child fails. Pass the
+                # cancellation in so that the group raises the child's error.
+                self.scope.begin_clean_up()
+                with contextlib.suppress(StopAsyncIteration):
+                    await self._generator.athrow(error)
+                return
+            # Stop in the ordinary way. The value's block then raises why it was lost.
+            timer = asyncio.get_running_loop().call_later(_EARLY_STOP_MAX_S, self._task.cancel)
+            self._task.add_done_callback(lambda _: timer.cancel())
         self.scope.begin_clean_up()
         try:
             await paced(anext(self._generator))
