@@ -41,6 +41,8 @@ UUID = "0b9f6c1e-7a52-4d3b-9c80-5e1f2a6d7b34"
         '[(b"x-api-key", «b"abc"»), ("Authorization", «"Token abc"»)]',
         r'"{\"password\": «\"two words\"»}"',
         "DB_PASS=«abc»",
+        "token: «401abc»",
+        "authorization: «bearer abc was refused»",
         "cannot open app:«abc»@tcp(db:3306)/app",
         "Invalid API key: «abc123»",
         "request(auth=«('ann', 'abc')»)",
@@ -77,11 +79,25 @@ def test_a_failed_command_keeps_only_its_program(command):
         "Basic authentication is required. Is the server running?",
         "Command 'sync' returned non-zero exit status 1.",
         "KeyError: 'token'",
+        "failed to refresh token: 401 Unauthorized",
+        "cannot refresh token: invalid_grant",
+        "cannot get secret: AccessDeniedException",
+        "cannot load credentials: [Errno 2] No such file: '/etc/tenant_settings_v2.json'",
+        "InvalidAuthorization: the account is suspended",
+        "InvalidToken: JWT expired",
+        'Bearer error="invalid_token"',
+        "Route53ResolverV2Error: token: can't connect",
         "",
     ],
 )
 def test_text_without_credentials_is_unchanged(text):
     assert redacted(text) == text
+
+
+def test_a_shortened_error_keeps_the_cause_at_its_end():
+    text = redacted(f"ConnectionError: {'Max retries. ' * 30}(Caused by: Connection refused)")
+    assert text.startswith("ConnectionError: Max retries.")
+    assert text.endswith("(Caused by: Connection refused)")
 
 
 def test_a_password_is_masked_wherever_the_text_is_cut():

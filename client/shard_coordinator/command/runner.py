@@ -17,7 +17,7 @@ from typing import IO, Any, Final, NamedTuple, TypedDict, Unpack
 from shard_coordinator._support.clock import system_now_s
 from shard_coordinator._support.forks import close_in_children
 from shard_coordinator._support.user_code.child_processes import kits_own_child, proof_descriptors
-from shard_coordinator.command import messages
+from shard_coordinator.command import exits, messages
 from shard_coordinator.command.messages import Channel
 from shard_coordinator.errors import LeaseLost
 from shard_coordinator.lease import LeaseState
@@ -207,9 +207,7 @@ class _Run:
                 loop.remove_reader(descriptor)
         waited_s = round(self._kill_at - self._terminated_at, 1)
         if self._was_killed() and waited_s > 0.0 and not self._is_abandoned:
-            raise subprocess.TimeoutExpired(
-                self._command, min(waited_s, self._stop_options.timeout_s)
-            )
+            raise exits.TimeoutExpired(self._command, min(waited_s, self._stop_options.timeout_s))
         if cancellation is not None:
             raise cancellation
         if self._was_killed() or not self.was_stopped:
@@ -311,4 +309,4 @@ class _Run:
                 f" {self._supervisor.returncode}, so the command was killed"
             )
         if return_code := int(self._reported[messages.EXITED]):
-            raise subprocess.CalledProcessError(return_code, self._command)
+            raise exits.CalledProcessError(return_code, self._command)

@@ -72,6 +72,9 @@ async def test_a_failure_is_raised(script, code):
     with pytest.raises(subprocess.CalledProcessError) as raised:
         await start(held_shard()[0], script)
     assert raised.value.returncode == code
+    assert str(raised.value).startswith("exit status 3" if code > 0 else "signal 9")
+    assert script in raised.value.cmd
+    assert script not in f"{raised.value} {raised.value!r}"
 
 
 @pytest.mark.parametrize(

@@ -1,7 +1,7 @@
 """Removes credentials from text that an executor sends to the coordinator.
 
 Libraries quote URLs, headers and command lines in their errors, and anyone with a viewer token can
-read what the coordinator has. Removing too much costs little: the executor's log has the original.
+read what the coordinator has. The error's cause must stay, and the executor's log has the rest.
 """
 
 import re
@@ -12,6 +12,7 @@ TEXT_CHARS_MAX: Final = 256
 """Nodes keep no more. It also keeps batches of acknowledgements small."""
 
 _READ_CHARS_MAX: Final = 4 * TEXT_CHARS_MAX  # an error may quote a whole response
+_END_CHARS: Final = 90  # of a shortened text, because a wrapped error ends with its cause
 _MASK: Final = "***"
 
 _CREDENTIAL: Final = (
@@ -23,7 +24,12 @@ _CREDENTIAL_HINTS: Final = "pass pwd secret token signature credential auth cook
 _VALUE: Final = (
     r"""(?:b?'(?:\\.|[^'])*'?|b?"(?:\\.|[^"])*"?|\\+"[^"]*"?|\{[^}]*\}?|\([^)]*\)?|\S+)"""
 )
-_NO_WORD: Final = r"(?!(?-i:[A-Z]?[a-z]{1,15})[.,:;]?(?:\s|$))"
+_ERROR_CLASS: Final = r"[A-Z][A-Za-z0-9]{0,60}(?:Error|Exception|Timeout|Denied)"
+# What follows the colon in "cannot refresh token: 401 Unauthorized".
+_CAUSE: Final = rf"[45]\d\d|HTTP|JWT|\[Errno|\[SSL|(?:invalid|expired)_[a-z]+|{_ERROR_CLASS}"
+_NO_WORD: Final = rf"(?!(?-i:[A-Z]?[a-z]{{1,15}}(?:'t)?|{_CAUSE})[.,:;]?(?:\s|$)|error=|realm=)"
+_THREE_WORDS: Final = r"(?!bearer|basic|token)[a-z]+ [a-z]+ [a-z]+"
+_NO_SENTENCE: Final = rf"(?!(?-i:{_CAUSE}|{_THREE_WORDS})[.,:;]?(?:\s|$))"
 
 # Each pattern keeps its first group, and the rest of its match is masked. It runs only if the text
 # has one of its hints, because thousands of tasks can fail at once on one event loop.
@@ -37,7 +43,7 @@ _RULES: Final = tuple(
         # A URL's whole query or fragment, because a key can have any name.
         ("? #", r"""(/[^\s/?#]*[?#])\S*[^\s'"),.>]"""),
         # HTTP headers
-        ("authorization cookie", r"((?:authorization|cookie): )[^\r\n]+"),
+        ("authorization cookie", rf"((?:authorization|cookie): ){_NO_SENTENCE}[^\r\n]+"),
         ("bearer basic", rf"(\b(?:bearer|basic) ){_NO_WORD}[^\s'\"]+"),
         ("header", rf"(header value:? )(?=b?['\"]){_VALUE}"),
         # password=x, 'password': 'x' and ('password', 'x'), also with escaped quotes
@@ -57,7 +63,7 @@ _RULES: Final = tuple(
 # Webhooks and bot APIs have their token in the path. Host names, after "//", are kept.
 _LONG_PATH_SEGMENT: Final = re.compile(r"(?<=/)(?<!//)[\w:%=+~-]{16,}")
 _LONG_NAME: Final = re.compile(r"[A-Za-z0-9_+-]{20,}")
-_WORDS: Final = re.compile(r"(?:[A-Z]?[a-z]{2,15}+(?![a-z])|[-_:])+")
+_WORDS: Final = re.compile(rf"(?:[A-Z]?[a-z]{{2,15}}+(?![a-z])|[-_:]|v\d\b)+|{_ERROR_CLASS}")
 _UUID: Final = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
 _CHANGE_OF_KIND: Final = re.compile(r"[a-z](?=[A-Z0-9])|[A-Z](?=[0-9])|[0-9](?=[A-Za-z])")
 # Random text changes between digits, small letters and capitals at about every second character.
@@ -66,7 +72,11 @@ _RANDOM_CHANGES_RATIO: Final = 0.2
 
 def redacted(text: str) -> str:
     """Mask credentials and shorten the text. Pass it whole: a cut URL is not recognised."""
-    return _masked(text[:_READ_CHARS_MAX])[:TEXT_CHARS_MAX]
+    masked = _masked(text[:_READ_CHARS_MAX])
+    if len(masked) <= TEXT_CHARS_MAX or len(text) > _READ_CHARS_MAX:
+        return masked[:TEXT_CHARS_MAX]
+    end = f" ... {masked[-_END_CHARS:]}"
+    return masked[: TEXT_CHARS_MAX - len(end)] + end
 
 
 @lru_cache(maxsize=64)  # heartbeats repeat their texts, and an outage gives many equal errors
