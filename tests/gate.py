@@ -16,6 +16,7 @@ from tests.rig.releases import RELEASE_COMMITS
 STAGES = {
     "ownership": [
         *sorted({bug.check for bug in BUGS.values()}),
+        "tests/client/executor/test_plain_programs.py",
         "tests/consensus/storage/test_failing_writes.py",
         "tests/core/test_properties.py",
         "tests/core/test_replicas.py",

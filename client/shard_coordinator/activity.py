@@ -101,6 +101,14 @@ class ShardTaskScope(abc.ABC):
         """Record a block that was admitted, and has ended."""
 
     @abc.abstractmethod
+    def note_other_shard(self) -> None:
+        """Note that the current task works for another shard."""
+
+    @abc.abstractmethod
+    def has_started_caller(self) -> bool:
+        """Whether the running code is a thread, or a task that began before the run ended."""
+
+    @abc.abstractmethod
     def interrupt(self, block: "Block") -> None:
         """End the run although this job runs."""
 
@@ -198,7 +206,10 @@ class Activity:
         if self.scope.is_in_thread:  # the threads that it starts do not inherit its context
             return self.scope if current_task() is None else None
         run: object = current_run.get()
-        return run if isinstance(run, ShardTaskScope) and run.activity is self else None
+        if not isinstance(run, ShardTaskScope) or run.activity is not self:
+            return None
+        # A pooled connection calls the next run's listeners in the context of the run before.
+        return run if run is self.scope or run.has_started_caller() else self.scope
 
     def note_stop_seen(self) -> None:
         """Tell the shard's task, if that is the running code, that it has learned of a stop."""
@@ -310,10 +321,6 @@ class Activity:
         """When the shard was last used or started; infinite during a request."""
         return math.inf if self._requests else self._used_at
 
-    def was_used(self, within_s: float) -> bool:
-        """Whether the shard has work, or had some so recently."""
-        return bool(self.work()) or self.clock() - self._used_at < within_s
-
     def work_changes_in_s(self) -> float:
         """Return when `work` may change without a call of the functions that watch."""
         uses = [use for use in self.work() if isinstance(use, Use)]
@@ -416,6 +423,8 @@ class Block(Use):
         if self.scope is not None:
             self.enclosing = tuple(filter(activity.is_open, _open_blocks.get()))
             _open_blocks.set((*self.enclosing, self))
+        elif isinstance(run := current_run.get(), ShardTaskScope):
+            run.note_other_shard()
 
     @property
     def is_part_of_job(self) -> bool:

@@ -1,4 +1,4 @@
-"""Every deadline of a shard's stop, as one pure function.
+"""Every deadline of a shard's stop, as pure functions.
 
 A stop closes the shard, interrupts the work that is out of time, cancels the shard's task, repeats
 a cancellation that was lost, and at last cuts the clean-up short. Most stops end before any of
@@ -19,6 +19,8 @@ _SAVE_S: Final = 0.5  # the end of the lease is kept for the stop code
 _OVERDUE_WORK_SHARE: Final = 0.1
 _LEASE_MARGIN_S: Final = 0.1  # so that a task ends before the next owner starts
 _REPEAT_MIN_S: Final = 0.05  # a loop that catches every cancellation must not use a whole core
+_ABANDONED_THREAD_S: Final = 15.0  # less than the time for an exit
+_THREAD_S: Final = 300.0
 
 
 class StopLimits(NamedTuple):
@@ -80,3 +82,13 @@ def stop_deadlines(
         # A process that wakes up after its lease must still close its connections.
         cut_at=max(last_at, cancelled_at + limits.clean_up_min_s),
     )
+
+
+def thread_deadline(abandoned_at: float, timed_out_at: float, cancelled_at: float) -> float:
+    """Return until when a run waits for a thread's call, which no task awaits since `abandoned_at`.
+
+    The wait is short if the program gave up on the call: it timed out, or went on without it.
+    """
+    if abandoned_at <= max(timed_out_at, cancelled_at - CLEANUP_S):
+        return abandoned_at + _ABANDONED_THREAD_S
+    return cancelled_at + _THREAD_S

@@ -3,6 +3,7 @@
 import asyncio
 import random
 import threading
+from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -20,6 +21,7 @@ class Backlog:
     def __init__(self, job_s):
         self.begun = self.done = 0
         self._job_s, self._rng = job_s, random.Random(1)
+        self.slots = asyncio.Semaphore(4)  # for all shards
 
     async def job(self, shard):
         async def part():
@@ -65,6 +67,24 @@ class Backlog:
             while await slots.acquire():
                 tasks.create_task(self.job(shard)).add_done_callback(lambda _: slots.release())
 
+    async def pop_for_each_slot(self, shard):
+        async def run_job():
+            with shard.in_use():
+                try:
+                    await self.job(shard)
+                    self.done += 1
+                finally:
+                    self.slots.release()
+
+        async with asyncio.TaskGroup() as tasks:
+            while await self.slots.acquire():
+                self.begun += 1  # the queue no longer has this job
+                await asyncio.sleep(self._job_s / 100)
+                tasks.create_task(run_job())
+
+    async def task_per_job_in_a_child(self, shard):
+        await asyncio.gather(self.task_per_job(shard), forever())
+
     async def batch_with_helpers(self, shard):
         items = asyncio.Queue()
 
@@ -103,6 +123,8 @@ SHAPES = [
     "working_parent",
     "batches",
     "task_per_job",
+    "task_per_job_in_a_child",
+    "pop_for_each_slot",
 ]
 
 
@@ -135,6 +157,30 @@ async def test_a_new_executor_gets_a_share_of_a_backlog(shape, job_s):
         async with new_executor(cluster, "b", forever) as b:
             await cluster.until(lambda: len(b.running()) == 2, within_s=120)
     assert backlog.begun == backlog.done
+
+
+async def test_a_shard_that_waits_to_move_leaves_the_free_slots_to_its_neighbour():
+    slots, running = asyncio.Semaphore(4), Counter()
+
+    async def job(shard):
+        with shard.in_use():
+            running[shard.key] += 1
+            await asyncio.sleep(60 if shard.key == "0" and running["0"] == 1 else 0.7)
+            running[shard.key] -= 1
+        slots.release()
+
+    async def run(shard):
+        async with asyncio.TaskGroup() as tasks:
+            while await slots.acquire():
+                tasks.create_task(job(shard))
+
+    async with LocalCluster(shard_count=2) as cluster, new_executor(cluster, "a", run) as a:
+        await cluster.advance(5)
+        await cluster.operator().drain_shard("test", "0", reason="test")
+        await cluster.advance(10)
+        assert running == {"0": 1, "1": 3}
+        await cluster.advance(50)
+        assert (running, list(a.running())) == ({"0": 0, "1": 4}, ["1"])
 
 
 @pytest.mark.parametrize("long_job_at", [0, 8])

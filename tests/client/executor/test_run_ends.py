@@ -10,6 +10,7 @@ import pytest
 
 from shard_coordinator import Executor, LoadRecorder
 from shard_coordinator.testing import LocalCluster
+from tests.client.executor.idioms import Shared, fail, listen_on_a_pooled_connection
 
 
 async def forever(_shard=None):
@@ -186,7 +187,7 @@ async def test_an_owner_ends_the_tasks_of_libraries_and_cuts_no_clean_up():
     assert started[0].cancelled()
 
 
-async def test_an_owner_leaves_a_task_with_another_context_and_ends_one_from_a_timer():
+async def test_an_owner_leaves_a_task_with_another_context_and_names_one_from_a_timer(caplog):
     async def run(_shard, log):
         def start_late():
             log.append(None)
@@ -199,7 +200,8 @@ async def test_an_owner_leaves_a_task_with_another_context_and_ends_one_from_a_t
     shared, late = [], []
     assert await log_of_move(run) == []
     assert shared[0].cancel()
-    assert late[0].cancelled()
+    assert late[0].cancel()
+    assert "task_starts_after_run namespace=test shard='0' coroutine=forever" in caplog.text
 
 
 async def test_an_owner_waits_for_its_thread():
@@ -233,73 +235,78 @@ async def test_a_survivor_is_named_unless_the_option_is_false(kind, caplog):
         assert not a._code.survivors.notice()
 
 
-async def ignore(_shard, _child):
-    pass
+async def test_the_library_tasks_that_an_owner_cancels_are_named_once_per_kind(caplog):
+    async def run(_shard):
+        await asyncio.wait([start_in_library(forever()), asyncio.create_task(save_at_end([]))])
+
+    async with LocalCluster(shard_count=3) as cluster, new_executor(cluster, "a", run):
+        await cluster.advance(1)
+    [line] = [line for line in caplog.messages if line.startswith("library_task_cancelled")]
+    assert "coroutine=forever" in line
 
 
-async def await_later(_shard, child):
-    await asyncio.sleep(3)
-    with contextlib.suppress(OSError):
-        await child
+async def time_out(call):
+    await asyncio.wait_for(call, 3)
 
 
-async def gather_errors(_shard, child):
-    await asyncio.gather(child, return_exceptions=True)
+async def go_on_and_fail(call):
+    await asyncio.wait([child := asyncio.create_task(call)], timeout=1)
+    child.cancel()
+    await fail(2)
 
 
-async def ask_in_a_callback(_shard, child):
-    child.add_done_callback(lambda task: task.exception())
-
-
-async def wait_in_a_job(shard, _child):
-    with shard.in_use():
-        await forever()
-
-
-async def poll(_shard, _child):
-    while True:  # noqa: ASYNC110
-        await asyncio.sleep(1)
-
-
-async def do_jobs(shard, _child):
-    while True:
-        with shard.in_use():
-            await asyncio.sleep(1)
+async def fail_beside(call):
+    async with asyncio.TaskGroup() as tasks:
+        tasks.create_task(fail(3))
+        await call
 
 
 @pytest.mark.parametrize(
-    ("parent", "kind", "is_restarted"),
+    ("use", "kind", "restart_s"),
     [
-        (ignore, "owner", True),
-        (ignore, "task", True),
-        (do_jobs, "owner", True),
-        (do_jobs, "task", False),
-        (wait_in_a_job, "owner", True),
-        (poll, "task", False),
-        (await_later, "owner", False),
-        (gather_errors, "owner", False),
-        (ask_in_a_callback, "owner", False),
+        (time_out, "task", 3),
+        (time_out, "owner", 18),
+        (go_on_and_fail, "owner", 16),
+        (fail_beside, "owner", 303),
     ],
 )
-async def test_an_unobserved_error_of_a_child_fails_the_run(parent, kind, is_restarted, caplog):
-    children = []
+async def test_a_hung_thread_delays_a_restart_for_a_time_and_is_named(use, kind, restart_s, caplog):
+    starts, has_begun, may_end = [], threading.Event(), threading.Event()
 
-    async def read():
-        if len(children) == 1:
-            raise ConnectionResetError
+    def hang():
+        has_begun.set()
+        may_end.wait(60)
+
+    async def call():
+        result = asyncio.get_running_loop().run_in_executor(None, hang)
+        has_begun.wait(60)
+        await result
+
+    async def run(_shard):
+        starts.append(cluster.now())
+        await (use(call()) if len(starts) == 1 else forever())
+
+    async with LocalCluster(shard_count=1) as cluster, new_executor(cluster, "a", run, kind) as a:
+        await cluster.advance(restart_s + 5)
+        notice = a._components.runner.notice()
+        may_end.set()
+    assert starts[1] - starts[0] == pytest.approx(restart_s, abs=1)
+    assert "hang of shard '0'" in notice
+    assert "task_outlives_shard" in caplog.text
+
+
+@pytest.mark.parametrize("kind", ["owner", "task"])
+async def test_a_restarted_task_can_listen_on_the_connection_that_it_had_opened(kind):
+    results = []
 
     async def run(shard):
-        children.append(asyncio.create_task(read()))
-        await parent(shard, children[-1])
-        await forever()
+        results.append(await listen_on_a_pooled_connection(shard.in_use, shared))
+        await (fail() if len(results) == 1 else forever())
 
-    async with LocalCluster(shard_count=1) as cluster, new_executor(cluster, "a", run, kind):
-        await cluster.advance(40)
-    children[0].exception()  # or asyncio would log it during another test
-    assert len(children) == (2 if is_restarted else 1)
-    assert ("ConnectionResetError" in caplog.text) == (
-        parent in {ignore, wait_in_a_job, poll, do_jobs}
-    )
+    with contextlib.closing(Shared()) as shared:
+        async with LocalCluster(shard_count=1) as cluster, new_executor(cluster, "a", run, kind):
+            await cluster.advance(50)
+    assert results == [["done"] * 8] * 2
 
 
 @pytest.mark.skipif(not hasattr(asyncio, "eager_task_factory"), reason="needs Python 3.12")

@@ -7,6 +7,7 @@ from typing import Any, Final
 
 from shard_coordinator._support.user_code.callbacks import is_async
 from shard_coordinator.executor.runs.callbacks import CallbackRun, ShardCallback
+from shard_coordinator.executor.runs.child_errors import ChildError
 from shard_coordinator.executor.runs.generators import GeneratorRun, ShardGenerator
 from shard_coordinator.executor.runs.run import Run
 from shard_coordinator.executor.runs.survivors import Survivors
@@ -31,6 +32,7 @@ class ShardCode:
         self.on_stop: Final = on_stop
         self.on_prepare: Final = on_prepare
         self.survivors: Final = Survivors()
+        self.child_errors: Final[dict[ChildError, str]] = {}  # unretrieved, with their shards' keys
         self.starts_in_thread = False  # such a start cannot be cancelled
         self.is_leaving = False  # the executor is, so no run is restarted
         self._new_run: Callable[[Shard], Run] | None = None
@@ -66,7 +68,9 @@ class ShardCode:
                 " `on_start`; use an `asyncio.TaskGroup` to run several things for one shard"
             )
         require_task_function(function)
-        self._new_run = partial(TaskRun, function, recorder, self.survivors, owns_tasks=owns_tasks)
+        self._new_run = partial(
+            TaskRun, function, recorder, self.survivors, self.child_errors, owns_tasks=owns_tasks
+        )
         self.has_task = True
 
     def require_configured(self) -> Callable[[Shard], Run]:

@@ -1,7 +1,7 @@
-"""Guesses from stack frames which tasks belong to a shard, where `owns_tasks` does not say it.
+"""Reads from stack frames which tasks belong to a shard, and which loops start a task per job.
 
-Released programs rely on these rules: a pool that one shard's code opens must survive that shard.
-Do not extend them, and use frames nowhere else.
+Released programs rely on these rules: a pool that one shard's code opens must survive that shard,
+and a loop whose jobs always overlap must move. Do not extend them, and use frames nowhere else.
 """
 
 import asyncio
@@ -28,6 +28,23 @@ def is_creating_child(*coroutines: object) -> bool:
             return True
         frame = frame.f_back
     return frame is not None and any(frame is getattr(one, "cr_frame", None) for one in coroutines)
+
+
+def running_coroutine_code() -> object:
+    """Return the code of the innermost running coroutine."""
+    frame = inspect.currentframe()
+    while frame is not None and not frame.f_code.co_flags & inspect.CO_COROUTINE:
+        frame = frame.f_back
+    return frame and frame.f_code
+
+
+def code_awaiting_slot(coroutine: Any) -> object:
+    """Return the code that awaits `Semaphore.acquire` in a suspended coroutine, if any."""
+    while (inner := getattr(coroutine, "cr_await", None)) is not None:
+        if getattr(inner, "cr_code", None) is asyncio.Semaphore.acquire.__code__:
+            return coroutine.cr_code
+        coroutine = inner
+    return None
 
 
 def held_tasks(generator: Any) -> set[asyncio.Task[Any]]:

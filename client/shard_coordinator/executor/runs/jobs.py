@@ -1,66 +1,124 @@
-"""Learns from a task's earlier jobs which workers a move may end, and when.
+"""Decides which workers of a task a move may end, and when, from their earlier jobs.
 
 A worker that is refused a job ends, and its shard then does less until it has moved. Balancing is
 worth that only if the jobs of the other workers are about to end too.
 """
 
 import asyncio
+import itertools
 import weakref
 from collections.abc import Mapping
-from dataclasses import dataclass
-from typing import Final
+from typing import Any, Final
+
+from shard_coordinator.activity import Activity, Block, ShardTaskScope, current_task
+from shard_coordinator.executor.deadlines import LONG_WORK_S
+from shard_coordinator.executor.runs.frame_rules import code_awaiting_slot
+from shard_coordinator.executor.runs.members import Member, Role
 
 SOON_S: Final = 30.0  # balancing waits for a job that should end within this time
 _SLACK_S: Final = 1.0  # short jobs vary by more than their own length
 _PEER_RATIO: Final = 3.0  # under a decorator, only the lengths tell a batch from its items
 _DECAY: Final = 0.9  # per job, so that one long job is forgotten after some dozens of short ones
+_COMPARED_JOBS_MAX: Final = 16  # at the end of each job; a shard can have thousands open
 
 
-@dataclass(slots=True)
-class _Worker:
-    usual_s: float = 0.0
-    may_be_helper: bool = False
+class Jobs:
+    """The `in_use` blocks of one run. A worker is a task or a thread that enters them."""
 
+    def __init__(self, scope: ShardTaskScope, main: Member, members: Mapping[Any, Member]) -> None:
+        self._scope, self._main, self._members = scope, main, members
+        self._activity: Final[Activity] = scope.activity
+        # By worker, and by coroutine function for the tasks that do only one job.
+        self._usual_s: Final = weakref.WeakKeyDictionary[object, float]()
+        # Whether other jobs may be waiting for a worker's jobs, as a batch does for its items.
+        self._may_be_helper: Final = weakref.WeakKeyDictionary[object, bool]()
 
-class JobTimes:
-    """How long the jobs of each worker take. A worker is a task or a thread."""
+    def blocks(self) -> list[Block]:
+        """Return the run's open blocks."""
+        uses = self._activity.requests()
+        return [use for use in uses if isinstance(use, Block) and use.scope is self._scope]
 
-    def __init__(self) -> None:
-        self._workers: Final = weakref.WeakKeyDictionary[object, _Worker]()
+    def record(self, block: Block, duration_s: float) -> None:
+        """Record a block that was admitted, and has ended."""
+        if block.is_part_of_job or (worker := block.worker()) is None:
+            return
+        for key in (worker,) if self.has_done_job(worker) else (worker, _kind(worker)):
+            self._usual_s[key] = max(duration_s, _DECAY * self._usual_s.get(key, 0.0))
+        may_be_helper = False
+        for use in self._activity.requests()[:_COMPARED_JOBS_MAX]:
+            if use is block or may_be_helper:
+                break
+            may_be_helper = (
+                isinstance(use, Block) and use.is_work and not self._is_peer(worker, use)
+            )
+        self._may_be_helper[worker] = may_be_helper
 
-    def record(self, worker: object, duration_s: float, spanning: Mapping[object, float]) -> None:
-        """Record a job that has ended. `spanning` has the ages of the older jobs, by worker."""
-        known = self._workers.get(worker) or self._workers.setdefault(worker, _Worker())
-        known.usual_s = max(duration_s, _DECAY * known.usual_s)
-        known.may_be_helper = bool(spanning) and not all(
-            self._is_peer(worker, other, age_s) for other, age_s in spanning.items()
+    def _is_peer(self, worker: object, job: Block) -> bool:
+        """Whether the job's worker runs the same function, with jobs that are not much longer."""
+        other_s = max(self._activity.age_s(job), self._expected_s(job.worker()))
+        return (
+            _kind(job.worker()) is _kind(worker) and other_s <= _PEER_RATIO * self._usual_s[worker]
         )
 
-    def _usual_s(self, worker: object) -> float:
-        return self._workers[worker].usual_s if self.has_done_job(worker) else 0.0
-
-    def _is_peer(self, worker: object, other: object, age_s: float) -> bool:
-        """Whether the other worker runs the same function, with jobs that are not much longer."""
-        other_s = max(age_s, self._usual_s(other))
-        return _kind(other) is _kind(worker) and other_s <= _PEER_RATIO * self._usual_s(worker)
-
-    def may_be_helper(self, worker: object) -> bool:
-        """Whether other jobs may be waiting for its jobs, as a batch does for its items."""
-        return self.has_done_job(worker) and self._workers[worker].may_be_helper
+    def _expected_s(self, key: object) -> float:
+        return self._usual_s[key] if self.has_done_job(key) else 0.0
 
     def has_done_job(self, worker: object) -> bool:
         """Whether the worker has ended a job before."""
-        return worker in self._workers
+        return worker in self._usual_s
 
-    def is_long(self, worker: object, age_s: float) -> bool:
-        """Whether the worker's running job is far from its usual end, before or after it."""
-        return abs(age_s - self._usual_s(worker)) > SOON_S
+    def is_long(self, job: Block, age_s: float) -> bool:
+        """Whether the job is far from its usual end, so that balancing should not wait for it."""
+        return not job.is_part_of_job and abs(age_s - self._expected_s(job.worker())) > SOON_S
 
-    def ends_soon(self, worker: object, age_s: float) -> bool:
-        """Whether the worker's running job looks like its earlier ones, and is not long."""
-        if not self.has_done_job(worker) or self.is_long(worker, age_s):
+    def admits(self, block: Block, *, is_closed: bool) -> bool:
+        """Whether a block may begin although the run should end."""
+        others = [job for job in self.blocks() if job is not block and job.is_work]
+        member = self._members.get(current_task())
+        if any(job in block.enclosing or self._would_cancel(member, job) for job in others):
+            return True
+        if is_closed:
             return False
-        return age_s <= 2 * self._usual_s(worker) + _SLACK_S
+        if not self.has_done_job(block.worker()):
+            return True  # its parent has taken this job from a queue, and would take the next
+        if others and self._may_be_helper[block.worker()]:
+            return True
+        return not self._may_end_worker(block)
+
+    def _would_cancel(self, member: Member | None, job: Block) -> bool:
+        """Whether the end of a task would reach the job's task, which it has started."""
+        worker = self._members.get(job.worker())
+        return member is self._main or (worker is not None and member in worker.ancestors())
+
+    def withdraw_slot_waits(self) -> list[Member]:
+        """Take each loop that starts a task per job out of its semaphore's queue, and return them.
+
+        Such a loop is waiting for jobs anyway, and has no slot yet that others could need.
+        """
+        workers = {self._members.get(job.worker()) for job in self.blocks() if job.is_work}
+        starts = {
+            (parent, child.started_in)
+            for worker in filter(None, workers)
+            for child, parent in itertools.pairwise([worker, *worker.ancestors()])
+            if parent.role is Role.OWNED and workers.isdisjoint([parent, *parent.ancestors()])
+        }
+        loops = [one for one, code in starts if code and code_awaiting_slot(one.work) is code]
+        if not loops or not self._may_end_worker(None):
+            return []
+        return [one for one in loops if one.awaited is not None and one.awaited.cancel()]
+
+    def _may_end_worker(self, new_block: Block | None) -> bool:
+        others = (use for use in self._activity.work() if use is not new_block)
+        return self._activity.is_wanted or all(map(self._ends_soon, others))
+
+    def _ends_soon(self, use: object) -> bool:
+        age_s = self._activity.age_s(use)
+        if not (isinstance(use, Block) and use.scope is self._scope):
+            return age_s < LONG_WORK_S
+        key = use.worker() if self.has_done_job(use.worker()) else _kind(use.worker())
+        usual_s = self._expected_s(key)
+        is_usual = abs(age_s - usual_s) <= SOON_S and age_s <= 2 * usual_s + _SLACK_S
+        return use.is_part_of_job or (self.has_done_job(key) and is_usual)
 
 
 def _kind(worker: object) -> object:
@@ -68,15 +126,3 @@ def _kind(worker: object) -> object:
     if isinstance(worker, asyncio.Task):
         return getattr(worker.get_coro(), "cr_code", worker)
     return worker
-
-
-def is_waiting_for_slot(coroutine: object) -> bool:
-    """Whether a suspended coroutine is acquiring a semaphore, which may always take longer.
-
-    Pausing it at any other `await` could trigger a timeout, or keep a connection from others.
-    """
-    while coroutine is not None:
-        if getattr(coroutine, "cr_code", None) is asyncio.Semaphore.acquire.__code__:
-            return True
-        coroutine = getattr(coroutine, "cr_await", None)
-    return False

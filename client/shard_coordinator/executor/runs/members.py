@@ -1,4 +1,4 @@
-"""Follows one task of a run: what became of its cancellation, and whether its error was seen."""
+"""Follows one task of a run: who started it, and what became of its cancellation."""
 
 import asyncio
 import enum
@@ -26,6 +26,9 @@ class Member:
     """
 
     task: asyncio.Task[Any]
+    awaited: asyncio.Future[Any] | None = None  # while it is suspended
+    started_in: object = None  # the code of the coroutine function that created it
+    is_waiting_for_end = False  # its wait for a semaphore was withdrawn
     lost_at = NEVER  # when the loss of its cancellation was noticed
     was_cancelled = False  # by the run, which does that once unless it is lost or late
     was_refused = False  # `in_use` has raised a cancellation in it
@@ -33,13 +36,15 @@ class Member:
     _delivered_requests = 0  # `task.cancelling()` when it last resumed
     _errors: tuple[weakref.ref[BaseException], ...] = ()
 
-    def __init__(self, role: Role, parent: "Member | None") -> None:
-        self.role: Final = role
+    def __init__(self, role: Role, parent: "Member | None", work: object = None) -> None:
+        self.role, self.work = role, work
+        self.is_from_library = role is not Role.OWNED  # only `owns_tasks` can make it a child
+        # A callback of a pooled connection has the context of the run that opened it.
+        self.is_from_callback: bool = parent.is_from_callback if parent else role is not Role.OWNED
         # Weak, or tasks that each start their successor would form an endless chain.
         self._parent: Final = None if parent is None else weakref.ref(parent)
-        self.helps_clean_up: bool = role is Role.CLOSER
-        if parent is not None and (parent.helps_clean_up or parent.is_cancelled):
-            self.helps_clean_up = True
+        is_parent_ending = parent is not None and (parent.helps_clean_up or parent.is_cancelled)
+        self.helps_clean_up: bool = role is Role.CLOSER or is_parent_ending
 
     def ancestors(self) -> Iterator["Member"]:
         """Yield the task that started this one, and so on."""
@@ -60,8 +65,12 @@ class Member:
     @property
     def has_lost_cancellation(self) -> bool:
         """Whether it goes on as if it had not been cancelled."""
-        was_delivered = self._delivered_requests >= self.task.cancelling()
-        return self.is_cancelled and was_delivered and not self.is_handling_cancellation
+        return self.is_cancelled and self.was_delivered and not self.is_handling_cancellation
+
+    @property
+    def was_delivered(self) -> bool:
+        """Whether it has resumed since each request to cancel it."""
+        return self._delivered_requests >= self.task.cancelling()
 
     def ignore_earlier_cancellations(self) -> None:
         """Leave a shared task alone that has survived a cancellation before the stop."""
@@ -70,7 +79,7 @@ class Member:
 
     def note_step(self, error: BaseException | None) -> None:
         """Record that the task goes on, with this error raised in it."""
-        self._delivered_requests = self.task.cancelling()
+        self.awaited, self._delivered_requests = None, self.task.cancelling()
         if isinstance(error, asyncio.CancelledError):
             existing = (earlier for earlier in self._errors if earlier() is not None)
             self._errors = (*existing, weakref.ref(error))
@@ -86,27 +95,3 @@ class Member:
         """Cancel the task, also if that has happened before."""
         self.was_cancelled, self.lost_at = True, NEVER
         self.task.cancel()
-
-
-class TaskError:
-    """The error with which a task is ending. asyncio has no public way to ask who has seen it."""
-
-    def __init__(self, task: Any, error: Exception) -> None:
-        """Call this in the generator of the task's `Stepped`."""
-        self.error: Final = error
-        self._traceback: Final = error.__traceback__
-        self._was_asked_for = False
-        self._exception: Final = task.exception
-        task.exception = self._ask
-
-    def _ask(self) -> Any:
-        self._was_asked_for = True
-        return self._exception()
-
-    @property
-    def was_observed(self) -> bool:
-        """Whether any code has awaited the task, or called its `result` or `exception`."""
-        # `Stepped` adds one entry to the traceback, and raising the error again adds more.
-        traceback = self.error.__traceback__
-        was_raised_again = traceback is None or traceback.tb_next is not self._traceback
-        return self._was_asked_for or was_raised_again

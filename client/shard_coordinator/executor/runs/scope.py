@@ -5,12 +5,12 @@ cancelled again only if it has lost its cancellation, or if the lease is over.
 """
 
 import asyncio
-import concurrent.futures
 import contextlib
 import enum
 import logging
 import weakref
 from collections.abc import AsyncGenerator, Coroutine, Generator, Iterable, Iterator
+from concurrent.futures import Future
 from typing import Any, Final
 
 from shard_coordinator._support import signals
@@ -20,12 +20,20 @@ from shard_coordinator._support.user_code.run_context import (
     current_run,
     install_task_factory,
     watch_generators,
+    watch_thread_calls,
 )
 from shard_coordinator._support.user_code.stepped import Stepped
 from shard_coordinator.activity import current_task
-from shard_coordinator.executor.deadlines import NEVER, Deadlines, StopLimits, stop_deadlines
+from shard_coordinator.executor.deadlines import (
+    NEVER,
+    Deadlines,
+    StopLimits,
+    stop_deadlines,
+    thread_deadline,
+)
+from shard_coordinator.executor.runs.frame_rules import code_awaiting_slot
 from shard_coordinator.executor.runs.members import Member, Role
-from shard_coordinator.executor.runs.survivors import Survivors, is_unfinished
+from shard_coordinator.executor.runs.survivors import Survivors, is_unfinished, name_of
 from shard_coordinator.shard import Shard, lease_ends_at
 
 _log: Final = logging.getLogger("client.bodies")
@@ -48,7 +56,7 @@ class Scope:
     """What one run has started. `TaskScope` adds the rules for `@executor.task`."""
 
     _limits = StopLimits()
-    _owns_all = False
+    _owns_all = _is_move_queued = False
 
     def __init__(self, shard: Shard, survivors: Survivors | None) -> None:
         self.ending = Ending.NOT_ASKED
@@ -59,9 +67,10 @@ class Scope:
         self._survivors: Final = survivors
         self._members: Final[dict[asyncio.Task[Any] | None, Member]] = {}
         self._generators: weakref.WeakKeyDictionary[Any, None] | None = None  # oldest first
-        self._thread_calls: Final[dict[concurrent.futures.Future[None], None]] = {}
+        self._thread_calls: Final[dict[Future[None], str]] = {}
+        self._abandoned_at: Final[dict[Future[None], float]] = {}  # of the calls that still run
         self._began_at: Final = self._clock()
-        self._stepped_at = -NEVER
+        self._timed_out_at = -NEVER
         self._cancelled_at = NEVER
         self._has_clean_up_raised = False
         self._all_ended: asyncio.Event | None = None
@@ -72,6 +81,7 @@ class Scope:
         """Make the block, and everything that it starts, part of the run."""
         install_task_factory()
         watch_generators()
+        watch_thread_calls()
         outer = current_run.get()
         current_run.set(self)
         try:
@@ -84,29 +94,29 @@ class Scope:
 
     def start_task(self, work: Coroutine[Any, Any, Any], create: CreateTask) -> asyncio.Task[Any]:
         """Create a task in the run's context."""
-        if self.ending is Ending.COMPLETE:  # from a survivor or a timer
-            return self._start_late_task(work, create)
+        if self.ending is Ending.COMPLETE:  # from a survivor, a timer or a pooled connection
+            return self._name_late_task(create(work))
         parent = self._members.get(current_task())
         is_closer = type(work).__name__ == _CLOSER_TYPE
-        member = Member(Role.CLOSER if is_closer else self._role_of_new_task(parent), parent)
+        member = Member(Role.CLOSER if is_closer else Role.SHARED, parent, work)
+        if not is_closer:
+            self._classify(member, parent)
         task = member.task = create(Stepped(work, self._steps(member, work)))
         self._members[task] = member
         task.add_done_callback(self._forget)
         self.note_change()
         return task
 
-    def _start_late_task(
-        self, work: Coroutine[Any, Any, Any], create: CreateTask
-    ) -> asyncio.Task[Any]:
-        task = create(work)
-        if self._owns_all:
-            task.cancel()
-        elif self._survivors is not None and current_task() is None:  # a survivor is named already
-            self._survivors.add(self._shard, task)
+    def _name_late_task(self, task: asyncio.Task[Any]) -> asyncio.Task[Any]:
+        if self._survivors is not None and current_task() is None:  # a survivor is named already
+            template = "task_starts_after_run namespace=%s shard=%r coroutine=%s hint=%s"
+            hint = "unless shards share the timer or connection that starts it, close that one"
+            self._survivors.log_once(template, self._shard, name_of(task), hint)
+            self._survivors.add(self._shard, task, name_of(task))
         return task
 
-    def _role_of_new_task(self, _parent: Member | None) -> Role:
-        return Role.SHARED
+    def _classify(self, member: Member, parent: Member | None) -> None:
+        """Decide whether a new task is a child."""
 
     def _forget(self, task: asyncio.Task[Any]) -> None:
         self._members.pop(task, None)
@@ -126,15 +136,26 @@ class Scope:
         if self._open_generators():
             error.__traceback__ = None
 
-    def add_thread_call(self, call: concurrent.futures.Future[None], *_: object) -> None:
+    def add_thread_call(
+        self, call: Future[None], func: object, result: asyncio.Future[Any]
+    ) -> None:
         """Note a call in a thread pool."""
-        if self._owns_all:
-            self._thread_calls[call] = None
-            call.add_done_callback(self._forget_thread_call)
 
-    def _forget_thread_call(self, call: concurrent.futures.Future[None]) -> None:
-        del self._thread_calls[call]
-        self.note_change()
+        def abandon(_result: object) -> None:
+            self._abandoned_at[call] = self._clock()
+            call.add_done_callback(forget)
+
+        def forget(_call: object) -> None:
+            del self._thread_calls[call], self._abandoned_at[call]
+            self.note_change()
+
+        self._thread_calls[call] = name_of(func)
+        result.add_done_callback(abandon)
+
+    def _threads_awaited_until(self) -> float:
+        calls = list(self._thread_calls) if self._owns_all else []
+        abandoned_at = max((self._abandoned_at.get(call, NEVER) for call in calls), default=-NEVER)
+        return thread_deadline(abandoned_at, self._timed_out_at, self._cancelled_at)
 
     def note_change(self) -> None:
         """Review an end that is in progress, as after a change of the lease. Thread-safe."""
@@ -151,32 +172,39 @@ class Scope:
         error: BaseException | None = None
         while True:
             member.note_step(error)
-            self._stepped_at = self._clock()
-            signals.keep_handlers(self._stepped_at - self._began_at)
+            signals.keep_handlers(self._clock() - self._began_at)
             try:
-                awaited = work.send(None) if error is None else work.throw(error)
+                member.awaited = work.send(None) if error is None else work.throw(error)
             except StopIteration as stop:
                 return stop.value
             except (Exception, asyncio.CancelledError) as raised:
                 yield from self._before_raising(member, raised)
+                del member, task  # or the task's error would keep it alive through this frame
                 raise
             finally:
                 error = None
-            if self.ending is not Ending.NOT_ASKED and member.is_cancelled:
-                self.note_change()
+            if self._is_end_wanted and (member.is_cancelled or code_awaiting_slot(member.work)):
+                self._alarm.wake()
             try:
-                yield awaited
-                yield from self._before_resuming(member, work)
+                try:
+                    yield member.awaited
+                except asyncio.CancelledError:
+                    if member.is_waiting_for_end and member.was_delivered:
+                        yield from asyncio.Future[None]()  # until the task itself is cancelled
+                    raise
             except GeneratorExit:
                 work.close()
                 raise
             except BaseException as thrown:  # noqa: BLE001 - passed on to the coroutine
-                error = thrown
+                error, member.is_waiting_for_end = thrown, False
 
-    def _before_resuming(self, _member: Member, _work: object) -> Iterable[Any]:
-        return ()
+    @property
+    def _is_end_wanted(self) -> bool:
+        return self._is_move_queued or self.ending is not Ending.NOT_ASKED
 
     def _before_raising(self, member: Member, error: BaseException) -> Iterable[Any]:
+        if isinstance(error, TimeoutError):
+            self._timed_out_at = self._clock()
         if not isinstance(error, Exception):
             if self.ending is not Ending.NOT_ASKED:
                 self.release_variables(error)
@@ -217,7 +245,9 @@ class Scope:
             self._alarm.set(NEVER)
         if self._survivors is not None:
             for survivor in list(self._members) or self._open_generators():
-                self._survivors.add(self._shard, survivor)
+                self._survivors.add(self._shard, survivor, name_of(survivor))
+            for call, name in self._thread_calls.copy().items():
+                self._survivors.add(self._shard, call, name)
 
     def _close_oldest_generator(self) -> bool:
         generators = self._open_generators()
@@ -232,7 +262,7 @@ class Scope:
             if self._generators is not None:
                 await asyncio.sleep(0)  # the event loop begins to close those that were dropped
             self.ending = Ending.RETURNED
-            if not (self._awaited() or self._thread_calls):
+            if not self._awaited() and self._clock() >= self._threads_awaited_until():
                 return
             self._all_ended = asyncio.Event()
             self.review()
@@ -252,12 +282,12 @@ class Scope:
             later = [at - now for at in self._take_due_steps(now) if at > now]
             self._alarm.set(min(later, default=NEVER))
 
-    def _take_due_steps(self, now: float) -> Iterator[float]:
-        """Yield the deadlines of the steps, and take those that are due."""
+    def _take_due_steps(self, now: float) -> list[float]:
+        """Take the steps that are due, and return the deadlines of all steps."""
         if self.ending < Ending.CLEANING_UP:
-            return
-        awaited = self._awaited()
-        if self._all_ended is not None and not (awaited or self._thread_calls):
+            return []
+        awaited, threads_until = self._awaited(), self._threads_awaited_until()
+        if self._all_ended is not None and not awaited and now >= threads_until:
             self._all_ended.set()
         cut_at = self._deadlines(cancelled_at=self._cancelled_at).cut_at
         if awaited and now >= cut_at:
@@ -267,10 +297,8 @@ class Scope:
             cut_at = self._deadlines(cancelled_at=now).cut_at
             for member in awaited:
                 member.cancel()
-        yield cut_at
-        for member in awaited:
-            if member.has_lost_cancellation:
-                yield self._repeat_cancellation(member, now)
+        lost = [member for member in awaited if member.has_lost_cancellation]
+        return [cut_at, threads_until, *(self._repeat_cancellation(one, now) for one in lost)]
 
     def _repeat_cancellation(self, member: Member, now: float) -> float:
         """Cancel the task again if that is due, and return when it is."""

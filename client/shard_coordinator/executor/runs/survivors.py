@@ -1,7 +1,6 @@
-"""Names the tasks and async generators that outlive the run which started them."""
+"""Names the tasks, generators and thread calls that outlive their run, or that its end cancels."""
 
 import asyncio
-import itertools
 import logging
 import weakref
 from typing import Any, Final
@@ -13,7 +12,8 @@ from shard_coordinator.shard import Shard
 _log: Final = logging.getLogger("client.bodies")
 
 _EXAMPLES_MAX: Final = 2  # a heartbeat's notice has 256 characters
-_ADVICE: Final = "end them in the stop code, or set owns_tasks in executor.task"
+_KINDS_MAX: Final = 1000
+_ADVICE: Final = "end them in a `finally`, or start them outside the task if shards share them"
 
 
 class Survivors:
@@ -21,27 +21,31 @@ class Survivors:
 
     def __init__(self) -> None:
         self._names: Final = weakref.WeakKeyDictionary[Any, str]()
+        self._logged: Final[set[tuple[str, str]]] = set()
 
-    def add(self, shard: Shard, survivor: object) -> None:
-        """Name a task or an async generator, unless it ends in a moment."""
+    def add(self, shard: Shard, survivor: object, name: str) -> None:
+        """Name a task, an async generator or a thread's call, unless it ends in a moment."""
         asyncio.get_running_loop().call_later(
-            CLEANUP_S, self._name, shard, weakref.ref(survivor), context=shared_context()
+            CLEANUP_S, self._name, shard, weakref.ref(survivor), name, context=shared_context()
         )
+
+    def log_once(self, template: str, shard: Shard, name: str, hint: str) -> None:
+        """Log a warning for the first task of each coroutine function."""
+        if (template, name) not in self._logged and len(self._logged) < _KINDS_MAX:
+            self._logged.add((template, name))
+            _log.warning(template, shard.namespace, shard.key, name, hint)
 
     def notice(self) -> str:
         """Describe for operators those that have not ended, or return an empty text."""
         names = [name for survivor, name in self._names.items() if is_unfinished(survivor)]
         if not names:
             return ""
-        examples = ", ".join(itertools.islice(names, _EXAMPLES_MAX))
+        examples = ", ".join(names[:_EXAMPLES_MAX])
         return f"tasks outlive their shard's run ({len(names)}, such as {examples}); {_ADVICE}"
 
-    def _name(self, shard: Shard, reference: weakref.ref[Any]) -> None:
-        survivor = reference()
-        if survivor is None or not is_unfinished(survivor):
+    def _name(self, shard: Shard, reference: weakref.ref[Any], name: str) -> None:
+        if (survivor := reference()) is None or not is_unfinished(survivor):
             return
-        code = survivor.get_coro() if isinstance(survivor, asyncio.Task) else survivor
-        name = getattr(code, "__qualname__", "a coroutine")
         self._names[survivor] = f"{name} of shard {shard.key!r}"
         _log.warning(
             "task_outlives_shard namespace=%s shard=%r coroutine=%s hint=%s",
@@ -52,8 +56,12 @@ class Survivors:
         )
 
 
+def name_of(started: Any) -> str:
+    """Return the name of a function, or of the function that a task or generator runs."""
+    code = started.get_coro() if hasattr(started, "get_coro") else getattr(started, "func", started)
+    return getattr(code, "__qualname__", type(code).__qualname__)
+
+
 def is_unfinished(started: Any) -> bool:
-    """Whether a task or an async generator has not ended."""
-    if asyncio.isfuture(started):
-        return not started.done()
-    return started.ag_frame is not None
+    """Whether a future or an async generator has not ended."""
+    return not started.done() if hasattr(started, "done") else started.ag_frame is not None

@@ -6,35 +6,29 @@ left, and its remaining children when it has returned.
 
 import asyncio
 import contextlib
+import functools
 import logging
 import sys
-from collections.abc import Callable, Coroutine, Iterable, Iterator
+import threading
+from collections.abc import Callable, Coroutine, Iterator
 from typing import Any, Final
 
 from shard_coordinator._support.user_code.stepped import Stepped
 from shard_coordinator.activity import Block, ShardTaskScope, current_task
 from shard_coordinator.errors import Misdirected
-from shard_coordinator.executor.deadlines import (
-    CLEANUP_S,
-    LONG_WORK_S,
-    NEVER,
-    StopLimits,
-)
-from shard_coordinator.executor.runs.frame_rules import is_creating_child
-from shard_coordinator.executor.runs.jobs import SOON_S, JobTimes, is_waiting_for_slot
-from shard_coordinator.executor.runs.members import Member, Role, TaskError
+from shard_coordinator.executor.deadlines import CLEANUP_S, NEVER, StopLimits
+from shard_coordinator.executor.runs.child_errors import ChildError, ChildErrors
+from shard_coordinator.executor.runs.deadlock import is_deadlocked
+from shard_coordinator.executor.runs.frame_rules import is_creating_child, running_coroutine_code
+from shard_coordinator.executor.runs.jobs import Jobs
+from shard_coordinator.executor.runs.members import Member, Role
 from shard_coordinator.executor.runs.scope import Ending, Scope
-from shard_coordinator.executor.runs.survivors import Survivors
+from shard_coordinator.executor.runs.survivors import Survivors, name_of
 from shard_coordinator.shard import Shard
 
 _log: Final = logging.getLogger("client.bodies")
 
-_LIMITS: Final = StopLimits(repeat_s=CLEANUP_S, clean_up_min_s=CLEANUP_S)
-_LIMITS_WITHOUT_OPTION: Final = StopLimits()
-_COMPARED_JOBS_MAX: Final = 16  # at the end of each job; a shard can have thousands open
-# How long a child's error may stay unobserved. Its parent may be about to await it.
-_UNOBSERVED_S: Final = 5.0
-_UNOBSERVED_WITHOUT_OPTION_S: Final = 20.0
+_OWNER_LIMITS: Final = StopLimits(repeat_s=CLEANUP_S, clean_up_min_s=CLEANUP_S)
 
 
 class TaskScope(Scope, ShardTaskScope):
@@ -44,23 +38,22 @@ class TaskScope(Scope, ShardTaskScope):
         self,
         shard: Shard,
         survivors: Survivors,
+        child_errors: dict[ChildError, str],
         *,
         owns_tasks: bool | None,
         on_child_error: Callable[[Exception], object],
     ) -> None:
-        super().__init__(shard, survivors if owns_tasks is None else None)
+        super().__init__(shard, None if owns_tasks is False else survivors)
         self.activity = shard.activity
         self._owns_all = bool(owns_tasks)
-        self._limits = _LIMITS if owns_tasks else _LIMITS_WITHOUT_OPTION
-        self._on_child_error: Final = on_child_error
-        self._loop: Final = asyncio.get_running_loop()
+        self._limits = _OWNER_LIMITS if owns_tasks else StopLimits()
+        self._shown_errors, self._on_child_error = child_errors, on_child_error
+        self._loop, self._thread = asyncio.get_running_loop(), threading.get_ident()
         self._main: Final = Member(Role.OWNED, None)
-        self._body: object = None  # the function's own coroutine, while it runs
-        self._times: Final = JobTimes()
+        self.jobs: Final = Jobs(self, self._main, self._members)
         self._saw_stop: Final[set[Member]] = set()
-        self._held: Final[dict[Member, tuple[asyncio.Event, float]]] = {}  # and until when
+        self._held: Final[dict[Member, asyncio.Event]] = {}  # refused workers that have ended
         self._work_ended_at = NEVER
-        self._move_queued_at = NEVER
         self._waits_for_jobs = True
         self.was_told = False
         """Whether any of the run's code was cancelled or refused a job, or has seen the stop."""
@@ -69,12 +62,12 @@ class TaskScope(Scope, ShardTaskScope):
 
     async def run(self, work: Coroutine[Any, Any, object], body: object) -> None:
         """Run the task function in the current task. `work` wraps its coroutine `body`."""
-        self._body = body
+        self._main.work = body
         self.note_change()
         try:
             await Stepped(work, self._steps(self._main, work))
         finally:
-            self._body = None
+            self._main.work = None
             self._members.pop(self._main.task, None)
 
     async def close_run(self, *, waits_for_jobs: bool) -> None:
@@ -85,18 +78,27 @@ class TaskScope(Scope, ShardTaskScope):
             await self.close()
         finally:
             self.activity.unwatch(self._alarm.wake)
-            self._release_held(NEVER)
-        for block in self._own_blocks():
+            self._release_held()
+        for block in self.jobs.blocks():
             block.cancel_task()  # a task that is no child, but works on the shard
 
     # Children
 
-    def _role_of_new_task(self, parent: Member | None) -> Role:
-        if self._owns_all:
-            return Role.OWNED
-        if parent is None or parent.role is not Role.OWNED:
-            return Role.SHARED
-        return Role.OWNED if is_creating_child(self._body, parent.task.get_coro()) else Role.SHARED
+    def _classify(self, member: Member, parent: Member | None) -> None:
+        if parent is not None and parent.role is Role.OWNED and not parent.is_from_library:
+            member.is_from_library = not is_creating_child(self._main.work, parent.task.get_coro())
+        is_owned = self._owns_all and (parent is None or parent.role is not Role.SHARED)
+        if is_owned or not member.is_from_library:
+            member.role, member.started_in = Role.OWNED, running_coroutine_code()
+
+    def note_other_shard(self) -> None:
+        """Note that the current task works for another shard."""
+        if (member := self._members.get(current_task())) is not None and member.is_from_callback:
+            member.role = Role.SHARED
+
+    def has_started_caller(self) -> bool:
+        """Whether the running code is a thread, or a task that began before the run ended."""
+        return threading.get_ident() != self._thread or current_task() in self._members
 
     def _forget(self, task: asyncio.Task[Any]) -> None:
         if (member := self._members.get(task)) is not None:
@@ -110,124 +112,50 @@ class TaskScope(Scope, ShardTaskScope):
         if self.ending is Ending.ASKED and (member.was_refused or isinstance(error, Misdirected)):
             # Its end would reach `gather` or a task group, while the other workers have jobs.
             self.has_held_refusal |= isinstance(error, Misdirected)
+            self._held[member] = asyncio.Event()
+            self._alarm.wake()
             with contextlib.suppress(asyncio.CancelledError):
-                yield from self._hold(member, until=NEVER)
-        elif isinstance(error, Exception) and member.role is Role.OWNED:
-            wait_s = _UNOBSERVED_S if self._owns_all else _UNOBSERVED_WITHOUT_OPTION_S
-            self._loop.call_later(wait_s, self._check_observed, TaskError(member.task, error))
-
-    def _check_observed(self, failed: TaskError) -> None:
-        if failed.was_observed or failed.error is self.error:
-            return
-        # Programs without the option may have optional children, and work well without them.
-        recent_s = _UNOBSERVED_WITHOUT_OPTION_S / 2
-        has_run = self._clock() - self._stepped_at < recent_s
-        still_works = has_run or self.activity.was_used(recent_s)
-        if self.is_ending or (still_works and not self._owns_all):
-            _log.error(
-                "shard_task_failed shard=%s namespace=%s hint=%s",
-                self._shard.key,
-                self._shard.namespace,
-                "nothing has awaited this child of the shard's task",
-                exc_info=failed.error,
-            )
-        else:
-            self._on_child_error(failed.error)
-            self.end()
-            self._loop.call_later(SOON_S, self._end_jobs)  # they may be waiting for that child
-
-    def _before_resuming(self, member: Member, work: object) -> Iterable[Any]:
-        """Keep a task that starts a task per job from starting more, while the run should end."""
-        if not self._is_end_wanted or self._are_jobs_over or not is_waiting_for_slot(work):
-            return ()
-        jobs = [job for job in self._own_blocks() if job.is_work]
-        own_line = [member.task, *(parent.task for parent in member.ancestors())]
-        is_inside_job = any(job.worker() in own_line for job in jobs)
-        if is_inside_job or (jobs and not any(map(self._would_cancel, jobs))):
-            return ()
-        is_for_balance = self._move_queued_at < NEVER and not self.activity.is_wanted
-        return self._hold(member, until=self._move_queued_at + SOON_S if is_for_balance else NEVER)
-
-    def _hold(self, member: Member, *, until: float) -> Iterator[Any]:
-        """Suspend the current task until that time, the end of all jobs or its cancellation."""
-        released = asyncio.Event()
-        self._held[member] = released, until
-        self._alarm.wake()
-        try:
-            yield from released.wait().__await__()
-        finally:
+                yield from self._held[member].wait().__await__()
             del self._held[member]
+        elif isinstance(error, Exception) and member.role is Role.OWNED and error is not self.error:
+            is_needed = self._owns_all or self.jobs.has_done_job(member.task)
+            may_restart = is_needed and not member.is_from_callback
+            self._errors.add(ChildError(member.task, error, may_restart=may_restart))
 
-    def _release_held(self, now: float) -> None:
-        for released, until in self._held.values():
-            if now >= until or self._are_jobs_over or not self._is_end_wanted:
-                released.set()
+    @functools.cached_property
+    def _errors(self) -> ChildErrors:
+        return ChildErrors(self._shard, self._shown_errors, self._outlives)
 
-    @property
-    def _is_end_wanted(self) -> bool:
-        return self._move_queued_at < NEVER or self.is_ending
+    def _release_held(self) -> None:
+        for released in self._held.values():
+            released.set()
 
-    @property
-    def _are_jobs_over(self) -> bool:
-        return self._work_ended_at < NEVER or self.ending > Ending.ASKED
+    def _outlives(self, failed: ChildError) -> bool:
+        """Fail the run if nothing else of it can run again. Return whether it goes on."""
+        has_other_work = self._thread_calls or self.activity.was_requested
+        is_stopping = self._is_end_wanted or self.activity.is_stopping
+        if has_other_work or is_stopping or not failed.may_restart:
+            return not self.is_ending
+        if is_deadlocked(self._shard, self._members.values(), self._saw_stop, self._errors.alive):
+            self._on_child_error(failed.error)
+            self._end_jobs()
+        return not self.is_ending
 
     # Jobs
 
-    def _own_blocks(self) -> list[Block]:
-        uses = self.activity.requests()
-        return [use for use in uses if isinstance(use, Block) and use.scope is self]
-
     def admits(self, block: Block) -> bool:
         """Whether a new block may begin, if the shard is owned."""
-        activity = self.activity
-        if not (self._is_end_wanted or activity.is_stopping):
+        if not (self._is_end_wanted or self.activity.is_stopping):
             return True
         if self.ending is Ending.COMPLETE or not self._waits_for_jobs:
             return False
-        others = [job for job in self._own_blocks() if job is not block and job.is_work]
-        if any(job in block.enclosing or self._would_cancel(job) for job in others):
-            return True
-        if activity.is_stopping or self.ending > Ending.ASKED:
-            return False
-        if not self._times.has_done_job(block.worker()):
-            return True  # its parent has taken this job from a queue, and would take the next
-        if others and self._times.may_be_helper(block.worker()):
-            return True
-        return not (activity.is_wanted or self._does_work_end_soon(block))
-
-    def _would_cancel(self, job: Block) -> bool:
-        """Whether the end of the current task would reach the job's task, which it has started."""
-        current = self._members.get(current_task())
-        worker = self._members.get(job.worker())
-        ancestors = [] if worker is None else list(worker.ancestors())
-        return current is self._main or current in ancestors
-
-    def _does_work_end_soon(self, new_block: Block) -> bool:
-        now = self._clock()
-        for use, began_at in self.activity.work().items():
-            if isinstance(use, Block) and use.scope is self:
-                is_counted = use is not new_block and not use.is_part_of_job
-                if is_counted and not self._times.ends_soon(use.worker(), now - began_at):
-                    return False
-            elif now - began_at >= LONG_WORK_S:
-                return False
-        return True
-
-    def is_long(self, block: Block, age_s: float) -> bool:
-        """Whether balancing should choose another shard, rather than wait for this block."""
-        return not block.is_part_of_job and self._times.is_long(block.worker(), age_s)
+        self._alarm.wake()  # the loop that has started this job may be waiting for its next slot
+        is_closed = self.activity.is_stopping or self.ending > Ending.ASKED
+        return self.jobs.admits(block, is_closed=is_closed)
 
     def note_job_end(self, block: Block, duration_s: float) -> None:
         """Record a block that was admitted, and has ended."""
-        if block.is_part_of_job or (worker := block.worker()) is None:
-            return
-        spanning = {}
-        for use in self.activity.requests()[:_COMPARED_JOBS_MAX]:
-            if use is block:
-                break
-            if isinstance(use, Block) and use.is_work:
-                spanning[use.worker()] = self.activity.age_s(use)
-        self._times.record(worker, duration_s, spanning)
+        self.jobs.record(block, duration_s)
 
     def refuse_work(self) -> None:
         """End the run, because its code has asked for a job that it may not begin."""
@@ -278,10 +206,10 @@ class TaskScope(Scope, ShardTaskScope):
 
     def set_move_queued(self, *, is_queued: bool) -> None:
         """Note that a stop waits for the jobs, or that it was withdrawn."""
-        self._move_queued_at = self._clock() if is_queued else NEVER
+        self._is_move_queued = is_queued
         if is_queued:
-            return
-        if self.ending is Ending.ASKED:
+            self._alarm.wake()
+        elif self.ending is Ending.ASKED:
             _log.warning(
                 "task_restarts_after_jobs shard=%r hint=%s",
                 self._shard.key,
@@ -289,12 +217,11 @@ class TaskScope(Scope, ShardTaskScope):
             )
         elif not self.is_ending:
             self._saw_stop.clear()
-            self._alarm.wake()
 
     def end(self) -> None:
         """Cancel the task as soon as it has no job, unless it ends by itself."""
         self._ask_to_end()
-        is_alone = self._body is not None and len(self._members) == 1
+        is_alone = self._main.work is not None and len(self._members) == 1
         if self.ending is Ending.ASKED and is_alone and not (self._saw_stop or self._has_jobs()):
             self._cancel_main()  # an idle task ends before it needs any deadline
         else:
@@ -320,19 +247,23 @@ class TaskScope(Scope, ShardTaskScope):
             self.activity.notify()  # wakes the threads in `wait_for_stop`
             self.activity.watch(self._alarm.wake)
 
-    def _take_due_steps(self, now: float) -> Iterator[float]:
-        if self.is_ending:
-            cancel_all_at = self._deadlines().cancel_all_at
-            yield cancel_all_at
-            yield now + self.activity.work_changes_in_s()
-            is_late = now >= cancel_all_at
-            if self.ending is Ending.ASKED and self._body is not None:
-                yield self._cancel_main_if_due(now, is_late=is_late)
-            if is_late or (self.ending is Ending.RETURNED and not self._has_jobs()):
-                self._cancel_children(is_late=is_late)
-        self._release_held(now)
-        yield from (until for _, until in self._held.values())
-        yield from super()._take_due_steps(now)
+    def _take_due_steps(self, now: float) -> list[float]:
+        if self._is_end_wanted and self.ending <= Ending.ASKED:
+            for member in self.jobs.withdraw_slot_waits():
+                member.is_waiting_for_end = True
+                self._ask_to_end()
+        if not self.is_ending:
+            return []
+        cancel_all_at = self._deadlines().cancel_all_at
+        deadlines = [cancel_all_at, now + self.activity.work_changes_in_s()]
+        is_late = now >= cancel_all_at
+        if self.ending is Ending.ASKED and self._main.work is not None:
+            deadlines.append(self._cancel_main_if_due(now, is_late=is_late))
+        if is_late or (self.ending is Ending.RETURNED and not self._has_jobs()):
+            self._cancel_children(is_late=is_late)
+        if self._work_ended_at < NEVER or self.ending > Ending.ASKED:
+            self._release_held()
+        return deadlines + super()._take_due_steps(now)
 
     def _has_jobs(self) -> bool:
         # A store that is saving belongs to a task that is ending already, as after an error.
@@ -375,3 +306,7 @@ class TaskScope(Scope, ShardTaskScope):
             has_parent = any(parent.task in self._members for parent in member.ancestors())
             if (is_due and not has_parent) or (is_late and not member.helps_clean_up):
                 member.cancel()
+                if member.is_from_library and self._survivors is not None:
+                    template = "library_task_cancelled namespace=%s shard=%r coroutine=%s hint=%s"
+                    hint = "owns_tasks=True ends it; remove that option if other shards need it"
+                    self._survivors.log_once(template, self._shard, name_of(member.task), hint)

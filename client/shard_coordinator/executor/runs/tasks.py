@@ -8,8 +8,9 @@ from typing import Any, Final
 
 from shard_coordinator._support.user_code import pacing
 from shard_coordinator._support.user_code.callbacks import CallbackThread, error_text, is_async
-from shard_coordinator._support.user_code.run_context import shared_context, watch_thread_calls
+from shard_coordinator._support.user_code.run_context import shared_context
 from shard_coordinator.errors import LeaseLost, Misdirected, OutcomeUnknown
+from shard_coordinator.executor.runs.child_errors import ChildError
 from shard_coordinator.executor.runs.run import Run
 from shard_coordinator.executor.runs.scope import Ending
 from shard_coordinator.executor.runs.survivors import Survivors
@@ -44,6 +45,7 @@ class TaskRun(Run):
         function: ShardTask,
         recorder: LoadRecorder | None,
         survivors: Survivors,
+        child_errors: dict[ChildError, str],
         shard: Shard,
         *,
         owns_tasks: bool | None,
@@ -54,10 +56,8 @@ class TaskRun(Run):
         self._on_end: Callable[[BaseException | None], object] | None = None
         self._stop_error: Exception | None = None
         self.scope = TaskScope(
-            shard, survivors, owns_tasks=owns_tasks, on_child_error=self._report_end
+            shard, survivors, child_errors, owns_tasks=owns_tasks, on_child_error=self._report_end
         )
-        if owns_tasks:
-            watch_thread_calls()
 
     async def start(self, on_end: Callable[[BaseException | None], object]) -> None:
         """Return at once: a task has no start that could fail."""
