@@ -2,15 +2,20 @@
 
 import asyncio
 import contextlib
+import logging
 import os
 import re
 import shutil
 import signal
 import subprocess
+from collections.abc import Iterator
 from typing import Final
 
 from shard_coordinator._support.user_code.child_processes import kits_own_child
 
+_log: Final = logging.getLogger("client.command")
+
+_Failure = tuple[int, int]  # the number of a pipeline's stage, and its exit status
 _Row = tuple[str | None, str | None]  # a key and its version
 
 _NULLS: Final = frozenset({"NULL", "null", r"\N"})
@@ -18,14 +23,16 @@ _BORDER: Final = re.compile(r"[-+|= \u2500-\u257f]{2,}")
 _BORDER_LINES_MAX: Final = 3  # a table has a border above or below its header
 _ROW_COUNT: Final = re.compile(r"\(\d+ rows?\)")
 _OUTPUT_BYTES_MAX: Final = 256 << 20  # a million keys of the greatest length
-_STAGE_FAILED: Final = 199
-# Unlike `pipefail`, this tells an earlier stage from the last, and allows the SIGPIPE of `| head`.
-_CHECK_STAGES: Final = f"""
+_COLUMN_NAME: Final = re.compile(r"(?i)(\w+_)?(id|key|name|slug)s?|tenants")
+# Unlike `pipefail`, this tells the stages apart.
+_PRINT_STATUSES: Final = r"""
 
-set -- "$?" "${{PIPESTATUS[@]}}"
+set -- "$?" "${PIPESTATUS[@]}"
 [ "$1" = 0 ] || exit "$1"
-for status; do [ "$status" = 0 ] || [ "$status" = 141 ] || exit {_STAGE_FAILED}; done
+shift; IFS=' '; printf '\0statuses %s\0' "$*"
 """
+_STATUSES: Final = re.compile(rb"\0statuses ([\d ]+)\0")
+_SUCCESSES: Final = (0, 141)  # `| head` ends the stage before it with SIGPIPE
 
 
 class ListingCommand:
@@ -36,20 +43,42 @@ class ListingCommand:
         self._bash: Final = shutil.which("bash") if "|" in shell_command else None
         self._output = b""
         self._rows: list[_Row] = []
+        self._listed: list[_Row] = []  # the last result
+        self._routine: set[_Failure] | None = None  # what has failed in every accepted read
+        self._warnings: Final[set[str]] = set()
 
     async def __call__(self) -> list[_Row]:
         """Run the command, and return its rows."""
         output, status = await self._run()
-        has_failed_stage = self._bash is not None and status == _STAGE_FAILED
-        if status and not has_failed_stage:
+        if status:
             raise ChildProcessError(f"--shards-from exited with status {status}")
-        rows = self._rows
-        if output != self._output:
-            rows = await asyncio.to_thread(parse_output, output, self._text)
-        # Some stages fail routinely, as `grep` does without a match, so keys may still be added.
-        if has_failed_stage and (not rows or dict(self._rows).keys() - dict(rows).keys()):
-            raise ChildProcessError("a command in the pipeline of --shards-from failed")
-        self._output, self._rows = output, rows
+        output, failures = _split_failures(output)
+        is_repeated = output == self._output
+        if not is_repeated:
+            self._rows, self._output = await asyncio.to_thread(self._parse, output), output
+        # A stage that has always failed, as `grep` does without a match, is no sign of trouble.
+        unusual = failures - (self._routine or set())
+        if not unusual or (self._rows and dict(self._listed).keys() <= dict(self._rows).keys()):
+            self._routine = failures if self._routine is None else failures & self._routine
+            self._listed = self._rows
+            return self._listed
+        # Remove no key, but follow other changes. Output that was cut off rarely repeats.
+        merged = dict(self._listed) | dict(self._rows)
+        if is_repeated and merged != dict(self._listed):
+            self._listed = list(merged.items())
+            return self._listed
+        stage, status = min(unusual)
+        raise ChildProcessError(
+            f"command {stage} in the pipeline of --shards-from exited with status {status}, so no"
+            " key is removed; if that is normal, write `(COMMAND || true)`"
+        )
+
+    def _parse(self, output: bytes) -> list[_Row]:
+        rows = parse_output(output, self._text)
+        for key, hint in _suspect_keys([key for key, _ in rows if key]):
+            if hint not in self._warnings:
+                self._warnings.add(hint)
+                _log.warning("listed_key_suspect key=%r hint=%r", key, hint)
         return rows
 
     async def _run(self) -> tuple[bytes, int]:
@@ -57,7 +86,8 @@ class ListingCommand:
         if self._bash is not None:
             is_dash = os.path.realpath("/bin/sh").endswith("dash")  # noqa: ASYNC240 - one link
             echo = "-O" if is_dash else "+O"  # whether `echo` expands \n
-            arguments = [self._bash, "--posix", echo, "xpg_echo", "-c", self._text + _CHECK_STAGES]
+            script = self._text + _PRINT_STATUSES
+            arguments = [self._bash, "--posix", echo, "xpg_echo", "-c", script]
         with kits_own_child():
             process = await asyncio.create_subprocess_exec(
                 *arguments, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, start_new_session=True
@@ -79,6 +109,15 @@ async def _read_output(process: asyncio.subprocess.Process) -> bytes:
         if len(output) > _OUTPUT_BYTES_MAX:
             raise ValueError(f"--shards-from printed more than {_OUTPUT_BYTES_MAX >> 20} MiB")
     return bytes(output)
+
+
+def _split_failures(output: bytes) -> tuple[bytes, set[_Failure]]:
+    """Separate the command's own output from what `_PRINT_STATUSES` has added."""
+    if (printed := _STATUSES.search(output)) is None:
+        return output, set()
+    statuses = enumerate(map(int, printed[1].split()), start=1)
+    failures = {(stage, status) for stage, status in statuses if status not in _SUCCESSES}
+    return output[: printed.start()] + output[printed.end() :], failures
 
 
 def parse_output(output: bytes, shell_command: str) -> list[_Row]:
@@ -116,3 +155,27 @@ def _find_decoration(lines: list[str], shell_command: str) -> str | None:
     if name.isidentifier() and re.search(selects_name, shell_command):
         return lines[0]
     return None
+
+
+def _suspect_keys(keys: list[str]) -> Iterator[tuple[str, str]]:
+    """Yield a key and a hint for each sign that the lines are not meant as keys."""
+    if not keys:
+        return
+    first, *others = keys
+    for separator in ("|", ",", ";", "  "):
+        if all(separator in key for key in keys):
+            yield first, f"{separator!r} is part of each key; put a tab before a version"
+    if quoted := next((key for key in keys if key[0] in "\"'" and key[0] in key[1:]), None):
+        yield quoted, "the quotes are part of the key; print raw text, as with `jq -r`"
+    if others and _is_title(first, others):
+        yield first, "the first line is a key too; if it is a title, do not print it"
+
+
+def _is_title(first: str, others: list[str]) -> bool:
+    if _COLUMN_NAME.fullmatch(first) or first.endswith(":") or first.startswith("# "):
+        return True
+    if " " in first:
+        return not any(" " in key for key in others)
+    if first.isupper():
+        return not any(map(str.isupper, others))
+    return not first.isdigit() and all(map(str.isdigit, others))

@@ -54,3 +54,56 @@ async def test_a_pipeline_that_fails_halfway_removes_no_key(tmp_path, monkeypatc
 @pytest.mark.parametrize("text", ["yes a | head -1", "(echo a; false) | cat", "false || echo a"])
 async def test_a_pipeline_whose_stage_always_fails_still_lists_keys(text):
     assert await ListingCommand(text)() == [("a", None)]
+
+
+@pytest.fixture
+def read(tmp_path, monkeypatch):
+    """Return a function that reads a pipeline whose first stage prints keys and has a status."""
+    monkeypatch.chdir(tmp_path)
+    command = ListingCommand("sh stage | sort")
+
+    async def read_keys(keys, status):
+        (tmp_path / "stage").write_text(f"printf '%s\\n' {' '.join(keys)}; exit {status}")
+        try:
+            return "".join(key for key, _ in await command())
+        except ChildProcessError:
+            return None
+
+    return read_keys
+
+
+@pytest.mark.parametrize(
+    "reads",
+    [
+        [("abc", 2, "abc"), ("bc", 2, "bc"), ("bcd", 2, "bcd"), ("", 2, "")],
+        [("abc", 1, "abc"), ("a", 2, None), ("ab", 1, "ab")],
+        [("abc", 0, "abc"), ("abc", 2, "abc"), ("a", 2, None), ("a", 2, None)],
+        [("", 2, None), ("", 2, None), ("a", 2, "a"), ("ab", 0, "ab"), ("a", 2, None)],
+        [("ab", 0, "ab"), ("bc", 2, None), ("bc", 2, "abc"), ("bc", 2, None), ("bc", 0, "bc")],
+    ],
+    ids=["always", "another status", "begins to fail", "starts in an outage", "additions"],
+)
+async def test_only_an_unusual_failure_holds_removals(read, reads):
+    assert [(keys, status, await read(keys, status)) for keys, status, _ in reads] == reads
+
+
+@pytest.mark.parametrize(
+    ("keys", "hint"),
+    [
+        (["a|1", "b|2"], "put a tab"),
+        (["a,1", "b,2"], "put a tab"),
+        (["a", '"b c"'], "quotes"),
+        (["NAME", "a"], "title"),
+        (["Active tenants", "a"], "title"),
+        (["customer", "1", "2"], "title"),
+        (["auth0|1", "b"], None),
+        (["Acme Inc", "Globex Ltd", "hooli"], None),
+        (["EU", "US", "'s-Hertogenbosch"], None),
+    ],
+)
+async def test_suspect_lines_are_keys_with_one_warning(keys, hint, tmp_path, caplog):
+    command = ListingCommand(f"cat {tmp_path}/keys")
+    for ending in ("", "\n"):
+        (tmp_path / "keys").write_text("\n".join(keys) + ending)
+        assert list(dict(await command())) == keys
+    assert [hint in message for message in caplog.messages] == ([True] if hint else [])
