@@ -29,6 +29,7 @@ _POSTGRESQL_DEFAULTS: Final = {
 _POSTGRESQL_LOCK_TIMEOUT: Final = b"55P03"
 _POSTGRESQL_PREPARED_ELSEWHERE: Final = {b"26000", b"42P05"}
 _POSTGRESQL_DENIALS: Final = {b"42501", b"23502"}  # a privilege, and NOT NULL on an added column
+_POSTGRESQL_CHECK_VIOLATION: Final = b"23514"
 _POSTGRESQL_REFUSALS: Final = (b"22", b"23", b"P0")  # the classes for data, constraints and RAISE
 _MYSQL_LOCK_ERRORS: Final = {1205, 1213}  # a timeout, and a deadlock
 _MYSQL_DENIALS: Final = {1142, 1143}  # for a table, and for a column
@@ -48,8 +49,12 @@ class RefusedError(Exception):
     """A statement did nothing, because of its size, a constraint or a trigger."""
 
 
+class TooLargeError(RefusedError):
+    """A statement did nothing, because of its size."""
+
+
 class DeniedError(RefusedError):
-    """A statement did nothing, because of a privilege or a column that concerns every row."""
+    """A statement did nothing, because of a privilege, column or partition that all rows need."""
 
 
 class Rows(NamedTuple):
@@ -134,7 +139,9 @@ class _Sqlite(Connection):
                 raise LockedError(error) from error
             if name == "SQLITE_CONSTRAINT_NOTNULL":
                 raise DeniedError(error) from error
-            if name.startswith(("SQLITE_TOOBIG", "SQLITE_CONSTRAINT")):
+            if name == "SQLITE_TOOBIG":
+                raise TooLargeError(error) from error
+            if name.startswith("SQLITE_CONSTRAINT"):
                 raise RefusedError(error) from error
             raise
 
@@ -208,12 +215,21 @@ class _Postgresql(Connection):
             state = self._state(result) or b""
             if state == _POSTGRESQL_LOCK_TIMEOUT:
                 raise LockedError(text)
-            if state in _POSTGRESQL_DENIALS:
+            if state in _POSTGRESQL_DENIALS or self._lacks_partition(result):
                 raise DeniedError(text)
             if state.startswith(_POSTGRESQL_REFUSALS):
                 raise RefusedError(text)
             raise self._psycopg.OperationalError(text)
         return result
+
+    def _lacks_partition(self, result: Any) -> bool:
+        """That error is a violated check which names a table, but no constraint."""
+        fields = self._psycopg.pq.DiagnosticField
+        return (
+            self._state(result) == _POSTGRESQL_CHECK_VIOLATION
+            and result.error_field(fields.TABLE_NAME) is not None
+            and result.error_field(fields.CONSTRAINT_NAME) is None
+        )
 
     def _run_prepared(self, sql: str, literals: list[bytes]) -> Any:
         """Return None if prepared statements do not work on this connection."""
@@ -319,7 +335,7 @@ class _Mysql(Connection):
         cursor = self._connection.cursor()
         statement = cursor.mogrify(sql.replace("?", "%s"), arguments).encode()
         if len(statement) + _MYSQL_PACKET_OVERHEAD > self._packet_max:
-            raise RefusedError(f"the server's max_allowed_packet is {self._packet_max} bytes")
+            raise TooLargeError(f"the server's max_allowed_packet is {self._packet_max} bytes")
         try:
             cursor.execute(statement)
         except self._pymysql.Error as error:

@@ -25,11 +25,13 @@ from shard_coordinator.stored.databases import (
     DeniedError,
     LockedError,
     RefusedError,
+    TooLargeError,
 )
 from shard_coordinator.stored.entries import DELETION, Entry, Loaded, Unreadable
 from shard_coordinator.stored.pool import Pool
 from shard_coordinator.stored.read_queue import ReadQueue
 from shard_coordinator.stored.receipts import Receipt, Verdict, judge, next_write
+from shard_coordinator.stored.refusals import Refusals
 from shard_coordinator.stored.table import Found, Read, Table, Write
 from shard_coordinator.stored.urls import Database
 
@@ -70,6 +72,7 @@ class SqlBackend:
         self._default: Final = default
         self._call_s: Final = max(CONNECT_S, limits.timeout_s / 2)  # leaves time for a retry
         self._pool: Final = Pool(database, table, self._call_s)
+        self._refusals: Final = Refusals()
         self._may_arrive_until: dict[str, float] = {}
         """By key, when the last write whose outcome is unknown expires."""
         # Each load goes as far as it must. A locked fence thus delays only its own shard's loads.
@@ -159,12 +162,31 @@ class SqlBackend:
         errors: dict[Entry, Exception] = {}
         for group in _statement_groups(snapshots):
             try:
-                errors |= await self._write_group(group)
-            except RefusedError as error:
-                errors |= _errors_after_refusal(group, error)
+                if len(group) > 1:  # after a refusal, smaller batches will show which key it means
+                    errors |= await self._write_group(group)
+                else:
+                    errors |= await self._write_alone(group)
             except Exception as error:  # noqa: BLE001 - each driver has its own classes
                 errors |= dict.fromkeys(group, error)
         return errors
+
+    async def _write_alone(self, group: dict[Entry, bytes]) -> dict[Entry, Exception]:
+        """Write a group of one key, and decide whether a refusal is final."""
+        ((entry, snapshot),) = group.items()
+        is_insert = entry.receipt.seen is None
+        is_last = self._refusals.is_last_attempt(entry, time.monotonic(), is_insert=is_insert)
+        try:
+            return await self._write_group(group)
+        except RefusedError as error:
+            if snapshot == DELETION:
+                text = f"the database refuses to delete key {entry.key!r}: {error}"
+                return {entry: Refused(text)}
+            if isinstance(error, DeniedError):  # the changes of all keys wait for its repair
+                raise
+            is_final = is_last or isinstance(error, TooLargeError)
+            if not is_final and self._refusals.record_refusal(entry, time.monotonic()):
+                raise
+            return {entry: UnsavableError(entry.key, error, verb="stored")}
 
     async def _write_group(self, group: dict[Entry, bytes]) -> dict[Entry, Exception]:
         errors: dict[Entry, Exception] = {}
@@ -183,6 +205,7 @@ class SqlBackend:
         if group[first] == DELETION and self._may_arrive(first.key):
             return {first: TimeoutError("the deletion waits for an earlier write to expire")}
         writes = {entry: next_write(entry, snapshot) for entry, snapshot in group.items()}
+        began_at = time.monotonic()
         count, rows = await self._send(writes)
         outcomes: dict[Entry, Exception | None] = {}
         low_fences = []
@@ -192,6 +215,7 @@ class SqlBackend:
             match judge(write, found, receipt, any_written=count > 0):
                 case Verdict.WRITTEN:
                     receipt.confirm(write.new, write.text)
+                    self._refusals.record_write(entry, write, began_at)
                     if write.text == group[entry]:
                         outcomes[entry] = None
                 case Verdict.EARLIER_WRITE:
@@ -264,17 +288,6 @@ def _statement_groups(snapshots: Sequence[tuple[Entry, bytes]]) -> list[dict[Ent
             shared[entry] = snapshot
             keys.add(entry.key)
     return [shared, *alone] if shared else alone
-
-
-def _errors_after_refusal(group: dict[Entry, bytes], error: RefusedError) -> dict[Entry, Exception]:
-    if len(group) > 1:  # smaller batches will show which key it means
-        return dict.fromkeys(group, error)
-    ((entry, snapshot),) = group.items()
-    if snapshot == DELETION:
-        return {entry: Refused(f"the database refuses to delete key {entry.key!r}: {error}")}
-    if isinstance(error, DeniedError):  # it concerns all keys, whose changes wait for its repair
-        return {entry: error}
-    return {entry: UnsavableError(entry.key, error, verb="stored")}
 
 
 def _require_valid(key: str) -> None:

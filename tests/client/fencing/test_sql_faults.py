@@ -9,7 +9,7 @@ import pytest
 
 from shard_coordinator import OutcomeUnknown, Refused, SqlStore, Unavailable
 from shard_coordinator.fencing import Token
-from shard_coordinator.stored import databases, sql
+from shard_coordinator.stored import databases, refusals, sql
 from shard_coordinator.stored.databases import connect
 from shard_coordinator.stored.stores import watched_cache
 from shard_coordinator.stored.table import Row, Table, Write
@@ -314,6 +314,81 @@ async def test_a_refused_value_raises_and_costs_no_other_key_of_its_batch(db, ur
         a, b, c = await asyncio.gather(add("a"), add("b", -5), add("c"), return_exceptions=True)
         assert (a, c, isinstance(b, ValueError)) == (2, 2, True)
         assert await add("b") == 2
+
+
+async def change(store, shard, key, value):
+    async with store.use(shard, key) as stored:
+        stored.value = value
+
+
+@pytest.fixture
+def refused(monkeypatch):
+    """The key of each write that was refused on its own."""
+    keys, record = [], refusals.Refusals.record_refusal
+
+    def record_key(self, entry, now):
+        keys.append(entry.key)
+        return record(self, entry, now)
+
+    monkeypatch.setattr(refusals.Refusals, "record_refusal", record_key)
+    return keys
+
+
+@on_all_databases
+@pytest.mark.parametrize("keys", ["a", "abc"])
+async def test_changes_outlast_a_trigger_that_refuses_every_update(db, url, keys, refused, caplog):
+    store, shard = SqlStore(url, default=0, save_within_s=0.1, timeout_s=120), shard_at(1)
+
+    async def save(key, value):
+        async with store.use(shard, key) as stored:
+            stored.value = value
+            await stored.save()
+
+    async def wait_for_retries():
+        refused.clear()
+        await until(lambda: set(keys) <= set(refused) or "changes_lost" in caplog.text, 60)
+
+    async with store.open(shard):
+        await asyncio.gather(*(save(key, 1) for key in [*keys, "awaited"]))
+        add_refusing_trigger(db, "UPDATE", "1 = 1")
+        for key in keys:
+            await change(store, shard, key, 2)
+        await wait_for_retries()
+        await save("inserted", 2)
+        saving = asyncio.gather(save("a", 2), save("awaited", 2), return_exceptions=True)
+        await wait_for_retries()
+        db.execute("DROP TRIGGER refuse" + " ON shard_state" * (db.kind == "postgresql"))
+        assert await saving == [None, None]
+    assert {row[2] for row in rows(db)} == {"2"}
+
+
+@on_all_databases
+@pytest.mark.parametrize("is_alone", [False, True])
+async def test_a_bad_value_that_nobody_awaits_is_discarded(
+    db, url, *, is_alone, refused, caplog, monkeypatch
+):
+    monkeypatch.setattr(refusals, "_ALONE_S", 0 if is_alone else 3600)
+    store, shard = SqlStore(url, default=0, save_within_s=0.1, timeout_s=120), shard_at(1)
+    db.execute(store.schema)
+    add_refusing_trigger(db, "INSERT", "NEW.value LIKE '%-%'")
+    async with store.open(shard):
+        await change(store, shard, "bad", -1)
+        await until(lambda: refused, 60)
+        if not is_alone:
+            await change(store, shard, "good", 1)
+        await until(lambda: "changes_lost" in caplog.text, 60)
+        async with store.use(shard, "bad") as stored:
+            assert stored.value == 0
+
+
+@run_on_databases("postgresql")
+async def test_an_awaited_save_outlasts_a_missing_partition(db, url, caplog):
+    db.execute(f"{SqlStore(url).schema} PARTITION BY LIST (namespace)")
+    async with owner(url, 1) as add:
+        adding = asyncio.create_task(add("k"))
+        await until(lambda: "no partition" in caplog.text, within_s=60)
+        db.execute("CREATE TABLE other_namespaces PARTITION OF shard_state DEFAULT")
+        assert await adding == 1
 
 
 @run_on_databases("postgresql")

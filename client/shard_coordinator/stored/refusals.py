@@ -1,0 +1,52 @@
+"""Decides whether a constraint or a trigger refuses one value, or the writes of all keys.
+
+The error is the same in both cases. A bad value must be discarded, so that its key can be used
+again. But if every write fails, as after a faulty migration, the changes must wait for the repair.
+"""
+
+import math
+from typing import Final
+from weakref import WeakKeyDictionary
+
+from shard_coordinator.stored.entries import Entry, Phase
+from shard_coordinator.stored.table import Write
+
+_ALONE_S: Final = 60.0  # how long a refused key is retried if no other key is written or refused
+
+
+class Refusals:
+    """The keys of one store whose writes were refused, and are retried."""
+
+    def __init__(self) -> None:
+        self._refused_at: Final[WeakKeyDictionary[Entry, float]] = WeakKeyDictionary()
+        self._inserted_at = self._updated_at = -math.inf  # a trigger may concern only one kind
+
+    def record_write(self, entry: Entry, write: Write, began_at: float) -> None:
+        """Record that the database has accepted a write."""
+        self._refused_at.pop(entry, None)
+        if write.new is None:  # a deletion
+            return
+        if write.seen is None:
+            self._inserted_at = began_at
+        else:
+            self._updated_at = began_at
+
+    def is_last_attempt(self, entry: Entry, now: float, *, is_insert: bool) -> bool:
+        """Whether a refusal of the write that begins now would be the value's fault."""
+        if (refused_at := self._refused_at.get(entry)) is None:
+            return False
+        accepted_at = self._inserted_at if is_insert else self._updated_at
+        if accepted_at > refused_at:
+            return True
+        return now - refused_at >= _ALONE_S and self._is_alone(entry)
+
+    def record_refusal(self, entry: Entry, now: float) -> bool:
+        """Return whether to retry. If nothing else fails, an awaited save gets the error."""
+        is_awaited = any(use.calls_awaited for use in entry.uses)
+        if is_awaited and entry not in self._refused_at and self._is_alone(entry):
+            return False
+        self._refused_at.setdefault(entry, now)
+        return True
+
+    def _is_alone(self, entry: Entry) -> bool:
+        return all(other is entry or other.phase is Phase.ENDED for other in self._refused_at)
