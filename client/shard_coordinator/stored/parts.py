@@ -7,10 +7,11 @@ from a value to one of its parts: a field's name, a dict's key, or an item's ind
 import contextlib
 import dataclasses
 import functools
+import itertools
 import sys
 from collections import deque
 from collections.abc import Iterable, Mapping
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -26,6 +27,14 @@ class FieldName(str):
     """A step that a type declares, unlike a dict's key, which is data."""
 
     __slots__ = ()
+
+
+class SavedField(NamedTuple):
+    """A field that a record's JSON form can have."""
+
+    attribute: str  # interned, which makes `getattr` faster
+    step: FieldName | int
+    aliases: tuple[str, ...] = ()  # the names that a load prefers, in that order
 
 
 def parts_of(value: Any) -> Mapping[Any, Any] | None:
@@ -73,6 +82,43 @@ def step_text(step: Any) -> str:
         return json_values.key_text(step, [])
     except TypeError:
         return repr(step)
+
+
+@functools.lru_cache(maxsize=_CLASSES_MAX)
+def saved_fields(kind: Any) -> list[SavedField]:
+    """Return the fields of a record's class, except those that Pydantic leaves out."""
+    names = _field_names(kind) or []
+    if issubclass(kind, msgspec.Struct):
+        config = kind.__struct_config__
+        indexes = itertools.count(0 if config.tag is None else 1)
+        steps: Iterable[FieldName | int] = indexes if config.array_like else names
+        return list(map(SavedField, kind.__struct_fields__, steps))
+    if fields := _pydantic_fields(kind):
+        saved = [name for name in names if name in fields and not fields[name].exclude]
+        return [SavedField(sys.intern(str(name)), name, _aliases(fields[name])) for name in saved]
+    return [SavedField(sys.intern(str(name)), name) for name in names]
+
+
+@functools.lru_cache(maxsize=_CLASSES_MAX)
+def declared_steps(kind: Any) -> frozenset[Any]:
+    """Return all that a record's class knows in JSON, with its tag, aliases and computed fields."""
+    steps: list[Any] = [*map(str, _field_names(kind) or ())]
+    if issubclass(kind, msgspec.Struct):
+        config = kind.__struct_config__
+        if config.tag is not None:
+            steps.append(config.tag_field)
+        return frozenset(range(len(steps)) if config.array_like else steps)
+    aliases = map(_aliases, _pydantic_fields(kind).values())
+    return frozenset(steps).union(getattr(kind, "model_computed_fields", ()), *aliases)
+
+
+def _pydantic_fields(kind: Any) -> dict[str, Any]:
+    return getattr(kind, "model_fields", None) or getattr(kind, "__pydantic_fields__", {})
+
+
+def _aliases(field: Any) -> tuple[str, ...]:
+    aliases = getattr(field.validation_alias, "choices", [field.validation_alias])
+    return tuple(alias for alias in aliases if isinstance(alias, str))
 
 
 @functools.lru_cache(maxsize=_CLASSES_MAX)

@@ -282,6 +282,7 @@ class SqlStore(Stored[Any]):
             `type` to `type()`.
         type: The type of the values: a dataclass, a msgspec `Struct`, a Pydantic model, or an
             annotation such as `dict[int, date]`. Without it, values are loaded as plain JSON.
+        keep_unknown: With `type`: whether a write keeps the row's fields that the type lacks.
         encode: In place of `type`: `encode(value)` returns bytes or a JSON value to store.
         decode: `decode(data)` makes a value from what is stored.
         table: The table's name. Each store of a namespace needs its own.
@@ -295,6 +296,7 @@ class SqlStore(Stored[Any]):
         *,
         default: object = dict,
         type: Any = None,  # noqa: A002 - the name that msgspec uses
+        keep_unknown: bool = True,
         encode: Callable[[Any], Any] | None = None,
         decode: Callable[[Any], Any] | None = None,
         table: str = "shard_state",
@@ -305,5 +307,7 @@ class SqlStore(Stored[Any]):
         """The statement that creates the table."""
         self._table_user = TableUser(database.identity, table)
         _require_functions(encode=encode, decode=decode)
-        codec, new_value = codec_and_default(default, type, encode, decode)
+        codec, new_value = codec_and_default(
+            default, type, encode, decode, keep_unknown=keep_unknown
+        )
         self._configure(lambda: SqlBackend(database, table, codec, new_value, self._limits), limits)

@@ -12,15 +12,15 @@ import msgspec
 
 from shard_coordinator.stored import json_values
 from shard_coordinator.stored.codecs import Codec, UserCodec
-from shard_coordinator.stored.differences import differences
+from shard_coordinator.stored.differences import MASK, differences
 from shard_coordinator.stored.field_warnings import FieldWarnings
-from shard_coordinator.stored.unknown_fields import Field, Finder, UnknownFields
+from shard_coordinator.stored.unknown_fields import Field, UnknownFields, has_more
 
 
 class TypedJson(UserCodec):
     """JSON that is loaded as an instance of `kind`."""
 
-    def __init__(self, kind: Any) -> None:
+    def __init__(self, kind: Any, *, keep_unknown: bool = True) -> None:
         super().__init__("declare its exact type, without `exclude`")
         try:
             msgspec.inspect.type_info(kind)
@@ -31,14 +31,14 @@ class TypedJson(UserCodec):
         self._has_serializers: Final = any(map(_has_serializer, classes))
         self._losses: Final = FieldWarnings(
             "unknown_fields_dropped",
-            "their record was removed, or replaced by a copy; to keep them, change it in place",
+            "their record was removed, or replaced by another; to keep them, change it in place",
         )
-        self._inheritances: Final = FieldWarnings(
-            "unknown_fields_inherited",
-            "they passed to a new record in the same place; if it is no copy, check the row",
+        self._kept: Final = FieldWarnings(
+            "unknown_fields_kept",
+            "the type lacks this field, which stays in its rows; `keep_unknown=False` erases it",
         )
-        typed_dicts = [one for one in classes if hasattr(one, "__required_keys__")]
-        self._finder: Final = Finder(typed_dicts, self._losses.warn)
+        self._keeps_unknown: Final = keep_unknown
+        self._typed_dicts: Final = [one for one in classes if hasattr(one, "__required_keys__")]
 
     def encode(self, value: Any) -> bytes:
         """See `Codec`."""
@@ -64,15 +64,23 @@ class TypedJson(UserCodec):
 
     def for_key(self, value: Any, text: bytes | None) -> tuple[Codec, bytes]:
         """Give the key a codec of its own if its row has fields that the type lacks."""
-        snapshot = self.encode(value)
-        if text is None or text == snapshot:
-            return self, snapshot
-        tree = self._finder.find(value, json_values.decode(text), json_values.decode(snapshot), [])
-        if not tree.fields():
-            return self, snapshot
-        unknown = UnknownFields(tree, self._losses.warn, self._inheritances.warn)
+        bare = self.encode(value)
+        if text is None or text == bare or not self._keeps_unknown:
+            return self, bare
+        row = json_values.decode(text)
+        unknown = UnknownFields(value, row, self._typed_dicts, self._losses.warn)
+        is_up_to_date = json_values.encode(row) == bare  # apart from its unknown fields
+        if not is_up_to_date:
+            data = json_values.decode(bare)
+            if not has_more(json_values.decode(text), data):  # a serializer may add fields
+                return self, bare
+            unknown.warn_of_unmatched(data)
+        if not unknown.fields:
+            return self, bare
+        for kind, name in unknown.fields:
+            self._kept.warn([], f"{kind.__name__}.{name}")
         codec = _WithUnknownFields(self, unknown)
-        return codec, codec.encode(value)
+        return codec, codec.remember(bare, text) if is_up_to_date else codec.encode(value)
 
 
 class _WithUnknownFields(Codec):
@@ -82,12 +90,18 @@ class _WithUnknownFields(Codec):
         self._typed: Final = typed
         self._unknown: Final = unknown
         self._last = (b"", b"")  # the last snapshot, without the fields and with them
+        self._checked = b""  # the last snapshot, if it has just loaded as the value
 
     def encode(self, value: Any) -> bytes:
-        bare = self._typed.encode(value)
-        if bare != self._last[0]:
-            self._last = (bare, self._add_fields(value, bare))
-        return self._last[1]
+        bare, self._checked = self._typed.encode(value), b""
+        if bare == self._last[0]:
+            return self._last[1]
+        return self.remember(bare, self._add_fields(value, bare))
+
+    def remember(self, bare: bytes, snapshot: bytes) -> bytes:
+        """Return the snapshot, and use it for as long as the value is encoded as `bare`."""
+        self._last = (bare, snapshot)
+        return snapshot
 
     def _add_fields(self, value: Any, bare: bytes) -> bytes:
         """Add each field that has no effect on a load.
@@ -95,26 +109,34 @@ class _WithUnknownFields(Codec):
         A field that does is known after all, as the former name that a validator reads.
         If it stayed in the row, its old content would replace the present one at the next load.
         """
-        tree, data = self._unknown.follow(value), json_values.decode(bare)
+        with_all = self._with_fields(value, bare, None)
+        with contextlib.suppress(Exception):  # the user's validators and `==`
+            loaded = self.decode(with_all)
+            if loaded == value and self._typed.encode(loaded) == bare:
+                self._checked = with_all
+                return with_all
         try:
             expected = self._loaded_form(bare)
         except Exception:  # noqa: BLE001 - the key can still be read, and `check` refuses a write
-            return json_values.encode(tree.add_to(data, set(tree.fields())))
-
-        def try_fields(fields: list[Field]) -> bytes | None:
-            snapshot = json_values.encode(tree.add_to(data, set(fields)))
-            with contextlib.suppress(Exception):  # the user's validators
-                if not self._has_effect(snapshot, bare, expected):
-                    return snapshot
-            return None
-
-        if (with_all := try_fields(tree.fields())) is not None:
             return with_all
-        kept: list[Field] = []
-        for field in tree.fields():
-            if try_fields([*kept, field]) is not None:
-                kept.append(field)
-        return try_fields(kept) or bare
+
+        def is_harmless(snapshot: bytes) -> bool:
+            with contextlib.suppress(Exception):  # the user's validators
+                return not self._has_effect(snapshot, bare, expected)
+            return False
+
+        if is_harmless(with_all):
+            return with_all
+        kept: set[Field] = set()
+        for field in self._unknown.fields:
+            if is_harmless(self._with_fields(value, bare, {*kept, field})):
+                kept.add(field)
+        return self._with_fields(value, bare, kept)
+
+    def _with_fields(self, value: Any, bare: bytes, only: set[Field] | None) -> bytes:
+        data = json_values.decode(bare)
+        self._unknown.add_to(value, data, only)
+        return json_values.encode(data)
 
     def _has_effect(self, snapshot: bytes, bare: bytes, expected: tuple[Any, Any]) -> bool:
         paths = _differing_paths(expected, self._loaded_form(snapshot))
@@ -137,7 +159,8 @@ class _WithUnknownFields(Codec):
         return self._typed.is_repeatable(snapshot)
 
     def check(self, value: Any, snapshot: bytes) -> None:
-        self._typed.check(value, snapshot)
+        if snapshot is not self._checked or MASK in snapshot:
+            self._typed.check(value, snapshot)
 
     def check_unchanged(self, value: Any, snapshot: bytes) -> None:
         self._typed.check_unchanged(value, snapshot)

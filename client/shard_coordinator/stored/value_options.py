@@ -11,13 +11,19 @@ from shard_coordinator.stored.typed_json import TypedJson
 
 
 def codec_and_default(
-    default: object, kind: Any, encode: Converter | None, decode: Converter | None
+    default: object,
+    kind: Any,
+    encode: Converter | None,
+    decode: Converter | None,
+    *,
+    keep_unknown: bool = True,
 ) -> tuple[Codec, Callable[[], Any]]:
     """Return the codec, and the function that makes the value of a key without a row."""
     if kind is not None and (encode or decode):
         raise TypeError("SqlStore takes either `type`, or `encode` and `decode`")
     if kind is not None:
-        return _typed(kind, kind if default is dict else default)  # `dict` means none was given
+        typed = TypedJson(kind, keep_unknown=keep_unknown)
+        return _typed(typed, kind, kind if default is dict else default)  # `dict`: none was given
     if encode is not None and decode is None:
         raise TypeError("`encode` needs a `decode` that reverses it")
     codec = Converted(JsonOrBytes(), encode, decode) if decode else PlainJson()
@@ -28,8 +34,7 @@ def codec_and_default(
     return codec, _copier(codec, default)
 
 
-def _typed(kind: Any, default: Any) -> tuple[Codec, Callable[[], Any]]:
-    codec = TypedJson(kind)
+def _typed(codec: Codec, kind: Any, default: Any) -> tuple[Codec, Callable[[], Any]]:
     try:
         codec.decode(codec.encode(default() if callable(default) else default))
     except (TypeError, ValueError) as error:

@@ -89,13 +89,38 @@ def test_a_copy_of_one_of_two_equal_items_gets_the_fields_of_neither(caplog):
     assert "unknown_fields_dropped" in caplog.text
 
 
-@pytest.mark.parametrize(
-    ("key", "note", "event"), [("a", "A", "inherited"), ("b", None, "dropped")]
-)
-def test_a_changed_copy_in_a_dict_is_named(key, note, event, caplog):
-    row = rewritten(dict[str, Item], {"a": A}, lambda _old: {key: Item("a", 2)})
+@pytest.mark.parametrize("kind", [Item, StructItem, ModelItem, DictItem])
+@pytest.mark.parametrize(("key", "count", "note"), [("a", 1, "A"), ("a", 2, None), ("b", 1, None)])
+def test_only_an_equal_record_in_the_same_place_inherits(kind, key, count, note, caplog):
+    row = rewritten(dict[str, kind], {"a": A}, lambda _old: {key: kind(sku="a", count=count)})
     assert row[key].get("note") == note
-    assert f"unknown_fields_{event} field=value['a'] found='note'" in caplog.text
+    assert ("unknown_fields_dropped field=value['a'] found='note'" in caplog.text) == (not note)
+
+
+@pytest.mark.parametrize(("carry", "note"), [(copy.copy, None), (lambda item: item, "A")])
+def test_in_another_record_only_the_same_objects_keep_their_fields(carry, note):
+    order = dataclasses.make_dataclass("Order", [("number", int), ("item", Item)])
+    row = {"o": {"number": 1, "item": A}}
+    row = rewritten(dict[str, order], row, lambda old: {"o": order(2, carry(old["o"].item))})
+    assert row["o"]["item"].get("note") == note
+
+
+def test_each_kept_name_is_logged_once(caplog):
+    typed = TypedJson(dict[str, Item])
+    for key in "xy":
+        text = json.dumps({key: A, key * 2: B}).encode()
+        typed.for_key(typed.decode(text), text)
+    (message,) = caplog.messages
+    assert message.startswith("unknown_fields_kept field=value found='Item.note'")
+
+
+async def test_without_keep_unknown_a_write_erases_them(used, caplog):
+    async with used() as stored:
+        stored.value = [A]
+    async with used(type=list[Item], keep_unknown=False) as stored:
+        await stored.save()
+    assert used.sql("SELECT value FROM shard_state") == [('[{"sku":"a","count":1}]',)]
+    assert not caplog.text
 
 
 @pytest.mark.parametrize(
@@ -184,7 +209,28 @@ async def test_the_guides_example_renames_and_removes_a_field(used, tmp_path, ca
     async with used(type=profile) as stored:
         await stored.save()
     assert used.sql("SELECT value FROM shard_state") == [('{"full_name":"Ann","later":2}',)]
-    assert not caplog.text
+    (message,) = caplog.messages
+    assert "Profile.later" in message
+
+
+@pytest.mark.parametrize("library", ["dataclasses", "pydantic"])
+async def test_the_guides_rename_loses_no_save_among_old_and_new_workers(used, tmp_path, library):
+    names = ["name", "name", "full_name"]
+    releases = [dataclasses.make_dataclass("Profile", [("name", str, "")])]
+    if library == "pydantic":
+        field = pydantic.Field("", validation_alias=pydantic.AliasChoices("full_name", "name"))
+        releases += [pydantic.create_model("Profile", **{name: (str, field)}) for name in names[1:]]
+    else:
+        write_examples("docs/stored.md", tmp_path)
+        example = runpy.run_path(tmp_path / "profiles.py")
+        releases += [example["InterimProfile"], example["Profile"]]
+    saved = ""
+    for release, text in zip([0, 1, 0, 1, 2, 1, 2, 1], [*"abcde", "", *"fg"], strict=True):
+        async with used(type=releases[release]) as stored:
+            assert getattr(stored.value, names[release]) == saved
+            setattr(stored.value, names[release], text)
+            await stored.save()
+        saved = text
 
 
 def test_a_row_that_cannot_be_saved_can_still_be_read():
