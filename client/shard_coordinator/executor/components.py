@@ -2,7 +2,7 @@
 
 import random
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 from shard_coordinator.activity import Activity
 from shard_coordinator.connection import Connection
@@ -114,7 +114,7 @@ def build_components(
         on_error=on_error,
     )
     heartbeats = HeartbeatSender(
-        profile if recorded is None else replace(profile, capacity=recorded.capacity),
+        profile,
         connection,
         runner,
         clock=clock,

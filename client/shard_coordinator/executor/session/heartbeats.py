@@ -21,7 +21,13 @@ from shard_coordinator.executor.session.profile import ExecutorProfile
 from shard_coordinator.executor.session.shard_reports import ShardReports
 from shard_coordinator.executor.shards.runner import ShardRunner
 from shard_coordinator.executor.shards.stop_queue import RELEASE_TIMEOUT_S
-from shard_coordinator.protocol import Cursor, Heartbeat, HeartbeatAnswer, KeyListReport
+from shard_coordinator.protocol import (
+    Cursor,
+    Heartbeat,
+    HeartbeatAnswer,
+    KeyListReport,
+    ProcessSignals,
+)
 from shard_coordinator.traffic import Traffic, bounded, without_store
 
 _log: Final = logging.getLogger("client.heartbeats")
@@ -224,8 +230,10 @@ class HeartbeatSender:
         """Stop sending the fields that an older leader may have rejected. Return False if none."""
         has_work = rejected.busy or rejected.waiting or rejected.interrupted
         has_did_work = any(f.did_work is not None for f in (rejected.failing or {}).values())
+        process = rejected.process or ProcessSignals()
+        has_time_fields = process.busy_ratio is not UNSET or process.move_pause_s is not UNSET
         has_task_fields = has_did_work or rejected.job_ages or rejected.runs_tasks
-        if rejected.process is not UNSET and rejected.process.busy_ratio is not UNSET:
+        if has_time_fields:
             self._sends_busy_ratio = False  # a node of 0.6.0 leads now
         elif has_task_fields or rejected.key_list is not UNSET or rejected.notice:
             self._sends_notice = False  # a node of 0.5.0 leads now
@@ -262,6 +270,8 @@ class HeartbeatSender:
         self._sends_store = renewal.accepts_store
         self._sends_notice = renewal.accepts_notice
         self._sends_busy_ratio = renewal.accepts_busy_ratio
+        if (recorded := self.monitor.recorded) is not None:
+            recorded.is_cpu_only = renewal.wants_cpu_loads or not renewal.accepts_busy_ratio
         self.is_cut_off = renewal.is_cut_off
         self.should_report_starts = renewal.report_starts
         self.reports_stops = renewal.release_timeout_s is not None
@@ -274,7 +284,6 @@ class HeartbeatSender:
         profile = self._profile
         stopping = self._runner.stopping(is_leaving=self._is_leaving)
         connected = [shard.key for shard in self._runner.in_use() if shard.activity.is_connected]
-        process = self.monitor.read(now)
         heartbeat = Heartbeat(
             incarnation=self.incarnation,
             sequence=self._sequence,
@@ -289,13 +298,13 @@ class HeartbeatSender:
             host=profile.host,
             address=profile.address,
             zone=profile.zone,
-            capacity=profile.capacity,
+            capacity=(self.monitor.recorded or profile).capacity,
             version=profile.version,
             labels=dict(profile.labels),
             max_shards=profile.max_shards,
             max_memory=profile.max_memory,
             runs_tasks=self.runs_tasks and self._sends_notice,
-            process=process if self._sends_busy_ratio else replace(process, busy_ratio=UNSET),
+            process=self._read_process(now),
             traffic=self._read_traffic(),
             warning=redacted(self._warnings()) if self.reports_failures else "",
             notice=redacted(self._runner.notice()) if self._sends_notice else "",
@@ -306,6 +315,13 @@ class HeartbeatSender:
         if self.reports_failures and self._runner.failures.is_in_use:
             heartbeat = replace(heartbeat, failing=failing)
         return self._with_work(heartbeat, now) if self._sends_waiting else heartbeat
+
+    def _read_process(self, now: float) -> ProcessSignals:
+        process = self.monitor.read(now)
+        if not self._sends_busy_ratio:
+            return replace(process, busy_ratio=UNSET)
+        pause_s = self._runner.pauses.typical_s()
+        return process if pause_s is None else replace(process, move_pause_s=pause_s)
 
     def _job_ages(self, now: float) -> dict[str, float]:
         ages = self._runner.oldest_jobs(now)
