@@ -68,6 +68,10 @@ class FakeJobQueue:
         self.epochs = []
         self.is_closed = False
 
+    async def take(self, _key, timeout_s):
+        await asyncio.sleep(timeout_s)
+        return await anext(aiter(self)) if len(self.epochs) < self.job_count else None
+
     async def __aiter__(self):
         for _ in range(self.job_count):
             yield types.SimpleNamespace(do=self._do_job)
@@ -111,7 +115,7 @@ async def test_the_task_example_follows_its_table_and_leaves_on_a_signal():
     async def fetch(_query):
         return rows
 
-    page = run_block("task", db=types.SimpleNamespace(fetch=fetch), jobs_of={"7": queue}.get)
+    page = run_block("task", db=types.SimpleNamespace(fetch=fetch), take_job=queue.take)
     async with LocalCluster(namespace="jobs") as cluster:
         running = asyncio.create_task(page["run_worker"](cluster.endpoints, "a"))
         await cluster.until(lambda: len(queue.epochs) == 2)
@@ -131,8 +135,8 @@ async def test_an_exit_waits_while_the_loading_example_loads():
 
     async with LocalCluster(shard_count=1) as cluster:
         executor = Executor(cluster.endpoints, namespace="test", name="a")
-        queues = {"0": FakeJobQueue(job_count=1)}
-        run_block("loading", executor=executor, load_rules=load_rules, jobs_of=queues.get)
+        queue = FakeJobQueue(job_count=1)
+        run_block("loading", executor=executor, load_rules=load_rules, take_job=queue.take)
         async with executor:
             await cluster.until(lambda: steps)
     assert steps == ["loading", "loaded"]

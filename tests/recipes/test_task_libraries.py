@@ -50,6 +50,7 @@ async def jobs_in_redis():
         with redis.Redis.from_url(url) as client, client.pipeline() as pipeline:
             for tenant, payload in JOBS:
                 pipeline.xadd(tenant, {"payload": payload})
+                pipeline.rpush(f"jobs:{tenant}", payload)
             pipeline.execute()
         yield url
 
@@ -57,6 +58,7 @@ async def jobs_in_redis():
 SOURCES = {
     "psycopg": jobs_in_postgresql,
     "redis-py": jobs_in_redis,
+    "Redis lists": jobs_in_redis,
     "aiogram": lambda: ChatServer().listening(),
     "Slack Bolt": lambda: ChatServer().listening(),
 }

@@ -67,7 +67,7 @@ class TenantJobs:
             recorder=LoadRecorder(),
             backlog=self.backlog,
         )
-        executor.task(self.run_tenant, owns_tasks=True)
+        executor.task(self.run_tenant)
         async with executor:
             await until_signalled(executor, "-")
 

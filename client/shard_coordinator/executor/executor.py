@@ -74,7 +74,7 @@ class Executor:
 
         executor = Executor(endpoints, namespace="jobs", name="jobs-1")
 
-        @executor.task(owns_tasks=True)
+        @executor.task
         async def run_tenant(shard): ...
 
         async with executor:
@@ -326,20 +326,22 @@ class Executor:
     def task(self, function: ShardTask | None = None, *, owns_tasks: bool | None = None) -> object:
         """Register a function that does a shard's work, and keep it running for each shard.
 
-            @executor.task(owns_tasks=True)
+            @executor.task
             async def run_tenant(shard):
-                async for job in jobs_of(shard.key):
+                while True:
                     with shard.in_use():  # a move waits for this block
-                        await handle(job)
+                        if job := await take_job(shard.key, timeout_s=1):
+                            await handle(job)
 
         At a stop, the task is cancelled, and the shard moves once its `finally` blocks have ended.
         A plain function runs in a thread of its own, and must return when `Shard.wait_for_stop` is
         true. If the function ends earlier without `Shard.finish`, that is logged and reported, and
         it is called again with backoff. A `recorder` measures its CPU.
 
-        With `owns_tasks=True`, every task that the function starts, also in a library, ends with
-        it, and its `asyncio.to_thread` calls are awaited. Open shared pools outside the function.
-        Otherwise the tasks of libraries keep running, which is reported unless it is False.
+        Start other tasks in an `asyncio.TaskGroup`. Those that libraries start keep running,
+        because shards may share them, and are reported unless `owns_tasks` is False. With True they
+        end too, and `asyncio.to_thread` calls are awaited. Use that only if every library that
+        starts tasks belongs to one shard, as its bot does.
         """
         if function is None:
             return partial(self.task, owns_tasks=owns_tasks)
