@@ -16,6 +16,7 @@ from typing import Final
 import msgspec
 
 from coordinator.config.settings import Settings, SettingsError
+from coordinator.leader.slow_machine import hand_over_when_starved
 from coordinator.logs import line_counts, set_up_logs, write_plain
 from coordinator.node import InvalidFilesError, Node, StartError
 from coordinator.runtime.fd_limits import raise_limit
@@ -71,6 +72,7 @@ async def run(options: StartOptions) -> int:
     store, name = node.store, options.settings.node.name
     watchdog = Watchdog(store.stats, notifier, store.consensus.status, name)
     watchdog.start()
+    handing_over = loop.create_task(hand_over_when_starved(node.leader, store))
     notifier.ready()
     stop_requested = loop.create_task(stopping.wait())
     failed = node.fatal
@@ -78,6 +80,7 @@ async def run(options: StartOptions) -> int:
         raise AssertionError
     await asyncio.wait((stop_requested, failed), return_when=asyncio.FIRST_COMPLETED)
     reloading.cancel()
+    handing_over.cancel()
     notifier.stopping()
     if not failed.done():
         await node.transfer_leadership()
