@@ -13,6 +13,7 @@ from functools import partial
 from typing import Any, Final
 
 from shard_coordinator._support.alarm import Alarm
+from shard_coordinator._support.green_threads import running_loop
 from shard_coordinator._support.user_code.run_context import current_run
 from shard_coordinator.errors import LeaseLost
 
@@ -32,10 +33,8 @@ _open_blocks: Final = contextvars.ContextVar[tuple["Block", ...]]("open_blocks",
 
 def current_task() -> asyncio.Task[Any] | None:
     """Like `asyncio.current_task`, but also for a thread without an event loop."""
-    try:
-        return asyncio.current_task()
-    except RuntimeError:
-        return None
+    loop = running_loop()
+    return None if loop is None else asyncio.current_task(loop)
 
 
 class Use:

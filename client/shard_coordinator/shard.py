@@ -1,6 +1,5 @@
 """The thread-safe `Shard` handle that callbacks receive, and the state behind it."""
 
-import asyncio
 import contextlib
 import contextvars
 import math
@@ -9,6 +8,7 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Final
 
+from shard_coordinator._support.green_threads import running_loop
 from shard_coordinator._support.store_reports import StoreReports
 from shard_coordinator.activity import STATE_USE, Activity, Block
 from shard_coordinator.errors import LeaseLost, Misdirected
@@ -279,7 +279,7 @@ class Shard:
 
         A task that runs in a thread cannot be cancelled, so it must return once this is true.
         """
-        if timeout_s != 0 and _is_on_event_loop():
+        if timeout_s != 0 and running_loop() is not None:
             raise RuntimeError(
                 "wait_for_stop() would block the event loop; an async task is cancelled instead"
             )
@@ -354,14 +354,6 @@ def lease_ends_at(shard: Shard) -> float:
     state = shard._state  # noqa: SLF001
     is_continued = state.lease.may_act(math.inf)
     return state.ends_at if is_continued else min(state.lease.act_until, state.ends_at)
-
-
-def _is_on_event_loop() -> bool:
-    try:
-        asyncio.get_running_loop()
-    except RuntimeError:
-        return False
-    return True
 
 
 def _validate_load(load: float) -> float:

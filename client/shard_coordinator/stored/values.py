@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Awaitable, Iterator
 from types import TracebackType
 from typing import Any, Final, Generic, Self, TypeVar
 
+from shard_coordinator._support.green_threads import running_loop
 from shard_coordinator.errors import Misdirected, Unavailable
 from shard_coordinator.shard import Shard, on_job
 from shard_coordinator.stored import calls
@@ -131,11 +132,7 @@ class StoredValue(Generic[T]):
 
     def save_blocking(self) -> None:
         """`save` for a plain function that runs in a thread."""
-        try:
-            running: Any = asyncio.get_running_loop()
-        except RuntimeError:
-            running = None
-        if running is self._cache.loop:
+        if running_loop() is self._cache.loop:
             raise RuntimeError("save_blocking() would block the event loop; use `await save()`")
         self._use.entry.uses.has_threads = True
         asyncio.run_coroutine_threadsafe(self.save(), self._cache.loop).result()
