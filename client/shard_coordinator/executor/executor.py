@@ -21,6 +21,7 @@ from shard_coordinator import errors
 from shard_coordinator._support import signals as exit_signals
 from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator._support.cpu_limit import cpu_limit
+from shard_coordinator._support.green_threads import record_loop_thread
 from shard_coordinator._support.parsing.keys import Key, optional_key_text
 from shard_coordinator._support.user_code.callbacks import cancel_tasks, is_async, is_cancelling
 from shard_coordinator._support.user_code.run_context import release_hooks, retain_hooks
@@ -40,7 +41,7 @@ from shard_coordinator.executor.session.process_monitor import BacklogCallback
 from shard_coordinator.executor.session.profile import ExecutorProfile
 from shard_coordinator.executor.session.sampling import LoadsCallback
 from shard_coordinator.executor.session.siblings import SiblingWatcher
-from shard_coordinator.executor.session.task_lock import take_task_lock
+from shard_coordinator.executor.session.task_lock import TaskLock, take_task_lock
 from shard_coordinator.executor.shutdown import GracefulShutdown, validate_back_within
 from shard_coordinator.lease import LeaseState
 from shard_coordinator.load import LoadRecorder
@@ -135,8 +136,8 @@ class Executor:
         lock_dir: A local folder such as `/run/NAME`. After a crash, a file lock in it proves that
             the previous process is dead, so its shards return without waiting for the lease. Safe
             only if the file system enforces locks and child processes die with their parent.
-            By default, an executor with a `task` on Linux uses a private folder, until it starts
-            a child process. None always waits for the lease.
+            By default, an executor with a `task` on Linux uses a private folder, except while it
+            has child processes. None always waits for the lease.
         watch_siblings: With `lock_dir`, on Linux: also report the crashes of the executors whose
             names differ in their final number, so that their shards move if no restart follows.
 
@@ -371,6 +372,7 @@ class Executor:
             raise RuntimeError("an Executor can be entered only once; create a new one")
         self._code.require_configured()
         self._take_lock()
+        record_loop_thread()
         self._user_task, self._pid = asyncio.current_task(), os.getpid()
         exit_signals.reset_in_children(self)
         retain_hooks()
@@ -397,6 +399,8 @@ class Executor:
                 interval_s=lambda: self._components.heartbeats.interval_s,
             )
             self._spawn(siblings.run())
+        if isinstance(lock, TaskLock):
+            self._spawn(lock.keep_restoring())
         try:
             await self._join()
         except BaseException:

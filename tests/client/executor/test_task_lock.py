@@ -18,6 +18,7 @@ pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs the kerne
 CRASHING_WORKER = """
 import asyncio, ctypes, multiprocessing, os, pathlib, subprocess, sys
 from shard_coordinator._support.user_code import child_processes
+from shard_coordinator.executor.session import descendants
 from shard_coordinator.executor.session.task_lock import TaskLock
 
 def wait():
@@ -25,7 +26,7 @@ def wait():
 
 {before}
 lock = TaskLock(pathlib.Path(sys.argv[1]), "jobs", "crashed")
-child_processes.watch(lock)
+lock.watch_children()
 lock.write("i1")
 {after}
 os._exit(0)
@@ -53,6 +54,126 @@ def test_a_crash_is_proven_to_any_name_and_its_file_is_then_deleted(tmp_path):
 def test_a_subprocess_ends_the_proof(tmp_path):
     assert exits_after_crash(tmp_path, after="subprocess.run('true')") == {}
     assert list(tmp_path.iterdir()) == []
+
+
+# The worker adopts orphans through a parent of its own, and sees no further ancestors. Processes
+# that other tests start would otherwise count as possible descendants.
+ISOLATED = """
+ctypes.CDLL(None).prctl(36, 1, 0, 0, 0)  # PR_SET_CHILD_SUBREAPER
+if worker := os.fork():
+    while (ended := os.wait())[0] != worker:
+        pass
+    os._exit(bool(ended[1]))
+import time
+read_children, line = descendants._children_of, [os.getpid()]
+while line[-1]:
+    line.append(descendants._stat_field(line[-1], descendants._PARENT))
+known = {1: []} | {parent: [child] for child, parent in zip(line, line[1:])}
+descendants._children_of = lambda pid: read_children(pid) if pid in line[:2] else known[pid]
+reader, writer = os.pipe()
+
+def check():
+    asyncio.run(lock.try_restore())
+    lock.exited_siblings()
+
+def start_daemon():
+    subprocess.run("setsid -f env -i cat", shell=True, stdin=reader, check=True)
+"""
+
+
+@pytest.mark.parametrize(
+    "code",
+    [
+        "import platform; platform.platform(); os.system('true')",
+        pytest.param("os.wait() if os.fork() else os._exit(0)", marks=pytest.mark.long),
+        pytest.param("try: subprocess.run('/missing')\nexcept OSError: 0", marks=pytest.mark.long),
+        pytest.param(
+            "with multiprocessing.get_context('fork').Pool(2) as pool: pool.map(os.system, ':')",
+            marks=pytest.mark.long,
+        ),
+        pytest.param(
+            "async def run(): await (await asyncio.create_subprocess_exec('true')).wait()\n"
+            "import uvloop; uvloop.run(run())",
+            marks=pytest.mark.long,
+        ),
+        pytest.param(
+            "start_daemon(); check(); assert lock.notice(); os.close(writer)\n"
+            "while lock.notice(): time.sleep(0.01); check()",
+            marks=pytest.mark.long,
+        ),
+    ],
+    ids=["uname", "fork", "failed start", "pool", "uvloop", "daemon"],
+)
+def test_the_proof_returns_once_all_descendants_have_ended(tmp_path, code):
+    after = f"{code}\ncheck(); assert not lock.notice()"
+    assert exits_after_crash(tmp_path, before=ISOLATED, after=after) == {"crashed": "i1"}
+
+
+@pytest.mark.long
+def test_an_executor_has_a_notice_only_while_its_child_runs(tmp_path):
+    script = "import ctypes, os, subprocess\n"
+    script += f"from shard_coordinator.executor.session import descendants\n{ISOLATED}"
+    script += """
+import asyncio
+from shard_coordinator import Executor, Operator
+from tests.client.cluster import InProcessCluster
+
+async def main():
+    async def wait_until(*, has_notice):
+        while ("crash waits" in str(await operator.holds())) != has_notice:
+            await asyncio.sleep(0.05)
+
+    cluster = InProcessCluster(1)
+    await cluster.start("jobs")
+    executor = Executor(cluster.endpoints, namespace="jobs", name="a")
+    executor.task(lambda shard: shard.wait_for_stop())
+    async with Operator(cluster.endpoints) as operator, executor, asyncio.timeout(40):
+        for _ in range(2):
+            with subprocess.Popen("cat", stdin=subprocess.PIPE):
+                await wait_until(has_notice=True)
+            await wait_until(has_notice=False)
+    await cluster.stop()
+
+asyncio.run(main())
+"""
+    environment = os.environ | {"TMPDIR": str(tmp_path)}
+    subprocess.run([sys.executable, "-c", script], env=environment, check=True, timeout=100)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "code",
+    [
+        "start_daemon(); check(); os.system('true')",
+        "os.system('true'); check(); child = subprocess.Popen('cat', stdin=reader)",
+        "ctypes.CDLL(None).system(b'true'); os.system('true')",
+        "subprocess.Popen((check() or 'cat' for _ in [0]), stdin=reader)\nos._exit(0)",
+        "descendants._children_of = lambda pid: open('/missing'); os.system('true')",
+        "descendants._children_of = lambda pid: []; start_daemon()",
+        (
+            "descendants.have_all_ended = lambda _: start_daemon() or True; os.system('true')\n"
+            "child_processes.has_kits_children.set()"
+        ),
+    ],
+    ids=["daemon", "second", "unseen", "starting", "hidden", "unlisted", "overlapping"],
+)
+def test_the_proof_stays_away_while_a_descendant_may_run(tmp_path, code):
+    after = f"{code}\ncheck(); lock.write('i2')"
+    assert exits_after_crash(tmp_path, before=ISOLATED, after=after) == {}
+
+
+def test_the_last_lock_removes_the_wrappers_but_not_those_of_other_code(tmp_path):
+    before = "hooks = lambda: (os.system, subprocess.Popen.__init__); bare = hooks()"
+    after = """
+second = TaskLock(pathlib.Path(sys.argv[1]), "jobs", "second")
+second.watch_children()
+os.posix_spawn = other = lambda: None
+second.close()
+assert not set(hooks()) & set(bare)
+lock.close()
+assert hooks() == bare and os.posix_spawn is other
+"""
+    assert exits_after_crash(tmp_path, before=before, after=after) == {"crashed": "i1"}
 
 
 def test_a_child_from_before_the_executor_ends_the_proof(tmp_path):

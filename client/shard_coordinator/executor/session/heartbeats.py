@@ -307,7 +307,7 @@ class HeartbeatSender:
             process=self._read_process(now),
             traffic=self._read_traffic(),
             warning=redacted(self._warnings()) if self.reports_failures else "",
-            notice=redacted(self._runner.notice()) if self._sends_notice else "",
+            notice=redacted(self._notices()) if self._sends_notice else "",
             job_ages=self._job_ages(now) if self._sends_notice else {},
         )
         failing = self._runner.failures.report(now, with_work=self._sends_notice)
@@ -330,6 +330,10 @@ class HeartbeatSender:
 
     def _warnings(self) -> str:
         return "; ".join(filter(None, [self.warning(), self._runner.stores.warning()]))
+
+    def _notices(self) -> str:
+        of_lock = "" if self.lock is None else self.lock.notice()
+        return "; ".join(filter(None, [self._runner.notice(), of_lock]))
 
     def _read_traffic(self) -> Traffic | UnsetType:
         if not self._sends_traffic:

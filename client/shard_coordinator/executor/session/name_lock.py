@@ -99,6 +99,10 @@ class NameLock:
         self.predecessor = self._read(file)
         return True
 
+    def notice(self) -> str:
+        """Return what the operator should know about the lock, if anything."""
+        return ""
+
     def try_take(self) -> None:
         """Like `take`, but log errors instead of raising them."""
         try:
