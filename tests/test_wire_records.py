@@ -19,6 +19,7 @@ from coordinator.api.schemas import (
     epochs,
     events,
     executors,
+    jobs,
     namespaces,
     plans,
     pools,
@@ -81,9 +82,12 @@ REQUESTS: list[tuple[Record, Record]] = [
     (protocol.FailedStart, data_plane.FailedClaim),
     (protocol.FailedStop, data_plane.FailedStopRecord),
     (protocol.Acks, data_plane.AcksRequest),
+    (protocol.JobProgress, jobs.JobProgress),
+    (protocol.JobsRequest, jobs.JobsRequest),
 ]
 
 RESPONSES: list[tuple[Record, Record]] = [
+    (protocol.JobsAnswer, jobs.JobsResponse),
     # The client's record and the node's record.
     (protocol.HeartbeatAnswer, data_plane.HeartbeatResponse),
     (protocol.Assignment, data_plane.AssignmentRecord),

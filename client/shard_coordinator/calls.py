@@ -143,6 +143,17 @@ def acks(namespace: str, executor: str, done: protocol.Acks) -> Call[protocol.Ac
     )
 
 
+def jobs(namespace: str, executor: str, request: protocol.JobsRequest) -> Call[protocol.JobsAnswer]:
+    """Write and read the records of scheduled jobs."""
+    return Call(
+        method="POST",
+        path=f"{namespace_path(namespace)}/executors/{quote_segment(executor)}/jobs",
+        answer=protocol.JobsAnswer,
+        body=protocol.encoded(request),
+        needs_leader=True,
+    )
+
+
 def deregister(namespace: str, executor: str, incarnation: str) -> Call[None]:
     """Deregister an executor."""
     return Call(

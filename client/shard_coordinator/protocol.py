@@ -171,6 +171,29 @@ class Acks(Struct, frozen=True, omit_defaults=True):
     is_repeat: bool = False  # these failed stops were counted before
 
 
+class JobProgress(Struct, frozen=True, gc=False, omit_defaults=True):
+    """The record of one scheduled job of one shard. Times are on the leader's clock."""
+
+    key: str
+    job: str
+    next_ms: int  # the earliest due time that has not run
+    due_ms: int = 0  # of the last successful run, like the next two
+    began_ms: int = 0
+    duration_ms: int = 0
+    error: str = ""
+    error_ms: int = 0
+
+
+class JobsRequest(Struct, frozen=True, omit_defaults=True):
+    """Records of scheduled jobs to write and to read. Safe to send late or twice."""
+
+    incarnation: str
+    stored_jobs: list[str] = []  # only the leader keeps the records of other jobs
+    records: list[JobProgress] = []
+    read: list[str] = []  # shard keys
+    late_s: float = 0.0
+
+
 # Responses to executors
 
 
@@ -227,6 +250,14 @@ class AcksAnswer(Struct, frozen=True):
     cursor: str = ""
     kept: list[str] = []  # the idle and finished shards that are exempt from retirement
     repeat_failed_stops: bool = False  # they were counted, but the cluster cannot store them yet
+
+
+class JobsAnswer(Struct, frozen=True):
+    """The leader's time, and the records that were requested."""
+
+    now_ms: int
+    interval_s: float  # between requests for which no start or stop waits
+    records: list[JobProgress]
 
 
 # Responses to routers

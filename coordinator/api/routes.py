@@ -44,7 +44,7 @@ from coordinator.api.dispatch.route import (
     Parameter,
     Route,
 )
-from coordinator.api.handlers import dashboard, executors, routing, system
+from coordinator.api.handlers import dashboard, executors, jobs, routing, system
 from coordinator.api.schemas.data_plane import (
     AcksRequest,
     AssignmentsResponse,
@@ -56,6 +56,7 @@ from coordinator.api.schemas.data_plane import (
     OwnersResponse,
     RoutingResponse,
 )
+from coordinator.api.schemas.jobs import JobsRequest, JobsResponse
 
 _DATA_PLANE: Final = (
     Route(
@@ -165,6 +166,26 @@ _DATA_PLANE: Final = (
         reasons=(
             "namespace_not_found",
             "incarnation_closed",
+            "outcome_unknown",
+            "rate_limited",
+            "recovering",
+            "conflict",
+        ),
+    ),
+    Route(
+        method="POST",
+        path=f"{EXECUTOR}/jobs",
+        operation_id="executors.jobs",
+        handler=jobs.sync,
+        audience="executor",
+        permission=Permission.REPORT,
+        summary="Write and read the records of scheduled jobs.",
+        leader=LeaderForwarding.REQUIRED,
+        body=JobsRequest,
+        body_bytes_max=LIST_BYTES,
+        response=JobsResponse,
+        reasons=(
+            "namespace_not_found",
             "outcome_unknown",
             "rate_limited",
             "recovering",

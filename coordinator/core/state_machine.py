@@ -209,6 +209,7 @@ class ClusterState:
                 return outcome
 
     def _commit(self, txn: Transaction) -> None:
+        txn.base.jobs.update(txn.jobs)
         if txn.loads is not None:
             txn.base.saved_loads = txn.loads
         elif not txn.is_empty:

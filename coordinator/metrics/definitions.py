@@ -126,6 +126,7 @@ LEADER_GAUGES: Final[Definitions] = {
     ),
     "start_oldest_seconds": ("Age of the oldest start that has not completed", _BY_NAMESPACE),
     "job_oldest_seconds": ("Age of the oldest job that a shard is running", _BY_NAMESPACE),
+    "job_late_seconds": ("How long the most overdue scheduled run has waited", _BY_NAMESPACE),
     "shards_unmeasured": ("Shards with no load measurement yet", _BY_NAMESPACE),
     "shards_double_owned": ("Shards that two live executors report holding", _BY_NAMESPACE),
     "shards_held_astray": (

@@ -20,6 +20,7 @@ from coordinator.core.model.actions import Cordon, Drain
 from coordinator.core.model.balance_series import BalancePoint
 from coordinator.core.model.events import Event
 from coordinator.core.model.formats import FIRST_FORMAT
+from coordinator.core.model.jobs import JOBS_FORMAT, JobRecords
 from coordinator.core.model.load_checkpoint import LoadCheckpoint, SavedLoads
 from coordinator.core.model.ownership_history import OwnershipRecord
 from coordinator.core.model.shard import (
@@ -98,6 +99,7 @@ _COMMANDS: Final[dict[str, type[Command]]] = {
     "MarkSilent": commands.MarkSilent,
     "EndShards": commands.EndShards,
     "RecordFailedStops": commands.RecordFailedStops,
+    "RecordJobs": commands.RecordJobs,
 }
 """Commands by log tag. Tags are stored, so a tag stays the same when its class is renamed."""
 
@@ -215,7 +217,8 @@ def compress_entry(payload: bytes, readable: int) -> bytes:
 FORMATS: Final = Formats(
     dict.fromkeys(_COMMANDS.values(), FORMAT)
     | dict.fromkeys(_FORMAT_2, 2)
-    | dict.fromkeys(_FORMAT_3, 3),
+    | dict.fromkeys(_FORMAT_3, 3)
+    | {commands.RecordJobs: JOBS_FORMAT},
     added_fields.newest_format(Command),
 )
 """The codec of this version."""
@@ -308,6 +311,7 @@ _PARTS: Final[dict[str, Any]] = {
     "shards": list[_ShardRow],
     "memory": list[tuple[str, int]],
     "temporary": list[str],
+    "jobs": list[tuple[str, JobRecords]],
     "end": _End,
 }
 """Snapshot part types by tag. Tags are stored and never change."""
@@ -321,6 +325,7 @@ _TABLE_LOADERS: Final[dict[str, Callable[[NamespaceState, Any], None]]] = {
     "events": lambda namespace, rows: namespace.load_records(events=rows),
     "memory": NamespaceState.load_memory,
     "temporary": NamespaceState.load_temporary,
+    "jobs": lambda namespace, rows: namespace.jobs.update(rows),
 }
 _EXTENDED_PARTS: Final = {
     tag for tag, kind in _PARTS.items() if added_fields.newest_format(kind) > FORMAT
@@ -386,6 +391,7 @@ def _parts(image: ClusterImage) -> Iterator[tuple[str, Any]]:
         yield from _lazy_parts("shards", map(values_of, namespace.shards))
         yield from _lazy_parts("memory", iter(namespace.memory.items()))
         yield from _lazy_parts("temporary", iter(namespace.temporary))
+        yield from _lazy_parts("jobs", iter(namespace.jobs.items()))
 
 
 def _lazy_parts(tag: str, records: Iterator[Any]) -> Iterator[tuple[str, Any]]:

@@ -46,6 +46,13 @@ SAMPLES: dict[str, list[Call[Any]]] = {
         )
     ],
     "assignments": [calls.assignments(NS, "e", "i", after="c:1", wait_s=30.0)],
+    "jobs": [
+        calls.jobs(
+            NS,
+            "e",
+            protocol.JobsRequest("i", ["j"], [protocol.JobProgress("k", "j", 1)], ["k"], 1.0),
+        )
+    ],
     "acks": [
         calls.acks(
             NS,

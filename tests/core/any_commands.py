@@ -16,6 +16,7 @@ from coordinator.core import commands
 from coordinator.core.model.actions import Cordon, Drain
 from coordinator.core.model.balance_series import BalancePoint
 from coordinator.core.model.events import StopFailure
+from coordinator.core.model.jobs import JobRecord
 from coordinator.core.model.policy import HandoffPolicy, Policy
 from coordinator.core.model.shard import Cause
 from coordinator.core.model.types import (
@@ -193,6 +194,10 @@ def _draw_field(kind: type[commands.Command], name: str, pick: Pick) -> Any:  # 
                 HandoffStart(pick(KEYS), pick(_EPOCHS), pick(EXECUTORS), pick(tuple(Cause)))
                 for _ in range(pick((0, 2, 4)))
             )
+        case "jobs" if kind is commands.RecordJobs:
+            return ("sync",)
+        case "jobs" | "records":
+            return ((pick(KEYS), JobRecord(pick(("sync", "old")), 9, pick((0, 5, 2**50)))),)
         case "sizes":
             return ((pick(KEYS), pick((0, 3, 40))),)  # one shard and its memory
         case _:

@@ -90,8 +90,8 @@ def test_a_version_reads_from_its_oldest_format_to_its_newest() -> None:
     assert (NEW_CODEC.oldest, NEW_CODEC.newest) == (FORMAT, FORMAT + 1)
 
 
-def test_this_version_reads_up_to_format_4() -> None:
-    assert FORMATS.newest == 4
+def test_this_version_reads_up_to_format_5() -> None:
+    assert FORMATS.newest == 5
 
 
 def test_a_command_is_written_in_the_format_that_introduced_it() -> None:

@@ -14,6 +14,7 @@ from coordinator.api.dispatch.route import LIST_BYTES, LeaderForwarding, Paramet
 from coordinator.api.http.paged_reads import TOKEN_PATTERN
 from coordinator.api.http.problems import ApiError
 from coordinator.api.http.query import boolean
+from coordinator.api.schemas.jobs import JobProgress
 from coordinator.api.schemas.transfer import (
     RECORDS_MAX,
     BackupPage,
@@ -100,7 +101,7 @@ def _capture(app: AppContext, namespace: NamespaceState, at_ms: int) -> Iterator
     namespace.add_observer(shards)
     drains = tuple(namespace.drains.values())
     cordons = tuple(cordon for cordon in namespace.cordons.values() if not cordon.is_automatic)
-    temporary = namespace.temporary.copy()
+    temporary, jobs = namespace.temporary.copy(), namespace.jobs.copy()
     part = partial(BackupPart, namespace=info.name)
     action = partial(msgspec.convert, type=SavedAction, from_attributes=True)
 
@@ -127,6 +128,8 @@ def _capture(app: AppContext, namespace: NamespaceState, at_ms: int) -> Iterator
             if app.leader.view(info.name) != view:  # The captured tables or loads are being freed.
                 break
             yield part(records=SavedRecords(saved_at_ms=at_ms, shards=records))
+        for progress in _batches(JobProgress.of(key, one) for key in jobs for one in jobs[key]):
+            yield part(records=SavedRecords(saved_at_ms=at_ms, jobs=progress))
         if app.leader.view(info.name) != view:
             detail = f"the leader changed or namespace {info.name!r} was deleted; start again"
             raise ApiError("conflict", detail)

@@ -116,6 +116,7 @@ async def restore_records(ctx: RequestContext[SavedRecords]) -> web.Response:
         shards=_imported(body.shards, is_restore=True),
         drains=msgspec.convert(body.drains, tuple[Drain, ...], from_attributes=True),
         cordons=msgspec.convert(body.cordons, tuple[Cordon, ...], from_attributes=True),
+        jobs=tuple(progress.keyed_record() for progress in body.jobs),
     )
     age_s = max(0.0, (command.at_ms - body.saved_at_ms) / 1000)
     return await submit_command(

@@ -267,7 +267,7 @@ def _host_of(namespace: NamespaceState, executor: str) -> str | None:
     return None if reservation is None else reservation.host
 
 
-def _check_host_scope(
+def check_host_scope(
     caller: Caller, namespace: NamespaceState, executor: str, incarnation: str
 ) -> None:
     """Enforce the token's host limit.
@@ -342,7 +342,7 @@ def assignments(ctx: BaseContext) -> Result:
     """Return an incarnation's assignments. Given a cursor, wait until they change."""
     executor, incarnation = ctx.executor, _incarnation(ctx)
     namespace = ctx.ready_namespace(partial(_poll_retry_s, ctx.app))
-    _check_host_scope(ctx.caller, namespace, executor, incarnation)
+    check_host_scope(ctx.caller, namespace, executor, incarnation)
     cursor = ctx.cursor
     seen: int | None = None
     if cursor is not None and cursor.cluster_id == ctx.app.cluster_id:
@@ -453,7 +453,7 @@ def _check_incarnation(namespace: NamespaceState, executor: str, incarnation: st
 async def acks(ctx: RequestContext[AcksRequest]) -> web.Response:
     """Commit the shards that an executor has released, prepared, failed to start or given up."""
     body, namespace = ctx.body, ctx.namespace
-    _check_host_scope(ctx.caller, namespace, ctx.executor, body.incarnation)
+    check_host_scope(ctx.caller, namespace, ctx.executor, body.incarnation)
     _check_keys("released", [claim.key for claim in body.released])
     _check_keys("prepared", [claim.key for claim in body.prepared])
     _check_keys("failed", [claim.key for claim in body.failed])
@@ -546,7 +546,7 @@ async def deregister(ctx: RequestContext[None]) -> web.Response:
     """Remove an executor that has stopped all its shards, or whose process has exited."""
     executor, incarnation = ctx.executor, _incarnation(ctx)
     namespace = ctx.namespace
-    _check_host_scope(ctx.caller, namespace, executor, incarnation)
+    check_host_scope(ctx.caller, namespace, executor, incarnation)
     if boolean(ctx.query, "exited"):
         exited = Incarnation(executor, incarnation)
         if await ctx.app.leader.departures.report_exit(namespace.info.name, exited):

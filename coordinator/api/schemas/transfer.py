@@ -15,6 +15,7 @@ from coordinator.api.schemas.data_plane import (
     ShardKey,
     ShortText,
 )
+from coordinator.api.schemas.jobs import JobProgress, UnixMs
 from coordinator.config.policy import PolicyFields, ShardCount
 from coordinator.core.model.policy import Policy
 from coordinator.core.model.types import NamespaceKind, TargetKind
@@ -22,7 +23,6 @@ from coordinator.core.model.types import NamespaceKind, TargetKind
 RECORDS_MAX: Final = 500
 """Records per page and per request, which bounds how long each blocks a node."""
 
-UnixMs = Annotated[int, Meta(ge=0, le=253_402_300_799_000)]  # up to the year 9999
 _BATCH: Final = Meta(max_length=RECORDS_MAX)
 
 
@@ -92,6 +92,7 @@ class SavedRecords(
     shards: Annotated[tuple[ShardRecord, ...], _BATCH] = ()  #: Shards.
     drains: Annotated[tuple[SavedAction, ...], _BATCH] = ()  #: Drains.
     cordons: Annotated[tuple[SavedAction, ...], _BATCH] = ()  #: Cordons.
+    jobs: Annotated[tuple[JobProgress, ...], _BATCH] = ()  #: Scheduled jobs, after their shards.
 
 
 class BackupPart(Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -54,6 +54,7 @@ from coordinator.core.commands.handoffs import (
     RecordFailedStops,
     StartHandoffs,
 )
+from coordinator.core.commands.jobs import RecordJobs
 from coordinator.core.commands.loads import RecordLoads
 from coordinator.core.commands.mass_failure import (
     EndMassFailure,
@@ -141,6 +142,7 @@ __all__ = [
     "RaiseMassFailure",
     "Reason",
     "RecordFailedStops",
+    "RecordJobs",
     "RecordLoads",
     "RecordMemory",
     "RecoverCluster",
@@ -193,6 +195,7 @@ NamespaceCommand = (
     | UnparkShard
     | PinShard
     | UnpinShard
+    | RecordJobs
     | RecordLoads
     | RecordMemory
     | RaiseMassFailure

@@ -1,8 +1,10 @@
 """Commands that import shards and restore a namespace from a backup. All can be repeated."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from coordinator.core.model.actions import Cordon, Drain
+from coordinator.core.model.formats import since_format
+from coordinator.core.model.jobs import JOBS_FORMAT, JobRecord
 from coordinator.core.model.policy import Policy
 from coordinator.core.model.types import NamespaceKind, Pause
 
@@ -61,6 +63,8 @@ class RestoreRecords:
     cordons: tuple[Cordon, ...]
     by: str
     at_ms: int
+    jobs: tuple[tuple[str, JobRecord], ...] = field(default=(), metadata=since_format(JOBS_FORMAT))
+    """Pairs of shard key and record. The shards are in this part or an earlier one."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

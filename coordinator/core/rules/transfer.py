@@ -26,7 +26,7 @@ from coordinator.core.model.events import EventKind
 from coordinator.core.model.policy import SHARDS_MAX
 from coordinator.core.model.shard import Cause, Fate, Shard, ShardState
 from coordinator.core.model.types import ClaimWindow, NamespaceKind
-from coordinator.core.rules import admin, shards
+from coordinator.core.rules import admin, jobs, shards
 from coordinator.core.rules.memory_and_pins import imported_pin_conflict
 from coordinator.core.state.transaction import Transaction
 
@@ -83,7 +83,9 @@ def restore_records(txn: Transaction, command: RestoreRecords) -> Outcome:
     if most > admin.TARGETS_MAX:
         detail = f"a namespace has at most {admin.TARGETS_MAX} drains and as many cordons"
         return Refused(Reason.QUOTA_EXCEEDED, detail)
-    return _merge_shards(txn, command.shards, command.by, SHARDS_MAX)
+    outcome = _merge_shards(txn, command.shards, command.by, SHARDS_MAX)
+    jobs.restore(txn, command.jobs)
+    return outcome
 
 
 def end_restore(txn: Transaction, command: EndRestore) -> Outcome:

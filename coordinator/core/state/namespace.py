@@ -13,6 +13,7 @@ from weakref import WeakSet
 
 from coordinator.core.model.actions import Cordon, Drain, Target, find_covering, targets_of
 from coordinator.core.model.events import Event, EventRing
+from coordinator.core.model.jobs import JobRecords
 from coordinator.core.model.load_checkpoint import SavedLoads
 from coordinator.core.model.ownership_history import OwnershipHistory, OwnershipRow
 from coordinator.core.model.pools import DEFAULT_POOL, PoolMap
@@ -66,6 +67,7 @@ class NamespaceImage:
     """The time of the newest dropped ownership record."""
     memory: Mapping[str, int] = field(default_factory=dict)
     temporary: tuple[str, ...] = ()
+    jobs: Mapping[str, JobRecords] = field(default_factory=dict)
 
 
 class NamespaceState:
@@ -90,6 +92,7 @@ class NamespaceState:
         "imported",
         "in_flight",
         "info",
+        "jobs",
         "key_order",
         "memory",
         "misplaced",
@@ -136,6 +139,7 @@ class NamespaceState:
         self.tenures = OwnershipHistory()
         self.saved_loads = SavedLoads()
         self.memory = ShardMemory()
+        self.jobs: dict[str, JobRecords] = {}
         self.pools = PoolMap(info.policy.pools)
         self._with_ceiling: set[str] = set()
         self._owned: dict[str, dict[str, int]] = {}
@@ -305,7 +309,14 @@ class NamespaceState:
         nested = (self._owned, self._incoming, self._reserved, self.imported)
         per_executor = (keys for by_executor in nested for keys in by_executor.values())
         strikes = self.strikes.tables()
-        return [*self.shards.parts, *self.placeable.parts, *flat, *strikes, *per_executor]
+        return [
+            *self.shards.parts,
+            *self.placeable.parts,
+            self.jobs,
+            *flat,
+            *strikes,
+            *per_executor,
+        ]
 
     def add_observer(self, observer: ShardObserver) -> None:
         """Notify the observer before each shard change. Only a weak reference is kept."""
@@ -390,6 +401,7 @@ class NamespaceState:
         for part, (key, _, new) in zip(parts, rows, strict=True):
             if new is None:
                 self.shards.pop(key, None)
+                self.jobs.pop(key, None)
                 self.temporary.pop(key, None)
             else:
                 part[key] = new
@@ -496,6 +508,7 @@ class NamespaceState:
             loads=self.saved_loads,
             memory=self.memory.frozen(),
             temporary=tuple(self.temporary),
+            jobs=self.jobs.copy(),
             tenures=self.tenures.kept(),
             forgotten_ms=self.tenures.forgotten_ms,
         )
@@ -518,6 +531,7 @@ class NamespaceState:
         state.load_shards(image.shards)
         state.load_memory(image.memory.items())
         state.load_temporary(image.temporary)
+        state.jobs.update(image.jobs)
         return state
 
     def load_records(

@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 from coordinator.core.model.actions import UndoState
 from coordinator.core.model.eligibility import Room
 from coordinator.core.model.events import TEXT_CHARS_MAX, Event, EventKind
+from coordinator.core.model.jobs import JobRecords
 from coordinator.core.model.load_checkpoint import SavedLoads
 from coordinator.core.model.shard import (
     OWNED,
@@ -34,6 +35,8 @@ class Transaction(ChangeSet):
     loads: SavedLoads | None = None
     """A checkpoint update. It is committed alone and takes no revision, since clients never see
     it."""
+    jobs: dict[str, JobRecords] = field(default_factory=dict)
+    """By shard key. They take no revision either, so that a run wakes no long poll."""
     _room: Room | None = None
     _accepting: set[str] = field(default_factory=set)
     """Executors for which `admit` has succeeded."""

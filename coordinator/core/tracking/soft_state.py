@@ -25,6 +25,7 @@ from coordinator.core.tracking.failures.last_errors import LastErrors
 from coordinator.core.tracking.failures.mass_failure import MassFailureTracker
 from coordinator.core.tracking.failures.tasks import TaskFailureTracker
 from coordinator.core.tracking.handoffs import HandoffTracker
+from coordinator.core.tracking.jobs import JobTracker
 from coordinator.core.tracking.key_lists import KeyLists
 from coordinator.core.tracking.leases import LeaseTracker
 from coordinator.core.tracking.loads.checkpoint import LoadCheckpointer
@@ -97,6 +98,7 @@ class SoftState:
         self.key_lists = KeyLists()
         self.handoffs = HandoffTracker()
         self.work = WorkTracker()
+        self.jobs = JobTracker()
         self.starts = PendingStarts()
         self.samples = BalanceSamples()
         self.balancer = BalancerState(
@@ -180,6 +182,7 @@ class SoftState:
         if executor not in self.leases:
             self.forget_reports(executor)
             self.work.forget(executor)
+            self.jobs.forget(executor)
             self.key_lists.forget(executor)
             self.traffic.forget(executor)
 

@@ -15,6 +15,7 @@ from typing import get_args
 
 from coordinator.core import commands
 from coordinator.core.model.events import StopFailure
+from coordinator.core.model.jobs import JobRecord
 from coordinator.core.model.shard import Cause
 from coordinator.core.model.types import (
     Claim,
@@ -184,7 +185,7 @@ def _format_3_history(state):
 
 
 def _format_4_history(state):
-    """Cover a low mark, and joins whose epoch floor is too low, valid and too high."""
+    """Cover a low mark, joins whose epoch floor is too low, valid and too high, and a job."""
     common = {"namespace": "floors", "at_ms": AT_MS}
     balancer = replace(DEFAULT_POLICY.balancer, low_mark=0.5)
     policy = replace(DEFAULT_POLICY, balancer=balancer)
@@ -198,6 +199,8 @@ def _format_4_history(state):
         )
         placements = (Placement(str(key), name),)
         yield commands.AssignShards(placements=placements, cause=Cause.PLACED, **common)
+    run = JobRecord("sync", AT_MS + 60_000, AT_MS, AT_MS + 1, 20, "OSError: down", AT_MS - 1)
+    yield commands.RecordJobs(executor="a", jobs=("sync",), records=(("0", run),), **common)
 
 
 def _record(machine, entries):

@@ -1,0 +1,58 @@
+"""The handler by which executors write and read the records of scheduled jobs."""
+
+from typing import Final
+
+from aiohttp import web
+
+from coordinator.api.dispatch.context import RequestContext
+from coordinator.api.handlers.executors import check_host_scope
+from coordinator.api.http.problems import ApiError, refused
+from coordinator.api.schemas.jobs import JobProgress, JobsRequest, JobsResponse
+from coordinator.core.commands import RecordJobs, Refused
+from coordinator.core.model.jobs import JOBS_FORMAT
+
+INTERVAL_MIN_S: Final = 2.0
+"""A crash repeats the runs that ended within one interval."""
+BATCHES_PER_S: Final = 100
+"""A large fleet gets a longer interval, so that it writes at most so many log entries."""
+
+
+async def sync(ctx: RequestContext[JobsRequest]) -> web.Response:
+    """Commit an executor's records, and return those of the shards that it has started."""
+    app, body = ctx.app, ctx.body
+    check_host_scope(ctx.caller, ctx.namespace, ctx.executor, body.incarnation)
+    if body.records or body.read:
+        ctx.ready_namespace()  # in a claim window, owners and restored records are incomplete
+    await _store(ctx)
+    if body.read:
+        await app.leader.confirmed()  # a deposed leader may lack the previous owner's last run
+    if (view := app.leader.view(ctx.namespace_name)) is None:
+        raise ApiError("no_leader", "the leader has changed; retry")
+    namespace, tracker, now_ms = view[0], view[1].jobs, app.clock.wall_ms()
+    unstored = [one.keyed_record() for one in body.records if one.job not in body.stored_jobs]
+    tracker.record_unstored(namespace, ctx.executor, unstored, now_ms)
+    if ctx.executor in namespace.executors:
+        tracker.record_lateness(ctx.executor, body.late_s, app.clock.monotonic())
+    records = [
+        JobProgress.of(key, record)
+        for key in body.read
+        for record in tracker.records(namespace, key)
+    ]
+    interval_s = max(INTERVAL_MIN_S, len(namespace.executors) / BATCHES_PER_S)
+    return ctx.respond(JobsResponse(now_ms=now_ms, interval_s=interval_s, records=records))
+
+
+async def _store(ctx: RequestContext[JobsRequest]) -> None:
+    body, store = ctx.body, ctx.app.store
+    command = RecordJobs(
+        namespace=ctx.namespace_name,
+        executor=ctx.executor,
+        jobs=body.stored_jobs,
+        records=tuple(one.keyed_record() for one in body.records if one.job in body.stored_jobs),
+        at_ms=ctx.app.clock.wall_ms(),
+    )
+    # An empty command puts the format in force, so that no job runs whose record would be refused.
+    if command.records or (command.jobs and store.state.format < JOBS_FORMAT):
+        outcome = await store.execute(command)
+        if isinstance(outcome, Refused):
+            raise refused(outcome)

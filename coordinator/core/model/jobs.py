@@ -1,0 +1,71 @@
+"""The record of a shard's scheduled job, and the rules by which a report changes it.
+
+Executors own the schedules. The coordinator only keeps their progress for the next owner.
+"""
+
+from collections.abc import Container, Iterable
+from typing import Final
+
+from msgspec import Struct
+
+from coordinator.core.model.shard import Shard
+
+JOBS_FORMAT: Final = 5
+
+JOBS_MAX: Final = 32
+"""Jobs per executor. A shard also keeps this many records of jobs that its owner lacks."""
+
+UNLISTED_MS: Final = 7 * 86_400_000
+"""How long such a record may be overdue. Until then, a rollback of the service still finds it."""
+
+CLOCK_SKEW_MS: Final = 60_000
+"""A due time that is further in the future was recorded under a wrong clock."""
+
+
+class JobRecord(Struct, frozen=True, gc=False, array_like=True):
+    """One job of one shard. Times are Unix milliseconds, or 0. The field order is stored."""
+
+    job: str
+    next_ms: int
+    """The earliest due time that has not run."""
+    due_ms: int = 0
+    """The due time of the last successful run, to which the next two fields also belong."""
+    began_ms: int = 0
+    duration_ms: int = 0
+    error: str = ""
+    error_ms: int = 0
+
+
+JobRecords = tuple[JobRecord, ...]
+"""The records of one shard, sorted by job."""
+
+
+def latest_records(records: Iterable[JobRecord]) -> JobRecords:
+    """Keep each job's record with the latest run. Among equals, keep the last."""
+    ordered = sorted(records, key=lambda record: (record.job, record.due_ms))
+    return tuple({record.job: record for record in ordered}.values())
+
+
+def with_report(
+    records: JobRecords, report: JobRecord, shard: Shard, executor: str, at_ms: int
+) -> JobRecords:
+    """Add an executor's report, unless it is out of date. Reports may arrive late or twice."""
+    if executor == shard.executor:
+        limit_ms = at_ms + CLOCK_SKEW_MS
+        credible = [old for old in records if old.job != report.job or old.due_ms <= limit_ms]
+        return latest_records([*credible, report])
+    # A run that ended before a lease was lost need not be repeated.
+    owned_until_ms = at_ms if shard.executor is None else shard.since_ms
+    if executor in (shard.previous, shard.reserved) and report.due_ms <= owned_until_ms:
+        return latest_records([report, *records])
+    return records
+
+
+def without_abandoned(records: JobRecords, listed: Container[str], at_ms: int) -> JobRecords:
+    """Bound the records that renamed and removed jobs leave behind."""
+    unlisted = [record for record in records if record.job not in listed]
+    if not unlisted:
+        return records
+    recent = [record for record in unlisted if record.next_ms > at_ms - UNLISTED_MS]
+    kept = sorted(recent, key=lambda record: record.next_ms)[-JOBS_MAX:]
+    return tuple(record for record in records if record.job in listed or record in kept)

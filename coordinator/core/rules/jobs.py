@@ -1,0 +1,38 @@
+"""Rules that store the records of scheduled jobs."""
+
+from collections.abc import Iterable
+
+from coordinator.core.commands import Applied, Outcome, RecordJobs
+from coordinator.core.model.jobs import (
+    JOBS_MAX,
+    JobRecord,
+    JobRecords,
+    latest_records,
+    with_report,
+    without_abandoned,
+)
+from coordinator.core.state.transaction import Transaction
+
+
+def record(txn: Transaction, command: RecordJobs) -> Outcome:
+    """Store the reports of current and previous owners. `count` is the number of changed shards."""
+    for key, report in command.records:
+        if (shard := txn.shard(key)) is None:
+            continue
+        before = _records(txn, key)
+        after = with_report(before, report, shard, command.executor, command.at_ms)
+        if after != before:
+            txn.jobs[key] = without_abandoned(after, command.jobs, command.at_ms)
+    return Applied(count=len(txn.jobs))
+
+
+def restore(txn: Transaction, saved: Iterable[tuple[str, JobRecord]]) -> None:
+    """Add the records of a backup, except for jobs that have run since."""
+    for key, old in saved:
+        records = latest_records([old, *_records(txn, key)])
+        if txn.shard(key) is not None and len(records) <= 2 * JOBS_MAX:
+            txn.jobs[key] = records
+
+
+def _records(txn: Transaction, key: str) -> JobRecords:
+    return txn.jobs.get(key, txn.base.jobs.get(key, ()))
