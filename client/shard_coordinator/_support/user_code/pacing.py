@@ -17,6 +17,8 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Generator, Iterator
 from typing import Any, Final, TypeVar
 
+from shard_coordinator._support.green_threads import has_thread_clocks
+
 T = TypeVar("T")
 
 _TICK_S: Final = 0.1  # a tick that is late by as much again is a stall
@@ -200,6 +202,6 @@ class Pacer:
 
 def _own_cpu_clock() -> Callable[[], float]:
     """A clock of this thread's CPU time that other threads can read, or else the process's."""
-    if not hasattr(time, "pthread_getcpuclockid"):
+    if not has_thread_clocks():
         return time.process_time
     return functools.partial(time.clock_gettime, time.pthread_getcpuclockid(threading.get_ident()))

@@ -7,6 +7,7 @@ from collections.abc import Callable, Coroutine, Generator
 from typing import Any, Final, TypeVar
 
 from shard_coordinator._support.forks import register_after_fork
+from shard_coordinator._support.green_threads import has_thread_clocks
 from shard_coordinator._support.loop_time import LoopTime
 from shard_coordinator._support.user_code.stepped import Stepped
 
@@ -137,7 +138,7 @@ class ThreadCpu:
     def take(self) -> dict[ShardName, float]:
         """Return and reset the CPU used. On Linux this includes functions still running."""
         with self._lock:
-            if hasattr(time, "pthread_getcpuclockid"):
+            if has_thread_clocks():
                 # These threads are alive: each needs the lock to remove its span.
                 for thread, (name, since_s) in self._spans.items():
                     now_s = time.clock_gettime(time.pthread_getcpuclockid(thread))
