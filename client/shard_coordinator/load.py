@@ -21,10 +21,7 @@ from shard_coordinator._support.forks import register_after_fork
 from shard_coordinator._support.loop_time import with_lost_time
 from shard_coordinator._support.parsing.keys import Key, key_text
 from shard_coordinator._support.user_code.callbacks import is_async
-from shard_coordinator._support.user_code.run_context import (
-    install_task_factory,
-    watch_thread_calls,
-)
+from shard_coordinator._support.user_code.run_context import install_hooks
 from shard_coordinator._support.user_code.thread_cpu import Measured, ShardName, ThreadCpu
 from shard_coordinator.shard import Shard
 
@@ -116,7 +113,7 @@ class LoadRecorder:
         self._lock = threading.Lock()
         self._handles: dict[ShardName, Busy] = {}  # those used in this window or the last
         self._busy: dict[Busy, None] = {}  # sections used in this window
-        self._threads: Final = ThreadCpu(HANDLES_MAX, _install_hooks)
+        self._threads: Final = ThreadCpu(HANDLES_MAX, install_hooks)
         self._loop_cores = 1.0  # the load of an event loop that is always busy
         self._loop_busy_s = 0.0
         self._began_at = clock()
@@ -218,11 +215,6 @@ class LoadRecorder:
             return Window(window_cpu_s, window_s, weights, window_cpu_s)
         shares = {name: window_cpu_s * (used_s / total_s) for name, used_s in weights.items()}
         return Window(window_cpu_s, window_s, shares)
-
-
-def _install_hooks() -> None:
-    install_task_factory()
-    watch_thread_calls()
 
 
 def _require_coroutine(work: object) -> None:

@@ -9,8 +9,9 @@ from collections.abc import Callable, Iterator
 from typing import Final
 
 from shard_coordinator._support.green_threads import running_loop
+from shard_coordinator._support.job_gate import job_gate
 from shard_coordinator._support.store_reports import StoreReports
-from shard_coordinator.activity import STATE_USE, Activity, Block
+from shard_coordinator.activity import STATE_USE, Activity, Block, current_task
 from shard_coordinator.errors import LeaseLost, Misdirected
 from shard_coordinator.lease import Lease
 
@@ -236,6 +237,8 @@ class Shard:
         with block:
             # A pause does not apply, because a request that was admitted may be starting a job.
             is_open = not activity.is_stopping if scope is None else scope.admits(block)
+            if is_open and scope is not None and current_task() is None:
+                job_gate.wait(lambda: not self._is_owned())  # admitted, so a move waits for it
             if (is_open and self._is_owned()) or block.is_held:
                 if (notify := on_job.get()) is not None:
                     notify(self, block)
@@ -286,7 +289,9 @@ class Shard:
         deadline = time.monotonic() + (math.inf if timeout_s is None else timeout_s)
         while not self._must_stop():
             if (left_s := deadline - time.monotonic()) <= 0:
-                return False
+                if running_loop() is None:
+                    job_gate.wait(self._must_stop)
+                return self._must_stop()
             # A blocked event loop could not wake the thread at the end of the lease.
             lease_s = min(self.lease_left_s or _LEASE_CHECK_S, threading.TIMEOUT_MAX)
             self.activity.block_until(self._must_stop, min(left_s, lease_s))

@@ -60,6 +60,7 @@ class FakeCoordinator:
         self.heartbeat_interval_s = HEARTBEAT_INTERVAL_S
         self.on_lease_loss = "stop"  # or "continue": shards keep running without a lease
         self.not_renewed: list[str] = []  # keys that renewals exclude from the lease
+        self.flags: dict[str, bool] = {}  # further fields of a renewal
 
         # Faults. While an override is set, every such request gets that response.
         self.heartbeat_override: Response | None = None
@@ -133,6 +134,7 @@ class FakeCoordinator:
             "cursor": self._cursor,
             "on_lease_loss": self.on_lease_loss,
             "not_renewed": self.not_renewed,
+            **self.flags,
         }
         return self.heartbeat_override or self._ok(renewal)
 

@@ -69,6 +69,12 @@ class _Handlers:
         else:
             self._pass_on(number, frame)
 
+    def interrupt(self) -> None:
+        """Act on a Ctrl-C without the event loop, which asyncio's own handler would need."""
+        if _belongs_to_event_loop(self.previous[signal.SIGINT]):
+            raise KeyboardInterrupt
+        self._pass_on(signal.SIGINT, None)
+
     def _pass_on(self, number: int, frame: FrameType | None) -> None:
         previous = self.previous[number]
         if callable(previous):
@@ -113,7 +119,14 @@ def listening(
     if signals is EXIT_SIGNALS and hangup and _own_handler(hangup) is signal.SIG_DFL:
         signals = exits = [*exits, hangup]
 
+    first_exit_at = math.inf
+
     def receive(number: signal.Signals) -> None:
+        nonlocal first_exit_at
+        if number == signal.SIGINT and time.monotonic() > first_exit_at + DUPLICATE_S:
+            _handlers.interrupt()  # the block would have ended if its event loop could run
+        if number in exits:
+            first_exit_at = min(first_exit_at, time.monotonic())
         if number in exits and holder is not None:
             _handlers.holders.add(holder)
             _handlers.exit_requested_at = time.monotonic()
@@ -138,10 +151,12 @@ def keep_handlers(run_age_s: float) -> None:
     A library such as aiogram installs its own, and the executor would then never leave. Its handler
     is still called.
     """
+    if not _handlers.listeners:
+        return
     is_likely = run_age_s < _START_UP_S or _handlers.of_libraries
     now, delay_s = time.monotonic(), _KEEP_S if is_likely else _KEEP_LATER_S
     is_scheduled = now < _handlers.reinstall_at <= now + delay_s
-    if _handlers.listeners and not is_scheduled and _is_main_thread():
+    if not is_scheduled and _is_main_thread():
         _handlers.reinstall_at = now + delay_s
         asyncio.get_running_loop().call_later(delay_s, _handlers.reinstall)
 

@@ -22,6 +22,7 @@ from shard_coordinator._support import signals as exit_signals
 from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator._support.cpu_limit import cpu_limit
 from shard_coordinator._support.green_threads import record_loop_thread
+from shard_coordinator._support.job_gate import job_gate
 from shard_coordinator._support.parsing.keys import Key, optional_key_text
 from shard_coordinator._support.user_code.callbacks import cancel_tasks, is_async, is_cancelling
 from shard_coordinator._support.user_code.run_context import release_hooks, retain_hooks
@@ -36,6 +37,7 @@ from shard_coordinator.executor.runs.callbacks import ShardCallback
 from shard_coordinator.executor.runs.code import ShardCode
 from shard_coordinator.executor.runs.generators import ShardGenerator
 from shard_coordinator.executor.runs.tasks import FINISH_TIMEOUT_S, ShardTask
+from shard_coordinator.executor.session.loop_watchdog import LoopWatchdog
 from shard_coordinator.executor.session.name_lock import MachineLock, NameLock
 from shard_coordinator.executor.session.process_monitor import BacklogCallback
 from shard_coordinator.executor.session.profile import ExecutorProfile
@@ -377,6 +379,8 @@ class Executor:
         exit_signals.reset_in_children(self)
         retain_hooks()
         self._undo.callback(release_hooks, asyncio.get_running_loop())
+        if not self._is_simulated:
+            self._protect_lease()
         for work in (
             self._components.heartbeats.run(),
             self._components.poller.run(),
@@ -414,6 +418,15 @@ class Executor:
     async def _follow_keys(self, key_list: CompleteList) -> None:
         async with self._router:
             await key_list.run()
+
+    def _protect_lease(self) -> None:
+        runner, clock = self._components.runner, self._clock
+        watchdog = LoopWatchdog(self._profile.namespace, runner, clock)
+        runner.loop_notice = watchdog.notice
+        self._undo.callback(watchdog.close)
+        self._undo.enter_context(
+            job_gate.protecting(lambda by_s: runner.lease.is_renewal_due(clock() - by_s))
+        )
 
     def _take_lock(self) -> None:
         heartbeats, endpoints = self._components.heartbeats, self._components.connection.endpoints

@@ -1,4 +1,4 @@
-"""Starts and stops that hold the GIL or block the event loop do not cost the lease.
+"""Starts, stops and jobs that hold the GIL or block the event loop do not cost the lease.
 
 Each callback takes far less than the lease, but those that run together take longer. The node is a
 separate process, since a node in this one would stall too and extend the lease.
@@ -8,6 +8,7 @@ import asyncio
 import ctypes
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -90,6 +91,78 @@ async def test_busy_starts_and_stops_keep_the_lease(node_url, code):
         page = await operator.events(name, kinds=["executor_lost", "stop_failed"])
         assert page.events == []
         assert LeaseState.LOST not in states[:-1]
+
+
+BUSY_WORKERS = 12  # for each shard
+
+
+def do_job(shard):
+    with shard.in_use():
+        until_s = time.thread_time() + 0.02
+        while time.thread_time() < until_s:
+            sum(range(1000))
+
+
+def busy_threads(shard):
+    def work():
+        while not shard.wait_for_stop(0.1):
+            do_job(shard)
+
+    with ThreadPoolExecutor(BUSY_WORKERS) as pool:
+        for _ in range(BUSY_WORKERS):
+            pool.submit(work)
+
+
+async def busy_children(shard):
+    async def work():
+        while True:
+            await asyncio.sleep(0.1)
+            do_job(shard)
+
+    async with asyncio.TaskGroup() as tasks:
+        for _ in range(BUSY_WORKERS):
+            tasks.create_task(work())
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("task", [busy_threads, busy_children])
+async def test_hundreds_of_busy_jobs_keep_the_lease(node_url, task):
+    states, policy = [], {"initial_hold_s": 0}
+    async with Operator([node_url]) as operator:
+        await operator.create_namespace("busy", kind="fixed", shard_count=SHARDS, policy=policy)
+    executor = Executor([node_url], namespace="busy", name="a", on_lease=states.append)
+    executor.task(task)
+    async with executor:
+        await until(executor.running, 60)
+        await asyncio.sleep(20)
+        assert LeaseState.LOST not in states
+
+
+@pytest.mark.long
+async def test_a_stuck_loop_loses_the_lease_and_names_the_shard_while_stuck(node_url, caplog):
+    states = []
+    executor = Executor([node_url], namespace="stuck", name="a", on_lease=states.append)
+
+    async def blocking_call(shard):
+        deadline = time.monotonic() + 30
+        while (
+            shard.may_act() or "loop_blocked" not in caplog.text
+        ) and time.monotonic() < deadline:
+            time.sleep(0.1)  # noqa: ASYNC251
+
+    @executor.task
+    async def run(shard):
+        if shard.key == "1" and LeaseState.LOST not in states:
+            await asyncio.create_task(blocking_call(shard))
+        await asyncio.Event().wait()
+
+    async with Operator([node_url]) as operator:
+        await operator.create_namespace("stuck", kind="fixed", shard_count=3, policy=POLICY)
+    async with executor:
+        await until(lambda: LeaseState.LOST in states, 60)
+        assert caplog.text.count("event_loop_blocked namespace=stuck shard='1'") == 1
+        assert "in blocking_call" in caplog.text
+        assert "blocked by shard '1'" in executor._components.runner.notice()
 
 
 async def test_saves_that_wait_for_io_all_run_at_once():

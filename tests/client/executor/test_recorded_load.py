@@ -8,13 +8,17 @@ every 10 ms, and records their bodies in `heartbeats`.
 """
 
 import asyncio
+import math
 
 import pytest
 
-from shard_coordinator import LoadRecorder
+from shard_coordinator import Executor, LoadRecorder
+from shard_coordinator._support.loop_time import LoopTime
 from shard_coordinator.executor.session.process_monitor import ProcessMonitor
+from shard_coordinator.executor.session.recorded_load import RecordedLoad
+from shard_coordinator.protocol import UNDECLARED_CAPACITY
 from tests.client.assignments import to_run
-from tests.client.fake_coordinator import FakeCoordinator
+from tests.client.fake_coordinator import FakeCoordinator, error_response
 from tests.waiting import until
 
 
@@ -133,3 +137,80 @@ def test_signals_cover_the_time_since_the_last_report_that_arrived():
     monitor.acknowledge()
     now, cpu_s = 5.0, 12.0
     assert (monitor.read(now).cpu_cores, monitor.read(now).event_loop_lag_s) == (1.0, 0.0)
+
+
+# CPU use, the loop's busy share, the CPU limit and the declared capacity; then the reported load,
+# capacity and busy ratio.
+WORKERS = {
+    "computes": ((0.6, 0.6, math.inf, None), (0.6, 1, 0.6)),
+    "blocks": ((0.1, 1.0, math.inf, None), (1.0, 1, 1.0)),
+    "computes in threads": ((0.9, 0.0, 4, None), (0.9, 1, 0.9)),
+    "is near its limit": ((0.4, 0.45, 0.5, None), (0.4, 0.5, 0.8)),
+    "is throttled": ((0.5, 1.0, 0.5, None), (0.5, 0.5, 1.0)),
+    "blocks under a limit": ((0.1, 0.6, 0.5, None), (0.3, 0.5, 0.6)),
+    "declares part of a shared core": ((0.1, 0.3, math.inf, 0.12), (0.1, 0.12, 0.3)),
+    "declares several cores": ((2.0, 0.1, math.inf, 4.0), (2.0, 4, 0.5)),
+    "is beside an older kit": ((0.1, 0.6, 0.5, None), (0.1, 1, 0.6)),
+}
+
+
+@pytest.mark.parametrize("name", WORKERS)
+def test_the_load_capacity_and_busy_ratio_of_a_worker_that(name, monkeypatch):
+    (cores, loop_share, limit, declared), expected = WORKERS[name]
+    now = 0.0
+    monkeypatch.setattr(LoopTime, "take", lambda _: (loop_share * now, {("", "a"): 1.0}))
+    recorder = LoadRecorder(clock=lambda: now, cpu_clock=lambda: cores * now)
+    recorded = RecordedLoad(recorder, "jobs", declared or UNDECLARED_CAPACITY, lambda: limit)
+    recorded.is_cpu_only = "older kit" in name
+    monitor = ProcessMonitor(lambda: now, cpu_clock=lambda: cores * now, recorded=recorded)
+    with recorder.busy("a"):
+        now = 2.0
+    busy_ratio = monitor.read(now).busy_ratio
+    assert (recorded.take()["a"] / now, recorded.capacity, busy_ratio) == pytest.approx(expected)
+
+
+def test_an_early_heartbeat_after_one_job_does_not_report_a_full_worker(monkeypatch):
+    monkeypatch.setattr(LoopTime, "take", lambda _: (0.1, {}))
+    recorded = RecordedLoad(LoadRecorder(), "jobs", 1.0, lambda: math.inf)
+    monitor = ProcessMonitor(lambda: 0.0, cpu_clock=lambda: 0.0, recorded=recorded)
+    monitor.read(1.9)
+    monitor.acknowledge()
+    assert monitor.read(2.0).busy_ratio == pytest.approx(0.1)
+
+
+async def test_loads_are_cpu_alone_with_an_older_node_or_at_the_leaders_request(fake):
+    async with fake.new_executor(recorder=LoadRecorder()) as executor:
+        for accepts, wants in [(False, False), (True, False), (True, True)]:
+            fake.flags = {"accepts_busy_ratio": accepts, "wants_cpu_loads": wants}
+            await fake.wait_for_heartbeats(2)
+            recorded = executor._components.heartbeats.monitor.recorded
+            assert recorded.is_cpu_only == (wants or not accepts)
+
+
+@pytest.mark.parametrize(
+    ("start_s", "jobs", "pause_s"), [(3, [], 3), (0, [3], 3), (0, [3, 1, 2], 2), (0, [1, 2], 0)]
+)
+async def test_the_pause_of_a_move_is_a_start_or_a_slow_first_job(fake, start_s, jobs, pause_s):
+    async def generator(_shard):
+        await asyncio.sleep(start_s)
+        yield
+
+    async def task(shard):
+        for job_s in jobs:
+            with shard.in_use():
+                await asyncio.sleep(job_s)
+        await asyncio.Event().wait()
+
+    def reject_new_field():
+        is_new = "move_pause_s" in fake.heartbeats[-1]["process"]
+        fake.heartbeat_override = error_response(400, "invalid_request") if is_new else None
+
+    fake.flags, fake.heartbeat_interval_s = {"accepts_busy_ratio": True}, 1
+    executor = Executor("http://fake", namespace="jobs", name="a", transport=fake, clock=fake.clock)
+    executor.task(task) if jobs else executor.shard(generator)
+    async with executor:
+        await asyncio.sleep(10)
+        assert fake.heartbeats[-1]["process"]["move_pause_s"] == pytest.approx(pause_s, abs=0.01)
+        fake.flags, fake.on_heartbeat = {}, reject_new_field  # an older node leads
+        await asyncio.sleep(20)
+        assert len(executor.running()) == 2

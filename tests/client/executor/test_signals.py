@@ -121,6 +121,37 @@ async def test_signals_end_the_right_process_and_cost_no_save(name, kit, cluster
     assert (result.stdout.splitlines(), result.returncode) == (lines, status), result.stderr
 
 
+STUCK = """
+import asyncio, signal, sys, time
+from shard_coordinator import Executor
+
+async def run(shard):
+    await asyncio.sleep(0.1)
+    for press in (1, 2, 3):
+        print(press, flush=True)
+        signal.raise_signal(signal.SIGINT)
+        time.sleep(1.1)
+
+async def main():
+    executor = Executor(sys.argv[1], namespace=sys.argv[2], name="a", keys=["k"])
+    executor.task(run)
+    async with executor:
+        await executor.run_until_signalled()
+
+signal.signal(signal.SIGINT, signal.default_int_handler)
+__import__(sys.argv[3]).run(main())
+"""
+
+
+@pytest.mark.parametrize("loop", ["asyncio", "uvloop"])
+async def test_a_second_ctrl_c_ends_a_worker_whose_loop_is_stuck(loop, cluster, namespace):
+    command = [sys.executable, "-c", STUCK, cluster.endpoints[0], namespace, loop]
+    result = await asyncio.to_thread(
+        subprocess.run, command, capture_output=True, text=True, timeout=60, check=False
+    )
+    assert (result.stdout.split(), result.returncode) == (["1", "2"], -signal.SIGINT), result.stderr
+
+
 WITH_LIBRARY = """
 import asyncio, signal, sys
 from shard_coordinator import Executor

@@ -11,6 +11,7 @@ import asyncio
 import inspect
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import uvloop
@@ -101,6 +102,38 @@ async def test_rare_heavy_work_is_not_missed_and_blocking_is_not_charged():
         if number == 777:
             rare = await recorder.measure("rare", use(0.2))
     assert_shares(recorder, frequent=frequent, rare=rare, blocked=0)
+
+
+@pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
+def test_thread_calls_are_charged_their_cpu_and_an_idle_neighbour_is_not(run):
+    async def in_pool():
+        with ThreadPoolExecutor(1) as pool:
+            return await asyncio.get_running_loop().run_in_executor(pool, burn_cpu, 0.1)
+
+    async def main():
+        recorder = LoadRecorder()
+        a, b, _ = await asyncio.gather(
+            recorder.measure("a", asyncio.to_thread(burn_cpu, 0.2)),
+            recorder.measure("b", in_pool()),
+            recorder.measure("waits", asyncio.to_thread(time.sleep, 0.2)),
+        )
+        assert_shares(recorder, a=a, b=b, waits=0)
+
+    run(main())
+
+
+@pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
+@pytest.mark.parametrize("steps", [1, 400])
+def test_the_load_includes_the_time_for_which_a_shard_blocks_the_loop(run, steps):
+    async def block():
+        for _ in range(steps):
+            time.sleep(0.2 / steps)  # noqa: ASYNC251
+            await asyncio.sleep(0)
+
+    recorder, began_at = LoadRecorder(), time.perf_counter()
+    run(recorder.measure("outer", recorder.measure("inner", block())))
+    loads = recorder.take("")
+    assert 0.19 < loads["inner"] <= sum(loads.values()) < 1.2 * (time.perf_counter() - began_at)
 
 
 async def test_nested_work_threads_and_busy_sections_are_each_charged_once():

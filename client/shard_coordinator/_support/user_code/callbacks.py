@@ -171,7 +171,7 @@ class CallbackThread:
         """`run` for a function that runs for long, which the pacer's checks would slow down."""
         self._busy_since = self._loop.time()
         try:
-            thread = self._thread = self._thread or await self._start()
+            thread = self._thread = self._thread or await pacing.paced(self._start())
         except asyncio.CancelledError:
             self._busy_since = None
             self._notify()

@@ -23,6 +23,7 @@ T = TypeVar("T")
 
 _TICK_S: Final = 0.1  # a tick that is late by as much again is a stall
 _POLL_S: Final = 0.02
+_TURN_S: Final = 0.002  # enough for the loop alone, which is idle for the rest of its turn
 _RENEWAL_POLLS: Final = 25  # how long callbacks wait for a renewal that is due, after each stall
 # How long a thread waits for the loop to run at all. The loop may need a lock that the thread has.
 _LOOP_POLLS: Final = 3
@@ -32,19 +33,19 @@ _CHECK_S: Final = 0.001  # between a thread's checks
 _MANY_CALLS: Final = 10_000  # calls and returns, which the checks slow down by 3 ms in all
 _COMPUTING_MAX_S: Final = 5.0  # how long other threads make way for one that computes
 
-_current: Final = contextvars.ContextVar["Pacer | None"]("pacer", default=None)
+current: Final = contextvars.ContextVar["Pacer | None"]("pacer", default=None)
 
 
 def paced(awaitable: Awaitable[T]) -> Awaitable[T]:
     """Apply the current pacer, if any, to the steps of an awaitable."""
-    pacer = _current.get()
+    pacer = current.get()
     return awaitable if pacer is None else pacer.steps(awaitable)
 
 
 @contextlib.contextmanager
 def paced_function(function: Callable[[], T]) -> Iterator[Callable[[], T]]:
     """Apply the current pacer, if any, to a function that a thread runs during the block."""
-    if (pacer := _current.get()) is None:
+    if (pacer := current.get()) is None:
         yield function
         return
     with pacer.watching():
@@ -57,6 +58,7 @@ class Pacer:
     def __init__(self, clock: Callable[[], float], is_renewal_due: Callable[[], bool]) -> None:
         self._clock: Final = clock
         self._is_renewal_due: Final = is_renewal_due
+        self.at_risk_at = math.inf  # when the renewal is so late that child tasks are paced too
         self._stalls_at = math.inf  # infinite unless a tick is scheduled
         self._excused_until = -math.inf  # threads do not wait for a loop that is blocked otherwise
         self._is_holding = False
@@ -71,7 +73,7 @@ class Pacer:
 
     async def enter(self) -> None:
         """Pace the callbacks of this task and of the tasks that it creates, and wait for a turn."""
-        _current.set(self)
+        current.set(self)
         await self._turn(self._entering)
 
     async def _turn(self, queue: deque[asyncio.Future[None]]) -> None:
@@ -89,18 +91,25 @@ class Pacer:
                 waiter.set_result(None)
         asyncio.get_running_loop().call_soon(self._wake_some)
 
+    def pause(self) -> Generator[Any, Any, BaseException | None]:
+        """Wait while the loop is late. Return a cancellation, which the next step must receive."""
+        try:
+            yield from self._turn(self._resuming).__await__()
+        except asyncio.CancelledError as cancelled:
+            return cancelled
+        self._schedule_tick()
+        return None
+
     @types.coroutine
     def steps(self, awaitable: Awaitable[T]) -> Generator[Any, Any, T]:
         """Await something, and pause before each of its steps while the loop is late."""
         inner = awaitable.__await__()
         error: BaseException | None = None
         while True:
-            try:
-                if error is None and self._clock() > self._stalls_at:
-                    yield from self._turn(self._resuming).__await__()
-            except asyncio.CancelledError as cancelled:
-                error = cancelled
-            self._schedule_tick()
+            if error is None and not self._clock() <= self._stalls_at < math.inf:
+                error = yield from self.pause()
+            elif error is not None:
+                self._schedule_tick()
             try:
                 awaited = inner.send(None) if error is None else inner.throw(error)
             except StopIteration as stop:
@@ -136,7 +145,8 @@ class Pacer:
         else:
             self._is_holding = polls < _RENEWAL_POLLS and self._is_renewal_due()
         if self._is_holding:
-            asyncio.get_running_loop().call_later(_POLL_S, self._tick, polls + 1)
+            delay_s = _POLL_S if polls or self._thread_count else _TURN_S
+            asyncio.get_running_loop().call_later(delay_s, self._tick, polls + 1)
             return
         self._stalls_at = math.inf
         self._wake_some()

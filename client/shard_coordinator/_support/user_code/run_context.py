@@ -1,10 +1,6 @@
-"""The event loop hooks that attribute new tasks, async generators and thread calls to a shard.
-
-Outside a shard's run and measured code, they change nothing.
-"""
+"""The event loop hooks that attribute new tasks, async generators and thread calls to a shard."""
 
 import asyncio
-import concurrent.futures
 import contextlib
 import contextvars
 import functools
@@ -12,8 +8,10 @@ import inspect
 import sys
 import weakref
 from collections.abc import AsyncGenerator, Callable, Coroutine
+from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any, Final, Protocol
 
+from shard_coordinator._support.job_gate import job_gate
 from shard_coordinator._support.user_code.thread_cpu import Measured, current
 
 CreateTask = Callable[[Coroutine[Any, Any, Any]], asyncio.Task[Any]]
@@ -28,13 +26,7 @@ class RunContext(Protocol):
     def add_generator(self, generator: AsyncGenerator[Any, Any]) -> None:
         """Note an async generator at its first iteration."""
 
-    def add_thread_call(
-        self,
-        call: concurrent.futures.Future[None],
-        function: Callable[..., object],
-        awaited: asyncio.Future[Any],
-        /,
-    ) -> None:
+    def add_thread_call(self, call: Future[None], func: Any, result: asyncio.Future[Any]) -> None:
         """Note a call in a thread pool. It is done when the function has ended, or cannot begin."""
 
 
@@ -74,9 +66,15 @@ def release_hooks(loop: Any) -> None:
             loop.run_in_executor = hook.args[0]
 
 
-def install_task_factory() -> None:
-    """Let new tasks on this loop inherit the account and the run of their creator."""
-    loop = asyncio.get_running_loop()
+def install_hooks() -> None:
+    """Install this loop's hooks. Outside a shard's run and measured code, they change nothing."""
+    loop: Any = asyncio.get_running_loop()
+    if not isinstance(previous := sys.get_asyncgen_hooks().firstiter, _Hook):
+        sys.set_asyncgen_hooks(firstiter=_Hook(_first_iteration, previous))
+    # Setting a default executor instead would replace the program's own, which cannot be read.
+    if not isinstance(loop.run_in_executor, _Hook):
+        with contextlib.suppress(AttributeError):  # a loop that is written in C
+            loop.run_in_executor = _Hook(_run_in_executor, loop.run_in_executor)
     previous = loop.get_task_factory()
     if isinstance(constructor := _without_eager_start(previous), _Hook):
         return
@@ -112,13 +110,6 @@ def _create_task(previous: Any, constructor: Any, loop: Any, work: Any, /, **opt
     return create(work) if run is None else run.start_task(work, create)
 
 
-def watch_generators() -> None:
-    """Report the async generators of this thread."""
-    previous = sys.get_asyncgen_hooks().firstiter
-    if not isinstance(previous, _Hook):
-        sys.set_asyncgen_hooks(firstiter=_Hook(_first_iteration, previous))
-
-
 def _first_iteration(previous: Any, generator: AsyncGenerator[Any, Any]) -> None:
     if previous is not None:
         previous(generator)
@@ -126,21 +117,10 @@ def _first_iteration(previous: Any, generator: AsyncGenerator[Any, Any]) -> None
         run.add_generator(generator)
 
 
-def watch_thread_calls() -> None:
-    """Report this loop's calls of `asyncio.to_thread` and `run_in_executor`.
-
-    Setting a default executor instead would replace the program's own, which cannot be read.
-    """
-    loop: Any = asyncio.get_running_loop()
-    if not isinstance(loop.run_in_executor, _Hook):
-        with contextlib.suppress(AttributeError):  # a loop that is written in C
-            loop.run_in_executor = _Hook(_run_in_executor, loop.run_in_executor)
-
-
 def _run_in_executor(previous: Any, executor: Any, func: Any, *args: Any) -> Any:
     run, account, function = current_run.get(), current.thread.account, func
     # Other kinds of pool pickle the function.
-    has_threads = executor is None or type(executor) is concurrent.futures.ThreadPoolExecutor
+    has_threads = executor is None or type(executor) is ThreadPoolExecutor
     if not has_threads or inspect.iscoroutinefunction(func):  # which the loop may reject
         return previous(executor, func, *args)
     if account is not None:
@@ -148,9 +128,10 @@ def _run_in_executor(previous: Any, executor: Any, func: Any, *args: Any) -> Any
         function = functools.partial(cpu.call, name, func)
     if run is None:
         return previous(executor, function, *args)
-    call = concurrent.futures.Future[None]()
+    call = Future[None]()
 
     def run_function() -> Any:
+        job_gate.wait(call.cancelled)
         if not call.set_running_or_notify_cancel():
             return None
         try:
@@ -160,11 +141,7 @@ def _run_in_executor(previous: Any, executor: Any, func: Any, *args: Any) -> Any
 
     result = previous(executor, run_function)
     result.add_done_callback(lambda _: call.cancel())  # has no effect once the function runs
-    run.add_thread_call(call, _without_context(func), result)
-    return result
-
-
-def _without_context(func: Any) -> Any:
-    """Return the function that `asyncio.to_thread` has wrapped in `Context.run`."""
     owner = getattr(func.func, "__self__", None) if isinstance(func, functools.partial) else None
-    return func.args[0] if isinstance(owner, contextvars.Context) and func.args else func
+    is_from_to_thread = isinstance(owner, contextvars.Context) and func.args
+    run.add_thread_call(call, func.args[0] if is_from_to_thread else func, result)
+    return result

@@ -15,13 +15,8 @@ from typing import Any, Final
 
 from shard_coordinator._support import signals
 from shard_coordinator._support.alarm import Alarm
-from shard_coordinator._support.user_code.run_context import (
-    CreateTask,
-    current_run,
-    install_task_factory,
-    watch_generators,
-    watch_thread_calls,
-)
+from shard_coordinator._support.user_code import pacing
+from shard_coordinator._support.user_code.run_context import CreateTask, current_run, install_hooks
 from shard_coordinator._support.user_code.stepped import Stepped
 from shard_coordinator.activity import current_task
 from shard_coordinator.executor.deadlines import (
@@ -79,9 +74,7 @@ class Scope:
     @contextlib.contextmanager
     def entered(self) -> Iterator[None]:
         """Make the block, and everything that it starts, part of the run."""
-        install_task_factory()
-        watch_generators()
-        watch_thread_calls()
+        install_hooks()
         outer = current_run.get()
         current_run.set(self)
         try:
@@ -117,6 +110,10 @@ class Scope:
 
     def _classify(self, member: Member, parent: Member | None) -> None:
         """Decide whether a new task is a child."""
+
+    def has_task(self, task: asyncio.Task[Any]) -> bool:
+        """Whether the task belongs to the run. Thread-safe."""
+        return task in self._members
 
     def _forget(self, task: asyncio.Task[Any]) -> None:
         self._members.pop(task, None)
@@ -170,9 +167,13 @@ class Scope:
             member.task = task
             self._members.setdefault(task, member)
         error: BaseException | None = None
+        pacer = pacing.current.get()
         while True:
+            now = self._clock()
+            if error is None and pacer is not None and now > pacer.at_risk_at:
+                error = yield from pacer.pause()
             member.note_step(error)
-            signals.keep_handlers(self._clock() - self._began_at)
+            signals.keep_handlers(now - self._began_at)
             try:
                 member.awaited = work.send(None) if error is None else work.throw(error)
             except StopIteration as stop:

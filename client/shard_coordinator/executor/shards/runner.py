@@ -7,7 +7,7 @@ import math
 from collections import deque
 from collections.abc import Callable, Collection, Coroutine, Mapping
 from functools import partial
-from typing import Final, assert_never
+from typing import Any, Final, assert_never
 
 from shard_coordinator._support.alarm import Alarm
 from shard_coordinator._support.forks import register_after_fork
@@ -110,6 +110,7 @@ class ShardRunner:
         self.idle_ttl_s = self._own_idle_ttl_s = idle_timeout_s
         self.is_kept: Callable[[str], bool] = lambda _key: False  # see `Activity.is_kept`
         self.retirement_due: Final = asyncio.Event()  # wakes the retirement reporter
+        self.loop_notice: Callable[[], str] = str  # describes a recent block of the event loop
         self.pauses: Final = MovePauses()
         self.stores: Final = StoreReports()
         self.finished: Final[deque[Shard]] = deque()  # any thread appends to it
@@ -248,6 +249,7 @@ class ShardRunner:
             if (shard := self._shards.get(key)) is not None:
                 shard.limit_lease(self.lease.act_until)
         self.lease.renew(sent_at, ttl_s, interval_s)
+        self._pacer.at_risk_at = self.lease.changes_at(sent_at) or math.inf
         self.observe_lease()
         if self.state is not LeaseState.LOST:
             is_late = self.state is not LeaseState.CONNECTED
@@ -271,8 +273,12 @@ class ShardRunner:
         return {key: max(0.0, now - min(began.values())) for key, began in work.items() if began}
 
     def notice(self) -> str:
-        """Name the tasks that have outlived their shard's run, or return an empty text."""
-        return self._code.survivors.notice()
+        """Name the code that has blocked the loop or outlived its run, or return an empty text."""
+        return "; ".join(filter(None, [self.loop_notice(), self._code.survivors.notice()]))
+
+    def key_of_task(self, task: asyncio.Task[Any]) -> str | None:
+        """Return the key of the shard whose run has the task. Thread-safe."""
+        return next((key for key, one in self._shards.copy().items() if one.has_task(task)), None)
 
     def end_lease(self) -> None:
         """Stop running on an expired lease (CONTINUED), because a node rejected a heartbeat."""

@@ -7,7 +7,7 @@ import asyncio
 import enum
 import logging
 from collections.abc import Callable
-from typing import Final
+from typing import Any, Final
 
 from shard_coordinator._support.alarm import Alarm
 from shard_coordinator._support.user_code.callbacks import error_text, run_callback
@@ -211,6 +211,10 @@ class ShardRun:
         """End the connections and any remaining work. Return whether all have ended."""
         self.handle.activity.set_wanted(is_wanted=True)
         return self._wait is None or await self._wait.finish(is_overdue=is_overdue)
+
+    def has_task(self, task: asyncio.Task[Any]) -> bool:
+        """Whether the task belongs to the current run. Thread-safe."""
+        return self._run is not None and self._run.scope.has_task(task)
 
     async def stop(self) -> None:
         """End the run. Raises an error that may have cost state."""
