@@ -74,13 +74,11 @@ def run_initializer(folder, command):
 
 
 @contextlib.contextmanager
-def running_server(folder, command, connect, stop_signal=signal.SIGKILL):
+def running_server(folder, command, connect, stop_signal=signal.SIGKILL, *, drops_root=True):
     """Run a server process, waiting until `connect` succeeds."""
-    log = folder / "log"
+    log, user = folder / "log", unprivileged_user() if drops_root else {}
     with log.open("w") as output:
-        process = subprocess.Popen(
-            command, cwd=folder, stdout=output, stderr=output, **unprivileged_user()
-        )
+        process = subprocess.Popen(command, cwd=folder, stdout=output, stderr=output, **user)
     try:
         deadline = time.monotonic() + TIMEOUT_S
         while True:
