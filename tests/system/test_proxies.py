@@ -9,10 +9,11 @@ import asyncio
 import os
 import re
 import shutil
+import signal
 import ssl
 import subprocess
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 from typing import NamedTuple
 from urllib.parse import urljoin
 
@@ -21,6 +22,7 @@ import pytest
 
 from coordinator.api.dispatch.pipeline import Pipeline
 from coordinator.api.server.throttle import STRIKES_MAX
+from coordinator.config.settings import load_settings
 from coordinator.node import Node
 from shard_coordinator import Executor, LeaseState, Operator, Router, errors
 from tests.api.nodes import cluster_settings, running_nodes
@@ -29,6 +31,8 @@ from tests.claim_window import close_claim_window
 from tests.client.callback_log import noop
 from tests.client.cli_run import run_shardctl
 from tests.ports import free_port
+from tests.rig.deployed_nodes import DeployedNodes
+from tests.rig.owner_proxy import HAPROXY
 from tests.system.proxies import configure_proxy, make_certificate
 from tests.waiting import until
 
@@ -174,3 +178,36 @@ async def test_shards_continue_without_a_quorum(site: Site, surviving_role):
         assert "a" in executor.running()
         # The router also notices that its table is no longer kept current.
         await until(lambda: router.is_stale)
+
+
+@pytest.mark.timeout(120)
+@pytest.mark.skipif(not shutil.which(HAPROXY), reason="haproxy is not installed")
+async def test_haproxy_ends_a_request_that_waits_at_a_frozen_node(tmp_path, processes):
+    nodes, address = DeployedNodes(tmp_path, processes), f"127.0.0.1:{free_port()}"
+    tls = ssl.create_default_context(cafile=make_certificate(tmp_path))
+    shutil.copy(nodes.ca_file, tmp_path / "api-ca.pem")
+    settings = [load_settings(nodes.write_config(name), {}) for name in nodes.names]
+    *options, file = configure_proxy("haproxy", tmp_path, address, settings)
+    file.write_text(re.sub(r"verifyhost \S+", "verifyhost localhost", file.read_text()))
+    reached = set()
+
+    async def request():
+        async with session.get(f"https://{address}/shards/v1/cluster", ssl=tls) as response:
+            if response.ok:
+                reached.add((await response.json())["node"])
+
+    async def has_reached_every_node():
+        with suppress(aiohttp.ClientError):
+            await request()
+        return len(reached) == 3
+
+    async with AsyncExitStack() as stack:
+        session = await stack.enter_async_context(aiohttp.ClientSession(headers=nodes.headers))
+        stack.push_async_callback(nodes.close_connections)
+        await nodes.start_all()
+        await processes.start("haproxy", [HAPROXY, *options, str(file)])
+        await until(has_reached_every_node)
+        os.kill(nodes.pid(await nodes.wait_for_leader()), signal.SIGSTOP)
+        async with asyncio.timeout(30):  # the proxy's own timeout is 310 s
+            for _ in nodes.names:
+                await has_reached_every_node()

@@ -20,6 +20,8 @@ ACCEPTS_PER_TURN: Final = 16
 for seconds. With no limit, existing clients would wait instead."""
 PAUSE_S: Final = 0.5
 """How long to stop accepting when file descriptors run out, to avoid a busy loop."""
+WAIT_S: Final = 0.005
+"""How long to stop accepting while `should_wait`."""
 
 _EXHAUSTED: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM})
 
@@ -32,6 +34,8 @@ class Acceptor:
 
     def __init__(self, on_accept: OnAccept) -> None:
         self._on_accept = on_accept
+        self.should_wait: Callable[[], bool] = lambda: False
+        """Whether to leave new connections in the listen queue for now."""
         self._sockets: list[socket.socket] = []
         self._resume_timers: set[asyncio.TimerHandle] = set()
 
@@ -88,6 +92,9 @@ class Acceptor:
 
     def _accept(self, listening: socket.socket) -> None:
         for _ in range(ACCEPTS_PER_TURN):
+            if self.should_wait():
+                self._pause(listening, WAIT_S)
+                return
             try:
                 connection, peer = listening.accept()
             except (BlockingIOError, InterruptedError, ConnectionAbortedError):
@@ -95,13 +102,13 @@ class Acceptor:
             except OSError as error:
                 if error.errno not in _EXHAUSTED:
                     raise
-                self._pause(listening, error)
+                log.error("accept_failed error=%s", error.strerror)  # noqa: TRY400 - no bug
+                self._pause(listening, PAUSE_S)
                 return
             connection.setblocking(False)
             self._on_accept(connection, peer)
 
-    def _pause(self, listening: socket.socket, error: OSError) -> None:
-        log.error("accept_failed error=%s", error.strerror)
+    def _pause(self, listening: socket.socket, pause_s: float) -> None:
         loop = asyncio.get_running_loop()
         loop.remove_reader(listening)
 
@@ -109,7 +116,7 @@ class Acceptor:
             self._resume_timers.discard(timer)
             loop.add_reader(listening, self._accept, listening)
 
-        timer = loop.call_later(PAUSE_S, resume)
+        timer = loop.call_later(pause_s, resume)
         self._resume_timers.add(timer)
 
 

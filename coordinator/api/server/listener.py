@@ -34,6 +34,8 @@ TLS_RECEIVE_BYTES: Final = 32 << 10
 default size 2,000 clients can use 1 GB. The largest body still arrives in 10 s at 20 ms latency."""
 LOG_LINES_PER_S: Final = 0.2
 """Rate limit for log lines about throttled addresses, of which there may be thousands."""
+FIRST_REQUEST_S: Final = 1.0
+"""How long a new connection to a full node is safe from the next ones."""
 _LOG: Final = "log"
 _PROXY: Final = "proxy"
 """The network of connections from trusted proxies. Limiting it would affect all their clients."""
@@ -72,6 +74,8 @@ class Listener:
             shutdown_timeout=limits.shutdown_timeout_s,
         )
         self._acceptor = acceptor_type(self._on_accept)
+        self._acceptor.should_wait = self._will_have_room_soon
+        self._accepted_at = -math.inf
         self._tls: ssl.SSLContext | None = None
         self._budget = budget or ConnectionBudget(limits.connections, limits.watch_waiters)
         self._unused_after_s = unused_after_s
@@ -82,8 +86,8 @@ class Listener:
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = math.inf
         self._log_limiter = RateLimiter()
-        self._silent: dict[ConnectionSlot, None] = {}
-        """Connections that have not sent a request yet, oldest first."""
+        self._silent: dict[ConnectionSlot, float] = {}
+        """Connections that have not sent a request yet, with their arrival times, oldest first."""
         self._lingering: dict[ConnectionSlot, None] = {}
         """Connections that have been sent their last response, oldest first."""
         self._kept: set[ConnectionSlot] = set()
@@ -153,10 +157,22 @@ class Listener:
         slot = ConnectionSlot(connection, network, self._limits.header_timeout_s, self)
         self._slots.add(slot)
         self._by_network[network] += 1
-        self._silent[slot] = None
+        self._silent[slot] = self._accepted_at = _now()
         if self._throttle.admit(network, _now(), slot):
             self._start_or_queue(slot)
         self._schedule_timer()
+
+    def _will_have_room_soon(self) -> bool:
+        """Whether the node's last slots hold new connections, which a burst would displace.
+
+        If few connections are kept, the node is flooded, and waiting would fill the listen queue.
+        """
+        budget = self._budget
+        if self.count < budget.total or not budget.total / 2 < budget.kept < budget.total:
+            return False
+        if self._lingering or self._unused():
+            return False
+        return _now() < next(iter(self._silent.values()), self._accepted_at) + FIRST_REQUEST_S
 
     def _make_room(self) -> bool:
         """Return whether a slot is free, closing a finished or unused connection if necessary.

@@ -3,7 +3,7 @@
 Those are the timeouts of a leader for its majority, of a follower for its leader, and of a link.
 All grow by the same amount, so they keep their order. No lease depends on any of them.
 
-An election does not help a leader that is short of CPU. Its successor gets the same requests, and
+An election does not help a leader that is overloaded. Its successor gets the same requests, and
 all the retries too. A slow disk needs no allowance here, because a node responds during its syncs.
 """
 

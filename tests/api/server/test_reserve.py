@@ -1,6 +1,7 @@
 """A node whose kept connections are all in use still serves new clients, one request each."""
 
 import asyncio
+import contextlib
 
 import aiohttp
 from aiohttp import web
@@ -35,6 +36,18 @@ async def test_new_clients_are_served_and_displace_no_connection_in_use(monkeypa
             assert await client.read() == b""
         for client in kept:
             assert (await client.request()).startswith(b"HTTP/1.1 200 ")
+
+
+async def test_a_burst_takes_turns_in_the_reserve(monkeypatch):
+    monkeypatch.setattr(listener, "UNUSED_MIN_S", 600.0)
+
+    async def request():
+        with contextlib.suppress(ConnectionError):
+            return (await (await clients.connect()).request())[:12]
+
+    async with running_listener(connections=TOTAL) as (_, clients):
+        await open_kept_connections(clients, KEPT)
+        assert set(await asyncio.gather(*(request() for _ in range(50)))) == {b"HTTP/1.1 200"}
 
 
 async def test_an_unused_connection_makes_room_but_one_with_a_request_does_not(monkeypatch):
