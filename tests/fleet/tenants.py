@@ -12,7 +12,7 @@ NAMESPACE = "jobs"
 
 
 class TenantFleet:
-    def __init__(self, cluster, stack, load):
+    def __init__(self, cluster, stack, load, work):
         self.cluster = cluster
         self.workers = {}
         self.counts = Counter()
@@ -20,18 +20,19 @@ class TenantFleet:
         self.start_count = 0
         self.load_state = None
         """If set, each task first awaits this function."""
-        self._stack, self._load = stack, load
+        self._stack, self._load, self._work = stack, load, work
 
-    async def start(self, name):
+    async def start(self, name, keys=None):
         worker = self.workers[name] = Executor(
             self.cluster.endpoints,
             namespace=NAMESPACE,
             name=name,
+            keys=keys,
             capacity=1.0,
             rng=random.Random(name),
         )
 
-        @worker.task
+        @worker.task(owns_tasks=True)
         async def run_tenant(shard):
             self.start_count += 1
             if self.load_state is not None:
@@ -40,6 +41,8 @@ class TenantFleet:
                 shard.set_load(self._load)
             self.counts[name] += 1
             try:
+                if self._work is not None:
+                    await self._work(shard)
                 await asyncio.Event().wait()
             finally:
                 self.counts[name] -= 1
@@ -48,16 +51,19 @@ class TenantFleet:
 
 
 @contextlib.asynccontextmanager
-async def tenant_fleet(tenants, *, load=None, workers=2, **balancer):
-    """Yield a fleet at rest, of workers named w0, w1 and so on. Each tenant reports `load`."""
+async def tenant_fleet(tenants, *, load=None, work=None, workers=2, **balancer):
+    """Yield a fleet at rest, of workers named w0, w1 and so on.
+
+    `tenants` is a number or a list of keys. Each tenant reports `load`, and awaits `work(shard)`.
+    """
+    keys = None if isinstance(tenants, int) else tenants
+    size = {} if keys else {"kind": "fixed", "shard_count": tenants}
     async with LocalCluster() as cluster, contextlib.AsyncExitStack() as stack:
         operator = cluster.operator()
-        await operator.create_namespace(
-            NAMESPACE, kind="fixed", shard_count=tenants, policy={"balancer": balancer}
-        )
-        fleet = TenantFleet(cluster, stack, load)
+        await operator.create_namespace(NAMESPACE, policy={"balancer": balancer}, **size)
+        fleet = TenantFleet(cluster, stack, load, work)
         for number in range(workers):
-            await fleet.start(f"w{number}")
+            await fleet.start(f"w{number}", keys)
         await asyncio.sleep(36)
         fleet.start_count = 0
         yield fleet
