@@ -1,11 +1,12 @@
 """Evens out the number of shards per executor, by moving idle shards.
 
 Idle shards are not moved for their load, so thousands could collect on a few executors. A shard
-with an open connection is never idle. No move raises an executor above the hottest one, unless it
-runs tasks and stays quiet.
+with an open connection is never idle, but a task with a running job can be. No move raises an
+executor above the hottest one, unless it runs tasks and stays quiet.
 """
 
 from bisect import insort
+from collections import defaultdict
 from collections.abc import Sequence
 from heapq import nlargest
 
@@ -68,7 +69,7 @@ class _IdleLeveller:
         self._counts = [len(owned.keys) for owned in state.shard_loads]
         self._idle_load = idle_load
         self._in_flight = [executor.in_flight for executor in state.executors]
-        self._movable: dict[int, list[PlanShard]] = {}
+        self._movable: dict[int, list[list[PlanShard]]] = {}
         open_indexes = [index for index, executor in enumerate(state.executors) if executor.is_open]
         capacity = sum(state.capacities[index] for index in open_indexes)
         mean = sum(self._counts[index] for index in open_indexes) / capacity
@@ -88,32 +89,33 @@ class _IdleLeveller:
             if source not in self._movable:
                 self._movable[source] = self._list_idle(source)
                 yield len(self._state.shard_loads[source].keys)
-            if not self._movable[source]:
-                continue
-            shard = self._movable[source][-1]
-            for _, target in self._by_share:
-                if self._may_take(target, share, shard):
-                    return self._move(source, target)
-            return None
+            groups = [group for group in self._movable[source] if group]
+            for group in sorted(groups, key=lambda group: group[-1].load):
+                for _, target in self._by_share:
+                    if self._may_take(target, share, group[-1]):
+                        return self._move(source, target, group.pop())
+                yield len(self._by_share)
+            if any(not group[-1].banned for group in groups):
+                return None  # the targets are full, so no other source would find one
         return None
 
-    def _list_idle(self, index: int) -> list[PlanShard]:
-        """Return as many of the executor's idle shards as may move, lightest last."""
+    def _list_idle(self, index: int) -> list[list[PlanShard]]:
+        """Return as many idle shards as may move, grouped by their bans, with the best one last."""
         state, options = self._state, self._options
         owned, holdings = state.shard_loads[index], state.holdings
         name, spare = state.executors[index].name, set()
         if options.is_urgent and options.is_quiet(name, state.utilisation(index)):
             unused = holdings.unused.get(name, UnusedShards())
             spare = set(owned.keys) if name in options.spreading else unused.as_set()
-        candidates = [
-            (-load, key)
-            for load, key in zip(owned.loads, owned.keys, strict=True)
-            if (load <= self._idle_load or key in spare)
-            and key not in holdings.holds
-            and key not in holdings.connected
-        ]
-        lightest = nlargest(options.budget, candidates)
-        return [holdings.shard(key, -load) for load, key in reversed(lightest)]
+        # What an executor with tasks reports as connections are jobs, and a move waits for those.
+        connected = frozenset() if name in options.spreading else holdings.connected
+        by_bans: dict[frozenset[str] | None, list[tuple[bool, float, str]]] = defaultdict(list)
+        for load, key in zip(owned.loads, owned.keys, strict=True):
+            is_idle = load <= self._idle_load or key in spare
+            if is_idle and key not in holdings.holds and key not in connected:
+                by_bans[holdings.bans.get(key)].append((key not in holdings.connected, -load, key))
+        groups = sorted(nlargest(options.budget, group) for group in by_bans.values())
+        return [[holdings.shard(key, -load) for _, load, key in reversed(best)] for best in groups]
 
     def _share(self, index: int) -> float:
         return self._counts[index] / self._state.capacities[index]
@@ -143,9 +145,8 @@ class _IdleLeveller:
     def _is_below_limit(self, index: int) -> bool:
         return self._limit is None or self._in_flight[index] < self._limit
 
-    def _move(self, source: int, target: int) -> Move:
+    def _move(self, source: int, target: int, shard: PlanShard) -> Move:
         state = self._state
-        shard = self._movable[source].pop()
         before = (state.utilisation(source), state.utilisation(target))
         state.shift(source, target, shard.load)
         state.take_room(shard.key, target)

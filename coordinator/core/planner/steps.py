@@ -194,9 +194,7 @@ def _best_single(
     for pair in pairs:
         middle = bisect_left(loads, pair.ideal)
         for index in (
-            _nearest_allowed(keys, middle, state, pair.target)
-            if is_restricted
-            else (middle - 1, middle)
+            _nearest_allowed(movable, pair, state) if is_restricted else (middle - 1, middle)
         ):
             if not 0 <= index < len(loads):
                 continue
@@ -250,8 +248,20 @@ def _is_heavy_move_cheaper(
     return True  # the light shards cannot reach the goal
 
 
-def _nearest_allowed(keys: list[str], middle: int, state: WorkingState, target: int) -> list[int]:
-    """Return the nearest index on each side of `middle` that the target may take, or -1."""
+def _nearest_allowed(movable: MovableShards, pair: ExecutorPair, state: WorkingState) -> list[int]:
+    """Return the nearest index on each side of the ideal load that the target may take, or -1."""
+    sides = _look_ahead(movable, pair, state)
+    if sides[0] >= 0 or not state.holdings.bans:
+        return sides
+    # A list of keys can ban any number of neighbours.
+    rest = movable.unbanned(state.executors[pair.target].name, state.holdings.bans)
+    state.work += len(movable.keys) // 4
+    found = (index for index in _look_ahead(rest, pair, state) if index >= 0)
+    return [movable.position(rest.keys[index], rest.loads[index]) for index in found]
+
+
+def _look_ahead(movable: MovableShards, pair: ExecutorPair, state: WorkingState) -> list[int]:
+    keys, middle, target = movable.keys, bisect_left(movable.loads, pair.ideal), pair.target
     below = range(middle - 1, max(-1, middle - 1 - _BAN_LOOKAHEAD), -1)
     above = range(middle, min(len(keys), middle + _BAN_LOOKAHEAD))
     sides = (

@@ -5,7 +5,7 @@ An executor's shards are sorted on first use, because a plan examines few execut
 """
 
 from bisect import bisect_left, bisect_right, insort
-from collections.abc import Callable, Container, Iterable
+from collections.abc import Callable, Container, Iterable, Mapping
 from copy import copy
 from dataclasses import dataclass, field, replace
 from itertools import compress
@@ -31,25 +31,37 @@ class MovableShards:
     keys: list[str] = field(default_factory=list)
     least_memory: int = 0
     """A lower bound on the memory of each shard."""
-    _unconnected: "MovableShards | None" = None
+    _subsets: "dict[str | None, MovableShards]" = field(default_factory=dict)
+    """By executor, the shards that are not banned from it. Under None, the unconnected ones."""
 
     def unconnected(self, connected: Container[str]) -> "MovableShards":
         """Return the shards that are not in `connected`. Cached."""
-        if self._unconnected is None:
-            kept = [key not in connected for key in self.keys]
-            self._unconnected = MovableShards(
+        return self._subset(None, (key not in connected for key in self.keys))
+
+    def unbanned(self, target: str, bans: Mapping[str, Container[str]]) -> "MovableShards":
+        """Return the shards that are not banned from the target. Cached."""
+        return self._subset(target, (target not in bans.get(key, ()) for key in self.keys))
+
+    def _subset(self, name: str | None, is_kept: Iterable[bool]) -> "MovableShards":
+        if name not in self._subsets:
+            kept = list(is_kept)
+            self._subsets[name] = MovableShards(
                 [*compress(self.loads, kept)], [*compress(self.keys, kept)], self.least_memory
             )
-        return self._unconnected
+        return self._subsets[name]
+
+    def position(self, key: str, load: float) -> int:
+        """Return the index at which the shard is, or would be."""
+        first, end = bisect_left(self.loads, load), bisect_right(self.loads, load)
+        return bisect_left(self.keys, key, first, end)
 
     def remove(self, key: str, load: float) -> None:
         """Remove a shard if it is in the lists."""
-        first, end = bisect_left(self.loads, load), bisect_right(self.loads, load)
-        index = bisect_left(self.keys, key, first, end)
-        if index < end and self.keys[index] == key:
+        index = self.position(key, load)
+        if index < len(self.keys) and self.keys[index] == key:
             del self.loads[index], self.keys[index]
-            if self._unconnected is not None:
-                self._unconnected.remove(key, load)
+            for subset in self._subsets.values():
+                subset.remove(key, load)
 
 
 def is_free(hold: ShardHold | None) -> bool:

@@ -4,12 +4,17 @@ An executor gives up idle shards while it has more than 1.25 times the mean coun
 `fleet_with_loads(a=[0.0, 0.0], b=[1.0])` gives executor a two idle shards, and b one loaded shard.
 """
 
+from dataclasses import replace
+
 import pytest
 
 from coordinator.core.planner import (
+    Holdings,
     MoveReason,
+    PlanOptions,
     RampAllowance,
     ShardHold,
+    plan_pass,
 )
 from tests.core.planner.fleets import (
     Fleet,
@@ -93,3 +98,30 @@ def test_tasks_spread_to_the_hottest_executor_while_it_is_quiet(start_load, coun
     fleet = fleet_with_loads(a=[0.001] * 19, b=[start_load])
     options = {"is_urgent": True, "quiet_mark": 0.25, "spreading": frozenset("ab")}
     assert shard_counts_after_plan(fleet, **options)["b"] == count
+
+
+def keys_moved_urgently(fleet, spreading, **restrictions):
+    """Plan with the default gaps and quiet mark. `restrictions` are fields of `Holdings`."""
+    holdings = replace(Holdings.of(fleet.shards), **restrictions)
+    urgent = PlanOptions(start_gap=0.2, stop_gap=0.1, budget=32, is_urgent=True, evens_counts=True)
+    options = replace(urgent, quiet_mark=0.25, spreading=frozenset(spreading))
+    return {move.key for move in plan_pass(fleet.executors, holdings, options).moves}
+
+
+@pytest.mark.parametrize(("spreading", "count"), [("ab", 10), ("", 3)], ids=["jobs", "connections"])
+def test_shards_with_jobs_move_last_and_those_with_connections_stay(spreading, count):
+    fleet = fleet_with_loads(a=[0.0] * 20, b=[])
+    keys = [shard.key for shard in fleet.shards["a"]]
+    moved = keys_moved_urgently(fleet, spreading, connected=frozenset(keys[3:]))
+    assert len(moved) == count
+    assert moved >= set(keys[:3])
+
+
+@pytest.mark.parametrize("load", [0.0, 0.0001, 0.004], ids=["idle", "light", "heavy"])
+@pytest.mark.parametrize("first", [0, 90, 180])
+def test_the_few_shards_that_an_empty_executor_lists_are_found(load, first):
+    fleet = fleet_with_loads(a=[load] * 201, b=[load] * 200, new=[])
+    listed = set(sorted(shard.key for shard in fleet.shards["b"])[first : first + 20])
+    keys = {shard.key for owned in fleet.shards.values() for shard in owned}
+    bans = dict.fromkeys(keys - listed, frozenset({"new"}))
+    assert keys_moved_urgently(fleet, fleet.shards, bans=bans) >= listed

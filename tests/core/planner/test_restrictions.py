@@ -102,12 +102,8 @@ def test_the_next_best_shard_moves_if_the_best_is_banned() -> None:
     assert keys_sources_and_targets(plan) == [("a1", "a", "b")]
 
 
-@pytest.mark.parametrize(
-    ("banned_count", "moved_keys"), [(12, ["allowed"]), (15, ["allowed"]), (16, []), (40, [])]
-)
-def test_the_search_gives_up_after_16_banned_shards(
-    banned_count: int, moved_keys: list[str]
-) -> None:
+@pytest.mark.parametrize("banned_count", [15, 16, 40])
+def test_the_search_passes_any_number_of_banned_shards(banned_count: int) -> None:
     # The search goes down from the load that would make a and b equal, and so reaches all these
     # heavier shards before the allowed one.
     banned = [
@@ -115,7 +111,7 @@ def test_the_search_gives_up_after_16_banned_shards(
         for index in range(banned_count)
     ]
     plan = plan_tuning(fleet_with_shards(a=[PlanShard("allowed", load=1.0), *banned], b=[]))
-    assert keys_sources_and_targets(plan) == [(key, "a", "b") for key in moved_keys]
+    assert keys_sources_and_targets(plan) == [("allowed", "a", "b")]
 
 
 def test_an_executor_without_a_target_is_tried_again_when_another_becomes_the_coldest() -> None:
