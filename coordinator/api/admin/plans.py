@@ -112,6 +112,8 @@ async def show_plan(ctx: RequestContext[None]) -> web.Response:
             plan = replay_plan(used)
             if plan.has_work or mode in awaiting_moves:
                 break
+        if mode.restores_placement:  # its holds would read as pins
+            return mode, plan, []
         return mode, plan, list_rejections(used.executors, used.holdings, used.options, plan)
 
     mode, plan, rejections = await run_simulation(ctx, simulate)

@@ -60,7 +60,7 @@ BLOCKS: Final[Mapping[str, str]] = {
 _REJECTIONS: Final[Mapping[RejectionRule, str]] = {
     RejectionRule.SOURCE_WAITS: "{source} is unresponsive, evicted or restarting",
     RejectionRule.PINNED: "an operator pinned the shard",
-    RejectionRule.IN_FLIGHT: "the shard is being moved already",
+    RejectionRule.IN_FLIGHT: "the shard is being moved already, or its task is failing",
     RejectionRule.BUSY: "it has running work, or a move was just withdrawn for such work",
     RejectionRule.UNMEASURED: "its load was never reported",
     RejectionRule.COOLDOWN: "it was moved recently and is in cooldown{rest}",
@@ -69,6 +69,7 @@ _REJECTIONS: Final[Mapping[RejectionRule, str]] = {
     " it passes the high mark",
     RejectionRule.NOT_OPEN: "{target} cannot receive shards: it is drained, cordoned, leaving,"
     " unresponsive or backed off",
+    RejectionRule.UNLISTED: "{target} does not list its key",
     RejectionRule.BANNED: "it recently failed on {target}",
     RejectionRule.NO_ROOM: "a ceiling or pool does not allow it on {target}",
     RejectionRule.NOT_COLDER: "{target} is not less loaded: it has weight {target_before}, {source}"

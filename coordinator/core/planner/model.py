@@ -148,6 +148,8 @@ class Holdings:
     """The shards with open connections, which a move would close."""
     unused: Mapping[str, UnusedShards] = field(default_factory=dict)
     """By executor."""
+    unlisted: Mapping[str, frozenset[str]] = field(default_factory=dict)
+    """Those of `bans` that are due to lists of keys. Only explanations tell them apart."""
 
     @classmethod
     def of(cls, shards_by_executor: Mapping[str, Sequence[PlanShard]]) -> "Holdings":

@@ -39,6 +39,8 @@ class RejectionRule(StrEnum):
     """The source has not passed the high mark since it was last at or below the low one."""
     NOT_OPEN = "not_open"
     """The target is drained, cordoned, leaving or unresponsive."""
+    UNLISTED = "unlisted"
+    """The target's list of keys lacks the shard."""
     BANNED = "banned"
     """The shard recently failed to start on the target."""
     NO_ROOM = "no_room"
@@ -115,12 +117,12 @@ class MoveEvaluator:
         limits: Limits | None = None,
         *,
         connected: frozenset[str] = frozenset(),
+        unlisted: Mapping[str, frozenset[str]] | None = None,
     ) -> "MoveEvaluator":
         """Build an evaluator from each executor's total load."""
         totals = {name: ShardLoads(("",), (load,), load, load) for name, load in loads.items()}
-        return cls(
-            executors, Holdings(totals, limits=limits, connected=connected), options, typical
-        )
+        holdings = Holdings(totals, limits=limits, connected=connected, unlisted=unlisted or {})
+        return cls(executors, holdings, options, typical)
 
     def coldest(self) -> list[str]:
         """Open executors, coldest first."""
@@ -158,6 +160,7 @@ class MoveEvaluator:
     ) -> RejectionRule:
         state, source = self._state, self._state.executors[source_index].name
         pair = make_pair(state, source_index, target_index)
+        target = state.executors[target_index].name
         utilisation, marks = state.utilisation(source_index), self._options.marks
         rules = (
             (not state.executors[source_index].is_source, RejectionRule.SOURCE_WAITS),
@@ -168,7 +171,8 @@ class MoveEvaluator:
             (self._options.is_quiet(source, utilisation), RejectionRule.QUIET),
             (marks and marks.keeps_load(source, utilisation), RejectionRule.BELOW_HIGH_MARK),
             (not state.executors[target_index].is_open, RejectionRule.NOT_OPEN),
-            (state.executors[target_index].name in shard.banned, RejectionRule.BANNED),
+            (target in state.holdings.unlisted.get(shard.key, ()), RejectionRule.UNLISTED),
+            (target in shard.banned, RejectionRule.BANNED),
             (not state.allows(shard.key, target_index), RejectionRule.NO_ROOM),
             (pair.difference <= 0.0, RejectionRule.NOT_COLDER),
             (shard.load > 0.0 and not pair.is_legal(shard.load), RejectionRule.TOO_HEAVY),

@@ -276,6 +276,7 @@ def _rejected_targets(
         0.0 if plan is None else plan.typical,
         None if fleet.room is None else fleet.room.limits,
         connected=soft.reports.connected.get(owner, frozenset()),
+        unlisted=fleet.unlisted,
     )
     candidate = _to_plan_shard(namespace, soft, shard, fleet, now)
     cooldown_s = soft.balancer.cooldown_until.get(shard.key, now) - now

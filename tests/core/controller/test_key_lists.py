@@ -9,6 +9,7 @@ from coordinator.core.controller.key_lists import listed_elsewhere
 from coordinator.core.model.types import ExecutorStatus
 from coordinator.core.tracking.heartbeat import KeyListReport
 from tests.core.controller_world import World, fast_balancing_policy
+from tests.core.queries.world_queries import explain_shard
 
 
 class ListWorld(World):
@@ -48,6 +49,8 @@ def test_declined_keys_move_to_the_executor_that_lists_them_and_stay(world):
     fleet = world.fleet_totals()
     assert not fleet.allows(min(keys), "e2")
     assert not fleet.admit(min(keys), "e2")
+    assert explain_shard(world, min(keys)).stays == "e2 does not list its key"
+    assert {one.rule for one in world.soft_state.balancer.last_pass.rejected} == {"unlisted"}
 
 
 def test_a_key_may_end_once_no_live_executor_lists_it(world):

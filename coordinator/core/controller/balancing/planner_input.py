@@ -189,6 +189,7 @@ class _InputBuilder:
             limits=frozen_limits(namespace),
             connected=frozenset().union(*soft.reports.connected.values()),
             unused=soft.reports.unused.copy(),
+            unlisted=soft.key_lists.bans(),
         )
         stale_ratio = 1.0 - fresh / held if held and not by_count else 0.0
         return PlannerInput(executors, holdings, stale_ratio, by_count)
