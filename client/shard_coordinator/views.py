@@ -32,6 +32,7 @@ class BalancerPolicy(Struct, frozen=True):
     by: str = "auto"
     budget_scope: str = "auto"
     low_mark: float | None = None
+    fixed_limits: str = "auto"
 
 
 class HandoffPolicy(Struct, frozen=True):

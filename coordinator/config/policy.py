@@ -12,9 +12,11 @@ from msgspec import UNSET, Meta, Struct, UnsetType, defstruct
 from msgspec.structs import asdict
 
 from coordinator.core.model.policy import (
+    LIMIT_NAMES,
     BalanceBy,
     BalancerPolicy,
     BudgetScope,
+    FixedLimits,
     HandoffPolicy,
     Policy,
 )
@@ -107,7 +109,24 @@ def merged(policy: _Section, fields: Struct) -> _Section:
     return replace(policy, **changes)
 
 
-def with_implied_scope(policy: Policy, fields: PolicyFields) -> Policy:
+def with_implied_fields(policy: Policy, fields: PolicyFields) -> Policy:
+    """Record in a merged policy which limits `fields` sets, as their values may not show it."""
+    return _with_fixed_limits(_with_implied_scope(policy, fields), fields)
+
+
+def given_limits(fields: PolicyFields) -> frozenset[str]:
+    """The limits on concurrent moves that `fields` sets, unless it also says which are fixed."""
+    given = {} if fields.balancer is UNSET else _given_fields(fields.balancer)
+    return LIMIT_NAMES[FixedLimits.BOTH].intersection(() if "fixed_limits" in given else given)
+
+
+def _with_fixed_limits(policy: Policy, fields: PolicyFields) -> Policy:
+    names = given_limits(fields) | LIMIT_NAMES[policy.balancer.fixed_limits]
+    fixed = next(value for value in FixedLimits if LIMIT_NAMES[value] == names)
+    return replace(policy, balancer=replace(policy.balancer, fixed_limits=fixed))
+
+
+def _with_implied_scope(policy: Policy, fields: PolicyFields) -> Policy:
     """Apply the move budget to all moves if `fields` explicitly sets it to the default values.
 
     `budget_scope = auto` cannot distinguish such a budget from one that was never set.

@@ -6,7 +6,7 @@ version. The namespace is then created without those fields, and they are set la
 
 from collections.abc import Mapping
 
-from coordinator.config.policy import merged, with_implied_scope
+from coordinator.config.policy import merged, with_implied_fields
 from coordinator.config.settings import NamespaceSettings
 from coordinator.core.commands import CreateNamespace, SetPolicy
 from coordinator.core.model.policy import Policy
@@ -25,7 +25,7 @@ class ConfiguredNamespaces:
             existing = state.namespaces.get(name)
             if existing is None:
                 self._missing[name] = config
-                self._wanted[name] = with_implied_scope(policy, config.policy)
+                self._wanted[name] = with_implied_fields(policy, config.policy)
             elif existing.info.policy_version == 1 or added_fields.needed(policy) > state.format:
                 # No operator can have set these fields. Implied values are left out: an upgrade
                 # with unchanged settings must not raise the format and so prevent a rollback.

@@ -11,6 +11,7 @@ import uuid
 from collections.abc import Callable, Mapping, Sequence
 from contextvars import Context
 
+from coordinator.config.policy import given_limits
 from coordinator.config.settings import NamespaceSettings
 from coordinator.consensus import (
     ConsensusError,
@@ -136,8 +137,10 @@ class LeaderLoop:
             self.before_term()
             self.admission.begin_term()
             now = self._clock.monotonic()
+            settings = self._namespace_settings.items()
+            limits = {name: given_limits(config.policy) for name, config in settings}
             self._controller = Controller(
-                self._store.state, now, self.timers, self.restart.hold_ends
+                self._store.state, now, self.timers, self.restart.hold_ends, limits
             )
             self._ticked_at = now
             self._is_bootstrapping = True

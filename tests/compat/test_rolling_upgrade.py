@@ -73,6 +73,8 @@ async def use_format(operator, number):
             await operator.cordon_host("jobs", "unused", expires_in_s=expires_in_s)
     if number >= 4:
         await operator.change_policy("jobs", {"balancer": {"high_mark": 0.8, "low_mark": 0.5}})
+    if number >= 5:
+        await operator.change_policy("jobs", {"balancer": {"max_in_flight": 32}})
 
 
 async def write_until_snapshot(nodes: NodeProcesses, operator):

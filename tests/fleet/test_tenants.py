@@ -30,12 +30,24 @@ async def test_a_quiet_fleet_is_even_soon_after_a_deploy_and_is_not_filled_durin
         assert fleet.start_count <= 1.5 * 120
 
 
-@pytest.mark.parametrize("limit", [{"max_in_flight": 3}, {"max_in_flight_per_executor": 3}])
-async def test_a_limit_of_the_user_fixes_the_pace(limit):
-    async with tenant_fleet(90, **limit) as fleet:
+@pytest.mark.parametrize(
+    ("limits", "count"),
+    [
+        ({"max_in_flight": 3}, 6),
+        ({"max_in_flight_per_executor": 3}, 6),
+        ({"max_in_flight_per_executor": 4}, 8),
+        ({"max_in_flight": 32}, 64),
+        ({"max_in_flight": 32, "max_in_flight_per_executor": 4}, 8),
+        ({"max_in_flight": 256}, 80),
+        ({"max_in_flight_per_executor": 256}, 80),
+        ({"max_in_flight": 256, "fixed_limits": "auto"}, 8),  # as 0.6.0 stored it
+    ],
+)
+async def test_a_limit_of_the_user_holds_and_caps_only_itself(limits, count):
+    async with tenant_fleet(240, **limits) as fleet:
         await fleet.start("added")
-        await asyncio.sleep(3)
-        assert fleet.counts["added"] == 6  # three for each regular heartbeat
+        await asyncio.sleep(3.5)  # a limit allows that many moves in each heartbeat interval
+        assert fleet.counts["added"] == count
 
 
 async def test_tenants_that_load_slowly_do_not_pile_up_at_their_connection_pool():
@@ -114,7 +126,7 @@ async def test_a_fill_continues_if_its_moves_end_during_a_pass(monkeypatch):
             yield passes.SLICE_WORK
         return (yield from plan_incrementally(*inputs))
 
-    async with tenant_fleet(60, load=0.0001, max_in_flight=5) as fleet:
+    async with tenant_fleet(60, load=0.0001, max_in_flight=5, fixed_limits="both") as fleet:
         monkeypatch.setattr(passes, "plan_incrementally", slow_plan)
         await fleet.start("added")
         await asyncio.sleep(11)  # four moves for each heartbeat

@@ -19,7 +19,13 @@ from coordinator.api.schemas.namespaces import (
     NamespaceView,
     PolicyRequest,
 )
-from coordinator.config.policy import PolicyFields, contradictions, merged, with_implied_scope
+from coordinator.config.policy import (
+    PolicyFields,
+    contradictions,
+    given_limits,
+    merged,
+    with_implied_fields,
+)
 from coordinator.core.commands import CreateNamespace, DeleteNamespace, SetPolicy
 from coordinator.core.model.policy import Policy
 from coordinator.core.model.types import NamespaceKind
@@ -70,9 +76,10 @@ async def create_namespace(ctx: RequestContext[NamespaceRequest]) -> web.Respons
     check_size(body.kind, body.shard_count)
     policy = _merge_policy(ctx, Policy(), body.policy)
     state = ctx.app.store.state
-    existing, warning = state.namespaces.get(name), None
+    existing, warning = state.namespaces.get(name), _growth_warning(policy, body.policy)
     if existing is not None:
         kept = existing.info.policy
+        warning = _growth_warning(kept, body.policy)
         if skipped := ", ".join(policy_differences(kept, merged(kept, body.policy))):
             warning = (
                 f"namespace {name} exists and keeps its different policy; update it to apply"
@@ -114,7 +121,9 @@ async def update_policy(ctx: RequestContext[PolicyRequest]) -> web.Response:
     would = f"change the policy of namespace {info.name}"
     fields = ctx.body.policy
     sets_limits = (fields.pools, fields.max_shards_per_executor) != (UNSET, UNSET)
-    warnings = placement_warnings(ctx.namespace, command.policy) if sets_limits else ()
+    warnings = [_growth_warning(command.policy, fields)]
+    if sets_limits:
+        warnings += placement_warnings(ctx.namespace, command.policy)
     return await submit_command(
         ctx, command, lambda _: _respond(ctx), would=would, warnings=warnings
     )
@@ -174,9 +183,19 @@ def _merge_policy(ctx: RequestContext[Any], base: Policy, fields: PolicyFields) 
     policy = merged(base, fields)
     check_policy(policy)
     # During an upgrade, a value that the user did not set must not get the request rejected.
-    implied = with_implied_scope(policy, fields)
-    is_writable = added_fields.needed(implied) <= ctx.app.store.consensus.format_for_all
-    return implied if is_writable else policy
+    implied = with_implied_fields(policy, fields)
+    readable = ctx.app.store.consensus.format_for_all
+    return added_fields.filled(added_fields.limited_to(implied, readable), policy)
+
+
+def _growth_warning(stored: Policy, fields: PolicyFields) -> str | None:
+    """Warn if the request sets a limit that the stored policy does not record as set."""
+    if not (names := sorted(given_limits(fields) - stored.balancer.fixed_limit_names)):
+        return None
+    return (
+        f"quick moves can still exceed {' and '.join(names)}; update the namespace with the same"
+        " values while every node is up and upgraded"
+    )
 
 
 def _respond(ctx: RequestContext[Any], status: int = 200) -> web.Response:

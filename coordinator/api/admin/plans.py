@@ -39,7 +39,6 @@ from coordinator.core.controller.balancing.options import inputs_for, options_fo
 from coordinator.core.controller.balancing.quiet import find_busy
 from coordinator.core.controller.fleet import build_fleet, is_by_count
 from coordinator.core.model.policy import BalanceBy
-from coordinator.core.model.shard import Cause
 from coordinator.core.planner import (
     MoveBudget,
     Plan,
@@ -63,7 +62,7 @@ from coordinator.core.queries.pools import executors_needed
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.capacity import has_known_capacities, is_saturated
 from coordinator.core.tracking.decisions import replay_plan
-from coordinator.core.tracking.in_flight import moves_in_flight
+from coordinator.core.tracking.in_flight import has_balancing_moves
 from coordinator.core.tracking.modes import LEVEL, TUNE, Mode
 from coordinator.leader.plan_worker import WORK_MAX, run_cooperatively
 
@@ -104,7 +103,7 @@ async def show_plan(ctx: RequestContext[None]) -> web.Response:
     if gaps is not None:
         options = replace(by_mode[TUNE].options, start_gap=gaps[0], stop_gap=gaps[1])
         by_mode[TUNE] = replace(by_mode[TUNE], options=options)
-    has_moves = moves_in_flight(namespace, soft, Cause.BALANCE) > 0
+    has_moves = has_balancing_moves(namespace, soft, now)
     awaiting_moves = [mode for mode in by_mode if has_moves and soft.balancer.has_begun(mode)]
 
     def simulate() -> tuple[Mode, Plan, list[Rejection]]:

@@ -86,9 +86,11 @@ class Controller:
         now: float,
         timers: ClusterTimers | None = None,
         paused_until: Mapping[str, float] | None = None,
+        configured_limits: Mapping[str, frozenset[str]] | None = None,
     ) -> None:
         """Start a term. Nothing is planned for a namespace before its time in `paused_until`."""
         self._paused_until = paused_until or {}
+        self._configured_limits = configured_limits or {}
         self._soft_states: dict[str, SoftState] = {}
         self._followed: dict[str, Namespace] = {}
         """The namespace record that each soft state was last updated from."""
@@ -107,6 +109,7 @@ class Controller:
         soft = self._soft_states.get(name)
         if soft is None:
             soft = SoftState(namespace, now)
+            soft.balancer.configured_limits = self._configured_limits.get(name, frozenset())
             self._soft_states[name] = soft
             self._followed[name] = namespace.info
         return soft

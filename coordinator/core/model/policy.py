@@ -67,6 +67,25 @@ class BudgetScope(StrEnum):
     ALL = "all"
 
 
+class FixedLimits(StrEnum):
+    """Which limits on concurrent moves the user has set."""
+
+    AUTO = "auto"
+    TOTAL = "total"
+    PER_EXECUTOR = "per_executor"
+    BOTH = "both"
+
+
+TOTAL_LIMIT: Final = "max_in_flight"
+EXECUTOR_LIMIT: Final = "max_in_flight_per_executor"
+LIMIT_NAMES: Final[dict[FixedLimits, frozenset[str]]] = {
+    FixedLimits.AUTO: frozenset(),
+    FixedLimits.TOTAL: frozenset({TOTAL_LIMIT}),
+    FixedLimits.PER_EXECUTOR: frozenset({EXECUTOR_LIMIT}),
+    FixedLimits.BOTH: frozenset({TOTAL_LIMIT, EXECUTOR_LIMIT}),
+}
+
+
 class InitialPlacement(StrEnum):
     """How a shard that never had an owner gets its first one."""
 
@@ -155,13 +174,16 @@ class BalancerPolicy:
     max_in_flight: int = _setting(
         32,
         "Maximum concurrent balancing moves, including urgent ones. A move counts until the new "
-        "owner has started the shard, for at most 5 minutes. While this and "
-        "`max_in_flight_per_executor` have their default values, quick urgent moves raise both.",
+        "owner has started the shard, for at most 5 minutes. Quick urgent moves raise this "
+        "limit, unless you set it, even to the default value.",
         ge=1,
         le=10_000,
     )
     max_in_flight_per_executor: int = _setting(
-        4, "Maximum concurrent balancing moves to or from one executor.", ge=1, le=10_000
+        4,
+        "Maximum concurrent balancing moves to or from one executor. It too grows unless set.",
+        ge=1,
+        le=10_000,
     )
     load_cost: float = _setting(
         1.0,
@@ -192,22 +214,40 @@ class BalancerPolicy:
         le=1_000_000_000,
         since=4,
     )
+    fixed_limits: FixedLimits = _setting(
+        FixedLimits.AUTO,
+        "Which of `max_in_flight` (`total`) and `max_in_flight_per_executor` never grow. Setting "
+        "either limit updates this field. `auto` means both if one differs from its default or the "
+        "budget limits all moves, and otherwise neither.",
+        since=5,
+    )
+
+    @property
+    def fixed_limit_names(self) -> frozenset[str]:
+        """The limits on concurrent moves that quick moves do not raise."""
+        both = LIMIT_NAMES[FixedLimits.BOTH]
+        changed = {name for name in both if getattr(self, name) != getattr(_DEFAULTS, name)}
+        if self.fixed_limits is FixedLimits.AUTO and (changed or self.budget_caps_all):
+            return both  # its user may have set the other limit too, or may rely on its default
+        return LIMIT_NAMES[self.fixed_limits] | changed
 
     @property
     def budget_caps_all(self) -> bool:
         """Whether the move budget limits urgent moves as well as fine tuning."""
         if self.budget_scope is not BudgetScope.AUTO:
             return self.budget_scope is BudgetScope.ALL
-        default = BalancerPolicy()
         return (
-            self.move_budget_ratio != default.move_budget_ratio
-            or self.budget_window_s != default.budget_window_s
+            self.move_budget_ratio != _DEFAULTS.move_budget_ratio
+            or self.budget_window_s != _DEFAULTS.budget_window_s
         )
 
     @property
     def effective_cooldown_s(self) -> float:
         """How long fine tuning leaves a moved shard in place."""
         return self.smoothing_horizon_s / 4 if self.cooldown_s is None else self.cooldown_s
+
+
+_DEFAULTS: Final = BalancerPolicy()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -4,10 +4,10 @@ Each move that goes well allows one more at a time, and each that does not allow
 pace doubles with every round of quick moves, and one round of slow moves undoes all growth.
 """
 
+from collections import Counter, deque
 from collections.abc import Collection, Iterable
 from typing import Final
 
-from coordinator.core.model.policy import BalancerPolicy
 from coordinator.core.tracking.heartbeat import Heartbeat
 from coordinator.core.tracking.loads.tracker import STRAINED_LAG_S
 
@@ -16,17 +16,6 @@ QUICK_S: Final = 1.0
 
 EXTRA_MAX: Final = 124
 """With the default limit, 128 shards of one executor can be down if starts suddenly turn slow."""
-
-_DEFAULTS: Final = BalancerPolicy()
-
-
-def has_own_limits(balancer: BalancerPolicy) -> bool:
-    """Whether the user has limited urgent moves. The pace is then fixed."""
-    return (
-        balancer.max_in_flight != _DEFAULTS.max_in_flight
-        or balancer.max_in_flight_per_executor != _DEFAULTS.max_in_flight_per_executor
-        or balancer.budget_caps_all
-    )
 
 
 class MovePace:
@@ -40,6 +29,16 @@ class MovePace:
         self._deadlines: dict[str, float] = {}
         """By key, until when a move in flight counts as quick."""
         self._gone_well: set[str] = set()
+        self._targets: deque[tuple[float, str]] = deque()
+        """The target of each recent move, and until when it counts as recent."""
+
+    def record_targets(self, targets: Iterable[str], until: float) -> None:
+        """Count moves to these executors as recent."""
+        self._targets.extend((until, target) for target in targets)
+
+    def recent_targets(self, now: float) -> Counter[str]:
+        """Count the recent moves by target."""
+        return Counter(target for until, target in self._targets if until > now)
 
     def record_moves(self, keys: Iterable[str], now: float) -> None:
         """Start timing these moves."""
@@ -76,6 +75,8 @@ class MovePace:
         for key in slow:
             del self._deadlines[key]
         self._adjust(-len(slow))
+        while self._targets and self._targets[0][0] <= now:
+            self._targets.popleft()
 
     def _adjust(self, change: int) -> None:
         self.extra = min(max(0, self.extra + change), EXTRA_MAX)

@@ -17,6 +17,7 @@ from unittest.mock import ANY, Mock
 import pytest
 
 from coordinator.core.commands import UnparkShard
+from coordinator.core.tracking.in_flight import is_fixed
 from tests.api.admin.crashing_executors import CrashingExecutors
 from tests.api.admin.upgrading_cluster import JOBS, UpgradingCluster
 from tests.api.background import in_background
@@ -110,6 +111,35 @@ async def test_unchanged_settings_do_not_raise_the_format_of_an_existing_namespa
     await cluster.transfer_leadership_to("n1")
     assert (await cluster.patch_jobs_policy(lease_ttl_s=40)).status == 200
     assert cluster.state.format == 1
+
+
+async def test_a_configured_default_limit_holds_in_an_old_policy(cluster: UpgradingCluster):
+    limit = "max_in_flight_per_executor"
+    await cluster.start_with_old_n3_stopped(policy_toml=f"{{ balancer = {{ {limit} = 4 }} }}")
+    await cluster.transfer_leadership_to("n2")
+    await cluster.upgrade_n3()
+    await cluster.transfer_leadership_to("n1")
+    await cluster.patch_jobs_policy(lease_ttl_s=40)
+    view = cluster.nodes["n1"].leader.view("jobs")
+    assert (is_fixed(limit, *view), is_fixed("max_in_flight", *view)) == (True, False)
+    assert cluster.state.format == 1
+
+
+async def test_patched_limits_are_recorded_once_every_node_can_read_that(cluster: UpgradingCluster):
+    async def fixed_after(**fields):
+        assert (await cluster.patch_jobs_policy(balancer=fields)).status == 200
+        return cluster.jobs_policy.balancer.fixed_limits
+
+    await cluster.start_with_old_n3_stopped()
+    assert await fixed_after(max_in_flight=32) == "auto"
+    await cluster.upgrade_n3()
+    definition = {"kind": "open", "policy": {"balancer": {"max_in_flight": 32}}}
+    response = await cluster.request("n1", "PUT", JOBS, definition)  # it keeps the old policy
+    assert "can still exceed max_in_flight" in f"{response.headers} {response.body}"
+    assert await fixed_after(max_in_flight=32) == "total"
+    assert await fixed_after(load_cost=2) == "total"
+    assert await fixed_after(max_in_flight_per_executor=4) == "both"
+    assert await fixed_after(max_in_flight=32, fixed_limits="auto") == "auto"
 
 
 @pytest.mark.parametrize("writable_format", [1, 2])

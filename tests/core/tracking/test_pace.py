@@ -3,11 +3,13 @@
 import pytest
 
 from coordinator.core.health.exclusions import Fault
+from coordinator.core.model.policy import FixedLimits
 from coordinator.core.model.types import ExecutorProfile
 from coordinator.core.tracking.heartbeat import Heartbeat
 from coordinator.core.tracking.in_flight import wants_start_reports
 from coordinator.core.tracking.loads.tracker import ProcessSignals
 from coordinator.core.tracking.pace import EXTRA_MAX, MovePace
+from tests.core.builders import balancer_policy
 from tests.core.controller_world import World
 
 
@@ -58,6 +60,21 @@ def test_one_round_of_unconfirmed_moves_undoes_the_highest_pace():
     assert pace.extra == EXTRA_MAX
     pace.expire(now=1.5)
     assert pace.extra == 0
+
+
+@pytest.mark.parametrize(
+    ("fixed", "limit"), [(FixedLimits.TOTAL, 32), (FixedLimits.PER_EXECUTOR, 4)]
+)
+def test_early_reports_let_no_more_moves_through_a_fixed_limit(fixed, limit):
+    world = World(executors=1, shards=150, policy=balancer_policy(fixed_limits=fixed))
+    world.run_until_settled().run_for(seconds=25)
+    added, counts = world.add_executor("added"), []
+    for _ in range(2):  # heartbeat intervals
+        for _ in range(20):
+            added.next_heartbeat_at = world.now
+            world.tick()
+        counts.append(world.shard_counts["added"])
+    assert counts == [limit, 2 * limit]
 
 
 def test_early_reports_are_requested_only_when_moves_may_speed_up():

@@ -10,11 +10,11 @@ from coordinator.core.controller.balancing.obstacles import applies
 from coordinator.core.controller.balancing.planner_input import PlannerInput
 from coordinator.core.controller.balancing.quiet import find_busy, quiet_mark, water_marks
 from coordinator.core.controller.ramp_up import FairShare, FillLimit, fill_limits
-from coordinator.core.model.policy import BalanceBy, BalancerPolicy
+from coordinator.core.model.policy import EXECUTOR_LIMIT, TOTAL_LIMIT, BalanceBy, BalancerPolicy
 from coordinator.core.planner import Incremental, PlanOptions, RampAllowance, ShardHold, by_pool
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.decisions import PlanInputs
-from coordinator.core.tracking.in_flight import free_handoffs
+from coordinator.core.tracking.in_flight import free_handoffs, is_fixed, recent_moves
 from coordinator.core.tracking.modes import Mode
 from coordinator.core.tracking.soft_state import SoftState
 
@@ -31,7 +31,12 @@ def options_for(
     """The options that need no snapshot. `policy` defaults to that of the namespace."""
     policy, state = policy or namespace.info.policy.balancer, soft.balancer
     extra = state.extra_moves if mode.is_urgent else 0
-    budget = free_handoffs(namespace, soft, extra)
+    budget = free_handoffs(namespace, soft, extra, now)
+    per_executor = policy.max_in_flight_per_executor
+    if not is_fixed(EXECUTOR_LIMIT, namespace, soft):
+        per_executor += extra
+    if is_fixed(TOTAL_LIMIT, namespace, soft):
+        per_executor = min(per_executor, policy.max_in_flight)
     if policy.budget_caps_all or not mode.is_urgent:
         # `available` refills the budget. Use a copy, because queries call this too.
         budget = min(budget, copy(state.budget).available(len(namespace.shards), now))
@@ -47,7 +52,7 @@ def options_for(
         start_gap=start_gap,
         stop_gap=0.0 if by_count and mode.is_urgent else policy.stop_gap,  # counts have no noise
         budget=budget,
-        per_executor=min(policy.max_in_flight_per_executor, policy.max_in_flight) + extra,
+        per_executor=per_executor,
         load_cost=policy.load_cost,
         quiet_mark=quiet_mark(namespace, soft, policy, by_count=by_count),
         marks=water_marks(soft, policy),
@@ -70,6 +75,11 @@ def inputs_for(
     busy = find_busy(namespace, soft, namespace.info.policy.balancer, snapshot, now)
     draining = {record.id for record in soft.roster.refreshed(namespace).draining}
     executors = tuple(executor for executor in snapshot.executors if executor.name not in draining)
+    if recent := recent_moves(EXECUTOR_LIMIT, namespace, soft, now):
+        executors = tuple(
+            replace(one, in_flight=recent[one.name]) if recent[one.name] > one.in_flight else one
+            for one in executors
+        )
     holds = {k: hold for k, hold in holdings.holds.items() if applies(hold, mode, namespace, k)}
     if mode.restores_placement and restart is not None:
         for owned in holdings.by_executor.values():

@@ -44,7 +44,10 @@ from coordinator.core.planner.incremental import EXECUTOR_WORK
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.balancer import BalancePass
 from coordinator.core.tracking.decisions import INPUT_SHARDS_MAX, Decision, PassEntry, PlanInputs
-from coordinator.core.tracking.in_flight import is_pace_adaptive, moves_in_flight
+from coordinator.core.tracking.in_flight import (
+    has_balancing_moves,
+    is_pace_adaptive,
+)
 from coordinator.core.tracking.modes import REFILL, TUNE, Mode
 from coordinator.core.tracking.pace import MovePace
 from coordinator.core.tracking.soft_state import SoftState
@@ -81,7 +84,7 @@ def plan_balance(
         if may_probe and (probe := plan_probe(namespace, soft, now, at_ms)):
             return probe
         soft.stats.record_pass_start(now)
-        soft.balancer.began_with_moves = moves_in_flight(namespace, soft, Cause.BALANCE) > 0
+        soft.balancer.began_with_moves = has_balancing_moves(namespace, soft, now)
         soft.balancer.running_pass = _pass(namespace, soft, now, at_ms)
     result = _one_slice(soft.balancer.running_pass)
     if result is None:
@@ -129,6 +132,8 @@ def _finish_pass(
     if is_urgent and not is_dry and (plan.moves or soft.balancer.began_with_moves):
         soft.balancer.pace = pace or MovePace()
         soft.balancer.pace.record_moves((move.key for move in plan.moves), now)
+        until = now + namespace.info.policy.heartbeat_interval_s
+        soft.balancer.pace.record_targets((move.target for move in plan.moves), until)
         soft.balancer.schedule_early_pass(namespace, now)
     decision = _log_decision(soft, result, plan, now, at_ms, is_dry=is_dry)
     blocked = "" if plan.blocked is None else f"{plan.blocked.executor}: {plan.blocked.reason}"
