@@ -11,7 +11,7 @@ import pytest
 from shard_coordinator import LoadRecorder
 from shard_coordinator.testing import LocalCluster
 from tests.client.executor.idioms import IDIOMS, Shared
-from tests.client.executor.test_run_ends import forever, new_executor
+from tests.client.executor.test_run_ends import new_executor
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
 
@@ -70,8 +70,8 @@ async def results_as_a_task(program, kind, event):
             neighbours.append(shard)
             async with asyncio.timeout(5.05 if event == "fails" else None):
                 await program(shard.in_use, shared)
-                await forever()
-        await forever()
+                await asyncio.sleep(3600)
+        await asyncio.sleep(3600)  # waiting for ever beside a failed child would be a deadlock
 
     with contextlib.closing(shared):
         async with (
