@@ -20,7 +20,7 @@ from typing import Final
 
 from shard_coordinator._support.forks import register_after_fork
 
-_FEW_THREADS: Final = 16  # cannot delay a heartbeat enough
+_FEW_THREADS: Final = 6  # cannot delay a heartbeat enough, even under a CPU limit
 _PROBE_S: Final = 0.002
 _SMOOTHING: Final = 0.25  # the GIL goes to a random waiter, so single waits vary widely
 # A refill is this much less the wait for the GIL, which keeps the wait below it.
