@@ -197,9 +197,9 @@ async def _break_tenants(fleet: SimulatedFleet, signal: Signal, share: float) ->
     await _require_work(fleet, 420)
     attempts.clear()
     await _require_work(fleet, 720)
-    # Restarts in place would make 16 attempts in these 5 minutes.
+    # Retries are about 28 s apart in these 5 minutes, and the kit tries a start three times.
     mean_attempts = sum(attempts[key] for key in broken) / len(broken)
-    fleet.require_at_most("attempts of a broken tenant", mean_attempts, limit=9)
+    fleet.require_at_most("attempts of a broken tenant", mean_attempts, limit=36)
     _require_parked(fleet, broken)
     fleet.mark_event("the tenants are repaired")
     fleet.workload.failing_shards -= broken

@@ -127,7 +127,7 @@ async def park(ctx: RequestContext[ReasonRequest]) -> web.Response:
     async def execute(entry: Entry) -> Outcome:
         # Postpone the automatic retry, which would undo this park if proposed after it.
         _, soft = leader_view(ctx)
-        soft.exclusions.postpone(command.key, ctx.app.clock.monotonic())
+        soft.parks.postpone(command.key, ctx.app.clock.monotonic())
         if command.replaces_auto_park or not may_be_auto_parked:
             return await store.execute(entry)
         # Format 1 needs an unpark and then a park. They are proposed together, so that no

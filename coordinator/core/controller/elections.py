@@ -4,7 +4,7 @@ from math import inf
 from typing import Final
 
 from coordinator.core.commands import Command, MarkSilent, Outcome
-from coordinator.core.controller.poison import schedule_retry
+from coordinator.core.controller.poison import fleet_id, schedule_retry
 from coordinator.core.model.types import Incarnation
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.soft_state import SoftState
@@ -41,9 +41,10 @@ def resume_timers(
     for name, reservation in namespace.reservations.items():
         away = (name, reservation.incarnation)
         soft.rollout.away_since[away] = timers.since(Wait.RESERVATION, away, now)
+    fleet = fleet_id(namespace)
     for key in namespace.strikes.auto_parked:
         shard = namespace.shards[key]
-        schedule_retry(soft, shard, timers.since(Wait.PARK, (key, shard.epoch), now))
+        schedule_retry(soft, shard, fleet, timers.since(Wait.PARK, (key, shard.epoch), now))
     if namespace.executors and not namespace.has_owners:
         soft.rollout.record_arrivals(namespace, now)
         joins = [timers.since(Wait.FIRST_ASSIGNMENT, name, now) for name in soft.rollout.arrivals]

@@ -94,8 +94,7 @@ def end_backoffs(namespace: NamespaceState, soft: SoftState, now: float) -> None
 
 def on_crash_trial(soft: SoftState, now: float) -> list[str]:
     """The shards that were parked for crashes, and just retried. One crash parks them again."""
-    rows = soft.exclusions.rows[Fault.SHARD_CRASHES].items()
-    return [k for k, row in rows if row.tested_at is not None and now - row.tested_at < MEMORY_S]
+    return soft.parks.retried_after_crashes(since=now - MEMORY_S)
 
 
 def assess_crash(

@@ -16,9 +16,9 @@ from coordinator.core.controller.blame import DECISION_INTERVAL_S
 from coordinator.core.controller.fleet import Fleet
 from coordinator.core.controller.health import on_crash_trial
 from coordinator.core.controller.messages import COORDINATOR
-from coordinator.core.health.exclusions import DELAYS, Fault
+from coordinator.core.health.parks import is_parked_for_crashes
 from coordinator.core.health.retries import MEMORY_S, FailedShard, Standing
-from coordinator.core.model.shard import Cause, Shard, StrikeKind, poison_note
+from coordinator.core.model.shard import Cause, Shard, poison_note
 from coordinator.core.model.types import Placement
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state.poison import (
@@ -67,36 +67,34 @@ def plan_poison(
     ]
 
 
-def schedule_retry(soft: SoftState, shard: Shard, parked_at: float) -> None:
-    """Begin the delay of an automatic park."""
-    fault, scale = _park_fault(shard), 1.0
-    if fault is Fault.SHARD_FAILS:
-        # A new leader does not know how long an attempt takes to fail.
-        known = FailedShard(soft.began_at, parked_at, Standing.PARKED, proof_s=MEMORY_S)
-        soft.failures.setdefault(shard.key, known).standing = Standing.PARKED
-    if shard.key in soft.exclusions.rows[Fault.SHARD_FAILS]:
-        # Spread the retries of shards that broke together, so that one soon notices a repair.
-        scale -= crc32(f"{shard.key}{shard.epoch}".encode()) % 500 / 1000
-    soft.exclusions.exclude(fault, shard.key, parked_at, scale).epoch = shard.epoch
+def fleet_id(namespace: NamespaceState) -> int:
+    """A number that changes when an executor joins, restarts or has left."""
+    records = namespace.executors.values()
+    return sum(crc32(f"{record.id} {record.incarnation}".encode()) for record in records)
 
 
-def _park_fault(shard: Shard) -> Fault:
-    return Fault.SHARD_CRASHES if shard.strikes[-1].kind is StrikeKind.CRASH else Fault.SHARD_FAILS
+def schedule_retry(soft: SoftState, shard: Shard, fleet: int, parked_at: float) -> None:
+    """Begin the wait of an automatic park. `fleet` is the current `fleet_id`."""
+    # A new leader knows neither since when the shard fails, nor how long an attempt takes.
+    known = FailedShard(soft.began_at, parked_at, proof_s=MEMORY_S)
+    if not is_parked_for_crashes(shard):
+        known = soft.failures.setdefault(shard.key, known)
+        known.standing, known.retry_at = Standing.PARKED, parked_at
+    soft.parks.begin(shard, fleet, known.since, parked_at)
 
 
 def _take_due_retries(namespace: NamespaceState, soft: SoftState, now: float) -> list[str]:
     """Schedule new parks, and return the keys to unpark now. An operator's park never ends."""
-    if now < soft.exclusions.next_unpark_at:
+    parks = soft.parks
+    if now < parks.next_review_at or not namespace.strikes.auto_parked:
         return []
-    soft.exclusions.next_unpark_at = now + DECISION_INTERVAL_S
+    parks.next_review_at, fleet = now + DECISION_INTERVAL_S, fleet_id(namespace)
+    parks.follow_fleet(fleet, now)
     due: list[str] = []
     for shard in namespace.shards.get_all(namespace.strikes.auto_parked):
-        row = soft.exclusions.rows[_park_fault(shard)].get(shard.key)
-        if row is None or row.epoch != shard.epoch:
-            schedule_retry(soft, shard, now)
-        elif now >= max(row.until, row.held_until) and len(due) < PARKS_MAX:
-            row.tested_at = now
-            row.until = now + DELAYS[Fault.SHARD_FAILS].first_s  # in case the command is lost
+        if shard.key not in parks or parks[shard.key].epoch != shard.epoch:
+            schedule_retry(soft, shard, fleet, now)
+        elif len(due) < PARKS_MAX and parks.take_if_due(shard.key, now):
             due.append(shard.key)
     return due
 
@@ -167,7 +165,7 @@ def _poison_context(namespace: NamespaceState, threshold: int) -> PoisonContext:
     return PoisonContext(
         threshold=threshold,
         shards=len(namespace.shards) - namespace.strikes.parked,
-        parked=sum(_park_fault(shard) is Fault.SHARD_CRASHES for shard in parked),
+        parked=sum(map(is_parked_for_crashes, parked)),
         executors=len(namespace.executors),
         crashes=namespace.strikes.crashes_by_executor(),
         prompt_s=TRIAL_LEASES * namespace.info.lease_bound_s,

@@ -1,4 +1,4 @@
-"""The table of who is excluded, why, and until when. Each relapse doubles the delay."""
+"""The executors that get no shards, why, and until when. Each relapse doubles the delay."""
 
 from dataclasses import dataclass, field
 from enum import StrEnum
@@ -9,16 +9,13 @@ from coordinator.core.health.retries import PROOF_S
 
 
 class Fault(StrEnum):
-    """Why an executor or a shard is excluded. The API shows the first two values."""
+    """Why an executor is excluded. The API shows the first two values."""
 
     FAILURES = "failed_starts"
     """The executor's starts or tasks fail. It is backed off until a probe works."""
     CRASHES = "crashes"
     CUT_OFF = "cut_off"
     """The worker cannot reach others or its store. It is cordoned until the reports have ended."""
-    SHARD_FAILS = "shard_fails"
-    """The shard fails everywhere. It is parked until its next retry."""
-    SHARD_CRASHES = "shard_crashes"
 
 
 class Delays(NamedTuple):
@@ -35,9 +32,6 @@ DELAYS: Final = {
     Fault.CRASHES: Delays(90.0, 240.0, 300.0),
     # Eight rounds of reports. A new leader needs up to five to confirm them again.
     Fault.CUT_OFF: Delays(16.0, 256.0, 600.0),
-    Fault.SHARD_FAILS: Delays(60.0, 1_920.0, 3_600.0),
-    # Each retry may crash another executor.
-    Fault.SHARD_CRASHES: Delays(600.0, 19_200.0, 3_600.0),
 }
 
 BACKOFFS: Final = (Fault.FAILURES, Fault.CRASHES)
@@ -54,9 +48,9 @@ class Exclusion:
     delay_s: float = 0.0
     is_active: bool = False
     tested_at: float | None = None
-    """When the executor got its probe, or the shard was unparked."""
+    """When the executor got its probe."""
     epoch: float = 0
-    """Of a shard, the epoch at its park. On an executor, only higher epochs show a recovery."""
+    """Only shards with a higher epoch show a recovery."""
     incidents: set[str] = field(default_factory=set)
     """Some keys that failed on the executor, or its incarnations that crashed."""
     proof_s: float = PROOF_S
@@ -64,8 +58,6 @@ class Exclusion:
     works_since: float = inf
     is_for_store: bool = False
     """Whether the worker was last cut off for its store, and not for a broken pair."""
-    held_until: float = -inf
-    """The shard is not unparked before this, because another command for it may be in the log."""
 
 
 class Exclusions:
@@ -73,7 +65,6 @@ class Exclusions:
 
     def __init__(self) -> None:
         self.rows: dict[Fault, dict[str, Exclusion]] = {fault: {} for fault in Fault}
-        self.next_unpark_at = -inf
 
     def active(self, fault: Fault) -> dict[str, Exclusion]:
         """Those that are excluded for this fault, by name."""
@@ -120,23 +111,10 @@ class Exclusions:
         rows = (self.rows[fault].get(executor) for fault in BACKOFFS)
         return any(row is not None and row.delay_s > 0.0 for row in rows)
 
-    def park_of(self, key: str) -> Exclusion | None:
-        """The row of the shard's last automatic park."""
-        rows = (self.rows[fault].get(key) for fault in (Fault.SHARD_FAILS, Fault.SHARD_CRASHES))
-        return max(filter(None, rows), key=lambda row: row.epoch, default=None)
-
-    def retry_at(self, key: str) -> float | None:
-        """When a parked shard is retried, if that is scheduled."""
-        row = self.park_of(key)
-        return None if row is None else max(row.until, row.held_until)
-
-    def postpone(self, key: str, now: float) -> None:
-        """Propose no retry while another command for this shard may be in the log."""
-        if (row := self.park_of(key)) is not None:
-            row.held_until = now + DELAYS[Fault.SHARD_FAILS].first_s
-
     def forget_old(self, now: float) -> None:
         """Drop the rows of those that have been healthy, or gone, for long enough."""
         for fault, rows in self.rows.items():
             oldest = now - DELAYS[fault].memory_s
-            self.rows[fault] = {name: row for name, row in rows.items() if row.until >= oldest}
+            self.rows[fault] = {
+                name: row for name, row in rows.items() if row.is_active or row.until >= oldest
+            }

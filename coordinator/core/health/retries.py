@@ -29,7 +29,8 @@ MEMORY_S: Final = 120.0
 class Standing(Enum):
     """What is known about a shard that has failed."""
 
-    UNEXPLAINED = auto()
+    UNDECIDED = auto()
+    """It, its executor or everything may be broken."""
     SUSPECT = auto()
     """It last failed where other shards work."""
     PARKED = auto()
@@ -39,29 +40,33 @@ class Standing(Enum):
 
 
 @dataclass(slots=True)
+class FailedStarts:
+    """Orders a shard's failed starts among the successful starts of other shards."""
+
+    first_epoch: int
+    success_epoch: float = inf
+    """The epoch of another shard's successful start after `first_epoch`."""
+
+
+@dataclass(slots=True)
 class FailedShard:
     """Where one shard has failed, and when it is retried. Epochs order the attempts."""
 
     since: float
     last_at: float
-    standing: Standing = Standing.UNEXPLAINED
+    standing: Standing = Standing.UNDECIDED
     executors: dict[str, int] = field(default_factory=dict)
     """Where it has failed since it was last tried everywhere, and under which epochs."""
     last_epoch: int = 0
-    first_epoch: int = 0
-    """The epoch of its first failed start; 0 if it last failed in its task."""
-    success_epoch: float = inf
-    """The epoch of a successful start after `first_epoch`."""
+    starts: FailedStarts | None = None
+    """Set if its last failure was in a start, and not in its task."""
+    failed_everywhere: bool = False
+    """Whether no other executor is left to try. Only then does a retry wait."""
     delay_s: float = 0.0
     retry_at: float = -inf
     proof_s: float = PROOF_S
     works_since: float = inf
     """Since when it has run without a failure."""
-
-    @property
-    def failed_everywhere(self) -> bool:
-        """Whether no other executor is left to try."""
-        return self.delay_s > 0.0
 
 
 class FailedShards(dict[str, FailedShard]):
@@ -82,6 +87,7 @@ class FailedShards(dict[str, FailedShard]):
         choices = [shard.pin] if shard.pin in open_names else open_names
         is_exhausted = all(name in known.executors for name in choices)
         if known.failed_everywhere or is_exhausted or len(known.executors) >= TRIED_MAX:
+            known.failed_everywhere = True
             known.delay_s = min(2.0 * known.delay_s or RETRY_FIRST_S, RETRY_MAX_S)
             known.retry_at = now + known.delay_s
         if is_exhausted:
@@ -93,13 +99,15 @@ class FailedShards(dict[str, FailedShard]):
         if epoch <= self.started_epoch:
             return
         for known in self.values():
-            if self.started_epoch < known.first_epoch < epoch:  # the outage may be over
+            if known.starts and self.started_epoch < known.starts.first_epoch < epoch:
+                # The outage may be over.
                 known.retry_at = min(known.retry_at, known.last_at + RETRY_FIRST_S)
         self.started_epoch, self.probe_at = epoch, None
 
     def unexplained(self) -> int:
         """Count the shards since whose first failed start no shard has started."""
-        return sum(known.first_epoch > self.started_epoch for known in self.values())
+        epochs = (known.starts.first_epoch for known in self.values() if known.starts)
+        return sum(epoch > self.started_epoch for epoch in epochs)
 
     def standing(self, key: str) -> Standing:
         """What is known about any shard."""

@@ -9,6 +9,7 @@ from typing import Final
 
 from coordinator.core.commands import AdoptClaims, Applied, CloseWindow
 from coordinator.core.health.exclusions import Exclusion, Exclusions, Fault
+from coordinator.core.health.parks import Parks
 from coordinator.core.health.retries import FailedShards
 from coordinator.core.health.verdict import Verdicts
 from coordinator.core.model.actions import NO_STORE_REASON
@@ -77,6 +78,7 @@ class SoftState:
         self.rollout = RolloutTracker(self.roster, first_join_at=now, last_join_at=now)
 
         self.failures = FailedShards()
+        self.parks = Parks()
         self.tasks = TaskFailureTracker(self.failures)
         self.unstarted = UnstartedShards()
         self.errors = LastErrors()
@@ -124,8 +126,7 @@ class SoftState:
         """Forget a shard's failures, and make the retry of its automatic park due."""
         self.failures.pop(key, None)
         self.tasks.stop_orders.pop(key, None)
-        if (row := self.exclusions.park_of(key)) is not None:
-            row.until, row.delay_s = now, 0.0
+        self.parks.forgive(key, now)
 
     def heard_at(self, executor: str) -> float:
         """The time up to which the executor's reports are known to hold."""

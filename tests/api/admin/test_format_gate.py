@@ -165,7 +165,7 @@ async def test_an_operators_park_replaces_an_automatic_one_and_remains_the_actio
         epoch = shards["7"].epoch
         # The leader later unparks such a shard for a trial. An operator's park must postpone that,
         # so record the calls of `postpone`. The soft state already exists, so `now` is unused.
-        parks = leader.leader.current().soft_state(namespace, now=0.0).exclusions
+        parks = leader.leader.current().soft_state(namespace, now=0.0).parks
         parks.postpone = postpone = Mock(wraps=parks.postpone)
 
         # A dry run changes nothing.

@@ -203,7 +203,7 @@ def test_a_shard_parked_for_failed_starts_is_unparked_after_its_retry_delay():
         executor.fails_to_start.add("0")
     world.run_until(lambda w: w.namespace.shards["0"].is_auto_parked, within_s=120.0)
     world.term_s = SHORT_TERM_S  # the elections begin only now
-    retry_delay_s = 60.0
+    retry_delay_s = 24.0  # 25 s, less the spread
     took_s = world.run_until(
         lambda w: w.leader_commands(commands.UnparkShard), within_s=retry_delay_s + 2
     )

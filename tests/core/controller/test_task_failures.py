@@ -123,6 +123,12 @@ class TaskWorld(World):
         return self.namespace.shards[key].state is ShardState.PARKED
 
 
+@pytest.fixture
+def long_parks(monkeypatch):
+    monkeypatch.setattr("coordinator.core.health.parks.WAIT_MIN_S", 1000)
+    monkeypatch.setattr("coordinator.core.health.parks.WAIT_MAX_S", 1000)
+
+
 def test_a_task_that_fails_briefly_is_shown_and_stays():
     world = TaskWorld()
     since = world.now
@@ -296,17 +302,27 @@ def test_ten_broken_executors_beside_two_that_work_get_no_shard_parked(shards):
     assert not world.leader_commands(commands.ParkPoison)
 
 
-def test_a_repair_does_not_retry_a_shard_that_broke_long_before():
-    world = TaskWorld(executors=1, shards=6)
-    broken = {"0"}
-    world.fails = lambda _executor, key: key in broken
-    world.run_for(500)
-    broken.add("1")
-    world.run_until(lambda w: w.is_parked("1"), within_s=150)
-    broken.remove("1")
-    world.run_until(lambda w: not w.is_parked("1"), within_s=65)
-    retry_at = world.soft_state.exclusions.retry_at("0")
-    assert world.run_for(20).soft_state.exclusions.retry_at("0") == retry_at
+@pytest.mark.usefixtures("long_parks")
+def test_a_repair_retries_only_the_shards_that_broke_at_the_same_time():
+    world = TaskWorld(executors=1, shards=8)
+    world.revoked = {"0"}
+    world.run_for(200).revoked |= {"1", "2"}
+    world.run_for(150).revoked.clear()
+    world.soft_state.parks["1"].until = world.now
+    assert world.run_for(20).namespace.strikes.auto_parked.keys() == {"0"}
+
+
+@pytest.mark.usefixtures("long_parks")
+def test_a_deploy_retries_a_parked_shard_at_once_but_not_for_each_executor():
+    world = TaskWorld()
+    world.revoked = {"0"}
+    assert world.run_for(150).is_parked("0")
+    for number in range(4):
+        world.add_executor(f"new{number}")
+        assert len(world.run_for(2).leader_commands(commands.UnparkShard)) == 1
+    world.run_for(30).revoked.clear()
+    world.stop_and_leave("e1")
+    world.run_until(lambda w: w.health("0") is Health.RUNNING, within_s=5)
 
 
 def test_an_only_shard_is_tried_on_each_standby_and_never_parked():
@@ -349,7 +365,7 @@ def test_a_parked_shard_stays_blamed_through_an_election_and_a_retry_until_it_is
     world.fails = lambda _executor, key: key == "0"
     world.run_until(lambda w: w.is_parked("0"), within_s=150)
     world.elect_leader()
-    for _ in range(80):
+    for _ in range(40):
         assert world.soft_state.failures.is_blamed(world.namespace.shards["0"])
         world.run_for(1)
     assert len(world.leader_commands(commands.ParkPoison)) == 2

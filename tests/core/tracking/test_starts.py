@@ -3,7 +3,7 @@
 A moved shard takes a *slot* of the limit on handoffs in flight until its new owner has started it.
 A *probe* is the move of one healthy shard, to find out whether starts work at all. An executor
 whose starts keep failing is *backed off*: it gets no shards except probes. In the leader's soft
-state, `starts` has the moved shards that are still starting, and `exclusions` the retry times of
+state, `starts` has the moved shards that are still starting, and `parks` the retry times of
 the shards that the leader parked.
 
 `World` runs the real controller against simulated executors (e1, e2, ...) in virtual time, and
@@ -16,7 +16,7 @@ import pytest
 
 from coordinator.core import commands
 from coordinator.core.controller.health import backed_off
-from coordinator.core.health.exclusions import DELAYS, Fault
+from coordinator.core.health import parks
 from coordinator.core.model.policy import BalancerMode, Policy
 from coordinator.core.model.shard import ShardState
 from coordinator.core.tracking.starts import START_TIMEOUT_S
@@ -139,18 +139,18 @@ def is_broken_shard_parked(world: World):
     return world.namespace.shards["0"].state is ShardState.PARKED
 
 
-def test_a_broken_shard_is_parked_after_a_probe_and_retried_with_backoff():
+def test_a_broken_shard_is_parked_after_a_probe_and_retried():
     world = world_with_broken_shard()
-    delay_s = DELAYS[Fault.SHARD_FAILS].first_s
+    delay_s = parks.WAIT_MIN_S
     world.run_until(is_broken_shard_parked, within_s=90)
     # One healthy shard was moved first, to show that other starts work.
     assert len(probe_moves(world)) == 1
     parked_for_s = world.run_until(lambda w: not is_broken_shard_parked(w), within_s=99)
-    assert parked_for_s == pytest.approx(delay_s, abs=1.5)  # an idle leader steps once a second
-    # The retry fails too, so the shard is parked again for up to twice as long.
+    assert parked_for_s == pytest.approx(delay_s, rel=parks.SPREAD_RATIO)
+    # The retry fails too, so the shard is parked again.
     world.run_until(is_broken_shard_parked, within_s=1)
-    retry_in_s = world.run_for(1.5).soft_state.exclusions.retry_at("0") - world.now
-    assert delay_s < retry_in_s <= 2 * delay_s
+    retry_in_s = world.run_for(1.5).soft_state.parks.retry_at("0") - world.now
+    assert delay_s / 2 < retry_in_s <= delay_s
     # Once the shard is repaired, the next retry succeeds.
     for executor in world.executors.values():
         executor.fails_to_start.clear()
@@ -163,11 +163,11 @@ def test_a_retry_is_forgotten_long_after_it_succeeded_and_postponing_does_not_re
     world.run_until(is_broken_shard_parked, within_s=90)
     for executor in world.executors.values():
         executor.fails_to_start.clear()
-    world.run_for(DELAYS[Fault.SHARD_FAILS].first_s + 2)
+    world.run_for(parks.WAIT_MIN_S + 2)
     assert world.executors_running("0")
-    retries = world.soft_state.exclusions
+    retries = world.soft_state.parks
     assert retries.retry_at("0") is not None
-    retries.forget_old(world.now + 2 * DELAYS[Fault.SHARD_FAILS].memory_s)
+    retries.forget_old(world.now + 2 * parks.MEMORY_S)
     assert retries.retry_at("0") is None
     retries.postpone("0", world.now)
     assert retries.retry_at("0") is None
@@ -176,7 +176,7 @@ def test_a_retry_is_forgotten_long_after_it_succeeded_and_postponing_does_not_re
 def test_a_postponed_retry_is_not_brought_forward():
     world = world_with_broken_shard()
     world.run_until(is_broken_shard_parked, within_s=90)
-    world.run_for(seconds=2).soft_state.exclusions.postpone("0", world.now)
+    world.run_for(seconds=2).soft_state.parks.postpone("0", world.now)
     world.soft_state.forgive("0", world.now)
     assert world.run_for(seconds=10).leader_commands(commands.UnparkShard) == []
 
@@ -186,7 +186,7 @@ def test_retrying_a_poison_shard_costs_one_crash():
     world.run_until(is_broken_shard_parked, within_s=120)
     crashes_before = sum(executor.crash_count for executor in world.executors.values())
     # The leader unparks the shard after the delay, and parks it again after the first crash.
-    world.run_for(DELAYS[Fault.SHARD_CRASHES].first_s + 30)
+    world.run_for(parks.CRASH_WAIT_FIRST_S + 30)
     assert is_broken_shard_parked(world)
     assert sum(executor.crash_count for executor in world.executors.values()) == crashes_before + 1
 

@@ -26,7 +26,7 @@ from pathlib import Path
 from typing import Any, Final
 from unittest.mock import patch
 
-from coordinator.core.health.exclusions import DELAYS, Delays, Fault
+from coordinator.core.health import parks
 from coordinator.node import Node
 from shard_coordinator.transport import Response
 from tests.sim.disk import SimDisk
@@ -65,7 +65,12 @@ CHECK_INTERVAL_S: Final = 0.1
 """The interval between convergence checks."""
 EXPECTED_ERRORS: Final = ("callback_failed", "failed to load full dump")
 """Harmless log messages: scripted callback failures, and one that our Raft patches provoke."""
-PARK_DELAYS: Final = dict.fromkeys((Fault.SHARD_FAILS, Fault.SHARD_CRASHES), Delays(2, 64, 3600))
+PARK_DELAYS: Final = {
+    "WAIT_MIN_S": 2,
+    "CRASH_WAIT_FIRST_S": 2,
+    "CRASH_WAIT_MAX_S": 64,
+    "COMMAND_TIMEOUT_S": 2,
+}
 """Shorter delays before the leader retries a shard that it parked, so that a run has retries."""
 STABLE_LEASES: Final = 1.5
 """How long the system must stay converged, as a multiple of the lease."""
@@ -266,7 +271,7 @@ class Scenario:
         try:
             with (
                 _intercept_logged_errors(self._record_error),
-                patch.dict(DELAYS, PARK_DELAYS),
+                patch.dict(vars(parks), PARK_DELAYS),
             ):
                 self._run()
             # Taken before the clean-up, which also runs the pending callbacks of killed processes.

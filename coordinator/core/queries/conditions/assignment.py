@@ -85,7 +85,7 @@ def _unstartable_keys(seen: Observation) -> list[str]:
     lasting = (
         shards.get(key)
         for key, known in failures.items()
-        if known.first_epoch and seen.now - known.since >= UNASSIGNED_S
+        if known.starts and seen.now - known.since >= UNASSIGNED_S
     )
     return [shard.key for shard in lasting if shard and not failures.is_blamed(shard)]
 

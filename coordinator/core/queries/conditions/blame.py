@@ -66,7 +66,7 @@ def broken_shards(seen: Observation) -> Iterator[Finding]:
     if 0 < len(new) < len(shards):
         message += f" Of these, {len(new)} broke in the last {RECENT_MINUTES} minutes."
     message += f" {describe_errors(seen.soft, (new or shards)[:EXAMINED_MAX])}"
-    retries = map(seen.soft.exclusions.retry_at, seen.namespace.strikes.auto_parked)
+    retries = map(seen.soft.parks.retry_at, seen.namespace.strikes.auto_parked)
     left_s = _soonest(retries, seen.now)
     if left_s is not None:
         message += f" Next retry in {ceil(left_s)} s."

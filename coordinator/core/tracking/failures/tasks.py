@@ -50,6 +50,11 @@ class StopOrder(NamedTuple):
     blames_shard: bool = False
 
 
+def can_give_up(namespace: NamespaceState) -> bool:
+    """Whether a shard that is given up could be placed again now."""
+    return namespace.info.window is None and namespace.info.mass_failure is None
+
+
 class TaskFailureTracker:
     """The failing tasks of one namespace."""
 
@@ -157,6 +162,12 @@ class TaskFailureTracker:
     def failing_count(self, executor: str) -> int:
         """The failing tasks in the executor's last report. It reads no series, so it is cheap."""
         return self._failing_counts[executor]
+
+    def drop_completed_orders(self, namespace: NamespaceState) -> None:
+        """Forget the orders for assignments that have ended."""
+        for key, order in list(self.stop_orders.items()):
+            if key not in namespace.shards or namespace.shards[key].epoch != order.series.epoch:
+                del self.stop_orders[key]
 
     def to_give_up(self, executor: str) -> list[tuple[str, int]]:
         """The keys and epochs that the executor is told to give up."""

@@ -1,0 +1,66 @@
+"""Collects what fails and what works on each executor, in one form for starts and tasks."""
+
+from collections import Counter
+from math import inf
+from typing import NamedTuple
+
+from coordinator.core.health.retries import Standing
+from coordinator.core.health.verdict import Evidence, Signal
+from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.tracking.failures.tasks import can_give_up
+from coordinator.core.tracking.soft_state import SoftState
+
+
+class FleetEvidence(NamedTuple):
+    """What is known about one signal in a namespace."""
+
+    by_executor: dict[str, Evidence]
+    failing_anywhere: int = 0
+    """Further failing shards, which are no evidence against a particular executor."""
+
+
+def collect_evidence(
+    namespace: NamespaceState, soft: SoftState, now: float
+) -> dict[Signal, FleetEvidence]:
+    """The evidence for each signal that has failures."""
+    found = {}
+    if soft.failures:
+        found[Signal.START] = _of_starts(namespace, soft)
+    if (soft.tasks.executors or soft.tasks.stop_orders) and can_give_up(namespace):
+        for signal in (Signal.TASK, Signal.INTERRUPTION):
+            found[signal] = _of_tasks(namespace, soft, signal, now)
+    return found
+
+
+def _of_starts(namespace: NamespaceState, soft: SoftState) -> FleetEvidence:
+    failing: Counter[str] = Counter()
+    failing_anywhere = 0
+    for known in soft.failures.values():
+        if known.starts is None or known.standing is Standing.PARKED:
+            continue
+        if known.failed_everywhere:
+            failing_anywhere += known.works_since == inf
+            continue
+        for executor, epoch in known.executors.items():
+            failing[executor] += epoch > soft.unstarted.started_epoch(executor)
+    # Shards that started before the failures do not show that starts still work.
+    starts_work = not soft.failures.unexplained()
+    by_executor = {}
+    for name in namespace.executors:
+        working = len(namespace.owned(name)) if starts_work and not failing[name] else 0
+        by_executor[name] = Evidence(failing[name], working)
+    return FleetEvidence(by_executor, failing_anywhere)
+
+
+def _of_tasks(
+    namespace: NamespaceState, soft: SoftState, signal: Signal, now: float
+) -> FleetEvidence:
+    """An executor reports a failure at once, so each heartbeat confirms its last report."""
+    silent = soft.leases.silent(namespace.info.policy.lease_ttl_s, now)
+    by_executor = {
+        name: by_signal[signal]._replace(worked_at=soft.heard_at(name))
+        for name, by_signal in soft.tasks.evidence.items()
+        if name not in silent
+    }
+    given_up = (known for known in soft.failures.values() if known.starts is None)
+    return FleetEvidence(by_executor, sum(known.standing is Standing.SUSPECT for known in given_up))

@@ -1,0 +1,117 @@
+"""Records the shards that were acknowledged as failed, and notices when they work again."""
+
+from math import inf
+from typing import Final
+
+from coordinator.core.controller.health import eligible_pools, is_working, open_names
+from coordinator.core.health.exclusions import Fault
+from coordinator.core.health.retries import (
+    MEMORY_S,
+    PROOF_S,
+    FailedShard,
+    FailedStarts,
+    Standing,
+)
+from coordinator.core.model.eligibility import eligible_among
+from coordinator.core.model.shard import Shard
+from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.state.room import current_room
+from coordinator.core.tracking.soft_state import SoftState
+
+PROBE_PROOF_MAX_S: Final = 900.0
+"""The longest time for which a probe must work. A task may have waited a day for its failed job."""
+
+
+def record_aborted_warmups(namespace: NamespaceState, soft: SoftState, now: float) -> None:
+    """Count a failed warm-up against its target, because the shard still works on its owner."""
+    soft.starts.expire(now)
+    for key, target in soft.starts.take_aborted_warmups().items():
+        if target in eligible_pools(namespace, soft, now):
+            known = soft.failures.setdefault(key, FailedShard(now, now, Standing.WORKS))
+            known.last_at, known.executors[target] = now, 0
+            blame_executor(soft, target, key, PROOF_S, now)
+
+
+def record_failures(namespace: NamespaceState, soft: SoftState, now: float) -> None:
+    """Record each new failure, and whether it counts against its shard."""
+    failed = soft.failures
+    shards = (namespace.shards[key] for key in namespace.strikes.failed)
+    new = [s for s in shards if s.key not in failed or failed[s.key].last_epoch != s.epoch]
+    if not new:
+        return
+    available, room = open_names(namespace, soft, now), current_room(namespace)
+    for shard in new:
+        listing = available.difference(soft.key_lists.bans().get(shard.key, ()))
+        known = failed.record_failure(shard, eligible_among(room, shard.key, listing), now)
+        if known.standing is not Standing.PARKED:
+            is_suspect = _failed_while_others_work(soft, shard) and shard.previous in available
+            known.standing = Standing.SUSPECT if is_suspect else Standing.UNDECIDED
+    if not soft.verdicts.outages:
+        soft.verdicts.next_at = now  # before balancing moves any more shards
+
+
+def _failed_while_others_work(soft: SoftState, shard: Shard) -> bool:
+    """Note how the shard failed. A start must have failed both before and after another worked."""
+    known, order = soft.failures[shard.key], soft.tasks.stop_orders.get(shard.key)
+    if order is not None and order.series.epoch == shard.epoch:
+        known.starts = None
+        known.proof_s = PROOF_S + order.series.attempt_s
+        return order.blames_shard
+    starts = known.starts = known.starts or FailedStarts(shard.epoch)
+    # An executor that does not report `starting` makes this very attempt look like a success.
+    if starts.first_epoch < soft.failures.started_epoch != shard.epoch:
+        starts.success_epoch = min(starts.success_epoch, soft.failures.started_epoch)
+    return known.failed_everywhere and starts.success_epoch < shard.epoch
+
+
+def follow_failed_shards(namespace: NamespaceState, soft: SoftState, now: float) -> None:
+    """Notice the shards that work again, and drop old failures."""
+    repaired_since = []
+    for key, known in list(soft.failures.items()):
+        if key in namespace.strikes.auto_parked:
+            known.last_at = now
+            continue
+        shard = namespace.shards.get(key)
+        if shard is None or shard.fate is not None or now - known.last_at > MEMORY_S:
+            del soft.failures[key]
+        elif known.standing is Standing.WORKS:
+            continue
+        elif is_working(soft, shard):
+            known.works_since, known.last_at = min(known.works_since, now), now
+            if soft.heard_at(shard.executor or "") - known.works_since < known.proof_s:
+                continue
+            if known.standing is Standing.PARKED:
+                repaired_since.append(known.since)
+            elif not known.failed_everywhere and soft.tasks.of_shard(shard) is None:
+                _blame_earlier_owners(soft, key, now)
+            soft.failures[key] = FailedShard(now, now, Standing.WORKS, known.executors)
+        elif soft.tasks.of_shard(shard) is not None:
+            known.works_since, known.last_at = inf, now
+    if repaired_since:
+        _retry_parks(soft, min(repaired_since), max(repaired_since), now)
+
+
+def _retry_parks(soft: SoftState, earliest: float, latest: float, now: float) -> None:
+    """Retry the shards that broke together with repaired ones. They may share a database."""
+    for key, park in soft.parks.awaiting_repair().items():
+        known = soft.failures.get(key)
+        if known is not None and earliest - MEMORY_S <= known.since <= latest + MEMORY_S:
+            park.until = min(park.until, now)
+
+
+def _blame_earlier_owners(soft: SoftState, key: str, now: float) -> None:
+    """Count a shard that a move has cured against the executors on which it failed."""
+    known = soft.failures[key]
+    for executor, epoch in known.executors.items():
+        starts_again = known.starts and soft.unstarted.started_epoch(executor) > epoch
+        row = soft.exclusions.rows[Fault.FAILURES].get(executor)
+        is_counted = row is not None and row.is_active and row.epoch >= epoch
+        if not (starts_again or is_counted):
+            blame_executor(soft, executor, key, known.proof_s, now)
+
+
+def blame_executor(soft: SoftState, executor: str, key: str, proof_s: float, now: float) -> None:
+    """Count a shard's failure against an executor."""
+    epoch = soft.unstarted.started_epoch(executor)
+    row = soft.exclusions.record_incident(Fault.FAILURES, executor, key, epoch, now)
+    row.proof_s = min(max(row.proof_s, proof_s), PROBE_PROOF_MAX_S)
