@@ -147,11 +147,12 @@ class Activity:
         "_used_at",
         "clock",
         "finished_at",
+        "has_job_failed",
         "has_only_refused",
         "is_kept",
         "is_wanted",
+        "job_done_at",
         "jobs_done",
-        "jobs_failed",
         "last_worker",
         "on_begin",
         "scope",
@@ -170,8 +171,10 @@ class Activity:
         """Whether every request so far ended in a client error. None before the first."""
         self.is_wanted = False
         """Whether the shard has to stop here, now or when its work has ended."""
-        self.jobs_done = self.jobs_failed = 0
-        """How many `in_use` blocks have ended without an exception, and with an error."""
+        self.jobs_done, self.job_done_at = 0, -math.inf
+        """How many `in_use` blocks have succeeded since a run last failed, and when one did."""
+        self.has_job_failed = False
+        """Whether the last of the run's blocks to end has raised an error."""
         self.last_worker: object = None
         """Identifies the task or thread that last left a `Block`."""
         self.finished_at: float | None = None
@@ -242,6 +245,14 @@ class Activity:
         del self._requests[request]
         if self._on_change:
             self.notify()
+
+    def count_job(self, error: BaseException | None) -> None:
+        """Record how an `in_use` block has ended. A cancelled one proves nothing."""
+        if error is None:
+            self.jobs_done += 1
+            self.job_done_at, self.has_job_failed = self.clock(), False
+        elif isinstance(error, Exception):
+            self.has_job_failed = True
 
     def set_wanted(self, *, is_wanted: bool) -> None:
         """Set `is_wanted`, and wake the tasks that wait for it."""
@@ -465,8 +476,7 @@ class Block(Use):
         self.enclosing = ()  # or jobs that each start their successor would form a chain
         self._activity.last_worker = self.worker
         if self._what != STATE_USE:
-            self._activity.jobs_done += error is None
-            self._activity.jobs_failed += isinstance(error, Exception)
+            self._activity.count_job(error)
         self._activity.end(self)
         is_only_cancellation = task is not None and self._is_cancelled and not task.uncancel()
         if is_only_cancellation and isinstance(error, asyncio.CancelledError):

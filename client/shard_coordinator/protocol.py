@@ -79,7 +79,10 @@ class Failures(Struct, frozen=True, omit_defaults=True):
     running_s: float = 0.0  # how long the current attempt has run; 0 between attempts
     error: str = ""  # if omitted, the leader keeps the one that it has
     fence_epoch: int = 0  # the store's epoch, if the error is a `FencedOut`
-    did_work: bool | None = None  # in the last failed attempt; None if that is unknown
+    did_work: bool | None = None  # in or since the last failed attempt; None if that is unknown
+    needs_job: bool = False  # a job has failed, and none has succeeded since
+    may_have_worked: bool = False  # so the shard must not be parked for this attempt
+    worked_before: bool = False  # a job succeeded on this executor before the first failure
 
 
 class KeyListReport(Struct, frozen=True, omit_defaults=True):
@@ -89,6 +92,7 @@ class KeyListReport(Struct, frozen=True, omit_defaults=True):
     unlisted: list[str] = []  # existing shards that the list lacks
     declined: list[str] = []  # own shards to move to an executor that lists them
     updated: list[str] = []  # keys with a new version
+    is_stale: bool = False  # the last read failed or is overdue; without a digest, the first runs
 
 
 class Heartbeat(Struct, frozen=True, omit_defaults=True):

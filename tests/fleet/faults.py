@@ -139,7 +139,7 @@ async def play(
     await scenario
 
 
-async def _start(fleet: SimulatedFleet) -> None:
+async def start_fleet(fleet: SimulatedFleet) -> None:
     """The fault comes while the revoked tenants are still being tried elsewhere."""
     await fleet.start_and_warm_up(
         fleet.requested_size(default=4), utilisation=UTILISATION, version="1", warm_up_s=45
@@ -150,7 +150,7 @@ async def _begin_fault(fleet: SimulatedFleet, signal: Signal) -> None:
     """Mark the event. If only starts fail, restart the affected tenants."""
     fleet.mark_event("the fault begins")
     if signal.worker is StartWorker:
-        keys = sorted(_tenants(fleet) - _working(fleet))
+        keys = sorted(healthy_tenants(fleet) - _working(fleet))
         await asyncio.gather(
             *(fleet.operator.drain_shard(NAMESPACE, key, reason="restart") for key in keys)
         )
@@ -159,7 +159,7 @@ async def _begin_fault(fleet: SimulatedFleet, signal: Signal) -> None:
         await asyncio.gather(*(fleet.operator.undrain_shard(NAMESPACE, key) for key in keys))
 
 
-def _tenants(fleet: SimulatedFleet) -> set[str]:
+def healthy_tenants(fleet: SimulatedFleet) -> set[str]:
     return fleet.workload.demand_by_shard.keys() - fleet.workload.revoked_tenants
 
 
@@ -172,9 +172,9 @@ def _working(fleet: SimulatedFleet) -> set[str]:
     }
 
 
-async def _require_work(fleet: SimulatedFleet, after_event_s: float, *, probes: int = 0) -> None:
+async def require_work(fleet: SimulatedFleet, after_event_s: float, *, probes: int = 0) -> None:
     """Every healthy tenant must work at some time in the 3 s before the deadline."""
-    idle = _tenants(fleet) - fleet.workload.failing_shards
+    idle = healthy_tenants(fleet) - fleet.workload.failing_shards
     if issubclass(fleet.worker_class, StoreWorker):
         idle -= fleet.workload.backlog_tenants  # their moves wait for running jobs
     for left_s in (3, 2, 1, 0):
@@ -189,22 +189,23 @@ def _require_parked(fleet: SimulatedFleet, keys: Collection[str]) -> None:
 
 
 async def _break_tenants(fleet: SimulatedFleet, signal: Signal, share: float) -> None:
-    await _start(fleet)
-    tenants, attempts = sorted(_tenants(fleet)), fleet.ledger.attempts_by_shard
+    await start_fleet(fleet)
+    tenants, attempts = sorted(healthy_tenants(fleet)), fleet.ledger.attempts_by_shard
     broken = set(fleet.rng.sample(tenants, max(1, round(share * len(tenants)))))
     fleet.workload.failing_shards |= broken
     await _begin_fault(fleet, signal)
-    await _require_work(fleet, 420)
+    await require_work(fleet, 420)
     attempts.clear()
-    await _require_work(fleet, 720)
+    await require_work(fleet, 720)
     # Retries are about 28 s apart in these 5 minutes, and the kit tries a start three times.
+    limit = 36 if signal.worker in (StartWorker, GeneratorWorker) else 13
     mean_attempts = sum(attempts[key] for key in broken) / len(broken)
-    fleet.require_at_most("attempts of a broken tenant", mean_attempts, limit=36)
+    fleet.require_at_most("attempts of a broken tenant", mean_attempts, limit)
     _require_parked(fleet, broken)
     fleet.mark_event("the tenants are repaired")
     fleet.workload.failing_shards -= broken
     if len(broken) > 1:  # the first retry that works brings the others forward
-        await _require_work(fleet, 120)
+        await require_work(fleet, 120)
 
 
 async def one_tenant(fleet: SimulatedFleet, signal: Signal) -> None:
@@ -217,24 +218,24 @@ async def many_tenants(fleet: SimulatedFleet, signal: Signal) -> None:
     await _break_tenants(fleet, signal, share=0.3)
 
 
-async def _break_hosts(
+async def break_hosts(
     fleet: SimulatedFleet, signal: Signal, broken: list[ExecutorProcess], extra_s: float = 0.0
 ) -> None:
     fleet.workload.failing_executors.update(process.name for process in broken)
     await _begin_fault(fleet, signal)
     deadline_s = signal.deadline_s + extra_s
-    await _require_work(fleet, deadline_s, probes=len(broken) if deadline_s > 30 else 0)
+    await require_work(fleet, deadline_s, probes=len(broken) if deadline_s > 30 else 0)
     for later_s in range(5, 120, 5):
-        await _require_work(fleet, deadline_s + later_s, probes=len(broken))
+        await require_work(fleet, deadline_s + later_s, probes=len(broken))
     healthy_parked = set(fleet.parked_shards) - fleet.workload.failing_shards
     fleet.require(not healthy_parked, f"parked: {sorted(healthy_parked)}")
 
 
 async def one_host(fleet: SimulatedFleet, signal: Signal) -> None:
     """One host breaks. Its tenants leave, it gets only probes, and it returns after its repair."""
-    await _start(fleet)
+    await start_fleet(fleet)
     host = fleet.serving_executors[0]
-    await _break_hosts(fleet, signal, [host])
+    await break_hosts(fleet, signal, [host])
     fleet.workload.failing_executors.clear()
     await asyncio.sleep(200)
     views = await fleet.operator.executors(NAMESPACE)
@@ -246,8 +247,8 @@ async def one_host(fleet: SimulatedFleet, signal: Signal) -> None:
 
 async def most_hosts(fleet: SimulatedFleet, signal: Signal) -> None:
     """All hosts but one break."""
-    await _start(fleet)
-    await _break_hosts(fleet, signal, fleet.serving_executors[1:])
+    await start_fleet(fleet)
+    await break_hosts(fleet, signal, fleet.serving_executors[1:])
 
 
 async def host_and_many_tenants(fleet: SimulatedFleet, signal: Signal) -> None:
@@ -257,10 +258,10 @@ async def host_and_many_tenants(fleet: SimulatedFleet, signal: Signal) -> None:
         await asyncio.sleep(5)
         await fleet.cluster.elect()
 
-    await _start(fleet)
-    tenants = sorted(_tenants(fleet))
+    await start_fleet(fleet)
+    tenants = sorted(healthy_tenants(fleet))
     fleet.workload.failing_shards.update(fleet.rng.sample(tenants, round(0.3 * len(tenants))))
-    await asyncio.gather(elect(), _break_hosts(fleet, signal, fleet.serving_executors[:1], 10))
+    await asyncio.gather(elect(), break_hosts(fleet, signal, fleet.serving_executors[:1], 10))
 
 
 async def only_busy_host(fleet: SimulatedFleet, signal: Signal) -> None:
@@ -271,23 +272,23 @@ async def only_busy_host(fleet: SimulatedFleet, signal: Signal) -> None:
     await fleet.operator.cordon_executor(NAMESPACE, spare.name)
     await asyncio.sleep(15)
     await fleet.operator.uncordon_executor(NAMESPACE, spare.name)
-    await _break_hosts(fleet, signal, fleet.serving_executors[:1])
+    await break_hosts(fleet, signal, fleet.serving_executors[:1])
 
 
 async def new_release(fleet: SimulatedFleet, signal: Signal) -> None:
     """Two hosts of a broken release join, and an old one leaves them its tenants."""
-    await _start(fleet)
+    await start_fleet(fleet)
     old = fleet.serving_executors[0]
     new = fleet.launch_executors(2, version="2")
     fleet.workload.failing_executors.update(process.name for process in new)
     await asyncio.sleep(3)
     await fleet.drain(old)
-    await _break_hosts(fleet, signal, new)
+    await break_hosts(fleet, signal, new)
 
 
 async def everything(fleet: SimulatedFleet, signal: Signal) -> None:
     """The database is down for 4 minutes, while a host joins and the leader changes."""
-    await _start(fleet)
+    await start_fleet(fleet)
     fleet.workload.failing_executors.update(process.name for process in fleet.live_executors)
     await _begin_fault(fleet, signal)
     await asyncio.sleep(60)
@@ -304,8 +305,8 @@ async def everything(fleet: SimulatedFleet, signal: Signal) -> None:
         fleet.require_at_most("tenants on the new host", views[joined.name].shards, tests_max)
     fleet.mark_event("the database is back")
     fleet.workload.failing_executors.clear()
-    await _require_work(fleet, signal.deadline_s)
-    await _require_work(fleet, 120)
+    await require_work(fleet, signal.deadline_s)
+    await require_work(fleet, 120)
     _require_parked(fleet, ())
 
 

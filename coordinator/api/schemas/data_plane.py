@@ -60,7 +60,12 @@ class TaskFailures(Struct, frozen=True, gc=False, forbid_unknown_fields=True, om
     ran_s: Measurement = 0.0  #: How long the last failed attempt ran.
     running_s: Measurement = 0.0  #: How long the current attempt has run; 0 between attempts.
     did_work: bool | None = None
-    """Whether the last failed attempt did any work, if that is known. Needs `accepts_notice`."""
+    """Whether work was done in or since the last failed attempt. Needs `accepts_notice`."""
+    needs_job: bool = False
+    """A job has failed, and none has succeeded since, so the shard counts as failing however long
+    it runs. This and the next two fields need `accepts_busy_ratio`."""
+    may_have_worked: bool = False  #: The shard must not be parked for the last failed attempt.
+    worked_before: bool = False  #: A job succeeded on this executor before the first failure.
     error: str = ""
     """The last error. The first 256 characters are kept. If omitted, the previous one stays."""
     fence_epoch: Epoch = 0  #: The epoch in the store, if its fence rejected a write.
@@ -96,6 +101,9 @@ class KeyListRecord(Struct, frozen=True, forbid_unknown_fields=True):
     declined: ReportedKeys = ()  #: Own unlisted shards, to move to an executor that lists them.
     updated: ReportedKeys = ()
     """Keys whose settings have changed. Their backoff or automatic park ends."""
+    is_stale: bool = False
+    """The last read failed or is overdue, so the list attracts no shards. With an empty `digest`,
+    the first read is in progress, and other executors are preferred. Needs `accepts_busy_ratio`."""
 
 
 class HeartbeatRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

@@ -105,11 +105,10 @@ def _give_up_on_executors(soft: SoftState, blamed: set[str], now: float) -> None
 
 def _give_up_broken_shards(namespace: NamespaceState, soft: SoftState) -> None:
     for _, key, series in _undecided(soft, soft.tasks.executors):
-        if namespace.info.policy.poison_threshold is None and _failed_everywhere(soft, key):
-            continue  # it will not be parked, and another move would only reset its restart delay
-        has_failed = series.signal is Signal.TASK and series.last_at > soft.verdicts.last_outage_at
-        is_relapse = has_failed and soft.failures.standing(key) is Standing.PARKED
-        if is_relapse or series.keeps_failing(since=soft.verdicts.last_outage_at):
+        is_never_parked = series.may_have_worked or namespace.info.policy.poison_threshold is None
+        if is_never_parked and _failed_everywhere(soft, key):
+            continue  # another move would only reset its restart delay
+        if series.keeps_failing(since=soft.verdicts.last_outage_at):
             soft.tasks.stop_orders[key] = StopOrder(series, blames_shard=True)
 
 

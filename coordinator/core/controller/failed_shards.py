@@ -43,7 +43,8 @@ def record_failures(namespace: NamespaceState, soft: SoftState, now: float) -> N
     for shard in new:
         listing = available.difference(soft.key_lists.bans().get(shard.key, ()))
         known = failed.record_failure(shard, eligible_among(room, shard.key, listing), now)
-        if known.standing is not Standing.PARKED:
+        order = soft.tasks.order_for(shard)
+        if known.standing is not Standing.PARKED or (order and order.series.may_have_worked):
             is_suspect = _failed_while_others_work(soft, shard) and shard.previous in available
             known.standing = Standing.SUSPECT if is_suspect else Standing.UNDECIDED
     if not soft.verdicts.outages:
@@ -52,9 +53,10 @@ def record_failures(namespace: NamespaceState, soft: SoftState, now: float) -> N
 
 def _failed_while_others_work(soft: SoftState, shard: Shard) -> bool:
     """Note how the shard failed. A start must have failed both before and after another worked."""
-    known, order = soft.failures[shard.key], soft.tasks.stop_orders.get(shard.key)
-    if order is not None and order.series.epoch == shard.epoch:
+    known, order = soft.failures[shard.key], soft.tasks.order_for(shard)
+    if order is not None:
         known.starts = None
+        known.futile_runs = 0 if order.series.may_have_worked else known.futile_runs + 1
         known.proof_s = PROOF_S + order.series.attempt_s
         return order.blames_shard
     starts = known.starts = known.starts or FailedStarts(shard.epoch)
@@ -76,19 +78,27 @@ def follow_failed_shards(namespace: NamespaceState, soft: SoftState, now: float)
             del soft.failures[key]
         elif known.standing is Standing.WORKS:
             continue
-        elif is_working(soft, shard):
-            known.works_since, known.last_at = min(known.works_since, now), now
-            if soft.heard_at(shard.executor or "") - known.works_since < known.proof_s:
-                continue
+        elif _has_recovered(soft, shard, known, now):
             if known.standing is Standing.PARKED:
                 repaired_since.append(known.since)
             elif not known.failed_everywhere and soft.tasks.of_shard(shard) is None:
                 _blame_earlier_owners(soft, key, now)
             soft.failures[key] = FailedShard(now, now, Standing.WORKS, known.executors)
-        elif soft.tasks.of_shard(shard) is not None:
-            known.works_since, known.last_at = inf, now
     if repaired_since:
         _retry_parks(soft, min(repaired_since), max(repaired_since), now)
+
+
+def _has_recovered(soft: SoftState, shard: Shard, known: FailedShard, now: float) -> bool:
+    """Follow the shard's new run. Return whether it has done a job, or lasted without a failure."""
+    series = soft.tasks.of_shard(shard)
+    if series is not None and series.has_worked:
+        return True
+    if is_working(soft, shard):
+        known.works_since, known.last_at = min(known.works_since, now), now
+        return soft.heard_at(shard.executor or "") - known.works_since >= known.proof_s
+    if series is not None:
+        known.works_since, known.last_at = inf, now
+    return False
 
 
 def _retry_parks(soft: SoftState, earliest: float, latest: float, now: float) -> None:

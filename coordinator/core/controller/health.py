@@ -75,7 +75,7 @@ def is_working(soft: SoftState, shard: Shard) -> bool:
     if shard.executor not in soft.unstarted or soft.unstarted.since_ms(shard) is not None:
         return False
     series = soft.tasks.of_shard(shard)
-    return series is None or not (series.is_failing or series.signal)
+    return series is None or not (series.is_down or series.signal)
 
 
 def end_backoffs(namespace: NamespaceState, soft: SoftState, now: float) -> None:

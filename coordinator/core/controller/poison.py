@@ -148,16 +148,17 @@ def _to_park(namespace: NamespaceState, soft: SoftState, now: float) -> list[Sha
         context = _poison_context(namespace, threshold)
         if poison := [s for s in _waiting_suspects(namespace) if is_poison(s, context)]:
             return poison
-    failed = namespace.shards.get_all(namespace.strikes.failed)
+    failed = namespace.shards.get_all(filter(soft.failures.__contains__, namespace.strikes.failed))
     return [shard for shard in failed if _fails_everywhere(soft, shard, threshold)][:PARKS_MAX]
 
 
 def _fails_everywhere(soft: SoftState, shard: Shard, threshold: int) -> bool:
-    if soft.failures.standing(shard.key) is Standing.PARKED:
+    known = soft.failures[shard.key]
+    if known.standing is Standing.PARKED:
         return True
-    if soft.verdicts.outages:
-        return False
-    return soft.failures.is_blamed(shard) and failed_starts_of(shard) >= threshold
+    # Strikes would also count a task's failures from before its last work.
+    count = known.futile_runs if known.starts is None else failed_starts_of(shard)
+    return count >= threshold and soft.failures.is_blamed(shard) and not soft.verdicts.outages
 
 
 def _poison_context(namespace: NamespaceState, threshold: int) -> PoisonContext:

@@ -60,6 +60,8 @@ class FailedShard:
     last_epoch: int = 0
     starts: FailedStarts | None = None
     """Set if its last failure was in a start, and not in its task."""
+    futile_runs: int = 0
+    """How many assignments in a row have ended because its task failed without any work."""
     failed_everywhere: bool = False
     """Whether no other executor is left to try. Only then does a retry wait."""
     delay_s: float = 0.0

@@ -33,7 +33,7 @@ def health_of(
     if namespace.executors[shard.executor].predecessor is not None:
         return Health.STARTING
     series = soft.tasks.of_shard(shard)
-    if _is_store_failing(soft, shard.executor) or (series is not None and series.is_failing):
+    if _is_store_failing(soft, shard.executor) or (series is not None and series.is_down):
         return Health.FAILING
     return Health.RUNNING if soft.unstarted.since_ms(shard) is None else Health.STARTING
 
@@ -67,7 +67,7 @@ def namespace_health(namespace: NamespaceState, soft: SoftState, now: float) -> 
 def failing_keys(namespace: NamespaceState, soft: SoftState) -> Iterator[str]:
     """Yield the shards whose task is failing, and those that wait for another attempt."""
     for executor in sorted(soft.tasks.executors):
-        yield from soft.tasks.failing(namespace, executor)
+        yield from soft.tasks.down(namespace, executor)
     yield from namespace.strikes.failed
 
 

@@ -48,7 +48,22 @@ class ReportedFailures(Protocol):
 
     @property
     def did_work(self) -> bool | None:
-        """Whether that attempt did any work; None if the executor cannot tell."""
+        """Whether work was done in or since that attempt; None if the executor cannot tell."""
+        ...
+
+    @property
+    def needs_job(self) -> bool:
+        """Whether a job has failed, and none has succeeded since."""
+        ...
+
+    @property
+    def may_have_worked(self) -> bool:
+        """Whether the shard must not be parked for that attempt."""
+        ...
+
+    @property
+    def worked_before(self) -> bool:
+        """Whether a job succeeded on this executor before the first failure."""
         ...
 
     @property
@@ -72,6 +87,8 @@ class KeyListReport(NamedTuple):
     """Unlisted shards that the executor wants to hand over."""
     updated: Sequence[str] = ()
     """Listed keys whose version has changed."""
+    is_stale: bool = False
+    """Whether the last read failed or is overdue. Without a digest, the first is in progress."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -119,6 +119,6 @@ def _record_tasks(namespace: NamespaceState, soft: SoftState, heartbeat: Heartbe
         return
     started = len(namespace.owned(name)) - soft.unstarted.count(namespace, name)
     soft.tasks.record(namespace, heartbeat, started)
-    for key, series in soft.tasks.failing(namespace, name).items():
+    for key, series in soft.tasks.down(namespace, name).items():
         at_ms = heartbeat.at_ms - round(1000 * (heartbeat.received_at - series.last_at))
         soft.errors.record(key, heartbeat.executor, heartbeat.failing[key].error, max(0, at_ms))

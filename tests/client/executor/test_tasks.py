@@ -481,26 +481,6 @@ async def test_shards_whose_tasks_all_fail_on_one_executor_move_to_a_healthy_one
             await cluster.until(lambda: "x" in a.running(), within_s=120)
 
 
-@pytest.mark.parametrize(
-    ("ran_s", "jobs", "error", "did_work", "is_prompt"),
-    [
-        (60, (0, 0), ConnectionResetError(), None, True),
-        (3, (5, 1), TimeoutError(), True, True),
-        (0.1, (5, 1), ValueError(), None, False),
-        (60, (0, 1), PermissionError(), False, False),
-        (60, (0, 0), ExceptionGroup("", [TimeoutError()]), False, False),
-    ],
-)
-def test_only_a_run_that_worked_restarts_promptly(ran_s, jobs, error, did_work, is_prompt):
-    failures, shard = FailureLog(lambda: 0.0), LoneShard("a")
-    for _ in range(5):
-        shard.activity.jobs_done, shard.activity.jobs_failed = jobs
-        _, delay_s = failures.record(shard, error, ran_s)
-    assert (delay_s <= 0.5) is is_prompt
-    assert failures.report(0)["a"].did_work is did_work
-    assert failures.report(0, with_work=False)["a"].did_work is None
-
-
 def test_a_report_lists_every_failing_shard_but_only_the_latest_errors():
     failures = FailureLog(itertools.count().__next__)
     for key in range(100):

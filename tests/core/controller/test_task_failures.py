@@ -5,7 +5,6 @@ failures, and stops a shard that it is told to give up.
 """
 
 from dataclasses import dataclass, replace
-from types import SimpleNamespace
 
 import pytest
 
@@ -24,11 +23,13 @@ from coordinator.core.queries.shard_health import (
 )
 from coordinator.core.tracking.failures import last_errors
 from coordinator.core.tracking.failures.last_errors import LastErrors
+from coordinator.core.tracking.heartbeat import KeyListReport
 from coordinator.core.tracking.intake import record_heartbeat
 from tests.core import command_builders as cmd
 from tests.core.controller_world import NO_BALANCING, World, fast_balancing_policy
 from tests.core.heartbeats import reported_epochs
 from tests.core.queries.test_faults import warning
+from tests.core.queries.world_queries import current_holds
 
 ERROR = "OperationalError: no such table"
 
@@ -41,6 +42,9 @@ class Failures:
     running_s: float = 0.0
     error: str = ERROR
     did_work: bool | None = None
+    needs_job: bool = False
+    may_have_worked: bool = False
+    worked_before: bool = False
 
 
 @dataclass
@@ -60,6 +64,7 @@ class TaskWorld(World):
         self.fails = lambda _executor, _key: False
         self.attempt_s = attempt_s
         self.did_work = False
+        self.flags = {}
         self.revoked = set()
         self.old_kits = set()
         self.tasks = {}
@@ -85,7 +90,7 @@ class TaskWorld(World):
             if task.count:
                 for_s = self.now - task.first_failed_at
                 failing[key] = Failures(
-                    task.count, for_s, attempt_s, running_s, did_work=self.did_work
+                    task.count, for_s, attempt_s, running_s, did_work=self.did_work, **self.flags
                 )
             if task.count and not running_s:
                 heartbeat.shards[key] = replace(heartbeat.shards[key], load=0.0)
@@ -189,9 +194,11 @@ def test_the_warning_lasts_while_a_failing_shard_is_tried_elsewhere():
     assert world.run_for(5).warning
     world.run_until(lambda w: w.is_parked("0"), within_s=100)
     assert world.health("0") is Health.FAILING
-    world.run_until(lambda w: not w.is_parked("0"), within_s=65)
-    assert not world.run_for(5).warning  # it is known to be broken
-    world.run_until(lambda w: w.is_parked("0"), within_s=45)  # without another round
+    failures = world.soft_state.tasks.failures_total
+    for _ in range(35):
+        assert not world.run_for(1).warning  # it is known to be broken
+    assert world.is_parked("0")
+    assert world.soft_state.tasks.failures_total == failures + 1  # without another round
 
 
 def test_a_lone_executor_retries_a_failing_shard_after_a_delay_and_then_parks_it():
@@ -342,6 +349,26 @@ def test_tasks_that_work_between_their_failures_stay(attempt_s, did_work, shards
     assert world.run_for(150).shards_moved_since(since) == []
     assert not world.soft_state.verdicts.outages
     assert world.warning == ""
+    is_shown = "restarting" in {hold.kind for hold in current_holds(world)}
+    assert is_shown is (did_work is None)
+
+
+@pytest.mark.parametrize("flag", ["may_have_worked", "worked_before"])
+@pytest.mark.parametrize("executors", [1, 3])
+def test_a_task_that_may_get_work_done_is_reported_but_never_parked(flag, executors):
+    world = TaskWorld(executors=executors)
+    world.revoked, world.flags = {"0"}, {flag: True}
+    world.run_for(250).run_until(lambda w: w.health("0") is Health.FAILING, within_s=10)
+    assert not world.leader_commands(commands.ParkPoison)
+
+
+def test_a_task_that_waits_for_a_job_after_failed_ones_is_shown_but_stays():
+    world = TaskWorld()
+    since, world.revoked, world.flags = world.now, {"0"}, {"needs_job": True}
+    world.run_for(10).revoked.clear()
+    assert world.run_for(100).health("0") is Health.FAILING
+    assert world.counts[Health.FAILING] == 1
+    assert (world.warning, world.shards_moved_since(since)) == ("", [])
 
 
 def test_without_a_poison_threshold_a_broken_task_stays_after_one_round():
@@ -369,7 +396,7 @@ def test_a_parked_shard_stays_blamed_through_an_election_and_a_retry_until_it_is
         assert world.soft_state.failures.is_blamed(world.namespace.shards["0"])
         world.run_for(1)
     assert len(world.leader_commands(commands.ParkPoison)) == 2
-    key_list = SimpleNamespace(digest="", unlisted=(), declined=(), updated=("0", "1"))
+    key_list = KeyListReport("digest", updated=("0", "1"))
     heartbeat = replace(world._next_heartbeat(world.executors["e1"]), key_list=key_list)
     record_heartbeat(world.namespace, world.soft_state, heartbeat)
     assert world.run_for(1.5).owners["0"]

@@ -49,7 +49,7 @@ def samples(world, seconds):
 @pytest.mark.long
 @IN_STARTS_AND_TASKS
 @pytest.mark.parametrize("poison_threshold", [3, None])
-@pytest.mark.parametrize(("count", "pages_at_first"), [(1, False), (6, True)])
+@pytest.mark.parametrize(("count", "pages_at_first"), [(1, False), (4, True)])
 def test_broken_shards_become_a_notice(place, poison_threshold, count, pages_at_first):
     world = new_world(poison_threshold=poison_threshold)
     break_shards(world, count, place)
@@ -65,8 +65,8 @@ def test_broken_shards_become_a_notice(place, poison_threshold, count, pages_at_
 @IN_STARTS_AND_TASKS
 def test_an_election_and_the_retries_after_it_do_not_page_again(place):
     world = new_world()
-    break_shards(world, 6, place)
-    world.run_for(240).run_until(lambda w: len(w.namespace.strikes.auto_parked) == 6, within_s=60)
+    break_shards(world, 4, place)
+    world.run_for(240).run_until(lambda w: len(w.namespace.strikes.auto_parked) == 4, within_s=60)
     world.elect_leader()
     for holds in samples(world, 200):
         assert holds == {"parked": Severity.NOTICE}
@@ -83,6 +83,17 @@ def test_a_broken_shard_hides_neither_the_next_one_nor_an_outage(place):
     break_shards(world, 20, place)
     # An alert fires only if the same kind of hold lasts through the retries.
     assert PAGING.intersection(*samples(world.run_for(70), 60))
+
+
+@IN_STARTS_AND_TASKS
+def test_a_large_share_of_broken_shards_keeps_paging_through_an_election(place):
+    world = new_world()
+    break_shards(world, 8, place)
+    world.run_for(240).run_until(lambda w: len(w.namespace.strikes.auto_parked) == 8, within_s=60)
+    world.elect_leader()
+    for holds in samples(world, 60):
+        assert holds["failing"] is Severity.WARNING
+        assert Severity.BLOCKING not in holds.values()
 
 
 def test_a_shard_that_crashes_its_executors_becomes_a_notice_too():

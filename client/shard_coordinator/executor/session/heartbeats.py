@@ -82,6 +82,7 @@ class HeartbeatSender:
         self.reports_stops = False  # whether the last response advertised support
         self.warning: Callable[[], str] = str  # returns a problem that operators should see
         self.key_list: Callable[[], KeyListReport | None] = lambda: None
+        self.list_notice: Callable[[], str] = str
         self.on_key_list_response: Callable[[KeyListReport, list[str]], None] = lambda *_: None
         self.runs_tasks = False
         self.interval_s = _INTERVAL_S
@@ -114,6 +115,7 @@ class HeartbeatSender:
         self._cluster_id = ""  # the cluster that granted the lease
         self._silent_since: float | None = None  # since when heartbeats have found no quorum
         self._wakeup: Final = asyncio.Event()
+        runner.failures.report_now = self.send_now
 
     def leave(self, back_within_s: float | None = None) -> None:
         """Report the status `leaving` from now on, starting immediately."""
@@ -180,6 +182,8 @@ class HeartbeatSender:
         sent_at = self._clock()
         heartbeat = self._build_heartbeat(sent_at)
         key_list = self.key_list()
+        if key_list is not None and not self._sends_busy_ratio:
+            key_list = replace(key_list, is_stale=False) if key_list.digest else None
         if key_list is not None and self._sends_notice:
             heartbeat = replace(heartbeat, key_list=key_list)
         heartbeat, report = self._reports.complete(
@@ -233,7 +237,7 @@ class HeartbeatSender:
         process = rejected.process or ProcessSignals()
         has_time_fields = process.busy_ratio is not UNSET or process.move_pause_s is not UNSET
         has_task_fields = has_did_work or rejected.job_ages or rejected.runs_tasks
-        if has_time_fields:
+        if has_time_fields or _has_recovery_fields(rejected):
             self._sends_busy_ratio = False  # a node of 0.6.0 leads now
         elif has_task_fields or rejected.key_list is not UNSET or rejected.notice:
             self._sends_notice = False  # a node of 0.5.0 leads now
@@ -310,7 +314,9 @@ class HeartbeatSender:
             notice=redacted(self._notices()) if self._sends_notice else "",
             job_ages=self._job_ages(now) if self._sends_notice else {},
         )
-        failing = self._runner.failures.report(now, with_work=self._sends_notice)
+        failing = self._runner.failures.report(
+            now, with_work=self._sends_notice, with_jobs=self._sends_busy_ratio
+        )
         # An empty report tells the leader that tasks work here. Plain callbacks cannot tell that.
         if self.reports_failures and self._runner.failures.is_in_use:
             heartbeat = replace(heartbeat, failing=failing)
@@ -327,6 +333,9 @@ class HeartbeatSender:
         ages = self._runner.oldest_jobs(now)
         oldest = nlargest(_JOB_AGES_MAX, ages, key=ages.__getitem__)
         return {key: round(ages[key], 1) for key in oldest if ages[key] >= _JOB_AGE_MIN_S}
+
+    def _notices(self) -> str:
+        return "; ".join(filter(None, [self.list_notice(), self._runner.notice()]))
 
     def _warnings(self) -> str:
         return "; ".join(filter(None, [self.warning(), self._runner.stores.warning()]))
@@ -436,6 +445,14 @@ class HeartbeatSender:
         if is_failover and lease.is_renewal_due(now):
             return min(wait_s, _RETRY_RATIO * max(lease.act_until - now, self.interval_s))
         return wait_s
+
+
+def _has_recovery_fields(heartbeat: Heartbeat) -> bool:
+    """Whether its failures or its list have a field that nodes of 0.6.0 reject."""
+    if heartbeat.key_list is not UNSET and heartbeat.key_list.is_stale:
+        return True
+    failures = (heartbeat.failing or {}).values()
+    return any(one.needs_job or one.may_have_worked or one.worked_before for one in failures)
 
 
 def attempt_timeout_s(lease_ttl_s: float, interval_s: float) -> float:

@@ -2,45 +2,101 @@
 
 The executor never gives up by itself. Only the leader can tell one broken shard from a database
 that fails them all, so it decides whether a shard moves.
+
+A task marks its jobs with `in_use()`, but may also load its state in such a block. Loading comes
+first and is the same in each run, so a run's first blocks count as work only if the run before did
+not get that far. Where that leaves doubt, the shard is reported as failing but is never parked.
 """
 
 import heapq
+import math
 import random
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Final
 
+from msgspec.structs import replace
+
 from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator._support.user_code.callbacks import error_text
 from shard_coordinator._support.user_code.redaction import redacted
+from shard_coordinator.activity import Activity
 from shard_coordinator.errors import FencedOut
 from shard_coordinator.protocol import Failures
 from shard_coordinator.shard import Shard
 
 FIRST_DELAY_S: Final = 0.5  # each further delay is twice as long
 DELAY_MAX_S: Final = 25.0  # so that work resumes within 30 s of a repair
-RECOVERED_S: Final = 120.0  # a run of this length ends a series of failures
+RECOVERED_S: Final = 120.0  # the shortest run that ends a series of failures
+_RECOVERED_MAX_S: Final = 7_500.0  # the longest: two attempts of an hourly task
+_SINGLE_FAILURE_S: Final = 600.0  # how long one failure is reported; that makes heartbeats larger
 _LONG_RUN_S: Final = 10.0  # a run of this length has probably worked; the leader assumes the same
-_WORK_MIN_S: Final = 2.0  # a shorter run is a crash loop, even if it finishes jobs
+_LOADING_S: Final = 2.0  # several blocks may all be loading if they end this early in a run
+_LOADING_BLOCKS_MAX: Final = 3
 _ERRORS_MAX: Final = 64  # error texts per heartbeat
+_EARLY_REPORT_EVERY_S: Final = 0.25
+
+
+@dataclass(frozen=True, slots=True)
+class _FailedRun:
+    """What is known about one run that has failed."""
+
+    ended_at: float
+    ran_s: float
+    blocks_done: int
+    did_work: bool
+    is_failure_clear: bool  # a job failed or a call timed out, unlike in a dropped connection
+    error: str
+    fence_epoch: int
+
+    @property
+    def may_have_worked(self) -> bool:
+        """Whether parking the shard could stop work. It would save little after a slow run."""
+        if self.did_work or self.blocks_done > 1:
+            return True
+        if self.blocks_done == 1:
+            return self.ran_s >= (_LONG_RUN_S if self.is_failure_clear else _LOADING_S)
+        return self.ran_s >= (RECOVERED_S if self.is_failure_clear else _LONG_RUN_S)
 
 
 @dataclass(slots=True)
 class _Series:
-    """The failures of one shard since it last did work, or ran for `RECOVERED_S`."""
+    """The failures of one shard since it last recovered."""
 
-    first_at: float
-    count: int = 0
-    last_at: float = 0.0
-    ran_s: float = 0.0
-    did_work: bool | None = None
-    delay_limit_s: float = 0.0
-    error: str = ""
-    fence_epoch: int = 0
+    first: _FailedRun
+    last: _FailedRun
+    count: int = 1
+    has_failed_job: bool = False  # and no successful one between that and the end of `last`
+    delay_limit_s: float = FIRST_DELAY_S
     restarted_at: float | None = None  # None until the next run has started
 
     def running_s(self, now: float) -> float:
         return 0.0 if self.restarted_at is None else now - self.restarted_at
+
+    def works_again(self, activity: Activity) -> bool:
+        """Whether the current run has certainly finished a job."""
+        if self.restarted_at is None:
+            return False
+        is_further = activity.jobs_done > self.last.blocks_done
+        return is_further or _is_past_loading(activity, self.restarted_at)
+
+    def needs_job(self, activity: Activity) -> bool:
+        """Whether a job has failed, and none has succeeded since."""
+        if self.count == 1 and activity.jobs_done:
+            return False  # nothing suggests yet that the task's first block is no job
+        return self.has_failed_job and not self.works_again(activity)
+
+    def is_over(self, activity: Activity, now: float) -> bool:
+        """Whether the current run has lasted long enough to forget these failures."""
+        if self.running_s(now) < RECOVERED_S or self.needs_job(activity):
+            return False
+        has_outlasted = self.running_s(now) >= min(2.0 * self.last.ran_s, _RECOVERED_MAX_S)
+        return has_outlasted or self.works_again(activity)
+
+    def is_continued_by(self, run: _FailedRun) -> bool:
+        # A quick failure after a slow one is a new fault, which must not look old to the leader.
+        is_new_fault = self.count > 1 and self.last.ran_s >= RECOVERED_S and run.ran_s < _LONG_RUN_S
+        return not (run.did_work or is_new_fault)
 
 
 class FailureLog:
@@ -51,26 +107,46 @@ class FailureLog:
     ) -> None:
         self.clock: Final = clock
         self.is_in_use = False  # the shards run a task or a generator, whose failures are seen
+        self.report_now: Callable[[], object] = lambda: None
+        self._reported_early_at = -math.inf
         self._rng: Final = rng or random.Random()
         self._series: Final[dict[Shard, _Series]] = {}
 
     def record(self, shard: Shard, error: BaseException, ran_s: float) -> tuple[int, float]:
         """Record a failure. Return its number in the series, and the delay before the restart."""
-        now, series = self.clock(), self._series.get(shard)
-        activity = shard.activity
-        did_work = _did_work(activity.jobs_done, activity.jobs_failed, error, ran_s)
-        activity.jobs_done = activity.jobs_failed = 0
-        if series is None or did_work or series.running_s(now) >= RECOVERED_S:
-            series = self._series[shard] = _Series(now)
-        series.count += 1
-        series.last_at, series.ran_s, series.restarted_at = now, ran_s, None
-        series.error, series.fence_epoch = redacted(error_text(error)), fence_epoch(error)
-        series.did_work = did_work
-        if series.count == 1 or (did_work is None and ran_s >= _LONG_RUN_S):
-            series.delay_limit_s = FIRST_DELAY_S
+        now, series, activity = self.clock(), self._series.get(shard), shard.activity
+        did_work, has_failed_job = _is_past_loading(activity, now - ran_s), activity.has_job_failed
+        if series is not None:
+            did_work |= series.works_again(activity)
+            has_failed_job |= series.needs_job(activity)
+        run = _FailedRun(
+            ended_at=now,
+            ran_s=ran_s,
+            blocks_done=activity.jobs_done,
+            did_work=did_work,
+            is_failure_clear=activity.has_job_failed or _was_hanging(activity, error, ran_s),
+            error=redacted(error_text(error)),
+            fence_epoch=fence_epoch(error),
+        )
+        if series is None or series.is_over(activity, now) or not series.is_continued_by(run):
+            series = self._series[shard] = _Series(run, run)
+            if not run.may_have_worked:
+                self._report_early(now)
         else:
+            series.count += 1
+            series.last, series.restarted_at = run, None
             series.delay_limit_s = min(2.0 * series.delay_limit_s, DELAY_MAX_S)
+            if run.may_have_worked and ran_s >= _LOADING_S:
+                series.delay_limit_s = FIRST_DELAY_S
+        series.has_failed_job = has_failed_job
+        activity.jobs_done, activity.has_job_failed = 0, False
         return series.count, self._rng.uniform(series.delay_limit_s / 2, series.delay_limit_s)
+
+    def _report_early(self, now: float) -> None:
+        """Let the leader end the retry of a parked shard before it makes a second attempt."""
+        if now >= self._reported_early_at + _EARLY_REPORT_EVERY_S:
+            self._reported_early_at = now
+            self.report_now()
 
     def record_restart(self, shard: Shard) -> None:
         """Record that the shard runs again."""
@@ -84,36 +160,71 @@ class FailureLog:
     def last_error(self, shard: Shard) -> tuple[str, int] | None:
         """Return the text and the fence's epoch of the shard's last failure, if it has a series."""
         series = self._series.get(shard)
-        return None if series is None else (series.error, series.fence_epoch)
+        return None if series is None else (series.last.error, series.last.fence_epoch)
 
-    def report(self, now: float, *, with_work: bool = True) -> dict[str, Failures]:
-        """Return the series by key, for a heartbeat. Older nodes refuse `did_work`."""
+    def report(
+        self, now: float, *, with_work: bool = True, with_jobs: bool = True
+    ) -> dict[str, Failures]:
+        """Return the series by key. Older nodes refuse `did_work`, or the fields after it."""
+        due = {}
         for shard, series in list(self._series.items()):
-            if series.running_s(now) >= RECOVERED_S:
+            is_news = series.count > 1 or series.running_s(now) < _SINGLE_FAILURE_S
+            if series.is_over(shard.activity, now):
                 self.forget(shard)
-        latest = set(heapq.nlargest(_ERRORS_MAX, self._series, lambda s: self._series[s].last_at))
-        return {
-            shard.key: Failures(
-                count=series.count,
-                for_s=round(max(0.0, now - series.first_at), 1),
-                ran_s=round(max(0.0, series.ran_s), 1),
-                running_s=round(max(0.0, series.running_s(now)), 1),
-                error=series.error if shard in latest else "",
-                fence_epoch=series.fence_epoch,
-                did_work=series.did_work if with_work else None,
-            )
-            for shard, series in self._series.items()
-        }
+            elif is_news or series.needs_job(shard.activity):
+                due[shard] = series
+        latest = set(heapq.nlargest(_ERRORS_MAX, due, lambda shard: due[shard].last.ended_at))
+        report = {}
+        for shard, series in due.items():
+            entry = _entry(series, shard.activity, now, with_error=shard in latest)
+            report[shard.key] = entry if with_jobs else _for_older_node(entry, with_work=with_work)
+        return report
 
 
-def _did_work(jobs_done: int, jobs_failed: int, error: BaseException, ran_s: float) -> bool | None:
-    """Whether a failed run did work, as before a dropped connection. None if that is unknown."""
-    if jobs_done > jobs_failed and ran_s >= _WORK_MIN_S:
-        return True
+def _entry(series: _Series, activity: Activity, now: float, *, with_error: bool) -> Failures:
+    last, did_work = series.last, None
+    if last.did_work or series.works_again(activity):
+        did_work = True
+    elif last.is_failure_clear or series.has_failed_job:
+        did_work = False
+    return Failures(
+        count=series.count,
+        for_s=round(max(0.0, now - series.first.ended_at), 1),
+        ran_s=round(max(0.0, last.ran_s), 1),
+        running_s=round(max(0.0, series.running_s(now)), 1),
+        error=last.error if with_error else "",
+        fence_epoch=last.fence_epoch,
+        did_work=did_work,
+        needs_job=series.needs_job(activity),
+        may_have_worked=last.may_have_worked,
+        worked_before=series.first.did_work,
+    )
+
+
+def _for_older_node(entry: Failures, *, with_work: bool) -> Failures:
+    did_work = entry.did_work
+    if entry.may_have_worked and not did_work:  # the values for which such a node does not park
+        did_work = None if entry.ran_s >= _LONG_RUN_S else True
+    return replace(
+        entry,
+        did_work=did_work if with_work else None,
+        needs_job=False,
+        may_have_worked=False,
+        worked_before=False,
+    )
+
+
+def _is_past_loading(activity: Activity, started_at: float) -> bool:
+    """Whether a run has finished more blocks than loading explains."""
+    is_late = activity.job_done_at >= started_at + _LOADING_S
+    return activity.jobs_done > (1 if is_late else _LOADING_BLOCKS_MAX)
+
+
+def _was_hanging(activity: Activity, error: BaseException, ran_s: float) -> bool:
+    """Whether the run ended in a timeout, other than that of a long stream without jobs."""
+    marks_jobs = activity.job_done_at > -math.inf
     has_timed_out = any(isinstance(cause, TimeoutError) for cause in _causes(error))
-    if not jobs_done and (jobs_failed or has_timed_out):
-        return False
-    return None
+    return has_timed_out and (marks_jobs or ran_s < RECOVERED_S)
 
 
 def fence_epoch(error: BaseException | None) -> int:

@@ -16,6 +16,7 @@ from coordinator.core.queries.conditions.model import Finding, Observation, Seve
 from coordinator.core.queries.failures import describe_errors
 from coordinator.core.queries.shard_health import EXAMINED_MAX, failing_keys
 from coordinator.core.queries.traffic import describe_unreachable, list_names, unreachable_hosts
+from coordinator.core.tracking.failures.tasks import FailureSeries
 from coordinator.core.tracking.soft_state import SoftState
 
 STORE_FAILING_S: Final = 10.0
@@ -25,12 +26,17 @@ FEW_SHARDS: Final = 3
 FEW_SHARDS_RATIO: Final = 0.01
 """If no more than either of these break at about the same time, nobody is paged for them."""
 
+LARGE_SHARE: Final = 0.2
+"""While more of the shards are broken, and more than one, the page lasts."""
+
+RESTARTS_MIN: Final = 3
+
 
 def failing_shards(seen: Observation) -> Iterator[Finding]:
-    """Shards that keep failing for an unknown reason, or many that have just broken.
+    """Shards that keep failing for an unknown reason, many that just broke, or over a fifth.
 
-    This pages. Shards that are known to be broken are left out, so that the page ends, and the
-    next fault pages again.
+    This pages. A few shards that are known to be broken are left out, so that the page ends, and
+    the next fault pages again.
     """
     namespace, soft = seen.namespace, seen.soft
     failing = (namespace.shards[key] for key in failing_keys(namespace, soft))
@@ -40,9 +46,12 @@ def failing_shards(seen: Observation) -> Iterator[Finding]:
     if shards:
         count = f"At least {len(shards)}" if len(examined) == EXAMINED_MAX else len(shards)
         sentences += [f"{count} of {total} shard(s) keep failing.", describe_errors(soft, shards)]
-    new = sum(_broke_recently(seen, shard) for shard in _blamed_shards(seen))
+    broken = _blamed_shards(seen)
+    new = sum(_broke_recently(seen, shard) for shard in broken)
     if new > max(FEW_SHARDS, FEW_SHARDS_RATIO * total):  # `broken_shards` quotes their errors
         sentences.append(f"{new} of {total} shards broke in the last {RECENT_MINUTES} minutes.")
+    elif len(broken) > max(1, LARGE_SHARE * total):
+        sentences.append(f"{len(broken)} of {total} shards are broken.")
     if sentences:
         yield Finding(" ".join(sentences))
 
@@ -54,6 +63,28 @@ def _keeps_failing(soft: SoftState, shard: Shard) -> bool:
         return standing is Standing.SUSPECT
     has_failed_before = standing is not Standing.WORKS and series.signal is Signal.TASK
     return series.keeps_failing() or has_failed_before
+
+
+def restarting_shards(seen: Observation) -> Iterator[Finding]:
+    """Tasks that fail again and again, but run for so long that they may work in between."""
+    soft = seen.soft
+    keys = (
+        key
+        for executor in sorted(soft.tasks.executors)
+        for key, series in soft.tasks.of_executor(executor).items()
+        if _keeps_restarting(series)
+    )
+    if shards := list(filter(None, map(seen.namespace.shards.get, islice(keys, EXAMINED_MAX)))):
+        yield Finding(
+            f"{len(shards)} shard(s) have failed {RESTARTS_MIN} times or more, without a"
+            f" successful job since. {describe_errors(soft, shards)}"
+        )
+
+
+def _keeps_restarting(series: FailureSeries) -> bool:
+    if series.signal is Signal.TASK or not series.is_recurring:
+        return False
+    return series.count >= RESTARTS_MIN and (series.may_have_worked or series.needs_job)
 
 
 def broken_shards(seen: Observation) -> Iterator[Finding]:

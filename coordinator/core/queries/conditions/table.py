@@ -45,6 +45,16 @@ CONDITIONS: Final = (
         ),
     ),
     Condition(
+        "restarting",
+        blame.restarting_shards,
+        Severity.NOTICE,
+        alert=None,
+        remedies={
+            "restarting": "See `{ctl} shard show KEY`. If the task works between its failures,"
+            " mark its jobs with `in_use()`."
+        },
+    ),
+    Condition(
         "slow_start",
         executors.slow_starts,
         Severity.WARNING,

@@ -21,6 +21,9 @@ HANG_MARGIN: Final = 1.5
 """A task counts as working once it has run for this multiple of the median failed attempt on its
 executor. Until then, it may be waiting for the same timeout."""
 
+INTERRUPTION_MAX_S: Final = 600.0
+"""A longer run without a failed job has worked, whatever ended it. Its failure is only shown."""
+
 
 @dataclass(slots=True)
 class FailureSeries:
@@ -36,6 +39,19 @@ class FailureSeries:
     """False while the current attempt has run long enough to count as recovered."""
     signal: Signal | None
     """What the series is evidence of. None for a single failure, and after a recovery."""
+    needs_job: bool
+    """Whether a job has failed, and none has succeeded since. The next may be days away."""
+    may_have_worked: bool
+    """Whether the last attempt may have done work, which a park would stop."""
+    has_worked: bool
+    """Whether a job is known to have succeeded under this epoch."""
+    is_recurring: bool
+    """Whether it has failed several times, and no job has succeeded since."""
+
+    @property
+    def is_down(self) -> bool:
+        """Whether operators see the shard as failing. It is then no proof that anything works."""
+        return self.is_failing or self.needs_job
 
     def keeps_failing(self, since: float = -inf) -> bool:
         """Whether the failures after this time have lasted, without work between them."""
@@ -86,8 +102,17 @@ class TaskFailureTracker:
             self._series.setdefault(name, {})[key] = series
             if name in self.evidence:  # the previous leader has counted those of a first report
                 self.failures_total += new_failures
-        self._failing_counts[name] = len(self.failing(namespace, name))
+            if self._is_relapse(key, series) and can_give_up(namespace):
+                # In this heartbeat's response, so that a retry is a single attempt.
+                self.stop_orders[key] = StopOrder(series, blames_shard=True)
+        self._failing_counts[name] = len(self.down(namespace, name))
         self._weigh(namespace, heartbeat, started)
+
+    def _is_relapse(self, key: str, series: FailureSeries) -> bool:
+        was_parked = self._failed.standing(key) is Standing.PARKED
+        return (
+            was_parked and series.is_failing and not (series.may_have_worked or series.has_worked)
+        )
 
     def _weigh(self, namespace: NamespaceState, heartbeat: Heartbeat, started: int) -> None:
         executor, now = heartbeat.executor, heartbeat.received_at
@@ -131,7 +156,7 @@ class TaskFailureTracker:
             if (series := reported.get(key)) is None:
                 age_s = (heartbeat.at_ms - namespace.shards[key].since_ms) / 1000
                 count += abs(age_s) >= duration_s  # the clock may have been set back
-            elif not series.is_failing:
+            elif not series.is_down:
                 count += heartbeat.received_at - series.last_at >= duration_s
         return count
 
@@ -151,17 +176,27 @@ class TaskFailureTracker:
         return series if series is not None and series.epoch == shard.epoch else None
 
     def failing(self, namespace: NamespaceState, executor: str) -> dict[str, FailureSeries]:
+        """Like `down`, without the shards that only wait for their next job."""
+        down = self.down(namespace, executor)
+        return {key: series for key, series in down.items() if series.is_failing}
+
+    def down(self, namespace: NamespaceState, executor: str) -> dict[str, FailureSeries]:
         """The series of the shards that the executor still owns, and that have not recovered."""
         owned = namespace.owned(executor)
         return {
             key: series
             for key, series in self.of_executor(executor).items()
-            if series.is_failing and owned.get(key) == series.epoch
+            if series.is_down and owned.get(key) == series.epoch
         }
 
     def failing_count(self, executor: str) -> int:
-        """The failing tasks in the executor's last report. It reads no series, so it is cheap."""
+        """Count the tasks that are `down`. It reads no series, so it is cheap."""
         return self._failing_counts[executor]
+
+    def order_for(self, shard: Shard) -> StopOrder | None:
+        """The order that ends, or has ended, the shard's latest assignment."""
+        order = self.stop_orders.get(shard.key)
+        return order if order is not None and order.series.epoch == shard.epoch else None
 
     def drop_completed_orders(self, namespace: NamespaceState) -> None:
         """Forget the orders for assignments that have ended."""
@@ -192,12 +227,30 @@ def _updated(
         last_at = last_at if new_failures else before.last_at
     # The attempt before a first failure may have run for days, so it predicts nothing.
     attempt_s = report.ran_s if report.count > 1 else 0.0
-    is_failing, signal = report.running_s < PROOF_S, None
-    if report.did_work:
-        is_failing = report.running_s == 0.0
-    elif report.count > 1 and report.running_s < attempt_s + PROOF_S:
-        may_have_worked = report.did_work is None and attempt_s >= PROOF_S
-        signal = Signal.INTERRUPTION if may_have_worked else Signal.TASK
-    is_failing = is_failing or signal is Signal.TASK
-    series = FailureSeries(epoch, report.count, first_at, last_at, attempt_s, is_failing, signal)
+    is_unclear = report.did_work is None and report.ran_s >= PROOF_S
+    signal = _signal(report, is_unclear=is_unclear)
+    has_just_failed = report.running_s == 0.0 if report.did_work else report.running_s < PROOF_S
+    series = FailureSeries(
+        epoch=epoch,
+        count=report.count,
+        first_at=first_at,
+        last_at=last_at,
+        attempt_s=attempt_s,
+        is_failing=has_just_failed or signal is Signal.TASK,
+        signal=signal,
+        needs_job=report.needs_job,
+        may_have_worked=report.may_have_worked or is_unclear,
+        has_worked=report.worked_before or report.did_work is True,
+        is_recurring=report.count > 1 and not report.did_work,
+    )
     return series, new_failures
+
+
+def _signal(report: ReportedFailures, *, is_unclear: bool) -> Signal | None:
+    """What repeated failures are evidence of, until an attempt has outlasted the last one."""
+    margin = HANG_MARGIN if report.needs_job else 1.0
+    if report.count == 1 or report.did_work or report.running_s >= margin * report.ran_s + PROOF_S:
+        return None
+    if not is_unclear:
+        return Signal.TASK
+    return Signal.INTERRUPTION if report.ran_s < INTERRUPTION_MAX_S else None
