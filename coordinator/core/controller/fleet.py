@@ -7,7 +7,7 @@ from collections.abc import Container, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 
-from coordinator.core.controller.health import backed_off
+from coordinator.core.controller.health import backed_off, open_names
 from coordinator.core.controller.ramp_up import FillLimit, fill_limits
 from coordinator.core.model.eligibility import Room, eligible_among
 from coordinator.core.model.policy import BalanceBy, Policy
@@ -121,8 +121,9 @@ def build_fleet(namespace: NamespaceState, soft: SoftState, now: float) -> Fleet
 def _adjusted_executors(
     namespace: NamespaceState, soft: SoftState, leaving: Mapping[str, int], now: float
 ) -> dict[str, PlanExecutor]:
-    """The executors that differ from the roster: silent, backed off, or in a handoff."""
+    """The executors that differ from the roster: not ready, backed off, or in a handoff."""
     silent = soft.leases.silent(namespace.info.policy.lease_ttl_s, now)
+    unready = silent | _awaiting_lists(namespace, soft, now)
     targets = (namespace.shards[key].target or "" for key in namespace.in_flight)
     excluded, starting = backed_off(namespace, soft, now), soft.starts.by_executor()
     waiting = soft.work.waiting_by_executor(namespace)
@@ -131,12 +132,22 @@ def _adjusted_executors(
             namespace,
             record,
             leaving.get(name, 0) + starting[name] - waiting[name],
-            is_silent=name in silent,
+            is_silent=name in unready,
             is_backed_off=name in excluded,
         )
-        for name in silent.union(leaving, targets, excluded, starting)
+        for name in unready.union(leaving, targets, excluded, starting)
         if (record := namespace.executors.get(name)) is not None
     }
+
+
+def _awaiting_lists(namespace: NamespaceState, soft: SoftState, now: float) -> set[str]:
+    """The executors that cannot start shards yet, while another in their pool can."""
+    if not (unread := soft.key_lists.unread):
+        return set()
+    names = open_names(namespace, soft, now)
+    pools = {name: namespace.pool_of(namespace.executors[name]) for name in names}
+    served = {pools[name] for name in names - unread}
+    return {name for name in names & unread if pools[name] in served}
 
 
 def _newest(namespace: NamespaceState) -> frozenset[str]:

@@ -2,9 +2,13 @@
 
 The leader never sees a list, only its digest and the existing shards that it lacks. An executor
 counts as listing a key until it, or one with the same digest, has reported otherwise.
+
+A stale list may still have deleted keys. If another list lacks a key, a stale one therefore counts
+only if its executor runs that key already, or if all lists are stale.
 """
 
 from collections.abc import Collection, Mapping
+from functools import cache
 
 from coordinator.core.model.types import ExecutorStatus
 from coordinator.core.state.namespace import NamespaceState
@@ -17,6 +21,10 @@ class KeyLists:
     def __init__(self) -> None:
         self.declined: dict[str, Collection[str]] = {}
         """By executor, the unlisted keys that it has asked to hand over."""
+        self.unread: set[str] = set()
+        """The executors whose first read is in progress. Their starts wait for it."""
+        self._stale: dict[str, frozenset[str]] = {}
+        """By executor with a stale list, the keys that it owns."""
         self._digests: dict[str, str] = {}
         """By executor."""
         self._members: dict[str, set[str]] = {}
@@ -31,10 +39,19 @@ class KeyLists:
         if report is None or heartbeat.profile.status is ExecutorStatus.LEAVING:
             self.forget(name)
             return
+        if report.is_stale and not report.digest:
+            self.forget(name)
+            self.unread.add(name)
+            return
         if self._digests.get(name) != report.digest:
             self.forget(name)
             self._digests[name] = report.digest
             self._members.setdefault(report.digest, set()).add(name)
+            self._bans = None
+        stale_before = self._stale.pop(name, None)
+        if report.is_stale:
+            self._stale[name] = frozenset(namespace.owned(name))
+        if self._stale.get(name) != stale_before:
             self._bans = None
         unlisted = self._unlisted.setdefault(report.digest, set())
         reported = (*report.unlisted, *report.declined)
@@ -49,6 +66,8 @@ class KeyLists:
 
     def forget(self, executor: str) -> None:
         """Drop an executor's list."""
+        self.unread.discard(executor)
+        self._stale.pop(executor, None)
         if (digest := self._digests.pop(executor, None)) is None:
             return
         self.declined.pop(executor, None)
@@ -59,12 +78,18 @@ class KeyLists:
 
     def is_listed(self, key: str) -> bool:
         """Whether some executor lists the key."""
-        return any(key not in unlisted for unlisted in self._unlisted.values())
+        listing = (digest for digest, unlisted in self._unlisted.items() if key not in unlisted)
+        names = (name for digest in listing for name in self._members[digest])
+        doubted = self._doubted()
+        return any(name not in doubted or key in doubted[name] for name in names)
+
+    def _doubted(self) -> Mapping[str, frozenset[str]]:
+        return self._stale if len(self._stale) < len(self._digests) else {}
 
     def bans(self) -> Mapping[str, frozenset[str]]:
         """By key, the executors that do not list it although another does.
 
-        A key that nobody lists may go anywhere, because its owner decides whether it ends.
+        A key that nobody lists avoids only the stale lists that have it, so that its owner ends it.
         """
         if self._bans is None:
             self._bans = self._find_bans() if len(self._unlisted) > 1 else {}
@@ -73,10 +98,15 @@ class KeyLists:
     def _find_bans(self) -> dict[str, frozenset[str]]:
         lists = self._unlisted
         bans: dict[str, frozenset[str]] = {}
-        by_digests: dict[tuple[str, ...], frozenset[str]] = {}  # most keys share their bans
+        stale_owners = {key: name for name, keys in self._doubted().items() for key in keys}
+        banned = cache(self._banned)  # most keys share their bans
         for key in set.union(*lists.values()) - set.intersection(*lists.values()):
-            digests = tuple(digest for digest in lists if key in lists[digest])
-            if digests not in by_digests:
-                by_digests[digests] = frozenset().union(*map(self._members.__getitem__, digests))
-            bans[key] = by_digests[digests]
+            digests = tuple(digest for digest in lists if key not in lists[digest])
+            bans[key] = banned(digests, stale_owners.get(key))
         return bans
+
+    def _banned(self, digests: tuple[str, ...], stale_owner: str | None) -> frozenset[str]:
+        """The bans of a key that only the lists with these digests have."""
+        listing = frozenset[str]().union(*map(self._members.__getitem__, digests))
+        trusted = listing - (self._doubted().keys() - {stale_owner})
+        return frozenset(self._digests) - trusted if trusted else listing

@@ -17,12 +17,17 @@ class ListWorld(World):
 
     def __init__(self):
         self.lacks = {}
+        self.stale, self.unread = set(), set()
         super().__init__(policy=fast_balancing_policy())
         self.run_until_settled().run_for(15)
 
     def _next_heartbeat(self, executor):
         keys = sorted(self.lacks.get(executor.name, ()))
-        report = KeyListReport(str(keys), unlisted=keys, declined=keys)
+        report = KeyListReport(
+            str(keys), unlisted=keys, declined=keys, is_stale=executor.name in self.stale
+        )
+        if executor.name in self.unread:
+            report = KeyListReport("", is_stale=True)
         return replace(super()._next_heartbeat(executor), key_list=report)
 
     def heartbeat_of(self, name):
@@ -93,3 +98,22 @@ def test_the_keys_of_ended_shards_are_forgotten(world):
         heartbeat.key_list = heartbeat.key_list._replace(unlisted=[key])
         lists.record(SimpleNamespace(shards={key}), heartbeat)
     assert [key for key in "abcd" if not lists.is_listed(key)] == ["d"]
+
+
+def test_a_stale_list_keeps_its_own_keys_and_attracts_no_others(world):
+    own, deleted = world.keys_owned_by("e1")[0], world.keys_owned_by("e2")[0]
+    world.stale = {"e1"}
+    world.run_for(3).lacks = dict.fromkeys(("e2", "e3"), frozenset({own, deleted}))
+    assert world.run_for(10).listed_elsewhere("e2") == [own]
+    world.crash("e2")
+    world.run_for(30)
+    assert (world.owners[own], world.owners[deleted]) == ("e1", "e3")
+    world.stale.add("e3")  # no list is known to be newer now
+    assert deleted in world.run_for(3).listed_elsewhere("e3")
+
+
+def test_an_executor_without_its_first_list_gets_shards_only_if_no_other_can(world):
+    world.unread = {"e1"}
+    assert world.run_for(3).fleet_totals().open_executors.keys() == {"e2", "e3"}
+    world.unread = {"e1", "e2", "e3"}
+    assert world.run_for(3).fleet_totals().open_executors.keys() == world.unread

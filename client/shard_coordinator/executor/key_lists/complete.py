@@ -21,6 +21,7 @@ from shard_coordinator.executor.key_lists.follower import READ_EVERY_S, KeyFollo
 from shard_coordinator.executor.key_lists.listing import Changes, missing_from
 from shard_coordinator.executor.key_lists.reports import ListReports
 from shard_coordinator.executor.key_lists.source import KeySource, StrictKeys
+from shard_coordinator.executor.key_lists.versions import VersionChanges
 from shard_coordinator.executor.session.retirement import BATCH_MAX
 from shard_coordinator.executor.shards.events import TimePassed
 from shard_coordinator.protocol import EpochRef, KeyListReport
@@ -33,6 +34,8 @@ MOVE_TIMEOUT_S: Final = 30.0  # the executors that list a declined key may be dr
 # a correction looks like a difference between the lists.
 _DECLINE_INTERVALS: Final = 1.5
 _TABLE_TIMEOUT_S: Final = 1.0
+FIRST_READ_WAIT_S: Final = 5.0  # how long starts wait for the first list
+_OVERDUE_MIN_S: Final = 1.0  # a read is overdue after this, and twice the time of the one before
 
 
 class CompleteList(KeyFollower):
@@ -49,7 +52,9 @@ class CompleteList(KeyFollower):
         self._retirements: Final = components.retirements
         self._is_strict: Final = isinstance(source, StrictKeys)
         self._reports: Final = ListReports()
-        self._has_list: bool | None = None  # None until the first read has ended
+        self._has_list: bool | None = None  # None while starts wait for the first read
+        self._overdue_s = FIRST_READ_WAIT_S
+        self._versions: Final = VersionChanges(interval_s)
         self._refused: set[str] = set()  # the keys whose start `may_start` has prevented
         self._kept: set[str] = set()  # unlisted keys that the coordinator does not end
         self._last_versions: dict[str, object] = {}  # of the own keys that have left the list
@@ -58,6 +63,7 @@ class CompleteList(KeyFollower):
         self._runner.reconciler.may_start = self._may_start
         self._runner.is_kept = lambda _key: True
         self._heartbeats.warning = self.problems.text
+        self._heartbeats.list_notice = lambda: self._versions.notice
         self._heartbeats.key_list = self._reports.build
         self._heartbeats.on_key_list_response = self._record_response
 
@@ -94,15 +100,42 @@ class CompleteList(KeyFollower):
         assigned = self._runner.reconciler.assigned
         return {} if assigned is None else assigned.entries
 
+    async def _timed_read(self) -> Changes | None:
+        """Read the list, and report it as stale while that takes unusually long."""
+        loop = asyncio.get_running_loop()
+        if self._has_list is None:
+            self._heartbeats.send_now()  # the join could not say that there is no list yet
+        began_at, timer = loop.time(), loop.call_later(self._overdue_s, self._stop_waiting)
+        try:
+            changes = await self._read()
+        finally:
+            timer.cancel()
+        if changes is not None:
+            self._overdue_s = max(_OVERDUE_MIN_S, 2.0 * (loop.time() - began_at))
+        return changes
+
+    def _stop_waiting(self) -> None:
+        if self._has_list:
+            self._set_stale(is_stale=True)
+        else:
+            self._has_list = False
+            self._start_allowed()
+
+    def _set_stale(self, *, is_stale: bool) -> None:
+        if is_stale != self._reports.is_stale:
+            self._reports.is_stale = is_stale
+            self._heartbeats.send_now()
+
     async def _update(self) -> None:
         loop = asyncio.get_running_loop()
         assigned_before, began_at = self._assigned(), loop.time()
-        changes = await self._read()
-        self._has_list = self._has_list or changes is not None
+        changes = await self._timed_read()
         if changes is not None:
             self._restart_updated(changes)
+        self._has_list = self._has_list or changes is not None
         self._start_allowed()
         if not self._has_list:
+            self._set_stale(is_stale=False)  # it runs whatever it gets
             return
         with contextlib.suppress(errors.TimedOut):
             await self._router.ready(_TABLE_TIMEOUT_S)
@@ -116,6 +149,7 @@ class CompleteList(KeyFollower):
         # A new key may have arrived during the read. After a failed read, the old list is final.
         own = {key for key in own if key in assigned_before}
         self._report(own, unlisted, began_at)
+        self._set_stale(is_stale=changes is None)
         if changes is None:
             return
         if not self._is_strict and self._holds.may_inherit(now):
@@ -143,7 +177,11 @@ class CompleteList(KeyFollower):
             for key in changes.added.intersection(self._runner.reconciler.held()):
                 if self._last_versions.get(key) != self._listing.versions[key]:
                     updated.add(key)
+        if self._has_list:  # a parked key has returned to the list
+            updated.update(filter(self._table.is_parked, changes.added))
         self._last_versions |= changes.removed
+        restarted = filter(self._runner.reconciler.is_assigned, changes.updated)
+        self._versions.record_read(restarted, asyncio.get_running_loop().time())
         for key in sorted(updated):
             is_own = self._runner.reconciler.is_assigned(key)
             if is_own:

@@ -1,4 +1,8 @@
-"""Tells the leader about a list, and learns which of its missing keys other executors list."""
+"""Tells the leader about a list, and learns which of its missing keys other executors list.
+
+A key is *unlisted* if it has a shard, but this list lacks it. It is *own* if that shard is assigned
+to this executor, and *declined* if the executor also asks the leader to move it away.
+"""
 
 from collections.abc import Collection, Iterable
 from typing import Final
@@ -15,11 +19,12 @@ class ListReports:
 
     def __init__(self) -> None:
         self.digest: int | None = None  # None until a list has been read
+        self.is_stale = True  # without a digest: whether the first read is in progress
         self.declined: list[str] = []
         # By own unlisted key, since when the leader has said that another executor lists it.
         self.listed_elsewhere_at: Final[dict[str, float]] = {}
         self.listed_nowhere: Final[set[str]] = set()
-        # The unlisted keys, in the order in which to send them.
+        # The own and the other unlisted keys, in the order in which to send them.
         self._own: dict[str, None] = {}
         self._others: dict[str, None] = {}
         self._updated: Final[dict[str, None]] = {}
@@ -42,12 +47,13 @@ class ListReports:
     def build(self) -> KeyListReport | None:
         """Return the next report."""
         if self.digest is None:
-            return None
+            return KeyListReport("", is_stale=True) if self.is_stale else None
         return KeyListReport(
             digest=f"{self.digest:032x}",
             unlisted=_page(self._own) + _page(self._others),
             declined=_page(key for key in self.declined if key not in self.listed_nowhere),
             updated=_page(self._updated),
+            is_stale=self.is_stale,
         )
 
     def record_response(self, sent: KeyListReport, elsewhere: Collection[str], now: float) -> None:
