@@ -94,7 +94,7 @@ async def _break_and_repair(fleet: SimulatedFleet, shape: Shape, every: int) -> 
     fleet.workload.failing_shards |= broken
     fleet.mark_event("the fault begins")
     # Without jobs, a slow failure cannot be told from work that ends in a dropped connection.
-    expected = "restarting" if shape.fails_slowly and not shape.marks_jobs else "failing"
+    expected = "task_restarts" if shape.fails_slowly and not shape.marks_jobs else "failing"
     for after_s in range(70, 250, 10):
         await fleet.sleep_until(after_s + 3 * shape.attempt_s)
         kinds = {hold.kind for hold in await fleet.operator.holds()}

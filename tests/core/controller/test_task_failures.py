@@ -349,7 +349,7 @@ def test_tasks_that_work_between_their_failures_stay(attempt_s, did_work, shards
     assert world.run_for(150).shards_moved_since(since) == []
     assert not world.soft_state.verdicts.outages
     assert world.warning == ""
-    is_shown = "restarting" in {hold.kind for hold in current_holds(world)}
+    is_shown = "task_restarts" in {hold.kind for hold in current_holds(world)}
     assert is_shown is (did_work is None)
 
 

@@ -45,12 +45,12 @@ CONDITIONS: Final = (
         ),
     ),
     Condition(
-        "restarting",
+        "task_restarts",
         blame.restarting_shards,
         Severity.NOTICE,
         alert=None,
         remedies={
-            "restarting": "See `{ctl} shard show KEY`. If the task works between its failures,"
+            "task_restarts": "See `{ctl} shard show KEY`. If the task works between its failures,"
             " mark its jobs with `in_use()`."
         },
     ),
