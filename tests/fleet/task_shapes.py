@@ -36,7 +36,8 @@ class Shape:
     @property
     def signal(self) -> Signal:
         worker = type("Worker", (ShapedWorker,), {"shape": self})
-        return Signal(worker, deadline_s=35.0 + 3 * self.attempt_s)
+        # Three attempts show whose fault it is, and a move waits for the job of the fourth.
+        return Signal(worker, deadline_s=35.0 + 4 * self.attempt_s)
 
 
 SHAPES: Final = [Shape(*flags) for flags in itertools.product((False, True), repeat=4)]

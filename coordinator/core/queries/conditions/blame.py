@@ -1,7 +1,7 @@
 """Describes the shards and executors that the leader holds responsible for failures."""
 
 from collections.abc import Iterator
-from itertools import filterfalse, islice
+from itertools import chain, filterfalse, islice
 from math import ceil
 from typing import Final
 
@@ -39,7 +39,10 @@ def failing_shards(seen: Observation) -> Iterator[Finding]:
     the next fault pages again.
     """
     namespace, soft = seen.namespace, seen.soft
-    failing = (namespace.shards[key] for key in failing_keys(namespace, soft))
+    # A suspect's attempt on another executor may take minutes to fail.
+    suspects = (key for key, known in soft.failures.items() if known.standing is Standing.SUSPECT)
+    keys = dict.fromkeys(chain(failing_keys(namespace, soft), suspects))
+    failing = filter(None, map(namespace.shards.get, keys))
     examined = list(islice(filterfalse(soft.failures.is_blamed, failing), EXAMINED_MAX))
     shards = [shard for shard in examined if _keeps_failing(soft, shard)]
     total, sentences = len(namespace.shards), []
@@ -59,8 +62,10 @@ def failing_shards(seen: Observation) -> Iterator[Finding]:
 def _keeps_failing(soft: SoftState, shard: Shard) -> bool:
     series = soft.tasks.of_shard(shard)
     standing = soft.failures.standing(shard.key)
-    if series is None:  # otherwise the condition for failing starts describes it
-        return standing is Standing.SUSPECT
+    if standing is Standing.SUSPECT:
+        return True
+    if series is None:  # the condition for failing starts describes it
+        return False
     has_failed_before = standing is not Standing.WORKS and series.signal is Signal.TASK
     return series.keeps_failing() or has_failed_before
 
