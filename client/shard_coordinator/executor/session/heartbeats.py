@@ -334,15 +334,12 @@ class HeartbeatSender:
         oldest = nlargest(_JOB_AGES_MAX, ages, key=ages.__getitem__)
         return {key: round(ages[key], 1) for key in oldest if ages[key] >= _JOB_AGE_MIN_S}
 
-    def _notices(self) -> str:
-        return "; ".join(filter(None, [self.list_notice(), self._runner.notice()]))
-
     def _warnings(self) -> str:
         return "; ".join(filter(None, [self.warning(), self._runner.stores.warning()]))
 
     def _notices(self) -> str:
         of_lock = "" if self.lock is None else self.lock.notice()
-        return "; ".join(filter(None, [self._runner.notice(), of_lock]))
+        return "; ".join(filter(None, [self.list_notice(), self._runner.notice(), of_lock]))
 
     def _read_traffic(self) -> Traffic | UnsetType:
         if not self._sends_traffic:
