@@ -95,6 +95,7 @@ nav:
       - docs/metrics.md
       - docs/reference/limits.md
       - docs/reference/kit.md
+      - docs/reference/hooks.md
       - docs/reference/middleware.md
       - docs/reference/stored.md
       - docs/reference/fencing.md
