@@ -341,6 +341,7 @@ class ShardView(Struct, frozen=True):
     failures: int = 0  # consecutive failures of its task on the current owner
     last_error: ShardErrorView | None = None  # it stays after the shard has recovered
     oldest_job_s: float | None = None  # the age of its oldest job, if its owner reports one
+    child_error: str | None = None  # of a child of its task, while no code has retrieved it
 
 
 class ShardsPage(Struct, frozen=True):

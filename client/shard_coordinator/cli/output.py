@@ -27,7 +27,7 @@ class Column:
     title: str
     cell: Callable[[Row], object]
     is_wide: bool = False  # shown with `-o wide` only
-    needs: str = ""  # shown only if some row has a value in this field
+    needs: str = ""  # shown only if some row has a value in one of these fields
 
 
 def field_column(field: str, title: str = "", *, wide: bool = False) -> Column:
@@ -77,10 +77,16 @@ def _count_column(field: str) -> Column:
 
 def _last_error(row: Row) -> object:
     """The start of the error, unless the shard may run again. `shard show` prints all of it."""
+    if row.get("child_error") and row.get("health") == "running":
+        return _shortened(row["child_error"], _ERROR_CHARS_MAX)
     is_owner_silent = row.get("state") == "owned" and not row.get("health")
     if not row.get("last_error") or row.get("health") == "running" or is_owner_silent:
         return None
     return _shortened(row["last_error"]["error"], _ERROR_CHARS_MAX)
+
+
+def _has_any(rows: Sequence[Row], fields: list[str]) -> bool:
+    return any(row.get(field) for row in rows for field in fields)
 
 
 def _oldest_job(row: Row) -> object:
@@ -170,7 +176,7 @@ SHARDS: Final = TableLayout(
         Column("STRIKES", lambda row: len(row.get("strikes") or ()) or None, is_wide=True),
         field_column("reserved", wide=True),
         field_column("why", wide=True),
-        Column("LAST-ERROR", _last_error, needs="last_error"),
+        Column("LAST-ERROR", _last_error, needs="last_error child_error"),
     ),
 )
 DRAINS: Final = TableLayout(
@@ -252,7 +258,7 @@ def format_list(
                 column
                 for column in layout.columns
                 if (output == "wide" or not column.is_wide)
-                and (not column.needs or any(row.get(column.needs) for row in rows))
+                and (not column.needs or _has_any(rows, column.needs.split()))
             ]
             table = [[c.title, *(_format_value(c.cell(row)) for row in rows)] for c in columns]
             if width and output == "table":

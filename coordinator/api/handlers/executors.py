@@ -178,6 +178,7 @@ def _authorized_heartbeat(ctx: BaseContext, body: HeartbeatRequest) -> Heartbeat
         notice=body.notice and one_line(body.notice, ERROR_CHARS_MAX),
         runs_tasks=body.runs_tasks,
         job_ages=body.job_ages,
+        child_errors=body.child_errors,
         memory=body.memory,
         key_list=None if body.key_list is None else KeyListReport(**asdict(body.key_list)),
         declares_capacity=body.capacity is not UNSET,

@@ -172,6 +172,9 @@ class HeartbeatRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     job_ages: Annotated[dict[str, Measurement], Meta(max_length=100)] = {}
     """By key, the seconds that the shard's oldest job has run, for the 100 oldest. It needs
     `accepts_notice`, does not depend on `shards`, and is empty if omitted."""
+    child_errors: Annotated[dict[str, str], Meta(max_length=100)] = {}
+    """By key, an error in background work beside which the shard keeps running. It is only shown.
+    It needs `accepts_busy_ratio`, does not depend on `shards`, and is empty if omitted."""
     key_list: KeyListRecord | None = None
     """In every heartbeat of an executor that runs only certain keys. It needs `accepts_notice`."""
     runs_tasks: bool = False

@@ -90,6 +90,7 @@ class ShardView(Struct, frozen=True, kw_only=True):
     it is parked or otherwise unassigned, if its owner is silent, and without a leader."""
     failures: int  #: Consecutive failures of its task on the current owner.
     oldest_job_s: float | None  #: The age of its oldest job, if its owner reports one.
+    child_error: str | None  #: An error in background work, beside which it keeps running.
     last_error: ShardErrorView | None  #: The last error that this leader saw, even if it runs now.
     executor: str | None  #: The current owner.
     host: str | None  #: The owner's host.

@@ -171,6 +171,8 @@ class Heartbeat:
     """Something that an operator should know, although nothing fails."""
     job_ages: Mapping[str, float] = field(default_factory=dict)
     """By key, the seconds that the shard's oldest job has run."""
+    child_errors: Mapping[str, str] = field(default_factory=dict)
+    """By key, an error in background work beside which the shard keeps running."""
     memory: Mapping[str, int] | None = None
     """The memory of the shards that report it, by key."""
     key_list: KeyListReport | None = None

@@ -8,6 +8,7 @@ from typing import Final
 from coordinator.core.model.shard import Shard, ShardState
 from coordinator.core.model.types import Executor
 from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.tracking.failures.last_errors import ERROR_CHARS_MAX, one_line
 from coordinator.core.tracking.heartbeat import Heartbeat, Work
 
 WITHDRAWN_HOLD_S: Final = 60.0
@@ -22,6 +23,7 @@ class _Report:
     waiting: dict[str, Work]
     other: Work | None
     job_ages: dict[str, float]
+    child_errors: dict[str, str]
     at: float
     drain: str | None
     """The ID of the drain that covered the executor when the heartbeat arrived."""
@@ -42,7 +44,8 @@ class WorkTracker:
     def record(self, namespace: NamespaceState, heartbeat: Heartbeat) -> None:
         """Replace the executor's report. Keys that it does not own are dropped."""
         name = heartbeat.executor
-        if not (heartbeat.busy or heartbeat.waiting or heartbeat.other_work or heartbeat.job_ages):
+        has_work = heartbeat.busy or heartbeat.waiting or heartbeat.other_work or heartbeat.job_ages
+        if not (has_work or heartbeat.child_errors):
             self._reports.pop(name, None)
             return
         owned = namespace.owned(name)
@@ -52,6 +55,11 @@ class WorkTracker:
             waiting={key: work for key, work in heartbeat.waiting.items() if key in owned},
             other=heartbeat.other_work,
             job_ages={key: age_s for key, age_s in heartbeat.job_ages.items() if key in owned},
+            child_errors={
+                key: one_line(text, ERROR_CHARS_MAX)
+                for key, text in heartbeat.child_errors.items()
+                if key in owned
+            },
             at=heartbeat.received_at,
             drain=None if drain is None else drain.id,
         )
@@ -89,6 +97,11 @@ class WorkTracker:
         """The age of the shard's oldest job, if its owner's last heartbeat had one."""
         report = self._reports.get(shard.executor or "")
         return None if report is None else report.job_ages.get(shard.key)
+
+    def child_error(self, shard: Shard) -> str | None:
+        """The error of the shard's background work, if its owner's last heartbeat had one."""
+        report = self._reports.get(shard.executor or "")
+        return None if report is None else report.child_errors.get(shard.key)
 
     def waiting_for(self, shard: Shard, now: float) -> Work | None:
         """The work that the shard's move waits for, if any."""

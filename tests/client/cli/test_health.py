@@ -223,6 +223,38 @@ async def test_the_age_of_a_shards_oldest_job_is_shown(shardctl, cluster, operat
     assert age_s >= 1
 
 
+async def test_a_childs_error_is_shown_until_it_is_retrieved(
+    shardctl, cluster, namespace, monkeypatch
+):
+    monkeypatch.setattr("shard_coordinator.executor.runs.child_errors._CHECK_S", 0.05)
+    executor = Executor(cluster.endpoints, namespace=namespace, name="e1")
+    may_end = asyncio.Event()
+
+    async def ping():
+        raise OSError("redis://app:hunter2@cache")
+
+    @executor.task
+    async def run(_shard):
+        await asyncio.gather(ping(), may_end.wait(), return_exceptions=True)
+        await asyncio.Event().wait()
+
+    async def is_shown():
+        return "OSError" in (await shardctl("shard list")).out
+
+    async def is_gone():
+        return not await is_shown()
+
+    async with executor:
+        assert (await shardctl("shard declare a --wait")).status == 0
+        await until(is_shown)
+        for command in ("shard show a", "cluster check"):
+            result = await shardctl(command)
+            assert "OSError: redis://" in result.out + result.err
+            assert "hunter2" not in result.out + result.err
+        may_end.set()
+        await until(is_gone)
+
+
 async def test_waiting_for_a_declared_shard_ends_if_it_gets_no_owner(shardctl):
     timed_out = await shardctl("shard declare a --wait --timeout 0.1s")
     assert timed_out.status == cli_errors.WAIT_TIMED_OUT

@@ -74,11 +74,20 @@ def test_a_long_job_is_named_while_the_shards_owner_reports_it():
     world = settled_world()
     short, hung, *_ = world.keys_owned_by("e1")
     foreign = world.keys_owned_by("e2")[0]
-    send_heartbeat(world, "e1", job_ages={short: 20.0, hung: 1800.0, foreign: 9000.0})
+    send_heartbeat(
+        world,
+        "e1",
+        job_ages={short: 20.0, hung: 1800.0, foreign: 9000.0},
+        child_errors={short: "two\nlines", foreign: "not its shard"},
+    )
     assert notice(world, "long_job/long_job") == (
         f"1 shard(s) have a job that has run for over 15 min. The oldest is in {hung}: 30 min."
     )
     assert world.soft_state.work.oldest_job_s(world.namespace.shards[short]) == 20.0
+    errors = [
+        world.soft_state.work.child_error(world.namespace.shards[key]) for key in (short, foreign)
+    ]
+    assert errors == ["two lines", None]
     assert not notice(world.run_for(3), "long_job/long_job")
 
 

@@ -43,6 +43,7 @@ _LEASE_TTL_MAX_S: Final = 86_400.0
 _TIMEOUT_RATIO: Final = 0.25
 _TIMEOUT_MIN_S: Final = 0.25
 _TIMEOUT_MAX_S: Final = 2.5
+_CHILD_ERRORS_MAX: Final = 32
 _JOB_AGES_MAX: Final = 100  # nodes accept no more
 _JOB_AGE_MIN_S: Final = 1.0  # keeps short requests out of heartbeats
 # A retry waits at most this part of the remaining lease. An election on slow disks takes most of a
@@ -237,7 +238,7 @@ class HeartbeatSender:
         process = rejected.process or ProcessSignals()
         has_time_fields = process.busy_ratio is not UNSET or process.move_pause_s is not UNSET
         has_task_fields = has_did_work or rejected.job_ages or rejected.runs_tasks
-        if has_time_fields or _has_recovery_fields(rejected):
+        if has_time_fields or rejected.child_errors or _has_recovery_fields(rejected):
             self._sends_busy_ratio = False  # a node of 0.6.0 leads now
         elif has_task_fields or rejected.key_list is not UNSET or rejected.notice:
             self._sends_notice = False  # a node of 0.5.0 leads now
@@ -312,6 +313,9 @@ class HeartbeatSender:
             traffic=self._read_traffic(),
             warning=redacted(self._warnings()) if self.reports_failures else "",
             notice=redacted(self._notices()) if self._sends_notice else "",
+            child_errors=self._runner.child_errors(_CHILD_ERRORS_MAX)
+            if self._sends_busy_ratio
+            else {},
             job_ages=self._job_ages(now) if self._sends_notice else {},
         )
         failing = self._runner.failures.report(

@@ -7,6 +7,7 @@ import math
 from collections import deque
 from collections.abc import Callable, Collection, Coroutine, Mapping
 from functools import partial
+from itertools import islice
 from typing import Any, Final, assert_never
 
 from shard_coordinator._support.alarm import Alarm
@@ -273,8 +274,19 @@ class ShardRunner:
         return {key: max(0.0, now - min(began.values())) for key, began in work.items() if began}
 
     def notice(self) -> str:
-        """Name the code that has blocked the loop or outlived its run, or return an empty text."""
-        return "; ".join(filter(None, [self.loop_notice(), self._code.survivors.notice()]))
+        """Name the code that has failed unseen, blocked the loop or outlived its run, if any."""
+        notices = [self.loop_notice(), self._code.survivors.notice()]
+        for key, error in self.child_errors(1).items():
+            count = len(self._code.child_errors)
+            notices.insert(
+                0, f"{count} unretrieved task error(s), such as in shard {key!r}: {error}"
+            )
+        return "; ".join(filter(None, notices))
+
+    def child_errors(self, count_max: int) -> dict[str, str]:
+        """Describe by key the errors of tasks' children that no code has retrieved."""
+        errors = islice(self._code.child_errors.items(), count_max)
+        return {key: redacted(f"{error_text(one.error)} (in {one.name})") for one, key in errors}
 
     def key_of_task(self, task: asyncio.Task[Any]) -> str | None:
         """Return the key of the shard whose run has the task. Thread-safe."""
