@@ -243,7 +243,7 @@ groups:
         expr: max by (job, cluster, namespace) (shard_coordinator_hold{kind="parked"}) == 1
         labels: { severity: ticket }
         annotations:
-          summary: "Some shards in {{ $labels.namespace }} fail on any executor, and are retried ever more rarely. `shardctl shard list --health failing` shows their errors."
+          summary: "Some shards in {{ $labels.namespace }} fail on any executor, and are retried. `shardctl shard list --health failing` shows their errors."
           runbook: docs/runbook.md#shardcoordinatorpoison
       - alert: ShardCoordinatorDrainLeftOver
         expr: max by (job, cluster, namespace) (shard_coordinator_drains) > 0

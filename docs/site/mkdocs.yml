@@ -87,6 +87,7 @@ nav:
   - Operate a fleet:
       - docs/operations.md
       - docs/balancing.md
+      - docs/failures.md
       - docs/placement.md
   - Reference:
       - docs/api.md

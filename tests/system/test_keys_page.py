@@ -26,13 +26,13 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
 PATIENCE_S = 90.0
 (BLOCK,) = re.findall(r"```bash listings\n(.*?)```", (ROOT / "docs/keys.md").read_text(), re.DOTALL)
 LISTINGS = {line.split()[0]: line for line in BLOCK.splitlines()}
-CREATE = "CREATE TABLE tenants AS SELECT 'a|b c' AS id, 1 AS updated_at UNION SELECT 'd', 2"
+CREATE = "CREATE TABLE tenants AS SELECT 'a|b c' AS id, 1 AS settings_version UNION SELECT 'd', 2"
 MODELS = """
 from django.db import models
 
 class Tenant(models.Model):
     id = models.TextField(primary_key=True)
-    updated_at = models.IntegerField()
+    settings_version = models.IntegerField()
 
     class Meta:
         db_table = "tenants"
@@ -40,7 +40,7 @@ class Tenant(models.Model):
     async def poll(self):
         count = await Tenant.objects.acount()
         with open("notes", "a") as notes:
-            notes.write(f"{self.id} version {self.updated_at} of {count}\\n")
+            notes.write(f"{self.id} version {self.settings_version} of {count}\\n")
 """
 WORK = """
 import asyncio, pathlib
@@ -98,7 +98,7 @@ def sqlite():
 @pytest.fixture
 def jq():
     file = Path("tenants.json")
-    file.write_text('[{"id": "a|b c", "updated_at": 1}, {"id": "d", "updated_at": 2}]')
+    file.write_text('[{"id": "a|b c", "settings_version": 1}, {"id": "d", "settings_version": 2}]')
     return lambda: file.write_text("")
 
 
@@ -157,7 +157,7 @@ async def test_the_django_command_survives_a_restart_of_its_database(tmp_path, p
     await until(lambda: "shard_body_failed" in "".join(lines("django.log")), PATIENCE_S)
     await until(lambda: try_execute("INSERT INTO tenants VALUES ('new', 1)"), PATIENCE_S)
     await until(lambda: {"d version 2 of 3", "new version 1 of 3"} <= {*lines("notes")}, PATIENCE_S)
-    execute("UPDATE tenants SET updated_at = 9 WHERE id = 'd'")
+    execute("UPDATE tenants SET settings_version = 9 WHERE id = 'd'")
     await until(lambda: "d version 9 of 3" in lines("notes"), PATIENCE_S)
     process.terminate()
     assert await process.wait() == 0
