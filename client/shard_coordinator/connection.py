@@ -220,6 +220,8 @@ class Connection:
                 break
         if response.status in _OK_STATUSES or response.status == NOT_MODIFIED:
             self.quorum_at = max(self.quorum_at, self.answered_at - response.leader_contact_s)
+            if response.headers.get("connection") == "close" and not self._may_use_certificate:
+                self._endpoints.observe_full(url, self.answered_at)
             return response
         error = error_of(response)
         if isinstance(error, errors.NoLeader) and self._may_use_certificate and self.leader:

@@ -305,3 +305,19 @@ async def test_a_member_that_is_slower_than_the_wait_for_its_probe_is_still_used
         async with run_clients(hosts, ["old1"]) as assert_clients_work:
             hosts.fail_over(dead="old1", new_leader="old2")
             await assert_clients_work()
+
+
+async def test_heartbeats_avoid_a_leader_that_needs_a_new_connection_for_each():
+    async with LocalCluster(policy=POLICY) as cluster:
+        hosts = Hosts(cluster, members=OLD)
+        methods = []
+
+        async def full_leader(method, path, **options):
+            methods.append(method)
+            response = await hosts.send_to_node(method, path, **options)
+            headers = {**hosts.with_advertised_addresses(response).headers, "connection": "close"}
+            return Response(response.status, headers, response.body)
+
+        hosts.handlers_by_host["old1"] = full_leader
+        async with run_clients(hosts, OLD):
+            assert methods.count("POST") <= 1

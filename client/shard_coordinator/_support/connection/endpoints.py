@@ -14,6 +14,8 @@ LOCAL: Final = "local://"  # the node that the kit starts for this user and mach
 # How long to ignore leader hints for an unreachable node. Followers keep naming it until the next
 # election (about a second).
 AVOID_S: Final = 5.0
+# The same for a leader that keeps no further connection open. Followers forward meanwhile.
+AVOID_FULL_S: Final = 30.0
 # Limit on remembered unreachable nodes. A typical cluster has three.
 AVOIDED_MAX: Final = 16
 # Time between probes of an advertised address that did not respond. Other nodes forward meanwhile.
@@ -255,11 +257,19 @@ class Endpoints:
         self.observe_lost_spare(url)
         if url in self._urls:
             self._failed.add(url)
+        self._avoid(url, now + AVOID_S)
+
+    def observe_full(self, url: str, now: float) -> None:
+        """Record that a node has closed the connection after a successful request."""
+        if url == self._leader and len(self._members) > 1:
+            self._avoid(url, now + AVOID_FULL_S)
+
+    def _avoid(self, url: str, until: float) -> None:
         if url == self._leader:
             self._leader = None
         if url not in self._avoid_until and len(self._avoid_until) >= AVOIDED_MAX:
             self._avoid_until.pop(next(iter(self._avoid_until)))
-        self._avoid_until[url] = now + AVOID_S
+        self._avoid_until[url] = until
         self.move_on(url)
 
     def observe_refusal(self, url: str) -> None:
