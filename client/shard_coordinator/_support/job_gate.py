@@ -132,9 +132,10 @@ class JobGate:
             if not waiters and self._arrivals.empty():
                 self._probed_at = None
                 self._arrivals.put(self._arrivals.get())  # waits for one
-            began_at = self._probed_at = time.monotonic()
+            began_at = self._probed_at = self._probed_at or time.monotonic()
             time.sleep(_PROBE_S)
-            waited_s = min(time.monotonic() - began_at, 2 * _CROWDED_S)
+            now = self._probed_at = time.monotonic()
+            waited_s = min(now - began_at, 2 * _CROWDED_S)
             gil_wait_s += _SMOOTHING * (waited_s - gil_wait_s)
             full_s = _LATE_BUDGET_S if self._is_renewal_late(_LATE_S) else _BUDGET_S
             self._budget_s += max(full_s - gil_wait_s, _REFILL_MIN_RATIO * full_s)

@@ -121,7 +121,9 @@ def build_components(
         rng=rng,
         mint=mint,
         lock=lock,
-        monitor=ProcessMonitor(clock, sources.backlog, recorded=recorded),
+        monitor=ProcessMonitor(
+            clock, sources.backlog, recorded=recorded, paused_s=lambda: runner.pacer.paused_s
+        ),
         reports=ShardReports(runner, loads, None if recorded is None else recorded.take),
         other_work=other_work,
         traffic=traffic,

@@ -145,6 +145,7 @@ WORKERS = {
     "computes": ((0.6, 0.6, math.inf, None), (0.6, 1, 0.6)),
     "blocks": ((0.1, 1.0, math.inf, None), (1.0, 1, 1.0)),
     "computes in threads": ((0.9, 0.0, 4, None), (0.9, 1, 0.9)),
+    "computes without the GIL": ((2.0, 0.0, 4, None), (2.0, 1, 0.5)),
     "is near its limit": ((0.4, 0.45, 0.5, None), (0.4, 0.5, 0.8)),
     "is throttled": ((0.5, 1.0, 0.5, None), (0.5, 0.5, 1.0)),
     "blocks under a limit": ((0.1, 0.6, 0.5, None), (0.3, 0.5, 0.6)),
@@ -158,6 +159,7 @@ WORKERS = {
 def test_the_load_capacity_and_busy_ratio_of_a_worker_that(name, monkeypatch):
     (cores, loop_share, limit, declared), expected = WORKERS[name]
     now = 0.0
+    monkeypatch.setattr("os.cpu_count", lambda: 8)
     monkeypatch.setattr(LoopTime, "take", lambda _: (loop_share * now, {("", "a"): 1.0}))
     recorder = LoadRecorder(clock=lambda: now, cpu_clock=lambda: cores * now)
     recorded = RecordedLoad(recorder, "jobs", declared or UNDECLARED_CAPACITY, lambda: limit)
@@ -167,6 +169,13 @@ def test_the_load_capacity_and_busy_ratio_of_a_worker_that(name, monkeypatch):
         now = 2.0
     busy_ratio = monitor.read(now).busy_ratio
     assert (recorded.take()["a"] / now, recorded.capacity, busy_ratio) == pytest.approx(expected)
+
+
+def test_a_pause_for_a_slow_renewal_is_not_time_left(monkeypatch):
+    monkeypatch.setattr(LoopTime, "take", lambda _: (1.5, {}))
+    recorded = RecordedLoad(LoadRecorder(), "jobs", 1.0, lambda: math.inf)
+    monitor = ProcessMonitor(float, cpu_clock=float, recorded=recorded, paused_s=lambda: 0.5)
+    assert monitor.read(2.0).busy_ratio == 1.0
 
 
 def test_an_early_heartbeat_after_one_job_does_not_report_a_full_worker(monkeypatch):

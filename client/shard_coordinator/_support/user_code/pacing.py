@@ -58,6 +58,7 @@ class Pacer:
     def __init__(self, clock: Callable[[], float], is_renewal_due: Callable[[], bool]) -> None:
         self._clock: Final = clock
         self._is_renewal_due: Final = is_renewal_due
+        self.paused_s = 0.0  # in total, while tasks were ready to run
         self.at_risk_at = math.inf  # when the renewal is so late that child tasks are paced too
         self._stalls_at = math.inf  # infinite unless a tick is scheduled
         self._excused_until = -math.inf  # threads do not wait for a loop that is blocked otherwise
@@ -146,6 +147,7 @@ class Pacer:
             self._is_holding = polls < _RENEWAL_POLLS and self._is_renewal_due()
         if self._is_holding:
             delay_s = _POLL_S if polls or self._thread_count else _TURN_S
+            self.paused_s += delay_s if self._resuming else 0.0
             asyncio.get_running_loop().call_later(delay_s, self._tick, polls + 1)
             return
         self._stalls_at = math.inf

@@ -26,7 +26,8 @@ _BUSY_WINDOW_MIN_S: Final = 1.0  # a heartbeat that is sent early may follow a s
 class _Reading(NamedTuple):
     at: float
     cpu_s: float
-    loop_s: float
+    loop_s: float = 0.0
+    paused_s: float = 0.0
 
 
 class ProcessMonitor:
@@ -38,7 +39,9 @@ class ProcessMonitor:
         backlog: BacklogCallback | None = None,
         cpu_clock: Callable[[], float] = time.process_time,
         recorded: RecordedLoad | None = None,
+        paused_s: Callable[[], float] = float,
     ) -> None:
+        self._paused_s: Final = paused_s
         self.recorded: Final = recorded
         self._clock: Final = clock
         self._backlog: Final = backlog
@@ -47,7 +50,7 @@ class ProcessMonitor:
         self._since = clock()
         self._lag_s = 0.0
         # The busy ratio covers the time between two readings, and so includes the round trip.
-        self._reading = self._acknowledged = self._earlier = _Reading(self._since, self._cpu_s, 0.0)
+        self._reading = self._acknowledged = self._earlier = _Reading(self._since, self._cpu_s)
 
     def observe_lag(self, lag_s: float) -> None:
         """Record how late a timer fired."""
@@ -77,12 +80,16 @@ class ProcessMonitor:
         recorded.measure(now)
         if recorded.is_simulated:
             return UNSET
-        cpu_s, loop_s = self._cpu_clock(), recorded.loop_busy_s
-        self._reading = _Reading(now, cpu_s, loop_s)
+        end = self._reading = _Reading(
+            now, self._cpu_clock(), recorded.loop_busy_s, self._paused_s()
+        )
         is_short = now - self._acknowledged.at < _BUSY_WINDOW_MIN_S
         start = self._earlier if is_short else self._acknowledged
-        busy_s = max(0.0, loop_s - start.loop_s, (cpu_s - start.cpu_s) / recorded.usable_cores)
-        return min(1.0, busy_s / max(now - start.at, _BUSY_WINDOW_MIN_S))
+        window_s = max(now - start.at, _BUSY_WINDOW_MIN_S)
+        # Tasks cannot use the time for which they are paused for a renewal.
+        usable_s = max(window_s - (end.paused_s - start.paused_s), window_s / 2)
+        cpu_ratio = recorded.cpu_ratio((end.cpu_s - start.cpu_s) / window_s)
+        return min(1.0, max(0.0, (end.loop_s - start.loop_s) / usable_s, cpu_ratio))
 
     def _read_backlog(self) -> float | None:
         """Call the user's `backlog` callback. Return None if it fails or its value is invalid."""

@@ -1,12 +1,14 @@
 """Relates a recorder's measurements to the CPU that the process may use."""
 
 import math
+import os
 from collections.abc import Callable, Mapping
 from typing import Final
 
 from shard_coordinator.load import LoadRecorder
 from shard_coordinator.protocol import UNDECLARED_CAPACITY
 
+_GIL_CORES_MAX: Final = 1.5  # a process that uses more is not limited by the GIL
 _LIMIT_INTERVAL_S: Final = 30.0  # a container can be resized; until then, throttling shows it
 
 
@@ -37,10 +39,12 @@ class RecordedLoad:
             return self._declared
         return 1.0 if self.is_cpu_only else min(1.0, self._limit)
 
-    @property
-    def usable_cores(self) -> float:
-        """The most CPU that the process can use. Only a capacity shows that the GIL is no limit."""
-        return min(max(1.0, self._declared), self._limit)
+    def cpu_ratio(self, cores: float) -> float:
+        """Return a CPU use as a share of the most that the process can use."""
+        usable = max(1.0, self._declared)
+        if self._declared is UNDECLARED_CAPACITY and cores > _GIL_CORES_MAX:
+            usable = os.cpu_count() or cores
+        return cores / min(usable, self._limit)
 
     @property
     def loop_busy_s(self) -> float:

@@ -129,7 +129,7 @@ class ShardRunner:
         """Changes with the held shards and their epochs, and when user code gives a figure."""
         self._tasks: set[asyncio.Task[None]] = set()
         self._start_queue: Final = StartQueue(concurrency_max)
-        self._pacer: Final = Pacer(clock, lambda: self.lease.is_renewal_due(clock()))
+        self.pacer: Final = Pacer(clock, lambda: self.lease.is_renewal_due(clock()))
         self._timer_changed: Final = asyncio.Event()
         register_after_fork(self, ShardRunner._after_fork)
 
@@ -250,7 +250,7 @@ class ShardRunner:
             if (shard := self._shards.get(key)) is not None:
                 shard.limit_lease(self.lease.act_until)
         self.lease.renew(sent_at, ttl_s, interval_s)
-        self._pacer.at_risk_at = self.lease.changes_at(sent_at) or math.inf
+        self.pacer.at_risk_at = self.lease.changes_at(sent_at) or math.inf
         self.observe_lease()
         if self.state is not LeaseState.LOST:
             is_late = self.state is not LeaseState.CONNECTED
@@ -585,7 +585,7 @@ class ShardRunner:
         await self._leave_spawn()
         is_promoted = shard.key in self.starts.keys
         async with self._start_queue.turn(shard.key, is_promoted=is_promoted) as free_slot:
-            await self._pacer.enter()
+            await self.pacer.enter()
             # The lease may have expired while this callback was queued.
             self.observe_lease()
             was_begun = self.reconciler.is_wanted(shard.key)
@@ -635,7 +635,7 @@ class ShardRunner:
         await self._leave_spawn()
         handle = shard.handle
         if self.state is not LeaseState.LOST:  # otherwise no renewal can keep the shard
-            await self._pacer.enter()
+            await self.pacer.enter()
         self.observe_lease()
         is_overdue = self.reconciler.is_overdue(shard.key)
         has_work_ended = await shard.end_work(is_overdue=is_overdue)
