@@ -68,6 +68,7 @@ def _judge(
         return Verdict(set(), verdict.blamed & with_incidents.union(excluded), is_outage=False)
     if verdict.is_outage:
         soft.verdicts.outages.add(signal)
+    if verdict.is_outage and signal is Signal.TASK:  # failed starts try every executor anyway
         verdict = verdict._replace(suspects=judge(_without_small_samples(seen), pools).suspects)
     soft.verdicts.suspects |= verdict.suspects & with_incidents
     return verdict

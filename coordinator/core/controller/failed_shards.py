@@ -47,6 +47,10 @@ def record_failures(namespace: NamespaceState, soft: SoftState, now: float) -> N
         if known.standing is not Standing.PARKED or (order and order.series.may_have_worked):
             is_suspect = _failed_while_others_work(soft, shard) and shard.previous in available
             known.standing = Standing.SUSPECT if is_suspect else Standing.UNDECIDED
+        row = soft.exclusions.rows[Fault.FAILURES].get(executor := shard.previous or "")
+        if known.starts and row is not None and row.is_active and row.tested_at is not None:
+            # A probe has failed. The backoff could end before the shard works elsewhere.
+            blame_executor(soft, executor, shard.key, PROOF_S, now)
     if not soft.verdicts.outages:
         soft.verdicts.next_at = now  # before balancing moves any more shards
 

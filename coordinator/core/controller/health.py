@@ -23,7 +23,7 @@ repeatedly, none is backed off: the rest would be overloaded."""
 
 PROBE_WINDOW_PROOFS: Final = 6
 """How long to wait for a probe's result, in multiples of the time that it must work. Without one
-(the balancer may be off), the executor returns to service."""
+(the balancer may be off), the executor returns to service, unless a probe is still starting."""
 
 
 def backed_off(namespace: NamespaceState, soft: SoftState, now: float) -> dict[str, Fault]:
@@ -82,11 +82,13 @@ def end_backoffs(namespace: NamespaceState, soft: SoftState, now: float) -> None
     """Return the executors on which a new shard has worked, or whose probe has no result."""
     for fault in BACKOFFS:
         for name, row in soft.exclusions.active(fault).items():
-            new = (key for key, epoch in namespace.owned(name).items() if epoch > row.epoch)
+            new = [key for key, epoch in namespace.owned(name).items() if epoch > row.epoch]
             works = any(is_working(soft, namespace.shards[key]) for key in new)
             row.works_since = min(row.works_since, now) if works else inf
             is_proven = soft.heard_at(name) - row.works_since >= row.proof_s
-            if is_proven or now >= row.until + PROBE_WINDOW_PROOFS * row.proof_s:
+            is_overdue = now >= row.until + PROBE_WINDOW_PROOFS * row.proof_s
+            is_starting = bool(new) and soft.unstarted.started_epoch(name) <= row.epoch
+            if is_proven or (is_overdue and not is_starting):
                 soft.exclusions.release(fault, name, now)
             if is_proven and fault is Fault.FAILURES:
                 row.incidents, row.proof_s = set(), PROOF_S

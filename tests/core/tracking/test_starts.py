@@ -221,3 +221,34 @@ def test_a_probe_waits_for_a_move_budget_that_the_user_configured():
     world.soft_state.balancer.budget.take(moves=2, shards=12, now=world.now)
     world.run_for(seconds=40)
     assert probe_moves(world) == []
+
+
+def world_with_broken_release():
+    """`new` has replaced e1, and has failed to start its shards."""
+    world = World(policy=Policy())
+    for executor in world.executors.values():
+        executor.version = "1"
+    new = world.run_until_settled().add_executor("new")
+    new.version, new.fails_to_start = "2", set(world.owners)
+    world.run_for(3).stop_and_leave("e1")
+    return world.run_for(15)
+
+
+def test_a_release_that_has_only_failed_is_not_preferred():
+    world = world_with_broken_release()
+    world.add_executor("next").version = "2"
+    assert not world.run_for(1).fleet_totals().newest
+    world.apply_command(cmd.move_shard("0", target="next"))
+    assert "next" in world.run_for(5).fleet_totals().newest
+
+
+def test_a_backoff_outlasts_a_probe_that_takes_minutes_to_fail():
+    world = world_with_broken_release()
+    new = world.executors["new"]
+    new.starts_slowly, new.fails_to_start = new.fails_to_start, set()
+    assert "new" not in world.run_for(120).fleet_totals().open_executors
+    new.starts_slowly, new.fails_to_start = set(), new.starts_slowly
+    new.running.clear()
+    for _ in range(15):
+        assert "new" not in world.run_for(1).fleet_totals().open_executors
+    assert world.shard_counts["new"] == 0
