@@ -14,6 +14,7 @@ COMMANDS: Final = {
         "job delay under changing load, compared with locks and a queue",
     ),
     "tenants": ("bench.tenants.command", "a task per tenant, compared with database locks"),
+    "jobs": ("bench.jobs.command", "scheduled jobs, compared with APScheduler and Celery beat"),
     "commands": ("bench.commands", "`shardctl run` under faults, compared with `etcdctl lock`"),
     "fleet": ("bench.fleet", "recovery with the default policy, in virtual time"),
     "failover": ("bench.failover", "the outage after the leader or an executor is lost"),

@@ -37,6 +37,8 @@ ARGUMENTS_BY_BENCHMARK: Final = {
         full=f"--spread --data {DATA} --solver-seconds 1", quick="--spread --solver-seconds 1"
     ),
     "tenants": Arguments(full="", quick="--rounds 1 --quick"),
+    "jobs-faults": Arguments(full="faults", quick="faults --rounds 1"),
+    "jobs-idle": Arguments(full="idle", quick="idle --rounds 1 --quick"),
     "commands": Arguments(full="", quick="--rounds 1"),
     "fleet": Arguments(
         full="scale_out hot_shard rolling_restart half_killed database_down kills_and_pauses",

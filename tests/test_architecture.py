@@ -86,6 +86,7 @@ def test_only_the_tests_of_the_benchmarks_import_them() -> None:
 
 CLIENT_DEPENDENCIES = {
     "aiohttp",
+    "cronsim",
     "msgspec",
     "orjson",
     # What aiohttp itself needs.
@@ -106,7 +107,9 @@ CLIENT_DEPENDENCIES = {
 def test_importing_the_client_loads_only_its_declared_dependencies() -> None:
     packages = {name.split(".")[0] for name in modules_loaded_by("import shard_coordinator")}
     third_party = {
-        name for name in packages - sys.stdlib_module_names if not name.startswith("_cython_")
+        name
+        for name in packages - sys.stdlib_module_names
+        if not name.startswith(("_cython_", "_sysconfigdata_"))
     }
     assert third_party - {"shard_coordinator"} <= CLIENT_DEPENDENCIES
 

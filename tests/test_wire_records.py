@@ -88,6 +88,7 @@ REQUESTS: list[tuple[Record, Record]] = [
 
 RESPONSES: list[tuple[Record, Record]] = [
     (protocol.JobsAnswer, jobs.JobsResponse),
+    (views.JobView, jobs.JobView),
     # The client's record and the node's record.
     (protocol.HeartbeatAnswer, data_plane.HeartbeatResponse),
     (protocol.Assignment, data_plane.AssignmentRecord),

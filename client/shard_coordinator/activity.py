@@ -42,6 +42,8 @@ class Use:
 
     is_counted = False
     """Whether it was counted as interrupted."""
+    needs_task = False
+    """Whether it may use the state of the shard's task, which a move then lets go on."""
 
     @property
     def is_work(self) -> bool:

@@ -23,8 +23,10 @@ import os
 import signal
 import threading
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
+from datetime import timedelta
 from types import TracebackType
 from typing import Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar, Unpack, overload
+from zoneinfo import ZoneInfo
 
 import shard_coordinator
 from shard_coordinator._support import signals as exit_signals
@@ -33,7 +35,7 @@ from shard_coordinator._support.forks import register_after_fork
 from shard_coordinator._support.parsing.keys import Key, key_text
 from shard_coordinator.activity import Block
 from shard_coordinator.command.runner import STOP_TIMEOUT_S, Command, ProcessOptions
-from shard_coordinator.executor.executor import TaskT
+from shard_coordinator.executor.executor import JobT, TaskT
 from shard_coordinator.executor.runs.generators import ShardGenerator
 from shard_coordinator.executor.runs.tasks import ShardTask
 from shard_coordinator.protocol import RoutedExecutor
@@ -438,6 +440,17 @@ class Executor(_Facade[shard_coordinator.Executor]):
         """
         register = self._inner.task(owns_tasks=owns_tasks)
         return register if function is None else register(function)
+
+    def job(
+        self,
+        every: float | timedelta | None = None,
+        *,
+        cron: str | None = None,
+        timezone: str | ZoneInfo | None = None,
+        timeout_s: float | None = None,
+    ) -> Callable[[JobT], JobT]:
+        """Call a function for each shard on a schedule; see `shard_coordinator.Executor.job`."""
+        return self._inner.job(every=every, cron=cron, timezone=timezone, timeout_s=timeout_s)
 
     def shard(self, function: ShardGenerator) -> ShardGenerator:
         """Register a generator that runs each shard; see `shard_coordinator.Executor.shard`."""

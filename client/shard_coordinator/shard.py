@@ -42,9 +42,17 @@ class LoadMeter:
         self._gauge = 0.0
         self._gauge_at = now
         self._is_used = False
+        self.job_load: float | None = None  # applies unless any other load was recorded
+        self.load_min = 0.0  # the same in a recorder's unit, which omits the time that jobs wait
         self._acked_total = 0.0
         self._acked_at = now
         self._sent: tuple[float, float] | None = None  # total and time of the report in flight
+
+    def with_jobs(self, load: float | None) -> float | None:
+        """Combine a result of `report` with the load of the shard's scheduled jobs."""
+        if not self._is_used:
+            return self.job_load
+        return None if load is None else max(load, self.load_min)
 
     def add(self, amount: float) -> None:
         """Add to the running total."""

@@ -301,6 +301,18 @@ class ShardThen(Struct, frozen=True):
     told: str = ""  # human-readable summary
 
 
+class JobView(Struct, frozen=True):
+    """A scheduled job of a shard."""
+
+    name: str
+    next_run: str  # in the past until that run has succeeded
+    last_run: str | None = None  # when the last successful run began
+    last_due: str | None = None
+    duration_s: float | None = None
+    last_error: str | None = None  # it stays after a successful run
+    last_error_at: str | None = None
+
+
 class ShardView(Struct, frozen=True):
     """A shard's owner, state and load."""
 
@@ -342,6 +354,7 @@ class ShardView(Struct, frozen=True):
     last_error: ShardErrorView | None = None  # it stays after the shard has recovered
     oldest_job_s: float | None = None  # the age of its oldest job, if its owner reports one
     child_error: str | None = None  # of a child of its task, while no code has retrieved it
+    jobs: list[JobView] = []  # only in single-shard responses
 
 
 class ShardsPage(Struct, frozen=True):

@@ -207,6 +207,13 @@ groups:
         annotations:
           summary: "A shard in {{ $labels.namespace }} has been starting for over 5 minutes."
           runbook: docs/runbook.md#shardcoordinatorstartslow
+      - alert: ShardCoordinatorJobsLate
+        expr: max by (job, cluster, namespace) (shard_coordinator_hold{kind="jobs_late"}) == 1
+        for: 5m
+        labels: { severity: ticket }
+        annotations:
+          summary: "Scheduled jobs in {{ $labels.namespace }} are over 5 minutes late."
+          runbook: docs/runbook.md#shardcoordinatorjobslate
       - alert: ShardCoordinatorExecutorWarning
         expr: max by (job, cluster, namespace) (shard_coordinator_hold{kind="executor_warning"}) == 1
         for: 5m

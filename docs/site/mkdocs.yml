@@ -64,6 +64,7 @@ nav:
       - docs/guarantees.md
   - Write a service:
       - docs/client.md
+      - docs/jobs.md
       - docs/keys.md
       - docs/task-libraries.md
       - docs/queue-consumer.md

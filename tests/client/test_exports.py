@@ -32,7 +32,7 @@ def packages_loaded_by(statement):
 
 
 def test_importing_the_kit_loads_neither_server_nor_command_line():
-    loaded_by_dependencies = packages_loaded_by("import aiohttp, msgspec")
+    loaded_by_dependencies = packages_loaded_by("import aiohttp, cronsim, msgspec, zoneinfo")
     added_by_kit = packages_loaded_by("import shard_coordinator") - loaded_by_dependencies
     assert not added_by_kit & {"click", "coordinator", "msgpack", "pysyncobj", "rich", "uvloop"}
     assert added_by_kit - set(sys.stdlib_module_names) <= {"shard_coordinator"}

@@ -20,7 +20,7 @@ from typing import Final, Protocol
 from coordinator.consensus.node import PATCHES
 from tests.sim import consensus
 from tests.sim.faults import Event
-from tests.sim.system import ending, limits, rules, stored, system, tasks
+from tests.sim.system import ending, limits, rules, scheduled, stored, system, tasks
 
 
 class Outcome(Protocol):
@@ -124,6 +124,12 @@ TASKS: Final = replace(
     run_seed=tasks.run_seed,
     script=lambda seed, _without, only: tasks.TaskScenario(seed, only).script,
 )
+SCHEDULED: Final = replace(
+    SYSTEM,
+    name="scheduled",
+    run_seed=scheduled.run_seed,
+    script=lambda seed, _without, only: scheduled.JobScenario(seed, only).script,
+)
 SCOPES: Final[Mapping[str, Scope]] = {
-    scope.name: scope for scope in (CONSENSUS, SYSTEM, LIMITS, ENDING, STORED, TASKS)
+    scope.name: scope for scope in (CONSENSUS, SYSTEM, LIMITS, ENDING, STORED, TASKS, SCHEDULED)
 }

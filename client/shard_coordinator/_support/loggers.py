@@ -9,8 +9,8 @@ from typing import Final
 
 NAMES: Final = (
     "asgi", "assignments", "bodies", "callbacks", "command", "executor", "forks", "heartbeats",
-    "keeper", "keys", "leaving", "local", "name_lock", "router", "sampler", "signals", "stored",
-    "table_file", "token_file",
+    "jobs", "keeper", "keys", "leaving", "local", "name_lock", "router", "sampler", "signals",
+    "stored", "table_file", "token_file",
 )  # fmt: skip
 
 

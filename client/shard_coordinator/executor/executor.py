@@ -11,9 +11,11 @@ import socket
 import threading
 import uuid
 from collections.abc import Callable, Coroutine, Mapping, Sequence
+from datetime import timedelta
 from functools import partial
 from types import TracebackType
 from typing import Final, Self, TypeVar, Unpack, overload
+from zoneinfo import ZoneInfo
 
 from msgspec import UNSET, UnsetType
 
@@ -29,6 +31,8 @@ from shard_coordinator._support.user_code.run_context import release_hooks, reta
 from shard_coordinator.activity import Activity
 from shard_coordinator.connection import Access, Connection
 from shard_coordinator.executor.components import LoadSources, build_components
+from shard_coordinator.executor.jobs.definitions import JobFunction, define_job
+from shard_coordinator.executor.jobs.scheduler import CONCURRENT_JOBS_MAX, Scheduler
 from shard_coordinator.executor.key_lists.complete import CompleteList
 from shard_coordinator.executor.key_lists.creation import router_access
 from shard_coordinator.executor.key_lists.follower import READ_EVERY_S
@@ -70,6 +74,7 @@ _START_NODES: Final = (
 
 LeaseCallback = Callable[[LeaseState], object]
 TaskT = TypeVar("TaskT", bound=ShardTask)
+JobT = TypeVar("JobT", bound=JobFunction)
 
 
 class Executor:
@@ -124,11 +129,12 @@ class Executor:
         backlog: Returns the amount of queued work. Must not block.
         max_concurrent_callbacks: How many starts, and how many stops, run at a time. A shard keeps
             serving while its stop waits for a turn.
+        max_concurrent_jobs: How many runs of `job` functions this executor has at a time.
         join_timeout_s: How long entering waits for the first acknowledged heartbeat.
         finish_timeout_s: Makes moves wait for running work: `Shard.in_use` blocks and the calls of
             a `Switchboard`. The shard keeps serving meanwhile. Balancing never interrupts work,
-            and a drain or another required move does so after this many seconds. With `task`, it
-            defaults to 300.
+            and a drain or another required move does so after this many seconds. With `task` or
+            `job`, it defaults to 300, or to a job's longer `timeout_s`.
         idle_timeout_s: Ends the shards that are unused for this many seconds, in place of the
             namespace's `idle_shard_ttl_s`.
         leave_timeout_s: The time for all stops on exit. The most recently used shards go first, and
@@ -187,6 +193,7 @@ class Executor:
         backlog: BacklogCallback | None = None,
         on_lease: LeaseCallback | None = None,
         max_concurrent_callbacks: int = CONCURRENT_CALLBACKS_MAX,
+        max_concurrent_jobs: int = CONCURRENT_JOBS_MAX,
         join_timeout_s: float = JOIN_TIMEOUT_S,
         leave_timeout_s: float = LEAVE_TIMEOUT_S,
         finish_timeout_s: float | None = None,
@@ -252,6 +259,14 @@ class Executor:
             traffic=traffic,
             on_lease_state=self._notify_lease_state,
             on_error=self._fail,
+        )
+        self._scheduler: Final = Scheduler(
+            self._profile,
+            self._components,
+            recorder,
+            slots=max_concurrent_jobs,
+            clock=clock,
+            rng=rng,
         )
         self._key_list: CompleteList | None = None
         if keys is not None:
@@ -353,6 +368,49 @@ class Executor:
         self._components.heartbeats.runs_tasks = True
         return function
 
+    def job(
+        self,
+        every: float | timedelta | None = None,
+        *,
+        cron: str | None = None,
+        timezone: str | ZoneInfo | None = None,
+        timeout_s: float | None = None,
+    ) -> Callable[[JobT], JobT]:
+        """Register a function to call for each shard, once for each due time of a schedule.
+
+            @executor.job(every=300)
+            async def sync(shard): ...
+
+            @executor.job(cron="0 9 * * MON-FRI", timezone="Europe/Paris")
+            def report(shard, due): ...
+
+        The coordinator records each run under the function's name, so the schedule survives moves
+        and deploys. After downtime, one run makes up for all that were missed. A run that fails or
+        is lost in a crash is repeated with the same `due`, an aware datetime, until the next is
+        due. A plain function runs in a thread.
+
+        Args:
+            every: The period, in seconds or as a timedelta. A new shard runs at once, and then at
+                its own offset in each period.
+            cron: Instead of `every`, a cron expression with five fields.
+            timezone: The time zone of `cron`, by default UTC.
+            timeout_s: A longer run fails. A coroutine is cancelled, and a thread is waited for.
+
+        """
+        if callable(every):
+            raise TypeError("a job needs a schedule, as in `@executor.job(every=300)`")
+
+        def register(function: JobT) -> JobT:
+            if self._user_task is not None:
+                raise RuntimeError("register jobs before entering the executor")
+            self._scheduler.register(
+                define_job(function, every=every, cron=cron, timezone=timezone, timeout_s=timeout_s)
+            )
+            self._components.runner.waits.enable(max(FINISH_TIMEOUT_S, timeout_s or 0.0))
+            return function
+
+        return register
+
     def shard(self, function: ShardGenerator) -> ShardGenerator:
         """Register a generator that starts a shard, yields once, and then stops it.
 
@@ -372,7 +430,13 @@ class Executor:
     async def __aenter__(self) -> Self:
         if self._user_task is not None:
             raise RuntimeError("an Executor can be entered only once; create a new one")
-        self._code.require_configured()
+        if self._scheduler.jobs:
+            self._scheduler.attach()
+        elif self._code.is_empty:
+            raise RuntimeError(
+                "no callbacks: use `@executor.job`, `@executor.task` or `@executor.shard`, or pass"
+                " `on_start` and `on_stop`"
+            )
         self._take_lock()
         record_loop_thread()
         self._user_task, self._pid = asyncio.current_task(), os.getpid()
@@ -412,6 +476,8 @@ class Executor:
             raise
         if self._key_list is not None:
             self._spawn(self._follow_keys(self._key_list))
+        if self._scheduler.jobs:
+            self._spawn(self._scheduler.run())
         self._is_entered = True
         return self
 
@@ -479,6 +545,7 @@ class Executor:
         """Await `stops`, deregister and cancel the background tasks."""
         try:
             await stops
+            await self._scheduler.write_last_records()
             # Deregister even when superseded or evicted: the next owner is waiting for it.
             should_deregister = self._failure is None or isinstance(
                 self._failure, errors.IncarnationClosed
@@ -598,6 +665,7 @@ class Executor:
             return
         all_stopped = not self._components.runner.reconciler.live_count
         await self._components.runner.close()
+        await self._scheduler.close()
         await self._components.connection.close()
         if all_stopped and self._components.lock is not None:
             self._components.lock.close()  # otherwise the lock is held until the process exits

@@ -13,6 +13,7 @@ from shard_coordinator._support import clock
 from shard_coordinator._support.extras import install_advice
 from shard_coordinator._support.parsing.keys import Key, key_text
 from shard_coordinator.executor.executor import Executor
+from shard_coordinator.executor.jobs.scheduler import schedulers_of
 from shard_coordinator.executor.runs.callbacks import ShardCallback
 from shard_coordinator.operator import Operator
 from shard_coordinator.router import Router
@@ -148,6 +149,39 @@ class LocalCluster:
         """Advance virtual time, running everything that becomes due."""
         await self.begin()
         await asyncio.sleep(seconds)
+
+    async def run_jobs(self, seconds: float) -> None:
+        """Advance the clock that scheduled jobs follow, and run them as they become due.
+
+        Unlike `advance`, it skips the time between runs, so that a week passes quickly. Leases and
+        the event loop's timers do not see the skipped time.
+        """
+        await self.begin()
+        ends_ms, step_s = self._clock.wall_ms() + round(seconds * 1000), SETTLE_S
+        virtual_time = VirtualTime.shared(asyncio.get_running_loop(), seconds + self._time_limit_s)
+        try:
+            await asyncio.sleep(min(seconds, 1.0))  # new executors create their shards
+            while (left_ms := ends_ms - self._clock.wall_ms()) > 0:
+                has_skipped = self._skip_idle_time(left_ms)
+                step_s = SETTLE_S if has_skipped else min(2 * step_s, 1.0, left_ms / 1000)
+                await asyncio.sleep(step_s)
+        finally:
+            virtual_time.give_back()
+
+    def _skip_idle_time(self, limit_ms: int) -> bool:
+        schedulers = schedulers_of(self.url)
+        namespaces = {} if self._node is None else self._node.state.namespaces
+        for name in {scheduler.namespace for scheduler in schedulers} & namespaces.keys():
+            state = namespaces[name]
+            owned = sum(len(state.owned(executor)) for executor in state.executors)
+            started = sum(one.shard_count for one in schedulers if one.namespace == name)
+            if state.in_flight or started != owned + state.unassigned_count:
+                return False
+        idle_ms = int(min([limit_ms, *(scheduler.idle_ms() for scheduler in schedulers)]))
+        self._clock.skipped_ms += idle_ms
+        for scheduler in schedulers:
+            scheduler.skip(idle_ms)
+        return idle_ms > 0
 
     def block(self, seconds: float) -> None:
         """Advance time without running anything, as if the process were paused or blocked."""

@@ -34,6 +34,7 @@ class LoopClock:
     def __init__(self, now: Callable[[], float]) -> None:
         self._now: Final = now
         self._began_at: Final = now()
+        self.skipped_ms = 0  # by the wall clock alone
 
     def monotonic(self) -> float:
         """Return the event loop's time."""
@@ -41,7 +42,7 @@ class LoopClock:
 
     def wall_ms(self) -> int:
         """Return the simulated Unix time in milliseconds."""
-        return int((WALL_S + self._now() - self._began_at) * 1000)
+        return int((WALL_S + self._now() - self._began_at) * 1000) + self.skipped_ms
 
 
 class SingleNodeConsensus:

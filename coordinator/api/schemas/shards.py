@@ -8,6 +8,7 @@ from coordinator.api.schemas.actions import Lifetime, Reason
 from coordinator.api.schemas.data_plane import ExecutorName
 from coordinator.api.schemas.events import EventView
 from coordinator.api.schemas.executors import AwaitedWork
+from coordinator.api.schemas.jobs import JobView
 from coordinator.core.model.shard import ShardState, StrikeKind
 from coordinator.core.queries.shard_health import Health
 
@@ -120,6 +121,7 @@ class ShardView(Struct, frozen=True, kw_only=True):
     """Why it does not move to each of the least busy executors, up to 8."""
     decision: str | UnsetType | None = UNSET  #: ID of this leader's decision that moved it here.
     history: list[EventView] | UnsetType = UNSET  #: Its last 10 events, newest first.
+    jobs: list[JobView] | UnsetType = UNSET  #: Its scheduled jobs, if any. Lists omit them.
     then: PastOwner | UnsetType = UNSET  #: The owner at the time given by the `at` parameter.
 
 

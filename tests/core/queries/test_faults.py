@@ -91,6 +91,14 @@ def test_a_long_job_is_named_while_the_shards_owner_reports_it():
     assert not notice(world.run_for(3), "long_job/long_job")
 
 
+def test_late_jobs_are_named_while_their_executor_reports_them():
+    world = settled_world()
+    world.soft_state.jobs.record_lateness("e1", 600.0, world.now)
+    world.soft_state.jobs.record_lateness("e2", 200.0, world.now)
+    assert notice(world, "jobs_late/jobs_late") == "Scheduled jobs are up to 10 min late on e1."
+    assert not notice(world.run_for(31), "jobs_late/jobs_late")
+
+
 def test_a_shard_that_runs_on_its_former_owner_is_a_fault():
     world = settled_world()
     key = world.keys_owned_by("e1")[0]

@@ -373,6 +373,13 @@ async def three_executors_are_lost_one_by_one(site):
         await site.wait_for_owners([f"e{number}" for number in range(lost + 1, 5)])
 
 
+@reminder("JobsLate")
+async def scheduled_runs_wait_for_ten_minutes(site):
+    await site.start_fleet(1)
+    body = {"incarnation": "i1", "late_s": 600}
+    await site.nodes.request_node("n1", "POST", f"{ORDERS}/executors/e1/jobs", body)
+
+
 @reminder("DrainLeftOver", "PauseLeftOver", minutes=24 * 60 + 10)
 async def drain_and_pause_are_forgotten(site):
     await site.start_fleet(2)

@@ -24,6 +24,18 @@ from shard_coordinator.hashing import shard_for
 from shard_coordinator.operator import PAGE_LIMIT
 from shard_coordinator.views import ShardView
 
+_JOBS: Final = output.TableLayout(
+    "jobs",
+    "name",
+    (
+        output.field_column("name", "JOB"),
+        output.field_column("last_run", "LAST-RUN"),
+        output.field_column("duration_s", "SECONDS"),
+        output.field_column("next_run", "NEXT-RUN"),
+        output.field_column("last_error_at", "FAILED"),
+        output.field_column("last_error", "ERROR"),
+    ),
+)
 HISTORY: Final = output.TableLayout(
     "history",
     "id",
@@ -173,7 +185,9 @@ async def show(session: Session, key: str | None, key_option: str | None, at: st
     if "then" in shard_view:
         print_data(output.align_columns([["THEN", shard_view["then"]["told"]]]) + "\n")
     body = msgspec.json.encode(_reworded(shard_view))
-    session.print_item(body, "key", without=_EXPLANATION_FIELDS)
+    session.print_item(body, "key", without=(*_EXPLANATION_FIELDS, "jobs"))
+    if "jobs" in shard_view:
+        session.print_list(body, _JOBS, before="\n")
     if "why_here" in shard_view:
         print_data("\n" + _format_explanation(shard_view))
         session.print_list(body, HISTORY, before="\n")

@@ -73,15 +73,11 @@ class ShardCode:
         )
         self.has_task = True
 
-    def require_configured(self) -> Callable[[Shard], Run]:
-        """Return what creates a run. Raises RuntimeError if no code is registered."""
-        if self._new_run is None:
-            raise RuntimeError(
-                "no callbacks: use `@executor.task` or `@executor.shard`, or pass `on_start` and"
-                " `on_stop`"
-            )
-        return self._new_run
+    @property
+    def is_empty(self) -> bool:
+        """Whether no code is registered."""
+        return self._new_run is None
 
-    def new_run(self, shard: Shard) -> Run:
-        """Return a run that has not started."""
-        return self.require_configured()(shard)
+    def new_run(self, shard: Shard) -> Run | None:
+        """Return a run that has not started, or None if the shards only have scheduled jobs."""
+        return None if self._new_run is None else self._new_run(shard)

@@ -10,7 +10,7 @@ import weakref
 from collections.abc import Mapping
 from typing import Any, Final
 
-from shard_coordinator.activity import Activity, Block, ShardTaskScope, current_task
+from shard_coordinator.activity import Activity, Block, ShardTaskScope, Use, current_task
 from shard_coordinator.executor.deadlines import LONG_WORK_S
 from shard_coordinator.executor.runs.frame_rules import code_awaiting_slot
 from shard_coordinator.executor.runs.members import Member, Role
@@ -108,7 +108,9 @@ class Jobs:
         return [one for one in loops if one.awaited is not None and one.awaited.cancel()]
 
     def _may_end_worker(self, new_block: Block | None) -> bool:
-        others = (use for use in self._activity.work() if use is not new_block)
+        others = [use for use in self._activity.work() if use is not new_block]
+        if any(isinstance(use, Use) and use.needs_task for use in others):
+            return False
         return self._activity.is_wanted or all(map(self._ends_soon, others))
 
     def _ends_soon(self, use: object) -> bool:

@@ -45,6 +45,7 @@ class ProcessMonitor:
         self.recorded: Final = recorded
         self._clock: Final = clock
         self._backlog: Final = backlog
+        self.job_backlog: Callable[[], int] = int  # the overdue runs of scheduled jobs
         self._cpu_clock: Final = cpu_clock
         self._cpu_s = cpu_clock()
         self._since = clock()
@@ -61,6 +62,8 @@ class ProcessMonitor:
         window_s = now - self._since
         used_s = max(0.0, self._cpu_clock() - self._cpu_s)
         backlog = self._read_backlog()
+        if overdue := self.job_backlog():
+            backlog = (backlog or 0.0) + overdue
         return ProcessSignals(
             cpu_cores=used_s / window_s if window_s > 0.0 else UNSET,
             event_loop_lag_s=self._lag_s,

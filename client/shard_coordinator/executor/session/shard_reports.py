@@ -64,7 +64,9 @@ class ShardReports:
         # This total omits loads set by user code. If the last report had any, the totals differ,
         # and the caller builds a full report to compare.
         window_s = now - self._built_at
-        return window_s <= 0.0 or not last.covers(self._unmetered.total() / window_s)
+        if window_s <= 0.0:
+            return True
+        return not last.covers(self._unmetered.total() / window_s + self._runner.estimated_load)
 
     def _with_shards(
         self, heartbeat: Heartbeat, loads: Mapping[str, float] | None, now: float, interval_s: float

@@ -109,6 +109,7 @@ class FailureLog:
         self.is_in_use = False  # the shards run a task or a generator, whose failures are seen
         self.report_now: Callable[[], object] = lambda: None
         self._reported_early_at = -math.inf
+        self.of_jobs: Callable[[], dict[str, Failures]] = dict  # the failures of scheduled jobs
         self._rng: Final = rng or random.Random()
         self._series: Final[dict[Shard, _Series]] = {}
 
@@ -174,7 +175,7 @@ class FailureLog:
             elif is_news or series.needs_job(shard.activity):
                 due[shard] = series
         latest = set(heapq.nlargest(_ERRORS_MAX, due, lambda shard: due[shard].last.ended_at))
-        report = {}
+        report = self.of_jobs() if with_jobs else {}
         for shard, series in due.items():
             entry = _entry(series, shard.activity, now, with_error=shard in latest)
             report[shard.key] = entry if with_jobs else _for_older_node(entry, with_work=with_work)

@@ -49,7 +49,7 @@ from shard_coordinator.executor.shards.failures import FailureLog, fence_epoch
 from shard_coordinator.executor.shards.local_shard import HUNG_STOP
 from shard_coordinator.executor.shards.move_pauses import MovePauses
 from shard_coordinator.executor.shards.reconciler import Reconciler
-from shard_coordinator.executor.shards.shard_run import ShardRun, Stage
+from shard_coordinator.executor.shards.shard_run import ScheduledJobs, ShardRun, Stage
 from shard_coordinator.executor.shards.slow_starts import watch_start
 from shard_coordinator.executor.shards.start_queue import StartQueue
 from shard_coordinator.executor.shards.stop_queue import StopQueue
@@ -113,6 +113,8 @@ class ShardRunner:
         self.retirement_due: Final = asyncio.Event()  # wakes the retirement reporter
         self.loop_notice: Callable[[], str] = str  # describes a recent block of the event loop
         self.pauses: Final = MovePauses()
+        self.jobs: ScheduledJobs | None = None
+        self.estimated_load = 0.0  # what scheduled jobs added to the last report
         self.stores: Final = StoreReports()
         self.finished: Final[deque[Shard]] = deque()  # any thread appends to it
         self._namespace: Final = namespace
@@ -430,9 +432,13 @@ class ShardRunner:
     ) -> dict[str, HeldShard]:
         """Return the shards for a heartbeat. `loads`, if given, overrides the load meters."""
         held: dict[str, HeldShard] = {}
+        self.estimated_load = 0.0
         for key, epoch in self.reconciler.held().items():
             if loads is None:
-                load = self._shards[key].state.meter.report(now, window_min_s)
+                meter = self._shards[key].state.meter
+                measured = meter.report(now, window_min_s)
+                load = meter.with_jobs(measured)
+                self.estimated_load += (load or 0.0) - (measured or 0.0)
             else:
                 load = loads.get(key)
             held[key] = HeldShard(epoch) if load is None else HeldShard(epoch, load)
@@ -605,6 +611,8 @@ class ShardRunner:
             self.starts.wake(shard.key)
             if is_start:
                 self.pauses.starts.append(self._clock() - began_at)
+                if self.jobs is not None:
+                    self.jobs.start(shard)
         self.feed(CallbackEnded(shard.key, error, was_begun, fence_epoch(exception)))
 
     async def _call(
@@ -641,6 +649,8 @@ class ShardRunner:
         has_work_ended = await shard.end_work(is_overdue=is_overdue)
         began_at = self._clock()
         exception = await catch_callback(shard.stop(), self._code.on_stop or shard.stop, handle)
+        if self.jobs is not None:
+            await self.jobs.stop(handle)
         self.pauses.stops.append(self._clock() - began_at)
         error = None if exception is None else error_text(exception)
         if error is None and not has_work_ended:

@@ -7,7 +7,7 @@ import asyncio
 import enum
 import logging
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 from shard_coordinator._support.alarm import Alarm
 from shard_coordinator._support.user_code.callbacks import error_text, run_callback
@@ -33,6 +33,16 @@ class Stage(enum.Enum):
     SERVING = enum.auto()
     WAITING = enum.auto()  # its stop waits for a turn or for work; it serves while it is owned
     STOPPING = enum.auto()
+
+
+class ScheduledJobs(Protocol):
+    """The part of `@executor.job` in the life of each shard."""
+
+    def start(self, run: "ShardRun") -> None:
+        """Schedule the jobs of a shard that has started."""
+
+    async def stop(self, shard: Shard) -> None:
+        """Return once the shard may be released. Its other code has stopped."""
 
 
 class ShardRun:
@@ -64,7 +74,12 @@ class ShardRun:
     @property
     def is_serving(self) -> bool:
         """Whether it has the state that requests need."""
-        return self._run is not None and self._run.is_serving
+        return self.state.is_started if self._run is None else self._run.is_serving
+
+    @property
+    def admits_jobs(self) -> bool:
+        """Whether a scheduled job may begin."""
+        return self._is_staying() and self.is_serving and not self.handle.activity.is_stopping
 
     # Ownership
 
@@ -108,7 +123,8 @@ class ShardRun:
             activity.finished_at = self._clock() + _SERVE_ONCE_S
 
     async def _start_run(self) -> None:
-        run = self._code.new_run(self.handle)
+        if (run := self._code.new_run(self.handle)) is None:
+            return
         await run.start(lambda error: self._run_ended(run, error))
         self._run, self._started_at = run, self._clock()
 

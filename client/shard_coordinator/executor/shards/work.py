@@ -226,7 +226,7 @@ class WorkWaits:
         """Without `limit_s`, no stop waits."""
         if limit_s is not None and not 0 <= limit_s < math.inf:
             raise ValueError(f"finish_timeout_s must be 0 or more seconds, got {limit_s!r}")
-        self.is_enabled = limit_s is not None
+        self.is_enabled = self._is_limit_given = limit_s is not None
         self.limits = StopLimits(finish_s=limit_s or 0.0)
         self.interrupted = 0
         """The requests and jobs that were interrupted, and that no heartbeat has reported yet."""
@@ -238,9 +238,10 @@ class WorkWaits:
         self._drained_at = math.inf
 
     def enable(self, limit_s: float) -> None:
-        """Let stops wait for so long, unless they have a limit already."""
-        if not self.is_enabled:
-            self.is_enabled, self.limits = True, StopLimits(finish_s=limit_s)
+        """Let stops wait for at least so long, unless the user has set a limit."""
+        if not self._is_limit_given:
+            self.is_enabled = True
+            self.limits = StopLimits(finish_s=max(limit_s, self.limits.finish_s))
 
     def begin_exit(self, now: float, timeout_s: float) -> None:
         """Limit all waits, so that every shard can stop within `timeout_s`."""

@@ -25,6 +25,9 @@ SLOW_START_S: Final = 300
 LONG_JOB_S: Final = 900
 """A job that has run this long is named. Only its author knows whether it hangs."""
 
+LATE_JOB_S: Final = 300
+"""A scheduled run that has waited this long is reported."""
+
 UNSAVED_S: Final = 60.0
 """The age at which an unsaved change needs attention."""
 
@@ -50,6 +53,14 @@ def long_jobs(seen: Observation) -> Iterator[Finding]:
             f"{len(ages)} shard(s) have a job that has run for over {LONG_JOB_S // 60} min."
             f" The oldest is in {oldest}: {ages[oldest] / 60:.0f} min."
         )
+
+
+def late_jobs(seen: Observation) -> Iterator[Finding]:
+    """Scheduled runs that are long overdue, and have not begun."""
+    lateness = seen.soft.jobs.lateness(seen.now)
+    if names := [name for name, late_s in lateness.items() if late_s >= LATE_JOB_S]:
+        minutes = max(lateness.values()) / 60
+        yield Finding(f"Scheduled jobs are up to {minutes:.0f} min late on {list_names(names)}.")
 
 
 def warnings(seen: Observation) -> Iterator[Finding]:

@@ -75,6 +75,16 @@ CONDITIONS: Final = (
         },
     ),
     Condition(
+        "jobs_late",
+        executors.late_jobs,
+        Severity.NOTICE,
+        Alert("JobsLate", "ticket", for_minutes=5),
+        {
+            "jobs_late": "Add executors, or raise their max_concurrent_jobs. If a run hangs,"
+            " `{ctl} shard list` shows its age."
+        },
+    ),
+    Condition(
         "executor_warning",
         executors.warnings,
         Severity.WARNING,

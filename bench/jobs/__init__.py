@@ -1,0 +1,1 @@
+"""Scheduled jobs, compared with APScheduler, Celery beat and sleep loops."""

@@ -1,0 +1,1 @@
+"""Runs the functions of `@executor.job` for each shard, by their schedules."""

@@ -1,0 +1,168 @@
+"""Calls a job's function once: a coroutine in a task, or a plain function in a shared thread."""
+
+import asyncio
+import contextvars
+import inspect
+import logging
+import math
+import sys
+from collections.abc import Callable, Coroutine
+from datetime import datetime
+from functools import partial
+from typing import Final
+
+from shard_coordinator._support.job_gate import job_gate
+from shard_coordinator._support.user_code.callbacks import CallbackThread
+from shard_coordinator._support.user_code.pacing import Pacer
+from shard_coordinator.activity import Use
+from shard_coordinator.errors import LeaseLost, Misdirected
+from shard_coordinator.executor.jobs.definitions import Job
+from shard_coordinator.load import LoadRecorder
+from shard_coordinator.shard import Shard
+
+_log: Final = logging.getLogger("client.jobs")
+
+
+class JobThreads:
+    """Reuses threads, so that there are no more of them than there were runs at once."""
+
+    def __init__(self) -> None:
+        self._idle: Final[list[CallbackThread]] = []
+
+    async def run(self, function: Callable[[], object]) -> object:
+        """Return the function's result."""
+        thread = self._idle.pop() if self._idle else CallbackThread()
+        try:
+            call = partial(contextvars.copy_context().run, _run_in_thread, function)
+            return await thread.run_unpaced(call)
+        finally:
+            if thread.is_busy:  # the executor has ended
+                thread.close()
+            else:
+                self._idle.append(thread)
+
+    def close(self) -> None:
+        """End the idle threads."""
+        while self._idle:
+            self._idle.pop().close()
+
+
+def _run_in_thread(function: Callable[[], object]) -> object:
+    job_gate.wait()
+    _refresh_django()
+    try:
+        return function()
+    finally:
+        _refresh_django()
+
+
+def _refresh_django() -> None:
+    """Close broken and expired connections, as Django does around each request."""
+    db = sys.modules.get("django.db")
+    if (
+        db
+        and hasattr(db, "close_old_connections")
+        and sys.modules["django.conf"].settings.configured
+    ):
+        db.reset_queries()
+        db.close_old_connections()
+
+
+class Attempt(Use):
+    """One call of a job's function. It is work of its shard, so a move waits for it."""
+
+    needs_task = True
+
+    def __init__(self, job: Job, shard: Shard, due_ms: int, began_ms: int) -> None:
+        self.job, self.shard, self.due_ms, self.began_ms = job, shard, due_ms, began_ms
+        self.has_succeeded = False  # which a thread can do even after its timeout
+        self._is_in_thread = self._is_cancelled = False
+
+    @property
+    def what(self) -> str:
+        """A short description for operators."""
+        return f"job {self.job.name}"
+
+    @property
+    def changes_in_s(self) -> float:
+        """It is work until it ends."""
+        return math.inf
+
+    @property
+    def duration_ms(self) -> int:
+        """How long it has run."""
+        return round(1000 * self.shard.activity.age_s(self))
+
+    def start(
+        self,
+        threads: JobThreads,
+        pacer: Pacer,
+        recorder: LoadRecorder | None,
+        on_failure: Callable[[BaseException], object],
+    ) -> None:
+        """Create `task`. If a stop interrupts it, it neither succeeds nor fails."""
+        self._threads, self._pacer, self._recorder = threads, pacer, recorder
+        self._on_failure = on_failure
+        self.task = asyncio.create_task(self._run(), name=f"{self.what} of {self.shard.key}")
+
+    def interrupt(self) -> None:
+        """Cancel it, because its shard stops. A thread cannot be cancelled."""
+        if self._cancel():
+            _log.warning("job_interrupted job=%s shard=%r", self.job.name, self.shard.key)
+
+    def _cancel(self) -> bool:
+        if self._is_in_thread or self._is_cancelled:
+            return False
+        self._is_cancelled = self.task.cancel()
+        return self._is_cancelled
+
+    def _time_out(self) -> None:
+        detail = ", and its thread is still running" if self._is_in_thread else ""
+        self._on_failure(TimeoutError(f"the run took over {self.job.timeout_s:g} s{detail}"))
+        self._cancel()
+
+    async def _run(self) -> None:
+        await self._pacer.enter()
+        timer = None
+        if self.job.timeout_s is not None:
+            timer = asyncio.get_running_loop().call_later(self.job.timeout_s, self._time_out)
+        try:
+            await self._pacer.steps(self._call())
+        except (KeyboardInterrupt, GeneratorExit):
+            raise
+        except BaseException as error:  # noqa: BLE001 - one shard must not end the process
+            if not self._is_caused_by_kit(error):
+                self._on_failure(error)
+        else:
+            self.has_succeeded = not self._is_cancelled  # or it caught that, and gave up
+        finally:
+            if timer is not None:
+                timer.cancel()
+
+    def _is_caused_by_kit(self, error: BaseException) -> bool:
+        is_stopping = self.shard.activity.is_stopping or not self.shard.may_act()
+        if isinstance(error, asyncio.CancelledError):
+            return self._is_cancelled or is_stopping
+        return is_stopping and isinstance(error, Misdirected | LeaseLost)
+
+    async def _call(self) -> None:
+        result = self._call_function() if self.job.is_async else await self._call_in_thread()
+        if isinstance(result, Coroutine) and self._recorder is not None:
+            result = self._recorder.measure(self.shard, result)
+        if inspect.isawaitable(result):  # also from a decorator's plain wrapper
+            await result
+
+    def _call_function(self) -> object:
+        self.shard.require_owned()  # the process may have been paused since the run was chosen
+        due = datetime.fromtimestamp(self.due_ms / 1000, self.job.schedule.zone)
+        return self.job.call(self.shard, due)
+
+    async def _call_in_thread(self) -> object:
+        call: Callable[[], object] = self._call_function
+        if self._recorder is not None:
+            call = partial(self._recorder.call, self.shard, call)
+        self._is_in_thread = True
+        try:
+            return await self._threads.run(call)
+        finally:
+            self._is_in_thread = False

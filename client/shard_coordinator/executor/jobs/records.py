@@ -1,0 +1,195 @@
+"""Writes and reads the records of jobs in batches, and follows the leader's clock."""
+
+import asyncio
+import contextlib
+import logging
+import random
+from collections.abc import Callable, Collection, Iterable
+from itertools import islice
+from typing import Final, Protocol
+
+from shard_coordinator import calls, errors
+from shard_coordinator._support.connection.retry import full_jitter_s
+from shard_coordinator.connection import decoded_answer
+from shard_coordinator.executor.components import Components
+from shard_coordinator.executor.session.profile import ExecutorProfile
+from shard_coordinator.protocol import JobProgress, JobsAnswer, JobsRequest
+from shard_coordinator.shard import Shard
+
+_log: Final = logging.getLogger("client.jobs")
+
+_BATCH_MAX: Final = 400  # even the largest records then fit in a request and in a log entry
+_TIMEOUT_S: Final = 2.5  # a stop waits for its records, so a lease must allow several attempts
+_IDLE_HEARTBEATS: Final = 30  # between requests that only read the clock
+_LATE_INTERVAL_S: Final = 10.0  # between reports of lateness
+_LOG_EVERY: Final = 100  # failed requests
+
+
+class Reader(Protocol):
+    """What `JobRecords` needs of the scheduler."""
+
+    def late_s(self) -> float:
+        """Return how long the most overdue run has waited."""
+
+    def resume(self, shard: Shard, records: dict[str, JobProgress], started_ms: int) -> None:
+        """Plan a shard's jobs, given their records by name."""
+
+    def follow_clock(self, step_ms: float) -> None:
+        """Handle a response, in which the leader's clock has stepped by so much."""
+
+
+class JobRecords:
+    """Sends one request at a time. A record stays queued until it is confirmed.
+
+    That includes the records of shards that have stopped, and of earlier incarnations.
+    """
+
+    def __init__(
+        self,
+        profile: ExecutorProfile,
+        components: Components,
+        reader: Reader,
+        clock: Callable[[], float],
+        rng: random.Random,
+    ) -> None:
+        self._profile, self._components, self._reader = profile, components, reader
+        self._clock, self._rng = clock, rng
+        self._unwritten: Final[dict[str, dict[str, JobProgress]]] = {}  # by key and job
+        self._unread: Final[dict[Shard, float]] = {}  # with the time of its start
+        self.offset_ms = 0.0  # of the leader's clock from the lease clock
+        self.is_busy = False  # a request is in progress, or a shard waits for one
+        self._responded_at: float | None = None
+        self._has_news: Final = asyncio.Event()
+        self._is_awaited: Final = asyncio.Event()
+        self._has_written: Final = asyncio.Event()
+
+    def now_ms(self) -> int:
+        """Return the leader's time. It is valid once a shard has been resumed."""
+        return int(1000 * self._clock() + self.offset_ms)
+
+    def read(self, shard: Shard) -> None:
+        """Fetch the records of a shard that has just started, and pass them to the reader."""
+        self._unread[shard] = self._clock()
+        self._hurry()
+
+    def cancel_read(self, shard: Shard) -> None:
+        """Undo `read`. A response that is on its way would be too old for a later start."""
+        self._unread.pop(shard, None)
+
+    def write(self, record: JobProgress) -> None:
+        """Queue a record for the next batch."""
+        self._unwritten.setdefault(record.key, {})[record.job] = record
+        self._has_news.set()
+
+    def report_lateness(self) -> None:
+        """Send a request, unless one was sent recently."""
+        if self._clock() >= (self._responded_at or 0.0) + _LATE_INTERVAL_S:
+            self._has_news.set()
+
+    def unwritten_keys(self) -> Collection[str]:
+        """Return a live view of the keys that have queued records."""
+        return self._unwritten.keys()
+
+    async def write_now(self, timeout_s: float) -> None:
+        """Wait until another batch is confirmed, at most so long."""
+        self._has_written.clear()
+        self._hurry()
+        await _wait(self._has_written, timeout_s)
+
+    def _hurry(self) -> None:
+        self.is_busy = True
+        self._is_awaited.set()
+        self._has_news.set()
+
+    async def run(self, stored_jobs: list[str]) -> None:
+        """Send requests until cancelled. Raises if the nodes have never supported jobs."""
+        failures = 0
+        while True:
+            self.is_busy = True
+            self._has_news.clear()
+            self._is_awaited.clear()
+            try:
+                pause_s = await self._send(stored_jobs)
+            except errors.ShardCoordinatorError as error:
+                self._handle_failure(error, failures)
+                failures += 1
+                await asyncio.sleep(full_jitter_s(failures, self._rng, cap_s=1.0))
+                continue
+            failures = 0
+            if pause_s:
+                self.is_busy = False
+                await _wait(self._is_awaited, pause_s)
+                await _wait(
+                    self._has_news, _IDLE_HEARTBEATS * self._components.heartbeats.interval_s
+                )
+
+    async def _send(self, stored_jobs: list[str]) -> float:
+        """Send one request, and return the pause before the next."""
+        queued = (record for records in self._unwritten.values() for record in records.values())
+        batch, shards = list(islice(queued, _BATCH_MAX)), list(islice(self._unread, _BATCH_MAX))
+        request = JobsRequest(
+            incarnation=self._components.heartbeats.incarnation,
+            stored_jobs=stored_jobs,
+            records=batch,
+            read=[shard.key for shard in shards],
+            late_s=self._reader.late_s(),
+        )
+        call, sent_at = (
+            calls.jobs(self._profile.namespace, self._profile.name, request),
+            self._clock(),
+        )
+        response = decoded_answer(
+            call, await self._components.connection.once(call, timeout_s=_TIMEOUT_S)
+        )
+        self._set_clock(response.now_ms, sent_at)
+        self._resume(shards, response)
+        self._confirm(batch)
+        return 0.0 if self._unread or len(batch) == _BATCH_MAX else response.interval_s
+
+    def _set_clock(self, leader_ms: int, sent_at: float) -> None:
+        """The leader read its clock during the request. Keep an offset that agrees with that."""
+        self._responded_at, before_ms = self._clock(), self.offset_ms
+        least_ms = leader_ms - 1000 * self._responded_at
+        if not least_ms <= before_ms <= leader_ms + 1 - 1000 * sent_at:
+            self.offset_ms = least_ms
+        self._reader.follow_clock(self.offset_ms - before_ms)
+
+    def _resume(self, shards: Iterable[Shard], response: JobsAnswer) -> None:
+        by_key: dict[str, list[JobProgress]] = {}
+        for record in response.records:
+            by_key.setdefault(record.key, []).append(record)
+        for shard in filter(self._unread.__contains__, shards):
+            # The shard may have returned before its own last records were written.
+            known = [*by_key.get(shard.key, ()), *self._unwritten.get(shard.key, {}).values()]
+            latest = {one.job: one for one in sorted(known, key=lambda one: one.due_ms)}
+            started_ms = int(1000 * self._unread.pop(shard) + self.offset_ms)
+            self._reader.resume(shard, latest, started_ms)
+
+    def _confirm(self, batch: Iterable[JobProgress]) -> None:
+        for record in batch:
+            queued = self._unwritten[record.key]
+            if queued[record.job] is record:
+                del queued[record.job]
+            if not queued:
+                del self._unwritten[record.key]
+        self._has_written.set()
+
+    def _handle_failure(self, error: errors.ShardCoordinatorError, failures: int) -> None:
+        lacks_route = isinstance(error, errors.NotFound) and error.reason != "namespace_not_found"
+        if self._responded_at is None and (lacks_route or isinstance(error, errors.Conflict)):
+            raise errors.Conflict(
+                "`@executor.job` needs release 0.7.0 or later on every node, and all nodes up at"
+                f" its first use. Upgrade the nodes first. The leader responded: {error}",
+                reason="conflict",
+            ) from None
+        is_lasting = failures % _LOG_EVERY == _LOG_EVERY - 1
+        is_refusal = failures == 0 and isinstance(error, errors.Refused)
+        level = logging.WARNING if is_lasting or is_refusal else logging.DEBUG
+        _log.log(level, "job_records_failed executor=%s error=%s", self._profile.name, error)
+
+
+async def _wait(event: asyncio.Event, timeout_s: float) -> None:
+    if not event.is_set():
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                await event.wait()

@@ -1,0 +1,465 @@
+"""`@executor.job` against the real coordinator, in virtual time."""
+
+import asyncio
+import contextlib
+import threading
+from collections import Counter, defaultdict
+from datetime import timedelta
+from itertools import pairwise
+from types import SimpleNamespace
+
+import pytest
+
+from shard_coordinator import LoadRecorder, errors
+from shard_coordinator.testing import LocalCluster, node
+from shard_coordinator.transport import TransportFailed
+
+HOUR, DAY = 3600, 86_400
+
+
+class Site:
+    """A cluster, whose workers record the due times of the runs that begin and that succeed."""
+
+    def __init__(self, cluster, stack):
+        self.cluster, self.stack = cluster, stack
+        self.begun, self.done = defaultdict(list), defaultdict(list)
+        self.duration_s = lambda _worker, _key: 0.0
+        self.fails = lambda _worker, _key: False
+        self.active, self.most_active = Counter(), 0
+        self.jobs_route = "up"
+        deliver = cluster.wire.request
+
+        async def request(method, url, *rest):
+            if url.endswith("/jobs") and self.jobs_route == "down":
+                raise TransportFailed("refused", was_sent=False)
+            if url.endswith("/jobs") and self.jobs_route == "missing":
+                url += "-unknown"
+            return await deliver(method, url, *rest)
+
+        cluster.wire.request = request
+
+    def worker(self, name, schedule=None, **options):
+        executor = self.cluster.executor(name, on_start=None, on_stop=None, **options)
+
+        @executor.job(**schedule or {"every": HOUR})
+        async def sync(shard, due):
+            self.begun[shard.key].append(due)
+            self.active[shard.key] += 1
+            self.most_active = max(self.most_active, self.active.total())
+            try:
+                await asyncio.sleep(self.duration_s(name, shard.key))
+            finally:
+                self.active[shard.key] -= 1
+            if self.fails(name, shard.key):
+                raise OSError("no route to\npostgres://app:hunter2@db")
+            self.done[shard.key].append(due)
+
+        return executor
+
+    async def start(self, *names, schedule=None, **options):
+        return [await self.enter(self.worker(name, schedule, **options)) for name in names]
+
+    async def enter(self, executor):
+        return await self.stack.enter_async_context(executor)
+
+    async def declare(self, count):
+        await self.cluster.declare(*map(str, range(count)))
+
+    async def show(self, key):
+        return await self.cluster.operator().shard("test", key)
+
+    def gaps_s(self, key):
+        return [(b - a).total_seconds() for a, b in pairwise(self.done[key])]
+
+
+@contextlib.asynccontextmanager
+async def running_site(**options):
+    async with LocalCluster(**options) as cluster, contextlib.AsyncExitStack() as stack:
+        yield Site(cluster, stack)
+
+
+@pytest.fixture
+async def site():
+    async with running_site() as site:
+        yield site
+
+
+async def move(site, _worker):
+    await site.cluster.move("0", "b")
+
+
+async def leave(_site, worker):
+    await worker.leave()
+
+
+async def move_while_records_fail(site, worker):
+    site.jobs_route = "down"
+    moving = asyncio.create_task(move(site, worker))
+    await asyncio.sleep(15)
+    assert not moving.done()
+    site.jobs_route = "up"
+    await moving
+
+
+async def leave_in_election(site, worker):
+    await asyncio.gather(site.cluster.elect(4), worker.leave())
+
+
+async def outage(site, worker):
+    site.cluster.down()
+    await asyncio.sleep(30)
+    site.cluster.up()
+    await asyncio.sleep(5)
+    await worker.leave()
+
+
+async def lose_lease(site, _worker):
+    await site.cluster.expire("a")
+
+
+async def lose_state(site, worker):
+    await asyncio.sleep(5)
+    await site.cluster.forget()
+    await asyncio.sleep(15)
+    await worker.leave()
+
+
+@pytest.mark.parametrize("duration_s", [0.0, 3.0], ids=["just_ended", "under_way"])
+@pytest.mark.parametrize(
+    "event",
+    [move, leave, move_while_records_fail, leave_in_election, outage, lose_lease, lose_state],
+)
+async def test_each_due_time_runs_once(site, event, duration_s):
+    site.duration_s = lambda *_: duration_s
+    (first,) = await site.start("a")
+    await site.declare(1)
+    await site.start("b")
+    await site.cluster.until(lambda: site.begun, within_s=0.1)
+    await event(site, first)
+    await site.cluster.run_jobs(2 * HOUR)
+    assert site.cluster.owners() == {"0": "b"}
+    assert site.begun == site.done
+    assert site.gaps_s("0") == [HOUR, HOUR]
+
+
+@pytest.mark.parametrize("event", [lose_lease, leave])
+@pytest.mark.parametrize("catches", [False, True])
+async def test_an_interrupted_run_is_repeated_with_the_same_due(site, event, catches):
+    first, cut = site.cluster.executor("a", on_start=None, on_stop=None), []
+
+    @first.job(every=HOUR)
+    async def sync(_shard, due):
+        try:
+            await asyncio.sleep(600)
+        except asyncio.CancelledError:
+            cut.append((due, dict(site.begun)))
+            if not catches:
+                raise
+
+    await site.enter(first)
+    await site.declare(1)
+    await site.start("b")
+    await event(site, first)
+    await site.cluster.advance(5)
+    assert cut == [(*site.done["0"], {})]
+    assert (await site.show("0")).jobs[0].last_error is None
+
+
+@pytest.mark.long
+async def test_a_move_waits_as_long_as_the_jobs_timeout_allows(site):
+    site.duration_s = lambda *_: 330
+    await site.start("a", schedule={"every": DAY, "timeout_s": 400})
+    await site.declare(1)
+    await site.start("b", schedule={"every": DAY})
+    await site.cluster.operator().drain_executor("test", "a", reason="test")
+    await site.cluster.advance(335)
+    assert (len(site.begun["0"]), len(site.done["0"]), site.cluster.owners()) == (1, 1, {"0": "b"})
+
+
+async def test_one_run_makes_up_for_downtime_even_before_the_first(site):
+    schedule = {"cron": "0 12 * * *", "timezone": "Europe/Paris"}
+    (first,) = await site.start("a", schedule=schedule)
+    await site.declare(1)
+    await first.leave()
+    await site.cluster.run_jobs(3 * DAY)
+    assert not site.begun
+    await site.start("b", schedule=schedule)
+    await site.cluster.advance(5)
+    assert [due.isoformat() for due in site.done["0"]] == ["2027-01-17T12:00:00+01:00"]
+
+
+async def test_an_overrun_is_followed_by_one_run(site):
+    site.duration_s = lambda _, key: 35 if len(site.begun[key]) == 2 else 0
+    await site.start("a", schedule={"every": 10})
+    await site.declare(1)
+    await site.cluster.advance(60)
+    assert (site.gaps_s("0")[:3], site.most_active) == ([10, 30, 10], 1)
+
+
+@pytest.mark.parametrize("step_h", [-3, 3])
+async def test_a_step_of_the_leaders_clock_neither_doubles_nor_drops_a_run(site, step_h):
+    (first,) = await site.start("a", schedule={"cron": "0 9 * * *"})  # it is 8:00
+    await site.declare(1)
+    await site.cluster.run_jobs(2 * HOUR if step_h < 0 else 5)
+    site.cluster._clock.skipped_ms += step_h * HOUR * 1000
+    await site.cluster.advance(70)
+    assert len(site.done["0"]) == 1
+    await site.start("b", schedule={"cron": "0 9 * * *"})
+    await first.leave()
+    await site.cluster.run_jobs(30 * HOUR)
+    assert site.gaps_s("0") == [DAY]
+
+
+async def test_jobs_go_on_after_a_clock_that_was_a_year_ahead(site):
+    await site.start("a")
+    await site.declare(1)
+    for step_days in (365, -365):
+        site.cluster._clock.skipped_ms += step_days * DAY * 1000
+        await site.cluster.advance(70)
+    await site.cluster.run_jobs(2 * HOUR)
+    assert site.gaps_s("0")[-1] == HOUR
+    await site.cluster.advance(3)
+    assert (await site.show("0")).jobs[0].next_run.startswith("2027")
+
+
+async def test_short_jobs_write_no_log_entry_and_survive_a_move(site):
+    await site.start("a", "b", schedule={"every": 5})
+    await site.cluster.place({"0": "a"})
+    store, commands = site.cluster._node.replica, []
+    execute = store.execute
+    store.execute = lambda entry: commands.append(type(entry).__name__) or execute(entry)
+    await site.cluster.advance(70)
+    await site.cluster.move("0", "b")
+    await site.cluster.advance(20)
+    assert "MoveShard" in commands or "Once" in commands
+    assert "RecordJobs" not in commands
+    assert set(site.gaps_s("0")) == {5}
+    assert (await site.show("0")).jobs[0].last_run
+
+
+async def test_a_backup_has_the_records(tmp_path):
+    async with running_site() as site:
+        await site.start("a")
+        await site.declare(3)
+        await site.cluster.advance(5)
+        await site.cluster.operator().save_backup(tmp_path / "backup")
+        saved = (await site.show("0")).jobs
+    async with running_site() as site:
+        await site.cluster.operator().restore_backup(tmp_path / "backup")
+        (worker,) = await site.start("b")
+        await site.cluster.advance(30)
+        assert (len(worker.running()), site.begun) == (3, {})
+        assert (await site.show("0")).jobs == saved != []
+
+
+@pytest.mark.parametrize("is_leader_old", [True, False])
+async def test_older_nodes_give_a_clear_error(monkeypatch, is_leader_old):
+    monkeypatch.setattr(node, "FORMATS", SimpleNamespace(oldest=1, newest=4))
+    async with running_site() as site:
+        site.jobs_route = "missing" if is_leader_old else "up"
+        await site.declare(1)
+        with pytest.raises(errors.Conflict, match=r"needs release 0\.7\.0 or later on every node"):
+            async with site.worker("a"):
+                await asyncio.sleep(5)
+        assert not site.begun
+
+
+async def test_the_longest_overdue_run_gets_the_next_slot(site):
+    await site.start("a", schedule={"every": 60}, max_concurrent_jobs=2)
+    await site.declare(20)
+    await site.cluster.advance(1)
+    site.begun.clear()
+    site.duration_s = lambda *_: 8
+    first_dues = {key: dues[-1] for key, dues in site.done.items()}
+    await site.cluster.advance(110)
+    assert (list(site.begun), site.most_active) == (sorted(first_dues, key=first_dues.get), 2)
+
+
+@pytest.mark.long
+async def test_a_failing_job_is_retried_shown_and_does_not_stop_the_others(site):
+    polls = []
+    site.fails = lambda _, key: key == "0"
+
+    async def poll(shard, due):
+        await asyncio.sleep(4)
+        shard.require_owned()
+        polls.append((shard.key, due))
+
+    for name in "abc":
+        worker = site.worker(name, {"every": DAY})
+        worker.job(every=5)(poll)
+        await site.enter(worker)
+    await site.declare(12)
+    await site.cluster.advance(240)
+    shard = await site.show("0")
+    assert (shard.health, shard.parked) == ("failing", None)
+    assert shard.jobs[1].last_error == "OSError: no route to postgres://***@db"
+    site.fails = lambda *_: False
+    await site.cluster.advance(30)
+    assert set(site.begun["0"]) == set(site.done["0"])
+    assert (await site.show("0")).health == "running"
+    dues = [due for key, due in polls if key == "0"]
+    assert {b - a for a, b in pairwise(dues)} == {timedelta(seconds=5)}
+
+
+@pytest.mark.long
+async def test_shards_leave_a_worker_on_which_jobs_fail(site):
+    await site.start("a", "b", "c", schedule={"every": 60})
+    await site.declare(30)
+    await site.cluster.advance(30)
+    site.fails = lambda worker, _: worker == "a"
+    await site.cluster.advance(150)
+    assert list(site.cluster.owners().values()).count("a") <= 1
+    assert {gap for key in site.done for gap in site.gaps_s(key)} == {60}
+
+
+async def test_runs_that_time_out_leave_slots_for_the_others(site):
+    site.duration_s = lambda _, key: 0 if key == "0" else 999
+    await site.start("a", schedule={"every": 2, "timeout_s": 5}, max_concurrent_jobs=2)
+    await site.declare(5)
+    await site.cluster.advance(60)
+    assert set(site.gaps_s("0")[-20:]) == {2}
+    assert (await site.show("1")).jobs[0].last_error == "TimeoutError: the run took over 5 s"
+
+
+@pytest.mark.parametrize("error", [SystemExit(1), asyncio.CancelledError(), errors.LeaseLost("x")])
+async def test_any_error_of_a_job_is_a_failed_run(site, error):
+    worker = site.worker("a")
+
+    @worker.job(every=DAY)
+    async def broken(_shard):
+        raise error
+
+    await site.enter(worker)
+    await site.declare(1)
+    await site.cluster.advance(10)
+    assert 2 <= (await site.show("0")).failures <= 5
+
+
+async def test_plain_functions_share_threads_and_count_as_load(site):
+    recorder, threads = LoadRecorder(), []
+    worker = site.worker("a", max_concurrent_jobs=3, recorder=recorder)
+
+    @worker.job(every=HOUR)
+    def report(_shard):
+        threads.append(threading.current_thread())
+
+    await site.enter(worker)
+    await site.declare(30)
+    await site.cluster.until(lambda: len(threads) >= 30)
+    await site.cluster.advance(5)
+    assert len(set(threads)) <= 3
+    assert (await site.show("0")).load is not None
+    await worker.leave()
+    for thread in set(threads):
+        thread.join()
+
+
+async def test_a_thread_past_its_timeout_overlaps_with_no_retry_and_no_new_owner(site):
+    released, calls = threading.Event(), []
+
+    def report(_shard):
+        calls.append(None)
+        released.wait()
+
+    for name in "ab":
+        worker = site.worker(name, finish_timeout_s=1)
+        worker.job(every=DAY, timeout_s=2)(report)
+        await site.enter(worker)
+    await site.declare(1)
+    try:
+        await site.cluster.advance(10)
+        shard = await site.show("0")
+        assert "its thread is still running" in shard.last_error.error
+        await site.cluster.operator().drain_executor("test", shard.executor, reason="test")
+        await site.cluster.advance(10)
+        assert site.cluster.owners() == {"0": shard.executor}
+    finally:
+        released.set()
+    (attempt,) = [t for t in asyncio.all_tasks() if t.get_name() == "job report of 0"]
+    while not attempt.done():  # noqa: ASYNC110 - virtual time must not advance
+        await asyncio.sleep(0)
+    await site.cluster.advance(5)
+    assert (len(calls), site.cluster.owners()["0"] == shard.executor) == (1, False)
+
+
+@pytest.mark.parametrize("kind", ["generator", "task"])
+async def test_a_shards_state_outlasts_its_running_job(site, kind):
+    worker, events = site.worker("a"), []
+
+    async def generator(_shard):
+        await asyncio.sleep(2)
+        events.append("loaded")
+        yield
+        events.append("saved")
+
+    async def task(shard):
+        events.append("loaded")
+        try:
+            while True:
+                with shard.in_use():
+                    await asyncio.sleep(0.3)
+        finally:
+            events.append("saved")
+
+    @worker.job(every=DAY)
+    async def report(shard):
+        events.append("began")
+        await asyncio.sleep(10)
+        with shard.in_use():
+            events.append("ended")
+
+    worker.shard(generator) if kind == "generator" else worker.task(task)
+    await site.enter(worker)
+    await site.declare(1)
+    await site.start("b")
+    await site.cluster.advance(4)
+    await site.cluster.move("0", "b")
+    assert events == ["loaded", "began", "ended", "saved"]
+
+
+async def test_jobs_install_no_hook_and_keep_no_task_for_an_idle_shard(site):
+    await site.start("a")
+    await site.declare(100)
+    await site.cluster.advance(1)
+    assert asyncio.get_running_loop().get_task_factory() is None
+    assert len(asyncio.all_tasks()) < 30
+
+
+@pytest.mark.long
+async def test_a_hung_run_makes_its_job_late(site):
+    site.duration_s = lambda *_: 400
+    await site.start("a", schedule={"every": 5})
+    await site.declare(1)
+    await site.cluster.advance(330)
+    response = await site.cluster.wire.request("GET", f"{site.cluster.url}/metrics", {}, None)
+    (line,) = (one for one in response.body.splitlines() if b"job_late_seconds{" in one)
+    assert 310 <= float(line.split()[-1]) <= 330
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("has_recorder", [False, True])
+async def test_a_worker_that_falls_behind_is_relieved(has_recorder):
+    async with running_site(policy={"balancer": {"mode": "on"}}) as site:
+        for name in "abc":
+            recorder = LoadRecorder(cpu_clock=float) if has_recorder else None
+            await site.start(name, schedule={"every": 60}, recorder=recorder)
+        await site.declare(150)
+        await site.cluster.advance(200)
+        heavy = {key for key, owner in site.cluster.owners().items() if owner == "a"}
+        site.duration_s = lambda _, key: 20 if key in heavy else 0.1
+        await site.cluster.advance(600)
+        assert sum(site.cluster.owners()[key] == "a" for key in heavy) <= 30
+        assert {gap for key in site.done for gap in site.gaps_s(key)[-4:]} == {60}
+
+
+@pytest.mark.long
+async def test_a_daily_burst_on_all_workers_moves_nothing():
+    async with running_site(policy={"balancer": {"mode": "on"}}) as site:
+        site.duration_s = lambda _, key: 5 + int(key) % 40
+        await site.start("a", "b", "c", schedule={"cron": "5 8 * * *"})
+        await site.declare(300)
+        await site.cluster.advance(290)
+        before = site.cluster.owners()
+        await site.cluster.advance(900)
+        assert (len(site.done), site.cluster.owners()) == (300, before)

@@ -1,0 +1,152 @@
+"""Due times, and the checks at registration."""
+
+from collections import Counter
+from datetime import UTC, datetime, timedelta
+from functools import partial
+from itertools import pairwise
+
+import pytest
+
+from shard_coordinator import Executor
+from shard_coordinator.executor.jobs.definitions import define_job
+from shard_coordinator.executor.jobs.progress import ShardJob
+from shard_coordinator.executor.jobs.schedules import parse_schedule
+
+HOUR, DAY = 3_600_000, 86_400_000
+NEW_YEAR = round(datetime(2027, 1, 1, tzinfo=UTC).timestamp()) * 1000
+
+
+def sync(shard):
+    return shard
+
+
+def job(function=sync, **options):
+    return define_job(
+        function, **dict.fromkeys(("every", "cron", "timezone", "timeout_s")) | options
+    )
+
+
+def test_every_spreads_similar_keys_over_the_period_as_in_every_release():
+    schedule = job(every=timedelta(hours=1)).schedule
+    minutes = Counter(schedule.after(f"tenant{n}", 0) // 60_000 for n in range(6000))
+    assert sorted(minutes) == list(range(60))
+    assert max(minutes.values()) < 140
+    assert schedule.after("acme", 0) == 428262
+
+
+@pytest.mark.parametrize("zone", ["Europe/Paris", "America/Santiago", "Australia/Lord_Howe", None])
+@pytest.mark.parametrize("cron", ["0 9 * * *", "15 2 * * *", "0 0 * * *", "30 23 * * *"])
+def test_daylight_saving_neither_doubles_nor_drops_a_daily_run(zone, cron):
+    schedule, times = parse_schedule("report", None, cron, zone), [NEW_YEAR]
+    while len(times) < 367:
+        times.append(schedule.after("", times[-1]))
+    for due, following in pairwise(times[1:]):
+        first, second = (
+            datetime.fromtimestamp(at / 1000, schedule.zone) for at in (due, following)
+        )
+        assert second.date() - first.date() == timedelta(days=1)
+        assert cron != "0 9 * * *" or second.hour == 9
+        if following - due != DAY:  # an owner may arrive at any moment of such a day
+            for at in range(due, following, HOUR // 6):
+                assert (schedule.latest("", at), schedule.after("", at)) == (due, following)
+
+
+@pytest.mark.parametrize("cron", ["* * * * *", "* 9-17 * * MON", "0,1,7 0 29 2 *"])
+def test_latest_finds_the_last_of_many_missed_times(cron):
+    schedule = job(cron=cron).schedule
+    for at in range(NEW_YEAR, NEW_YEAR + 7 * DAY, 5 * HOUR + 1234):
+        latest = schedule.latest("", at)
+        assert schedule.after("", latest - 1) == latest <= at < schedule.after("", latest)
+
+
+@pytest.mark.parametrize(
+    ("cron", "arrives_h", "due_h"),
+    [
+        ("0 9 * * *", 8, 33),  # the clock was set back
+        ("0 9 * * *", 14, 33),
+        ("0 9 * * *", 100, 81),  # after downtime
+        ("0 10 * * *", 14, 34),  # the new schedule did not exist at 10:00
+        ("0 15 * * *", 14, 15),
+        ("0 10 * * *", 40, 34),
+        ("0 9 * * *", -2400, -2391),  # the clock had been 100 days ahead
+    ],
+)
+def test_an_owner_continues_from_a_run_at_nine(cron, arrives_h, due_h):
+    old = ShardJob(job(cron="0 9 * * *"), "acme", None, NEW_YEAR)
+    old.succeed(old.ready_ms, old.ready_ms, 1)
+    now_ms = NEW_YEAR + arrives_h * HOUR
+    new = ShardJob(job(cron=cron), "acme", old.record, now_ms)
+    assert new.due_ms(max(now_ms, new.ready_ms)) == NEW_YEAR + due_h * HOUR
+
+
+def test_a_retry_waits_for_a_twentieth_of_the_failure_within_limits():
+    failing, now_ms = ShardJob(job(every=7 * 86_400), "acme", None, NEW_YEAR), NEW_YEAR
+    while now_ms < NEW_YEAR + DAY:
+        failed = failing.fail("down", now_ms, 0, jitter=0.0)
+        assert failing.ready_ms - now_ms <= min(max((now_ms - NEW_YEAR) / 20 + 1, 25_000), 300_000)
+        now_ms = failing.ready_ms
+    assert failed.count < 360
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({}, "either `every` or `cron`"),
+        ({"every": 5, "cron": "* * * * *"}, "not both"),
+        ({"every": 0}, "from 0.01 s"),
+        ({"every": float("nan")}, "from 0.01 s"),
+        ({"every": "5m"}, "seconds or a timedelta"),
+        ({"every": True}, "seconds or a timedelta"),
+        ({"every": 60, "timezone": "UTC"}, "only to `cron`"),
+        ({"every": 60, "timeout_s": 0}, "more than 0"),
+        ({"every": 60, "timeout_s": timedelta(1)}, "must be a number"),
+        ({"cron": 9}, "must be text"),
+        ({"cron": "0 25 * * *"}, "bad hour"),
+        ({"cron": "*/0 * * * *"}, "bad minute"),
+        ({"cron": "0 0 30 2 *"}, "bad day-of-month"),
+        ({"cron": "0 0 */31 2 MON#5"}, "matches no date"),
+        ({"cron": "* * * * * *"}, "five fields"),
+        ({"cron": "@daily"}, "five fields"),
+        ({"cron": "0 9 * * *", "timezone": "Paris"}, "unknown time zone 'Paris'"),
+        ({"cron": "0 9 * * *", "timezone": "Europe"}, "unknown time zone"),
+        ({"cron": "0 9 * * *", "timezone": ""}, "unknown time zone"),
+        ({"cron": "0 9 * * *", "timezone": 2}, "a name or a ZoneInfo"),
+    ],
+)
+def test_a_bad_schedule_names_the_job_and_the_cause(options, message):
+    with pytest.raises((TypeError, ValueError), match=f"job 'sync'.*{message}"):
+        job(**options)
+
+
+def test_a_function_that_cannot_be_a_job_is_refused():
+    def generator(shard):
+        yield shard
+
+    def without_shard(): ...
+
+    executor = Executor("127.0.0.1:1", namespace="test", name="a")
+    assert executor.job(every=60)(sync) is sync
+    for function, message in [
+        (partial(sync), "two jobs are named 'sync'"),
+        (lambda _: None, "define it with `def`"),
+        (generator, "must not `yield`"),
+        (without_shard, r"must take \(shard\)"),
+    ]:
+        with pytest.raises((TypeError, ValueError), match=message):
+            executor.job(every=60)(function)
+    with pytest.raises(TypeError, match="needs a schedule"):
+        executor.job(sync)
+
+
+def test_due_is_passed_only_to_a_function_that_asks_for_it():
+    def by_name(_shard, *, due=None):
+        return due
+
+    def by_position(_shard, when):
+        return when
+
+    def with_default(_shard, limit=5):
+        return limit
+
+    functions = (by_name, by_position, with_default)
+    assert [job(one, every=1).call("shard", "due") for one in functions] == ["due", "due", 5]
