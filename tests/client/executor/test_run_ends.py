@@ -309,6 +309,24 @@ async def test_a_restarted_task_can_listen_on_the_connection_that_it_had_opened(
     assert results == [["done"] * 8] * 2
 
 
+async def test_a_surviving_worker_gets_no_job_beside_the_next_run():
+    workers = []
+
+    async def work(shard):
+        while True:
+            await asyncio.sleep(5)
+            with shard.in_use():
+                pass
+
+    async def run(shard):
+        workers.append(start_in_library(work(shard)))
+        await (fail() if len(workers) == 1 else workers[-1])
+
+    async with LocalCluster(shard_count=1) as cluster, new_executor(cluster, "a", run, "task"):
+        await cluster.advance(12)
+        assert [worker.cancelled() for worker in workers] == [True, False]
+
+
 @pytest.mark.skipif(not hasattr(asyncio, "eager_task_factory"), reason="needs Python 3.12")
 @pytest.mark.parametrize("kind", ["owner", "task"])
 async def test_children_end_under_the_eager_task_factory(kind):
