@@ -8,6 +8,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+import uvloop
 
 from shard_coordinator import transport as transport_module
 from shard_coordinator._support.connection import connector, host_names
@@ -136,6 +137,21 @@ async def test_a_full_thread_pool_delays_no_request(transport):
             assert await responds(transport, server)
         finally:
             is_done.set()
+
+
+def test_uvloop_connects_without_its_own_threads_for_lookups():
+    class Loop(uvloop.Loop):
+        async def getaddrinfo(self, *_, **__):
+            raise AssertionError("this would wait behind the application's lookups")
+
+    async def request():
+        transport = AiohttpTransport()
+        async with running_server("n1") as server, contextlib.AsyncExitStack() as stack:
+            stack.push_async_callback(transport.close)
+            return await responds(transport, server)
+
+    with asyncio.Runner(loop_factory=Loop) as runner:
+        assert runner.run(request())
 
 
 @pytest.mark.parametrize("fault", ["DNS fails", "DNS hangs", "no thread starts"])

@@ -60,8 +60,10 @@ async def test_long_polls_leave_a_full_leader(tmp_path, processes):
             await nodes.wait_until_ready([follower])
 
 
-@pytest.mark.parametrize("executor_count", [120, 160])
-async def test_operators_reach_nodes_that_the_fleet_fills(tmp_path, processes, executor_count):
+@pytest.mark.parametrize(("executor_count", "fits_two_nodes"), [(120, True), (160, False)])
+async def test_operators_reach_nodes_that_the_fleet_fills(
+    tmp_path, processes, executor_count, fits_two_nodes
+):
     nodes = Nodes(tmp_path, processes, extra_settings="[limits]\nconnections = 128\n")
     states = set()
 
@@ -81,7 +83,8 @@ async def test_operators_reach_nodes_that_the_fleet_fills(tmp_path, processes, e
             executor = Executor(nodes.urls, namespace="jobs", name=f"e{number}", **callbacks)
             await stack.enter_async_context(executor)
         await assert_nodes_respond_for_a_lease()
-        await nodes.kill(await nodes.wait_for_leader())
-        await nodes.wait_for_leader()
-        await assert_nodes_respond_for_a_lease()
+        if fits_two_nodes:
+            await nodes.kill(await nodes.wait_for_leader())
+            await nodes.wait_for_leader()
+            await assert_nodes_respond_for_a_lease()
         assert LeaseState.LOST not in states

@@ -5,8 +5,9 @@ first gains from an election, because a successor gets the same work.
 """
 
 from collections import deque
-from statistics import median
 from typing import Final
+
+from coordinator.core.planner.whatif import median
 
 SAMPLE_S: Final = 1.0
 LAG_S: Final = 0.1

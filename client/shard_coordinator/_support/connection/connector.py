@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import inspect
 import math
 import socket
 import ssl
@@ -29,6 +30,8 @@ HANDSHAKE_MAX_S: Final = 5.0  # nodes allow no more by default
 BURST_S: Final = 15.0
 _IDLE_MAX: Final = 2  # per server, outside a burst
 _NAMES_REFRESH_S: Final = 60.0
+# From aiohttp 3.12 on.
+_HAS_SOCKET_FACTORY: Final = "socket_factory" in inspect.signature(aiohttp.TCPConnector).parameters
 
 _Origin = tuple[str | None, int | None]  # a host and a port
 
@@ -47,12 +50,17 @@ class NodeConnector(aiohttp.TCPConnector):
     """Resolves names ahead of their use, and completes the TLS handshakes that it starts."""
 
     def __init__(self, tls: ssl.SSLContext | None, endpoints: Sequence[str]) -> None:
+        options: dict[str, Any] = {}
+        is_uvloop = not isinstance(asyncio.get_running_loop(), asyncio.BaseEventLoop)
+        if is_uvloop and _HAS_SOCKET_FACTORY and hasattr(socket, "AF_UNIX"):
+            options["socket_factory"] = _make_socket
         super().__init__(
             limit=100,
             ssl=tls or True,  # True verifies certificates against the system's CAs
             keepalive_timeout=KEEPALIVE_S,
             resolver=_Resolver(),
             use_dns_cache=False,
+            **options,
         )
         self._endpoints: Final = _origins(endpoints)
         self._advertised = ""
@@ -98,8 +106,7 @@ class NodeConnector(aiohttp.TCPConnector):
             _discard(server.idle.pop())
         if not server.idle:
             server.opened_at = now
-        # At a load balancer's address, a retry needs a new connection to reach another node.
-        if server.idle or not req.is_ssl() or _origin(req.url) not in self._members:
+        if server.idle or not req.is_ssl():
             return await self._acquire(server, req, timeout)
         return await self._shake_hands(server, req, timeout.sock_connect)
 
@@ -119,8 +126,9 @@ class NodeConnector(aiohttp.TCPConnector):
     async def _shake_hands(
         self, server: _Server, request: aiohttp.ClientRequest, wait_s: float | None
     ) -> Connection:
-        """Wait for a new TLS connection. After a timeout, leave the handshake to a retry."""
-        if server.abandoned:
+        """Wait for a new TLS connection. After a timeout, its handshake continues."""
+        # At a load balancer's address, a retry needs a new connection to reach another node.
+        if server.abandoned and _origin(request.url) in self._members:
             handshake = server.abandoned.pop(0)
         else:
             limits = aiohttp.ClientTimeout(connect=HANDSHAKE_MAX_S, ceil_threshold=math.inf)
@@ -159,6 +167,30 @@ def _origins(urls: Iterable[str]) -> set[_Origin]:
         with contextlib.suppress(ValueError):
             origins.add(_origin(URL(url)))
     return origins
+
+
+class _ResolvedSocket(socket.socket):
+    """A socket that uvloop connects without resolving its IP address again.
+
+    uvloop does that for every family but AF_UNIX, in threads that the application's own lookups
+    fill while DNS is down.
+    """
+
+    _has_begun = False
+
+    @property
+    def family(self) -> socket.AddressFamily:
+        return super().family if self._has_begun else socket.AF_UNIX
+
+    def connect(self, address: Any) -> None:
+        self._has_begun = True
+        super().connect(address)
+
+
+def _make_socket(entry: tuple[int, int, int, str, tuple[Any, ...]]) -> socket.socket:
+    family, kind, protocol, _, (ip, *_) = entry
+    has_interface = "%" in ip  # which only a lookup converts
+    return (socket.socket if has_interface else _ResolvedSocket)(family, kind, protocol)
 
 
 class _Resolver(AbstractResolver):
