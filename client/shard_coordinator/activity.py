@@ -429,6 +429,7 @@ class Block(Use):
         self.is_held = False  # by a generator across its `yield`, or by a task's clean-up
         self.scope: Final = activity.own_scope()
         self._task = current_task()
+        self.is_in_thread: Final = self._task is None
         self.worker: Final[weakref.ref[Any]] = weakref.ref(self._task or threading.current_thread())
         self.enclosing: tuple[Block, ...] = ()
         """In a shard's task: the open blocks inside which it, or its task or thread, began."""

@@ -11,7 +11,7 @@ from typing import Final
 from shard_coordinator._support.green_threads import running_loop
 from shard_coordinator._support.job_gate import job_gate
 from shard_coordinator._support.store_reports import StoreReports
-from shard_coordinator.activity import STATE_USE, Activity, Block, current_task
+from shard_coordinator.activity import STATE_USE, Activity, Block
 from shard_coordinator.errors import LeaseLost, Misdirected
 from shard_coordinator.lease import Lease
 
@@ -56,6 +56,8 @@ class LoadMeter:
 
     def add(self, amount: float) -> None:
         """Add to the running total."""
+        if not amount and self._is_used:
+            return
         with self._lock:
             self._total += amount
             self._is_used = True
@@ -72,21 +74,21 @@ class LoadMeter:
     def report(self, now: float, window_min_s: float) -> float | None:
         """Return the mean, or None if no load was ever recorded or the window is too short."""
         with self._lock:
-            self._integrate_gauge(now)
+            if self._gauge:
+                self._integrate_gauge(now)
             window_s = now - self._acked_at
             if not self._is_used or window_s < window_min_s or window_s <= 0.0:
                 self._sent = None
                 return None
             self._sent = (self._total, now)
             mean = (self._total - self._acked_total) / window_s
-            return min(max(0.0, mean), LOAD_MAX)
+            return min(mean, LOAD_MAX) if mean > 0.0 else 0.0
 
     def acknowledge(self) -> None:
         """Start the next window where the last report ended."""
-        with self._lock:
-            if self._sent is not None:
-                self._acked_total, self._acked_at = self._sent
-                self._sent = None
+        if self._sent is not None:  # no lock: after a report, no other thread uses these fields
+            self._acked_total, self._acked_at = self._sent
+            self._sent = None
 
     def after_fork(self) -> None:
         """Replace the lock in a forked child, because a thread of the parent may have held it."""
@@ -245,7 +247,7 @@ class Shard:
         with block:
             # A pause does not apply, because a request that was admitted may be starting a job.
             is_open = not activity.is_stopping if scope is None else scope.admits(block)
-            if is_open and scope is not None and current_task() is None:
+            if block.is_in_thread and is_open and scope is not None:
                 job_gate.wait(lambda: not self._is_owned())  # admitted, so a move waits for it
             if (is_open and self._is_owned()) or block.is_held:
                 if (notify := on_job.get()) is not None:

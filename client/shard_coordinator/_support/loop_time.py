@@ -6,9 +6,11 @@ the rest of the loop's work, such as parsing requests, is derived from the threa
 
 import time
 from collections.abc import Mapping
-from typing import TypeVar
+from typing import Final, TypeVar
 
 Name = TypeVar("Name")
+
+_IDLE_RATIO: Final = 0.25
 
 
 class LoopTime:
@@ -19,15 +21,16 @@ class LoopTime:
         """How long the steps of each shard took, by namespace and key."""
         self.step_cpu_s = 0.0
         self._cpu_s, self._queued_s = time.thread_time(), _queued_s()
+        self._taken_at = time.perf_counter()
 
     def take(self) -> tuple[float, dict[tuple[str, str], float]]:
         """Return and reset the loop's busy time, and `held`."""
         held, self.held = self.held, {}
-        cpu_s, queued_s = time.thread_time(), _queued_s()
-        busy_s = busy_time(
-            sum(held.values()), self.step_cpu_s, cpu_s - self._cpu_s, queued_s - self._queued_s
-        )
-        self.step_cpu_s, self._cpu_s, self._queued_s = 0.0, cpu_s, queued_s
+        now, cpu_s, queued_s = time.perf_counter(), time.thread_time(), _queued_s()
+        used_s, waited_s = cpu_s - self._cpu_s, queued_s - self._queued_s
+        busy_s = busy_time(sum(held.values()), self.step_cpu_s, used_s, waited_s)
+        busy_s = max(used_s, without_noise(busy_s, waited_s, now - self._taken_at))
+        self.step_cpu_s, self._cpu_s, self._queued_s, self._taken_at = 0.0, cpu_s, queued_s, now
         return busy_s, held
 
 
@@ -42,6 +45,17 @@ def busy_time(step_s: float, step_cpu_s: float, cpu_s: float, queued_s: float) -
         return at_full_speed_s
     slowed_s = min(cpu_s * step_s / step_cpu_s, cpu_s + queued_s)
     return max(at_full_speed_s, slowed_s)
+
+
+def without_noise(busy_s: float, queued_s: float, window_s: float) -> float:
+    """Leave out the waits for a core of a loop that is mostly idle. From half busy, all count.
+
+    They vary with the machine's other work, and each change of the load causes a full report.
+    """
+    idle_s = _IDLE_RATIO * window_s
+    if busy_s >= 2 * idle_s:
+        return busy_s
+    return max(0.0, busy_s - queued_s * min(1.0, 2 - busy_s / idle_s))
 
 
 def with_lost_time(

@@ -5,7 +5,7 @@ import math
 import pytest
 
 from shard_coordinator._support.cpu_limit import cpu_limit
-from shard_coordinator._support.loop_time import busy_time, with_lost_time
+from shard_coordinator._support.loop_time import busy_time, with_lost_time, without_noise
 
 
 @pytest.mark.parametrize(
@@ -19,6 +19,11 @@ from shard_coordinator._support.loop_time import busy_time, with_lost_time
 )
 def test_the_busy_time_includes_blocking_and_waiting_for_a_core(times, busy_s):
     assert busy_time(*times) == pytest.approx(busy_s)
+
+
+@pytest.mark.parametrize(("busy_s", "counted_s"), [(0.15, 0.05), (0.375, 0.325), (0.6, 0.6)])
+def test_waits_for_a_core_count_only_once_the_loop_is_busy(busy_s, counted_s):
+    assert without_noise(busy_s, queued_s=0.1, window_s=1.0) == pytest.approx(counted_s)
 
 
 def test_lost_time_goes_to_the_shard_that_blocks():

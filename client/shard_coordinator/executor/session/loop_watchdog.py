@@ -82,7 +82,7 @@ class LoopWatchdog:
         frame = sys._current_frames().get(self._loop_thread_id)  # noqa: SLF001 - documented
         stack = "" if frame is None else "".join(traceback.format_stack(frame, _FRAMES_MAX))
         by_shard = "" if key is None else f" by shard {key!r}"
-        self._notice = f"the event loop was blocked{by_shard}; see event_loop_blocked in the log"
+        self._notice = f"the event loop was blocked{by_shard}"
         _log.error(
             "event_loop_blocked namespace=%s shard=%r hint=%s\n%s",
             self._namespace,
