@@ -12,6 +12,7 @@ from shard_coordinator.executor.shards.events import AssignmentSet, SetArrived
 from shard_coordinator.executor.shards.reconciler import Reconciler
 from shard_coordinator.executor.shards.work import WorkWait
 from shard_coordinator.testing import LocalCluster
+from tests.client.executor.idioms import spawn
 from tests.client.executor.test_run_ends import forever, new_executor
 
 
@@ -85,6 +86,13 @@ class Backlog:
     async def task_per_job_in_a_child(self, shard):
         await asyncio.gather(self.task_per_job(shard), forever())
 
+    async def task_per_job_from_helpers(self, shard):
+        async def start_jobs():
+            while await self.slots.acquire():
+                spawn(self.job(shard)).add_done_callback(lambda _: self.slots.release())
+
+        await asyncio.wait([spawn(start_jobs())])
+
     async def batch_with_helpers(self, shard):
         items = asyncio.Queue()
 
@@ -124,6 +132,7 @@ SHAPES = [
     "batches",
     "task_per_job",
     "task_per_job_in_a_child",
+    "task_per_job_from_helpers",
     "pop_for_each_slot",
 ]
 
@@ -157,6 +166,51 @@ async def test_a_new_executor_gets_a_share_of_a_backlog(shape, job_s):
         async with new_executor(cluster, "b", forever) as b:
             await cluster.until(lambda: len(b.running()) == 2, within_s=120)
     assert backlog.begun == backlog.done
+
+
+@pytest.mark.parametrize("shape", SHAPES)
+async def test_an_exit_cuts_no_job_of_a_busy_task(shape):
+    backlog = Backlog(6)
+    async with (
+        LocalCluster(shard_count=1) as cluster,
+        new_executor(cluster, "a", getattr(backlog, shape), "task"),
+    ):
+        await cluster.advance(13)
+    assert backlog.begun == backlog.done > 0
+
+
+async def test_a_new_task_that_is_refused_its_job_is_named(caplog):
+    backlog = Backlog(3)
+
+    async def run(shard):
+        while spawn(backlog.job(shard)):  # noqa: ASYNC110
+            await asyncio.sleep(0.5)
+
+    async with LocalCluster(shard_count=1) as cluster, new_executor(cluster, "a", run):
+        await cluster.advance(5)
+    assert caplog.text.count("new_task_refused namespace=test shard='0' coroutine=Backlog.job") == 1
+
+
+async def test_a_loop_that_starts_the_jobs_of_all_shards_survives_the_one_that_started_it():
+    backlog, shards, loops = Backlog(1), [], []
+
+    async def start_jobs():
+        while await backlog.slots.acquire():
+            shards.reverse()
+            shard = next(one for one in shards if not one.activity.is_wanted)
+            spawn(backlog.job(shard)).add_done_callback(lambda _: backlog.slots.release())
+
+    async def run(shard):
+        shards.append(shard)
+        if shard.key == "0":
+            loops.append(spawn(start_jobs()))
+        await forever()
+
+    async with LocalCluster(shard_count=2) as cluster, new_executor(cluster, "a", run, "task") as a:
+        await cluster.advance(5)
+        await cluster.operator().drain_shard("test", "0", reason="test")
+        await cluster.until(lambda: "0" not in a.running())
+        assert loops[0].cancel()
 
 
 async def test_a_shard_that_waits_to_move_leaves_the_free_slots_to_its_neighbour():

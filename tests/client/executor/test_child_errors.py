@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import gc
 
 import pytest
 
@@ -121,6 +122,42 @@ async def test_an_unretrieved_error_of_a_child(parent, kind, child_jobs, expecte
     assert len(children) == (2 if expected == "restarted" else 1)
     assert shown == (["0"] if expected == "shown" else [])
     assert caplog.text.count("shard_task_failed") == (expected is not None)
+
+
+class Client:
+    def __init__(self, shard):
+        self.shard, self.messages = shard, asyncio.Queue()
+        self.reader = asyncio.create_task(self.read())
+
+    async def read(self):
+        await asyncio.sleep(1)
+        raise ConnectionResetError
+
+    async def __aiter__(self):
+        while True:
+            yield await self.messages.get()
+
+
+async def read_from_a_client(shard):
+    async for _ in Client(shard):
+        pass
+
+
+async def read_from_a_closure(shard):
+    async def read():
+        await asyncio.sleep(1)
+        raise ConnectionResetError(shard.key, messages.qsize())
+
+    messages, _reader = asyncio.Queue(), asyncio.create_task(read())
+    await messages.get()
+
+
+@pytest.mark.parametrize("run", [read_from_a_client, read_from_a_closure])
+async def test_a_dead_reader_fails_the_run_that_waits_for_its_messages(run, caplog):
+    async with LocalCluster(shard_count=1) as cluster, new_executor(cluster, "a", run):
+        await cluster.advance(7)
+    gc.collect()  # or asyncio would log the error during another test
+    assert "shard_body_failed" in caplog.text
 
 
 async def test_a_child_that_keeps_failing_is_shown_once_until_its_run_ends(caplog):

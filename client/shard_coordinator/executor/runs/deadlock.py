@@ -43,13 +43,19 @@ def _is_reachable(wanted: set[int], own: list[object]) -> bool:
     objects[0] = object()  # has only the references that counting itself adds
     extra = {key: sys.getrefcount(objects[key]) - known[key] for key in objects}
     seen = set(map(id, own))
-    used = [key for key in extra if extra[key] > extra[0] or weakref.getweakrefcount(objects[key])]
+    used = [key for key in extra if extra[key] > extra[0] or _is_held_weakly(objects[key])]
     unseen = [key for key in used if key not in seen]
     while unseen and unseen[-1] not in wanted:
         if (key := unseen.pop()) not in seen:
             seen.add(key)
             unseen += edges.get(key, ())
     return bool(unseen) or not wanted <= objects.keys()
+
+
+def _is_held_weakly(one: object) -> bool:
+    """The event loop's weak references wake no async generator, and no task that has ended."""
+    is_passive = type(one) is types.AsyncGeneratorType or (type(one) is asyncio.Task and one.done())
+    return not is_passive and weakref.getweakrefcount(one) > 0
 
 
 def _search(own: list[object]) -> tuple[dict[int, object], dict[int, list[int]]]:

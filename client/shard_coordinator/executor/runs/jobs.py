@@ -13,7 +13,7 @@ from typing import Any, Final
 from shard_coordinator.activity import Activity, Block, ShardTaskScope, Use, current_task
 from shard_coordinator.executor.deadlines import LONG_WORK_S
 from shard_coordinator.executor.runs.frame_rules import code_awaiting_slot
-from shard_coordinator.executor.runs.members import Member, Role
+from shard_coordinator.executor.runs.members import Member
 
 SOON_S: Final = 30.0  # balancing waits for a job that should end within this time
 _SLACK_S: Final = 1.0  # short jobs vary by more than their own length
@@ -77,11 +77,13 @@ class Jobs:
         member = self._members.get(current_task())
         if any(job in block.enclosing or self._would_cancel(member, job) for job in others):
             return True
+        is_helper = self._may_be_helper.get(block.worker(), False)
         if is_closed:
-            return False
+            batches = (job for job in others if not self._may_be_helper.get(job.worker() or job))
+            return is_helper and any(map(self._ends_soon, batches))
         if not self.has_done_job(block.worker()):
             return True  # its parent has taken this job from a queue, and would take the next
-        if others and self._may_be_helper[block.worker()]:
+        if others and is_helper:
             return True
         return not self._may_end_worker(block)
 
@@ -95,12 +97,13 @@ class Jobs:
 
         Such a loop is waiting for jobs anyway, and has no slot yet that others could need.
         """
-        workers = {self._members.get(job.worker()) for job in self.blocks() if job.is_work}
+        tasks = [job.worker() for job in self.blocks() if job.is_work]
+        workers = {self._members[task] for task in tasks if task in self._members}
         starts = {
             (parent, child.started_in)
-            for worker in filter(None, workers)
+            for worker in workers
             for child, parent in itertools.pairwise([worker, *worker.ancestors()])
-            if parent.role is Role.OWNED and workers.isdisjoint([parent, *parent.ancestors()])
+            if not parent.serves_others and workers.isdisjoint([parent, *parent.ancestors()])
         }
         loops = [one for one, code in starts if code and code_awaiting_slot(one.work) is code]
         if not loops or not self._may_end_worker(None):

@@ -29,6 +29,7 @@ class Member:
     awaited: asyncio.Future[Any] | None = None  # while it is suspended
     started_in: object = None  # the code of the coroutine function that created it
     is_waiting_for_end = False  # its wait for a semaphore was withdrawn
+    serves_others = False  # it is shared, and it or a task of it has worked for another shard
     lost_at = NEVER  # when the loss of its cancellation was noticed
     was_cancelled = False  # by the run, which does that once unless it is lost or late
     was_refused = False  # `in_use` has raised a cancellation in it

@@ -102,9 +102,8 @@ class Scope:
 
     def _name_late_task(self, task: asyncio.Task[Any]) -> asyncio.Task[Any]:
         if self._survivors is not None and current_task() is None:  # a survivor is named already
-            template = "task_starts_after_run namespace=%s shard=%r coroutine=%s hint=%s"
             hint = "unless shards share the timer or connection that starts it, close that one"
-            self._survivors.log_once(template, self._shard, name_of(task), hint)
+            self._survivors.log_once("task_starts_after_run", self._shard, task, hint)
             self._survivors.add(self._shard, task, name_of(task))
         return task
 

@@ -13,7 +13,9 @@ _log: Final = logging.getLogger("client.bodies")
 
 _EXAMPLES_MAX: Final = 2  # a heartbeat's notice has 256 characters
 _KINDS_MAX: Final = 1000
-_ADVICE: Final = "end them in a `finally`, or start them outside the task if shards share them"
+_ADVICE: Final = (
+    "end tasks in a `finally` unless shards share them, and give blocking calls a timeout"
+)
 
 
 class Survivors:
@@ -29,11 +31,11 @@ class Survivors:
             CLEANUP_S, self._name, shard, weakref.ref(survivor), name, context=shared_context()
         )
 
-    def log_once(self, template: str, shard: Shard, name: str, hint: str) -> None:
+    def log_once(self, event: str, shard: Shard, task: object, hint: str) -> None:
         """Log a warning for the first task of each coroutine function."""
-        if (template, name) not in self._logged and len(self._logged) < _KINDS_MAX:
-            self._logged.add((template, name))
-            _log.warning(template, shard.namespace, shard.key, name, hint)
+        if (event, name := name_of(task)) not in self._logged and len(self._logged) < _KINDS_MAX:
+            self._logged.add((event, name))
+            _warn(event, shard, name, hint)
 
     def notice(self) -> str:
         """Describe for operators those that have not ended, or return an empty text."""
@@ -47,13 +49,12 @@ class Survivors:
         if (survivor := reference()) is None or not is_unfinished(survivor):
             return
         self._names[survivor] = f"{name} of shard {shard.key!r}"
-        _log.warning(
-            "task_outlives_shard namespace=%s shard=%r coroutine=%s hint=%s",
-            shard.namespace,
-            shard.key,
-            name,
-            f"such tasks may work beside the next owner; {_ADVICE}",
-        )
+        _warn("task_outlives_shard", shard, name, f"it may work beside the next owner; {_ADVICE}")
+
+
+def _warn(event: str, shard: Shard, name: str, hint: str) -> None:
+    template = event + " namespace=%s shard=%r coroutine=%s hint=%s"
+    _log.warning(template, shard.namespace, shard.key, name, hint)
 
 
 def name_of(started: Any) -> str:

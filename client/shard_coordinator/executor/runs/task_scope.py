@@ -23,7 +23,7 @@ from shard_coordinator.executor.runs.frame_rules import is_creating_child, runni
 from shard_coordinator.executor.runs.jobs import Jobs
 from shard_coordinator.executor.runs.members import Member, Role
 from shard_coordinator.executor.runs.scope import Ending, Scope
-from shard_coordinator.executor.runs.survivors import Survivors, name_of
+from shard_coordinator.executor.runs.survivors import Survivors
 from shard_coordinator.shard import Shard
 
 _log: Final = logging.getLogger("client.bodies")
@@ -89,12 +89,17 @@ class TaskScope(Scope, ShardTaskScope):
             member.is_from_library = not is_creating_child(self._main.work, parent.task.get_coro())
         is_owned = self._owns_all and (parent is None or parent.role is not Role.SHARED)
         if is_owned or not member.is_from_library:
-            member.role, member.started_in = Role.OWNED, running_coroutine_code()
+            member.role = Role.OWNED
+        member.started_in = running_coroutine_code()
 
     def note_other_shard(self) -> None:
         """Note that the current task works for another shard."""
-        if (member := self._members.get(current_task())) is not None and member.is_from_callback:
+        if (member := self._members.get(current_task())) is None:
+            return
+        if member.is_from_callback:
             member.role = Role.SHARED
+        for one in (member, *member.ancestors()):
+            one.serves_others = one.role is Role.SHARED
 
     def has_started_caller(self) -> bool:
         """Whether the running code is a thread, or a task that began before the run ended."""
@@ -173,6 +178,9 @@ class TaskScope(Scope, ShardTaskScope):
             if self.ending >= Ending.CLEANING_UP and sys.exception() is not None:
                 return
             self.begin_clean_up()
+        elif self._survivors is not None and not self.jobs.has_done_job(task) and self._has_jobs():
+            hint = "a job that it was given may be lost; start none once shard.is_wanted_elsewhere"
+            self._survivors.log_once("new_task_refused", self._shard, task, hint)
         self._ask_to_end()
         self._alarm.wake()
         raise member.refusal()
@@ -250,7 +258,7 @@ class TaskScope(Scope, ShardTaskScope):
     def _take_due_steps(self, now: float) -> list[float]:
         if self._is_end_wanted and self.ending <= Ending.ASKED:
             for member in self.jobs.withdraw_slot_waits():
-                member.is_waiting_for_end = True
+                member.role, member.is_waiting_for_end = Role.OWNED, True
                 self._ask_to_end()
         if not self.is_ending:
             return []
@@ -307,6 +315,7 @@ class TaskScope(Scope, ShardTaskScope):
             if (is_due and not has_parent) or (is_late and not member.helps_clean_up):
                 member.cancel()
                 if member.is_from_library and self._survivors is not None:
-                    template = "library_task_cancelled namespace=%s shard=%r coroutine=%s hint=%s"
                     hint = "owns_tasks=True ends it; remove that option if other shards need it"
-                    self._survivors.log_once(template, self._shard, name_of(member.task), hint)
+                    self._survivors.log_once(
+                        "library_task_cancelled", self._shard, member.task, hint
+                    )
