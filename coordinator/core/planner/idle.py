@@ -5,7 +5,7 @@ with an open connection is never idle, but a task with a running job can be. No 
 executor above the hottest one, unless it runs tasks and stays quiet.
 """
 
-from bisect import insort
+from bisect import bisect_left, insort
 from collections import defaultdict
 from collections.abc import Sequence
 from heapq import nlargest
@@ -74,6 +74,7 @@ class _IdleLeveller:
         capacity = sum(state.capacities[index] for index in open_indexes)
         mean = sum(self._counts[index] for index in open_indexes) / capacity
         self._by_share = sorted((self._share(index), index) for index in open_indexes)
+        self._least_share = 1.0 / max(state.capacities)  # that one shard adds to a target
         is_filling = options.is_urgent and self._by_share[0][0] < mean * (1.0 - options.start_gap)
         ratio, slack = (1.0, 0.0) if is_filling else (_SLACK_RATIO, _SLACK_COUNT)
         self._count_limits = [mean * capacity * ratio + slack for capacity in state.capacities]
@@ -90,13 +91,16 @@ class _IdleLeveller:
                 self._movable[source] = self._list_idle(source)
                 yield len(self._state.shard_loads[source].keys)
             groups = [group for group in self._movable[source] if group]
+            has_unbanned = any(not group[-1].banned for group in groups)
+            emptier = bisect_left(self._by_share, (share - self._least_share,))
             for group in sorted(groups, key=lambda group: group[-1].load):
-                for _, target in self._by_share:
+                for _, target in self._by_share[:emptier]:
                     if self._may_take(target, share, group[-1]):
                         return self._move(source, target, group.pop())
-                yield len(self._by_share)
-            if any(not group[-1].banned for group in groups):
-                return None  # the targets are full, so no other source would find one
+                group.clear()  # the targets only get fuller
+                yield emptier
+            if has_unbanned:
+                return None  # no other source would find a target either
         return None
 
     def _list_idle(self, index: int) -> list[list[PlanShard]]:

@@ -250,9 +250,10 @@ def _is_heavy_move_cheaper(
 
 def _nearest_allowed(movable: MovableShards, pair: ExecutorPair, state: WorkingState) -> list[int]:
     """Return the nearest index on each side of the ideal load that the target may take, or -1."""
-    sides = _look_ahead(movable, pair, state)
-    if sides[0] >= 0 or not state.holdings.bans:
-        return sides
+    below, above = _look_ahead(movable, pair, state)
+    has_tried_all_below = 0 <= above <= _BAN_LOOKAHEAD
+    if below >= 0 or has_tried_all_below or not state.holdings.bans:
+        return [below, above]
     # A list of keys can ban any number of neighbours.
     rest = movable.unbanned(state.executors[pair.target].name, state.holdings.bans)
     state.work += len(movable.keys) // 4
