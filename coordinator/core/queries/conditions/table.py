@@ -266,8 +266,10 @@ CONDITIONS: Final = (
             "cooldown": "Wait, or lower balancer.cooldown_s.",
             "busy": "Wait for the work to end. `{ctl} shard move` moves a shard even if it is"
             " busy.",
-            "budget": "Wait, or raise balancer.move_budget_ratio or balancer.max_in_flight.",
-            "no_target": "Add, undrain or uncordon an executor: see `{ctl} executor list`.",
+            "budget": "Wait, or raise the limits on moves that you have set. For faster fine"
+            " tuning, raise balancer.move_budget_ratio and set balancer.budget_scope=tuning.",
+            "no_target": "Add, undrain or uncordon an executor: see `{ctl} executor list`. If one"
+            " has room, `{ctl} shard show KEY` says why it cannot take a shard.",
             "ceiling": "Add executors or raise the ceilings: see `{ctl} pool list`.",
         },
     ),
