@@ -5,7 +5,9 @@ from types import SimpleNamespace
 
 import pytest
 
+from coordinator.core.controller.balancing.obstacles import find_bans
 from coordinator.core.controller.key_lists import listed_elsewhere
+from coordinator.core.health.retries import FailedShard
 from coordinator.core.model.types import ExecutorStatus
 from coordinator.core.tracking.heartbeat import KeyListReport
 from tests.core.controller_world import World, fast_balancing_policy
@@ -56,6 +58,15 @@ def test_declined_keys_move_to_the_executor_that_lists_them_and_stay(world):
     assert not fleet.admit(min(keys), "e2")
     assert explain_shard(world, min(keys)).stays == "e2 does not list its key"
     assert {one.rule for one in world.soft_state.balancer.last_pass.rejected} == {"unlisted"}
+
+
+def test_failures_add_to_the_bans_of_lists_unless_the_shard_failed_everywhere(world):
+    key, soft = world.keys_owned_by("e1")[0], world.soft_state
+    world.lacks = {"e2": {key}}
+    world.run_for(3)
+    soft.failures[key] = FailedShard(world.now, world.now, executors={"e3": 1})
+    assert find_bans(soft, available=world.executors) == {key: {"e2", "e3"}}
+    assert find_bans(soft, available=["e3"]) == {key: {"e2"}}
 
 
 def test_a_key_may_end_once_no_live_executor_lists_it(world):

@@ -155,6 +155,16 @@ def test_a_pause_that_comes_during_a_pass_ends_it_without_a_move() -> None:
     assert large.soft.balancer.last_pass.skipped == "paused"
 
 
+def test_a_pause_during_collection_keeps_the_requested_rebalance() -> None:
+    large = LargeNamespace(shards=12_000)  # reading them takes more than one slice
+    large.soft.balancer.request_rebalance(large.soft.balancer.next_pass_at)
+    while large.soft.balancer.running_pass is None:
+        large.step()
+    apply_ok(large.state, commands.PauseBalancer(namespace=NS, reason="", by="", at_ms=0))
+    assert large.finish_pass().commands == ()
+    assert large.soft.balancer.urgency.trigger == "operator"
+
+
 def test_an_executor_that_changes_during_collection_is_reread() -> None:
     large = LargeNamespace()
     collecting = build_planner_input(large.namespace, large.soft, PASS_AT)
