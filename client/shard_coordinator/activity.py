@@ -10,7 +10,7 @@ import threading
 import weakref
 from collections.abc import Callable, Iterable
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from shard_coordinator._support.alarm import Alarm
 from shard_coordinator._support.green_threads import running_loop
@@ -436,7 +436,7 @@ class Block(Use):
         if self.scope is not None:
             self.enclosing = tuple(filter(activity.is_open, _open_blocks.get()))
             _open_blocks.set((*self.enclosing, self))
-        elif isinstance(run := current_run.get(), ShardTaskScope):
+        elif isinstance(run := cast(object, current_run.get()), ShardTaskScope):
             run.note_other_shard()
 
     @property

@@ -90,7 +90,7 @@ class Jobs:
     def _would_cancel(self, member: Member | None, job: Block) -> bool:
         """Whether the end of a task would reach the job's task, which it has started."""
         worker = self._members.get(job.worker())
-        return member is self._main or (worker is not None and member in worker.ancestors())
+        return member is self._main or (worker is not None and member in list(worker.ancestors()))
 
     def withdraw_slot_waits(self) -> list[Member]:
         """Take each loop that starts a task per job out of its semaphore's queue, and return them.
