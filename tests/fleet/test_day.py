@@ -15,8 +15,9 @@ from tests.core.controller_world import TICK_S, World
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 EXECUTORS, SHARDS = 5, 100
-PEAK_UTILISATION = 0.8
-FIRST_HOUR = 6
+PEAK_UTILISATION = 0.9
+FIRST_HOUR = 7
+"""The morning peak then comes last, after the night."""
 
 
 class Day(NamedTuple):
