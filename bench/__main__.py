@@ -8,11 +8,11 @@ from typing import Final
 
 COMMANDS: Final = {
     "all": ("bench.suite", "run the benchmarks below, and update docs/benchmarks.md"),
-    "balance": ("bench.balance.command", "balance on real loads, compared with other methods"),
     "load": (
         "bench.load.command",
         "job delay under changing load, compared with locks and a queue",
     ),
+    "balance": ("bench.balance.command", "balance on real loads, compared with other methods"),
     "tenants": ("bench.tenants.command", "a task per tenant, compared with database locks"),
     "jobs": ("bench.jobs.command", "scheduled jobs, compared with APScheduler and Celery beat"),
     "commands": ("bench.commands", "`shardctl run` under faults, compared with `etcdctl lock`"),

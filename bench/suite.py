@@ -32,6 +32,11 @@ DATA: Final = "DIR"
 """Stands for the folder of `--data`, in the arguments and on the page."""
 
 ARGUMENTS_BY_BENCHMARK: Final = {
+    "load": Arguments(full="", quick="step --seeds 0 --warm-up 30 --seconds 30"),
+    "load-real": Arguments(
+        full="--real --plot docs/job-delay.svg",
+        quick="step --real --seeds 0 --workers 2 --warm-up 5 --seconds 10",
+    ),
     "balance": Arguments(full="", quick="--solver-seconds 0"),
     "balance-spread": Arguments(
         full=f"--spread --data {DATA} --solver-seconds 1", quick="--spread --solver-seconds 1"

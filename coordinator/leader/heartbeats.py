@@ -173,6 +173,8 @@ class Heartbeats:
     def _result(
         self, state: NamespaceState, soft: SoftState, heartbeat: Heartbeat, term: int
     ) -> HeartbeatResult:
+        if soft.overloads.wants_pass and heartbeat.executor in soft.overloads.due:
+            self._loop.wake()
         is_held = self._loop.restart.holds(state.info.name, heartbeat.received_at)
         strays = stray_keys(state, heartbeat) if is_held else rejected_claims(state, heartbeat)
         return _heartbeat_result(state, soft, heartbeat, term, strays)

@@ -417,6 +417,7 @@ class World:
             other_work=None if executor.other_work is None else Work(executor.other_work),
             traffic=executor.traffic(self.now),
             memory=self.shard_memory,
+            process=executor.report_process(),
             declares_capacity=executor.capacity != UNDECLARED_CAPACITY,
             predecessor_dead=executor.predecessor_dead,
             # The shards that it stopped after a lost lease, which it may still claim.

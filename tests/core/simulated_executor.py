@@ -12,6 +12,7 @@ from coordinator.core import commands
 from coordinator.core.model.types import CloseCause, ExecutorProfile, ExecutorStatus
 from coordinator.core.state.assignments import Assignment
 from coordinator.core.tracking.heartbeat import Traffic
+from coordinator.core.tracking.loads.tracker import ProcessSignals
 from tests.core import command_builders as cmd
 
 CLOCK_ERROR = 0.01
@@ -58,6 +59,8 @@ class SimExecutor:
     """Since when each other executor has not responded; None if it reports no traffic."""
     report_store: Callable[[float], dict[str, Any]] = lambda _now: {}
     """Returns the fields of its traffic that concern its store."""
+    report_process: Callable[[], ProcessSignals | None] = lambda: None
+    """Returns the signals of its next heartbeat."""
     crashes_on_start: set[str] = field(default_factory=set)
     """Shards whose start kills the process."""
     keeps_running: set[str] = field(default_factory=set)

@@ -362,7 +362,7 @@ class SimulatedFleet:
             self._trace(f"{self.cluster.now():8.1f} {line}")
 
 
-class _LoopStartingAtZero(asyncio.SelectorEventLoop):
+class LoopStartingAtZero(asyncio.SelectorEventLoop):
     """Makes virtual time start at 0, so that times round the same way in every run."""
 
     def time(self) -> float:
@@ -383,7 +383,7 @@ def run_scenario(
     log_level = kit_log.level
     kit_log.setLevel(logging.CRITICAL)  # it logs every injected fault
     try:
-        with asyncio.Runner(loop_factory=_LoopStartingAtZero) as runner:
+        with asyncio.Runner(loop_factory=LoopStartingAtZero) as runner:
             return runner.run(main())
     finally:
         kit_log.setLevel(log_level)

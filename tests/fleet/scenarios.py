@@ -143,9 +143,9 @@ async def hot_shard(fleet: SimulatedFleet) -> None:
     await asyncio.sleep(3600)
     fleet.mark_event(f"{key} goes to 0.7")
     fleet.workload.demand_by_shard[key] = 0.7
-    await fleet.sleep_until(after_event_s=180)
+    await fleet.sleep_until(after_event_s=30)
     fleet.require_at_most(
-        "highest load after 180 s", max(process.load for process in fleet.live_executors), limit=1
+        "highest load after 30 s", max(process.load for process in fleet.live_executors), limit=1
     )
     await fleet.require_balanced(after_event_s=300)
 

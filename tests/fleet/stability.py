@@ -145,7 +145,8 @@ async def square_wave(fleet: SimulatedFleet) -> None:
 
 
 async def brief_spikes(fleet: SimulatedFleet) -> None:
-    """Every 2 min a shard saturates one of 4 executors for 20 s; nothing moves."""
+    """Every 2 min a shard saturates one of 4 executors for 20 s. With 3 s starts, nothing moves."""
+    fleet.workload.shard_start_s = 3.0
     await fleet.start_and_warm_up(executor_count=fleet.requested_size(default=4), utilisation=0.65)
     await fleet.wait_until_at_rest()
     demand = fleet.workload.demand_by_shard

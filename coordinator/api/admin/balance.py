@@ -119,7 +119,7 @@ async def _respond(ctx: RequestContext[Any]) -> web.Response:
     response = BalanceResponse(
         mode=namespace.info.policy.balancer.mode,
         by="count" if status.is_by_count else "load",
-        urgent=soft.balancer.urgency.trigger,
+        urgent=soft.balancer.shown_trigger,
         term=term,
         holds=hold_views(namespace, soft, ctx.app),
         paused=paused is not None,

@@ -123,6 +123,8 @@ def describe_move(move: Move) -> str:
         f" and {move.target} from {format_weight(move.target_before)} to"
         f" {format_weight(move.target_after)}"
     )
+    if move.is_source_full:
+        return f"{move.source} has no time left: {effect}"
     match move.reason:
         case MoveReason.SWAP:
             return f"in exchange for {move.swap_with} {effect}"

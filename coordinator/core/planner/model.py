@@ -190,6 +190,7 @@ class Move:
     target_before: float
     target_after: float
     swap_with: str | None = None
+    is_source_full: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -325,6 +326,8 @@ class PlanOptions:
     """If set, they replace the quiet mark, and idle shards stay too."""
     is_urgent: bool = False
     """Plan urgent moves instead of fine tuning."""
+    relief: Mapping[str, float] | None = None
+    """If set, plan only for these full executors to shed these loads."""
     evens_counts: bool = False
     """An urgent plan also evens out shard counts, by moving idle shards."""
     spreading: frozenset[str] = frozenset()

@@ -32,6 +32,7 @@ from coordinator.core.planner.model import (
 )
 from coordinator.core.planner.move_limits import MoveLimiter
 from coordinator.core.planner.pools import plan_each_pool
+from coordinator.core.planner.relief import plan_relief
 from coordinator.core.planner.steps import CostModel, score_threshold, typical_shard
 from coordinator.core.planner.urgent import plan_urgent
 from coordinator.core.planner.working_state import WorkingState
@@ -60,6 +61,8 @@ def _plan_pool(
     executors: Sequence[PlanExecutor], holdings: Holdings, options: PlanOptions
 ) -> Incremental[Plan]:
     """Plan one pool. Idle shards move only if no load-based move is about to change the fleet."""
+    if options.relief is not None:
+        return (yield from plan_relief(executors, holdings, options))
     planner = plan_urgent if options.is_urgent else plan_tuning
     if options.marks is not None:
         return (yield from plan_shedding(planner, executors, holdings, options, options.marks))

@@ -95,6 +95,12 @@ class BalancerState:
         """The mode of the urgent rebalance in progress, or else fine tuning."""
         return BY_TRIGGER[self.urgency.trigger]
 
+    @property
+    def shown_trigger(self) -> UrgencyTrigger | None:
+        """Why urgent moves are in progress. A relief counts until the next pass."""
+        is_shedding = self.last_pass is not None and self.last_pass.mode.sheds
+        return self.urgency.trigger or (UrgencyTrigger.OVERLOAD if is_shedding else None)
+
     def has_begun(self, mode: Mode) -> bool:
         """Whether an urgent mode needs no start gap, and lasts until its moves have ended."""
         return mode.is_urgent and mode in (self.mode, REFILL)
@@ -107,11 +113,15 @@ class BalancerState:
     def request_rebalance(self, now: float) -> None:
         """Start an urgent rebalance with the next step, however small the imbalance."""
         self.urgency.trigger = UrgencyTrigger.OPERATOR
+        self.urgency.wants_fresh_loads = True
         self.running_pass, self.next_pass_at = None, now
 
-    def schedule_early_pass(self, namespace: NamespaceState, now: float) -> None:
+    def schedule_early_pass(
+        self, namespace: NamespaceState, now: float, interval_s: float = URGENT_INTERVAL_S
+    ) -> None:
         """Run the next pass as soon as its cost allows."""
-        interval_s = QUICK_INTERVAL_S if self.extra_moves else URGENT_INTERVAL_S
+        if self.extra_moves:
+            interval_s = min(interval_s, QUICK_INTERVAL_S)
         shards = len(namespace.shards) + SHARDS_PER_EXECUTOR * len(namespace.executors)
         pause_s = max(interval_s, shards / URGENT_SHARDS_PER_S)
         self.next_pass_at = min(self.next_pass_at, now + pause_s)

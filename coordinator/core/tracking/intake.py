@@ -6,6 +6,7 @@ from coordinator.core.commands import Reason, Refused
 from coordinator.core.commands.outcomes import incarnation_closed
 from coordinator.core.model.types import CloseCause
 from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.tracking.capacity import record_utilisation
 from coordinator.core.tracking.claims import epoch_error, is_claim
 from coordinator.core.tracking.heartbeat import Heartbeat, RequiredAction, Verdict
 from coordinator.core.tracking.soft_state import SoftState
@@ -91,6 +92,7 @@ def record_heartbeat(namespace: NamespaceState, soft: SoftState, heartbeat: Hear
         _record_starts(namespace, soft, heartbeat)
         _record_tasks(namespace, soft, heartbeat)
     soft.reports.record(namespace, heartbeat)
+    record_utilisation(namespace, soft, heartbeat)
     soft.work.record(namespace, heartbeat)
     soft.traffic.record(namespace, heartbeat)
     soft.key_lists.record(namespace, heartbeat)

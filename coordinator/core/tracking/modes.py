@@ -15,6 +15,8 @@ class Mode(NamedTuple):
     """The water marks and the default quiet mark apply."""
     evens_counts: bool = False
     runs_in_deploy: bool = False
+    sheds: bool = False
+    """Instead of levelling, it makes the few moves that give full executors time again."""
     restores_placement: bool = False
     """It moves only displaced shards, but does so in a dry run and despite any mark or cooldown."""
 
@@ -23,6 +25,7 @@ TUNE: Final = Mode(None, is_urgent=False)
 LEVEL: Final = Mode(UrgencyTrigger.FLEET_CHANGE, evens_counts=True)
 RELIEVE: Final = Mode(UrgencyTrigger.OVERLOAD, runs_in_deploy=True)
 OPERATOR: Final = Mode(UrgencyTrigger.OPERATOR, runs_in_deploy=True, uses_marks=False)
+SHED: Final = Mode(UrgencyTrigger.OVERLOAD, runs_in_deploy=True, sheds=True)
 REFILL: Final = Mode(None, evens_counts=True, restores_placement=True)
 
 BY_TRIGGER: Final = {mode.trigger: mode for mode in (TUNE, LEVEL, RELIEVE, OPERATOR)}

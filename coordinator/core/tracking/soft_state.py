@@ -31,6 +31,7 @@ from coordinator.core.tracking.key_lists import KeyLists
 from coordinator.core.tracking.leases import LeaseTracker
 from coordinator.core.tracking.loads.checkpoint import LoadCheckpointer
 from coordinator.core.tracking.loads.tracker import LoadTracker
+from coordinator.core.tracking.overload import OverloadTracker
 from coordinator.core.tracking.pool_indexes import LimitTracker
 from coordinator.core.tracking.reports import ExecutorReports
 from coordinator.core.tracking.rollout import RolloutTracker
@@ -83,7 +84,10 @@ class SoftState:
         self.unstarted = UnstartedShards()
         self.errors = LastErrors()
 
-        self.loads = LoadTracker(balancer.smoothing_horizon_s, policy.heartbeat_interval_s)
+        self.overloads = OverloadTracker(has_owners=namespace.has_owners)
+        self.loads = LoadTracker(
+            balancer.smoothing_horizon_s, policy.heartbeat_interval_s, self.overloads.full
+        )
         self.reports = ExecutorReports(self.loads, self.strays, self.tasks)
         self.totals = self.reports.totals
         self.checkpoint = LoadCheckpointer.begin(namespace, now)
@@ -168,6 +172,11 @@ class SoftState:
                 self.balancer.tuning_from, self.began_at + policy.lease_ttl_s
             )
 
+    def pause_tuning(self, namespace: NamespaceState, now: float, at_most_s: float = inf) -> None:
+        """Let fine tuning wait after loads were replaced, because short samples are noisy."""
+        pause_s = min(_sample_s(namespace.info.policy), at_most_s)
+        self.balancer.tuning_from = max(self.balancer.tuning_from, now + pause_s)
+
     def record_stall(self, gap_s: float) -> None:
         """Extend the timers by a period in which the leader could not receive heartbeats."""
         self.leases.add_pause(gap_s)
@@ -190,6 +199,7 @@ class SoftState:
     def forget_reports(self, executor: str) -> None:
         """Drop what the executor's previous incarnation reported about its shards."""
         self.reports.reset(executor)
+        self.overloads.forget(executor)
         self.tasks.forget(executor)
         self.unstarted.forget(executor)
 

@@ -27,26 +27,17 @@ SHARD_CHANGE_RATIO: Final = 0.1
 """The number of running shards must change by this fraction to count as a change."""
 
 SATURATED_S: Final = 60.0
-"""How long saturation must last before shards move."""
+"""How long saturation must last before the whole fleet is levelled. Executors that report the
+pause of a move have shed load long before: see overload.py."""
 
 HOT_S: Final = 140.0
 """How long an unsaturated executor must stay far above the others before shards move."""
-
-REMEASURE_FROM: Final = 0.7
-"""Loads are measured again once this fraction of the wait (`SATURATED_S` or `HOT_S`) has passed."""
 
 EXCESS_WEIGHT: Final = 0.15
 """Weight of one pass in an executor's average excess load, which spans about 30 s by default."""
 
 RECOVERY_S: Final = 30.0
 """Time at normal load that fully resets an executor's wait, so that spikes do not add up."""
-
-SHIFT_MEMORY_S: Final = 3600.0
-"""How long a load shift is remembered. From the third on, each remembered shift doubles `HOT_S`.
-Periodic load therefore stops causing urgent moves after a few periods."""
-
-REVERSAL_SHIFTS: Final = 3
-"""A load shift that reverses counts as this many extra shifts, which makes the wait 19 minutes."""
 
 
 @dataclass(slots=True)
@@ -61,15 +52,13 @@ class UrgencyTracker:
     grown_at: float = -inf
     """When many shards were last added. They have no measured load at first."""
     shards: int | None = None
-    discarded: list[tuple[str, float, float]] = field(default_factory=list)
-    """Key, mean and weight of the smoothed loads that the last shift discarded."""
+    wants_fresh_loads: bool = False
+    """Whether the next pass first replaces the smoothed loads that are out of date."""
     _members: Hashable = None
     _observed_at: float = inf
     _progress: dict[str, float] = field(default_factory=dict)
     """By overloaded executor, the fraction of its wait that has passed."""
     _excess: dict[str, float] = field(default_factory=dict)
-    _is_remeasured: bool = False
-    _shifts: list[float] = field(default_factory=list)
 
     def observe_fleet(self, members: Hashable, shards: int, now: float) -> None:
         """Note a change of the open executors or of the number of running shards."""
@@ -99,40 +88,25 @@ class UrgencyTracker:
         }
         return [name for name, average in self._excess.items() if average > gap]
 
-    def observe_overload(self, saturated: Mapping[str, bool], now: float, gap_max_s: float) -> bool:
+    def observe_overload(self, saturated: Mapping[str, bool], now: float, gap_max_s: float) -> None:
         """Advance the waits of the overloaded executors, which are the keys of `saturated`.
 
-        At most `gap_max_s` counts since the last call. Sets `trigger` when a wait is over. Returns
-        whether it is time to measure loads again.
+        At most `gap_max_s` counts since the last call. Sets `trigger` when a wait is over.
         """
         elapsed_s = min(max(0.0, now - self._observed_at), gap_max_s)
         self._observed_at = now
-        self._shifts = [at for at in self._shifts if now - at < SHIFT_MEMORY_S]
-        self.discarded = self.discarded if self._shifts else []
-        hot_s = HOT_S * 2 ** max(0, len(self._shifts) - 1 - self._is_remeasured)
         recovered = elapsed_s / RECOVERY_S
         before = self._progress
         self._progress = {
             name: previous - recovered for name, previous in before.items() if previous > recovered
         }
         for executor, is_saturated in saturated.items():
-            step = elapsed_s / (SATURATED_S if is_saturated else hot_s)
+            step = elapsed_s / (SATURATED_S if is_saturated else HOT_S)
             self._progress[executor] = before.get(executor, 0.0) + step
-        furthest = max(self._progress.values(), default=0.0)
-        if furthest >= 1.0 and self._is_remeasured:
-            self.trigger, self.changed_at = UrgencyTrigger.OVERLOAD, now
-            self._progress, furthest = {}, 0.0
-        was_remeasured = self._is_remeasured
-        self._is_remeasured = furthest >= (REMEASURE_FROM / 2 if was_remeasured else REMEASURE_FROM)
-        return self._is_remeasured and not was_remeasured
+        if max(self._progress.values(), default=0.0) >= 1.0:
+            self.start_levelling(now)
 
-    def record_shift(self, discarded: list[tuple[str, float, float]], now: float) -> None:
-        """Record a load shift: smoothed loads were out of date and have been discarded."""
-        self._shifts.append(now)
-        self.discarded = discarded
-
-    def record_reversal(self, now: float) -> None:
-        """The last shift was temporary: undo its moves, and wait much longer for the next one."""
-        self._shifts += [now] * REVERSAL_SHIFTS
-        self.discarded, self._progress, self._is_remeasured = [], {}, False
-        self.trigger = UrgencyTrigger.OVERLOAD
+    def start_levelling(self, now: float) -> None:
+        """Level the fleet on fresh loads, because an executor is overloaded."""
+        self.trigger, self.changed_at = UrgencyTrigger.OVERLOAD, now
+        self._progress, self.wants_fresh_loads = {}, True

@@ -3,8 +3,8 @@
 Routine balancing (fine tuning) moves only a few shards per minute, and uses smoothed loads, which
 lag behind a sudden change. An urgent rebalance starts after the fleet changes, at an operator's
 request, or when an executor has been saturated (at its capacity) for `SATURATED_S` or far above the
-others for `HOT_S`. `urgency.trigger` is set while one is in progress. Only a saturated or hot
-executor makes the controller discard outdated smoothed loads and measure again.
+others for `HOT_S`. `urgency.trigger` is set while one is in progress. The executors here do not
+report the pause of a move. `test_relief.py` covers those that do.
 
 The policy's `by` chooses what is evened out: load, shard count, or (AUTO) load if any is reported.
 `BudgetScope.ALL` applies the move budget to urgent moves too. `World` runs the real controller
@@ -16,7 +16,7 @@ import pytest
 from coordinator.core.model.policy import BalanceBy, BudgetScope
 from coordinator.core.tracking.capacity import is_saturated
 from coordinator.core.tracking.loads.tracker import ProcessSignals
-from coordinator.core.tracking.urgency import HOT_S, SATURATED_S, SHIFT_MEMORY_S, UrgencyTracker
+from coordinator.core.tracking.urgency import HOT_S, SATURATED_S
 from tests.core import command_builders as cmd
 from tests.core.builders import balancer_policy
 from tests.core.controller_world import World
@@ -124,19 +124,6 @@ def test_short_repeated_overloads_move_nothing():
     assert world.shards_moved_since(started_at) == []
 
 
-def test_a_load_that_rises_falls_and_rises_again_causes_no_moves_on_the_second_rise():
-    world, loads = world_after_load_shift(capacity=25.0)
-    counts = []
-    for load in (3.0, 1.0, 3.0):
-        loads.update(dict.fromkeys(loads, load))
-        world.run_for(seconds=300)
-        counts.append(world.shard_counts["e1"])
-    # The first rise moves two shards off e1. When the load falls, only one returns, because the
-    # smoothed loads include the time at high load. With five shards, e1 does not count as hot after
-    # the second rise, so nothing moves.
-    assert counts == [4, 5, 5]
-
-
 def test_nothing_moves_when_every_executor_is_cordoned():
     world, _ = world_after_load_shift(capacity=15.0)
     for name in world.executors:
@@ -159,9 +146,10 @@ def test_an_operator_can_start_a_rebalance():
     world, _ = world_after_load_shift(capacity=25.0)
     world.run_for(seconds=60)
     world.soft_state.balancer.request_rebalance(world.now)
-    # After 60 s the smoothed loads reflect only part of the rise, so one move evens them out.
-    world.run_for(seconds=10)
-    assert world.shard_counts == {"e1": 5, "e2": 7}
+    # The smoothed loads reflect only part of the rise, and would call for one move.
+    world.run_for(seconds=2)
+    assert world.shard_counts == {"e1": 4, "e2": 8}
+    world.run_for(seconds=8)
     # The rebalance has ended.
     assert world.soft_state.balancer.urgency.trigger is None
 
@@ -177,23 +165,9 @@ def test_a_rebalance_ends_if_only_a_swap_would_help_and_the_handoff_limit_forbid
     assert world.soft_state.balancer.urgency.trigger is None
 
 
-@pytest.mark.parametrize("age_s", [0.0, SHIFT_MEMORY_S])
-@pytest.mark.parametrize("is_saturated", [False, True])
-def test_recent_load_shifts_delay_an_urgent_rebalance_unless_the_executor_is_saturated(
-    age_s, is_saturated
-):
-    """A shift is a lasting change of loads.
-
-    Repeated shifts lengthen the wait for a hot executor beyond `HOT_S`, but not the wait for a
-    saturated one. They are forgotten after `SHIFT_MEMORY_S`. Here four happened `age_s` ago.
-    """
-    urgency = UrgencyTracker()
-    for _ in range(4):
-        urgency.record_shift(discarded=[], now=-age_s)  # only the time matters here
-    for now in range(int(HOT_S) + 5):
-        # e1 is overloaded throughout. `gap_max_s` caps longer steps than these of 1 s.
-        saturation_of_overloaded = {"e1": is_saturated}
-        urgency.observe_overload(saturation_of_overloaded, now, gap_max_s=10.0)
-    has_started = urgency.trigger is not None
-    are_shifts_forgotten = age_s > 0
-    assert has_started == (is_saturated or are_shifts_forgotten)
+def test_an_added_executor_is_filled_by_fresh_loads():
+    world, _ = world_after_load_shift(capacity=25.0)
+    world.run_for(seconds=20)
+    world.add_executor("new").capacity = 25.0
+    world.run_for(seconds=5)
+    assert world.shard_counts["e1"] == 3  # by the smoothed loads, it would keep four

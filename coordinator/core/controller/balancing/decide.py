@@ -8,12 +8,13 @@ from math import fsum
 from typing import Final, NamedTuple
 
 from coordinator.core.controller.balancing.planner_input import PlannerInput
+from coordinator.core.controller.balancing.relief import allows_relief
 from coordinator.core.health.verdict import Signal
 from coordinator.core.model.policy import BalancerMode
 from coordinator.core.planner import PlanExecutor, by_pool
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.balancer import Facts
-from coordinator.core.tracking.modes import LEVEL, REFILL, Mode
+from coordinator.core.tracking.modes import LEVEL, REFILL, SHED, Mode
 from coordinator.core.tracking.soft_state import SoftState
 
 MEASURING_INTERVALS: Final = 8
@@ -54,6 +55,8 @@ def decide(
     measuring_s = MEASURING_INTERVALS * namespace.info.policy.heartbeat_interval_s
     may_level = not deploy and now - urgency.grown_at >= measuring_s
     urgent = [REFILL] if restart and now >= restart.refill_at and not deploy else []
+    if soft.overloads.due and allows_relief(namespace):
+        urgent.insert(0, SHED)
     if mode.runs_in_deploy:
         urgent.append(mode)
     elif may_level and (mode is LEVEL or urgency.has_changed(now) or facts.needs_level):

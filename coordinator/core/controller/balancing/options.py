@@ -9,6 +9,7 @@ from math import fsum
 from coordinator.core.controller.balancing.obstacles import applies
 from coordinator.core.controller.balancing.planner_input import PlannerInput
 from coordinator.core.controller.balancing.quiet import find_busy, quiet_mark, water_marks
+from coordinator.core.controller.balancing.relief import protect_relieved, relief_inputs
 from coordinator.core.controller.ramp_up import FairShare, FillLimit, fill_limits
 from coordinator.core.model.policy import EXECUTOR_LIMIT, TOTAL_LIMIT, BalanceBy, BalancerPolicy
 from coordinator.core.planner import Incremental, PlanOptions, RampAllowance, ShardHold, by_pool
@@ -70,11 +71,12 @@ def inputs_for(
     options = options_for(mode, namespace, soft, now, by_count=snapshot.is_by_count)
     options = replace(options, ramps=_ramps(snapshot, fill_limits(namespace, soft, now)))
     holdings, restart = snapshot.holdings, soft.rollout.restart
+    executors = protect_relieved(mode, soft, snapshot.executors, now)
     if not mode.is_urgent:
-        return PlanInputs(snapshot.executors, holdings, options)
+        return PlanInputs(executors, holdings, options)
     busy = find_busy(namespace, soft, namespace.info.policy.balancer, snapshot, now)
     draining = {record.id for record in soft.roster.refreshed(namespace).draining}
-    executors = tuple(executor for executor in snapshot.executors if executor.name not in draining)
+    executors = tuple(executor for executor in executors if executor.name not in draining)
     if recent := recent_moves(EXECUTOR_LIMIT, namespace, soft, now):
         executors = tuple(
             replace(one, in_flight=recent[one.name]) if recent[one.name] > one.in_flight else one
@@ -86,7 +88,10 @@ def inputs_for(
             stayed = filterfalse(restart.displaced.__contains__, owned.keys)
             holds.update(dict.fromkeys(stayed, ShardHold.PINNED))  # for this plan only
             yield len(owned.keys)
-    return PlanInputs(executors, replace(holdings, holds=holds), replace(options, busy=busy))
+    inputs = PlanInputs(executors, replace(holdings, holds=holds), replace(options, busy=busy))
+    if mode.sheds:
+        return (yield from relief_inputs(namespace, soft, inputs, by_count=snapshot.is_by_count))
+    return inputs
 
 
 def _ramps(snapshot: PlannerInput, limits: Mapping[str, FillLimit]) -> dict[str, RampAllowance]:

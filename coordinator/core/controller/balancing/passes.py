@@ -24,7 +24,8 @@ from coordinator.core.controller.balancing.options import inputs_for
 from coordinator.core.controller.balancing.planner_input import PlannerInput, build_planner_input
 from coordinator.core.controller.balancing.probes import plan_probe
 from coordinator.core.controller.balancing.refill import plan_give_backs, track_restart
-from coordinator.core.controller.balancing.urgent import observe
+from coordinator.core.controller.balancing.relief import record_relief
+from coordinator.core.controller.balancing.urgent import observe, refresh_loads
 from coordinator.core.controller.messages import describe_move
 from coordinator.core.controller.placement import chunk_placements
 from coordinator.core.model.policy import BalancerMode
@@ -48,7 +49,7 @@ from coordinator.core.tracking.in_flight import (
     has_balancing_moves,
     is_pace_adaptive,
 )
-from coordinator.core.tracking.modes import REFILL, TUNE, Mode
+from coordinator.core.tracking.modes import REFILL, SHED, TUNE, Mode
 from coordinator.core.tracking.pace import MovePace
 from coordinator.core.tracking.soft_state import SoftState
 
@@ -69,6 +70,7 @@ def plan_balance(
         if restart and may_give_back and (moves := plan_give_backs(namespace, soft, restart, now)):
             return [StartHandoffs(namespace=namespace.info.name, moves=moves, at_ms=at_ms)]
         _schedule_fill(namespace, soft, now)
+        _schedule_relief(namespace, soft, now)
         soft.balancer.postpone_for_starts(now)
         if now < soft.balancer.next_pass_at:
             _measure(soft)
@@ -99,6 +101,13 @@ def _schedule_fill(namespace: NamespaceState, soft: SoftState, now: float) -> No
         soft.rollout.has_newcomer = False
         if soft.balancer.last_pass is not None:
             soft.balancer.schedule_early_pass(namespace, now)
+
+
+def _schedule_relief(namespace: NamespaceState, soft: SoftState, now: float) -> None:
+    """Bring the next pass forward for an executor that has just become due to shed load."""
+    if soft.overloads.wants_pass:
+        soft.overloads.wants_pass = False
+        soft.balancer.schedule_early_pass(namespace, now, interval_s=0.0)
 
 
 def _review_pace(namespace: NamespaceState, soft: SoftState, now: float) -> None:
@@ -143,6 +152,8 @@ def _finish_pass(
     )
     if not plan.moves or is_dry:
         return []
+    if result.mode is SHED:
+        record_relief(namespace, soft, plan, now)
     shards = namespace.shards
     notes = {move.key: f"{describe_move(move)} (decision {decision})" for move in plan.moves}
     return [
@@ -196,6 +207,9 @@ def _pass(
         return BalancePass(at_ms, None, skipped)
     snapshot = (yield from build_planner_input(namespace, soft, now)).weighted()
     observe(namespace, soft, snapshot, now, at_ms)
+    if soft.balancer.urgency.wants_fresh_loads:
+        yield from refresh_loads(namespace, soft, now)
+        snapshot = (yield from build_planner_input(namespace, soft, now)).weighted()
     soft.balancer.facts = read_facts(soft, snapshot, now)
     choice = decide(namespace, soft, now, at_ms)
     planned = yield from _first_plan(namespace, soft, snapshot, choice, now)
@@ -205,7 +219,7 @@ def _pass(
         return BalancePass(at_ms, None, choice.why_not(TUNE))
     mode, inputs, plan = planned
     result = BalancePass(at_ms, plan, is_by_count=snapshot.is_by_count, mode=mode)
-    if mode is not REFILL:  # a refill only interrupts the rebalance in progress
+    if mode not in (REFILL, SHED):  # these only interrupt the rebalance in progress
         soft.balancer.urgency.trigger, marks = mode.trigger, inputs.options.marks
         soft.balancer.shedding = find_shedding(snapshot.executors, snapshot.holdings, marks)
         rejected = list_rejections(inputs.executors, inputs.holdings, inputs.options, plan)

@@ -14,6 +14,11 @@ DEFAULT_QUIET_RATIO: Final = 0.25
 """The default quiet mark, as a fraction of a known capacity, or of `high_mark` if that is lower."""
 
 
+def has_own_marks(balancer: BalancerPolicy) -> bool:
+    """Whether the user has set a utilisation up to which executors keep their load."""
+    return balancer.low_mark is not None or bool(balancer.quiet_mark)
+
+
 def water_marks(soft: SoftState, balancer: BalancerPolicy) -> WaterMarks | None:
     """The water marks in effect under this policy. `balance now` overrides them."""
     if balancer.low_mark is None or balancer.high_mark is None or not soft.balancer.mode.uses_marks:

@@ -1,29 +1,20 @@
 """Detects urgent imbalance in a balancing pass."""
 
 from collections.abc import Sequence
-from math import fsum, hypot
+from math import fsum
 from typing import Final
 
 from coordinator.core.controller.balancing.planner_input import PlannerInput
-from coordinator.core.controller.balancing.quiet import find_busy, start_mark
+from coordinator.core.controller.balancing.quiet import find_busy, has_own_marks, start_mark
 from coordinator.core.model.policy import BalancerPolicy
-from coordinator.core.planner import PlanExecutor, by_pool
+from coordinator.core.planner import Incremental, PlanExecutor, by_pool
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.capacity import is_saturated
-from coordinator.core.tracking.loads.tracker import RecentLoad
+from coordinator.core.tracking.loads.tracker import RECENT_S, RecentLoad
 from coordinator.core.tracking.soft_state import SoftState
 
-OUTDATED_RATIO: Final = 0.05
-"""An executor's smoothed load is out of date if its recent load differs by this fraction."""
-
-REMEASURED_QUIET_S: Final = 600.0
-"""Fine tuning waits this long after loads were discarded: short samples are noisy."""
-
-REVERSAL_COSINE: Final = 0.9
-"""How closely the executors' loads must head back to their old values to count as a reversal."""
-
-REVERSAL_SHARDS_MAX: Final = 20_000
-"""The most shards for which reversals are detected. Detection reads every load in one step."""
+SHIFTED_MIN_S: Final = 10.0
+"""A new executor is filled by fresh loads if the smoothed ones have been wrong for this long."""
 
 _DEFAULT_HORIZON_S: Final = BalancerPolicy().smoothing_horizon_s
 
@@ -53,36 +44,33 @@ def observe(
     recent = {name: _recent(soft, snapshot, name) for name in by_executor}
     urgency.busy = find_busy(namespace, soft, balancer, snapshot, now)
     overloaded = _overloaded(namespace, soft, snapshot, recent)
-    if not urgency.observe_overload(overloaded, now, 2.0 * balancer.interval_s):
-        return
-    outdated = [
-        name
-        for name, shard_loads in by_executor.items()
-        if abs(recent[name].total - shard_loads.total) > OUTDATED_RATIO * shard_loads.total
-    ]
-    is_small = len(namespace.shards) <= REVERSAL_SHARDS_MAX
-    if is_small and not any(overloaded.values()) and _has_reversed(soft, snapshot, recent):
-        soft.loads.restore(urgency.discarded, now)
-        urgency.record_reversal(now)
-    elif outdated:
-        keys = (key for name in outdated for key in by_executor[name].keys)
-        urgency.record_shift(soft.loads.entries(keys) if is_small else [], now)
-        soft.loads.remeasure(outdated)
-        quiet_s = min(REMEASURED_QUIET_S, balancer.smoothing_horizon_s / 2)
-        soft.balancer.tuning_from = max(soft.balancer.tuning_from, now + quiet_s)
+    urgency.observe_overload(overloaded, now, 2.0 * balancer.interval_s)
+    # The user's marks say how far an executor sheds load, and only a levelling follows them.
+    for name in soft.overloads.due & overloaded.keys() if has_own_marks(balancer) else ():
+        soft.overloads.end_round(name)
+        urgency.start_levelling(now)
+    has_empty = any(one.is_open and not by_executor[one.name].keys for one in snapshot.executors)
+    if has_empty and urgency.has_changed(now) and _has_shifted(soft, snapshot, balancer):
+        urgency.wants_fresh_loads = True
 
 
-def _has_reversed(soft: SoftState, snapshot: PlannerInput, recent: dict[str, RecentLoad]) -> bool:
-    """Whether loads are returning to the values that were discarded at the last load shift."""
-    old = {key: mean for key, mean, _ in soft.balancer.urgency.discarded}
-    by_executor = snapshot.holdings.by_executor
-    to_old = [
-        fsum(map(old.get, held.keys, held.loads)) - fsum(held.loads)
-        for held in by_executor.values()
-    ]
-    to_recent = [recent[name].total - held.total for name, held in by_executor.items()]
-    product = fsum(a * b for a, b in zip(to_old, to_recent, strict=True))
-    return product > REVERSAL_COSINE * hypot(*to_old) * hypot(*to_recent)
+def _has_shifted(soft: SoftState, snapshot: PlannerInput, balancer: BalancerPolicy) -> bool:
+    """Whether an executor's load has been far above its smoothed load for a while."""
+    return balancer.smoothing_horizon_s <= _DEFAULT_HORIZON_S and any(
+        (shift := soft.loads.shift(name)).age_s >= SHIFTED_MIN_S
+        and shift.excess > balancer.start_gap * held.total
+        for name, held in snapshot.holdings.by_executor.items()
+    )
+
+
+def refresh_loads(namespace: NamespaceState, soft: SoftState, now: float) -> Incremental[None]:
+    """Replace the smoothed loads that are out of date."""
+    soft.balancer.urgency.wants_fresh_loads = False
+    for name in list(namespace.executors):
+        if soft.loads.shift(name).age_s >= RECENT_S:
+            soft.loads.adopt_sample(name)
+            soft.pause_tuning(namespace, now)
+            yield 4 * len(namespace.owned(name))
 
 
 def _recent(soft: SoftState, snapshot: PlannerInput, executor: str) -> RecentLoad:

@@ -12,6 +12,7 @@ from coordinator.core.controller.balancing.decide import (
     why_stopped,
 )
 from coordinator.core.controller.balancing.quiet import is_quiet
+from coordinator.core.controller.balancing.relief import expects_relief
 from coordinator.core.controller.balancing.urgent import find_relievable
 from coordinator.core.controller.fleet import Fleet, counts_shards, load_distribution
 from coordinator.core.model.policy import BalancerMode
@@ -114,11 +115,16 @@ def saturation(seen: Observation) -> Iterator[Finding]:
     }
     by_count = counts_shards(policy, fleet)
     relievable = set(() if by_count else find_relievable(policy.balancer, fleet.executors, recent))
+    relievable |= expects_relief(seen.namespace, seen.soft, fleet.executors)
     if names := [executor.name for executor in saturated if executor.name not in relievable]:
-        message = f"Saturated executors that moves cannot relieve: {list_names(names)}."
+        message = (
+            f"Saturated executors have no time left, and moves cannot help: {list_names(names)}."
+        )
         yield Finding(message, "by_count" if by_count else "no_relief")
     else:
-        message = f"Saturated executors: {list_names([executor.name for executor in saturated])}."
+        message = (
+            f"Saturated executors have no time left: {list_names([one.name for one in saturated])}."
+        )
         yield Finding(message, "relievable", Severity.NOTICE)
 
 

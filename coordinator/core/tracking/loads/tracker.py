@@ -4,12 +4,14 @@ A shard's load is an exponentially weighted mean, because means add up across sh
 not. The load follows the shard when it moves. A report affects only shards that its sender owns.
 """
 
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import islice
 from math import exp, fsum, inf
+from operator import truediv
 from typing import NamedTuple, cast
 
+from coordinator.core.tracking.loads.shift import LoadShift
 from coordinator.core.tracking.loads.table import (
     BLOCK_MAX,
     UNMEASURED,
@@ -107,8 +109,12 @@ class LoadTracker:
     report. Sum divided by weight is an unbiased mean: the first report counts in full.
     """
 
-    def __init__(self, horizon_s: float, interval_s: float) -> None:
-        """`interval_s` is the heartbeat interval, which a first report is assumed to cover."""
+    def __init__(self, horizon_s: float, interval_s: float, full: Container[str] = ()) -> None:
+        """`interval_s` is the heartbeat interval, which a first report is assumed to cover.
+
+        `full` is a live view of the executors that have no time left.
+        """
+        self._full = full
         self._horizon_s = horizon_s
         self._interval_s = interval_s
         self._reported_at: dict[str, float] = {}
@@ -118,9 +124,10 @@ class LoadTracker:
         # The block of each executor whose last report had a load for every shard.
         self._blocks: dict[str, LoadBlock] = {}
         self._recent: dict[str, RecentLoad] = {}
+        self._latest: dict[str, float] = {}
         self._recent_mean = (0, 0.0)  # cached for one value of `_report_count`
         self._mean: float | None = None  # cached, because each placement reads it
-        self._remeasured: set[str] = set()
+        self._shifts: dict[str, LoadShift] = {}
         self._no_load_since: dict[str, dict[str, float]] = {}
         self._report_count = 0
         self._changed: set[str] | None = None
@@ -164,7 +171,8 @@ class LoadTracker:
         if window_s is None:
             return
         fresh = weight_of(window_s, self._horizon_s)
-        kept = 0.0 if executor in self._remeasured else 1.0 - fresh
+        kept = 1.0 - fresh
+        unreported: list[float] = []
         reported: list[float] = []
         means = self._means
         keys: list[str] = []
@@ -173,7 +181,7 @@ class LoadTracker:
         for key in owned:
             load = loads.get(key, _ABSENT)
             if load is None:
-                reported.append(self.smoothed(key) or 0.0)
+                unreported.append(self.smoothed(key) or 0.0)
                 continue
             if load is _ABSENT:
                 load = 0.0
@@ -187,7 +195,9 @@ class LoadTracker:
             totals.append(total * kept + fresh * load)
             weights.append(weight * kept + fresh)
         if keys:  # an empty report changes nothing
-            self._note_report(executor, sum(reported), max(reported), window_s)
+            known = reported + unreported
+            self._note_report(executor, sum(known), max(known), window_s)
+            self._note_shift(executor, keys, reported, sum(map(truediv, totals, weights)), window_s)
         if 0 < len(keys) == len(owned) <= BLOCK_MAX:
             self._blocks[executor] = means.put_block(tuple(owned), totals, weights, now)
             return
@@ -223,8 +233,9 @@ class LoadTracker:
         fresh = weight_of(window_s, self._horizon_s)
         if gained:
             self._means.extend_block(block, gained)
-        block.update(values, 0.0 if executor in self._remeasured else 1.0 - fresh, fresh, now)
+        block.update(values, 1.0 - fresh, fresh, now)
         self._note_report(executor, total, max(values), window_s)
+        self._note_shift(executor, block.keys, values, block.total, window_s)
         return True
 
     def skip_report(self, executor: str, now: float) -> None:
@@ -233,13 +244,34 @@ class LoadTracker:
 
     def _note_report(self, executor: str, total: float, top: float, window_s: float) -> None:
         self._note_changed(executor)
-        self._remeasured.discard(executor)
+        self._latest[executor] = total
         was_total, was_top = self._recent.get(executor) or (total, top)
         intervals = max(1.0, window_s / self._interval_s)  # a report may cover several heartbeats
         fresh = 1.0 - (RECENT_S / (self._interval_s + RECENT_S)) ** intervals
         self._recent[executor] = RecentLoad(
             was_total + fresh * (total - was_total), was_top + fresh * (top - was_top)
         )
+
+    def _note_shift(
+        self,
+        executor: str,
+        keys: Sequence[str],
+        loads: list[float],
+        smoothed: float,
+        window_s: float,
+    ) -> None:
+        shift, is_full = self._shifts.get(executor), executor in self._full
+        if shift is None:
+            shift = self._shifts[executor] = LoadShift()
+        shift.excess += window_s / (window_s + RECENT_S) * (sum(loads) - smoothed - shift.excess)
+        if is_full or shift.is_large(smoothed):
+            shift.add_report(keys, loads, window_s, is_full=is_full)
+        elif shift.sampled_s:
+            shift.end_sample()
+
+    def latest(self, executor: str) -> float:
+        """The total of the executor's last report; 0 if there was none."""
+        return self._latest.get(executor, 0.0)
 
     def recent(self, executor: str) -> RecentLoad | None:
         """The executor's recent load; None if this incarnation has reported none."""
@@ -252,9 +284,21 @@ class LoadTracker:
             self._recent_mean = (self._report_count, total / max(1, len(self._recent)))
         return self._recent_mean[1]
 
-    def remeasure(self, executors: Iterable[str]) -> None:
-        """Restart the means of these executors' shards from their next reports."""
-        self._remeasured.update(executors)
+    def shift(self, executor: str) -> LoadShift:
+        """How the executor's recent reports differ from the smoothed loads."""
+        return self._shifts.get(executor) or LoadShift()
+
+    def adopt_sample(self, executor: str) -> None:
+        """Restart the means of the executor's shards from its sample, if it has one."""
+        shift = self._shifts.pop(executor, LoadShift())
+        weight = weight_of(shift.sampled_s, self._horizon_s)
+        for key, load in shift.sample().items():
+            if (mean := self._means.get(key)) is not None:
+                # A short sample can miss the jobs of a light shard, which would then seem idle.
+                kept = mean[0] / mean[1] * exp(-shift.sampled_s / RECENT_S)
+                self._means.put(key, (max(load, kept) * weight, weight, mean[2]))
+        self._note_changed(executor)
+        self._mean = None
 
     def fill_idle(
         self, executor: str, keys: Iterable[str], loads: list[float | None], now: float
@@ -308,7 +352,8 @@ class LoadTracker:
         self._process.pop(executor, None)
         self._strained.pop(executor, None)
         self._recent.pop(executor, None)
-        self._remeasured.discard(executor)
+        self._latest.pop(executor, None)
+        self._shifts.pop(executor, None)
         self._no_load_since.pop(executor, None)
         self._note_changed(executor)
         self._blocks.pop(executor, None)

@@ -1,0 +1,177 @@
+"""Gives the planner fresh loads and real capacities, to relieve executors that are full."""
+
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from math import inf
+from typing import Final
+
+from coordinator.core.controller.balancing.quiet import has_own_marks
+from coordinator.core.model.policy import BalanceBy
+from coordinator.core.planner import (
+    Incremental,
+    Plan,
+    PlanExecutor,
+    ShardLoads,
+    StopReason,
+    by_pool,
+)
+from coordinator.core.planner.incremental import EXECUTOR_WORK
+from coordinator.core.planner.relief import TARGET_MAX
+from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.tracking.capacity import has_known_capacity, is_saturated
+from coordinator.core.tracking.decisions import PlanInputs
+from coordinator.core.tracking.modes import OPERATOR, REFILL, Mode
+from coordinator.core.tracking.overload import FULL_RATIO, WAIT_MAX_S, Overload
+from coordinator.core.tracking.soft_state import SoftState
+
+ASSUMED_USE: Final = 0.6
+"""The utilisation of an executor that keeps up with its work, if its loads do not tell."""
+
+UNSEEN_RATIO: Final = 0.2
+"""An executor that is this much busier than its loads say has less than its stated capacity."""
+
+LOAD_MIN: Final = 1e-9
+"""A smaller load cannot serve as a capacity, by which the planner divides."""
+
+KEPT_SHARE: Final = 1 / 3
+"""A backlog may belong to a shard that is stuck, so it never takes an executor below this part of
+the mean number of shards."""
+
+UNEXPLAINED_S: Final = 1800.0
+"""An executor that was full although its loads showed room gets no shards by those loads for this
+long. They would undo its relief."""
+
+UNEXPLAINED_RELIEF_S: Final = 30.0
+"""The same for the shards of another full executor."""
+
+
+def allows_relief(namespace: NamespaceState) -> bool:
+    """Whether the policy leaves it to the leader how much a full executor sheds."""
+    policy = namespace.info.policy.balancer
+    return policy.by is not BalanceBy.COUNT and not has_own_marks(policy)
+
+
+def expects_relief(
+    namespace: NamespaceState, soft: SoftState, executors: Sequence[PlanExecutor]
+) -> set[str]:
+    """The executors that have only just become full, while another in their pool has time."""
+    pools = {e.pool for e in executors if e.is_open and _has_time(namespace, soft, e.name, inf)}
+    helped = {one.name for one in executors if one.pool in pools and allows_relief(namespace)}
+    overloads = soft.overloads
+    return {
+        name for name in helped & overloads.full if overloads.executors[name].full_s < WAIT_MAX_S
+    }
+
+
+def protect_relieved(
+    mode: Mode, soft: SoftState, executors: tuple[PlanExecutor, ...], now: float
+) -> tuple[PlanExecutor, ...]:
+    """Close the executors whose loads have recently proved to be too low."""
+    since = now - (UNEXPLAINED_RELIEF_S if mode.sheds else UNEXPLAINED_S)
+    closed = {name for name, at in soft.overloads.unexplained_at.items() if at > since}
+    if not closed or mode in (OPERATOR, REFILL):
+        return executors
+    return tuple(replace(one, is_open=False) if one.name in closed else one for one in executors)
+
+
+def relief_inputs(
+    namespace: NamespaceState, soft: SoftState, inputs: PlanInputs, *, by_count: bool
+) -> Incremental[PlanInputs]:
+    """Turn the input of an urgent plan into that of a relief."""
+    held = dict(inputs.holdings.by_executor)
+    for name in () if by_count else held:
+        held[name] = _fresh_loads(soft, name, held[name])
+        yield EXECUTOR_WORK + (len(held[name].keys) if name in soft.overloads.due else 0)
+    executors: list[PlanExecutor] = []
+    relief: dict[str, float] = {}
+    for pool in by_pool(
+        one for one in inputs.executors if one.name in namespace.executors
+    ).values():
+        due = _find_due(soft, pool, held)
+        relief |= {name: overload.to_shed * held[name].total for name, overload in due.items()}
+        # Only a backlog shows that these are full, so the loads do not tell who has room either.
+        backlogs = [
+            overload.backlog for overload in due.values() if overload.last.used < FULL_RATIO
+        ]
+        backlog_max = max(backlogs, default=inf) / 2
+        full_load = max((held[name].total for name in due), default=1.0)
+        for executor in pool:
+            name, load = executor.name, held[executor.name].total
+            capacity = inf if by_count else _known_capacity(namespace, soft, executor)
+            if name in due:
+                capacity = min(capacity, load)
+            elif backlogs or capacity == inf:
+                capacity = min(capacity, max(full_load, load / ASSUMED_USE))
+            is_open = executor.is_open and _has_time(namespace, soft, name, backlog_max)
+            executors.append(replace(executor, capacity=capacity, is_open=is_open))
+    holdings = replace(inputs.holdings, by_executor=held)
+    return PlanInputs(tuple(executors), holdings, replace(inputs.options, relief=relief))
+
+
+def _find_due(
+    soft: SoftState, pool: Sequence[PlanExecutor], held: Mapping[str, ShardLoads]
+) -> dict[str, Overload]:
+    kept = KEPT_SHARE * sum(len(held[executor.name].keys) for executor in pool) / len(pool)
+    due = {
+        one.name: soft.overloads.executors[one.name]
+        for one in pool
+        if one.name in soft.overloads.due
+    }
+    return {
+        name: overload
+        for name, overload in due.items()
+        if held[name].total > LOAD_MIN
+        and (overload.last.used >= FULL_RATIO or len(held[name].keys) > kept)
+    }
+
+
+def _known_capacity(namespace: NamespaceState, soft: SoftState, executor: PlanExecutor) -> float:
+    """The load at which the executor would be full; infinite if nothing tells."""
+    name = executor.name
+    capacity = executor.capacity if has_known_capacity(namespace, soft, name) else inf
+    overload, recent = soft.overloads.executors.get(name), soft.loads.recent(name)
+    if overload and recent and LOAD_MIN < recent.total < (overload.used - UNSEEN_RATIO) * capacity:
+        return recent.total / overload.used
+    return capacity
+
+
+def _has_time(
+    namespace: NamespaceState, soft: SoftState, executor: str, backlog_max: float
+) -> bool:
+    overload = soft.overloads.executors.get(executor)
+    if overload is None:
+        return not is_saturated(namespace, soft, executor)
+    return not overload.full_s and overload.used < TARGET_MAX and overload.backlog <= backlog_max
+
+
+def _fresh_loads(soft: SoftState, executor: str, held: ShardLoads) -> ShardLoads:
+    shift = soft.loads.shift(executor)
+    if executor in soft.overloads.due:
+        return ShardLoads.of(held.keys, [*map(shift.sample().get, held.keys, held.loads)])
+    return replace(held, total=max(0.0, held.total + shift.excess)) if held.keys else held
+
+
+def record_relief(namespace: NamespaceState, soft: SoftState, plan: Plan, now: float) -> None:
+    """Record the moves of a relief that is carried out."""
+    shed: dict[str, float] = defaultdict(float)
+    for move in plan.moves:
+        shed[move.source] += 1.0 - move.source_after / move.source_before
+    for name in shed.keys() & soft.overloads.due:
+        overload = soft.overloads.executors[name]
+        overload.to_shed -= shed[name]
+        overload.shed += shed[name]
+        if overload.to_shed <= 0.0 or plan.stop is not StopReason.BUDGET:
+            soft.overloads.end_round(name)
+        if not _do_loads_show_overload(namespace, soft, name):
+            soft.overloads.unexplained_at[name] = now
+        soft.loads.adopt_sample(name)
+    # No pause is longer than the time since the last, or a large fleet would never be fine-tuned.
+    soft.pause_tuning(namespace, now, at_most_s=now - soft.balancer.tuning_from)
+
+
+def _do_loads_show_overload(namespace: NamespaceState, soft: SoftState, executor: str) -> bool:
+    load = soft.loads.latest(executor)
+    if has_known_capacity(namespace, soft, executor):
+        return load > ASSUMED_USE * namespace.executors[executor].profile.capacity
+    return load > soft.loads.recent_mean()

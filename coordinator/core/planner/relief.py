@@ -1,0 +1,162 @@
+"""Plans the few moves that give full executors time again. It does not level the fleet.
+
+Here, an executor's capacity is the load at which it is full. A full executor serves its light
+shards completely, so the demand that its loads do not show belongs to the heaviest.
+"""
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Generator, Iterable, Mapping
+from dataclasses import replace
+from functools import partial
+from itertools import accumulate
+from math import inf
+from typing import Final
+
+from coordinator.core.planner.bounds import compute_bound
+from coordinator.core.planner.incremental import EXECUTOR_WORK, Incremental, metered
+from coordinator.core.planner.model import Holdings, Plan, PlanExecutor, PlanOptions, StopReason
+from coordinator.core.planner.move_limits import MoveLimiter
+from coordinator.core.planner.steps import Step, make_pair, sparing_connections
+from coordinator.core.planner.working_state import MovableShards, WorkingState
+
+TARGET_MAX: Final = 0.9
+"""The utilisation up to which other executors are filled."""
+
+CLIPPED_FACTOR: Final = 2.0
+"""The heaviest shard moves only to an executor that has room for this many times its load."""
+
+LIGHT_RATIO: Final = 0.08
+"""An executor keeps its lightest shards, up to this part of its load: they take many moves."""
+
+HEAVY_RATIO: Final = 0.35
+"""Two shards that each have this part of a full executor's load both lack time."""
+
+ENOUGH_RATIO: Final = 0.65
+"""Shedding stops at this part of the wanted load, which is only an estimate."""
+
+LIGHTER_RATIO: Final = 0.7
+"""Only shards below this part of a heavy one make room for it. Others would not fit either."""
+
+
+def plan_relief(
+    executors: Iterable[PlanExecutor], holdings: Holdings, options: PlanOptions
+) -> Incremental[Plan]:
+    """Plan moves of about the loads in `options.relief`, as far as other executors have room."""
+    state = WorkingState(executors, holdings)
+    yield len(state.executors) * EXECUTOR_WORK
+    before = state.stats()
+    bound = yield from compute_bound(state.shard_loads, state.capacities)
+    if not (state.targets and state.unit > 0.0):
+        return Plan((), StopReason.NO_EXECUTORS, None, before, before, bound)
+    relief = options.relief or {}
+    search = _Search(state, options, before.mean)
+    stop = yield from metered(state, search.run(relief))
+    moves = (replace(m, is_source_full=m.source in relief) for m in search.limiter.moves)
+    return Plan(tuple(moves), stop, None, before, state.stats(), bound)
+
+
+class _Search:
+    def __init__(self, state: WorkingState, options: PlanOptions, mean: float) -> None:
+        self.limiter = MoveLimiter(state, options.per_executor, options.ramps, state.unit)
+        self._state = state
+        self._options = options
+        self._mean = mean
+        self._is_limited = False
+        self._limited_targets: set[int] = set()
+
+    def run(self, relief: Mapping[str, float]) -> Generator[None, None, StopReason]:
+        state = self._state
+        for _, source in state.sources[::-1]:
+            load = relief.get(state.executors[source].name, 0.0)
+            if load > 0.0 and self._targets(source):
+                yield from self._relieve(source, load)
+        return StopReason.BUDGET if self._is_limited else StopReason.NOTHING_WORTH_IT
+
+    def _relieve(self, source: int, wanted: float) -> Generator[None, None, None]:
+        state = self._state
+        before, loads = state.loads[source], state.movable(source).loads
+        has_heavy_pair = len(loads) > 1 and loads[-2] > HEAVY_RATIO * before
+        if not has_heavy_pair:
+            yield from self._shed(source, wanted)
+        if self._is_limited or before - state.loads[source] > wanted / 2:
+            return
+        step = self._separating_step(source)
+        if step is not None and self._admit(step):
+            yield from self._shed(step.target, -self._room(step.target))
+        elif has_heavy_pair:
+            yield from self._shed(source, wanted)
+
+    def _shed(self, source: int, wanted: float) -> Generator[None, None, None]:
+        """Move about this much load, in shards that fit elsewhere."""
+        state = self._state
+        before, loads = state.loads[source], state.movable(source).loads
+        light_count = bisect_right([*accumulate(loads)], LIGHT_RATIO * before)
+        least = loads[light_count] if light_count < len(loads) else inf
+        while (shed := before - state.loads[source]) < ENOUGH_RATIO * wanted:
+            find = partial(self._fitting_step, source, least, wanted - shed)
+            step = find(state.movable(source))
+            if step is None:
+                return
+            if not self._admit(sparing_connections(state, step, find)) and not self._can_move(
+                source
+            ):
+                return
+            yield
+
+    def _fitting_step(
+        self, source: int, least: float, wanted: float, shards: MovableShards
+    ) -> Step | None:
+        """Move the lightest shard that sheds `wanted`, or else the heaviest that fits."""
+        state, top = self._state, self._state.shard_loads[source].top
+        for target in self._targets(source):
+            room = self._room(target)
+            end = min(bisect_right(shards.loads, room), bisect_left(shards.loads, wanted) + 1)
+            if CLIPPED_FACTOR * top > room and shards.loads[-1:] == [top]:
+                end = min(end, len(shards.loads) - 1)
+            for index in reversed(range(bisect_left(shards.loads, least), end)):
+                state.work += 1
+                if state.allows(shards.keys[index], target):
+                    return self._step(source, target, shards, index)
+        return None
+
+    def _separating_step(self, source: int) -> Step | None:
+        """Move the second heaviest shard to an executor that can pass lighter ones on."""
+        state, shards = self._state, self._state.movable(source)
+        index = len(shards.loads) - 1 - (shards.loads[-1:] == [state.shard_loads[source].top])
+        if index < 0 or self._mean > TARGET_MAX:
+            return None
+        load = shards.loads[index]
+        if load < LIGHT_RATIO * state.loads[source]:
+            return None
+        for target in self._targets(source):
+            passable = sum(
+                other for other in state.movable(target).loads if other < LIGHTER_RATIO * load
+            )
+            if load <= self._room(target) + passable and state.allows(shards.keys[index], target):
+                return self._step(source, target, shards, index)
+        return None
+
+    def _room(self, target: int) -> float:
+        return TARGET_MAX * self._state.capacities[target] - self._state.loads[target]
+
+    def _targets(self, source: int) -> list[int]:
+        coldest = self._state.coldest(self._options.cold, self._state.movable(source).least_memory)
+        excluded = {source, *self._limited_targets}
+        return [index for used, index in coldest if used < TARGET_MAX and index not in excluded]
+
+    def _step(self, source: int, target: int, shards: MovableShards, index: int) -> Step:
+        shard = self._state.holdings.shard(shards.keys[index], shards.loads[index])
+        gain = make_pair(self._state, source, target).gain(shard.load)
+        return Step(source, target, shard, None, gain, gain)
+
+    def _can_move(self, source: int) -> bool:
+        return len(self.limiter.moves) < self._options.budget and self.limiter.has_room(source, 1)
+
+    def _admit(self, step: Step) -> bool:
+        if self._can_move(step.source):
+            if self.limiter.admit(step):
+                self._state.move(step.shard.key, step.shard.load, step.source, step.target)
+                return True
+            self._limited_targets.add(step.target)
+        self._is_limited = True
+        return False

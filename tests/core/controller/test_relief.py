@@ -1,0 +1,154 @@
+"""An executor that has no time left sheds load, as quickly as the pause of a move justifies."""
+
+from functools import partial
+
+import pytest
+
+from coordinator.core.model.policy import BalanceBy, BalancerMode
+from coordinator.core.tracking.capacity import is_saturated
+from coordinator.core.tracking.loads.tracker import ProcessSignals
+from tests.core import command_builders as cmd
+from tests.core.builders import balancer_policy
+from tests.core.controller_world import World
+from tests.core.simulated_executor import UNDECLARED_CAPACITY
+
+CAPACITY = 2.0
+
+
+class Workers(World):
+    """Three executors at 60 % of their time. A full one's heaviest shard gets what is left.
+
+    `seen` is the part of the time that loads show; None reports no loads. With `has_pool`, only a
+    backlog shows that an executor is full.
+    """
+
+    def __init__(self, *, shards=30, pause_s=0.05, seen=1.0, has_pool=False, **policy):
+        super().__init__(shards=shards, policy=balancer_policy(**policy), load_of=self._load)
+        self.demand = {str(key): 1.8 / shards for key in range(shards)}
+        self.stuck = set()
+        self._pause_s, self._seen, self._has_pool = pause_s, seen, has_pool
+        for name, executor in self.executors.items():
+            executor.capacity = UNDECLARED_CAPACITY if has_pool else CAPACITY
+            executor.report_process = partial(self._signals, name)
+        self.run_until_settled().run_for(seconds=30)
+        self.changed_at = self.now
+
+    def demand_on(self, name):
+        return sum(self.demand[key] for key in self.namespace.owned(name))
+
+    def _load(self, key):
+        if self._seen is None:
+            return None
+        load = self.demand[key]
+        if load > 0.5:
+            load -= max(0.0, self.demand_on(self.namespace.shards[key].executor) - 1.0)
+        return CAPACITY * self._seen * (0.06 if self._has_pool else load)
+
+    def _signals(self, name):
+        demand = self.demand_on(name)
+        if self._has_pool:
+            backlog = 50.0 * (demand > 1.0 or name in self.stuck)
+            return ProcessSignals(backlog=backlog, move_pause_s=self._pause_s)
+        return ProcessSignals(busy_ratio=min(1.0, demand), move_pause_s=self._pause_s)
+
+    def overload_e1(self, demand=0.7):
+        self.demand[self.keys_owned_by("e1")[0]] = demand
+        return self
+
+    @property
+    def moves(self):
+        return self.started_handoffs(self.changed_at)
+
+    def is_relieved(self):
+        return max(map(self.demand_on, self.namespace.executors)) <= 1.0
+
+
+@pytest.mark.parametrize(("pause_s", "wait_s"), [(0.05, 3), (3.0, 30)])
+def test_the_first_move_waits_as_long_as_its_pause_justifies(pause_s, wait_s):
+    world = Workers(pause_s=pause_s).run_for(seconds=90).overload_e1()
+    assert world.run_until(lambda w: w.moves, within_s=wait_s + 2) >= wait_s - 2
+    assert world.moves[0].note.startswith("e1 has no time left")
+    assert world.soft_state.balancer.shown_trigger == "overload"
+
+
+@pytest.mark.parametrize("options", [{}, {"seen": 0.1}, {"shards": 90}], ids=str)
+def test_the_light_shards_leave_a_full_executor_and_do_not_return(options):
+    world = Workers(**options).overload_e1()
+    heavy = max(world.demand, key=world.demand.get)
+    world.run_until(Workers.is_relieved, within_s=15)
+    world.run_for(seconds=200)
+    assert world.is_relieved()
+    assert world.owners[heavy] == "e1"
+
+
+@pytest.mark.parametrize("seen", [0.01, 0.6, None])
+def test_a_backlog_is_enough_for_a_relief_that_levelling_does_not_undo(seen):
+    world = Workers(has_pool=True, seen=seen)
+    world.demand.update(dict.fromkeys(world.keys_owned_by("e1"), 0.12))
+    world.run_until(Workers.is_relieved, within_s=6)
+    world.run_for(seconds=200)
+    assert world.is_relieved()
+    assert "e1" not in world.new_owners_since(world.changed_at)
+
+
+def test_a_backlog_that_no_move_clears_does_not_empty_its_executor():
+    world = Workers(has_pool=True, seen=0.01)
+    world.stuck.add("e1")
+    assert 2 <= world.run_for(seconds=120).shard_counts["e1"] <= 4
+
+
+def test_a_new_leader_relieves_an_executor_within_seconds():
+    world = Workers().overload_e1()
+    world.elect_leader()
+    world.run_until(Workers.is_relieved, within_s=10)
+
+
+def test_an_executor_of_an_older_kit_receives_shards():
+    world = Workers()
+    world.executors["e2"].report_process = lambda: None
+    world.elect_leader()
+    world.overload_e1().run_until(Workers.is_relieved, within_s=10)
+    assert "e2" in world.new_owners_since(world.changed_at)
+
+
+def test_an_overfull_fleet_is_saturated_and_stays_still():
+    world = Workers()
+    world.demand = dict.fromkeys(world.demand, 0.11)
+    assert world.run_for(seconds=90).moves == []
+    assert all(is_saturated(world.namespace, world.soft_state, name) for name in world.executors)
+
+
+@pytest.mark.parametrize(
+    "policy",
+    [
+        {"mode": BalancerMode.DRY_RUN},
+        {"mode": BalancerMode.OFF},
+        {"by": BalanceBy.COUNT},
+        {"quiet_mark": 0.9, "seen": 0.5},
+        {"high_mark": 0.8, "low_mark": 0.7, "seen": 0.5},
+    ],
+    ids=str,
+)
+def test_the_policy_can_forbid_a_relief(policy):
+    assert Workers(**policy).overload_e1().run_for(seconds=30).moves == []
+
+
+def test_a_cordoned_executor_receives_nothing_from_a_full_one():
+    world = Workers()
+    world.apply_command(cmd.cordon("e2"))
+    world.overload_e1().run_for(seconds=10)
+    assert world.new_owners_since(world.changed_at) == {"e3"}
+
+
+def test_a_full_executor_sheds_down_to_the_low_mark():
+    world = Workers(high_mark=0.9, low_mark=0.85).overload_e1(demand=0.48)
+    world.run_for(seconds=15)
+    assert 0.75 < world.demand_on("e1") <= 0.9
+
+
+def test_a_relief_keeps_to_the_limit_on_moves():
+    world = Workers(max_in_flight=1).overload_e1()
+    while not world.is_relieved():
+        world.tick()
+        assert len(world.namespace.in_flight) <= 1
+        assert world.now < world.changed_at + 30

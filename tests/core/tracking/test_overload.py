@@ -1,0 +1,113 @@
+"""When a full executor is due to shed load, and what only looks like an overload."""
+
+import pytest
+
+from coordinator.core.tracking.overload import OverloadTracker, Usage
+
+INTERVAL_S = 2.0
+NORMAL = Usage(used=0.7, backlog=0.0, pause_s=0.05, shards=10)
+
+
+class Heartbeats:
+    """Sends the heartbeats of "a", beside those of a steady peer."""
+
+    def __init__(self, peer=NORMAL):
+        self.tracker, self.now, self.peer = OverloadTracker(has_owners=True), 0.0, peer
+        self.send(count=150)
+
+    def send(self, count=1, after_s=INTERVAL_S, **usage):
+        """Return whether "a" is due afterwards."""
+        for _ in range(count):
+            self.now += after_s
+            self.tracker.observe("peer", self.peer, self.now, INTERVAL_S)
+            self.tracker.observe("a", NORMAL._replace(**usage), self.now, INTERVAL_S)
+        return "a" in self.tracker.due
+
+    def seconds_until_due(self, **usage):
+        return INTERVAL_S * next(n for n in range(1, 40) if self.send(used=1.0, **usage))
+
+
+def test_rounds_become_rarer_while_the_executor_stays_full():
+    heartbeats, waits_s = Heartbeats(), []
+    for _ in range(5):
+        waits_s.append(heartbeats.seconds_until_due())
+        heartbeats.tracker.end_round("a")
+    assert waits_s == [4, 2, 2, 4, 4]
+    heartbeats.send(count=10, used=0.9)
+    assert heartbeats.seconds_until_due() == 4
+
+
+def test_even_very_slow_starts_delay_a_relief_by_only_a_minute():
+    assert Heartbeats().seconds_until_due(pause_s=100.0) == 60
+
+
+def test_only_a_second_reading_just_below_full_ends_an_overload():
+    heartbeats = Heartbeats()
+    heartbeats.seconds_until_due()
+    assert [heartbeats.send(used=0.94), heartbeats.send(used=0.94)] == [True, False]
+
+
+@pytest.mark.parametrize("has_owners", [False, True])
+def test_one_full_heartbeat_is_enough_only_after_the_first_placement(has_owners):
+    tracker = OverloadTracker(has_owners=has_owners)
+    tracker.observe("a", NORMAL, 0.0, INTERVAL_S)
+    tracker.observe("a", NORMAL._replace(used=1.0), INTERVAL_S, INTERVAL_S)
+    assert bool(tracker.due) != has_owners
+
+
+def test_one_long_stall_is_no_overload():
+    assert not Heartbeats().send(after_s=8.0, used=1.0)
+
+
+def test_an_early_heartbeat_does_not_end_an_overload():
+    heartbeats = Heartbeats()
+    heartbeats.seconds_until_due()
+    assert heartbeats.send(after_s=0.01, used=0.0)
+
+
+def test_an_executor_that_is_often_full_by_chance_waits_longer():
+    heartbeats = Heartbeats()
+    for used in [0.5, 1.0, 0.6] * 50:
+        heartbeats.send(used=used)
+    assert heartbeats.seconds_until_due() >= 10
+
+
+@pytest.mark.parametrize(("calm_count", "wait_s"), [(0, 10), (100, 4)])
+def test_recurring_spikes_are_waited_out_until_they_stop(calm_count, wait_s):
+    heartbeats = Heartbeats()
+    for _ in range(2):
+        heartbeats.send(count=2, used=1.0)
+        heartbeats.send(count=10)
+    heartbeats.send(count=calm_count)
+    assert heartbeats.seconds_until_due() == wait_s
+
+
+def test_an_executor_may_be_full_while_it_starts_many_shards():
+    assert Heartbeats().seconds_until_due(shards=410) == 20
+
+
+@pytest.mark.parametrize(("is_overbooked", "wait_s"), [(False, 50), (True, 4)])
+def test_an_executor_may_catch_up_after_a_failover_if_its_shards_fit(is_overbooked, wait_s):
+    heartbeats = Heartbeats()
+    heartbeats.tracker.observe("lost", NORMAL, heartbeats.now, INTERVAL_S)
+    heartbeats.send(count=5)
+    heartbeats.tracker.forget("lost")
+    assert heartbeats.seconds_until_due(shards=12, is_overbooked=is_overbooked) == wait_s
+
+
+@pytest.mark.parametrize(
+    ("backlogs", "peer_backlog", "is_due"),
+    [
+        ([10, 20], 0, True),
+        ([20] * 30, 0, True),
+        ([1, 2, 3], 0, False),
+        ([100, 110] * 10, 100, False),
+        ([*range(100, 40, -5)], 0, False),
+        ([0, 20, 40, 60] * 3, 0, False),
+    ],
+    ids=["growing", "constant", "tiny", "like the peer's", "shrinking", "batches"],
+)
+def test_only_an_unusual_backlog_is_an_overload(backlogs, peer_backlog, is_due):
+    heartbeats = Heartbeats(NORMAL._replace(backlog=peer_backlog))
+    results = [heartbeats.send(backlog=backlog) for backlog in backlogs]
+    assert results[-1] == is_due
