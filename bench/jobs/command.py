@@ -42,6 +42,12 @@ class Fleet:
         for name in names:
             await self.processes.start(name, [sys.executable, "-m", *self.commands[name]])
 
+    async def wait_for_first_runs(self, tenants: int) -> None:
+        self.ledger.touch()
+        async with asyncio.timeout(600):
+            while len(delays_by_tenant(self.ledger, 0)) < tenants:  # noqa: ASYNC110
+                await asyncio.sleep(5.0)
+
     async def deploy(self) -> None:
         for name in self.commands:
             await self.processes.terminate(name)
@@ -154,7 +160,9 @@ async def idle(root: Path, rounds: int, tenants: int, seconds: float) -> Result:
                 column: await stack.enter_async_context(kit_fleet(root, kind, count, 1))
                 for column, (kind, count) in columns.items()
             }
-            await asyncio.sleep(seconds)  # for the first runs, and the reports that follow a start
+            for column, (_, count) in columns.items():
+                await fleets[column].wait_for_first_runs(count)
+            await asyncio.sleep(seconds / 2)  # reports are more frequent after a start
             await asyncio.gather(
                 *(measure_cpu(fleet, column, seconds, samples) for column, fleet in fleets.items())
             )

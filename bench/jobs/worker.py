@@ -38,20 +38,21 @@ def apscheduler(executor: Executor, ledger: str) -> None:
             job.remove()
 
 
-def hourly_job(executor: Executor, _ledger: str) -> None:
+def hourly_job(executor: Executor, ledger: str) -> None:
     @executor.job(every=3600)
-    async def sync(_shard: Shard) -> None:
-        await asyncio.sleep(0)
+    async def sync(shard: Shard) -> None:
+        record_run(ledger, shard.key, 0, 0)
 
 
-def sleep_loop(executor: Executor, _ledger: str) -> None:
+def sleep_loop(executor: Executor, ledger: str) -> None:
     @executor.task
     async def run_tenant(shard: Shard) -> None:
-        await asyncio.sleep(random.uniform(0, 3600))
+        wait_s = random.uniform(0, 3600)  # so that it runs as often as the job while measured
         while True:
             with shard.in_use():
-                await asyncio.sleep(0)
-            await asyncio.sleep(3600)
+                record_run(ledger, shard.key, 0, 0)
+            await asyncio.sleep(wait_s)
+            wait_s = 3600
 
 
 async def main(kind: str, name: str, endpoints: str, ledger: str) -> None:

@@ -73,11 +73,13 @@ class LoadMeter:
 
     def report(self, now: float, window_min_s: float) -> float | None:
         """Return the mean, or None if no load was ever recorded or the window is too short."""
+        if not self._is_used:
+            return None
         with self._lock:
             if self._gauge:
                 self._integrate_gauge(now)
             window_s = now - self._acked_at
-            if not self._is_used or window_s < window_min_s or window_s <= 0.0:
+            if window_s < window_min_s or window_s <= 0.0:
                 self._sent = None
                 return None
             self._sent = (self._total, now)

@@ -141,6 +141,7 @@ class Scheduler:
             if job.record != records.get(name):  # or no owner would know of a missed first run
                 self._records.write(job.record)
         self._estimate_load(tenant)
+        self._alarm.wake()
 
     async def stop(self, shard: Shard) -> None:
         """Wait for a stopping shard's runs to end, and then for their records while it has time."""
@@ -181,7 +182,7 @@ class Scheduler:
             if job not in self._running:
                 job.plan(self._records.now_ms())
                 self._queue.put(job)
-        self._alarm.wake()
+        self._begin_due_runs()  # the event loop's timers drift, and pause while the machine sleeps
 
     # Runs
 
