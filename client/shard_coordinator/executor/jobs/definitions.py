@@ -65,6 +65,8 @@ def _with_due(name: str, function: JobFunction) -> Callable[[Shard, datetime], o
             f"job {name!r} must not `yield`; register a generator with `@executor.shard`"
         )
     signature = inspect.signature(function)
+    if next(iter(signature.parameters), None) == "due":
+        raise TypeError(f"job {name!r} must take the shard first, and then `due`")
     if "due" in signature.parameters and _accepts(signature, "shard", due="due"):
         return lambda shard, due: function(shard, due=due)
     if _accepts(signature, "shard"):

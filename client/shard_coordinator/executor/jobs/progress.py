@@ -22,7 +22,7 @@ _RETRY_LIMITS_MS: Final = (25_000, 300_000)
 
 @dataclass(slots=True)
 class FailedRuns:
-    """The failures of a job on this executor since it last succeeded."""
+    """The failures of a job since it last succeeded. Those on earlier owners count as one."""
 
     first_ms: int
     count: int = 0
@@ -44,6 +44,8 @@ class ShardJob:
         self.record = record or JobProgress(key, job.name, job.schedule.first(key, now_ms))
         self.usual_ms = self.record.duration_ms
         self.ready_ms = now_ms  # from when the next attempt may begin
+        if self.record.error_ms > self.record.began_ms + self.record.duration_ms:
+            self.failed = FailedRuns(now_ms, count=1)  # a move is no proof of recovery
         self.plan(now_ms)
 
     def plan(self, now_ms: int) -> None:

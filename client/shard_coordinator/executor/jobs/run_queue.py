@@ -1,53 +1,80 @@
-"""Orders an executor's runs, the longest overdue first. It does no I/O."""
+"""Decides which run gets an executor's next slot: the longest overdue. It does no I/O.
+
+Two limits keep runs that hang or fail slowly from stopping the others. Retries get at most half of
+the slots, and one slot stays free for each job that has no run, up to half of them.
+"""
 
 import heapq
 import itertools
-from collections.abc import Iterator
-from typing import Final
+from collections import defaultdict
+from collections.abc import Collection, Iterator
+from typing import Final, NamedTuple
 
 from shard_coordinator.executor.jobs.progress import ShardJob
 
 _Entry = tuple[int, int, ShardJob]  # the number keeps equal times in the order of arrival
 
 
+class _Kind(NamedTuple):
+    job: str
+    is_retry: bool
+
+
 class RunQueue:
     """The jobs that wait for their `ready_ms`, or for a free slot."""
 
-    def __init__(self) -> None:
-        self._regular: Final[list[_Entry]] = []
-        self._retries: Final[list[_Entry]] = []
+    def __init__(self, slots: int, job_names: Collection[str]) -> None:
+        self._slots, self._job_names = slots, job_names
+        self._heaps: Final = defaultdict[_Kind, list[_Entry]](list)
         self._current: Final[dict[ShardJob, _Entry]] = {}  # other entries of the heaps are void
         self._numbers: Final = itertools.count()
 
     def put(self, job: ShardJob) -> None:
         """Add a job, or move it to its new time."""
         entry = self._current[job] = (job.ready_ms, next(self._numbers), job)
-        heapq.heappush(self._retries if job.failed else self._regular, entry)
+        heapq.heappush(self._heaps[_Kind(job.job.name, job.failed is not None)], entry)
 
     def discard(self, job: ShardJob) -> None:
         """Remove a job, if it is queued."""
         self._current.pop(job, None)
-        if len(self._regular) + len(self._retries) > 2 * len(self._current):
-            for heap in (self._regular, self._retries):
+        if sum(map(len, self._heaps.values())) > 2 * len(self._current):
+            for heap in self._heaps.values():
                 heap[:] = sorted(filter(self._is_current, heap))
 
     def _is_current(self, entry: _Entry) -> bool:
         return self._current.get(entry[2]) is entry
 
-    def first(self, *, with_retries: bool) -> ShardJob | None:
-        """Return the job with the earliest time."""
-        heaps = (self._regular, self._retries) if with_retries else (self._regular,)
-        for heap in heaps:
+    def _heads(self) -> Iterator[tuple[_Entry, _Kind]]:
+        for kind, heap in self._heaps.items():
             while heap and not self._is_current(heap[0]):
                 heapq.heappop(heap)
-        heads = [heap[0] for heap in heaps if heap]
-        return min(heads)[2] if heads else None
+            if heap:
+                yield heap[0], kind
+
+    def next_beside(self, running: Collection[ShardJob]) -> ShardJob | None:
+        """Return the earliest job that may run beside these, even if its time has not come."""
+        if (free := self._slots - len(running)) <= 0:
+            return None
+        active = {one.job.name for one in running}
+        reserved = min(len(self._job_names) - len(active), self._slots // 2)
+        may_retry = 2 * sum(one.failed is not None for one in running) < self._slots
+        for (_, _, job), kind in sorted(self._heads()):
+            if kind.job not in active:
+                return job
+            if free > reserved and (may_retry or not kind.is_retry):
+                return job
+        return None
+
+    def first_times_ms(self) -> list[int]:
+        """Return each job's earliest time, except for retries."""
+        return [entry[0] for entry, kind in self._heads() if not kind.is_retry]
 
     def overdue(self, now_ms: int) -> Iterator[ShardJob]:
         """Yield the jobs whose time has come, except retries. It visits no others."""
-        heap, indexes = self._regular, [0]
-        for index in indexes:
-            if index < len(heap) and heap[index][0] <= now_ms:
-                indexes += (2 * index + 1, 2 * index + 2)
-                if self._is_current(heap[index]):
-                    yield heap[index][2]
+        for kind, heap in self._heaps.items():
+            indexes = [] if kind.is_retry else [0]
+            for index in indexes:
+                if index < len(heap) and heap[index][0] <= now_ms:
+                    indexes += (2 * index + 1, 2 * index + 2)
+                    if self._is_current(heap[index]):
+                        yield heap[index][2]

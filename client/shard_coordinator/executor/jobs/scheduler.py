@@ -76,7 +76,7 @@ class Scheduler:
         self._slots, self._clock, self._rng = slots, clock, rng
         self._records: Final = JobRecords(profile, components, self, clock, rng)
         self._threads: Final = JobThreads()
-        self._queue: Final = RunQueue()
+        self._queue: Final = RunQueue(slots, self.jobs)
         self._tenants: Final[dict[str, _Tenant]] = {}
         self._running: Final[dict[ShardJob, Attempt]] = {}
         self._failing: Final[dict[ShardJob, None]] = {}  # in the order of their last failures
@@ -138,6 +138,8 @@ class Scheduler:
             job = ShardJob(definition, shard.key, records.get(name), started_ms)
             tenant.jobs.append(job)
             self._queue.put(job)
+            if job.failed is not None:
+                self._failing[job] = None
             if job.record != records.get(name):  # or no owner would know of a missed first run
                 self._records.write(job.record)
         self._estimate_load(tenant)
@@ -188,7 +190,9 @@ class Scheduler:
 
     def _begin_due_runs(self) -> None:
         now_ms = self._records.now_ms()
-        while (job := self._next_job()) is not None and job.ready_ms <= now_ms:
+        while (
+            job := self._queue.next_beside(self._running)
+        ) is not None and job.ready_ms <= now_ms:
             run = self._tenants[job.record.key].run
             if run.admits_jobs:
                 self._queue.discard(job)
@@ -197,13 +201,6 @@ class Scheduler:
                 job.ready_ms = now_ms + _POSTPONE_MS
                 self._queue.put(job)
         self._alarm.set(math.inf if job is None else (job.ready_ms - now_ms) / 1000)
-
-    def _next_job(self) -> ShardJob | None:
-        if len(self._running) >= self._slots:
-            return None
-        # Shards that fail slowly must leave slots for the others.
-        retries = len(self._failing.keys() & self._running.keys())
-        return self._queue.first(with_retries=2 * retries < self._slots)
 
     def _begin(self, job: ShardJob, shard: Shard, now_ms: int) -> None:
         attempt = self._running[job] = Attempt(job.job, shard, job.due_ms(now_ms), now_ms)
@@ -219,7 +216,7 @@ class Scheduler:
         failed.fence_epoch = fence_epoch(error)
         self._failing.pop(job, None)
         self._failing[job] = None
-        if _is_another_minute(before.error_ms, now_ms):
+        if failed.count == 1 or _is_another_minute(before.error_ms, now_ms):
             self._records.write(job.record)
         _log.error(
             "job_failed job=%s shard=%r namespace=%s failures=%d retry_in_s=%.1f",
@@ -257,7 +254,7 @@ class Scheduler:
         """Return for how long nothing will happen."""
         if self._running or self._records.is_busy:
             return 0
-        job = self._next_job()
+        job = self._queue.next_beside(self._running)
         return math.inf if job is None else max(0, job.ready_ms - self._records.now_ms())
 
     def skip(self, step_ms: int) -> None:
@@ -276,8 +273,7 @@ class Scheduler:
     def late_s(self) -> float:
         """Return how long the most overdue run has waited, for a slot or for the run before."""
         times_ms = [job.after(attempt.due_ms) for job, attempt in self._running.items()]
-        if (first := self._queue.first(with_retries=False)) is not None:
-            times_ms.append(first.ready_ms)
+        times_ms += self._queue.first_times_ms()
         return max(0.0, self._records.now_ms() - min(times_ms, default=math.inf)) / 1000
 
     def _on_heartbeat(self) -> int:
@@ -291,6 +287,13 @@ class Scheduler:
             now_ms - job.ready_ms > _BACKLOG_RATIO * job.job.schedule.period_ms
             for job in self._queue.overdue(now_ms)
         )
+
+    def last_error(self, key: str) -> tuple[str, int] | None:
+        """Return the text and the fence's epoch of a failing job of the shard, if it has one."""
+        for job in self._tenants[key].jobs if key in self._tenants else ():
+            if failures := job.describe_failures(self._records.now_ms(), with_error=True):
+                return failures.error, failures.fence_epoch
+        return None
 
     def _failures(self) -> dict[str, Failures]:
         """Describe each shard by the job that has failed for the longest time."""

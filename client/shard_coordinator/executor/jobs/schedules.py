@@ -5,6 +5,7 @@ They depend only on the schedule and the shard's key, so every owner computes th
 
 import functools
 import hashlib
+import re
 from datetime import UTC, datetime, timedelta, tzinfo
 from itertools import islice
 from typing import Final
@@ -15,6 +16,7 @@ from cronsim import CronSim, CronSimError
 MINUTE_MS: Final = 60_000
 _EVERY_MIN_S: Final = 0.01
 _EVERY_MAX_S: Final = 366 * 86_400
+_STEPS_MAX: Final = (60, 24, 31, 12, 7)  # by field
 _CRON_FIELDS: Final = "minute, hour, day of month, month and day of week"
 
 
@@ -103,12 +105,14 @@ def _parse_cron(job: str, expression: object, zone: tzinfo) -> Cron:
     if not isinstance(expression, str):
         raise TypeError(f"job {job!r}: `cron` must be text like '0 9 * * *', got {expression!r}")
     problem = f"job {job!r}: invalid cron expression {expression!r}"
-    if len(expression.split()) != 5:
-        raise ValueError(
-            f"{problem}: it needs five fields: {_CRON_FIELDS}. For seconds, use `every`"
-        )
+    if len(fields := expression.upper().split()) != len(_STEPS_MAX):
+        raise ValueError(f"{problem}: it needs five fields, like '0 9 * * *': {_CRON_FIELDS}")
+    for field, most in zip(fields, _STEPS_MAX, strict=True):
+        if any(int(step) > most for step in re.findall(r"/(\d+)", field)):
+            raise ValueError(f"{problem}: the step of {field!r} cannot exceed {most}; use `every`")
+    fields[-1] = re.sub(r"(?<!SUN)-SUN", "-7", fields[-1])  # cronsim reads SUN as 0
     try:
-        return Cron(expression, zone)
+        return Cron(" ".join(fields), zone)
     except CronSimError as error:
         raise ValueError(
             f"{problem}: {str(error).lower()}. The fields are {_CRON_FIELDS}"

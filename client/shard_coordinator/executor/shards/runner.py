@@ -263,7 +263,10 @@ class ShardRunner:
         for ref in shards:
             shard = self._shards.get(ref.key)
             if shard is not None:
-                error, epoch = self.failures.last_error(shard.handle) or ("its task failed", 0)
+                last = self.failures.last_error(shard.handle)
+                if last is None and self.jobs is not None:
+                    last = self.jobs.last_error(ref.key)
+                error, epoch = last or ("its task failed", 0)
                 self.feed(GivenUp(ref.key, ref.epoch, error, epoch))
 
     def restart(self, key: str) -> None:

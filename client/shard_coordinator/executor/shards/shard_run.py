@@ -44,6 +44,9 @@ class ScheduledJobs(Protocol):
     async def stop(self, shard: Shard) -> None:
         """Return once the shard may be released. Its other code has stopped."""
 
+    def last_error(self, key: str) -> tuple[str, int] | None:
+        """Return the text and the fence's epoch of a failing job of the shard, if it has one."""
+
 
 class ShardRun:
     """One shard's stage, current run and queued stop. Only this class changes its ownership."""

@@ -322,6 +322,37 @@ async def test_runs_that_time_out_leave_slots_for_the_others(site):
     assert (await site.show("1")).jobs[0].last_error == "TimeoutError: the run took over 5 s"
 
 
+async def test_jobs_that_hang_for_all_shards_leave_a_slot_for_another_job(site):
+    worker = site.worker("a", {"every": 5})
+
+    @worker.job(every=300)
+    async def orders(_shard):
+        await asyncio.sleep(30)
+
+    @worker.job(every=300)
+    async def invoices(_shard):
+        await asyncio.sleep(30)
+
+    await site.enter(worker)
+    await site.declare(30)
+    await site.cluster.advance(20)
+    assert min(len(site.done[str(key)]) for key in range(30)) >= 4
+
+
+async def test_a_job_that_is_tried_elsewhere_keeps_its_error_until_it_succeeds(site):
+    await site.start("a", schedule={"every": DAY})
+    site.fails = lambda worker, key: (worker, key) == ("a", "0")
+    site.duration_s = lambda worker, _: 15 if worker == "b" else 0
+    await site.declare(5)
+    await site.start("b", schedule={"every": DAY})
+    await site.cluster.until(lambda: site.cluster.owners().get("0") == "b", within_s=120)
+    assert "no route" in (await site.show("0")).last_error.error
+    await site.cluster.advance(12)
+    assert (await site.show("0")).health == "failing"
+    await site.cluster.advance(8)
+    assert (await site.show("0")).health == "running"
+
+
 @pytest.mark.parametrize("error", [SystemExit(1), asyncio.CancelledError(), errors.LeaseLost("x")])
 async def test_any_error_of_a_job_is_a_failed_run(site, error):
     worker = site.worker("a")

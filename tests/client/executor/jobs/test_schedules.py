@@ -79,6 +79,10 @@ def test_an_owner_continues_from_a_run_at_nine(cron, arrives_h, due_h):
     assert new.due_ms(max(now_ms, new.ready_ms)) == NEW_YEAR + due_h * HOUR
 
 
+def test_a_range_of_days_can_end_on_sunday():
+    assert job(cron="0 0 * * sat-sun").schedule.after("", NEW_YEAR + DAY) == NEW_YEAR + 2 * DAY
+
+
 def test_a_retry_waits_for_a_twentieth_of_the_failure_within_limits():
     failing, now_ms = ShardJob(job(every=7 * 86_400), "acme", None, NEW_YEAR), NEW_YEAR
     while now_ms < NEW_YEAR + DAY:
@@ -106,6 +110,7 @@ def test_a_retry_waits_for_a_twentieth_of_the_failure_within_limits():
         ({"cron": "0 0 30 2 *"}, "bad day-of-month"),
         ({"cron": "0 0 */31 2 MON#5"}, "matches no date"),
         ({"cron": "* * * * * *"}, "five fields"),
+        ({"cron": "*/90 * * * *"}, "cannot exceed 60; use `every`"),
         ({"cron": "@daily"}, "five fields"),
         ({"cron": "0 9 * * *", "timezone": "Paris"}, "unknown time zone 'Paris'"),
         ({"cron": "0 9 * * *", "timezone": "Europe"}, "unknown time zone"),
@@ -122,6 +127,8 @@ def test_a_function_that_cannot_be_a_job_is_refused():
     def generator(shard):
         yield shard
 
+    def swapped(due, shard): ...
+
     def without_shard(): ...
 
     executor = Executor("127.0.0.1:1", namespace="test", name="a")
@@ -129,6 +136,7 @@ def test_a_function_that_cannot_be_a_job_is_refused():
     for function, message in [
         (partial(sync), "two jobs are named 'sync'"),
         (lambda _: None, "define it with `def`"),
+        (swapped, "the shard first"),
         (generator, "must not `yield`"),
         (without_shard, r"must take \(shard\)"),
     ]:
