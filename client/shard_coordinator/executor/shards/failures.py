@@ -109,7 +109,7 @@ class FailureLog:
         self.is_in_use = False  # the shards run a task or a generator, whose failures are seen
         self.report_now: Callable[[], object] = lambda: None
         self._reported_early_at = -math.inf
-        self.of_jobs: Callable[[], dict[str, Failures]] = dict  # the failures of scheduled jobs
+        self.of_jobs: Callable[[], dict[str, Failures]] | None = None  # with scheduled jobs
         self._rng: Final = rng or random.Random()
         self._series: Final[dict[Shard, _Series]] = {}
 
@@ -175,9 +175,11 @@ class FailureLog:
             elif is_news or series.needs_job(shard.activity):
                 due[shard] = series
         latest = set(heapq.nlargest(_ERRORS_MAX, due, lambda shard: due[shard].last.ended_at))
-        report = self.of_jobs() if with_jobs else {}
+        report = self.of_jobs() if self.of_jobs and with_jobs else {}
         for shard, series in due.items():
             entry = _entry(series, shard.activity, now, with_error=shard in latest)
+            if self.of_jobs is not None:  # a park would stop them
+                entry = replace(entry, may_have_worked=True)
             report[shard.key] = entry if with_jobs else _for_older_node(entry, with_work=with_work)
         return report
 

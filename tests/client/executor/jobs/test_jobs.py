@@ -353,6 +353,24 @@ async def test_a_job_that_is_tried_elsewhere_keeps_its_error_until_it_succeeds(s
     assert (await site.show("0")).health == "running"
 
 
+@pytest.mark.long
+async def test_a_failing_task_does_not_stop_its_shards_jobs(site):
+    async def task(shard):
+        if shard.key == "0":
+            raise ValueError("broken")
+        await asyncio.Event().wait()
+
+    site.duration_s = lambda *_: 3
+    for name in "ab":
+        worker = site.worker(name, {"every": 10})
+        worker.task(task)
+        await site.enter(worker)
+    await site.declare(6)
+    await site.cluster.advance(300)
+    assert (await site.show("0")).health == "failing"
+    assert site.gaps_s("0")[:28] == [10] * 28
+
+
 @pytest.mark.parametrize("error", [SystemExit(1), asyncio.CancelledError(), errors.LeaseLost("x")])
 async def test_any_error_of_a_job_is_a_failed_run(site, error):
     worker = site.worker("a")
