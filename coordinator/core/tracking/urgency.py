@@ -33,6 +33,12 @@ pause of a move have shed load long before: see overload.py."""
 HOT_S: Final = 140.0
 """How long an unsaturated executor must stay far above the others before shards move."""
 
+CYCLE_S: Final = 1100.0
+"""Loads that shift back within this time are taken to be periodic. For `PERIODIC_S`, an
+executor must then be hot for this long, in place of `HOT_S`."""
+
+PERIODIC_S: Final = 3600.0
+
 EXCESS_WEIGHT: Final = 0.15
 """Weight of one pass in an executor's average excess load, which spans about 30 s by default."""
 
@@ -54,6 +60,9 @@ class UrgencyTracker:
     shards: int | None = None
     wants_fresh_loads: bool = False
     """Whether the next pass first replaces the smoothed loads that are out of date."""
+    _shifts: dict[str, float] = field(default_factory=dict)
+    _periodic_until: float = -inf
+    _shifted_at: float = -inf
     _members: Hashable = None
     _observed_at: float = inf
     _progress: dict[str, float] = field(default_factory=dict)
@@ -95,16 +104,27 @@ class UrgencyTracker:
         """
         elapsed_s = min(max(0.0, now - self._observed_at), gap_max_s)
         self._observed_at = now
+        hot_s = CYCLE_S if now < self._periodic_until else HOT_S
         recovered = elapsed_s / RECOVERY_S
         before = self._progress
         self._progress = {
             name: previous - recovered for name, previous in before.items() if previous > recovered
         }
         for executor, is_saturated in saturated.items():
-            step = elapsed_s / (SATURATED_S if is_saturated else HOT_S)
+            step = elapsed_s / (SATURATED_S if is_saturated else hot_s)
             self._progress[executor] = before.get(executor, 0.0) + step
         if max(self._progress.values(), default=0.0) >= 1.0:
             self.start_levelling(now)
+
+    def record_shifts(self, shifts: dict[str, float], now: float) -> bool:
+        """Note how far executors are from their means. Return whether they are shifting back."""
+        before = self._shifts if now - self._shifted_at < CYCLE_S else {}
+        self._shifts, self._shifted_at = shifts, now
+        undone = -sum(excess * before.get(name, 0.0) for name, excess in shifts.items())
+        is_back = undone > sum(excess**2 for excess in shifts.values()) / 4
+        if is_back:
+            self._periodic_until = now + PERIODIC_S
+        return is_back
 
     def start_levelling(self, now: float) -> None:
         """Level the fleet on fresh loads, because an executor is overloaded."""

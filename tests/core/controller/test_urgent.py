@@ -124,6 +124,19 @@ def test_short_repeated_overloads_move_nothing():
     assert world.shards_moved_since(started_at) == []
 
 
+def test_a_load_that_rises_falls_and_rises_again_causes_no_moves_on_the_second_rise():
+    world, loads = world_after_load_shift(capacity=25.0)
+    counts = []
+    for load in (3.0, 1.0, 3.0):
+        loads.update(dict.fromkeys(loads, load))
+        world.run_for(seconds=300)
+        counts.append(world.shard_counts["e1"])
+    # The first rise moves two shards off e1. When the load falls, only one returns, because the
+    # smoothed loads include the time at high load. With five shards, e1 does not count as hot after
+    # the second rise, so nothing moves.
+    assert counts == [4, 5, 5]
+
+
 def test_nothing_moves_when_every_executor_is_cordoned():
     world, _ = world_after_load_shift(capacity=15.0)
     for name in world.executors:

@@ -12,6 +12,7 @@ from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.capacity import is_saturated
 from coordinator.core.tracking.loads.tracker import RECENT_S, RecentLoad
 from coordinator.core.tracking.soft_state import SoftState
+from coordinator.core.tracking.urgency import UrgencyTrigger
 
 SHIFTED_MIN_S: Final = 10.0
 """A new executor is filled by fresh loads if the smoothed ones have been wrong for this long."""
@@ -64,13 +65,25 @@ def _has_shifted(soft: SoftState, snapshot: PlannerInput, balancer: BalancerPoli
 
 
 def refresh_loads(namespace: NamespaceState, soft: SoftState, now: float) -> Incremental[None]:
-    """Replace the smoothed loads that are out of date."""
-    soft.balancer.urgency.wants_fresh_loads = False
-    for name in list(namespace.executors):
-        if soft.loads.shift(name).age_s >= RECENT_S:
-            soft.loads.adopt_sample(name)
-            soft.pause_tuning(namespace, now)
-            yield 4 * len(namespace.owned(name))
+    """Replace the smoothed loads that are out of date.
+
+    Those of a periodic load are kept unless an executor is saturated: they cover both phases.
+    """
+    urgency = soft.balancer.urgency
+    urgency.wants_fresh_loads = False
+    shifts = {
+        name: shift.excess
+        for name in namespace.executors
+        if (shift := soft.loads.shift(name)).age_s >= RECENT_S
+    }
+    if shifts:
+        soft.pause_tuning(namespace, now)
+    is_periodic = urgency.trigger is UrgencyTrigger.OVERLOAD and urgency.record_shifts(shifts, now)
+    if is_periodic and not any(is_saturated(namespace, soft, name) for name in shifts):
+        return
+    for name in shifts:
+        soft.loads.adopt_sample(name)
+        yield 4 * len(namespace.owned(name))
 
 
 def _recent(soft: SoftState, snapshot: PlannerInput, executor: str) -> RecentLoad:
