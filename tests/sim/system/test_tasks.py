@@ -40,7 +40,8 @@ def test_a_sample_of_seeds_breaks_no_invariant():
     ("kind", "does_move"), [("fail_tenant", True), ("fail_host", True), ("fail_database", False)]
 )
 def test_a_failing_task_moves_only_if_that_can_help(kind, does_move):
-    scenario = scripted(WITH_TASKS, kind, poison_threshold=3)
+    # Enough shards for each executor, or some would move to it as tests.
+    scenario = scripted(WITH_TASKS, kind, poison_threshold=3, shards=15)
     scenario.script.insert(0, Event(1, 3.0, "transfer_leadership", ("n2",), 1.0, fraction=0.0))
     assert scenario.run().violation is None
     assert scenario.tenants.counts[kind] > 3
