@@ -50,9 +50,9 @@ def judge_failures(namespace: NamespaceState, soft: SoftState, now: float) -> No
     # A failed start has left its executor already. A failing task leaves only when it is told to.
     if (tasks := judged.get(Signal.TASK)) is None:
         return
-    _give_up_on_executors(soft, tasks.blamed | judged[Signal.INTERRUPTION].blamed, now)
+    _give_up_on_executors(namespace, soft, tasks.blamed | judged[Signal.INTERRUPTION].blamed, now)
     if tasks.is_outage:
-        _test_elsewhere(soft, tasks.suspects)
+        _test_elsewhere(namespace, soft, tasks.suspects)
     else:
         _give_up_broken_shards(namespace, soft)
 
@@ -84,11 +84,14 @@ def _without_small_samples(evidence: dict[str, Evidence]) -> dict[str, Evidence]
     }
 
 
-def _undecided(soft: SoftState, owners: Iterable[str]) -> Iterator[tuple[str, str, FailureSeries]]:
+def _undecided(
+    namespace: NamespaceState, soft: SoftState, owners: Iterable[str]
+) -> Iterator[tuple[str, str, FailureSeries]]:
     """Yield the owner, key and series of each task that fails repeatedly and is not given up."""
     for executor in sorted(owners):
+        owned = namespace.owned(executor)  # its last report may list shards that have left
         for key, series in soft.tasks.of_executor(executor).items():
-            if series.signal and key not in soft.tasks.stop_orders:
+            if series.signal and key in owned and key not in soft.tasks.stop_orders:
                 yield executor, key, series
 
 
@@ -96,8 +99,10 @@ def _failed_everywhere(soft: SoftState, key: str) -> bool:
     return key in soft.failures and soft.failures[key].failed_everywhere
 
 
-def _give_up_on_executors(soft: SoftState, blamed: set[str], now: float) -> None:
-    for executor, key, series in _undecided(soft, blamed):
+def _give_up_on_executors(
+    namespace: NamespaceState, soft: SoftState, blamed: set[str], now: float
+) -> None:
+    for executor, key, series in _undecided(namespace, soft, blamed):
         blame_executor(soft, executor, key, PROOF_S + series.attempt_s, now)
         # A broken shard makes each executor look broken on which it runs alone.
         is_broken = series.signal is Signal.TASK and _failed_everywhere(soft, key)
@@ -105,7 +110,7 @@ def _give_up_on_executors(soft: SoftState, blamed: set[str], now: float) -> None
 
 
 def _give_up_broken_shards(namespace: NamespaceState, soft: SoftState) -> None:
-    for _, key, series in _undecided(soft, soft.tasks.executors):
+    for _, key, series in _undecided(namespace, soft, soft.tasks.executors):
         is_never_parked = series.may_have_worked or namespace.info.policy.poison_threshold is None
         if is_never_parked and _failed_everywhere(soft, key):
             continue  # another move would only reset its restart delay
@@ -113,7 +118,7 @@ def _give_up_broken_shards(namespace: NamespaceState, soft: SoftState) -> None:
             soft.tasks.stop_orders[key] = StopOrder(series, blames_shard=True)
 
 
-def _test_elsewhere(soft: SoftState, suspects: set[str]) -> None:
+def _test_elsewhere(namespace: NamespaceState, soft: SoftState, suspects: set[str]) -> None:
     """Give up a few of the suspects' failing shards, because too few run on their peers."""
     tasks = soft.tasks
     tasks.tests = {
@@ -122,7 +127,7 @@ def _test_elsewhere(soft: SoftState, suspects: set[str]) -> None:
         if key in tasks.stop_orders or soft.failures.standing(key) is Standing.UNDECIDED
     }
     untested = {}
-    for _, key, series in _undecided(soft, suspects):
+    for _, key, series in _undecided(namespace, soft, suspects):
         if key in tasks.tests and series.keeps_failing():
             tasks.stop_orders[key] = StopOrder(series)
         elif series.signal is Signal.TASK and soft.failures.standing(key) is Standing.WORKS:
