@@ -106,8 +106,8 @@ class ShardTaskScope(abc.ABC):
         """Note that the current task works for another shard."""
 
     @abc.abstractmethod
-    def has_started_caller(self) -> bool:
-        """Whether the running code is a thread, or a task that began before the run ended."""
+    def owns_caller(self) -> bool:
+        """Whether the running code belongs to this run, and does not just have its context."""
 
     @abc.abstractmethod
     def interrupt(self, block: "Block") -> None:
@@ -213,7 +213,7 @@ class Activity:
         if not isinstance(run, ShardTaskScope) or run.activity is not self:
             return None
         # A pooled connection calls the next run's listeners in the context of the run before.
-        return run if run is self.scope or run.has_started_caller() else self.scope
+        return run if run is self.scope or run.owns_caller() else self.scope
 
     def note_stop_seen(self) -> None:
         """Tell the shard's task, if that is the running code, that it has learned of a stop."""

@@ -295,7 +295,24 @@ async def test_a_hung_thread_delays_a_restart_for_a_time_and_is_named(use, kind,
     assert "task_outlives_shard" in caplog.text
 
 
-@pytest.mark.parametrize("kind", ["owner", "task"])
+async def test_an_owners_old_timer_gets_no_job_beside_the_next_run():
+    timers, done = [], set()
+
+    async def run(shard):
+        async def on_timer():
+            with shard.in_use():
+                done.add(number)
+
+        number = len(timers)
+        timers.append(asyncio.get_running_loop().call_later(5, asyncio.create_task, on_timer()))
+        await (forever() if number else fail())
+
+    async with LocalCluster(shard_count=1) as cluster, new_executor(cluster, "a", run):
+        await cluster.advance(10)
+    assert done == {1}
+
+
+@pytest.mark.parametrize("kind", ["sharer", "task"])
 async def test_a_restarted_task_can_listen_on_the_connection_that_it_had_opened(kind):
     results = []
 

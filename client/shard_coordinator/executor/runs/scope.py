@@ -102,7 +102,7 @@ class Scope:
 
     def _name_late_task(self, task: asyncio.Task[Any]) -> asyncio.Task[Any]:
         if self._survivors is not None and current_task() is None:  # a survivor is named already
-            hint = "unless shards share the timer or connection that starts it, close that one"
+            hint = "stop its timer or connection in a `finally`, or omit owns_tasks if it is shared"
             self._survivors.log_once("task_starts_after_run", self._shard, task, hint)
             self._survivors.add(self._shard, task, name_of(task))
         return task

@@ -101,9 +101,10 @@ class TaskScope(Scope, ShardTaskScope):
         for one in (member, *member.ancestors()):
             one.serves_others = one.role is Role.SHARED
 
-    def has_started_caller(self) -> bool:
-        """Whether the running code is a thread, or a task that began before the run ended."""
-        return threading.get_ident() != self._thread or current_task() in self._members
+    def owns_caller(self) -> bool:
+        """Whether the running code belongs to this run, and does not just have its context."""
+        is_in_thread = threading.get_ident() != self._thread
+        return self._owns_all or is_in_thread or current_task() in self._members
 
     def _forget(self, task: asyncio.Task[Any]) -> None:
         if (member := self._members.get(task)) is not None:
