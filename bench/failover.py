@@ -11,8 +11,9 @@ A leader's outage ends when a write succeeds, and an executor's when others own 
 fails if an acknowledged write is lost, a term has two leaders, or the loss of a leader ends a lease
 or moves a shard.
 
-With `--fleet`, real executors run instead, and the nodes have TLS, tokens and host names, as in the
-deployment guide. It times the renewals after each loss of a leader, and fails if a lease ends.
+With `--fleet`, the nodes have TLS, tokens and host names, as in the deployment guide, and the
+executors use the kit. That run times the renewals after each loss of a leader, and fails if a lease
+ends. A real executor costs its machine more CPU than it costs the leader, so `--real` limits them.
 """
 
 import asyncio
@@ -99,11 +100,13 @@ async def measure(folder: Path, rounds: int) -> Result:
 def main(argv: Sequence[str]) -> int:
     parser = make_parser("failover", __doc__)
     add_rounds_option(parser, default=5)
-    parser.add_argument("--fleet", type=positive_int, metavar="N", help="run N real executors")
+    parser.add_argument("--fleet", type=positive_int, metavar="N", help="run N executors")
+    parser.add_argument("--real", type=positive_int, metavar="N", help="simulate all but N of them")
     args = parser.parse_args(argv)
     if args.fleet:
+        real_count = min(args.real or args.fleet, args.fleet)
         return run_benchmark(
-            lambda folder: fleet_failover.measure(folder, args.rounds, args.fleet),
+            lambda folder: fleet_failover.measure(folder, args.rounds, args.fleet, real_count),
             as_json=args.json,
         )
     return run_benchmark(lambda folder: measure(folder, args.rounds), as_json=args.json)

@@ -1,4 +1,4 @@
-"""The failover benchmark with `--fleet`: real executors lose the leader of a secured cluster.
+"""The failover benchmark with `--fleet`: executors lose the leader of a secured cluster.
 
 The nodes run the files of `shard-coordinator init`, and the namespace has the default lease. Each
 round kills the leader and freezes the next one. The lost node is restarted after each failure.
@@ -19,36 +19,42 @@ from tests.rig.results import print_progress
 
 SHARDS_PER_EXECUTOR: Final = 10
 EXECUTORS_PER_DRIVER: Final = 500
-JOINS_PER_S: Final = 50.0
-SETTLE_S: Final = 10.0
+JOINS_PER_S: Final = 12.0
+"""Each join costs four TLS handshakes, and here one machine computes both sides of them."""
+SETTLE_S: Final = 15.0
 """The wait after the first assignment or a node's restart."""
 CPU_WINDOW_S: Final = 5.0
 SIGNAL_BY_COLUMN: Final = {"Leader killed": signal.SIGKILL, "Leader frozen": signal.SIGSTOP}
 
 
-async def measure(folder: Path, rounds: int, executor_count: int) -> Result:
-    """Run all rounds on one fleet."""
+async def measure(folder: Path, rounds: int, executor_count: int, real_count: int) -> Result:
+    """Run all rounds on one fleet. Executors beyond `real_count` are simulated."""
     samples = Samples()
     async with Processes(folder) as processes:
         nodes = DeployedNodes(folder, processes)
         try:
             await nodes.start_all()
             cluster = Cluster(folder, processes, nodes, executor_count * SHARDS_PER_EXECUTOR)
-            await cluster.create_namespace({})
-            await _start_executors(cluster, nodes, executor_count)
+            # The balancer still plans. Simulated executors cannot perform its moves.
+            await cluster.create_namespace({"balancer": {"mode": "dry_run"}})
+            await _start_executors(cluster, nodes, executor_count, real_count)
             for _ in range(rounds):
                 for column in SIGNAL_BY_COLUMN:
                     await _record_failover(cluster, samples, column)
             lost = (await cluster.read_counts()).lost_lease
         finally:
             await nodes.close_connections()
-    table = samples.to_table(heading=f"{executor_count:,} real executors, with TLS")
+    table = samples.to_table(heading=f"{executor_count:,} executors, {real_count:,} of them real")
     return Result({"failover-fleet": table}, [f"{lost} leases were lost"] if lost else [])
 
 
-async def _start_executors(cluster: Cluster, nodes: DeployedNodes, count: int) -> None:
-    names = [f"executor-{number}" for number in range(count)]
-    for first in range(0, count, EXECUTORS_PER_DRIVER):
+async def _start_executors(
+    cluster: Cluster, nodes: DeployedNodes, count: int, real_count: int
+) -> None:
+    if count > real_count:
+        await cluster.start_simulated_executors(count - real_count, count / JOINS_PER_S)
+    names = [f"executor-{number}" for number in range(real_count)]
+    for first in range(0, real_count, EXECUTORS_PER_DRIVER):
         group = KitGroup(
             nodes.urls,
             NAMESPACE,

@@ -50,6 +50,9 @@ ARGUMENTS_BY_BENCHMARK: Final = {
         quick="scale_out --size 4 --seeds 0",
     ),
     "failover": Arguments(full="", quick="--rounds 1"),
+    "failover-fleet": Arguments(
+        full="--fleet 1000 --real 100 --rounds 2", quick="--fleet 10 --real 5 --rounds 1"
+    ),
     "handoff": Arguments(full="", quick="--rounds 1 --moves 20"),
     "heartbeats": Arguments(full="", quick="--rounds 1 --seconds 1"),
     "writes": Arguments(full="", quick="--rounds 1 --seconds 1"),

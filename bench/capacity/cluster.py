@@ -90,6 +90,8 @@ class Cluster:
             join_spread_s=join_spread_s,
             name_prefix=f"executor-{driver_number}",
             heartbeat_urls=follower_urls if heartbeats_via_followers else [],
+            ca_file=nodes.ca_file,
+            token=nodes.token or "",
         )
         await self.start_driver("tests.rig.simulated_executors", group)
 

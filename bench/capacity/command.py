@@ -1,9 +1,9 @@
 """Measures the nodes' CPU use for a fleet of executors, and how large that fleet can be.
 
 - The part `rest` reports CPU use with the default policy while no shard moves.
-- The part `largest` lets 10,000 simulated executors try to join, first with the default settings
-  and then with configs/large-fleet.toml. It also times the recovery from a killed leader and from
-  crashed executors.
+- The part `default` lets 10,000 simulated executors try to join with the default settings, and
+  times the recovery from a killed leader.
+- The part `largest` does so with configs/large-fleet.toml, and also crashes executors.
 
 Together the parts take up to 15 minutes, and need 20,000 open files.
 """
@@ -16,7 +16,11 @@ from bench.capacity import at_rest, largest
 from bench.capacity.sizes import QUICK, Sizes
 from bench.cli import Result, make_parser, run_benchmark
 
-PARTS: Final = {"rest": at_rest.measure, "largest": largest.measure}
+PARTS: Final = {
+    "rest": at_rest.measure,
+    "default": largest.measure_default,
+    "largest": largest.measure_large,
+}
 
 
 async def measure(folder: Path, parts: Sequence[str], sizes: Sizes) -> Result:

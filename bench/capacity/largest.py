@@ -2,7 +2,7 @@
 
 A cluster refuses joins when its leader is short of CPU time or connections. A fleet of simulated
 executors, 10,000 in the full run, tries to join two clusters: one with the default settings, and
-one with those of configs/large-fleet.toml. For each, the table shows:
+one with those of configs/large-fleet.toml. For each, a table shows:
 
 - how many executors were admitted and still hold a lease;
 - the leader's CPU use, in percent of one core;
@@ -47,12 +47,11 @@ LARGE_CPU_WINDOW_FRACTION: Final = 2 / 3
 """With the large settings, a CPU measurement lasts for this fraction of the heartbeat interval."""
 
 
-async def measure(folder: Path, sizes: Sizes) -> Table:
-    """Return one column for each kind of settings."""
+async def measure_default(folder: Path, sizes: Sizes) -> Table:
+    """Return the table for the default settings."""
     samples = Samples()
     for _ in range(sizes.rounds):
         await _measure_default_settings(folder, sizes, samples)
-    await _measure_large_settings(folder, sizes, samples)
     return samples.to_table()
 
 
@@ -69,8 +68,9 @@ async def _measure_default_settings(folder: Path, sizes: Sizes, samples: Samples
         await _record_leader_failover(cluster, samples, DEFAULT_COLUMN)
 
 
-async def _measure_large_settings(folder: Path, sizes: Sizes, samples: Samples) -> None:
+async def measure_large(folder: Path, sizes: Sizes) -> Table:
     """Run all rounds on one cluster with the large settings. Then crash `rounds` victims."""
+    samples = Samples()
     settings = tomllib.loads(LARGE_SETTINGS.read_text(encoding="utf-8"))
     policy = {**settings["namespaces"][NAMESPACE]["policy"], **sizes.policy_overrides}
     heartbeat_interval_s = policy["heartbeat_interval_s"]
@@ -92,6 +92,7 @@ async def _measure_large_settings(folder: Path, sizes: Sizes, samples: Samples) 
                 )
                 await _record_leader_failover(cluster, samples, LARGE_COLUMN)
             await _record_executor_failovers(cluster, samples, victims, heartbeat_interval_s)
+    return samples.to_table()
 
 
 async def _grow_fleet(cluster: Cluster, sizes: Sizes, executor_count: int, grace_s: float) -> None:

@@ -1,8 +1,8 @@
 """The fleet sizes and durations of the capacity benchmark, for the full run and for `--quick`.
 
-The benchmark has two parts. `rest` measures the nodes' CPU use while executors keep their shards
-and nothing moves. `largest` adds executors until the cluster refuses more, and then times the
-recovery from failures.
+The part `rest` measures the nodes' CPU use while executors keep their shards and nothing moves.
+`default` and `largest` add executors until the cluster refuses more, and then time the recovery
+from failures.
 
 Real executors use the kit. Simulated ones only send the same requests, so that thousands fit on one
 core. They start in groups, each in its own child process.

@@ -7,6 +7,7 @@ only keep-alive responses that have a `Content-Length` or no body.
 import asyncio
 import random
 import re
+import ssl
 from collections.abc import Sequence
 from typing import Any, Final
 from urllib.parse import urlsplit
@@ -30,6 +31,8 @@ class RawHttpClient:
         *,
         local_address: str = "127.0.0.1",
         follows_leader: bool = False,
+        tls: ssl.SSLContext | None = None,
+        token: str = "",
     ) -> None:
         """Start with a random one of `urls`.
 
@@ -38,6 +41,8 @@ class RawHttpClient:
         and keep the connections to the others as spares.
         """
         self._urls = urls
+        self._tls = tls
+        self._authorization = f"Authorization: Bearer {token}\r\n" if token else ""
         self._local_address = local_address
         self._follows_leader = follows_leader
         self._url = rng.choice(urls)
@@ -68,6 +73,7 @@ class RawHttpClient:
         self, method: str, path: str, body: bytes = b"", *, timeout_s: float, headers: str = ""
     ) -> tuple[int, bytes]:
         """Return the status and the body. `body` is JSON, and each header line ends with CRLF."""
+        headers += self._authorization
         if body:
             headers += f"Content-Type: application/json\r\nContent-Length: {len(body)}\r\n"
         try:
@@ -119,6 +125,7 @@ class RawHttpClient:
                 parts.hostname or "",
                 parts.port or 80,
                 local_addr=(self._local_address, 0),
+                ssl=self._tls,
             )
         return opened
 

@@ -14,9 +14,11 @@ Use `running_simulated_group` in an event loop, or run this module as a process 
 
 import asyncio
 import contextlib
+import functools
 import gc
 import math
 import random
+import ssl
 import sys
 import time
 from collections.abc import AsyncIterator, Sequence
@@ -65,6 +67,13 @@ class SimulatedGroup(msgspec.Struct, frozen=True):
     """The start of each name. Groups that share a namespace need different ones."""
     heartbeat_urls: list[str] = []
     """If set, heartbeats go only to these nodes, as if the leader's address were unreachable."""
+    ca_file: str = ""
+    token: str = ""
+
+
+@functools.cache
+def _tls(ca_file: str) -> ssl.SSLContext | None:
+    return ssl.create_default_context(cafile=ca_file) if ca_file else None
 
 
 class ExecutorCounts(msgspec.Struct):
@@ -99,14 +108,17 @@ class SimulatedExecutor:
         self._group = group
         self._path = f"/v1/namespaces/{group.namespace}/executors/{self.name}"
         self._rng = random.Random(self._path)
-        local_address = str(IPv4Address(group.first_address) + number)
-        self._heartbeat_client = RawHttpClient(
-            group.heartbeat_urls or group.urls,
-            self._rng,
-            local_address=local_address,
-            follows_leader=not group.heartbeat_urls,
+        make_client = functools.partial(
+            RawHttpClient,
+            rng=self._rng,
+            local_address=str(IPv4Address(group.first_address) + number),
+            tls=_tls(group.ca_file),
+            token=group.token,
         )
-        self._poll_client = RawHttpClient(group.urls, self._rng, local_address=local_address)
+        self._heartbeat_client = make_client(
+            group.heartbeat_urls or group.urls, follows_leader=not group.heartbeat_urls
+        )
+        self._poll_client = make_client(group.urls)
         self._tasks: list[asyncio.Task[None]] = []
         self._probes: set[asyncio.Task[None]] = set()
         self._endpoints = Endpoints(group.urls, self._rng)  # schedules the probes

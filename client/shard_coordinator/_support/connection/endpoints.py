@@ -29,8 +29,10 @@ LEADERLESS_S: Final = 3.0
 MEMBERS_MAX: Final = 16
 # A spare connection carries a probe this often, which is within the pool's `KEEPALIVE_S`.
 SPARE_PROBE_EVERY_S: Final = 50.0
-# A fleet opens its spare connections over this many heartbeats.
-_SPARE_SPREAD: Final = 3
+# A spare connection is opened within so many heartbeats. After a node's restart, the whole fleet
+# opens one, and that must leave the node time to catch up.
+_FIRST_SPARE_SPREAD: Final = 3
+_NEXT_SPARE_SPREAD: Final = 8
 
 
 def normalize_url(url: str) -> str:
@@ -204,7 +206,8 @@ class Endpoints:
                 continue
             at = self._spare_due_at.get(url)
             if at is None:
-                at = now + self._rng.uniform(0.0, _SPARE_SPREAD * interval_s)
+                spread = _NEXT_SPARE_SPREAD if self._spare_due_at else _FIRST_SPARE_SPREAD
+                at = now + self._rng.uniform(0.0, min(spread * interval_s, SPARE_PROBE_EVERY_S))
             elif at <= now:
                 at = now + (SPARE_PROBE_EVERY_S - interval_s) * self._rng.uniform(0.75, 1.0)
                 due.append(url)
