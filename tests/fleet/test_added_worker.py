@@ -58,7 +58,7 @@ async def test_an_added_worker_gets_its_share(load, jobs, keys, limit):
     async with tenant_fleet(KEYS, load=LOADS[load], work=work, **LIMITS[limit]) as fleet:
         await fleet.start("added", LISTS[keys])
         deadline = fleet.cluster.now() + (60 if limit == "lowered" else 20)
-        while fleet.counts["added"] < SHARE and fleet.cluster.now() < deadline:
+        while fleet.counts["added"] < SHARE and fleet.cluster.now() < deadline:  # noqa: ASYNC110
             await asyncio.sleep(1)
         await asyncio.sleep(6)  # another pass must move nothing
         assert fleet.counts == {"w0": SHARE, "w1": SHARE, "added": SHARE}
