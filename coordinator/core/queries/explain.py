@@ -189,7 +189,9 @@ def _describe_pending(namespace: NamespaceState, soft: SoftState, shard: Shard, 
     if shard.fate is Fate.RETIRED:
         return "it will be deleted when its owner has stopped it"
     if shard.is_auto_parked:
-        return "it is retried automatically, or at once when an operator undrains it"
+        retry_at = soft.parks.retry_at(shard.key)
+        when = "" if retry_at is None else f" in {max(0.0, retry_at - now):.0f} s"
+        return f"it is retried automatically{when}, or at once when an operator undrains it"
     if shard.fate is Fate.PARKED:
         return "it runs again when an operator undrains it"
     if shard.target is not None:

@@ -89,4 +89,6 @@ def shown_note(note: str) -> str:
     if failed is None:
         return note
     where = failed["where"].replace(" (failed start)", "")
+    if failed["count"] == "1":  # a first park takes at least two, and a retry clears them
+        return f"it failed again when it was retried, {where}{separator}{error}"
     return f"it failed after {failed['count']} assignment(s), {where}{separator}{error}"

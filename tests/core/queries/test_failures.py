@@ -42,6 +42,7 @@ def test_a_new_leader_reads_a_parked_shards_error_from_its_note():
     shard = Shard("t", ShardState.PARKED, cause=Cause.FAILED).replace(strikes=strikes, note=note)
     assert last_error(World(executors=0, shards=1).soft_state, shard, 9) == ("revoked", "b", 7)
     assert shown_note(note) == "it failed after 2 assignment(s), last at a, b; last error: revoked"
+    assert shown_note(poison_note(strikes[:1])) == "it failed again when it was retried, last at a"
     assert shown_note("maintenance") == "maintenance"
 
 
