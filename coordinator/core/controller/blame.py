@@ -26,6 +26,10 @@ from coordinator.core.tracking.soft_state import SoftState
 
 DECISION_INTERVAL_S: Final = 0.5
 
+SLOW_ATTEMPT_S: Final = 60.0
+"""If an attempt takes this long to fail, one shard is enough to back off a blamed executor. Filling
+it again would otherwise cost many shards several such attempts."""
+
 
 def judge_failures(namespace: NamespaceState, soft: SoftState, now: float) -> None:
     """Record new failures, and renew the verdicts if that is due."""
@@ -104,6 +108,9 @@ def _give_up_on_executors(
 ) -> None:
     for executor, key, series in _undecided(namespace, soft, blamed):
         blame_executor(soft, executor, key, PROOF_S + series.attempt_s, now)
+        is_slow_and_new = series.attempt_s >= SLOW_ATTEMPT_S and key not in soft.failures
+        if is_slow_and_new and not soft.exclusions.backoffs(executor):
+            soft.exclusions.exclude(Fault.FAILURES, executor, now)
         # A broken shard makes each executor look broken on which it runs alone.
         is_broken = series.signal is Signal.TASK and _failed_everywhere(soft, key)
         soft.tasks.stop_orders[key] = StopOrder(series, blames_shard=is_broken)
@@ -127,8 +134,12 @@ def _test_elsewhere(namespace: NamespaceState, soft: SoftState, suspects: set[st
         if key in tasks.stop_orders or soft.failures.standing(key) is Standing.UNDECIDED
     }
     untested = {}
-    for _, key, series in _undecided(namespace, soft, suspects):
-        if key in tasks.tests and series.keeps_failing():
+    just_failed: set[str] = set()
+    for executor, key, series in _undecided(namespace, soft, suspects):
+        # After an outage, an older failure would seem to be cured by the move.
+        if soft.heard_at(executor) - series.last_at <= PROOF_S / 2:
+            just_failed.add(key)
+        if key in tasks.tests and key in just_failed and series.keeps_failing():
             tasks.stop_orders[key] = StopOrder(series)
         elif series.signal is Signal.TASK and soft.failures.standing(key) is Standing.WORKS:
             untested[key] = series
@@ -136,6 +147,7 @@ def _test_elsewhere(namespace: NamespaceState, soft: SoftState, suspects: set[st
     count = min(TRIED_MAX, ceil((len(untested) + len(tasks.tests)) / 2)) - len(tasks.tests)
     for key in nlargest(count, untested, key=lambda key: untested[key].first_at):
         series = untested[key]
-        if series.last_at - series.first_at >= PROOF_S / 3:  # every peer has reported since
+        have_peers_reported = series.last_at - series.first_at >= PROOF_S / 3
+        if have_peers_reported and key in just_failed:
             tasks.stop_orders[key] = StopOrder(series)
             tasks.tests.add(key)

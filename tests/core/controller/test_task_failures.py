@@ -428,6 +428,13 @@ def test_a_probe_must_outlast_a_timeout_although_another_shard_failed_at_once():
         assert world.run_for(1).backed_off == {"e1"}
 
 
+def test_a_host_whose_only_shard_fails_slowly_must_pass_a_probe():
+    world = TaskWorld(attempt_s=70.0, shards=3)
+    world.fails = lambda executor, _key: executor == "e1"
+    world.run_until(lambda w: w.shard_counts["e1"] == 0, within_s=320)
+    assert world.run_for(5).backed_off == {"e1"}
+
+
 def test_two_broken_shards_do_not_make_an_outage_the_fault_of_their_executor():
     world = TaskWorld(attempt_s=15.0, shards=24)
     world.revoked = set(world.keys_owned_by("e1")[:2])
