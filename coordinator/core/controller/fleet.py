@@ -101,7 +101,7 @@ def build_fleet(namespace: NamespaceState, soft: SoftState, now: float) -> Fleet
     if namespace.placeable or namespace.imported or any(unmeasured.values()):
         mean = soft.loads.mean()
         loads = {name: load + unmeasured[name] * mean for name, load in loads.items()}
-    newest = _newest(namespace, soft, now) if soft.rollout.is_mixed(namespace, now) else frozenset()
+    newest = _newest(namespace) if soft.rollout.is_mixed(namespace, now) else frozenset()
     ramps = fill_limits(namespace, soft, now)
     return Fleet(
         tuple((executors | _adjusted_executors(namespace, soft, leaving, now)).values()),
@@ -150,13 +150,11 @@ def _awaiting_lists(namespace: NamespaceState, soft: SoftState, now: float) -> s
     return {name for name in names & unread if pools[name] in served}
 
 
-def _newest(namespace: NamespaceState, soft: SoftState, now: float) -> frozenset[str]:
-    """The executors of the newest version, unless that has failed and never started a shard."""
+def _newest(namespace: NamespaceState) -> frozenset[str]:
     version, records = namespace.info.newest_version, namespace.executors.values()
-    names = frozenset(one.id for one in records if version and one.profile.version == version)
-    if any(map(soft.unstarted.started_epoch, names)):
-        return names
-    return names if names.isdisjoint(backed_off(namespace, soft, now)) else frozenset()
+    return frozenset(
+        record.id for record in records if version and record.profile.version == version
+    )
 
 
 @dataclass(frozen=True, slots=True)

@@ -70,7 +70,9 @@ def test_repeated_runs_are_judged_by_their_jobs(steps, did_work, may_be_parked, 
 def test_after_a_failed_job_only_a_successful_one_proves_recovery(loading):
     task = Task()
     task.run(*loading, BAD, times=2)
-    assert task.run(*loading, 86_400).needs_job
+    entry = task.run(*loading, 86_400)
+    assert entry is not None
+    assert entry.needs_job
     assert task.run(OK) is None
 
 

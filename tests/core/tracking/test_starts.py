@@ -234,14 +234,6 @@ def world_with_broken_release():
     return world.run_for(15)
 
 
-def test_a_release_that_has_only_failed_is_not_preferred():
-    world = world_with_broken_release()
-    world.add_executor("next").version = "2"
-    assert not world.run_for(1).fleet_totals().newest
-    world.apply_command(cmd.move_shard("0", target="next"))
-    assert "next" in world.run_for(5).fleet_totals().newest
-
-
 def test_a_backoff_outlasts_a_probe_that_takes_minutes_to_fail():
     world = world_with_broken_release()
     new = world.executors["new"]
