@@ -129,9 +129,9 @@ class Heartbeat(Struct, frozen=True, omit_defaults=True):
     warning: str = ""  # for operators, in every heartbeat while it holds
     notice: str = ""  # like `warning`, but `cluster check` does not fail for it
     job_ages: dict[str, float] = {}  # by key, the seconds that its oldest job has run
-    child_errors: dict[str, str] = {}  # by key; needs `accepts_busy_ratio`
     key_list: KeyListReport | UnsetType = UNSET
     runs_tasks: bool = False  # its shards are spread even under a low load
+    child_errors: dict[str, str] = {}  # by key; needs `accepts_busy_ratio`
 
 
 class EpochRef(Struct, frozen=True):

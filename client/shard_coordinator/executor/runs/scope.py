@@ -103,7 +103,8 @@ class Scope:
     def _name_late_task(self, task: asyncio.Task[Any]) -> asyncio.Task[Any]:
         if self._survivors is not None and current_task() is None:  # a survivor is named already
             hint = "stop its timer or connection in a `finally`, or omit owns_tasks if it is shared"
-            self._survivors.log_once("task_starts_after_run", self._shard, task, hint)
+            template = "task_starts_after_run namespace=%s shard=%r coroutine=%s hint=%s"
+            self._survivors.log_once(template, self._shard, task, hint)
             self._survivors.add(self._shard, task, name_of(task))
         return task
 

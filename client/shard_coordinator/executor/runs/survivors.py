@@ -31,11 +31,11 @@ class Survivors:
             CLEANUP_S, self._name, shard, weakref.ref(survivor), name, context=shared_context()
         )
 
-    def log_once(self, event: str, shard: Shard, task: object, hint: str) -> None:
+    def log_once(self, template: str, shard: Shard, task: object, hint: str) -> None:
         """Log a warning for the first task of each coroutine function."""
-        if (event, name := name_of(task)) not in self._logged and len(self._logged) < _KINDS_MAX:
-            self._logged.add((event, name))
-            _warn(event, shard, name, hint)
+        if (template, name := name_of(task)) not in self._logged and len(self._logged) < _KINDS_MAX:
+            self._logged.add((template, name))
+            _log.warning(template, shard.namespace, shard.key, name, hint)
 
     def notice(self) -> str:
         """Describe for operators those that have not ended, or return an empty text."""
@@ -49,12 +49,9 @@ class Survivors:
         if (survivor := reference()) is None or not is_unfinished(survivor):
             return
         self._names[survivor] = f"{name} of shard {shard.key!r}"
-        _warn("task_outlives_shard", shard, name, f"it may work beside the next owner; {_ADVICE}")
-
-
-def _warn(event: str, shard: Shard, name: str, hint: str) -> None:
-    template = event + " namespace=%s shard=%r coroutine=%s hint=%s"
-    _log.warning(template, shard.namespace, shard.key, name, hint)
+        template = "task_outlives_shard namespace=%s shard=%r coroutine=%s hint=%s"
+        hint = f"it may work beside the next owner; {_ADVICE}"
+        _log.warning(template, shard.namespace, shard.key, name, hint)
 
 
 def name_of(started: Any) -> str:

@@ -181,7 +181,8 @@ class TaskScope(Scope, ShardTaskScope):
             self.begin_clean_up()
         elif self._survivors is not None and not self.jobs.has_done_job(task) and self._has_jobs():
             hint = "a job that it was given may be lost; start none once shard.is_wanted_elsewhere"
-            self._survivors.log_once("new_task_refused", self._shard, task, hint)
+            template = "new_task_refused namespace=%s shard=%r coroutine=%s hint=%s"
+            self._survivors.log_once(template, self._shard, task, hint)
         self._ask_to_end()
         self._alarm.wake()
         raise member.refusal()
@@ -317,6 +318,5 @@ class TaskScope(Scope, ShardTaskScope):
                 member.cancel()
                 if member.is_from_library and self._survivors is not None:
                     hint = "owns_tasks=True ends it; remove that option if other shards need it"
-                    self._survivors.log_once(
-                        "library_task_cancelled", self._shard, member.task, hint
-                    )
+                    template = "library_task_cancelled namespace=%s shard=%r coroutine=%s hint=%s"
+                    self._survivors.log_once(template, self._shard, member.task, hint)
