@@ -37,7 +37,7 @@ PYTHON_BLOCKS = dict(re.findall(r"```python (\S+)\n(.*?)```", PAGE, re.DOTALL))
 SHELL_BLOCKS = dict(re.findall(r"```bash (\S+)\n(.*?)```", PAGE, re.DOTALL))
 
 
-def run_block(name, **variables):
+def run_block(name, /, **variables):
     """Execute a code block and return its globals."""
     exec(compile(PYTHON_BLOCKS[name], f"guide:{name}", "exec"), variables)  # noqa: S102 - our own page
     return variables
@@ -54,6 +54,7 @@ def test_every_code_block_is_tested():
         "router",
         "switchboard",
         "ending",
+        "backlog",
         "test",
         "fallback",
     }
@@ -140,6 +141,46 @@ async def test_an_exit_waits_while_the_loading_example_loads():
         async with executor:
             await cluster.until(lambda: steps)
     assert steps == ["loading", "loaded"]
+
+
+async def test_the_backlog_example_gets_relief_for_a_full_pool():
+    async def compute(processes, _function):
+        async with processes:
+            await asyncio.sleep(1)
+
+    def new_worker(name):
+        loop = types.SimpleNamespace(
+            run_in_executor=lambda *call: asyncio.create_task(compute(*call))
+        )
+        in_virtual_time = {
+            "ProcessPoolExecutor": asyncio.Semaphore,
+            "asyncio": types.SimpleNamespace(get_running_loop=lambda: loop),
+        }
+        page = run_block(
+            "backlog", Executor=Executor, endpoints=cluster.endpoints, name=name, **in_virtual_time
+        )
+
+        @page["executor"].task
+        async def run(shard):
+            while True:
+                calls = [page["run_in_pool"](None) for _ in range(2) if shard.key in busy]
+                await asyncio.gather(*calls, asyncio.sleep(1))
+
+        return page["executor"]
+
+    busy = set()
+    async with (
+        LocalCluster(
+            namespace="jobs", shard_count=14, policy={"balancer": {"mode": "on"}}
+        ) as cluster,
+        new_worker("a") as a,
+        new_worker("b") as b,
+    ):
+        await cluster.advance(120)
+        busy.update(a.running())
+        assert len(busy) == 7
+        await cluster.advance(20)
+        assert busy & b.running().keys()
 
 
 async def test_the_cursor_example_continues_on_the_next_executor():

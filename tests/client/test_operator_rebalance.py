@@ -20,11 +20,11 @@ NS = "jobs"
 
 
 @contextlib.asynccontextmanager
-async def uneven_cluster(load=None, **executor_options):
+async def uneven_cluster(load=None, *, kept=12, **executor_options):
     """Yield a cluster and its operator, with 12 shards on executor "a" and none on "b".
 
     Each shard reports `load`. Moves run one at a time and a start takes 3 s, so a rebalance can be
-    observed in progress.
+    observed in progress. If "a" is full, it has shed all but `kept` shards already.
     """
     policy = {
         # Automatic balancing starts at an imbalance of `start_gap` times the mean, so never here.
@@ -46,7 +46,7 @@ async def uneven_cluster(load=None, **executor_options):
             )
             await stack.enter_async_context(executor)
             await cluster.advance(25)
-        assert shard_counts(cluster) == {"a": 12}
+        assert shard_counts(cluster) == +Counter(a=kept, b=12 - kept)
         yield cluster, cluster.operator()
 
 
@@ -106,7 +106,7 @@ async def test_what_if_uses_the_weights_of_the_tried_policy():
 
 async def test_an_even_but_saturated_fleet_is_reported_as_saturated():
     # An executor is *saturated* from 95 % of its capacity. Six shards fill each of these.
-    async with uneven_cluster(load=1.0, capacity=6.0) as (cluster, operator):
+    async with uneven_cluster(load=1.0, capacity=6.0, kept=10) as (cluster, operator):
         await operator.balance_now(NS, wait=True)
         # Routine balancing pauses after an overload. Wait until it has made a pass again.
         await cluster.advance(610)

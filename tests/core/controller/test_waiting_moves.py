@@ -108,7 +108,8 @@ def test_a_drain_waits_through_elections_without_using_its_limit_or_looking_stuc
     assert set(world.keys_owned_by("e1")) == set(world.namespace.in_flight) == e1.working
     assert "once its running work has ended" in reason_for_staying(world, min(e1.working))
     assert world.soft_state.stats.oldest_handoff_s(world.now) < 2
-    assert free_handoffs(world.namespace, world.soft_state) == policy.balancer.max_in_flight
+    free = free_handoffs(world.namespace, world.soft_state, 0, world.now)
+    assert free == policy.balancer.max_in_flight
     assert [executor.in_flight for executor in world.fleet_totals().executors] == [0, 0]
 
     world.elect_leader()
