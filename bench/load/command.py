@@ -50,6 +50,7 @@ def build_jobs(scene: str, seed: int, args: argparse.Namespace) -> Jobs:
         scene=name,
         seed=seed,
         start_s=float(start_s or 0.05),
+        utilisation=args.busy / 100,
         workers=args.workers,
         seconds=args.seconds or (120 if args.real else 0),
         warm_up_s=args.warm_up or (60 if args.real else 180),
@@ -127,6 +128,7 @@ def main(argv: Sequence[str]) -> int:
     add("--systems", nargs="+", choices=MODELS, default=list(MODELS))
     add("--seeds", nargs="+", type=int, default=[11, 12, 13], help="default 11 12 13")
     add("--workers", type=positive_int, default=0, help="default 6, with 12 tenants each")
+    add("--busy", type=positive_int, default=70, help="the workers' mean percentage; default 70")
     add("--seconds", type=positive_int, default=0, help="how long jobs are scored")
     add("--warm-up", type=positive_int, default=0, help="the seconds before that")
     add("--series", default="", help="for `replay`: a gzipped CSV of key,mean_ms,minute:calls ...")

@@ -30,6 +30,7 @@ class Setup:
     seed: int = 0
     start_s: float = 0.05
     """How long a tenant pauses after each move."""
+    utilisation: float = UTILISATION
     workers: int = 0
     seconds: int = 0
     warm_up_s: int = 180
@@ -62,7 +63,7 @@ class Scene:
         loads = sorted(read_snapshot(LOADS).loads.values())
         self.loads = loads if is_skewed else loads[-12 * self.workers :]
         self.rng.shuffle(self.loads)
-        self.scale_to(UTILISATION)
+        self.scale_to(setup.utilisation)
         SCENES[setup.scene](self)
         self.seconds = setup.seconds or self.seconds
 
@@ -140,7 +141,7 @@ def replay(scene: Scene) -> None:
     factor, load_max = 1e-9, 0.8
     for _ in range(_FITTING_ROUNDS):
         total = sum(min(load_max, factor * used) for row in busiest for used in row)
-        factor *= UTILISATION * scene.workers * count / total
+        factor *= scene.setup.utilisation * scene.workers * count / total
     scene.rng.shuffle(busiest)
     scene.loads = [0.0] * len(busiest)
     for tenant, row in enumerate(busiest):
@@ -195,7 +196,7 @@ def spikes(scene: Scene) -> None:
 def overfull(scene: Scene) -> None:
     """The tenants need 110 % of all workers"""
     for tenant, load in enumerate(scene.loads):
-        scene.changes[tenant].append((0, load * 1.1 / UTILISATION))
+        scene.changes[tenant].append((0, load * 1.1 / scene.setup.utilisation))
 
 
 def deploy(scene: Scene) -> None:
