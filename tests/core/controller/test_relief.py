@@ -103,12 +103,13 @@ def test_a_new_leader_relieves_an_executor_within_seconds():
     world.run_until(Workers.is_relieved, within_s=10)
 
 
-def test_an_executor_of_an_older_kit_receives_shards():
-    world = Workers()
+@pytest.mark.parametrize(("seen", "targets"), [(1.0, {"e2", "e3"}), (0.1, {"e3"})])
+def test_an_older_kit_receives_shards_only_if_loads_show_the_time_used(seen, targets):
+    world = Workers(seen=seen).run_for(seconds=90)  # a new fleet is also levelled
     world.executors["e2"].report_process = lambda: None
     world.elect_leader()
-    world.overload_e1().run_until(Workers.is_relieved, within_s=10)
-    assert "e2" in world.new_owners_since(world.changed_at)
+    world.overload_e1().run_for(seconds=10)
+    assert world.new_owners_since(world.changed_at) == targets
 
 
 def test_an_overfull_fleet_is_saturated_and_stays_still():

@@ -96,6 +96,7 @@ def relief_inputs(
         ]
         backlog_max = max(backlogs, default=inf) / 2
         full_load = max((held[name].total for name in due), default=1.0)
+        trusts_loads = all(_do_loads_show_overload(namespace, soft, name) for name in due)
         for executor in pool:
             name, load = executor.name, held[executor.name].total
             capacity = inf if by_count else _known_capacity(namespace, soft, executor)
@@ -104,6 +105,8 @@ def relief_inputs(
             elif backlogs or capacity == inf:
                 capacity = min(capacity, max(full_load, load / ASSUMED_USE))
             is_open = executor.is_open and _has_time(namespace, soft, name, backlog_max)
+            if held[name].keys and name not in soft.overloads.executors and not trusts_loads:
+                is_open = False  # an older kit may be nearly full, and look idle
             executors.append(replace(executor, capacity=capacity, is_open=is_open))
     holdings = replace(inputs.holdings, by_executor=held)
     return PlanInputs(tuple(executors), holdings, replace(inputs.options, relief=relief))
