@@ -1,4 +1,4 @@
-"""A stub resolver for the running event loop.
+"""A stub resolver for the running event loop and the kit.
 
 Tests of nodes that are addressed by name use it to make a name change its address, resolve slowly
 or disappear.
@@ -7,14 +7,23 @@ or disappear.
 import asyncio
 import socket
 
+from shard_coordinator._support.connection.host_names import host_name
+
 
 class StubDns:
-    """Resolves the names in `records` after `delay_s`. All other names do not exist."""
+    """Resolves the names in `records` after `delay_s`. The loop finds no other names."""
 
     def __init__(self, monkeypatch):
         self.records = {}  # the IPv4 address of each host name
         self.delay_s = 0.0
         monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", self._getaddrinfo)
+        look_up = socket.getaddrinfo
+
+        def look_up_for_kit(host, *arguments, **options):  # which it calls in its own threads
+            return look_up(self.records.get(host, host), *arguments, **options)
+
+        monkeypatch.setattr(socket, "getaddrinfo", look_up_for_kit)
+        host_name.cache_clear()
 
     async def _getaddrinfo(self, host, port, **_options):
         address = host

@@ -10,6 +10,7 @@ import json
 import random
 import subprocess
 import sys
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -80,13 +81,15 @@ def test_changes_raise_revision_and_refusals_change_nothing() -> None:
         state = history_start_state()
         for command in random_commands(seed, state):
             before, revision = state.image(), state.next_revision
+            own = namespace_of(state).image()
             outcome = state.apply(command)
             if state.image() == before:
                 continue
             # The state changed, so the command must have succeeded and taken exactly one revision.
             assert isinstance(outcome, commands.Applied)
-            # Load checkpoints take no revision.
-            if isinstance(command, commands.RecordLoads):
+            # Load checkpoints and the records of jobs take no revision.
+            changes_only_jobs = replace(namespace_of(state).image(), jobs=own.jobs) == own
+            if isinstance(command, commands.RecordLoads) or changes_only_jobs:
                 assert state.next_revision == revision
                 continue
             assert state.next_revision == revision + 1
