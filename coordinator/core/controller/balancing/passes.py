@@ -140,7 +140,9 @@ def _finish_pass(
     soft.balancer.is_descending = is_cut_short and not is_dry and not is_urgent
     if is_urgent and not is_dry and (plan.moves or soft.balancer.began_with_moves):
         soft.balancer.pace = pace or MovePace()
-        soft.balancer.pace.record_moves((move.key for move in plan.moves), now)
+        # Too many starts at once may have caused a backoff, although each of them looked quick.
+        timed = (m.key for m in plan.moves if not soft.exclusions.was_backed_off(m.target))
+        soft.balancer.pace.record_moves(timed, now)
         until = now + namespace.info.policy.heartbeat_interval_s
         soft.balancer.pace.record_targets((move.target for move in plan.moves), until)
         soft.balancer.schedule_early_pass(namespace, now)
