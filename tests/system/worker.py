@@ -9,6 +9,7 @@ a stale write. Events are logged to the file `events_file`, one per line.
 """
 
 import asyncio
+import contextvars
 import os
 import sys
 import time
@@ -57,7 +58,9 @@ class Writers:
         self.log(f"start {shard.key}")
         if shard.key in self._poison_keys():
             os._exit(1)
-        self._writer_tasks[shard.key] = asyncio.create_task(self._write_forever(shard))
+        # In the run's context, the kit could stop the task before its stale write.
+        writer = asyncio.create_task(self._write_forever(shard), context=contextvars.Context())
+        self._writer_tasks[shard.key] = writer
 
     def _poison_keys(self) -> list[str]:
         path = self._settings.poison_file
