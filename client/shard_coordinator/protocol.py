@@ -131,7 +131,7 @@ class Heartbeat(Struct, frozen=True, omit_defaults=True):
     job_ages: dict[str, float] = {}  # by key, the seconds that its oldest job has run
     key_list: KeyListReport | UnsetType = UNSET
     runs_tasks: bool = False  # its shards are spread even under a low load
-    child_errors: dict[str, str] = {}  # by key; needs `accepts_busy_ratio`
+    child_errors: dict[str, str] = {}  # by key; needs `accepts_extensions`
 
 
 class EpochRef(Struct, frozen=True):
@@ -227,7 +227,7 @@ class HeartbeatAnswer(Struct, frozen=True):
     accepts_notice: bool = False  # older nodes reject the heartbeat's fields from `notice` on
     listed_elsewhere: list[str] = []  # of `key_list.unlisted`
     report_starts: bool = False  # the leader wants a heartbeat as soon as new shards run
-    accepts_busy_ratio: bool = False  # older nodes reject `busy_ratio` and `move_pause_s`
+    accepts_extensions: bool = False  # nodes before 0.7.0 reject `busy_ratio` and later fields
     wants_cpu_loads: bool = False  # another executor's loads do not include blocked time
 
 

@@ -229,7 +229,7 @@ def _heartbeat_response(app: AppContext, result: HeartbeatResult) -> HeartbeatRe
         accepts_failing=True,
         accepts_store=True,
         accepts_notice=True,
-        accepts_busy_ratio=True,
+        accepts_extensions=True,
         wants_cpu_loads=result.wants_cpu_loads or UNSET,
         idle_shard_ttl_s=result.idle_shard_ttl_s or UNSET,
         report_interval_s=result.report_interval_s,

@@ -38,9 +38,9 @@ class ProcessSignals(Struct, frozen=True, gc=False, forbid_unknown_fields=True, 
     backlog: Measurement | None = None  #: Amount of queued work.
     busy_ratio: Annotated[float, Meta(ge=0, le=1)] | None = None
     """The share of the time since the last heartbeat in which the process computed, was blocked or
-    was throttled. At 1 it has no time left. Needs `accepts_busy_ratio`."""
+    was throttled. At 1 it has no time left. Needs `accepts_extensions`."""
     move_pause_s: Measurement | None = None
-    """How long a shard's stop and start usually take together. Needs `accepts_busy_ratio`."""
+    """How long a shard's stop and start usually take together. Needs `accepts_extensions`."""
 
 
 class RunningWork(Struct, frozen=True, gc=False, forbid_unknown_fields=True, omit_defaults=True):
@@ -63,7 +63,7 @@ class TaskFailures(Struct, frozen=True, gc=False, forbid_unknown_fields=True, om
     """Whether work was done in or since the last failed attempt. Needs `accepts_notice`."""
     needs_job: bool = False
     """A job has failed, and none has succeeded since, so the shard counts as failing however long
-    it runs. This and the next two fields need `accepts_busy_ratio`."""
+    it runs. This and the next two fields need `accepts_extensions`."""
     may_have_worked: bool = False  #: The shard must not be parked for the last failed attempt.
     worked_before: bool = False  #: A job succeeded on this executor before the first failure.
     error: str = ""
@@ -103,7 +103,7 @@ class KeyListRecord(Struct, frozen=True, forbid_unknown_fields=True):
     """Keys whose settings have changed. Their backoff or automatic park ends."""
     is_stale: bool = False
     """The last read failed or is overdue, so the list attracts no shards. With an empty `digest`,
-    the first read is in progress, and other executors are preferred. Needs `accepts_busy_ratio`."""
+    the first read is in progress, and other executors are preferred. Needs `accepts_extensions`."""
 
 
 class HeartbeatRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -174,7 +174,7 @@ class HeartbeatRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     `accepts_notice`, does not depend on `shards`, and is empty if omitted."""
     child_errors: Annotated[dict[str, str], Meta(max_length=100)] = {}
     """By key, an error in background work beside which the shard keeps running. It is only shown.
-    It needs `accepts_busy_ratio`, does not depend on `shards`, and is empty if omitted."""
+    It needs `accepts_extensions`, does not depend on `shards`, and is empty if omitted."""
     key_list: KeyListRecord | None = None
     """In every heartbeat of an executor that runs only certain keys. It needs `accepts_notice`."""
     runs_tasks: bool = False
@@ -223,7 +223,7 @@ class HeartbeatResponse(Struct, frozen=True, kw_only=True):
     accepts_notice: bool = False
     """Heartbeats may include `notice`, `job_ages`, `key_list` and `runs_tasks`. Older nodes omit
     this."""
-    accepts_busy_ratio: bool = False
+    accepts_extensions: bool = False
     """`process` may include `busy_ratio` and `move_pause_s`. Older nodes omit this."""
     wants_cpu_loads: bool | UnsetType = UNSET
     """True while another executor sends no `busy_ratio`. To keep loads comparable, leave blocked

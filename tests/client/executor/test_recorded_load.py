@@ -190,7 +190,7 @@ def test_an_early_heartbeat_after_one_job_does_not_report_a_full_worker(monkeypa
 async def test_loads_are_cpu_alone_with_an_older_node_or_at_the_leaders_request(fake):
     async with fake.new_executor(recorder=LoadRecorder()) as executor:
         for accepts, wants in [(False, False), (True, False), (True, True)]:
-            fake.flags = {"accepts_busy_ratio": accepts, "wants_cpu_loads": wants}
+            fake.flags = {"accepts_extensions": accepts, "wants_cpu_loads": wants}
             await fake.wait_for_heartbeats(2)
             recorded = executor._components.heartbeats.monitor.recorded
             assert recorded.is_cpu_only == (wants or not accepts)
@@ -214,7 +214,7 @@ async def test_the_pause_of_a_move_is_a_start_or_a_slow_first_job(fake, start_s,
         is_new = "move_pause_s" in fake.heartbeats[-1]["process"]
         fake.heartbeat_override = error_response(400, "invalid_request") if is_new else None
 
-    fake.flags, fake.heartbeat_interval_s = {"accepts_busy_ratio": True}, 1
+    fake.flags, fake.heartbeat_interval_s = {"accepts_extensions": True}, 1
     executor = Executor("http://fake", namespace="jobs", name="a", transport=fake, clock=fake.clock)
     executor.task(task) if jobs else executor.shard(generator)
     async with executor:

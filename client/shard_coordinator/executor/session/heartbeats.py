@@ -108,7 +108,7 @@ class HeartbeatSender:
         self.reports_failures = False  # likewise
         self._sends_store = False  # likewise
         self._sends_notice = False  # likewise
-        self._sends_busy_ratio = False  # likewise
+        self._sends_extensions = False  # likewise
         self._is_joining = True
         self._is_leaving = False
         self._back_within_s: float | UnsetType = UNSET
@@ -183,7 +183,7 @@ class HeartbeatSender:
         sent_at = self._clock()
         heartbeat = self._build_heartbeat(sent_at)
         key_list = self.key_list()
-        if key_list is not None and not self._sends_busy_ratio:
+        if key_list is not None and not self._sends_extensions:
             key_list = replace(key_list, is_stale=False) if key_list.digest else None
         if key_list is not None and self._sends_notice:
             heartbeat = replace(heartbeat, key_list=key_list)
@@ -239,7 +239,7 @@ class HeartbeatSender:
         has_time_fields = process.busy_ratio is not UNSET or process.move_pause_s is not UNSET
         has_task_fields = has_did_work or rejected.job_ages or rejected.runs_tasks
         if has_time_fields or rejected.child_errors or _has_recovery_fields(rejected):
-            self._sends_busy_ratio = False  # a node of 0.6.0 leads now
+            self._sends_extensions = False  # a node of 0.6.0 leads now
         elif has_task_fields or rejected.key_list is not UNSET or rejected.notice:
             self._sends_notice = False  # a node of 0.5.0 leads now
         elif rejected.failing is not UNSET or rejected.warning:  # a node of 0.4.0 leads now
@@ -274,9 +274,9 @@ class HeartbeatSender:
         self.reports_failures = renewal.accepts_failing
         self._sends_store = renewal.accepts_store
         self._sends_notice = renewal.accepts_notice
-        self._sends_busy_ratio = renewal.accepts_busy_ratio
+        self._sends_extensions = renewal.accepts_extensions
         if (recorded := self.monitor.recorded) is not None:
-            recorded.is_cpu_only = renewal.wants_cpu_loads or not renewal.accepts_busy_ratio
+            recorded.is_cpu_only = renewal.wants_cpu_loads or not renewal.accepts_extensions
         self.is_cut_off = renewal.is_cut_off
         self.should_report_starts = renewal.report_starts
         self.reports_stops = renewal.release_timeout_s is not None
@@ -314,12 +314,12 @@ class HeartbeatSender:
             warning=redacted(self._warnings()) if self.reports_failures else "",
             notice=redacted(self._notices()) if self._sends_notice else "",
             child_errors=self._runner.child_errors(_CHILD_ERRORS_MAX)
-            if self._sends_busy_ratio
+            if self._sends_extensions
             else {},
             job_ages=self._job_ages(now) if self._sends_notice else {},
         )
         failing = self._runner.failures.report(
-            now, with_work=self._sends_notice, with_jobs=self._sends_busy_ratio
+            now, with_work=self._sends_notice, with_jobs=self._sends_extensions
         )
         # An empty report tells the leader that tasks work here. Plain callbacks cannot tell that.
         if self.reports_failures and self._runner.failures.is_in_use:
@@ -328,7 +328,7 @@ class HeartbeatSender:
 
     def _read_process(self, now: float) -> ProcessSignals:
         process = self.monitor.read(now)
-        if not self._sends_busy_ratio:
+        if not self._sends_extensions:
             return replace(process, busy_ratio=UNSET)
         pause_s = self._runner.pauses.typical_s()
         return process if pause_s is None else replace(process, move_pause_s=pause_s)
