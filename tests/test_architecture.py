@@ -69,7 +69,7 @@ def test_there_is_no_import_cycle(package: str) -> None:
 
 
 def test_import_contracts_hold() -> None:
-    """The contracts in pyproject.toml say which layer may import which."""
+    """The contracts in .importlinter say which layer may import which."""
     command = [Path(sys.executable).with_name("lint-imports"), "--no-cache"]
     result = subprocess.run(command, capture_output=True, text=True, check=False, cwd=ROOT)
     assert result.returncode == 0, result.stdout
