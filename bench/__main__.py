@@ -7,7 +7,7 @@ from importlib import import_module
 from typing import Final
 
 COMMANDS: Final = {
-    "all": ("bench.suite", "run the benchmarks below, and update docs/benchmarks.md"),
+    "all": ("bench.suite", "run the benchmarks below, and update bench/README.md"),
     "load": (
         "bench.load.command",
         "job delay under changing load, compared with locks and a queue",

@@ -21,7 +21,7 @@ class Result:
     """The output of one benchmark."""
 
     tables: Mapping[str, Table]
-    """Keyed by the name of their section in docs/benchmarks.md."""
+    """Keyed by the name of their section in bench/README.md."""
     failures: Sequence[str] = ()
     """Wrong behaviour, such as a lost write. A slow result is not a failure."""
     notes: Sequence[str] = ()

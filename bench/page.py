@@ -1,4 +1,4 @@
-"""Writes a benchmark's tables into docs/benchmarks.md.
+"""Writes a benchmark's tables into bench/README.md.
 
 That page has a pair of marker comments for each table. The text between them is replaced by the
 table and a caption, which names the version, the machine and the command that was run.
@@ -13,7 +13,7 @@ from typing import Final
 from bench.cli import Result
 from coordinator import __version__
 
-PAGE_PATH: Final = Path(__file__).parents[1] / "docs" / "benchmarks.md"
+PAGE_PATH: Final = Path(__file__).with_name("README.md")
 BEGIN_MARKER: Final = "<!-- results: {} -->"
 END_MARKER: Final = "<!-- end of results -->"
 

@@ -1,4 +1,4 @@
-"""Runs the benchmarks in turn, and writes their tables into docs/benchmarks.md.
+"""Runs the benchmarks in turn, and writes their tables into bench/README.md.
 
 A run that fails or sees wrong behaviour leaves its tables unchanged, and the exit status is then 1.
 Each table of the web benchmark is a run of its own, such as `web-counter`. `web` names them all.

@@ -108,6 +108,7 @@ nav:
       - docs/reference/balancing.md
       - docs/reference/placement.md
       - docs/benchmarks.md
+      - bench/README.md
       - CHANGELOG.md
   - Python reference:
       - docs/python.md

@@ -1,7 +1,7 @@
 """The `python -m bench` command line, and how it reports results.
 
 A benchmark runs several rounds. Its table shows their median and range, and replaces the text
-between that benchmark's markers in docs/benchmarks.md.
+between that benchmark's markers in bench/README.md.
 """
 
 import re
@@ -17,6 +17,7 @@ from bench.page import BEGIN_MARKER, END_MARKER, PAGE_PATH, insert_tables
 from bench.samples import Samples
 from bench.suite import ARGUMENTS_BY_BENCHMARK, select_runs
 from coordinator import __version__
+from tests.docs.pages import PAGES
 from tests.rig.results import Table
 
 
@@ -90,7 +91,7 @@ def test_bad_arguments_are_explained(command, message, capsys):
 
 
 def test_the_manual_quotes_only_existing_commands():
-    text = "\n".join(path.read_text() for path in PAGE_PATH.parent.rglob("*.md"))
+    text = "\n".join(path.read_text() for path in PAGES)
     # The pattern also captures a form such as `python -m bench.web`, which is not a command.
     quoted = set(re.findall(r"python\s-m\sbench\s?(\.?[a-z]+)", text))
     assert "all" in quoted
