@@ -105,7 +105,6 @@ nav:
       - docs/reference/cluster.md
       - docs/reference/backup.md
       - docs/reference/operations.md
-      - docs/reference/balancing.md
       - docs/reference/placement.md
       - docs/benchmarks.md
       - bench/README.md
