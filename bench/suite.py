@@ -2,14 +2,14 @@
 
 A run that fails or sees wrong behaviour leaves its tables unchanged, and the exit status is then 1.
 Each table of the web benchmark is a run of its own, such as `web-counter`. `web` names them all.
-The run `balance-spread` needs `--data`, and is skipped without it.
+The run `load` needs `--series`, and `balance-spread` needs `--data`. Each is skipped without it.
 """
 
 import argparse
 import subprocess
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -22,24 +22,24 @@ from tests.rig.results import print_progress
 
 
 class Arguments(NamedTuple):
-    """A benchmark's command-line arguments in a full run, and in a `--quick` run."""
+    """A benchmark's command-line arguments in a full run, and in a `--quick` run.
+
+    `DIR` and `FILE` stand for the user's paths, which stay off the page.
+    """
 
     full: str
     quick: str
 
 
-DATA: Final = "DIR"
-"""Stands for the folder of `--data`, in the arguments and on the page."""
-
 ARGUMENTS_BY_BENCHMARK: Final = {
-    "load": Arguments(full="", quick="step --seeds 0 --warm-up 30 --seconds 30"),
+    "load": Arguments(full="--series FILE", quick="step --seeds 0 --warm-up 30 --seconds 30"),
     "load-real": Arguments(
         full="--real --plot docs/job-delay.svg",
         quick="step --real --seeds 0 --workers 2 --warm-up 5 --seconds 10",
     ),
     "balance": Arguments(full="", quick="--solver-seconds 0"),
     "balance-spread": Arguments(
-        full=f"--spread --data {DATA} --solver-seconds 1", quick="--spread --solver-seconds 1"
+        full="--spread --data DIR --solver-seconds 1", quick="--spread --solver-seconds 1"
     ),
     "tenants": Arguments(full="", quick="--rounds 1 --quick"),
     "jobs-faults": Arguments(full="faults", quick="faults --rounds 1"),
@@ -78,16 +78,16 @@ def select_runs(names: Sequence[str]) -> list[str]:
     ]
 
 
-def run_and_update_page(name: str, *, is_quick: bool, data: Path | None) -> bool:
+def run_and_update_page(name: str, *, is_quick: bool, paths: Mapping[str, Path | None]) -> bool:
     """Run one benchmark in its own process, and return whether it succeeded."""
     variants = ARGUMENTS_BY_BENCHMARK[name]
     arguments = [name.partition("-")[0], *(variants.quick if is_quick else variants.full).split()]
     command = " ".join(["python -m bench", *arguments])
-    if DATA in arguments:
-        if data is None:
-            print_progress(f"== {name} is skipped: it needs --data")
+    for option in paths.keys() & arguments:
+        if paths[option] is None:
+            print_progress(f"== {name} is skipped: it needs {option}")
             return True
-        arguments[arguments.index(DATA)] = str(data)
+        arguments[arguments.index(option) + 1] = str(paths[option])
     print_progress(f"== {command}")
     argv = [sys.executable, "-m", "bench", *arguments, "--json"]
     began_at = time.monotonic()
@@ -113,14 +113,16 @@ def main(argv: Sequence[str]) -> int:
     parser.add_argument("names", nargs="*", metavar="NAME", help=f"any of {', '.join(all_names)}")
     parser.add_argument("--quick", action="store_true", help="small sizes; keeps the page as it is")
     parser.add_argument(
-        "--data", type=Path, metavar=DATA, help="the key,load CSV files for balance-spread"
+        "--data", type=Path, metavar="DIR", help="the key,load CSV files for balance-spread"
     )
+    parser.add_argument("--series", type=Path, metavar="FILE", help="the series that load replays")
     args = parser.parse_args(argv)
     if unknown := [name for name in args.names if not select_runs([name])]:
         parser.error(f"unknown benchmark: {', '.join(unknown)}")
+    paths = {"--data": args.data, "--series": args.series}
     failed = []
     for name in select_runs(args.names) or all_names:
-        has_succeeded = run_and_update_page(name, is_quick=args.quick, data=args.data)
+        has_succeeded = run_and_update_page(name, is_quick=args.quick, paths=paths)
         if not has_succeeded:
             failed.append(name)
     if failed:

@@ -137,6 +137,8 @@ def main(argv: Sequence[str]) -> int:
     add("--plot", type=Path, help="draw the first scene's median run into this SVG file")
     args = parser.parse_args(argv)
     playable = [name for name in SCENES if name != "replay" or args.series]
+    if not (args.scenes or args.series or args.real):
+        print_progress("replay is skipped: it needs --series")
     args.scenes = args.scenes or (REAL_SCENES if args.real else [*playable, "step:3", "spikes:3"])
     for scene in args.scenes:
         name = re.sub(r":\d+(\.\d+)?$", "", scene)

@@ -98,7 +98,8 @@ def test_the_manual_quotes_only_existing_commands():
     assert quoted <= COMMANDS.keys()
 
 
-def test_the_spread_table_needs_data_whose_path_stays_off_the_page(tmp_path, monkeypatch):
+@pytest.mark.parametrize(("name", "option"), [("balance-spread", "--data"), ("load", "--series")])
+def test_a_table_may_need_data_whose_path_stays_off_the_page(tmp_path, monkeypatch, name, option):
     commands, page = [], tmp_path / "page.md"
 
     def run(argv, **_):
@@ -109,8 +110,9 @@ def test_the_spread_table_needs_data_whose_path_stays_off_the_page(tmp_path, mon
     page.write_text(f"{BEGIN_MARKER.format('spread')}\n{END_MARKER}\n")
     monkeypatch.setattr(suite, "PAGE_PATH", page)
     monkeypatch.setattr(suite, "subprocess", SimpleNamespace(run=run, PIPE=None))
-    assert main(["all", "balance-spread"]) == 0
+    monkeypatch.setattr(suite, "select_runs", list)
+    assert main(["all", name]) == 0
     assert commands == []
-    assert main(["all", "balance-spread", "--data", "/private/loads"]) == 0
+    assert main(["all", name, option, "/private/loads"]) == 0
     assert "/private/loads" in commands[0]
-    assert "--data DIR" in page.read_text().replace("\n", " ")
+    assert re.search(rf"{option}\s(DIR|FILE)", page.read_text())
