@@ -12,8 +12,9 @@ const EVENTS_SHOWN = 40;
 
 /** An executor's most serious health problem, or else its status. */
 export function displayStatus(executor) {
-  const problem = ["silent", "cut_off", "backed_off", "saturated"].find((flag) => executor[flag]);
+  const problem = ["silent", "cut_off", "backed_off"].find((flag) => executor[flag]);
   if (problem) return problem;
+  if (executor.saturated) return "no_time_left";
   if (executor.status !== "active") return executor.status;
   if (2 * executor.failing > executor.shards) return "failing";
   return executor.shards > 0 && executor.starting >= executor.shards ? "starting" : "active";
@@ -232,7 +233,7 @@ export function showPlan(plan) {
 
 export function showCapacity(report, hasLimits) {
   const caveat = report.lower_bound
-    ? ` Real demand is higher, because of saturation on ${report.saturated.join(", ")}.` : "";
+    ? ` Real demand is higher, because no time is left on ${report.saturated.join(", ")}.` : "";
   const capacity = report.has_capacity ? `, capacity ${formatNumber(report.capacity)}` : "; no capacity is declared";
   const demand = report.demand > 0 ? `Demand ${formatNumber(report.demand)}${capacity}.` : "No load is reported.";
   setText(byId("capacity-text"), `${demand} ${describeNeed(report, hasLimits)}${caveat}${describeZoneLoss(report.zone_loss)}`);
