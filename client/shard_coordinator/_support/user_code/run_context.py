@@ -8,13 +8,14 @@ import inspect
 import sys
 import weakref
 from collections.abc import AsyncGenerator, Callable, Coroutine
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from typing import Any, Final, Protocol
 
 from shard_coordinator._support.job_gate import job_gate
 from shard_coordinator._support.user_code.thread_cpu import Measured, current
 
 CreateTask = Callable[[Coroutine[Any, Any, Any]], asyncio.Task[Any]]
+OnPoolCall = Callable[[Future[Any], asyncio.Future[Any]], object]
 
 
 class RunContext(Protocol):
@@ -31,6 +32,8 @@ class RunContext(Protocol):
 
 
 current_run: Final = contextvars.ContextVar[RunContext | None]("shard_run", default=None)
+on_pool_call: Final = contextvars.ContextVar[OnPoolCall | None]("on_pool_call", default=None)
+"""Gets each call of a scheduled job in a pool of any kind, and the future that the job awaits."""
 _executor_counts: Final = weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, int]()
 
 
@@ -38,6 +41,7 @@ def shared_context() -> contextvars.Context:
     """Return a context for a task that serves all shards, even if one shard's run starts it."""
     context = contextvars.copy_context()
     context.run(current_run.set, None)
+    context.run(on_pool_call.set, None)
     return context
 
 
@@ -71,10 +75,7 @@ def install_hooks() -> None:
     loop: Any = asyncio.get_running_loop()
     if not isinstance(previous := sys.get_asyncgen_hooks().firstiter, _Hook):
         sys.set_asyncgen_hooks(firstiter=_Hook(_first_iteration, previous))
-    # Setting a default executor instead would replace the program's own, which cannot be read.
-    if not isinstance(loop.run_in_executor, _Hook):
-        with contextlib.suppress(AttributeError):  # a loop that is written in C
-            loop.run_in_executor = _Hook(_run_in_executor, loop.run_in_executor)
+    install_pool_hook()
     previous = loop.get_task_factory()
     if isinstance(constructor := _without_eager_start(previous), _Hook):
         return
@@ -85,6 +86,15 @@ def install_hooks() -> None:
     else:
         constructor = asyncio.Task if previous is None else None
         loop.set_task_factory(_Hook(_create_task, previous, constructor))
+
+
+def install_pool_hook() -> None:
+    """Install only the wrapper of `run_in_executor`."""
+    loop: Any = asyncio.get_running_loop()
+    # Setting a default executor instead would replace the program's own, which cannot be read.
+    if not isinstance(loop.run_in_executor, _Hook):
+        with contextlib.suppress(AttributeError):  # a loop that is written in C
+            loop.run_in_executor = _Hook(_run_in_executor, loop.run_in_executor)
 
 
 def _without_eager_start(factory: Any) -> Any:
@@ -117,16 +127,33 @@ def _first_iteration(previous: Any, generator: AsyncGenerator[Any, Any]) -> None
         run.add_generator(generator)
 
 
+class _OneCall(Executor):
+    """Passes a call on to a pool, and keeps its future."""
+
+    def __init__(self, pool: Executor) -> None:
+        self._pool: Final = pool
+
+    def submit(self, function: Any, /, *args: Any, **kwargs: Any) -> Future[Any]:
+        self.call: Future[Any] = self._pool.submit(function, *args, **kwargs)
+        return self.call
+
+
 def _run_in_executor(previous: Any, executor: Any, func: Any, *args: Any) -> Any:
     run, account, function = current_run.get(), current.thread.account, func
     # Other kinds of pool pickle the function.
     has_threads = executor is None or type(executor) is ThreadPoolExecutor
+    on_call = on_pool_call.get()
+    if on_call is not None and not has_threads:
+        pool = _OneCall(executor)
+        result = previous(pool, func, *args)
+        on_call(pool.call, result)
+        return result
     if not has_threads or inspect.iscoroutinefunction(func):  # which the loop may reject
         return previous(executor, func, *args)
     if account is not None:
         cpu, name = account
         function = functools.partial(cpu.call, name, func)
-    if run is None:
+    if run is None and on_call is None:
         return previous(executor, function, *args)
     call = Future[None]()
 
@@ -141,6 +168,10 @@ def _run_in_executor(previous: Any, executor: Any, func: Any, *args: Any) -> Any
 
     result = previous(executor, run_function)
     result.add_done_callback(lambda _: call.cancel())  # has no effect once the function runs
+    if on_call is not None:
+        on_call(call, result)
+    if run is None:
+        return result
     owner = getattr(func.func, "__self__", None) if isinstance(func, functools.partial) else None
     is_from_to_thread = isinstance(owner, contextvars.Context) and func.args
     run.add_thread_call(call, func.args[0] if is_from_to_thread else func, result)

@@ -17,6 +17,7 @@ from shard_coordinator._support.user_code.pacing import Pacer
 from shard_coordinator.activity import Use
 from shard_coordinator.errors import LeaseLost, Misdirected
 from shard_coordinator.executor.jobs.definitions import Job
+from shard_coordinator.executor.jobs.pool_calls import PoolCalls
 from shard_coordinator.load import LoadRecorder
 from shard_coordinator.shard import Shard
 
@@ -77,6 +78,7 @@ class Attempt(Use):
         self.job, self.shard, self.due_ms, self.began_ms = job, shard, due_ms, began_ms
         self.has_succeeded = False  # which a thread can do even after its timeout
         self._is_in_thread = self._is_cancelled = False
+        self._pool_calls: Final = PoolCalls()
 
     @property
     def what(self) -> str:
@@ -127,6 +129,15 @@ class Attempt(Use):
         if self.job.timeout_s is not None:
             timer = asyncio.get_running_loop().call_later(self.job.timeout_s, self._time_out)
         try:
+            await self._call_and_catch()
+            self._is_in_thread = True  # so that neither a timeout nor a stop ends this wait
+            await self._pool_calls.wait(has_succeeded=self.has_succeeded)
+        finally:
+            if timer is not None:
+                timer.cancel()
+
+    async def _call_and_catch(self) -> None:
+        try:
             await self._pacer.steps(self._call())
         except (KeyboardInterrupt, GeneratorExit):
             raise
@@ -135,9 +146,6 @@ class Attempt(Use):
                 self._on_failure(error)
         else:
             self.has_succeeded = not self._is_cancelled  # or it caught that, and gave up
-        finally:
-            if timer is not None:
-                timer.cancel()
 
     def _is_caused_by_kit(self, error: BaseException) -> bool:
         is_stopping = self.shard.activity.is_stopping or not self.shard.may_act()
@@ -150,6 +158,7 @@ class Attempt(Use):
         if isinstance(result, Coroutine) and self._recorder is not None:
             result = self._recorder.measure(self.shard, result)
         if inspect.isawaitable(result):  # also from a decorator's plain wrapper
+            self._pool_calls.watch()
             await result
 
     def _call_function(self) -> object:

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import threading
 from collections import Counter, defaultdict
+from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from itertools import pairwise
 from types import SimpleNamespace
@@ -11,6 +12,7 @@ from types import SimpleNamespace
 import pytest
 
 from shard_coordinator import LoadRecorder, errors
+from shard_coordinator.executor.jobs import pool_calls
 from shard_coordinator.testing import LocalCluster, node
 from shard_coordinator.transport import TransportFailed
 
@@ -432,6 +434,92 @@ async def test_a_thread_past_its_timeout_overlaps_with_no_retry_and_no_new_owner
     assert (len(calls), site.cluster.owners()["0"] == shard.executor) == (1, False)
 
 
+class OwnPool(ThreadPoolExecutor):
+    """Like a process pool, it must get the function unchanged."""
+
+
+async def in_own_pool(function):
+    pool = OwnPool()
+    result = asyncio.get_running_loop().run_in_executor(pool, function)
+    pool.shutdown(wait=False)
+    await result
+
+
+async def with_own_timeout(function):
+    with contextlib.suppress(TimeoutError):
+        await asyncio.wait_for(asyncio.to_thread(function), 1)
+
+
+async def beside_an_error(function):
+    await asyncio.gather(asyncio.to_thread(function), asyncio.wait_for(asyncio.Future(), 1))
+
+
+async def wait_in_real_time(event):
+    while not event.is_set():  # noqa: ASYNC110 - virtual time must not advance
+        await asyncio.sleep(0)
+
+
+@pytest.mark.parametrize(
+    ("call", "timeout_s"),
+    [
+        (asyncio.to_thread, 2),
+        (asyncio.to_thread, None),
+        (in_own_pool, 2),
+        (with_own_timeout, 2),
+        (beside_an_error, None),
+    ],
+)
+async def test_an_async_runs_thread_overlaps_with_no_later_run(site, call, timeout_s):
+    began, released, runs = threading.Event(), threading.Event(), []
+
+    def block():
+        began.set()
+        released.wait()
+
+    async def report(_shard):
+        runs.append(asyncio.current_task())
+        if len(runs) == 1:
+            await asyncio.gather(call(block), wait_in_real_time(began))
+
+    for name in "ab":
+        worker = site.worker(name, finish_timeout_s=1)
+        worker.job(every=5, timeout_s=timeout_s)(report)
+        await site.enter(worker)
+    try:
+        await site.declare(1)
+        await site.cluster.advance(10)
+        owner = site.cluster.owners()["0"]
+        await site.cluster.operator().drain_executor("test", owner, reason="test")
+        await site.cluster.advance(10)
+        assert len(runs) == 1
+    finally:
+        released.set()
+    await wait_in_real_time(SimpleNamespace(is_set=runs[0].done))
+    await site.cluster.until(lambda: len(runs) > 1)
+
+
+@pytest.mark.parametrize("fails", [False, True])
+async def test_a_shared_clients_endless_thread_does_not_end_the_job(site, monkeypatch, fails):
+    monkeypatch.setattr(pool_calls, "_AWAITED_CALL_S", 3 if fails else DAY)
+    worker, closed, listeners, runs = site.worker("a"), threading.Event(), [], []
+
+    @worker.job(every=5)
+    async def report(_shard, due):
+        if not listeners:
+            listeners.append(asyncio.get_running_loop().run_in_executor(None, closed.wait))
+            if fails:
+                raise OSError
+        runs.append(due)
+
+    await site.enter(worker)
+    try:
+        await site.declare(1)
+        await site.cluster.advance(12)
+        assert len(runs) >= 2
+    finally:
+        closed.set()
+
+
 @pytest.mark.parametrize("kind", ["generator", "task"])
 async def test_a_shards_state_outlasts_its_running_job(site, kind):
     worker, events = site.worker("a"), []
@@ -467,7 +555,7 @@ async def test_a_shards_state_outlasts_its_running_job(site, kind):
     assert events == ["loaded", "began", "ended", "saved"]
 
 
-async def test_jobs_install_no_hook_and_keep_no_task_for_an_idle_shard(site):
+async def test_jobs_set_no_task_factory_and_keep_no_task_for_an_idle_shard(site):
     await site.start("a")
     await site.declare(100)
     await site.cluster.advance(1)
