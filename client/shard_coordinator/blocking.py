@@ -33,6 +33,7 @@ from shard_coordinator._support import signals as exit_signals
 from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator._support.forks import register_after_fork
 from shard_coordinator._support.parsing.keys import Key, key_text
+from shard_coordinator._support.wrong_with import WrongWith
 from shard_coordinator.activity import Block
 from shard_coordinator.command.runner import STOP_TIMEOUT_S, Command, ProcessOptions
 from shard_coordinator.executor.executor import JobT, TaskT
@@ -128,6 +129,11 @@ if hasattr(os, "register_at_fork"):
 
 class _Facade(Generic[A]):
     """Wraps an async kit object that runs on the loop thread."""
+
+    __aenter__ = WrongWith(
+        "the blocking kit has no `async with`; in async code, import this class from"
+        " `shard_coordinator` instead"
+    )
 
     def __init__(self, make: Callable[[], A]) -> None:
         self._loop_thread: Final = _loop()
@@ -342,7 +348,7 @@ class Router(_Facade[shard_coordinator.Router]):
 class Executor(_Facade[shard_coordinator.Executor]):
     """Blocking version of `shard_coordinator.Executor`. Each callback runs in its own thread.
 
-        executor = blocking.Executor(endpoints, namespace="jobs", name="jobs-1")
+        executor = blocking.Executor(endpoints, namespace="jobs")
 
         @executor.task
         def run_tenant(shard): ...
@@ -463,7 +469,7 @@ class Executor(_Facade[shard_coordinator.Executor]):
 
     @property
     def name(self) -> str:
-        """The stable name of this executor."""
+        """The name of this executor."""
         return self._checked_inner.name
 
     @property

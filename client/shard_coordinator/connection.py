@@ -89,6 +89,7 @@ class Connection:
         self._token_file: Final = (
             None if token_file is None else TokenFile(token_file, monotonic=monotonic)
         )
+        self.has_credentials: Final = bool(tls or token or token_file)
         self._may_use_certificate: Final = tls is not None and not token and token_file is None
         self._transport: Final[Transport] = transport or default_transport(endpoints, tls)
         self._monotonic: Final = monotonic

@@ -1,6 +1,5 @@
 """The thread-safe `Shard` handle that callbacks receive, and the state behind it."""
 
-import contextlib
 import contextvars
 import math
 import threading
@@ -11,6 +10,7 @@ from typing import Final
 from shard_coordinator._support.green_threads import running_loop
 from shard_coordinator._support.job_gate import job_gate
 from shard_coordinator._support.store_reports import StoreReports
+from shard_coordinator._support.wrong_with import in_use_manager
 from shard_coordinator.activity import STATE_USE, Activity, Block
 from shard_coordinator.errors import LeaseLost, Misdirected
 from shard_coordinator.lease import Lease
@@ -224,7 +224,7 @@ class Shard:
         """Report a use, which restarts the namespace's `idle_shard_ttl_s`."""
         self.activity.touch()
 
-    @contextlib.contextmanager
+    @in_use_manager
     def in_use(self, what: str = "in_use()") -> Iterator[None]:
         """Count the block, which may contain `await`, as work on the shard.
 

@@ -205,7 +205,10 @@ def _describe(error: aiohttp.ClientError) -> str:
     # Check TLS errors first: their errno is OpenSSL's, and 1 would read "Operation not permitted".
     if isinstance(error, aiohttp.ClientConnectorCertificateError):
         cause = error.certificate_error
-        return f"its certificate is not trusted: {getattr(cause, 'verify_message', cause)}"
+        return (
+            f"its certificate is not trusted: {getattr(cause, 'verify_message', cause)}"
+            " (name a private CA in SHARDCTL_CA_FILE, or in `tls` if your code passes `endpoints`)"
+        )
     if isinstance(error, aiohttp.ClientConnectorSSLError):
         return f"TLS handshake failed: {getattr(error.os_error, 'reason', error.os_error)}"
     number = getattr(error, "errno", None)

@@ -28,6 +28,7 @@ from shard_coordinator._support.job_gate import job_gate
 from shard_coordinator._support.parsing.keys import Key, optional_key_text
 from shard_coordinator._support.user_code.callbacks import cancel_tasks, is_async, is_cancelling
 from shard_coordinator._support.user_code.run_context import release_hooks, retain_hooks
+from shard_coordinator._support.wrong_with import WrongWith
 from shard_coordinator.activity import Activity
 from shard_coordinator.connection import Access, Connection
 from shard_coordinator.executor.components import LoadSources, build_components
@@ -36,15 +37,17 @@ from shard_coordinator.executor.jobs.scheduler import CONCURRENT_JOBS_MAX, Sched
 from shard_coordinator.executor.key_lists.complete import CompleteList
 from shard_coordinator.executor.key_lists.creation import router_access
 from shard_coordinator.executor.key_lists.follower import READ_EVERY_S
+from shard_coordinator.executor.key_lists.idle_hint import explain_idleness
 from shard_coordinator.executor.key_lists.source import KeySource
 from shard_coordinator.executor.runs.callbacks import ShardCallback
 from shard_coordinator.executor.runs.code import ShardCode
 from shard_coordinator.executor.runs.generators import ShardGenerator
 from shard_coordinator.executor.runs.tasks import FINISH_TIMEOUT_S, ShardTask
+from shard_coordinator.executor.session.heartbeats import START_NODES
 from shard_coordinator.executor.session.loop_watchdog import LoopWatchdog
 from shard_coordinator.executor.session.name_lock import MachineLock, NameLock
 from shard_coordinator.executor.session.process_monitor import BacklogCallback
-from shard_coordinator.executor.session.profile import ExecutorProfile
+from shard_coordinator.executor.session.profile import ExecutorProfile, unique_name
 from shard_coordinator.executor.session.sampling import LoadsCallback
 from shard_coordinator.executor.session.siblings import SiblingWatcher
 from shard_coordinator.executor.session.task_lock import TaskLock, take_task_lock
@@ -67,10 +70,6 @@ CONCURRENT_CALLBACKS_MAX: Final = 16
 JOIN_TIMEOUT_S: Final = 30.0
 # Default time limit for leaving. It fits within the usual grace period of process supervisors.
 LEAVE_TIMEOUT_S: Final = 25.0
-_START_NODES: Final = (
-    "check `endpoints` or SHARDCTL_ENDPOINTS, and that the nodes are running"
-    " (`shard-coordinator dev` starts one for development)"
-)
 
 LeaseCallback = Callable[[LeaseState], object]
 TaskT = TypeVar("TaskT", bound=ShardTask)
@@ -80,7 +79,7 @@ JobT = TypeVar("JobT", bound=JobFunction)
 class Executor:
     """Joins a namespace and runs the shards assigned to this process.
 
-        executor = Executor(endpoints, namespace="jobs", name="jobs-1")
+        executor = Executor(endpoints, namespace="jobs")
 
         @executor.task
         async def run_tenant(shard): ...
@@ -99,7 +98,8 @@ class Executor:
     Args: Common arguments
         endpoints: The nodes' addresses, as a list or comma-separated. See `Access` for the default.
         namespace: The namespace to join.
-        name: Identifies the executor across restarts. Only one live process may use it.
+        name: Identifies the executor across restarts. Only one live process may use it. The default
+            is a new name for each executor, which begins with the hostname and the process ID.
         keys: The keys that this executor may run in an open namespace, or a function that returns
             them, or rows of a key and a version. New keys get a shard, a new version restarts it,
             and shards that no executor lists end. An error changes nothing, and neither does the
@@ -164,16 +164,18 @@ class Executor:
     _user_task: asyncio.Task[object] | None = None
     _failure: BaseException | None = None
     _has_cancelled_user_task = False
-    _pid = 0  # of the process that entered
     _is_entered = False
     _is_leaving = False  # never reset
+    __enter__ = WrongWith(
+        "write `async with executor:`, or use `shard_coordinator.blocking.Executor` without asyncio"
+    )
 
     def __init__(
         self,
         endpoints: str | Sequence[str] | None = None,
         *,
         namespace: str,
-        name: str,
+        name: str | None = None,
         keys: KeySource | None = None,
         keys_interval_s: float = READ_EVERY_S,
         router_token_file: str | os.PathLike[str] | None = None,
@@ -213,10 +215,12 @@ class Executor:
         self._recorder: Final = recorder
         self._code: Final = ShardCode(on_start, on_stop, on_prepare)
         self._concurrency: Final = max_concurrent_callbacks
-        self._join_timeout_s, self._back_within_s = (
-            join_timeout_s,
-            validate_back_within(back_within_s),
-        )
+        self._pid = os.getpid()  # once entered, of the process that entered
+        self._is_named: Final = name is not None
+        self._require_name_for(back_within_s=back_within_s, lock_dir=lock_dir)
+        name = unique_name() if name is None else name
+        self._join_timeout_s: Final = join_timeout_s
+        self._back_within_s: Final = validate_back_within(back_within_s)
         host = socket.gethostname() if host is None else host
         self._profile: Final = ExecutorProfile(
             namespace,
@@ -286,9 +290,14 @@ class Executor:
             has_failed=self._has_failed,
         )
 
+    def _require_name_for(self, **options: object) -> None:
+        for option, value in options.items():
+            if not self._is_named and value not in (None, UNSET):
+                raise ValueError(f"`{option}` needs a `name` that stays the same across restarts")
+
     @property
     def name(self) -> str:
-        """The stable name of this executor."""
+        """The name of this executor."""
         return self._profile.name
 
     @property
@@ -437,6 +446,7 @@ class Executor:
                 "no callbacks: use `@executor.job`, `@executor.task` or `@executor.shard`, or pass"
                 " `on_start` and `on_stop`"
             )
+        self._separate_from_parent()
         self._take_lock()
         record_loop_thread()
         self._user_task, self._pid = asyncio.current_task(), os.getpid()
@@ -476,10 +486,20 @@ class Executor:
             raise
         if self._key_list is not None:
             self._spawn(self._follow_keys(self._key_list))
+        elif not (self._profile.address or self._is_simulated):  # else lookups create the shards
+            self._spawn(explain_idleness(self._profile.namespace, self._components))
         if self._scheduler.jobs:
             self._spawn(self._scheduler.run())
         self._is_entered = True
         return self
+
+    def _separate_from_parent(self) -> None:
+        """Keep the children of a fork from joining as one executor, and running the same shards."""
+        if self._pid == os.getpid():
+            return
+        self._components.heartbeats.incarnation = uuid.uuid4().hex
+        if not self._is_named:
+            self._profile.name = unique_name()
 
     async def _follow_keys(self, key_list: CompleteList) -> None:
         async with self._router:
@@ -521,6 +541,7 @@ class Executor:
         """
         if not self._is_entered and not self._is_leaving:
             return
+        self._require_name_for(back_within_s=back_within_s)
         reserve_s = (
             self._back_within_s if back_within_s is None else validate_back_within(back_within_s)
         )
@@ -607,7 +628,7 @@ class Executor:
             raise self._failure
         if not self._components.heartbeats.joined.is_set():
             error = self._components.heartbeats.last_error
-            advice = f"; {_START_NODES}" if isinstance(error, errors.Unreachable) else ""
+            advice = f"; {START_NODES}" if isinstance(error, errors.Unreachable) else ""
             raise errors.TimedOut(
                 f"no coordinator acknowledged a heartbeat of {self.name!r} within"
                 f" {self._join_timeout_s:g} s: {error or 'no response'}{advice}"

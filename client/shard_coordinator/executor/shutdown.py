@@ -132,7 +132,8 @@ class GracefulShutdown:
                 "shards_not_saved executor=%s keys=%r hint=%s",
                 name,
                 [shard.key for shard in unsaved[at : at + _KEYS_PER_LOG_RECORD]],
-                "raise leave_timeout_s or max_concurrent_callbacks",
+                "raise leave_timeout_s or max_concurrent_callbacks, and check that a task in a"
+                " thread returns once shard.wait_for_stop() is true",
             )
         for shard in unsaved:
             runner.report_failure(shard, "unfinished")

@@ -4,6 +4,7 @@ import contextlib
 from collections.abc import Iterator
 from typing import Any, Final
 
+from shard_coordinator._support.wrong_with import in_use_manager
 from shard_coordinator.errors import Misdirected
 from shard_coordinator.shard import Shard, on_job
 from shard_coordinator.stored.entries import DELETION, Entry, Phase
@@ -46,7 +47,7 @@ class KeyShard(Shard):
         if shard is self.shard:
             self._jobs[block] = self._entry
 
-    @contextlib.contextmanager
+    @in_use_manager
     def in_use(self, what: str = "in_use()") -> Iterator[None]:
         """See `Shard.in_use`. The block raises if it has made a change that cannot be saved."""
         entry = self._entry

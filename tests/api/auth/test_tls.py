@@ -360,7 +360,7 @@ async def test_kit_reports_an_untrusted_certificate(folder: Path):
     ):
         with (
             idle_time(),
-            pytest.raises(errors.Unavailable, match="its certificate is not trusted: "),
+            pytest.raises(errors.Unavailable, match=r"is not trusted: .*SHARDCTL_CA_FILE"),
         ):
             await operator.namespaces()
 

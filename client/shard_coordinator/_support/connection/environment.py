@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from shard_coordinator._support.connection.endpoints import DEFAULT_PORT, parse_endpoints
+from shard_coordinator._support.connection.token_file import TokenFile, TokenFileError
 from shard_coordinator._support.parsing.values import (
     expand_home,
 )
@@ -27,6 +28,10 @@ def read_endpoints(environ: Mapping[str, str], *, has_tls: bool) -> tuple[str, .
 def read_token(environ: Mapping[str, str]) -> tuple[str | None, str | None]:
     """Return the token and the token file. At most one is set, and the file has precedence."""
     if token_file := environ.get("SHARDCTL_TOKEN_FILE"):
+        try:
+            TokenFile(token_file)
+        except TokenFileError as error:
+            raise TokenFileError(f"SHARDCTL_TOKEN_FILE: {error}") from None
         return None, token_file
     # A secret created from a file usually ends with a line break.
     return environ.get("SHARDCTL_TOKEN", "").strip() or None, None

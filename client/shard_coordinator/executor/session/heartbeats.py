@@ -52,6 +52,10 @@ _RETRY_RATIO: Final = 0.125
 _CLUSTER_FULL: Final = "cluster_full"
 # The longest backoff after that refusal. It allows several attempts within the join timeout.
 _FULL_RETRY_MAX_S: Final = 15.0
+START_NODES: Final = (
+    "check `endpoints` or SHARDCTL_ENDPOINTS (with https:// for TLS), and that the nodes are"
+    " running (`shard-coordinator dev` starts one for development, and `local://` needs none)"
+)
 
 
 class HeartbeatSender:
@@ -422,12 +426,13 @@ class HeartbeatSender:
             )
             return
         level = logging.WARNING if failures == 0 else logging.DEBUG
+        may_be_misconfigured = isinstance(error, errors.Unreachable) and not self.joined.is_set()
         _log.log(
             level,
             "heartbeat_failed namespace=%s executor=%s error=%s",
             self._profile.namespace,
             self._profile.name,
-            error,
+            f"{error}; {START_NODES}" if may_be_misconfigured else error,
         )
 
     def _is_other_cluster(self) -> bool:
@@ -489,12 +494,18 @@ def retry_delay_s(
 def _with_advice(
     refusal: errors.ShardCoordinatorError, namespace: str
 ) -> errors.ShardCoordinatorError:
-    """Return the refusal of a first heartbeat, with what to do if the namespace is missing."""
-    if refusal.reason != "namespace_not_found":
+    """Return the refusal of a first heartbeat, with what to do about it."""
+    if refusal.reason == "namespace_not_found":
+        advice = f"check the name, or create it with `shardctl namespace create {namespace}`"
+    elif isinstance(refusal, errors.Unauthenticated | errors.Forbidden):
+        advice = (
+            "set SHARDCTL_TOKEN_FILE or SHARDCTL_TOKEN to a token for this executor,"
+            " or pass `token_file` if you pass `endpoints`"
+        )
+    else:
         return refusal
-    command = f"shardctl namespace create {namespace}"
-    return errors.NotFound(
-        f"{refusal.detail}; check the name, or create it with `{command}`",
+    return type(refusal)(
+        f"{refusal.detail}; {advice}",
         reason=refusal.reason,
         status=refusal.status,
         request_id=refusal.request_id,

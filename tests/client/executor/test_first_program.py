@@ -1,0 +1,158 @@
+"""The default name, and what a beginner is told after a mistake."""
+
+import asyncio
+import contextlib
+import logging
+import os
+import socket
+import subprocess
+import sys
+
+import msgspec
+import pytest
+
+from coordinator.api.schemas.data_plane import ExecutorName
+from shard_coordinator import Executor, Operator, blocking
+from shard_coordinator._support.hints import log_hint
+from shard_coordinator.executor.key_lists import idle_hint
+from shard_coordinator.testing import LoneShard, private_node
+from tests.ports import free_port
+from tests.waiting import until
+
+FORKING_PROGRAM = """
+import asyncio, multiprocessing
+from shard_coordinator import Executor
+
+executor = Executor(namespace="jobs", keys=["acme"])
+fork = multiprocessing.get_context("fork")
+both, joined = fork.Barrier(2), fork.SimpleQueue()
+
+@executor.job(every=1)
+async def sync(shard): ...
+
+async def main():
+    async with executor:
+        await asyncio.to_thread(both.wait, 60)
+    joined.put(f"{executor.name} {executor.incarnation}")
+
+children = [fork.Process(target=lambda: asyncio.run(main())) for _ in range(2)]
+for child in children:
+    child.start()
+for child in children:
+    child.join()
+    assert child.exitcode == 0
+    print(joined.get())
+"""
+
+
+async def wait_forever(_shard):
+    await asyncio.Event().wait()
+
+
+def with_task(*endpoints, **options):
+    executor = Executor(*endpoints, **options)
+    executor.task(wait_forever)
+    return executor
+
+
+@pytest.fixture(scope="module")
+def node():
+    with private_node():
+        yield
+
+
+@pytest.mark.parametrize("kit", [Executor, blocking.Executor], ids=["async", "blocking"])
+@pytest.mark.parametrize("hostname", ["web1.example", "", "(none)", "Zoë's Mac", "x" * 255])
+def test_default_names_are_valid_and_differ_with_one_hostname_and_pid(kit, hostname, monkeypatch):
+    monkeypatch.setattr(socket, "gethostname", lambda: hostname)
+    first, second = (kit(namespace="jobs").name for _ in range(2))
+    assert first != second
+    assert f"-{os.getpid()}-" in msgspec.convert(first, ExecutorName)
+
+
+@pytest.mark.parametrize("option", [{"back_within_s": 20}, {"lock_dir": "/run/jobs"}])
+def test_the_options_for_restarts_need_a_name(option):
+    with pytest.raises(ValueError, match="needs a `name`"):
+        Executor(namespace="jobs", **option)
+    Executor(namespace="jobs", **dict.fromkeys(option))
+
+
+@pytest.mark.long
+@pytest.mark.usefixtures("node")
+def test_the_children_of_a_fork_join_as_separate_executors():
+    output = subprocess.check_output([sys.executable, "-c", FORKING_PROGRAM], text=True)
+    assert len(set(output.split())) == 4
+
+
+@pytest.mark.long
+@pytest.mark.usefixtures("node")
+async def test_only_an_executor_without_any_source_of_shards_gets_a_hint(caplog, monkeypatch):
+    monkeypatch.setattr(idle_hint, "DELAY_S", 0.0)
+    caplog.set_level(logging.INFO, "client")
+
+    def hints():
+        return [record for record in caplog.records if "no_shards_yet" in record.message]
+
+    async with Operator() as operator:
+        await operator.declare_shards("standby", ["beat"])
+    async with (
+        with_task(namespace="standby"),
+        with_task(namespace="standby"),
+        with_task(namespace="routed", address="127.0.0.1:9001"),
+        with_task(namespace="listed", keys=[]),
+        with_task(namespace="forgotten"),
+    ):
+        await until(hints)
+    (hint,) = hints()
+    assert hint.levelno == logging.INFO
+    assert "`keys=[...]`" in hint.message
+    assert "shardctl -n forgotten shard declare" in hint.message
+
+
+@pytest.mark.parametrize(("level", "output"), [(logging.WARNING, "a b\n"), (logging.ERROR, "")])
+def test_a_hint_is_visible_without_a_log_handler(level, output, capsys):
+    log_hint(logging.RootLogger(level), "a %s", "b")
+    assert capsys.readouterr().err == output
+
+
+async def test_the_wrong_kind_of_with_names_the_right_one():
+    def remedy(text):
+        return pytest.raises(TypeError, match=f"{text}|Did you mean")  # Python 3.14 has its own
+
+    with remedy("without `async`"):
+        async with LoneShard("acme").in_use():
+            pass
+    with remedy("import this class from `shard_coordinator`"):
+        async with blocking.Executor(namespace="jobs"):
+            pass
+    with remedy("write `async with executor:`"), Executor(namespace="jobs"):
+        pass
+
+
+def test_code_that_accepts_both_kinds_of_context_manager_is_not_misled():
+    block, executor = LoneShard("acme").in_use(), Executor(namespace="jobs")
+    assert not hasattr(block, "__aenter__")
+    assert not isinstance(block, contextlib.AbstractAsyncContextManager)
+    assert not hasattr(type(executor), "__enter__")
+    assert not isinstance(executor, contextlib.AbstractContextManager)
+
+
+def test_in_use_is_also_a_decorator():
+    double = LoneShard("acme").in_use()(lambda number: 2 * number)
+    assert [double(1), double(2)] == [2, 4]
+
+
+@pytest.mark.parametrize("variable", ["SHARDCTL_CA_FILE", "SHARDCTL_TOKEN_FILE"])
+def test_a_missing_file_is_reported_with_its_variable(variable, monkeypatch, tmp_path):
+    monkeypatch.setenv(variable, str(tmp_path / "missing"))
+    with pytest.raises(ValueError, match=f"{variable}: .*missing"):
+        Executor(namespace="jobs")
+
+
+async def test_the_first_failed_heartbeat_says_how_to_get_a_node(caplog):
+    executor = with_task(f"127.0.0.1:{free_port()}", namespace="jobs")
+    joining = asyncio.create_task(executor.__aenter__())
+    await until(lambda: "heartbeat_failed" in caplog.text)
+    joining.cancel()
+    await asyncio.wait([joining])
+    assert "`shard-coordinator dev` starts one" in caplog.text
