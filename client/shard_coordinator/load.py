@@ -9,7 +9,6 @@ An event loop that is blocked or throttled is busy for longer than it uses the C
 loads include that time, for the shards that held the loop.
 """
 
-import functools
 import threading
 import time
 from collections.abc import Awaitable, Callable, Coroutine
@@ -22,7 +21,7 @@ from shard_coordinator._support.loop_time import with_lost_time
 from shard_coordinator._support.parsing.keys import Key, key_text
 from shard_coordinator._support.user_code.callbacks import is_async
 from shard_coordinator._support.user_code.run_context import install_hooks
-from shard_coordinator._support.user_code.thread_cpu import Measured, ShardName, ThreadCpu
+from shard_coordinator._support.user_code.thread_cpu import ShardName, ThreadCpu
 from shard_coordinator.shard import Shard
 
 # Limit on cached `Busy` objects, and on the shards tracked between two reports.
@@ -113,7 +112,7 @@ class LoadRecorder:
         self._lock = threading.Lock()
         self._handles: dict[ShardName, Busy] = {}  # those used in this window or the last
         self._busy: dict[Busy, None] = {}  # sections used in this window
-        self._threads: Final = ThreadCpu(HANDLES_MAX, install_hooks)
+        self._threads: Final = ThreadCpu(HANDLES_MAX)
         self._loop_cores = 1.0  # the load of an event loop that is always busy
         self._loop_busy_s = 0.0
         self._began_at = clock()
@@ -128,11 +127,12 @@ class LoadRecorder:
         `asyncio.to_thread` and `run_in_executor` calls. Use `call` in other threads.
         """
         _require_coroutine(work)
-        return Measured(self._threads, _name_of(shard, ""), work)
+        return self._threads.measure(_name_of(shard, ""), work, install_hooks)
 
     def measurer(self, shard: Shard | Key) -> Callable[[Coroutine[Any, Any, T]], Awaitable[T]]:
-        """Return a faster `measure` for one shard. Its result must be awaited at once."""
-        return functools.partial(self._threads.steps, _name_of(shard, ""))
+        """Return a faster `measure` for one shard."""
+        name = _name_of(shard, "")
+        return lambda work: self._threads.measure(name, work, install_hooks)
 
     def call(
         self, shard: Shard | Key, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs

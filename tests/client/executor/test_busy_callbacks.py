@@ -190,9 +190,11 @@ async def test_a_paused_thread_continues_if_the_loop_waits_for_it():
         time.sleep(0.3)
         has_ended.set()
 
-    with pacer.watching():
-        threading.Thread(target=pacer.call, args=(save,), daemon=True).start()
-        assert has_ended.wait(timeout=20)
+    async def block_the_loop(function):
+        threading.Thread(target=function, daemon=True).start()
+        return has_ended.wait(timeout=20)
+
+    assert await pacer.call(save, block_the_loop)
 
 
 async def test_a_callback_that_is_cancelled_while_paused_can_clean_up():

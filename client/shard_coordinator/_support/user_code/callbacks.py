@@ -27,9 +27,8 @@ THREAD_RETRY_S: Final = 0.5  # delay before retrying when no thread can be start
 
 def is_async(function: Callable[..., object]) -> bool:
     """Whether the callable is a coroutine function or has an async `__call__`."""
-    return inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(
-        getattr(function, "__call__", None)  # noqa: B004 - an object with an async __call__
-    )
+    method = getattr(function, "__call__", None)  # noqa: B004 - not a test for a callable
+    return inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(method)
 
 
 def is_cancelling() -> bool:
@@ -62,10 +61,7 @@ async def run_callback(
         context = contextvars.copy_context()
         with contextlib.closing(CallbackThread()) as thread:
             result = await thread.run(lambda: context.run(function, *args, **kwargs))
-    if inspect.isawaitable(result):
-        awaited: T = await pacing.paced(result)
-        return awaited
-    return result
+    return await pacing.paced(result) if inspect.isawaitable(result) else result
 
 
 async def try_callback(
@@ -112,15 +108,6 @@ def error_text(error: BaseException) -> str:
     return f"{type(error).__name__}: {text}".encode(errors="replace").decode()
 
 
-def _try_start(thread: threading.Thread) -> bool:
-    try:
-        thread.start()
-    except RuntimeError as error:  # the thread limit was reached
-        _log.error("callback_waits_for_a_thread error=%s", error)
-        return False
-    return True
-
-
 class CallbackThread:
     """A daemon thread that runs one function at a time. Use it from the event loop.
 
@@ -133,7 +120,7 @@ class CallbackThread:
         self._jobs: Final[queue.SimpleQueue[Callable[[], None] | None]] = queue.SimpleQueue()
         self._thread: threading.Thread | None = None
         self._busy_since: float | None = None
-        self._changed: Final = asyncio.Event()  # pulses when `is_busy` clears or `is_hung` is set
+        self._wait_is_over: Final = asyncio.Event()
 
     @property
     def is_busy(self) -> bool:
@@ -144,17 +131,17 @@ class CallbackThread:
         """Set `is_hung` if the current function has run for `limit_s`."""
         if self._busy_since is not None and self._loop.time() - self._busy_since >= limit_s:
             self.is_hung = True
-            self._notify()
+            self._wait_is_over.set()
 
     async def wait_until_free(self) -> bool:
         """Wait until `run` may be called. Return False if the current function hangs."""
         while self.is_busy and not self.is_hung:
-            await self._changed.wait()
+            await self._wait_is_over.wait()
         return not self.is_busy
 
-    def _notify(self) -> None:
-        self._changed.set()
-        self._changed.clear()  # current waiters still wake up
+    def _set_free(self) -> None:
+        self._busy_since, self.is_hung = None, False
+        self._wait_is_over.set()
 
     def close(self, last: Callable[[], None] | None = None) -> None:
         """End the thread after its current function, and after `last`, which must not raise."""
@@ -164,25 +151,25 @@ class CallbackThread:
 
     async def run(self, function: Callable[[], T]) -> T:
         """Return the function's result. The thread must not be busy."""
-        with pacing.paced_function(function) as paced:
-            return await self.run_unpaced(paced)
+        pacer, run = pacing.current.get(), self.run_unpaced
+        return await (run(function) if pacer is None else pacer.call(function, run))
 
     async def run_unpaced(self, function: Callable[[], T]) -> T:
         """`run` for a function that runs for long, which the pacer's checks would slow down."""
         self._busy_since = self._loop.time()
+        self._wait_is_over.clear()
         try:
             thread = self._thread = self._thread or await pacing.paced(self._start())
         except asyncio.CancelledError:
-            self._busy_since = None
-            self._notify()
+            self._set_free()
             raise
-        outcome: asyncio.Future[tuple[Any, BaseException | None]] = self._loop.create_future()
+        outcome: asyncio.Future[tuple[T, BaseException | None]] = self._loop.create_future()
 
-        def deliver(result: object, error: BaseException | None) -> None:
-            self._busy_since, self.is_hung, thread.name = None, False, _IDLE_THREAD_NAME
+        def deliver(result: Any, error: BaseException | None) -> None:
+            thread.name = _IDLE_THREAD_NAME
             if not outcome.done():
                 outcome.set_result((result, error))
-            self._notify()
+            self._set_free()
 
         def job() -> None:
             result, failure = None, None
@@ -197,7 +184,6 @@ class CallbackThread:
 
         thread.name = THREAD_NAME
         self._jobs.put(job)
-        result: T
         result, failure = await outcome
         if isinstance(failure, Exception):
             raise failure
@@ -207,11 +193,15 @@ class CallbackThread:
 
     async def _start(self) -> threading.Thread:
         # Keep trying: a callback that never ran must not be reported as finished or failed.
-        while not _try_start(  # noqa: ASYNC110 - there is no event for a free thread
-            thread := threading.Thread(target=self._work, name=THREAD_NAME, daemon=True)
-        ):
-            await asyncio.sleep(THREAD_RETRY_S)
-        return thread
+        while True:
+            thread = threading.Thread(target=self._work, name=THREAD_NAME, daemon=True)
+            try:
+                thread.start()
+            except RuntimeError as error:  # the thread limit was reached
+                _log.error("callback_waits_for_a_thread error=%s", error)
+                await asyncio.sleep(THREAD_RETRY_S)
+            else:
+                return thread
 
     def _work(self) -> None:
         while job := self._jobs.get():

@@ -5,19 +5,18 @@ not enough. Instead each one checks, whenever it resumes, whether the loop is la
 """
 
 import asyncio
-import contextlib
 import contextvars
 import functools
 import math
 import sys
 import threading
 import time
-import types
 from collections import deque
-from collections.abc import Awaitable, Callable, Generator, Iterator
+from collections.abc import Awaitable, Callable
 from typing import Any, Final, TypeVar
 
 from shard_coordinator._support.green_threads import has_thread_clocks
+from shard_coordinator._support.user_code.stepped import Resume, Stepped, suspension
 
 T = TypeVar("T")
 
@@ -40,16 +39,6 @@ def paced(awaitable: Awaitable[T]) -> Awaitable[T]:
     """Apply the current pacer, if any, to the steps of an awaitable."""
     pacer = current.get()
     return awaitable if pacer is None else pacer.steps(awaitable)
-
-
-@contextlib.contextmanager
-def paced_function(function: Callable[[], T]) -> Iterator[Callable[[], T]]:
-    """Apply the current pacer, if any, to a function that a thread runs during the block."""
-    if (pacer := current.get()) is None:
-        yield function
-        return
-    with pacer.watching():
-        yield functools.partial(pacer.call, function)
 
 
 class Pacer:
@@ -75,12 +64,9 @@ class Pacer:
     async def enter(self) -> None:
         """Pace the callbacks of this task and of the tasks that it creates, and wait for a turn."""
         current.set(self)
-        await self._turn(self._entering)
-
-    async def _turn(self, queue: deque[asyncio.Future[None]]) -> None:
         while self._clock() > self._stalls_at:
-            queue.append(asyncio.get_running_loop().create_future())
-            await queue[-1]
+            self._entering.append(asyncio.get_running_loop().create_future())
+            await self._entering[-1]
 
     def _wake_some(self) -> None:
         if self._clock() > self._stalls_at:
@@ -92,46 +78,30 @@ class Pacer:
                 waiter.set_result(None)
         asyncio.get_running_loop().call_soon(self._wake_some)
 
-    def pause(self) -> Generator[Any, Any, BaseException | None]:
-        """Wait while the loop is late. Return a cancellation, which the next step must receive."""
-        try:
-            yield from self._turn(self._resuming).__await__()
-        except asyncio.CancelledError as cancelled:
-            return cancelled
+    def pause(self, error: BaseException | None) -> asyncio.Future[None] | None:
+        """Return what a step must wait for if the loop is late. A cancellation never waits."""
+        if error is None and self._clock() > self._stalls_at:
+            self._resuming.append(suspension())
+            return self._resuming[-1]
         self._schedule_tick()
         return None
 
-    @types.coroutine
-    def steps(self, awaitable: Awaitable[T]) -> Generator[Any, Any, T]:
-        """Await something, and pause before each of its steps while the loop is late."""
-        inner = awaitable.__await__()
-        error: BaseException | None = None
-        while True:
-            if error is None and not self._clock() <= self._stalls_at < math.inf:
-                error = yield from self.pause()
-            elif error is not None:
-                self._schedule_tick()
-            try:
-                awaited = inner.send(None) if error is None else inner.throw(error)
-            except StopIteration as stop:
-                return stop.value  # type: ignore[no-any-return]
-            finally:
-                error = None
-            try:
-                yield awaited
-            except GeneratorExit:
-                inner.close()
-                raise
-            except BaseException as thrown:  # noqa: BLE001 - passed on
-                error = thrown
+    def steps(self, awaitable: Awaitable[T]) -> Awaitable[T]:
+        """Pause an awaitable before each of its steps while the loop is late."""
+        return Stepped(awaitable.__await__(), self._step)
 
-    @contextlib.contextmanager
-    def watching(self) -> Iterator[None]:
-        """Look for stalls during the block, in which a thread runs `call`."""
+    def _step(self, resume: Resume, error: BaseException | None) -> Any:
+        try:
+            return self.pause(error) or resume(error)
+        finally:
+            del error
+
+    async def call(self, function: Callable[[], T], in_thread: Callable[..., Awaitable[T]]) -> T:
+        """Run a function with `in_thread`, and pause it between calls while the loop is late."""
         self._thread_count += 1
         self._schedule_tick()
         try:
-            yield
+            return await in_thread(functools.partial(self._call_with_checks, function))
         finally:
             self._thread_count -= 1
 
@@ -157,8 +127,7 @@ class Pacer:
 
     # In a callback's thread
 
-    def call(self, function: Callable[[], T]) -> T:
-        """Run a function, and pause it between two of its calls while the loop is late."""
+    def _call_with_checks(self, function: Callable[[], T]) -> T:
         if sys.getprofile() is not None:  # a profiler is using the hook
             return function()
         check_at, calls_left, is_unchecked = -math.inf, _MANY_CALLS, False

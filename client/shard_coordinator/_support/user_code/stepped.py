@@ -1,42 +1,39 @@
-"""The base of the wrappers that see each step of a user's coroutine."""
+"""The wrapper that sees each step of a user's coroutine, to measure, pause or follow it."""
 
-import inspect
-from collections.abc import Coroutine, Generator
+import asyncio
+from collections.abc import Callable, Coroutine, Generator
 from typing import Any, TypeVar
 
 T = TypeVar("T")
 
+Resume = Callable[[Any], Any]
+
 
 class Stepped(Coroutine[Any, Any, T], Generator[Any, Any, T]):
-    """A coroutine that runs `steps`, a generator which drives the coroutine `inner`.
+    """A coroutine whose steps call `step(resume, error)`, which returns what to wait for.
 
-    A class instead of an `async def`, so that a task that is cancelled before its first step
-    still closes the inner coroutine.
+    `resume(error)` runs a step of `inner`. `step` must then delete `error`, whose traceback refers
+    to its frame, or that cycle would keep the error alive.
     """
 
-    def __init__(self, inner: Coroutine[Any, Any, T], steps: Generator[Any, Any, T]) -> None:
-        self._inner = inner
-        self._steps = steps
+    def __init__(self, inner: Any, step: Callable[[Resume, Any], Any]) -> None:
+        self._inner, self._step = inner, step
 
-    def send(self, value: Any, /) -> Any:
+    def send(self, value: Any = None, /) -> Any:
         """Run until the next suspension."""
-        return self._steps.send(value)
+        return self._step(self._inner.send, value)
 
-    def __next__(self) -> Any:
-        return self._steps.send(None)  # the inherited method would add a call to every step
+    __next__ = send  # the inherited method would add a call to every step
 
     def throw(self, *error: Any) -> Any:
         """Raise inside the coroutine, and run until the next suspension."""
         try:
-            if inspect.getgeneratorstate(self._steps) == inspect.GEN_CREATED:
-                return self._inner.throw(*error)
-            return self._steps.throw(*error)
+            return self._step(self._inner.throw, error[1] if any(error[1:2]) else error[0])
         finally:
-            del error  # its traceback refers to this frame, and the cycle would keep it alive
+            del error
 
     def close(self) -> None:
-        """Close the coroutine."""
-        self._steps.close()
+        """Close the coroutine. That is no step, because the garbage collector does it anywhere."""
         self._inner.close()
 
     def __await__(self) -> Generator[Any, Any, T]:
@@ -44,3 +41,8 @@ class Stepped(Coroutine[Any, Any, T], Generator[Any, Any, T]):
 
     def __getattr__(self, attribute: str) -> Any:
         return getattr(self._inner, attribute)  # task reprs and stack dumps read `cr_frame`
+
+
+def suspension() -> Any:
+    """Return a new future, for which the task waits if a step returns it."""
+    return next(asyncio.get_running_loop().create_future().__await__())

@@ -1,22 +1,21 @@
 """Charges CPU and event loop time to the shard whose function or coroutine step is running."""
 
+import functools
 import threading
 import time
-import types
-from collections.abc import Callable, Coroutine, Generator
+from collections.abc import Awaitable, Callable
 from typing import Any, Final, TypeVar
 
 from shard_coordinator._support.forks import register_after_fork
 from shard_coordinator._support.green_threads import has_thread_clocks
 from shard_coordinator._support.loop_time import LoopTime
-from shard_coordinator._support.user_code.stepped import Stepped
+from shard_coordinator._support.user_code.stepped import Resume, Stepped
 
 T = TypeVar("T")
 
 ShardName = tuple[str, str]  # namespace and shard key
 
 _Span = tuple[ShardName, float]  # the shard that a thread works on, and its CPU clock at the start
-
 
 # Reading a thread's CPU clock is a system call, which would cost more than many steps do.
 _SHORT_STEP_S: Final = 0.001
@@ -49,11 +48,14 @@ class _Current(threading.local):
 current: Final = _Current()
 
 
+class Measured(Stepped[T]):
+    """A coroutine whose steps, and the tasks that they create, are charged to a shard."""
+
+
 class ThreadCpu:
     """CPU seconds by shard, for at most `names_max` shards between two calls of `take`."""
 
-    def __init__(self, names_max: int, install_hooks: Callable[[], object] = bool) -> None:
-        self._install_hooks: Final = install_hooks
+    def __init__(self, names_max: int) -> None:
         self._names_max: Final = names_max
         self._reset()
         register_after_fork(self, ThreadCpu._reset)
@@ -85,55 +87,47 @@ class ThreadCpu:
             self._switch(outer)
             thread.account = account
 
-    @types.coroutine
-    def steps(self, name: ShardName, inner: Coroutine[Any, Any, T]) -> Generator[Any, Any, T]:
-        """Await a coroutine, and charge each of its steps to the shard.
+    def measure(self, name: ShardName, inner: Awaitable[T], *set_up: Any) -> Measured[T]:
+        """Wrap a coroutine to charge it to the shard. Its first step begins with `set_up`."""
+        return Measured(inner, functools.partial(self._step, name, list(set_up)))
 
-        A short step's duration counts as CPU time. A long one may have been blocked, so the
-        thread's CPU clock then measures all of the shard's steps, until `take`.
+    def _step(self, name: ShardName, set_up: list[Any], resume: Resume, value: Any) -> Any:
+        """Run a step, and count its duration as CPU time if it is short.
+
+        A long one may have been blocked, so the thread's CPU clock then measures all of the shard's
+        steps, until `take`.
         """
-        self._install_hooks()
-        thread, account, loop = current.thread, (self, name), self.loop_time()
-        step: Callable[[Any], Any] = inner.send
-        value: Any = None
-        while True:
-            outer_account, thread.account = thread.account, account
-            outer = None if outer_account is None else self._switch(None)  # pauses a `call`
-            charged_s, held_s, began_at = thread.charged_s, thread.held_s, time.perf_counter()
-            is_exact = name in self._with_long_steps
-            if is_exact or began_at - thread.read_at > _READ_EVERY_S:
-                thread.limit(0.0, began_at)
-            try:
-                awaited = step(value)
-            except StopIteration as stop:
-                return stop.value  # type: ignore[no-any-return]
-            finally:
-                now = time.perf_counter()
-                step_s = now - began_at - (thread.charged_s - charged_s)  # without nested work
-                held_s = now - began_at - (thread.held_s - held_s)
-                thread.held_s += held_s
-                if len(held := loop.held) < self._names_max:
-                    held[name] = held.get(name, 0.0) + held_s
-                if is_exact or step_s > _SHORT_STEP_S:
-                    if len(self._with_long_steps) < self._names_max:
-                        self._with_long_steps.add(name)
-                    step_s = thread.limit(step_s, now)
-                if step_s > 0.0:
-                    thread.charged_s += step_s
-                    with self._lock:
-                        self._charge(name, step_s)
-                if outer_account is None:
-                    loop.step_cpu_s += thread.charged_s - charged_s
-                elif outer is not None:
-                    self._switch(outer)
-                thread.account, value = outer_account, None  # an error would refer to this frame
-            try:
-                step, value = inner.send, (yield awaited)
-            except GeneratorExit:
-                inner.close()  # not measured: the garbage collector may run while the lock is held
-                raise
-            except BaseException as error:  # noqa: BLE001 - passed on to the coroutine
-                step, value = inner.throw, error
+        while set_up:
+            set_up.pop()()
+        thread, loop = current.thread, self.loop_time()
+        outer_account, thread.account = thread.account, (self, name)
+        outer = None if outer_account is None else self._switch(None)  # pauses a `call`
+        charged_s, held_s, began_at = thread.charged_s, thread.held_s, time.perf_counter()
+        is_exact = name in self._with_long_steps
+        if is_exact or began_at - thread.read_at > _READ_EVERY_S:
+            thread.limit(0.0, began_at)
+        try:
+            return resume(value)
+        finally:
+            now = time.perf_counter()
+            step_s = now - began_at - (thread.charged_s - charged_s)  # without nested work
+            held_s = now - began_at - (thread.held_s - held_s)
+            thread.held_s += held_s
+            if len(held := loop.held) < self._names_max:
+                held[name] = held.get(name, 0.0) + held_s
+            if is_exact or step_s > _SHORT_STEP_S:
+                if len(self._with_long_steps) < self._names_max:
+                    self._with_long_steps.add(name)
+                step_s = thread.limit(step_s, now)
+            if step_s > 0.0:
+                thread.charged_s += step_s
+                with self._lock:
+                    self._charge(name, step_s)
+            if outer_account is None:
+                loop.step_cpu_s += thread.charged_s - charged_s
+            elif outer is not None:
+                self._switch(outer)
+            thread.account, value = outer_account, None
 
     def take(self) -> dict[ShardName, float]:
         """Return and reset the CPU used. On Linux this includes functions still running."""
@@ -161,15 +155,5 @@ class ThreadCpu:
             return span[0]
 
     def _charge(self, name: ShardName, cpu_s: float) -> None:
-        used = self._used
-        if name in used:
-            used[name] += cpu_s
-        elif len(used) < self._names_max:
-            used[name] = cpu_s
-
-
-class Measured(Stepped[T]):
-    """A coroutine whose steps, and the tasks that they create, are charged to a shard."""
-
-    def __init__(self, cpu: ThreadCpu, name: ShardName, inner: Coroutine[Any, Any, T]) -> None:
-        super().__init__(inner, cpu.steps(name, inner))
+        if len(used := self._used) < self._names_max or name in used:
+            used[name] = used.get(name, 0.0) + cpu_s

@@ -19,7 +19,7 @@ class ChildError:
     """Replaces `task.exception`, because asyncio has no public way to ask who has seen an error."""
 
     def __init__(self, task: Any, error: Exception, *, may_restart: bool) -> None:
-        """Call this in the generator of the task's `Stepped`."""
+        """Call this in the step that has raised the error."""
         self.error, self.name, self.may_restart = error, name_of(task), may_restart
         self._traceback: Final = error.__traceback__
         self._task: Final[Any] = weakref.ref(task)  # asyncio logs the error when it frees the task
@@ -43,10 +43,10 @@ class ChildErrors:
     """One run's unretrieved errors. It shows the oldest of each function, and logs the first."""
 
     def __init__(
-        self, shard: Shard, shown: dict[ChildError, str], outlives: Callable[[ChildError], bool]
+        self, shard: Shard, shown: dict[ChildError, str], review: Callable[[ChildError], bool]
     ) -> None:
-        """`shown` has the executor's errors and their keys. `outlives` may end the run."""
-        self._shard, self._shown, self._outlives = shard, shown, outlives
+        """`shown` has the executor's errors and keys. `review` returns whether the run ends."""
+        self._shard, self._shown, self._review = shard, shown, review
         self._oldest: Final[dict[str, weakref.ref[ChildError]]] = {}  # by name
         self.alive: Final = weakref.WeakSet[ChildError]()
 
@@ -65,7 +65,7 @@ class ChildErrors:
         if failed.was_retrieved or (oldest is not None and oldest() in self._shown):
             return
         self._oldest[failed.name], shard = weakref.ref(failed), self._shard
-        if self._outlives(failed):
+        if not self._review(failed):
             self._shown[failed] = shard.key
             self._check_later(failed)
         if oldest is None:

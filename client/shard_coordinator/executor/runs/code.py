@@ -11,6 +11,7 @@ from shard_coordinator.executor.runs.child_errors import ChildError
 from shard_coordinator.executor.runs.generators import GeneratorRun, ShardGenerator
 from shard_coordinator.executor.runs.run import Run
 from shard_coordinator.executor.runs.survivors import Survivors
+from shard_coordinator.executor.runs.task_scope import TaskScope
 from shard_coordinator.executor.runs.tasks import ShardTask, TaskRun, require_task_function
 from shard_coordinator.executor.runs.threads import in_one_thread
 from shard_coordinator.load import LoadRecorder
@@ -68,9 +69,8 @@ class ShardCode:
                 " `on_start`; use an `asyncio.TaskGroup` to run several things for one shard"
             )
         require_task_function(function)
-        self._new_run = partial(
-            TaskRun, function, recorder, self.survivors, self.child_errors, owns_tasks=owns_tasks
-        )
+        new_scope = partial(TaskScope, self.survivors, self.child_errors, owns_tasks=owns_tasks)
+        self._new_run = partial(TaskRun, function, recorder, new_scope)
         self.has_task = True
 
     @property

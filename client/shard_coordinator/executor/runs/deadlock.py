@@ -22,18 +22,14 @@ _OBJECTS_MAX: Final = 2000  # a few milliseconds
 _GLOBAL: Final = (type, types.ModuleType, asyncio.AbstractEventLoop, contextvars.Context)
 
 
-def is_deadlocked(
-    shard: object,
-    members: Collection[Member],
-    awaiting_stop: set[Member],
-    errors: Iterable[ChildError],
-) -> bool:
+def is_deadlocked(shard: object, members: Collection[Member], errors: Iterable[ChildError]) -> bool:
     """Whether no other code can wake one of a run's tasks, or was given its shard to work on."""
     if any(one.awaited is None or one.awaited.done() for one in members):
         return False
-    own = [shard, *members, *(one.task for one in members), *(one.awaited for one in awaiting_stop)]
+    own = [shard, *members, *(one.task for one in members)]
+    own += [one.awaited for one in members if one.has_seen_stop]
     own += [part for one in errors for part in (one, one.error, one.error.__traceback__)]
-    awaited = {id(one.awaited) for one in members if one not in awaiting_stop}
+    awaited = {id(one.awaited) for one in members if not one.has_seen_stop}
     return not _is_reachable({id(shard), *awaited, *(id(one.task) for one in members)}, own)
 
 

@@ -8,8 +8,8 @@ import asyncio
 import inspect
 from typing import Any, Final
 
-# The functions whose caller awaits the tasks that they create.
-_AWAITING_CODE: Final = (asyncio.gather.__code__, asyncio.TaskGroup.create_task.__code__)
+# Whether the caller of a function of asyncio awaits the tasks that it creates to their end.
+_CREATES_CHILD: Final = {"gather": True, "TaskGroup.create_task": True, "shield": False}
 _TASK_CREATION: Final = (
     "asyncio.",
     "shard_coordinator._support.user_code.",
@@ -18,24 +18,21 @@ _TASK_CREATION: Final = (
 _HELD_TASKS_MAX: Final = 100  # a longer list in a generator is data, and is not searched
 
 
-def is_creating_child(*coroutines: object) -> bool:
-    """Whether the task being created is from `gather`, a task group or these coroutines' bodies."""
-    frame = inspect.currentframe()
-    while frame is not None and frame.f_globals.get("__name__", "").startswith(_TASK_CREATION):
-        if frame.f_code is asyncio.shield.__code__:
-            return False
-        if frame.f_code in _AWAITING_CODE:
-            return True
-        frame = frame.f_back
-    return frame is not None and any(frame is getattr(one, "cr_frame", None) for one in coroutines)
+def read_task_creation(*coroutines: object) -> tuple[bool, object]:
+    """Return whether the new task is a child, and the code of the coroutine that creates it.
 
-
-def running_coroutine_code() -> object:
-    """Return the code of the innermost running coroutine."""
-    frame = inspect.currentframe()
-    while frame is not None and not frame.f_code.co_flags & inspect.CO_COROUTINE:
+    A child is from `gather`, a task group or the bodies of these coroutines.
+    """
+    frame, is_child, creator = inspect.currentframe(), None, None
+    while frame is not None and (is_child is None or creator is None):
+        code = frame.f_code
+        creator = creator or (code if code.co_flags & inspect.CO_COROUTINE else None)
+        if is_child is None and frame.f_globals.get("__name__", "").startswith(_TASK_CREATION):
+            is_child = _CREATES_CHILD.get(code.co_qualname)
+        elif is_child is None:
+            is_child = any(frame is getattr(one, "cr_frame", None) for one in coroutines)
         frame = frame.f_back
-    return frame and frame.f_code
+    return bool(is_child), creator
 
 
 def code_awaiting_slot(coroutine: Any) -> object:

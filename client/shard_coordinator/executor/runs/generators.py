@@ -36,7 +36,7 @@ class GeneratorRun(Run):
         self.scope = Scope(shard, survivors)
         self._generator: Final = generator
         self._shard: Final = shard
-        self._has_started: Final = asyncio.Event()
+        self._has_started: Final = asyncio.get_running_loop().create_future()
         self._may_stop: Final = asyncio.Event()
         self._workers: set[asyncio.Task[Any]] = set()  # those of `held_tasks` that still run
         self._worker_error: BaseException | None = None
@@ -47,12 +47,12 @@ class GeneratorRun(Run):
         try:
             await self._wait_for_yield()
         except asyncio.CancelledError:
-            if not self._has_started.is_set():
+            if not self._has_started.done():
                 self._task.cancel()
                 await self._wait_for_yield()  # the shard must not move during the clean-up
-            if not self._has_started.is_set():  # otherwise it needs a stop
+            if not self._has_started.done():  # otherwise it needs a stop
                 raise
-        if self._has_started.is_set():
+        if self._has_started.done():
             self._task.add_done_callback(lambda _: on_end(self._failure()))
             return
         if self._task.cancelled():
@@ -61,11 +61,7 @@ class GeneratorRun(Run):
         raise RuntimeError("the shard generator ended without a `yield`")
 
     async def _wait_for_yield(self) -> None:
-        has_started = asyncio.create_task(self._has_started.wait())
-        try:
-            await asyncio.wait({has_started, self._task}, return_when=asyncio.FIRST_COMPLETED)
-        finally:
-            has_started.cancel()
+        await asyncio.wait({self._has_started, self._task}, return_when=asyncio.FIRST_COMPLETED)
 
     async def stop(self) -> None:
         """Run the code after the `yield`."""
@@ -98,7 +94,7 @@ class GeneratorRun(Run):
         self._workers = held_tasks(self._generator)
         for worker in self._workers:
             worker.add_done_callback(self._worker_ended)
-        self._has_started.set()
+        self._has_started.set_result(None)
         try:
             await self._may_stop.wait()
         except asyncio.CancelledError as error:

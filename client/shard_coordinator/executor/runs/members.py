@@ -29,6 +29,8 @@ class Member:
     awaited: asyncio.Future[Any] | None = None  # while it is suspended
     started_in: object = None  # the code of the coroutine function that created it
     is_waiting_for_end = False  # its wait for a semaphore was withdrawn
+    held_error: BaseException | None = None  # it was refused a job, and ends once `awaited` is done
+    has_seen_stop = False  # so it may be cleaning up
     serves_others = False  # it is shared, and it or a task of it has worked for another shard
     lost_at = NEVER  # when the loss of its cancellation was noticed
     was_cancelled = False  # by the run, which does that once unless it is lost or late
@@ -82,6 +84,7 @@ class Member:
         """Record that the task goes on, with this error raised in it."""
         self.awaited, self._delivered_requests = None, self.task.cancelling()
         if isinstance(error, asyncio.CancelledError):
+            self.is_waiting_for_end = False
             existing = (earlier for earlier in self._errors if earlier() is not None)
             self._errors = (*existing, weakref.ref(error))
 

@@ -7,9 +7,10 @@ cancelled again only if it has lost its cancellation, or if the lease is over.
 import asyncio
 import contextlib
 import enum
+import functools
 import logging
 import weakref
-from collections.abc import AsyncGenerator, Coroutine, Generator, Iterable, Iterator
+from collections.abc import AsyncGenerator, Coroutine, Iterator
 from concurrent.futures import Future
 from typing import Any, Final
 
@@ -17,7 +18,7 @@ from shard_coordinator._support import signals
 from shard_coordinator._support.alarm import Alarm
 from shard_coordinator._support.user_code import pacing
 from shard_coordinator._support.user_code.run_context import CreateTask, current_run, install_hooks
-from shard_coordinator._support.user_code.stepped import Stepped
+from shard_coordinator._support.user_code.stepped import Resume, Stepped, suspension
 from shard_coordinator.activity import current_task
 from shard_coordinator.executor.deadlines import (
     NEVER,
@@ -94,7 +95,7 @@ class Scope:
         member = Member(Role.CLOSER if is_closer else Role.SHARED, parent, work)
         if not is_closer:
             self._classify(member, parent)
-        task = member.task = create(Stepped(work, self._steps(member, work)))
+        task = member.task = create(self._followed(member, work))
         self._members[task] = member
         task.add_done_callback(self._forget)
         self.note_change()
@@ -161,49 +162,43 @@ class Scope:
 
     # The steps of its tasks
 
-    def _steps(self, member: Member, work: Coroutine[Any, Any, Any]) -> Generator[Any, Any, Any]:
-        """Run the coroutine of the current task, and record how each step begins."""
-        if (task := asyncio.current_task()) is not None:  # an eager one runs before it is known
-            member.task = task
-            self._members.setdefault(task, member)
-        error: BaseException | None = None
-        pacer = pacing.current.get()
-        while True:
-            now = self._clock()
-            if error is None and pacer is not None and now > pacer.at_risk_at:
-                error = yield from pacer.pause()
-            member.note_step(error)
-            signals.keep_handlers(now - self._began_at)
-            try:
-                member.awaited = work.send(None) if error is None else work.throw(error)
-            except StopIteration as stop:
-                return stop.value
-            except (Exception, asyncio.CancelledError) as raised:
-                yield from self._before_raising(member, raised)
-                del member, task  # or the task's error would keep it alive through this frame
+    def _followed(self, member: Member, work: Coroutine[Any, Any, Any]) -> Stepped[Any]:
+        # A cycle would keep an ended task alive, and asyncio logs its error only when it is freed.
+        return Stepped(work, functools.partial(self._step, weakref.ref(member)))
+
+    def _step(self, reference: Any, resume: Resume, error: BaseException | None) -> Any:
+        """Run a step of the current task unless it must wait, and record how that goes."""
+        member, now, pacer = reference(), self._clock(), pacing.current.get()
+        if not hasattr(member, "task"):  # an eager one runs before it is known
+            member.task = asyncio.current_task()
+            self._members[member.task] = member
+        if member.held_error is not None:
+            raise member.held_error
+        if member.is_waiting_for_end and member.was_delivered:
+            return suspension()  # until the task itself is cancelled
+        if pacer is not None and now > pacer.at_risk_at and (pause := pacer.pause(error)):
+            return pause
+        member.note_step(error)
+        signals.keep_handlers(now - self._began_at)
+        try:
+            member.awaited = resume(error)
+        except (Exception, asyncio.CancelledError) as raised:
+            if type(raised) is StopIteration or not self._note_error(member, raised):
+                del member  # or the task's error would keep it alive through this frame
                 raise
-            finally:
-                error = None
-            if self._is_end_wanted and (member.is_cancelled or code_awaiting_slot(member.work)):
-                self._alarm.wake()
-            try:
-                try:
-                    yield member.awaited
-                except asyncio.CancelledError:
-                    if member.is_waiting_for_end and member.was_delivered:
-                        yield from asyncio.Future[None]()  # until the task itself is cancelled
-                    raise
-            except GeneratorExit:
-                work.close()
-                raise
-            except BaseException as thrown:  # noqa: BLE001 - passed on to the coroutine
-                error, member.is_waiting_for_end = thrown, False
+            member.held_error, member.awaited = raised, suspension()
+        finally:
+            del error
+        if self._is_end_wanted and (member.is_cancelled or code_awaiting_slot(member.work)):
+            self._alarm.wake()
+        return member.awaited
 
     @property
     def _is_end_wanted(self) -> bool:
         return self._is_move_queued or self.ending is not Ending.NOT_ASKED
 
-    def _before_raising(self, member: Member, error: BaseException) -> Iterable[Any]:
+    def _note_error(self, member: Member, error: BaseException) -> bool:
+        """Record the error that ends a task. Return whether to hold that end back for now."""
         if isinstance(error, TimeoutError):
             self._timed_out_at = self._clock()
         if not isinstance(error, Exception):
@@ -214,7 +209,7 @@ class Scope:
             is_left_over = self.ending is Ending.RETURNED and member.was_cancelled
             if is_left_over or member.role is Role.CLOSER:
                 self.error = error
-        return ()
+        return False
 
     # Its end
 

@@ -10,17 +10,16 @@ import functools
 import logging
 import sys
 import threading
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Callable, Coroutine
 from typing import Any, Final
 
-from shard_coordinator._support.user_code.stepped import Stepped
 from shard_coordinator.activity import Block, ShardTaskScope, current_task
 from shard_coordinator.errors import Misdirected
 from shard_coordinator.executor.deadlines import CLEANUP_S, NEVER, StopLimits
+from shard_coordinator.executor.runs.blocks import Jobs
 from shard_coordinator.executor.runs.child_errors import ChildError, ChildErrors
 from shard_coordinator.executor.runs.deadlock import is_deadlocked
-from shard_coordinator.executor.runs.frame_rules import is_creating_child, running_coroutine_code
-from shard_coordinator.executor.runs.jobs import Jobs
+from shard_coordinator.executor.runs.frame_rules import read_task_creation
 from shard_coordinator.executor.runs.members import Member, Role
 from shard_coordinator.executor.runs.scope import Ending, Scope
 from shard_coordinator.executor.runs.survivors import Survivors
@@ -36,12 +35,12 @@ class TaskScope(Scope, ShardTaskScope):
 
     def __init__(
         self,
-        shard: Shard,
         survivors: Survivors,
         child_errors: dict[ChildError, str],
+        shard: Shard,
+        on_child_error: Callable[[Exception], object],
         *,
         owns_tasks: bool | None,
-        on_child_error: Callable[[Exception], object],
     ) -> None:
         super().__init__(shard, None if owns_tasks is False else survivors)
         self.activity = shard.activity
@@ -51,8 +50,6 @@ class TaskScope(Scope, ShardTaskScope):
         self._loop, self._thread = asyncio.get_running_loop(), threading.get_ident()
         self._main: Final = Member(Role.OWNED, None)
         self.jobs: Final = Jobs(self, self._main, self._members)
-        self._saw_stop: Final[set[Member]] = set()
-        self._held: Final[dict[Member, asyncio.Event]] = {}  # refused workers that have ended
         self._work_ended_at = NEVER
         self._waits_for_jobs = True
         self.was_told = False
@@ -65,7 +62,7 @@ class TaskScope(Scope, ShardTaskScope):
         self._main.work = body
         self.note_change()
         try:
-            await Stepped(work, self._steps(self._main, work))
+            await self._followed(self._main, work)
         finally:
             self._main.work = None
             self._members.pop(self._main.task, None)
@@ -85,12 +82,13 @@ class TaskScope(Scope, ShardTaskScope):
     # Children
 
     def _classify(self, member: Member, parent: Member | None) -> None:
+        bodies = (self._main.work, parent and parent.task.get_coro())
+        is_child, member.started_in = read_task_creation(*bodies)
         if parent is not None and parent.role is Role.OWNED and not parent.is_from_library:
-            member.is_from_library = not is_creating_child(self._main.work, parent.task.get_coro())
+            member.is_from_library = not is_child
         is_owned = self._owns_all and (parent is None or parent.role is not Role.SHARED)
         if is_owned or not member.is_from_library:
             member.role = Role.OWNED
-        member.started_in = running_coroutine_code()
 
     def note_other_shard(self) -> None:
         """Note that the current task works for another shard."""
@@ -106,46 +104,39 @@ class TaskScope(Scope, ShardTaskScope):
         is_in_thread = threading.get_ident() != self._thread
         return self._owns_all or is_in_thread or current_task() in self._members
 
-    def _forget(self, task: asyncio.Task[Any]) -> None:
-        if (member := self._members.get(task)) is not None:
-            self._saw_stop.discard(member)
-        super()._forget(task)
-
-    def _before_raising(self, member: Member, error: BaseException) -> Iterator[Any]:
-        super()._before_raising(member, error)
+    def _note_error(self, member: Member, error: BaseException) -> bool:
+        super()._note_error(member, error)
         if member is self._main:
-            return
+            return False
         if self.ending is Ending.ASKED and (member.was_refused or isinstance(error, Misdirected)):
             # Its end would reach `gather` or a task group, while the other workers have jobs.
             self.has_held_refusal |= isinstance(error, Misdirected)
-            self._held[member] = asyncio.Event()
             self._alarm.wake()
-            with contextlib.suppress(asyncio.CancelledError):
-                yield from self._held[member].wait().__await__()
-            del self._held[member]
-        elif isinstance(error, Exception) and member.role is Role.OWNED and error is not self.error:
+            return True
+        if isinstance(error, Exception) and member.role is Role.OWNED and error is not self.error:
             is_needed = self._owns_all or self.jobs.has_done_job(member.task)
             may_restart = is_needed and not member.is_from_callback
             self._errors.add(ChildError(member.task, error, may_restart=may_restart))
+        return False
 
     @functools.cached_property
     def _errors(self) -> ChildErrors:
-        return ChildErrors(self._shard, self._shown_errors, self._outlives)
+        return ChildErrors(self._shard, self._shown_errors, self._fail_if_deadlocked)
 
     def _release_held(self) -> None:
-        for released in self._held.values():
-            released.set()
+        for member in self._members.values():
+            if member.held_error is not None and member.awaited is not None:
+                member.awaited.cancel()
 
-    def _outlives(self, failed: ChildError) -> bool:
-        """Fail the run if nothing else of it can run again. Return whether it goes on."""
+    def _fail_if_deadlocked(self, failed: ChildError) -> bool:
+        """Fail the run if nothing else of it can run again. Return whether it is ending."""
         has_other_work = self._thread_calls or self.activity.was_requested
         is_stopping = self._is_end_wanted or self.activity.is_stopping
-        if has_other_work or is_stopping or not failed.may_restart:
-            return not self.is_ending
-        if is_deadlocked(self._shard, self._members.values(), self._saw_stop, self._errors.alive):
+        may_restart = failed.may_restart and not (has_other_work or is_stopping)
+        if may_restart and is_deadlocked(self._shard, self._members.values(), self._errors.alive):
             self._on_child_error(failed.error)
             self._end_jobs()
-        return not self.is_ending
+        return self.is_ending
 
     # Jobs
 
@@ -202,17 +193,13 @@ class TaskScope(Scope, ShardTaskScope):
         if member is None:
             return False
         is_helping = self.is_ending and member.helps_clean_up
-        return is_helping or member.was_refused or member in self._saw_stop
+        return is_helping or member.was_refused or member.has_seen_stop
 
     def set_stop_seen(self, *, is_seen: bool) -> None:
         """Note whether the current task knows of the stop, and so may be cleaning up."""
         self.was_told |= is_seen
-        if (member := self._members.get(current_task())) is None:
-            return
-        if is_seen:
-            self._saw_stop.add(member)
-        else:
-            self._saw_stop.discard(member)
+        if (member := self._members.get(current_task())) is not None:
+            member.has_seen_stop = is_seen
 
     def set_move_queued(self, *, is_queued: bool) -> None:
         """Note that a stop waits for the jobs, or that it was withdrawn."""
@@ -226,13 +213,15 @@ class TaskScope(Scope, ShardTaskScope):
                 "its move was withdrawn after some of its workers had ended",
             )
         elif not self.is_ending:
-            self._saw_stop.clear()
+            for member in self._members.values():
+                member.has_seen_stop = False
 
     def end(self) -> None:
         """Cancel the task as soon as it has no job, unless it ends by itself."""
         self._ask_to_end()
         is_alone = self._main.work is not None and len(self._members) == 1
-        if self.ending is Ending.ASKED and is_alone and not (self._saw_stop or self._has_jobs()):
+        is_idle = is_alone and not (self._main.has_seen_stop or self._has_jobs())
+        if self.ending is Ending.ASKED and is_idle:
             self._cancel_main()  # an idle task ends before it needs any deadline
         else:
             self.review()
@@ -282,11 +271,13 @@ class TaskScope(Scope, ShardTaskScope):
     def _cancel_main_if_due(self, now: float, *, is_late: bool) -> float:
         """Return when to decide again, unless an event comes first."""
         if self._waits_for_jobs and not is_late:
-            if self._has_jobs() or any(map(self._is_saving_after_refusal, self._members.values())):
+            running = [one for one in self._members.values() if one.held_error is None]
+            is_saving = any(one.was_refused and one.is_handling_cancellation for one in running)
+            if is_saving or self._has_jobs():
                 return NEVER
             self._work_ended_at = min(self._work_ended_at, now)
             cancel_at = self._deadlines(work_ended_at=self._work_ended_at).cancel_at
-            if self._saw_stop - self._held.keys():
+            if any(one.has_seen_stop for one in running):
                 if now < cancel_at:
                     return cancel_at
                 _log.warning(
@@ -301,9 +292,6 @@ class TaskScope(Scope, ShardTaskScope):
         self.begin_clean_up()
         self.was_told = True
         self._main.cancel()
-
-    def _is_saving_after_refusal(self, member: Member) -> bool:
-        return member.was_refused and member.is_handling_cancellation and member not in self._held
 
     def _cancel_children(self, *, is_late: bool) -> None:
         """Cancel each child once. A parent goes first, because it may cancel its own children."""

@@ -10,10 +10,8 @@ from shard_coordinator._support.user_code import pacing
 from shard_coordinator._support.user_code.callbacks import CallbackThread, error_text, is_async
 from shard_coordinator._support.user_code.run_context import shared_context
 from shard_coordinator.errors import LeaseLost, Misdirected, OutcomeUnknown
-from shard_coordinator.executor.runs.child_errors import ChildError
 from shard_coordinator.executor.runs.run import Run
 from shard_coordinator.executor.runs.scope import Ending
-from shard_coordinator.executor.runs.survivors import Survivors
 from shard_coordinator.executor.runs.task_scope import TaskScope
 from shard_coordinator.load import LoadRecorder
 from shard_coordinator.shard import Shard
@@ -44,20 +42,15 @@ class TaskRun(Run):
         self,
         function: ShardTask,
         recorder: LoadRecorder | None,
-        survivors: Survivors,
-        child_errors: dict[ChildError, str],
+        new_scope: Callable[..., TaskScope],
         shard: Shard,
-        *,
-        owns_tasks: bool | None,
     ) -> None:
         self._function: Final = function
         self._shard: Final = shard
         self._recorder: Final = recorder
         self._on_end: Callable[[BaseException | None], object] | None = None
         self._stop_error: Exception | None = None
-        self.scope = TaskScope(
-            shard, survivors, child_errors, owns_tasks=owns_tasks, on_child_error=self._report_end
-        )
+        self.scope = new_scope(shard, self._report_end)
 
     async def start(self, on_end: Callable[[BaseException | None], object]) -> None:
         """Return at once: a task has no start that could fail."""

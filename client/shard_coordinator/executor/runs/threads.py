@@ -3,9 +3,9 @@
 Objects such as `sqlite3` connections work only in the thread that created them.
 """
 
-import contextlib
 import contextvars
 import logging
+from collections import Counter
 from collections.abc import AsyncGenerator, Callable, Iterator
 from typing import Any, Final, TypeVar
 
@@ -31,9 +31,10 @@ def in_one_thread(
 ) -> Callable[[Shard], AsyncGenerator[T, None]]:
     """Turn a plain generator function into an async one.
 
-    There are enough threads for `concurrency` starts and as many stops at a time.
+    There are enough threads for `concurrency` starts and as many stops at a time, and more while
+    all are busy. A thread ends with its last shard.
     """
-    pool = _Pool(2 * concurrency)
+    shard_counts = Counter[CallbackThread]()
 
     async def run(shard: Shard) -> AsyncGenerator[T, None]:
         generator, context = function(shard), contextvars.copy_context()
@@ -41,9 +42,20 @@ def in_one_thread(
         def advance() -> list[Any]:  # in a list, because `run_callback` awaits an awaitable
             return [context.run(next, generator, _ENDED)]
 
-        with pool.thread_for(shard) as thread:
+        idle = [thread for thread in shard_counts if not thread.is_busy]
+        is_full = idle and len(shard_counts) >= 2 * concurrency
+        thread = min(idle, key=shard_counts.__getitem__) if is_full else CallbackThread()
+        shard_counts[thread] += 1
+        _thread_by_shard[shard] = thread
+        try:
             while (value := (await _run_in(thread, advance, shard))[0]) is not _ENDED:
                 yield value
+        finally:
+            _thread_by_shard.pop(shard, None)
+            shard_counts[thread] -= 1
+            if not shard_counts[thread]:
+                del shard_counts[thread]
+                thread.close()
 
     return run
 
@@ -59,28 +71,3 @@ async def _run_in(thread: CallbackThread, step: Callable[[], T], shard: Shard) -
         "another shard's callback hangs in the thread that started it",
     )
     return await run_callback(step)
-
-
-class _Pool:
-    """Up to `size` threads, and more while all are busy. A thread ends with its last shard."""
-
-    def __init__(self, size: int) -> None:
-        self._size: Final = size
-        self._shard_counts: Final[dict[CallbackThread, int]] = {}
-
-    @contextlib.contextmanager
-    def thread_for(self, shard: Shard) -> Iterator[CallbackThread]:
-        counts = self._shard_counts
-        idle = [thread for thread in counts if not thread.is_busy]
-        is_full = idle and len(counts) >= self._size
-        thread = min(idle, key=counts.__getitem__) if is_full else CallbackThread()
-        counts[thread] = counts.get(thread, 0) + 1
-        _thread_by_shard[shard] = thread
-        try:
-            yield thread
-        finally:
-            _thread_by_shard.pop(shard, None)
-            counts[thread] -= 1
-            if not counts[thread]:
-                del counts[thread]
-                thread.close()

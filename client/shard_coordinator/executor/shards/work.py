@@ -24,7 +24,7 @@ from shard_coordinator.executor.deadlines import (
     StopLimits,
     stop_deadlines,
 )
-from shard_coordinator.executor.runs.jobs import SOON_S
+from shard_coordinator.executor.runs.blocks import SOON_S
 from shard_coordinator.executor.runs.task_scope import TaskScope
 from shard_coordinator.protocol import Work
 from shard_coordinator.shard import Shard, lease_ends_at
