@@ -65,10 +65,15 @@ nav:
   - Write a service:
       - docs/client.md
       - docs/jobs.md
+      - docs/tasks.md
       - docs/keys.md
       - docs/task-libraries.md
       - docs/queue-consumer.md
       - docs/commands.md
+      - docs/serving.md
+      - docs/load.md
+      - docs/running-work.md
+      - docs/crashes.md
       - docs/web.md
       - docs/stored.md
       - docs/routing.md

@@ -1,4 +1,4 @@
-"""Runs the code blocks of the guides to the kit: client.md, testing.md and adoption.md.
+"""Runs the code blocks of the guides to the kit.
 
 Each block has a name after its language, as in "python router". The tests supply the functions that
 a block leaves to the reader, and run it against a `LocalCluster` (an in-process coordinator on
@@ -32,7 +32,8 @@ from tests.client import cli_run
 from tests.client.callback_log import noop
 
 DOCS = Path(__file__).parents[2] / "docs"
-PAGE = "".join((DOCS / name).read_text() for name in ("client.md", "testing.md", "adoption.md"))
+GUIDES = ("client.md", "tasks.md", "serving.md", "load.md", "testing.md", "adoption.md")
+PAGE = "".join((DOCS / name).read_text() for name in GUIDES)
 PYTHON_BLOCKS = dict(re.findall(r"```python (\S+)\n(.*?)```", PAGE, re.DOTALL))
 SHELL_BLOCKS = dict(re.findall(r"```bash (\S+)\n(.*?)```", PAGE, re.DOTALL))
 

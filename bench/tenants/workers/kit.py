@@ -1,4 +1,4 @@
-"""The worker of docs/client.md, "Run a task per shard"."""
+"""The worker of docs/tasks.md."""
 
 import asyncio
 from collections.abc import Mapping
