@@ -21,7 +21,7 @@ from shard_coordinator._support.loop_time import with_lost_time
 from shard_coordinator._support.parsing.keys import Key, key_text
 from shard_coordinator._support.user_code.callbacks import is_async
 from shard_coordinator._support.user_code.run_context import install_hooks
-from shard_coordinator._support.user_code.thread_cpu import ShardName, ThreadCpu
+from shard_coordinator._support.user_code.thread_cpu import Measured, ShardName, ThreadCpu
 from shard_coordinator.shard import Shard
 
 # Limit on cached `Busy` objects, and on the shards tracked between two reports.
@@ -127,12 +127,12 @@ class LoadRecorder:
         `asyncio.to_thread` and `run_in_executor` calls. Use `call` in other threads.
         """
         _require_coroutine(work)
-        return self._threads.measure(_name_of(shard, ""), work, install_hooks)
+        return Measured(work, self._threads.step_for(_name_of(shard, ""), install_hooks))
 
     def measurer(self, shard: Shard | Key) -> Callable[[Coroutine[Any, Any, T]], Awaitable[T]]:
         """Return a faster `measure` for one shard."""
-        name = _name_of(shard, "")
-        return lambda work: self._threads.measure(name, work, install_hooks)
+        step = self._threads.step_for(_name_of(shard, ""), install_hooks)
+        return lambda work: Measured(work, step)
 
     def call(
         self, shard: Shard | Key, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs

@@ -78,9 +78,9 @@ class Pacer:
                 waiter.set_result(None)
         asyncio.get_running_loop().call_soon(self._wake_some)
 
-    def pause(self, error: BaseException | None) -> asyncio.Future[None] | None:
+    def pause(self, now: float, error: BaseException | None) -> asyncio.Future[None] | None:
         """Return what a step must wait for if the loop is late. A cancellation never waits."""
-        if error is None and self._clock() > self._stalls_at:
+        if error is None and now > self._stalls_at:
             self._resuming.append(suspension())
             return self._resuming[-1]
         self._schedule_tick()
@@ -92,7 +92,7 @@ class Pacer:
 
     def _step(self, resume: Resume, error: BaseException | None) -> Any:
         try:
-            return self.pause(error) or resume(error)
+            return self.pause(self._clock(), error) or resume(error)
         finally:
             del error
 

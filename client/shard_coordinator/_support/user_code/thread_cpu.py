@@ -3,7 +3,7 @@
 import functools
 import threading
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from typing import Any, Final, TypeVar
 
 from shard_coordinator._support.forks import register_after_fork
@@ -87,9 +87,9 @@ class ThreadCpu:
             self._switch(outer)
             thread.account = account
 
-    def measure(self, name: ShardName, inner: Awaitable[T], *set_up: Any) -> Measured[T]:
-        """Wrap a coroutine to charge it to the shard. Its first step begins with `set_up`."""
-        return Measured(inner, functools.partial(self._step, name, list(set_up)))
+    def step_for(self, name: ShardName, *set_up: Callable[[], object]) -> Callable[..., Any]:
+        """Return the step of a shard's `Measured`. Its first call begins with `set_up`."""
+        return functools.partial(self._step, name, list(set_up))
 
     def _step(self, name: ShardName, set_up: list[Any], resume: Resume, value: Any) -> Any:
         """Run a step, and count its duration as CPU time if it is short.
@@ -99,7 +99,7 @@ class ThreadCpu:
         """
         while set_up:
             set_up.pop()()
-        thread, loop = current.thread, self.loop_time()
+        thread, loop = current.thread, getattr(self._local, "loop", None) or self.loop_time()
         outer_account, thread.account = thread.account, (self, name)
         outer = None if outer_account is None else self._switch(None)  # pauses a `call`
         charged_s, held_s, began_at = thread.charged_s, thread.held_s, time.perf_counter()

@@ -83,7 +83,7 @@ class Member:
     def note_step(self, error: BaseException | None) -> None:
         """Record that the task goes on, with this error raised in it."""
         self.awaited, self._delivered_requests = None, self.task.cancelling()
-        if isinstance(error, asyncio.CancelledError):
+        if error is not None and isinstance(error, asyncio.CancelledError):
             self.is_waiting_for_end = False
             existing = (earlier for earlier in self._errors if earlier() is not None)
             self._errors = (*existing, weakref.ref(error))

@@ -52,6 +52,7 @@ class Scope:
     """What one run has started. `TaskScope` adds the rules for `@executor.task`."""
 
     _limits = StopLimits()
+    _main: Member | None = None  # of a task function
     _owns_all = _is_move_queued = False
 
     def __init__(self, shard: Shard, survivors: Survivors | None) -> None:
@@ -176,7 +177,8 @@ class Scope:
             raise member.held_error
         if member.is_waiting_for_end and member.was_delivered:
             return suspension()  # until the task itself is cancelled
-        if pacer is not None and now > pacer.at_risk_at and (pause := pacer.pause(error)):
+        is_main = member is self._main
+        if pacer and (is_main or now > pacer.at_risk_at) and (pause := pacer.pause(now, error)):
             return pause
         member.note_step(error)
         signals.keep_handlers(now - self._began_at)

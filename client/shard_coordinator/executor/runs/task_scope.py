@@ -48,7 +48,7 @@ class TaskScope(Scope, ShardTaskScope):
         self._limits = _OWNER_LIMITS if owns_tasks else StopLimits()
         self._shown_errors, self._on_child_error = child_errors, on_child_error
         self._loop, self._thread = asyncio.get_running_loop(), threading.get_ident()
-        self._main: Final = Member(Role.OWNED, None)
+        self._main: Member = Member(Role.OWNED, None)
         self.jobs: Final = Jobs(self, self._main, self._members)
         self._work_ended_at = NEVER
         self._waits_for_jobs = True

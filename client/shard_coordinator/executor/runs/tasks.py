@@ -6,7 +6,6 @@ import inspect
 from collections.abc import Callable, Coroutine
 from typing import Any, Final
 
-from shard_coordinator._support.user_code import pacing
 from shard_coordinator._support.user_code.callbacks import CallbackThread, error_text, is_async
 from shard_coordinator._support.user_code.run_context import shared_context
 from shard_coordinator.errors import LeaseLost, Misdirected, OutcomeUnknown
@@ -134,7 +133,7 @@ class TaskRun(Run):
         body = await self._call_in_thread() if is_plain else self._function(self._shard)
         if isinstance(body, Coroutine):  # also from a lambda, or from a decorator's wrapper
             work = body if self._recorder is None else self._recorder.measure(self._shard, body)
-            await pacing.paced(self.scope.run(work, body))
+            await self.scope.run(work, body)
 
     async def _call_in_thread(self) -> Any:
         context, shard = shared_context(), self._shard  # it may run an event loop of its own
