@@ -75,7 +75,7 @@ class Reconciler:
         self._is_leaving = False
         self._stops_all = False
         self._shards: dict[str, LocalShard] = {}
-        # The keys of live or assigned shards, except those that simply keep running or stopping.
+        # The keys of live or assigned shards, except those that simply start, run or stop.
         self._unsettled: Final[dict[str, None]] = {}
         self._released: Final = ReleasedEpochs()
 
@@ -146,6 +146,10 @@ class Reconciler:
             or self._blocked_epoch(shard) is not None
         )
         return min(waiting, default=None)
+
+    def epoch(self, key: str) -> int:
+        """Return the epoch of a live shard."""
+        return self._shards[key].epoch
 
     def is_assigned(self, key: str) -> bool:
         """Whether the current set tells this executor to run the shard."""
@@ -369,7 +373,7 @@ class Reconciler:
             return self._assignment(key) is None or (self._is_leaving and self.is_assigned(key))
         if shard.phase is Phase.STOPPING:
             return not (shard.is_orphan or shard.was_withheld or shard.lost_lease)
-        return shard.phase is Phase.RUNNING
+        return shard.phase is Phase.RUNNING or shard.phase is Phase.STARTING
 
     def _transition(self, key: str, now: float, *, is_new_set: bool) -> list[Action]:
         shard = self._shards.get(key)

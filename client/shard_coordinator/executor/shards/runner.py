@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import contextvars
 import logging
 import math
 from collections import deque
@@ -126,6 +127,7 @@ class ShardRunner:
         self._on_error: Final = on_error  # called when an internal task fails
         self._state = LeaseState.SUSPENDED
         self._shards: dict[str, ShardRun] = {}
+        self._unbegun: Final[set[str]] = set()  # they enter `_shards` with their first callback
         self._used: Final[set[str]] = set()  # includes each key in use; any thread adds to it
         self.report_version = 0
         """Changes with the held shards and their epochs, and when user code gives a figure."""
@@ -153,13 +155,13 @@ class ShardRunner:
 
     @property
     def pending_callbacks(self) -> int:
-        """The number of running or queued callbacks."""
+        """The number of callbacks that have their turn."""
         return len(self._tasks)
 
     @property
     def live_count(self) -> int:
         """The number of shards that are prepared, running or in a callback."""
-        return len(self._shards)
+        return len(self._shards) + len(self._unbegun)
 
     def feed(self, event: Event) -> None:
         """Pass an event to the reconciler and perform the resulting actions."""
@@ -169,6 +171,7 @@ class ShardRunner:
         actions = self.reconciler.step(event, self._clock())
         for action in actions:
             self._perform(action)
+        self._begin_due_starts()
         if actions or not isinstance(event, Renewed | SetArrived):
             self._outdate_report()
         for key in filter(self.stops.keys.__contains__, affected):  # some were withdrawn
@@ -437,13 +440,15 @@ class ShardRunner:
         held: dict[str, HeldShard] = {}
         self.estimated_load = 0.0
         for key, epoch in self.reconciler.held().items():
-            if loads is None:
-                meter = self._shards[key].state.meter
+            if loads is not None:
+                load = loads.get(key)
+            elif (shard := self._shards.get(key)) is not None:
+                meter = shard.state.meter
                 measured = meter.report(now, window_min_s)
                 load = meter.with_jobs(measured)
                 self.estimated_load += (load or 0.0) - (measured or 0.0)
             else:
-                load = loads.get(key)
+                load = None
             held[key] = HeldShard(epoch) if load is None else HeldShard(epoch, load)
         return held
 
@@ -456,7 +461,8 @@ class ShardRunner:
     def add_loads(self, amounts: Mapping[str, float]) -> None:
         """Add load to every held shard, counting missing keys as zero."""
         for key in self.reconciler.held():
-            self._shards[key].state.meter.add(amounts.get(key, 0.0))
+            if (shard := self._shards.get(key)) is not None:
+                shard.state.meter.add(amounts.get(key, 0.0))
 
     def acknowledge_report(self) -> None:
         """Mark the last reported loads as delivered."""
@@ -466,6 +472,7 @@ class ShardRunner:
     async def close(self) -> None:
         """Cancel the remaining callbacks, and the tasks for whose stop there was no time."""
         self.stops.close()
+        self._start_queue.close()
         await cancel_tasks(self._tasks)
         if ending := [task for shard in self._shards.values() for task in shard.abandon()]:
             _, remaining = await asyncio.wait(ending, timeout=CANCEL_TIMEOUT_S)
@@ -478,12 +485,10 @@ class ShardRunner:
 
     def _perform(self, action: Action) -> None:
         match action:
-            case Prepare(key, epoch):
-                self._spawn(self._begin(self._add(key, epoch), is_start=False))
-            case Start(key, epoch):
-                shard = self._shards.get(key) or self._add(key, epoch)
-                shard.grant(epoch, self.lease)
-                self._spawn(self._begin(shard, is_start=True))
+            case Prepare(key, _) | Start(key, _):
+                self._queue_start(key, is_start=isinstance(action, Start))
+            case Adopt(key, _) | Revoke(key, _) if key in self._unbegun:
+                pass  # `_begin` asks the reconciler
             case Adopt(key, epoch):
                 self._shards[key].adopt(epoch)
             case Revoke(key, _):
@@ -499,6 +504,19 @@ class ShardRunner:
                 self._acknowledge(action)
             case _:
                 assert_never(action)
+
+    def _queue_start(self, key: str, *, is_start: bool) -> None:
+        if key not in self._shards:
+            self._unbegun.add(key)
+        self._start_queue.add(key, is_start=is_start, is_promoted=key in self.starts.keys)
+
+    def _begin_due_starts(self) -> None:
+        for key, is_start, context in self._start_queue.take_due():
+            self._spawn(self._begin(key, is_start=is_start), context)
+
+    def _free_start_slot(self, key: str) -> None:
+        self._start_queue.free(key)
+        self._begin_due_starts()
 
     def _queue_stop(self, shard: ShardRun) -> None:
         """Queue a stop, or update a queued one. The shard keeps serving while it is owned."""
@@ -552,9 +570,11 @@ class ShardRunner:
         shard.begin_stop()
         self._spawn(self._stop(shard))
 
-    def _spawn(self, work: Coroutine[None, None, None]) -> None:
+    def _spawn(
+        self, work: Coroutine[None, None, None], context: contextvars.Context | None = None
+    ) -> None:
         self._is_spawning = True
-        task = asyncio.create_task(work)
+        task = asyncio.create_task(work, context=context)
         self._is_spawning = False
         self._tasks.add(task)
         task.add_done_callback(self._task_done)
@@ -590,37 +610,42 @@ class ShardRunner:
         with contextlib.suppress(RuntimeError):  # the loop has closed
             loop.call_soon_threadsafe(self.retirement_due.set)
 
-    async def _begin(self, shard: ShardRun, *, is_start: bool) -> None:
+    async def _begin(self, key: str, *, is_start: bool) -> None:
         await self._leave_spawn()
-        is_promoted = shard.key in self.starts.keys
-        async with self._start_queue.turn(shard.key, is_promoted=is_promoted) as free_slot:
-            await self.pacer.enter()
-            # The lease may have expired while this callback was queued.
-            self.observe_lease()
-            was_begun = self.reconciler.is_wanted(shard.key)
-            exception, began_at = None, self._clock()
-            try:
-                if was_begun:
-                    exception = await self._call(shard, free_slot, is_start=is_start)
-                error = None if exception is None else error_text(exception)
-            except TimeoutError:
-                was_begun, exception, error = False, None, "the start was cancelled"
-        self.observe_lease()  # before deleting the shard, which a lease loss may revoke
-        if error is not None or not was_begun:
-            shard.revoke()
-        if error is not None or (not was_begun and not shard.state.was_prepared):
-            del self._shards[shard.key]
-        if error is None and was_begun:
-            self.starts.wake(shard.key)
-            if is_start:
-                self.pauses.starts.append(self._clock() - began_at)
-                if self.jobs is not None:
-                    self.jobs.start(shard)
-        self.feed(CallbackEnded(shard.key, error, was_begun, fence_epoch(exception)))
+        await self.pacer.enter()
+        self.observe_lease()  # it may have expired while this callback was queued
+        self._unbegun.discard(key)
+        if self.reconciler.is_wanted(key):
+            ended = await self._start(key, is_start=is_start)
+        else:
+            ended = CallbackEnded(key, None, was_begun=False)
+        self._start_queue.free(key)
+        self.feed(ended)
 
-    async def _call(
-        self, shard: ShardRun, free_slot: Callable[[], None], *, is_start: bool
-    ) -> BaseException | None:
+    async def _start(self, key: str, *, is_start: bool) -> CallbackEnded:
+        epoch, began_at = self.reconciler.epoch(key), self._clock()
+        shard = self._shards.get(key) or self._add(key, epoch)
+        if is_start:
+            shard.grant(epoch, self.lease)
+        try:
+            exception = await self._call(shard, is_start=is_start)
+            error = None if exception is None else error_text(exception)
+            ended = CallbackEnded(key, error, fence_epoch=fence_epoch(exception))
+        except TimeoutError:
+            ended = CallbackEnded(key, "the start was cancelled", was_begun=False)
+        self.observe_lease()  # before deleting the shard, which a lease loss may revoke
+        if ended.error is not None:
+            shard.revoke()
+            del self._shards[key]
+            return ended
+        self.starts.wake(key)
+        if is_start:
+            self.pauses.starts.append(self._clock() - began_at)
+            if self.jobs is not None:
+                self.jobs.start(shard)
+        return ended
+
+    async def _call(self, shard: ShardRun, *, is_start: bool) -> BaseException | None:
         """Run a start or prepare callback. Raises TimeoutError if it was slow and unwanted."""
         code = self._code
         if is_start and code.has_task:  # that start returns at once
@@ -636,7 +661,7 @@ class ShardRunner:
         def must_cancel() -> bool:
             return not is_in_thread and self.reconciler.is_unwanted(shard.key)
 
-        handle = shard.handle
+        handle, free_slot = shard.handle, partial(self._free_start_slot, shard.key)
         async with watch_start(
             handle, self._slow_starts, free_slot=free_slot, must_cancel=must_cancel
         ):

@@ -1,49 +1,53 @@
-"""Limits concurrent starts, and lets the shards that callers wait for go first."""
+"""Limits concurrent starts, and lets the shards that callers wait for go first.
 
-import asyncio
-import contextlib
+A queued start has no task or handle yet. Creating those for tens of thousands of shards at once
+would block the event loop for longer than the lease.
+"""
+
+import contextvars
 from collections import OrderedDict
-from collections.abc import AsyncIterator, Callable
-from typing import Final
+from collections.abc import Iterator
+from typing import Final, NamedTuple
+
+
+class QueuedStart(NamedTuple):
+    """A start, or a call of `on_prepare`."""
+
+    key: str
+    is_start: bool
+    context: contextvars.Context  # or it would inherit the variables of the start before it
 
 
 class StartQueue:
     """Gives turns in the order of arrival, except to shards that were promoted."""
 
     def __init__(self, slots: int) -> None:
-        self._free = slots
-        self._promoted: Final[OrderedDict[str, asyncio.Future[None]]] = OrderedDict()
-        self._others: Final[OrderedDict[str, asyncio.Future[None]]] = OrderedDict()
+        self._slots = slots
+        self._with_slot: Final[set[str]] = set()
+        self._promoted: Final[OrderedDict[str, QueuedStart]] = OrderedDict()
+        self._others: Final[OrderedDict[str, QueuedStart]] = OrderedDict()
+
+    def add(self, key: str, *, is_start: bool, is_promoted: bool) -> None:
+        """Queue a start."""
+        queue = self._promoted if is_promoted else self._others
+        queue[key] = QueuedStart(key, is_start, contextvars.copy_context())
 
     def promote(self, key: str) -> None:
         """Let the shard go before those that nobody waits for, if it is queued."""
         if key in self._others:
             self._promoted[key] = self._others.pop(key)
 
-    @contextlib.asynccontextmanager
-    async def turn(self, key: str, *, is_promoted: bool) -> AsyncIterator[Callable[[], None]]:
-        """Wait for a free slot, and hold it until the block ends or calls the yielded function."""
-        granted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        (self._promoted if is_promoted else self._others)[key] = granted
-        self._grant()
-        is_freed = False
+    def take_due(self) -> Iterator[QueuedStart]:
+        """Yield a start for each free slot, which it holds until `free`."""
+        while len(self._with_slot) < self._slots and (queue := self._promoted or self._others):
+            key, start = queue.popitem(last=False)
+            self._with_slot.add(key)
+            yield start
 
-        def free() -> None:
-            nonlocal is_freed
-            if not is_freed and not granted.cancelled():
-                is_freed = True
-                self._free += 1
-                self._grant()
+    def free(self, key: str) -> None:
+        """Free the shard's slot, if it has one."""
+        self._with_slot.discard(key)
 
-        try:
-            await granted
-            yield free
-        finally:
-            free()
-
-    def _grant(self) -> None:
-        while self._free and (queue := self._promoted or self._others):
-            _, granted = queue.popitem(last=False)
-            if not granted.cancelled():
-                self._free -= 1
-                granted.set_result(None)
+    def close(self) -> None:
+        """Give no more turns."""
+        self._slots = 0
