@@ -2,11 +2,14 @@
 
 Two limits keep runs that hang or fail slowly from stopping the others. Retries get at most half of
 the slots, and one slot stays free for each job that has no run, up to half of them.
+
+A long burst of one job would still make a more frequent job skip due times. A run that has waited
+for half of its period therefore goes first, until its job has half of the slots.
 """
 
 import heapq
 import itertools
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator
 from typing import Final, NamedTuple
 
@@ -51,14 +54,21 @@ class RunQueue:
             if heap:
                 yield heap[0], kind
 
-    def next_beside(self, running: Collection[ShardJob]) -> ShardJob | None:
-        """Return the earliest job that may run beside these, even if its time has not come."""
+    def next_beside(self, running: Collection[ShardJob], now_ms: int) -> ShardJob | None:
+        """Return the job to run next beside these, even if its time has not come."""
         if (free := self._slots - len(running)) <= 0:
             return None
-        active = {one.job.name for one in running}
+        active = Counter(one.job.name for one in running)
         reserved = min(len(self._job_names) - len(active), self._slots // 2)
         may_retry = 2 * sum(one.failed is not None for one in running) < self._slots
-        for (_, _, job), kind in sorted(self._heads()):
+
+        def rank(head: tuple[_Entry, _Kind]) -> tuple[bool, _Entry]:
+            entry, kind = head
+            job = entry[2]
+            can_wait = kind.is_retry or 2 * (now_ms - job.ready_ms) < job.job.schedule.period_ms
+            return can_wait or active[kind.job] >= self._slots // 2, entry
+
+        for (_, _, job), kind in sorted(self._heads(), key=rank):
             if kind.job not in active:
                 return job
             if free > reserved and (may_retry or not kind.is_retry):

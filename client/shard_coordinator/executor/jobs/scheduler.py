@@ -24,7 +24,7 @@ from shard_coordinator.executor.jobs.records import JobRecords
 from shard_coordinator.executor.jobs.run_queue import RunQueue
 from shard_coordinator.executor.jobs.schedules import MINUTE_MS
 from shard_coordinator.executor.session.profile import ExecutorProfile
-from shard_coordinator.executor.shards.failures import fence_epoch
+from shard_coordinator.executor.shards.failures import ERRORS_MAX, fence_epoch
 from shard_coordinator.executor.shards.shard_run import ShardRun
 from shard_coordinator.load import LoadRecorder
 from shard_coordinator.protocol import Failures, JobProgress
@@ -40,7 +40,6 @@ _LEASE_MARGIN_S: Final = 0.1
 _LAST_WRITE_S: Final = 2.0
 _BACKLOG_RATIO: Final = 0.1  # of its period; a run that has waited less is only part of a burst
 _LOAD_MIN: Final = 0.001  # lighter shards count as equal, so that noise moves none
-_ERRORS_MAX: Final = 64  # error texts per heartbeat
 
 _endpoints: Final = weakref.WeakKeyDictionary["Scheduler", Sequence[str]]()
 
@@ -190,9 +189,7 @@ class Scheduler:
 
     def _begin_due_runs(self) -> None:
         now_ms = self._records.now_ms()
-        while (
-            job := self._queue.next_beside(self._running)
-        ) is not None and job.ready_ms <= now_ms:
+        while (job := self._queue.next_beside(self._running, now_ms)) and job.ready_ms <= now_ms:
             run = self._tenants[job.record.key].run
             if run.admits_jobs:
                 self._queue.discard(job)
@@ -254,8 +251,9 @@ class Scheduler:
         """Return for how long nothing will happen."""
         if self._running or self._records.is_busy:
             return 0
-        job = self._queue.next_beside(self._running)
-        return math.inf if job is None else max(0, job.ready_ms - self._records.now_ms())
+        now_ms = self._records.now_ms()
+        job = self._queue.next_beside(self._running, now_ms)
+        return math.inf if job is None else max(0, job.ready_ms - now_ms)
 
     def skip(self, step_ms: int) -> None:
         """Follow a step of the leader's clock without a request."""
@@ -300,7 +298,7 @@ class Scheduler:
         now_ms = self._records.now_ms()
         report: dict[str, Failures] = {}
         for job in reversed(self._failing):
-            entry = job.describe_failures(now_ms, with_error=len(report) < _ERRORS_MAX)
+            entry = job.describe_failures(now_ms, with_error=len(report) < ERRORS_MAX)
             if entry is not None and entry.for_s >= report.get(job.record.key, entry).for_s:
                 report[job.record.key] = entry
         return report

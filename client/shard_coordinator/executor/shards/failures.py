@@ -33,7 +33,7 @@ _SINGLE_FAILURE_S: Final = 600.0  # how long one failure is reported; that makes
 _LONG_RUN_S: Final = 10.0  # a run of this length has probably worked; the leader assumes the same
 _LOADING_S: Final = 2.0  # several blocks may all be loading if they end this early in a run
 _LOADING_BLOCKS_MAX: Final = 3
-_ERRORS_MAX: Final = 64  # error texts per heartbeat
+ERRORS_MAX: Final = 64  # error texts per heartbeat
 _EARLY_REPORT_EVERY_S: Final = 0.25
 
 
@@ -174,7 +174,7 @@ class FailureLog:
                 self.forget(shard)
             elif is_news or series.needs_job(shard.activity):
                 due[shard] = series
-        latest = set(heapq.nlargest(_ERRORS_MAX, due, lambda shard: due[shard].last.ended_at))
+        latest = set(heapq.nlargest(ERRORS_MAX, due, lambda shard: due[shard].last.ended_at))
         report = self.of_jobs() if self.of_jobs and with_jobs else {}
         for shard, series in due.items():
             entry = _entry(series, shard.activity, now, with_error=shard in latest)

@@ -600,3 +600,22 @@ async def test_a_daily_burst_on_all_workers_moves_nothing():
         before = site.cluster.owners()
         await site.cluster.advance(900)
         assert (len(site.done), site.cluster.owners()) == (300, before)
+
+
+@pytest.mark.long
+async def test_a_daily_burst_makes_a_frequent_job_skip_no_run():
+    async def report(shard):
+        await asyncio.sleep(10 + int(shard.key) % 20)
+
+    async with running_site(policy={"balancer": {"mode": "on"}}) as site:
+        site.duration_s = lambda *_: 2  # which needs over three slots of each worker
+        for name in "ab":
+            worker = site.worker(name, {"every": 60})
+            worker.job(cron="2 8 * * *")(report)
+            await site.enter(worker)
+        await site.declare(200)
+        await site.cluster.advance(110)
+        before = site.cluster.owners()
+        await site.cluster.advance(400)
+        assert {gap for key in site.done for gap in site.gaps_s(key)} == {60}
+        assert site.cluster.owners() == before
