@@ -162,7 +162,7 @@ async def test_a_stuck_loop_loses_the_lease_and_names_the_shard_while_stuck(node
         await until(lambda: LeaseState.LOST in states, 60)
         assert caplog.text.count("event_loop_blocked namespace=stuck shard='1'") == 1
         assert "in blocking_call" in caplog.text
-        assert "blocked by shard '1'" in executor._components.runner.notice()
+        assert "blocked by shard '1'" in "".join(executor._components.runner.notices())
 
 
 async def test_saves_that_wait_for_io_all_run_at_once():

@@ -288,7 +288,7 @@ async def test_a_hung_thread_delays_a_restart_for_a_time_and_is_named(use, kind,
 
     async with LocalCluster(shard_count=1) as cluster, new_executor(cluster, "a", run, kind) as a:
         await cluster.advance(restart_s + 5)
-        notice = a._components.runner.notice()
+        notice = "".join(a._components.runner.notices())
         may_end.set()
     assert starts[1] - starts[0] == pytest.approx(restart_s, abs=1)
     assert "hang of shard '0'" in notice

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from shard_coordinator import calls, errors
 from shard_coordinator._support.connection.retry import full_jitter_s, spread_s
-from shard_coordinator._support.user_code.redaction import redacted
+from shard_coordinator._support.user_code.redaction import TEXT_CHARS_MAX, redacted
 from shard_coordinator.activity import Activity
 from shard_coordinator.connection import Connection, decoded_answer
 from shard_coordinator.executor.session.name_lock import NameLock
@@ -315,8 +315,8 @@ class HeartbeatSender:
             runs_tasks=self.runs_tasks and self._sends_notice,
             process=self._read_process(now),
             traffic=self._read_traffic(),
-            warning=redacted(self._warnings()) if self.reports_failures else "",
-            notice=redacted(self._notices()) if self._sends_notice else "",
+            warning=self._warnings() if self.reports_failures else "",
+            notice=self._notices() if self._sends_notice else "",
             child_errors=self._runner.child_errors(_CHILD_ERRORS_MAX)
             if self._sends_extensions
             else {},
@@ -343,11 +343,11 @@ class HeartbeatSender:
         return {key: round(ages[key], 1) for key in oldest if ages[key] >= _JOB_AGE_MIN_S}
 
     def _warnings(self) -> str:
-        return "; ".join(filter(None, [self.warning(), self._runner.stores.warning()]))
+        return join_texts([self.warning(), self._runner.stores.warning()])
 
     def _notices(self) -> str:
         of_lock = "" if self.lock is None else self.lock.notice()
-        return "; ".join(filter(None, [self.list_notice(), self._runner.notice(), of_lock]))
+        return join_texts([self.list_notice(), *self._runner.notices(), of_lock])
 
     def _read_traffic(self) -> Traffic | UnsetType:
         if not self._sends_traffic:
@@ -451,6 +451,18 @@ class HeartbeatSender:
         if is_failover and lease.is_renewal_due(now):
             return min(wait_s, _RETRY_RATIO * max(lease.act_until - now, self.interval_s))
         return wait_s
+
+
+def join_texts(texts: list[str]) -> str:
+    """Redact and join texts for one field. The longest are shortened, so that each is seen."""
+    parts = [redacted(text) for text in texts if text]
+    room = TEXT_CHARS_MAX - len("; ") * (len(parts) - 1)
+    for done, index in enumerate(sorted(range(len(parts)), key=lambda at: len(parts[at]))):
+        share = room // (len(parts) - done)
+        if len(parts[index]) > share:
+            parts[index] = parts[index][: share - len("...")] + "..."
+        room -= len(parts[index])
+    return "; ".join(parts)
 
 
 def _has_recovery_fields(heartbeat: Heartbeat) -> bool:

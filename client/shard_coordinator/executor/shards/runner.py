@@ -281,7 +281,7 @@ class ShardRunner:
         work = {shard.key: shard.activity.work() for shard in self.in_use()}
         return {key: max(0.0, now - min(began.values())) for key, began in work.items() if began}
 
-    def notice(self) -> str:
+    def notices(self) -> list[str]:
         """Name the code that has failed unseen, blocked the loop or outlived its run, if any."""
         notices = [self.loop_notice(), self._code.survivors.notice()]
         for key, error in self.child_errors(1).items():
@@ -289,7 +289,7 @@ class ShardRunner:
             notices.insert(
                 0, f"{count} unretrieved task error(s), such as in shard {key!r}: {error}"
             )
-        return "; ".join(filter(None, notices))
+        return notices
 
     def child_errors(self, count_max: int) -> dict[str, str]:
         """Describe by key the errors of tasks' children that no code has retrieved."""
