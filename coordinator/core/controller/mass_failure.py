@@ -97,6 +97,7 @@ def summarize_liveness(
     silent = [counted[name] for name in sorted(unheard) if name in counted]
     policy = namespace.info.policy
     is_mass = is_mass_failure(len(silent), len(counted), policy.mass_failure_ratio)
+    is_mass = is_mass and bool(namespace.shards)  # or a hold would protect nothing
     if is_mass and not _is_cautious(policy):
         live = (record.profile for name, record in counted.items() if name not in unheard)
         is_mass = not is_one_machine([record.profile for record in silent], live)

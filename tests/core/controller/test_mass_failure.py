@@ -31,7 +31,7 @@ from coordinator.core.controller.controller import Controller
 from coordinator.core.controller.mass_failure import proceed_command
 from coordinator.core.model.events import EventKind
 from coordinator.core.model.policy import HandoffPolicy, Policy
-from coordinator.core.model.types import ExecutorStatus
+from coordinator.core.model.types import ExecutorStatus, NamespaceKind
 from tests.core import command_builders as cmd
 from tests.core.command_builders import NS
 from tests.core.controller_world import (
@@ -627,3 +627,10 @@ def test_neither_silence_nor_a_later_crash_storm_leaves_strikes() -> None:
         world.executors[name].restart(is_proven_dead=True)
     world.run_for(seconds=5)
     assert not world.namespace.strikes
+
+
+def test_a_namespace_without_shards_has_no_hold():
+    world = World(executors=3, shards=0, kind=NamespaceKind.OPEN).run_for(seconds=3)
+    world.crash("e1", "e2", "e3")
+    world.run_for(seconds=2 * LEASE_EXPIRY_S)
+    assert (world.namespace.info.mass_failure, dict(world.namespace.executors)) == (None, {})
