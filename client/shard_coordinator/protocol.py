@@ -83,6 +83,7 @@ class Failures(Struct, frozen=True, omit_defaults=True):
     needs_job: bool = False  # a job has failed, and none has succeeded since
     may_have_worked: bool = False  # so the shard must not be parked for this attempt
     worked_before: bool = False  # a job succeeded on this executor before the first failure
+    is_scheduled: bool = False  # a scheduled job has failed, and not a task
 
 
 class KeyListReport(Struct, frozen=True, omit_defaults=True):

@@ -69,6 +69,8 @@ class TaskFailures(Struct, frozen=True, gc=False, forbid_unknown_fields=True, om
     error: str = ""
     """The last error. The first 256 characters are kept. If omitted, the previous one stays."""
     fence_epoch: Epoch = 0  #: The epoch in the store, if its fence rejected a write.
+    is_scheduled: bool = False
+    """It is a scheduled job, which may not have been due elsewhere. Needs `accepts_extensions`."""
 
 
 class TrafficReport(Struct, frozen=True, forbid_unknown_fields=True):

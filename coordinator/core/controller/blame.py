@@ -67,7 +67,10 @@ def _judge(
     """Judge one signal, and record its suspects and any outage."""
     seen, excluded = evidence.by_executor, soft.exclusions.active(Fault.FAILURES)
     verdict = judge(seen, pools, excluded, evidence.failing_anywhere)
-    with_incidents = {name for name in seen if seen[name].failing >= INCIDENTS_MIN}
+    # Scheduled jobs count against an executor only once they have worked on another.
+    comparable = {name for name in seen if not seen[name].is_scheduled or name in excluded}
+    verdict = verdict._replace(blamed=verdict.blamed & comparable)
+    with_incidents = {name for name in comparable if seen[name].failing >= INCIDENTS_MIN}
     if signal is Signal.INTERRUPTION:  # those tasks may have worked, so a suspicion is not enough
         return Verdict(set(), verdict.blamed & with_incidents.union(excluded), is_outage=False)
     if verdict.is_outage:

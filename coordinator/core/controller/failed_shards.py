@@ -85,7 +85,7 @@ def follow_failed_shards(namespace: NamespaceState, soft: SoftState, now: float)
         elif _has_recovered(soft, shard, known, now):
             if known.standing is Standing.PARKED:
                 repaired_since.append(known.since)
-            elif not known.failed_everywhere and soft.tasks.of_shard(shard) is None:
+            elif _was_cured_by_move(soft, shard, known):
                 _blame_earlier_owners(soft, key, now)
             soft.failures[key] = FailedShard(now, now, Standing.WORKS, known.executors)
     if repaired_since:
@@ -102,7 +102,13 @@ def _has_recovered(soft: SoftState, shard: Shard, known: FailedShard, now: float
         return soft.heard_at(shard.executor or "") - known.works_since >= known.proof_s
     if series is not None:
         known.works_since, known.last_at = inf, now
+        known.failed_after_move |= series.is_scheduled and series.is_recurring
     return False
+
+
+def _was_cured_by_move(soft: SoftState, shard: Shard, known: FailedShard) -> bool:
+    has_failed_here = known.failed_after_move or soft.tasks.of_shard(shard) is not None
+    return not (known.failed_everywhere or has_failed_here)
 
 
 def _retry_parks(soft: SoftState, earliest: float, latest: float, now: float) -> None:
@@ -120,7 +126,8 @@ def _blame_earlier_owners(soft: SoftState, key: str, now: float) -> None:
         starts_again = known.starts and soft.unstarted.started_epoch(executor) > epoch
         row = soft.exclusions.rows[Fault.FAILURES].get(executor)
         is_counted = row is not None and row.is_active and row.epoch >= epoch
-        if not (starts_again or is_counted):
+        works_again = soft.tasks.job_recovered_at.get(executor, -inf) >= known.since
+        if not (starts_again or works_again or is_counted):
             blame_executor(soft, executor, key, known.proof_s, now)
 
 

@@ -62,6 +62,11 @@ class ReportedFailures(Protocol):
         ...
 
     @property
+    def is_scheduled(self) -> bool:
+        """Whether a scheduled job has failed, and not a task."""
+        ...
+
+    @property
     def worked_before(self) -> bool:
         """Whether a job succeeded on this executor before the first failure."""
         ...

@@ -112,4 +112,5 @@ class ShardJob:
             needs_job=True,
             may_have_worked=True,  # a park would stop the shard's other jobs
             worked_before=self.has_succeeded,
+            is_scheduled=True,
         )

@@ -47,6 +47,7 @@ class FailureSeries:
     """Whether a job is known to have succeeded under this epoch."""
     is_recurring: bool
     """Whether it has failed several times, and no job has succeeded since."""
+    is_scheduled: bool
 
     @property
     def is_down(self) -> bool:
@@ -84,6 +85,8 @@ class TaskFailureTracker:
         self.tests: set[str] = set()
         """The shards that were given up only to see whether they work elsewhere."""
         self.failures_total = 0
+        self.job_recovered_at: dict[str, float] = {}
+        """By executor, when a scheduled job last ended its failures without a move."""
 
     @property
     def executors(self) -> Collection[str]:
@@ -105,6 +108,10 @@ class TaskFailureTracker:
             if self._is_relapse(key, series) and can_give_up(namespace):
                 # In this heartbeat's response, so that a retry is a single attempt.
                 self.stop_orders[key] = StopOrder(series, blames_shard=True)
+        for key in before.keys() - self.of_executor(name).keys():
+            has_stayed = key in (heartbeat.shards or {}) and owned.get(key) == before[key].epoch
+            if before[key].is_scheduled and has_stayed and key not in self.stop_orders:
+                self.job_recovered_at[name] = now
         self._failing_counts[name] = len(self.down(namespace, name))
         self._weigh(namespace, heartbeat, started)
 
@@ -144,6 +151,7 @@ class TaskFailureTracker:
                     failing_since=median(series.first_at for series in counted),
                     failed_at=max(series.last_at for series in failing),
                     grace_s=PROOF_S + median(series.attempt_s for series in failing),
+                    is_scheduled=all(series.is_scheduled for series in failing),
                 )
             evidence[signal] = seen
 
@@ -165,6 +173,7 @@ class TaskFailureTracker:
         self._series.pop(executor, None)
         self._failing_counts.pop(executor, None)
         self.evidence.pop(executor, None)
+        self.job_recovered_at.pop(executor, None)
 
     def of_executor(self, executor: str) -> Mapping[str, FailureSeries]:
         """The series in the executor's last report, by shard key."""
@@ -242,6 +251,7 @@ def _updated(
         may_have_worked=report.may_have_worked or is_unclear,
         has_worked=report.worked_before or report.did_work is True,
         is_recurring=report.count > 1 and not report.did_work,
+        is_scheduled=report.is_scheduled,
     )
     return series, new_failures
 
