@@ -7,6 +7,7 @@ import os
 import socket
 import subprocess
 import sys
+import threading
 
 import msgspec
 import pytest
@@ -15,7 +16,9 @@ from coordinator.api.schemas.data_plane import ExecutorName
 from shard_coordinator import Executor, Operator, blocking
 from shard_coordinator._support.hints import log_hint
 from shard_coordinator.executor.key_lists import idle_hint
-from shard_coordinator.testing import LoneShard, private_node
+from shard_coordinator.executor.runs import tasks
+from shard_coordinator.executor.session import heartbeats
+from shard_coordinator.testing import LoneShard
 from tests.ports import free_port
 from tests.waiting import until
 
@@ -55,12 +58,6 @@ def with_task(*endpoints, **options):
     return executor
 
 
-@pytest.fixture(scope="module")
-def node():
-    with private_node():
-        yield
-
-
 @pytest.mark.parametrize("kit", [Executor, blocking.Executor], ids=["async", "blocking"])
 @pytest.mark.parametrize("hostname", ["web1.example", "", "(none)", "Zoë's Mac", "x" * 255])
 def test_default_names_are_valid_and_differ_with_one_hostname_and_pid(kit, hostname, monkeypatch):
@@ -78,14 +75,14 @@ def test_the_options_for_restarts_need_a_name(option):
 
 
 @pytest.mark.long
-@pytest.mark.usefixtures("node")
+@pytest.mark.usefixtures("shard_node")
 def test_the_children_of_a_fork_join_as_separate_executors():
     output = subprocess.check_output([sys.executable, "-c", FORKING_PROGRAM], text=True)
     assert len(set(output.split())) == 4
 
 
 @pytest.mark.long
-@pytest.mark.usefixtures("node")
+@pytest.mark.usefixtures("shard_node")
 async def test_only_an_executor_without_any_source_of_shards_gets_a_hint(caplog, monkeypatch):
     monkeypatch.setattr(idle_hint, "DELAY_S", 0.0)
     caplog.set_level(logging.INFO, "client")
@@ -156,3 +153,33 @@ async def test_the_first_failed_heartbeat_says_how_to_get_a_node(caplog):
     joining.cancel()
     await asyncio.wait([joining])
     assert "`shard-coordinator dev` starts one" in caplog.text
+
+
+@pytest.mark.long
+@pytest.mark.usefixtures("shard_node")
+async def test_a_stop_that_waits_for_a_thread_names_wait_for_stop_once(caplog, monkeypatch):
+    monkeypatch.setattr(tasks, "THREAD_HINT_S", 0.0)
+    caplog.set_level(logging.INFO, "client")
+    executor = Executor(namespace="threads", keys=["acme", "globex"])
+    started, may_return = [], threading.Event()
+
+    @executor.task
+    def poll(shard):
+        started.append(shard.key)
+        may_return.wait()
+
+    async with executor, asyncio.TaskGroup() as group:
+        await until(lambda: len(started) == 2)
+        group.create_task(executor.leave())
+        await until(lambda: "stop_waits_for_thread" in caplog.text)
+        may_return.set()
+    assert caplog.text.count("while not shard.wait_for_stop") == 1
+
+
+@pytest.mark.long
+@pytest.mark.usefixtures("shard_node")
+async def test_a_local_node_that_starts_slowly_causes_no_warning(caplog, monkeypatch):
+    timeouts_s = iter([0.01, 0.01])
+    monkeypatch.setattr(heartbeats, "attempt_timeout_s", lambda *_: next(timeouts_s, 5.0))
+    async with with_task(namespace="jobs"):
+        assert "heartbeat_failed" not in caplog.text

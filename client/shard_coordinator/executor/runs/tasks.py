@@ -2,10 +2,13 @@
 
 import asyncio
 import contextlib
+import functools
 import inspect
+import logging
 from collections.abc import Callable, Coroutine
 from typing import Any, Final
 
+from shard_coordinator._support.hints import log_hint
 from shard_coordinator._support.user_code.callbacks import CallbackThread, error_text, is_async
 from shard_coordinator._support.user_code.run_context import shared_context
 from shard_coordinator.errors import LeaseLost, Misdirected, OutcomeUnknown
@@ -15,9 +18,12 @@ from shard_coordinator.executor.runs.task_scope import TaskScope
 from shard_coordinator.load import LoadRecorder
 from shard_coordinator.shard import Shard
 
+_log: Final = logging.getLogger("client.bodies")
+
 ShardTask = Callable[[Shard], object]
 
 FINISH_TIMEOUT_S: Final = 300.0  # the default of `finish_timeout_s` for an executor with tasks
+THREAD_HINT_S: Final = 3.0  # before an impatient second Ctrl-C
 
 
 def require_task_function(function: ShardTask) -> None:
@@ -59,6 +65,10 @@ class TaskRun(Run):
     async def stop(self) -> None:
         """Cancel the call and wait for it. Raises what it raised while the shard was stopping."""
         self.scope.end()
+        if self.scope.is_in_thread:
+            await asyncio.wait({self._task}, timeout=THREAD_HINT_S)
+            if not (self._task.done() or self.scope.was_told):
+                _explain_wait_for_thread(self._shard.namespace)
         await self.wait()
         if self._stop_error is not None:
             raise self._stop_error
@@ -149,6 +159,15 @@ class TaskRun(Run):
                 return await thread.run_unpaced(call)
         finally:
             self.scope.is_in_thread = False
+
+
+@functools.cache  # once, and not for each shard
+def _explain_wait_for_thread(namespace: str) -> None:
+    remedy = (
+        "a thread cannot be cancelled, so the task must return by itself;"
+        " write its loop as `while not shard.wait_for_stop(seconds):`"
+    )
+    log_hint(_log, "stop_waits_for_thread namespace=%s hint=%s", namespace, remedy)
 
 
 def _without_refusals(error: Exception) -> Exception | None:

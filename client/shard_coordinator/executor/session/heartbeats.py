@@ -11,6 +11,7 @@ from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
 from shard_coordinator import calls, errors
+from shard_coordinator._support.connection.endpoints import LOCAL
 from shard_coordinator._support.connection.retry import full_jitter_s, spread_s
 from shard_coordinator._support.user_code.redaction import TEXT_CHARS_MAX, redacted
 from shard_coordinator.activity import Activity
@@ -161,6 +162,9 @@ class HeartbeatSender:
                 failures += 1
                 wait_s = self._retry_s(closed, failures)
             except errors.ShardCoordinatorError as error:
+                if self._is_local_node_starting(error):
+                    self.last_error = error  # the join reports it if the node never starts
+                    continue
                 self._handle_failure(error, failures, began_at)
                 failures += 1
                 wait_s = self._retry_s(error, failures)
@@ -171,6 +175,11 @@ class HeartbeatSender:
                 pause_s = self.interval_s * self._rng.uniform(0.9, 1.0)
                 wait_s = max(0.0, began_at + pause_s - self._clock())
             await self._wait(wait_s)
+
+    def _is_local_node_starting(self, error: errors.ShardCoordinatorError) -> bool:
+        """On a busy machine, that takes longer than one attempt."""
+        is_join_timeout = isinstance(error, errors.TimedOut) and not self.joined.is_set()
+        return is_join_timeout and LOCAL in self._connection.endpoints
 
     async def _wait(self, wait_s: float) -> None:
         due_at = self._clock() + wait_s
