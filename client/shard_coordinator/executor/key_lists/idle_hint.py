@@ -21,7 +21,7 @@ async def explain_idleness(namespace: str, components: Components) -> None:
     # The executor role may not read the namespace, and rejected requests raise an alert.
     may_ask = not connection.has_credentials
     await asyncio.sleep(DELAY_S if may_ask else UNVERIFIED_DELAY_S)
-    if not components.runner.reconciler.is_empty:
+    if components.runner.live_count:
         return
     if may_ask:
         try:

@@ -76,6 +76,8 @@ class SiblingWatcher:
         except (errors.Unavailable, errors.RateLimited):
             return False
         except errors.ShardCoordinatorError as error:
+            if error.reason == "namespace_not_found":
+                return False  # a new local node creates it at the first heartbeat
             # The node is older, or the token is limited to other names.
             _log.warning(
                 "exit_not_reported executor=%s error=%s hint=%s",
