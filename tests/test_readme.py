@@ -23,6 +23,7 @@ import pytest
 from tests.asgi.examples import write_examples
 from tests.docs.shell import WAIT_S, open_shell, transcripts, write_node_configs
 from tests.rig.nodes import running_nodes
+from tests.waiting import until
 from tests.wheel.readme import check_example
 
 ROOT = Path(__file__).parent.parent
@@ -78,6 +79,53 @@ async def test_the_http_tour_moves_a_shard_and_drains_its_owner_through_any_node
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("shard_node")
+@pytest.mark.parametrize(("signum", "status"), [(signal.SIGINT, 0), (signal.SIGKILL, -9)])
+async def test_two_terminals_share_the_first_example_and_one_takes_over(tmp_path, signum, status):
+    write_examples("README.md", tmp_path)
+    (tmp_path / ".venv").symlink_to(sys.prefix)
+    section = README.partition("## Run a job per tenant")[2]
+    command = re.search(r"```bash\n(.*?)```", section, re.DOTALL)[1].split()
+    processes = []
+
+    async def open_terminal(name):
+        with (tmp_path / name).open("w") as output:
+            process = await asyncio.create_subprocess_exec(
+                *command,
+                cwd=tmp_path,
+                env=os.environ | {"TMPDIR": str(tmp_path)},
+                stdout=output,
+                stderr=output,
+                start_new_session=True,
+            )
+        processes.append(process)
+        return process
+
+    def latest_tenants(name):
+        return set(re.findall(r"syncing (\w{4})", (tmp_path / name).read_text())[-4:])
+
+    try:
+        first = await open_terminal("first")  # also starts the node, which must outlast it
+        await until(lambda: len(latest_tenants("first")) == 4, WAIT_S)
+        await open_terminal("second")
+        await until(
+            lambda: len(latest_tenants("first")) == len(latest_tenants("second")) == 2, WAIT_S
+        )
+        assert latest_tenants("first").isdisjoint(latest_tenants("second"))
+        os.killpg(first.pid, signum)
+        assert await first.wait() == status
+        await until(lambda: len(latest_tenants("second")) == 4, WAIT_S)
+    finally:
+        for process in processes:
+            with contextlib.suppress(ProcessLookupError):
+                process.kill()
+            await process.wait()
+    for name in ("first", "second"):
+        lines = (tmp_path / name).read_text().splitlines()
+        assert [line for line in lines if line and not line.startswith("syncing")] == []
+
+
+@pytest.mark.long
 def test_the_web_example_keeps_a_board_in_one_worker_and_saves_it():
     """`check_example` asserts that two requests reach one worker, and that Ctrl-C saves."""
     check_example(Path(sys.executable).parent)
@@ -85,6 +133,7 @@ def test_the_web_example_keeps_a_board_in_one_worker_and_saves_it():
 
 @pytest.mark.long
 @pytest.mark.timeout(300)
+@pytest.mark.usefixtures("shard_node")
 async def test_the_task_and_command_examples_run_word_for_word_and_ctrl_c_frees_the_ports(tmp_path):
     """The folder has no pyproject.toml, so `make cluster` fails if it tries to install anything."""
     on_free_ports = write_node_configs(tmp_path)
@@ -109,7 +158,11 @@ async def test_the_task_and_command_examples_run_word_for_word_and_ctrl_c_frees_
         log = await nodes.stdout.readuntil(f"ready. Dashboard: http://{endpoint}".encode())
         # A busy machine may cause other warnings.
         assert not re.search(rb"ERROR|state_in_memory|connections_bounded", log)
-        async with open_shell(tmp_path, SHARDCTL_ENDPOINTS=endpoint) as shell:
+        async with open_shell(
+            tmp_path,
+            SHARDCTL_ENDPOINTS=endpoint,
+            SHARDCTL_LOCAL_DIR=os.environ["SHARDCTL_LOCAL_DIR"],
+        ) as shell:
             for command, output in transcripts(section):
                 await shell.run(command, output)
             assert not re.search("Traceback|error: 503|recovering", "".join(shell.lines()))
