@@ -37,10 +37,11 @@ class Fleet:
     commands: dict[str, list[str]]
     server_pids: list[int]
     ledger: Path
+    python: str = sys.executable
 
     async def start(self, *names: str) -> None:
         for name in names:
-            await self.processes.start(name, [sys.executable, "-m", *self.commands[name]])
+            await self.processes.start(name, [self.python, "-m", *self.commands[name]])
 
     async def wait_for_first_runs(self, tenants: int) -> None:
         self.ledger.touch()
@@ -70,7 +71,9 @@ SCENES: Final = (
 
 
 @contextlib.asynccontextmanager
-async def kit_fleet(root: Path, kind: str, tenants: int, node_count: int) -> AsyncIterator[Fleet]:
+async def kit_fleet(
+    root: Path, kind: str, tenants: int, node_count: int, python: str = sys.executable
+) -> AsyncIterator[Fleet]:
     folder = create_round_folder(root)
     async with (
         running_nodes(folder, node_count, has_journal=True) as nodes,
@@ -78,7 +81,9 @@ async def kit_fleet(root: Path, kind: str, tenants: int, node_count: int) -> Asy
     ):
         arguments = [",".join(nodes.urls), str(folder / "ledger")]
         commands = {name: ["bench.jobs.worker", kind, name, *arguments] for name in WORKERS}
-        fleet = Fleet(processes, commands, [*map(nodes.pid, nodes.names)], folder / "ledger")
+        fleet = Fleet(
+            processes, commands, [*map(nodes.pid, nodes.names)], folder / "ledger", python
+        )
         async with Operator(nodes.urls, timeout_s=60) as operator, asyncio.timeout(300):
             await operator.create_namespace("jobs", kind="fixed", shard_count=tenants)
             await fleet.start(*commands)
@@ -147,20 +152,24 @@ async def faults(root: Path, rounds: int) -> Result:
     return Result({"jobs-faults": samples.to_table(f"{TENANTS} tenants")}, failures, notes)
 
 
-async def idle(root: Path, rounds: int, tenants: int, seconds: float) -> Result:
+async def idle(
+    root: Path, rounds: int, tenants: int, seconds: float, other_python: str | None
+) -> Result:
     samples = Samples()
     columns = {
-        f"Sleep loops, {tenants:,}": ("sleep_loop", tenants),
-        f"Jobs, {tenants:,}": ("hourly_job", tenants),
-        f"Jobs, {10 * tenants:,}": ("hourly_job", 10 * tenants),
+        f"Sleep loops, {tenants:,}": ("sleep_loop", tenants, sys.executable),
+        f"Jobs, {tenants:,}": ("hourly_job", tenants, sys.executable),
+        f"Jobs, {10 * tenants:,}": ("hourly_job", 10 * tenants, sys.executable),
     }
+    if other_python is not None:
+        columns[f"Other kit's sleep loops, {tenants:,}"] = ("sleep_loop", tenants, other_python)
     for _ in range(rounds):
         async with contextlib.AsyncExitStack() as stack:
             fleets = {
-                column: await stack.enter_async_context(kit_fleet(root, kind, count, 1))
-                for column, (kind, count) in columns.items()
+                column: await stack.enter_async_context(kit_fleet(root, kind, count, 1, python))
+                for column, (kind, count, python) in columns.items()
             }
-            for column, (_, count) in columns.items():
+            for column, (_, count, _) in columns.items():
                 await fleets[column].wait_for_first_runs(count)
             await asyncio.sleep(seconds / 2)  # reports are more frequent after a start
             await asyncio.gather(
@@ -176,9 +185,12 @@ def main(argv: Sequence[str]) -> int:
     parser = make_parser("jobs", __doc__)
     parser.add_argument("part", choices=("faults", "idle"))
     parser.add_argument("--quick", action="store_true", help="for idle: few tenants, for 2 s")
+    parser.add_argument("--other-python", help="for idle: a Python with another release of the kit")
     add_rounds_option(parser)
     args = parser.parse_args(argv)
     if args.part == "faults":
         return run_benchmark(lambda root: faults(root, args.rounds), as_json=args.json)
     tenants, seconds = (100, 2.0) if args.quick else (10_000, 75.0)
-    return run_benchmark(lambda root: idle(root, args.rounds, tenants, seconds), as_json=args.json)
+    return run_benchmark(
+        lambda root: idle(root, args.rounds, tenants, seconds, args.other_python), as_json=args.json
+    )

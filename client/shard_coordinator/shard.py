@@ -41,7 +41,7 @@ class LoadMeter:
         self._total = 0.0
         self._gauge = 0.0
         self._gauge_at = now
-        self._is_used = False
+        self.is_used = False
         self.job_load: float | None = None  # applies unless any other load was recorded
         self.load_min = 0.0  # the same in a recorder's unit, which omits the time that jobs wait
         self._acked_total = 0.0
@@ -50,30 +50,30 @@ class LoadMeter:
 
     def with_jobs(self, load: float | None) -> float | None:
         """Combine a result of `report` with the load of the shard's scheduled jobs."""
-        if not self._is_used:
+        if not self.is_used:
             return self.job_load
         return None if load is None else max(load, self.load_min)
 
     def add(self, amount: float) -> None:
         """Add to the running total."""
-        if not amount and self._is_used:
+        if not amount and self.is_used:
             return
         with self._lock:
             self._total += amount
-            self._is_used = True
+            self.is_used = True
 
     def set(self, level: float, now: float) -> None:
         """Set the gauge."""
         with self._lock:
-            if not self._is_used:
+            if not self.is_used:
                 self._acked_at = now  # the window starts at the first known level
             self._integrate_gauge(now)
             self._gauge = level
-            self._is_used = True
+            self.is_used = True
 
     def report(self, now: float, window_min_s: float) -> float | None:
         """Return the mean, or None if no load was ever recorded or the window is too short."""
-        if not self._is_used:
+        if not self.is_used:
             return None
         with self._lock:
             if self._gauge:

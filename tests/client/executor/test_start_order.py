@@ -1,6 +1,8 @@
 """A shard that a caller waits for starts before the others. The node runs on virtual time."""
 
 import asyncio
+import contextvars
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -27,3 +29,18 @@ async def test_a_requested_shard_does_not_wait_behind_hundreds_of_slow_starts(
             assert (await switchboard.owned(key, timeout_s=60)).key == key
             assert shard_cluster.now() - began_at < 2.5  # for a free slot, and for its own start
         assert len(executor.running()) < 200
+
+
+async def test_a_queued_start_has_no_task_and_inherits_no_other_starts_variables():
+    tenant, seen = contextvars.ContextVar("tenant", default=None), []
+
+    async def start(shard):
+        seen.append((tenant.get(), len(asyncio.all_tasks()) < 100))
+        tenant.set(shard.key)
+
+    async with (
+        LocalCluster() as cluster,
+        cluster.executor("a", on_start=start, on_stop=AsyncMock()),
+    ):
+        await cluster.declare(*map(str, range(300)))
+    assert seen == [(None, True)] * 300

@@ -23,7 +23,7 @@ class ShardReports:
         recorded_loads: Callable[[], Mapping[str, float]] | None,
     ) -> None:
         self.schedule: Final = ReportSchedule()
-        self._runner: Final = runner
+        self._held: Final = runner.held
         self._sampler: Final = sampler
         self._recorded_loads: Final = recorded_loads
         self._unmetered: Final = Counter[str]()  # recorded, and not yet in the shards' meters
@@ -41,8 +41,7 @@ class ShardReports:
         if loads is not None or self._may_be_due(heartbeat, now, interval_s):
             full = self._with_shards(heartbeat, loads, now, interval_s)
             if with_starting:
-                starting = self._runner.reconciler.starting()
-                full = replace(full, starting=starting, memory=self._runner.memory())
+                full = replace(full, starting=self._held.starting, memory=self._held.memory)
             report = Report.of(full)
             if self.schedule.is_due(report, now, interval_s):
                 return full, report
@@ -52,12 +51,12 @@ class ShardReports:
         """Record that the leader has the report that `complete` last returned."""
         self.schedule.record_sent(report, self._built_at)
         self._reported_version = self._built_version
-        self._runner.acknowledge_report()
+        self._held.acknowledge()
         self._sampler.acknowledge()
 
     def _may_be_due(self, heartbeat: Heartbeat, now: float, interval_s: float) -> bool:
         last = self.schedule.current(now, interval_s)
-        if last is None or self._runner.report_version != self._reported_version:
+        if last is None or self._held.version != self._reported_version:
             return True
         if heartbeat.failing or heartbeat.connected != last.connected:
             return True
@@ -66,16 +65,18 @@ class ShardReports:
         window_s = now - self._built_at
         if window_s <= 0.0:
             return True
-        return not last.covers(self._unmetered.total() / window_s + self._runner.estimated_load)
+        return not last.covers(self._unmetered.total() / window_s + self._held.estimated_load)
 
     def _with_shards(
         self, heartbeat: Heartbeat, loads: Mapping[str, float] | None, now: float, interval_s: float
     ) -> Heartbeat:
-        self._built_version, self._built_at = self._runner.report_version, now
-        if self._recorded_loads is not None:
-            self._runner.add_loads(self._unmetered)
+        self._built_version, self._built_at = self._held.version, now
+        if loads is None:
+            recorded = None if self._recorded_loads is None else self._unmetered
+            held = self._held.report(now, interval_s / 2, recorded)
             self._unmetered.clear()
-        held = self._runner.report(now, loads, window_min_s=interval_s / 2)
+        else:
+            held = self._held.report_given(loads)
         failing = heartbeat.failing
         if failing:  # without the shards of a closed incarnation
             failing = {key: series for key, series in failing.items() if key in held}

@@ -6,7 +6,7 @@ import contextvars
 import logging
 import math
 from collections import deque
-from collections.abc import Callable, Collection, Coroutine, Mapping
+from collections.abc import Callable, Collection, Coroutine
 from functools import partial
 from itertools import islice
 from typing import Any, Final, assert_never
@@ -47,6 +47,7 @@ from shard_coordinator.executor.shards.events import (
     TimePassed,
 )
 from shard_coordinator.executor.shards.failures import FailureLog, fence_epoch
+from shard_coordinator.executor.shards.held import HeldShards
 from shard_coordinator.executor.shards.local_shard import HUNG_STOP
 from shard_coordinator.executor.shards.move_pauses import MovePauses
 from shard_coordinator.executor.shards.reconciler import Reconciler
@@ -56,7 +57,7 @@ from shard_coordinator.executor.shards.start_queue import StartQueue
 from shard_coordinator.executor.shards.stop_queue import StopQueue
 from shard_coordinator.executor.shards.work import Step, WorkWaits
 from shard_coordinator.lease import Lease, LeaseState
-from shard_coordinator.protocol import Cursor, EpochRef, FailedStop, HeldShard, StopFailure
+from shard_coordinator.protocol import Cursor, EpochRef, FailedStop, StopFailure
 from shard_coordinator.shard import HandleState, Shard
 
 _log: Final = logging.getLogger("client.keeper")
@@ -115,7 +116,6 @@ class ShardRunner:
         self.loop_notice: Callable[[], str] = str  # describes a recent block of the event loop
         self.pauses: Final = MovePauses()
         self.jobs: ScheduledJobs | None = None
-        self.estimated_load = 0.0  # what scheduled jobs added to the last report
         self.stores: Final = StoreReports()
         self.finished: Final[deque[Shard]] = deque()  # any thread appends to it
         self._namespace: Final = namespace
@@ -126,11 +126,10 @@ class ShardRunner:
         self._on_lease_state: Final = on_lease_state
         self._on_error: Final = on_error  # called when an internal task fails
         self._state = LeaseState.SUSPENDED
-        self._shards: dict[str, ShardRun] = {}
+        self._shards: Final[dict[str, ShardRun]] = {}
         self._unbegun: Final[set[str]] = set()  # they enter `_shards` with their first callback
         self._used: Final[set[str]] = set()  # includes each key in use; any thread adds to it
-        self.report_version = 0
-        """Changes with the held shards and their epochs, and when user code gives a figure."""
+        self.held: Final = HeldShards(self.reconciler, self._shards)
         self._tasks: set[asyncio.Task[None]] = set()
         self._start_queue: Final = StartQueue(concurrency_max)
         self.pacer: Final = Pacer(clock, lambda: self.lease.is_renewal_due(clock()))
@@ -173,7 +172,7 @@ class ShardRunner:
             self._perform(action)
         self._begin_due_starts()
         if actions or not isinstance(event, Renewed | SetArrived):
-            self._outdate_report()
+            self.held.outdate()
         for key in filter(self.stops.keys.__contains__, affected):  # some were withdrawn
             self._queue_stop(self._shards[key])
         if may_change_ownership:
@@ -185,9 +184,6 @@ class ShardRunner:
         if not (isinstance(event, CallbackEnded) and event.error is None):
             self._timer_changed.set()  # successful callbacks start no timer
         self.changed.set()
-
-    def _outdate_report(self) -> None:
-        self.report_version += 1
 
     def _affected_stops(self, event: Event) -> list[str]:
         """Return the queued stops that the event may change. An exit can have thousands."""
@@ -433,42 +429,6 @@ class ShardRunner:
             self.idle_ttl_s = ttl_s
             self.retirement_due.set()
 
-    def report(
-        self, now: float, loads: Mapping[str, float] | None, window_min_s: float
-    ) -> dict[str, HeldShard]:
-        """Return the shards for a heartbeat. `loads`, if given, overrides the load meters."""
-        held: dict[str, HeldShard] = {}
-        self.estimated_load = 0.0
-        for key, epoch in self.reconciler.held().items():
-            if loads is not None:
-                load = loads.get(key)
-            elif (shard := self._shards.get(key)) is not None:
-                meter = shard.state.meter
-                measured = meter.report(now, window_min_s)
-                load = meter.with_jobs(measured)
-                self.estimated_load += (load or 0.0) - (measured or 0.0)
-            else:
-                load = None
-            held[key] = HeldShard(epoch) if load is None else HeldShard(epoch, load)
-        return held
-
-    def memory(self) -> dict[str, int]:
-        """Return the memory of the shards that have set it."""
-        return {
-            key: s.state.memory for key, s in self._shards.items() if s.state.memory is not None
-        }
-
-    def add_loads(self, amounts: Mapping[str, float]) -> None:
-        """Add load to every held shard, counting missing keys as zero."""
-        for key in self.reconciler.held():
-            if (shard := self._shards.get(key)) is not None:
-                shard.state.meter.add(amounts.get(key, 0.0))
-
-    def acknowledge_report(self) -> None:
-        """Mark the last reported loads as delivered."""
-        for shard in self._shards.values():
-            shard.state.meter.acknowledge()
-
     async def close(self) -> None:
         """Cancel the remaining callbacks, and the tasks for whose stop there was no time."""
         self.stops.close()
@@ -594,12 +554,13 @@ class ShardRunner:
         state = HandleState(key, epoch, self.lease, self._clock())
         state.on_finish = partial(self._queue_finished, asyncio.get_running_loop())
         state.on_failure = self._report_crash
-        state.on_measurement = self._outdate_report
+        state.on_measurement = self.held.note_figure
         state.stores = self.stores
         handle = Shard(self._namespace, state, self._clock)
         handle.activity.is_kept = partial(self.is_kept, key)
         handle.activity.on_begin = partial(self._used.add, key)
         self._shards[key] = ShardRun(handle, state, self._code, self.failures, self._work_changed)
+        self.held.outdate()
         return self._shards[key]
 
     def _report_crash(self, handle: Shard, error: str, exception: BaseException | None) -> None:

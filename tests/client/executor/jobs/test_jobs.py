@@ -406,6 +406,15 @@ async def test_plain_functions_share_threads_and_count_as_load(site):
         thread.join()
 
 
+async def test_the_load_follows_a_job_that_becomes_slow(site):
+    await site.start("a", schedule={"every": 2})
+    await site.declare(1)
+    await site.cluster.advance(15)
+    site.duration_s = lambda *_: 1
+    await site.cluster.advance(40)
+    assert 0.1 < (await site.show("0")).load <= 0.5
+
+
 async def test_a_thread_past_its_timeout_overlaps_with_no_retry_and_no_new_owner(site):
     released, calls = threading.Event(), []
 
