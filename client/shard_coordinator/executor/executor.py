@@ -2,6 +2,8 @@
 
 import asyncio
 import contextlib
+import difflib
+import inspect
 import logging
 import os
 import platform
@@ -211,6 +213,7 @@ class Executor:
         mint: Callable[[], str] = lambda: uuid.uuid4().hex,
         **access: Unpack[Access],
     ) -> None:
+        _reject_unknown_options(access)
         rng = rng or random.Random()
         self._recorder: Final = recorder
         self._code: Final = ShardCode(on_start, on_stop, on_prepare)
@@ -690,6 +693,16 @@ class Executor:
         await self._components.connection.close()
         if all_stopped and self._components.lock is not None:
             self._components.lock.close()  # otherwise the lock is held until the process exits
+
+
+def _reject_unknown_options(access: Mapping[str, object]) -> None:
+    """Python's own error would name `Connection`, which gets the remaining arguments."""
+    for option in access:
+        if option not in inspect.signature(Connection).parameters:
+            known = [*inspect.signature(Executor).parameters, *Access.__annotations__]
+            similar = difflib.get_close_matches(option, known, n=1)
+            advice = f"; did you mean `{similar[0]}`?" if similar else ""
+            raise TypeError(f"Executor has no option `{option}`{advice}")
 
 
 def _require_sync(on_lease: LeaseCallback | None) -> LeaseCallback | None:

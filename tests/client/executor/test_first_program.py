@@ -13,12 +13,14 @@ import msgspec
 import pytest
 
 from coordinator.api.schemas.data_plane import ExecutorName
-from shard_coordinator import Executor, Operator, blocking
+from shard_coordinator import Executor, Operator, blocking, errors
 from shard_coordinator._support.hints import log_hint
 from shard_coordinator.executor.key_lists import idle_hint
+from shard_coordinator.executor.key_lists.source import RowReader
 from shard_coordinator.executor.runs import tasks
 from shard_coordinator.executor.session import heartbeats
 from shard_coordinator.testing import LoneShard
+from tests.client.scripted import problem, scripted_server
 from tests.ports import free_port
 from tests.waiting import until
 
@@ -183,3 +185,19 @@ async def test_a_local_node_that_starts_slowly_causes_no_warning(caplog, monkeyp
     monkeypatch.setattr(heartbeats, "attempt_timeout_s", lambda *_: next(timeouts_s, 5.0))
     async with with_task(namespace="jobs"):
         assert "heartbeat_failed" not in caplog.text
+
+
+def test_a_misspelt_option_is_named_with_the_right_one():
+    with pytest.raises(TypeError, match="no option `key`; did you mean `keys`"):
+        Executor(namespace="jobs", key=["acme"])
+
+
+async def test_a_key_function_without_a_result_is_told_to_return_one():
+    with pytest.raises(TypeError, match="missing `return`"):
+        await RowReader(lambda: None).read()
+
+
+async def test_a_join_without_a_token_names_the_variable():
+    async with scripted_server(problem(401, "unauthenticated")) as server:
+        with pytest.raises(errors.Unauthenticated, match="SHARDCTL_TOKEN_FILE"):
+            await with_task(server.url, namespace="jobs").__aenter__()

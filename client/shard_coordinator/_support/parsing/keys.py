@@ -42,6 +42,8 @@ def optional_key_text(key: object) -> str:
 
 def as_list(items: Iterable[T], argument: str) -> list[T]:
     """Return the items. Raises TypeError for a single value, which must not be split up."""
+    if items is None:
+        raise TypeError(f"{argument} must be a list, not None: check for a missing `return`")
     if isinstance(items, str | bytes) or not hasattr(items, "__iter__"):
         raise TypeError(f"{argument} must be a list, not one value: pass [{items!r:.80}]")
     return list(items)

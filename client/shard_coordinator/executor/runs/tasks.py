@@ -135,7 +135,10 @@ class TaskRun(Run):
         except BaseException as error:  # noqa: BLE001 - a library's own kind
             return error
         else:
-            reason = "the task returned; call shard.finish() if its work is done"
+            reason = (
+                "the task returned; call shard.finish() if its work is done,"
+                " or use `@executor.job` to repeat it"
+            )
         return None if self._is_stop_near() else RuntimeError(reason)
 
     async def _call(self) -> None:
