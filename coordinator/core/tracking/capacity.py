@@ -4,7 +4,8 @@ from typing import Final
 
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.heartbeat import Heartbeat
-from coordinator.core.tracking.overload import FULL_RATIO, Usage
+from coordinator.core.tracking.loads.surge import Surge, find_surge
+from coordinator.core.tracking.overload import FULL_RATIO, SPIKE_S, Usage
 from coordinator.core.tracking.soft_state import SoftState
 
 BACKLOG_MAX: Final = 1e12
@@ -55,8 +56,21 @@ def record_utilisation(namespace: NamespaceState, soft: SoftState, heartbeat: He
     is_default = signals.busy_ratio is not None and capacity == 1.0
     if shards and not is_default and (heartbeat.declares_capacity or high_mark):
         used = max(used, soft.loads.latest(name) / (capacity * max(1.0, high_mark or 0.0)))
-    smoothed = soft.loads.last_report(name) if used >= FULL_RATIO else None
-    is_overbooked = smoothed is not None and smoothed.total >= capacity
-    backlog = min(signals.backlog or 0.0, BACKLOG_MAX)
-    usage = Usage(min(used, 1.0), backlog, signals.move_pause_s, shards, is_overbooked)
+    backlog = min(signals.backlog, BACKLOG_MAX) if signals.backlog else 0.0
+    usage = Usage(used, backlog, signals.move_pause_s, shards)
+    if used >= FULL_RATIO:
+        smoothed = soft.loads.last_report(name)
+        usage.used = min(used, 1.0)
+        if smoothed is not None:
+            usage.booked = smoothed.total / max(capacity, soft.loads.latest(name))
+        usage.surge = _find_surge(soft, name)
     soft.overloads.observe(name, usage, heartbeat.received_at, policy.heartbeat_interval_s)
+
+
+def _find_surge(soft: SoftState, executor: str) -> Surge | None:
+    """Check only the first seconds of an overload, because that reads every shard."""
+    overload = soft.overloads.executors.get(executor)
+    if overload is None or overload.full_s >= SPIKE_S:
+        return None
+    fresh = soft.loads.shift(executor).sample()
+    return find_surge(fresh, soft.loads.loads_of([*fresh]))

@@ -5,9 +5,12 @@ of a move, unless it is likely to end by itself. Its loads are clipped, so they 
 much it must shed. It therefore sheds a part in each *round*, until it has time left again.
 """
 
-from dataclasses import dataclass
+from collections.abc import Callable
+from dataclasses import dataclass, replace
 from math import exp, inf
-from typing import Final, NamedTuple
+from typing import Final
+
+from coordinator.core.tracking.loads.surge import Surge
 
 FULL_RATIO: Final = 0.95
 """Utilisation that counts as full. A capped load, such as CPU, reads just under capacity."""
@@ -19,25 +22,28 @@ DELAY_PER_S: Final = 0.1
 """The delay that a full executor is assumed to build up per second."""
 
 WAIT_MIN_S: Final = 3.0
-"""Two heartbeats by default. One alone may show a garbage collection or a single long job."""
+"""A shorter time may be only a garbage collection or a single long job."""
 
 WAIT_MAX_S: Final = 60.0
 """An overload that lasts this long is relieved, however slowly shards start."""
 
-CHANCE_FACTOR: Final = 10.0
+CHANCE_FACTOR: Final = 13.0
 """A queue with random arrivals is rarely busy for this many times `variance / idle ratio ** 2`."""
 
-IDLE_RATIO_MIN: Final = 0.17
+IDLE_RATIO_MIN: Final = 0.15
 """That formula has no upper bound, but even a busy fleet may have an executor with room."""
+
+SURGE_FACTOR: Final = 1.5
+"""A surge of this many times the variance is no chance, however busy the fleet is."""
 
 CLIPPED_WEIGHT: Final = 2.0
 """A drop from full counts this many times in the variance, because the peak before it is hidden."""
 
-VARIANCE_S: Final = 300.0
-"""The variance is a mean over about this long."""
+VARIANCE_S: Final = 1800.0
+"""The variance is a mean over heartbeats of any executors that cover this long together."""
 
-RECENT_S: Final = 6.0
-"""The recent utilisation and backlog are means over about this long."""
+RECENT_S: Final = 4.0
+"""The recent utilisation and backlog are means over about this long, plus one heartbeat."""
 
 BACKLOG_DROPS: Final = 4.0
 """A backlog counts once it is this many times the amount by which it usually drops."""
@@ -46,11 +52,8 @@ BACKLOG_OVER_MEAN: Final = 1.5
 """It must also be this many times the fleet's mean, and must not be shrinking."""
 
 SPIKE_S: Final = 10.0
-"""An overload was a spike if, this long after its end, the executor has room for all that it shed.
-While spikes recur, executors also wait this long."""
-
-SPIKE_USED_MAX: Final = 0.87
-"""The utilisation below which it counts as having that room."""
+"""A surge was a spike if, this long after the overload, the shard's mean is below half of its peak.
+Executors wait this long while spikes recur, or while most are full and the rest may follow."""
 
 SPIKE_MEMORY_S: Final = 120.0
 """The time in which the count of spikes decays to 1/e."""
@@ -61,16 +64,29 @@ EXECUTORS_PER_SPIKE: Final = 8
 CATCH_UP_FACTOR: Final = 5.0
 """Shards that were down may keep their new executor full for this many times as long."""
 
+BOOKED_MAX: Final = 0.9
+"""With smoothed loads above this part of its capacity, an executor would catch up too slowly."""
+
+OVERBOOKED: Final = 1.1
+"""Above this part, the smoothed loads show the demand better than fresh ones, which are clipped."""
+
 SHED_RATIO: Final = 0.2
 """The part of its load that an executor sheds in the first round, which may be for a spike."""
 
 LATER_SHED_RATIO: Final = 0.33
 
+SLOWED_SHED_RATIO: Final = 0.5
+"""The first round of an executor that has become slower, or is overbooked."""
+
+SETTLING_READINGS: Final = 3
+"""An executor's first heartbeats show its starts, and do not count in the variance."""
+
 ROUND_GAP_RATIO: Final = 0.3
 """A round is followed by this part of the time spent full, in which the backlog may clear."""
 
 
-class Usage(NamedTuple):
+@dataclass(slots=True)  # frozen is four times slower to create
+class Usage:
     """What one heartbeat says about its executor."""
 
     used: float
@@ -79,8 +95,9 @@ class Usage(NamedTuple):
     pause_s: float
     """How long a move pauses one of its shards."""
     shards: int
-    is_overbooked: bool = False
-    """Whether even the smoothed loads of its shards would fill it."""
+    booked: float = 0.0
+    """The smoothed loads of its shards over the most that it can do. Set only while it is full."""
+    surge: Surge | None = None
 
 
 @dataclass(slots=True)
@@ -105,18 +122,28 @@ class Overload:
     """The value of `full_s` at which the next round begins; 0 before the first has ended."""
     to_shed: float = SHED_RATIO
     """The part of its load that it has yet to shed in this round."""
-    shed: float = 0.0
-    """The part of its load that it has shed since `overloaded_at` was last unset."""
-    overloaded_at: float = inf
-    """When it was last full beyond chance. Unset once it is known whether that was a spike."""
-    _observed_s: float = 0.0
-    _variance_s: float = 0.0  # of the time used per second: about the length of a job
+    surge: Surge | None = None
+    """The largest surge beyond chance, until it is known whether that was a spike."""
+    full_at: float = -inf
+    readings: int = 0
+    _earlier_used: float = 0.0  # `used` without the last heartbeat
+    _recent_s: float = 0.0
     _backlog_drop: float = 1.0
 
     @property
     def is_lasting(self) -> bool:
-        """Whether it has used all its time or capacity for longer than chance explains."""
-        return self.last.used >= FULL_RATIO and self.full_s >= self.chance_s
+        """Whether it has been full for longer than chance explains."""
+        return self.full_s > 0.0 and self.full_s >= self.chance_s
+
+    @property
+    def is_catching_up(self) -> bool:
+        """Whether its fresh loads may include work that built up before a failover."""
+        return self.heard_at < self.catches_up_until
+
+    @property
+    def trusts_means(self) -> bool:
+        """Whether a relief uses its smoothed loads, and keeps them."""
+        return self.is_catching_up or self.last.booked > OVERBOOKED
 
     @property
     def wait_s(self) -> float:
@@ -124,46 +151,39 @@ class Overload:
         pays_off_s = min(self.last.pause_s / DELAY_PER_S, WAIT_MAX_S)
         return max(pays_off_s, self.chance_s, self.next_round_s)
 
-    def observe(
-        self, usage: Usage, window_s: float, fleet_used: float, fleet_backlog: float
-    ) -> None:
-        """Add a heartbeat that covers `window_s`, given the means of all executors."""
-        if DIP_RATIO <= usage.used < FULL_RATIO < self.last.used:
-            usage = usage._replace(used=FULL_RATIO)
-        self._observed_s += window_s
-        self._measure_noise(usage, window_s)
-        normal_backlog = max(BACKLOG_DROPS * self._backlog_drop, BACKLOG_OVER_MEAN * fleet_backlog)
-        if usage.used >= FULL_RATIO or usage.backlog > max(
-            FULL_RATIO * self.backlog, normal_backlog
-        ):
-            self.full_s += window_s
-        elif self._observed_s > window_s:  # the first heartbeat covers time without shards too
-            self.full_s, self.next_round_s, self.to_shed = 0.0, 0.0, SHED_RATIO
-            chance_s = CHANCE_FACTOR * self._variance_s / max(IDLE_RATIO_MIN, 1 - fleet_used) ** 2
-            self.chance_s = min(max(WAIT_MIN_S, chance_s), WAIT_MAX_S)
-        weight = min(1.0, window_s / min(self._observed_s, RECENT_S))
+    def shows_backlog(self, backlog: float, fleet_backlog: float) -> bool:
+        """Whether this backlog means that it is full, given the mean of all executors."""
+        usual = max(BACKLOG_DROPS * self._backlog_drop, BACKLOG_OVER_MEAN * fleet_backlog)
+        return backlog > max(FULL_RATIO * self.backlog, usual)
+
+    def begin(self, window_s: float, chance_s: float) -> None:
+        """Begin an overload. A rise in the last heartbeat shows how much of that one was full."""
+        if self.readings <= 1:  # the first covers time without shards too
+            return
+        self.chance_s = min(max(WAIT_MIN_S, chance_s), WAIT_MAX_S)
+        if (rise := self.last.used - self._earlier_used) > 0.0:
+            self.full_s = window_s * rise / (1.0 - self._earlier_used)
+
+    def add_to_means(self, usage: Usage, window_s: float) -> None:
+        """Add a heartbeat that covers `window_s`."""
+        last, self.last = self.last, usage
+        self.readings += 1
+        self._earlier_used = self.used
+        weight = window_s / (self._recent_s + window_s)
+        if self._recent_s < RECENT_S:
+            self._recent_s = min(self._recent_s + window_s, RECENT_S)
         self.used += weight * (usage.used - self.used)
         self.backlog += weight * (usage.backlog - self.backlog)
-        self.last = usage
-
-    def _measure_noise(self, usage: Usage, window_s: float) -> None:
-        """Only drops count, as a rise may begin an overload. A drop after a relief does not."""
-        if self.next_round_s:
-            return
-        weight = min(1.0, window_s / min(self._observed_s, VARIANCE_S))
-        variance_s = max(0.0, self.last.used - usage.used) ** 2 * window_s
-        if self.full_s:
-            variance_s *= CLIPPED_WEIGHT
-        self._variance_s += weight * (variance_s - self._variance_s)
-        if usage.backlog < self.last.backlog:
-            drop = self.last.backlog - usage.backlog
+        if usage.backlog < last.backlog and not self.next_round_s:
+            drop = last.backlog - usage.backlog
             self._backlog_drop += (drop - self._backlog_drop) / BACKLOG_DROPS
 
 
 class OverloadTracker:
     """The executors of one namespace that report the pause of a move."""
 
-    def __init__(self, *, has_owners: bool) -> None:
+    def __init__(self, mean_load: Callable[[str], float | None], *, has_owners: bool) -> None:
+        self._mean_load = mean_load
         self._first_placed_at = -inf if has_owners else inf
         self.executors: dict[str, Overload] = {}
         self.full: set[str] = set()
@@ -175,69 +195,108 @@ class OverloadTracker:
         self.unexplained_at: dict[str, float] = {}
         """When each last had to shed load although its loads showed room."""
         self._used_sum = self._backlog_sum = 0.0
-        self._spikes = 0.0
+        self._variance_s = 0.0  # of the time used per second: about the length of a job
+        self._observed_s = 0.0
+        self._spikes, self._spikes_at = 0.0, -inf
         self._heard_at = -inf
         self._catch_up_until = -inf
 
     def observe(self, executor: str, usage: Usage, now: float, interval_s: float) -> None:
         """Record a heartbeat. One that is early says too little, and a late one counts once."""
-        if now > self._heard_at:
-            self._spikes *= exp((self._heard_at - now) / SPIKE_MEMORY_S)
-            self._heard_at = now
-        overload = self.executors.get(executor)
-        if overload is None:
-            overload = self.executors[executor] = Overload(
-                usage._replace(shards=0), now - interval_s
-            )
-            self._first_placed_at = min(self._first_placed_at, now)
-            if now < self._first_placed_at + WAIT_MIN_S:
-                overload.chance_s = 0.0  # the first placement knew no loads
-        window_s = min(now - overload.heard_at, interval_s)
-        if window_s < interval_s / 4:
+        self._heard_at = now
+        overload = self.executors.get(executor) or self._add(executor, usage, now, interval_s)
+        window_s, last = now - overload.heard_at, overload.last
+        if window_s > interval_s:
+            window_s = interval_s
+        elif window_s < interval_s / 4:
             return
-        if (gained := usage.shards - overload.last.shards) > 0 and overload.full_s < WAIT_MAX_S:
-            overload.starts_until = overload.heard_at + min(gained * usage.pause_s, WAIT_MAX_S)
+        if usage.shards > last.shards and overload.full_s < WAIT_MAX_S:
+            starts_s = (usage.shards - last.shards) * usage.pause_s
+            overload.starts_until = overload.heard_at + min(starts_s, WAIT_MAX_S)
             overload.catches_up_until = self._catch_up_until
         overload.heard_at = now
-        count = len(self.executors)
-        means = (self._used_sum / count, self._backlog_sum / count)
-        self._add_to_sums(overload, -1.0)
-        overload.observe(usage, window_s, *means)
-        self._add_to_sums(overload, 1.0)
-        self._count_spike(overload, now)
-        if overload.full_s:
-            self.full.add(executor)
-        else:
+        if DIP_RATIO <= usage.used < FULL_RATIO < last.used:
+            usage = replace(usage, used=FULL_RATIO)
+        is_full = usage.used >= FULL_RATIO
+        if usage.backlog and not is_full:
+            is_full = overload.shows_backlog(usage.backlog, self._backlog_sum / len(self.executors))
+        if is_full and not overload.full_s:
+            idle = max(IDLE_RATIO_MIN, FULL_RATIO - self._used_sum / len(self.executors))
+            overload.begin(window_s, CHANCE_FACTOR * self._variance_s / idle**2)
+        self._measure_noise(overload, usage, window_s)
+        was_used, was_backlog = overload.used, overload.backlog
+        overload.add_to_means(usage, window_s)
+        self._used_sum += overload.used - was_used
+        self._backlog_sum += overload.backlog - was_backlog
+        if is_full:
+            overload.full_s += window_s
+            self._record_full(executor, overload, now)
+        elif overload.full_s:
+            overload.full_s, overload.next_round_s, overload.to_shed = 0.0, 0.0, SHED_RATIO
             self.full.discard(executor)
+            self.due.discard(executor)
+        elif overload.surge and now >= overload.full_at + SPIKE_S:
+            self._count_spike(overload.surge, now)
+            overload.surge = None
+
+    def _add(self, executor: str, usage: Usage, now: float, interval_s: float) -> Overload:
+        overload = self.executors[executor] = Overload(replace(usage, shards=0), now - interval_s)
+        self._first_placed_at = min(self._first_placed_at, now)
+        if now < self._first_placed_at + WAIT_MIN_S:
+            overload.chance_s = 0.0  # the first placement knew no loads
+        return overload
+
+    def _measure_noise(self, overload: Overload, usage: Usage, window_s: float) -> None:
+        """Only drops count, as a rise may begin an overload. A drop after a move does not."""
+        has_moves = overload.next_round_s or usage.shards != overload.last.shards
+        if has_moves or overload.readings < SETTLING_READINGS:
+            return
+        drop = overload.last.used - usage.used
+        variance_s = drop * drop * window_s if drop > 0.0 else 0.0
+        if overload.full_s:
+            variance_s *= CLIPPED_WEIGHT
+        weight = window_s / (self._observed_s + window_s)
+        self._variance_s += weight * (variance_s - self._variance_s)
+        if self._observed_s < VARIANCE_S:
+            self._observed_s += window_s
+
+    def _record_full(self, executor: str, overload: Overload, now: float) -> None:
+        self.full.add(executor)
+        overload.full_at, surge = now, overload.last.surge
+        if overload.is_catching_up or (surge and surge.size <= SURGE_FACTOR * self._variance_s):
+            surge = None
+        if surge or overload.last.booked > (BOOKED_MAX if overload.is_catching_up else OVERBOOKED):
+            overload.chance_s = min(overload.chance_s, WAIT_MIN_S)
+        if surge and surge.key and overload.is_lasting:
+            overload.surge = max(surge, overload.surge or surge)
         if not self._is_due(overload, now):
             self.due.discard(executor)
         elif executor not in self.due:
+            is_slowed = (surge and not surge.key) or overload.last.booked > OVERBOOKED
+            if is_slowed and not overload.next_round_s:
+                overload.to_shed = SLOWED_SHED_RATIO
             self.due.add(executor)
             self.wants_pass = True
 
     def _is_due(self, overload: Overload, now: float) -> bool:
-        if not overload.full_s or overload.full_s < overload.wait_s:
+        if overload.full_s < overload.wait_s:
             return False
         if now < overload.starts_until and overload.full_s < WAIT_MAX_S:
             return False
-        if now < overload.catches_up_until and not overload.last.is_overbooked:
+        if overload.is_catching_up and overload.last.booked < BOOKED_MAX:
             return False
-        do_spikes_recur = self._spikes > max(1.0, len(self.executors) / EXECUTORS_PER_SPIKE)
-        return overload.full_s >= SPIKE_S or not do_spikes_recur
+        usual_spikes = max(1.0, len(self.executors) / EXECUTORS_PER_SPIKE)
+        if self._recent_spikes(now) > usual_spikes or 2 * len(self.full) > len(self.executors):
+            return overload.full_s >= SPIKE_S
+        return True
 
-    def _count_spike(self, overload: Overload, now: float) -> None:
-        if overload.is_lasting:
-            overload.overloaded_at = now
-        elif now >= overload.overloaded_at + SPIKE_S:
-            if overload.used + overload.shed < SPIKE_USED_MAX:
-                self._spikes += 1.0
-            else:
-                self._spikes = max(0.0, self._spikes - 0.5)
-            overload.overloaded_at, overload.shed = inf, 0.0
+    def _recent_spikes(self, now: float) -> float:
+        return self._spikes * exp((self._spikes_at - now) / SPIKE_MEMORY_S)
 
-    def _add_to_sums(self, overload: Overload, sign: float) -> None:
-        self._used_sum += sign * overload.used
-        self._backlog_sum += sign * overload.backlog
+    def _count_spike(self, surge: Surge, now: float) -> None:
+        is_over = (self._mean_load(surge.key) or 0.0) < surge.load / 2
+        change = 1.0 if is_over else -0.5
+        self._spikes, self._spikes_at = max(0.0, self._recent_spikes(now) + change), now
 
     def end_round(self, executor: str) -> None:
         """Let a due executor wait for the effect of its moves."""
@@ -252,6 +311,7 @@ class OverloadTracker:
         self.due.discard(executor)
         self.unexplained_at.pop(executor, None)
         if (ended := self.executors.pop(executor, None)) is not None:
-            self._add_to_sums(ended, -1.0)
+            self._used_sum -= ended.used
+            self._backlog_sum -= ended.backlog
             catch_up_s = min(CATCH_UP_FACTOR * (self._heard_at - ended.heard_at), WAIT_MAX_S)
             self._catch_up_until = max(self._catch_up_until, self._heard_at + catch_up_s)

@@ -84,10 +84,9 @@ class SoftState:
         self.unstarted = UnstartedShards()
         self.errors = LastErrors()
 
-        self.overloads = OverloadTracker(has_owners=namespace.has_owners)
-        self.loads = LoadTracker(
-            balancer.smoothing_horizon_s, policy.heartbeat_interval_s, self.overloads.full
-        )
+        self.loads = LoadTracker(balancer.smoothing_horizon_s, policy.heartbeat_interval_s)
+        self.overloads = OverloadTracker(self.loads.smoothed, has_owners=namespace.has_owners)
+        self.loads.full = self.overloads.full
         self.reports = ExecutorReports(self.loads, self.strays, self.tasks)
         self.totals = self.reports.totals
         self.checkpoint = LoadCheckpointer.begin(namespace, now)

@@ -1,18 +1,23 @@
 """When a full executor is due to shed load, and what only looks like an overload."""
 
+from dataclasses import replace
+
 import pytest
 
+from coordinator.core.tracking.loads.surge import Surge, find_surge
 from coordinator.core.tracking.overload import OverloadTracker, Usage
 
 INTERVAL_S = 2.0
 NORMAL = Usage(used=0.7, backlog=0.0, pause_s=0.05, shards=10)
+SURGE = Surge(size=0.3, key="hot", load=0.5)
 
 
 class Heartbeats:
     """Sends the heartbeats of "a", beside those of a steady peer."""
 
     def __init__(self, peer=NORMAL):
-        self.tracker, self.now, self.peer = OverloadTracker(has_owners=True), 0.0, peer
+        self.means, self.now, self.peer = {}, 0.0, peer
+        self.tracker = OverloadTracker(self.means.get, has_owners=True)
         self.send(count=150)
 
     def send(self, count=1, after_s=INTERVAL_S, **usage):
@@ -20,7 +25,7 @@ class Heartbeats:
         for _ in range(count):
             self.now += after_s
             self.tracker.observe("peer", self.peer, self.now, INTERVAL_S)
-            self.tracker.observe("a", NORMAL._replace(**usage), self.now, INTERVAL_S)
+            self.tracker.observe("a", replace(NORMAL, **usage), self.now, INTERVAL_S)
         return "a" in self.tracker.due
 
     def seconds_until_due(self, **usage):
@@ -33,7 +38,7 @@ def test_rounds_become_rarer_while_the_executor_stays_full():
         waits_s.append(heartbeats.seconds_until_due())
         heartbeats.tracker.end_round("a")
     assert waits_s == [4, 2, 2, 4, 4]
-    heartbeats.send(count=10, used=0.9)
+    heartbeats.send(count=10, used=0.8)
     assert heartbeats.seconds_until_due() == 4
 
 
@@ -49,9 +54,10 @@ def test_only_a_second_reading_just_below_full_ends_an_overload():
 
 @pytest.mark.parametrize("has_owners", [False, True])
 def test_one_full_heartbeat_is_enough_only_after_the_first_placement(has_owners):
-    tracker = OverloadTracker(has_owners=has_owners)
+    tracker = OverloadTracker({}.get, has_owners=has_owners)
+    tracker.observe("peer", NORMAL, 0.0, INTERVAL_S)
     tracker.observe("a", NORMAL, 0.0, INTERVAL_S)
-    tracker.observe("a", NORMAL._replace(used=1.0), INTERVAL_S, INTERVAL_S)
+    tracker.observe("a", replace(NORMAL, used=1.0), INTERVAL_S, INTERVAL_S)
     assert bool(tracker.due) != has_owners
 
 
@@ -65,18 +71,72 @@ def test_an_early_heartbeat_does_not_end_an_overload():
     assert heartbeats.send(after_s=0.01, used=0.0)
 
 
-def test_an_executor_that_is_often_full_by_chance_waits_longer():
+@pytest.mark.parametrize(("used", "wait_s"), [(0.6, 4), (0.75, 4), (0.9, 2)])
+def test_the_full_part_of_the_previous_heartbeat_counts(used, wait_s):
+    heartbeats = Heartbeats()
+    heartbeats.send(used=used)
+    assert heartbeats.seconds_until_due() == wait_s
+
+
+@pytest.mark.parametrize(
+    ("usage", "is_quick", "to_shed"),
+    [
+        ({}, False, 0.2),
+        ({"surge": SURGE._replace(size=0.01)}, False, 0.2),
+        ({"booked": 0.95}, False, 0.2),
+        ({"surge": SURGE}, True, 0.2),
+        ({"surge": SURGE._replace(key="")}, True, 0.5),
+        ({"booked": 1.5}, True, 0.5),
+    ],
+    ids=str,
+)
+def test_a_fleet_that_is_often_full_by_chance_waits_unless_loads_changed(usage, is_quick, to_shed):
     heartbeats = Heartbeats()
     for used in [0.5, 1.0, 0.6] * 50:
         heartbeats.send(used=used)
-    assert heartbeats.seconds_until_due() >= 10
+    assert (heartbeats.seconds_until_due(**usage) == 4) == is_quick
+    assert heartbeats.tracker.executors["a"].to_shed == to_shed
 
 
-@pytest.mark.parametrize(("calm_count", "wait_s"), [(0, 10), (100, 4)])
-def test_recurring_spikes_are_waited_out_until_they_stop(calm_count, wait_s):
+def test_drops_after_a_start_or_a_move_are_not_noise():
     heartbeats = Heartbeats()
+    for _ in range(30):
+        heartbeats.tracker.forget("a")
+        for used, shards in [(0.9, 10), (0.1, 10), (0.9, 10), (0.1, 5)]:
+            heartbeats.send(used=used, shards=shards)
+    heartbeats.send(count=10)
+    assert heartbeats.seconds_until_due() == 4
+
+
+def test_an_executor_waits_while_most_are_full():
+    heartbeats = Heartbeats()
+    heartbeats.peer = replace(NORMAL, used=1.0)
+    assert heartbeats.seconds_until_due() == 10
+
+
+@pytest.mark.parametrize(
+    ("loads", "means", "key"),
+    [
+        ([0.3, 0.4, 0.05, 0.05], [0.5, 0.05, 0.05, 0.05], "b"),
+        ([0.7, 0.1, 0.1, 0.1], [0.6, 0.05, 0.05, 0.05], ""),
+        ([0.5, 0.4, 0.05, 0.05], [0.5, None, 0.05, 0.05], None),
+        ([0.0] * 4, [0.0] * 4, None),
+    ],
+    ids=["busier shard", "slower executor", "unmeasured", "idle"],
+)
+def test_a_surge_names_what_has_risen(loads, means, key):
+    surge = find_surge(dict(zip("abcd", loads, strict=True)), means)
+    assert (surge and surge.key) == key
+
+
+@pytest.mark.parametrize(
+    ("mean", "calm_count", "wait_s"), [(0.1, 0, 10), (0.1, 100, 4), (0.5, 0, 4)]
+)
+def test_recurring_spikes_are_waited_out_until_they_stop(mean, calm_count, wait_s):
+    heartbeats = Heartbeats()
+    heartbeats.means["hot"] = mean
     for _ in range(2):
-        heartbeats.send(count=2, used=1.0)
+        heartbeats.send(count=2, used=1.0, surge=SURGE)
         heartbeats.send(count=10)
     heartbeats.send(count=calm_count)
     assert heartbeats.seconds_until_due() == wait_s
@@ -86,13 +146,13 @@ def test_an_executor_may_be_full_while_it_starts_many_shards():
     assert Heartbeats().seconds_until_due(shards=410) == 20
 
 
-@pytest.mark.parametrize(("is_overbooked", "wait_s"), [(False, 50), (True, 4)])
-def test_an_executor_may_catch_up_after_a_failover_if_its_shards_fit(is_overbooked, wait_s):
+@pytest.mark.parametrize(("booked", "wait_s"), [(0.85, 50), (0.95, 4)])
+def test_an_executor_may_catch_up_after_a_failover_if_its_shards_fit(booked, wait_s):
     heartbeats = Heartbeats()
     heartbeats.tracker.observe("lost", NORMAL, heartbeats.now, INTERVAL_S)
     heartbeats.send(count=5)
     heartbeats.tracker.forget("lost")
-    assert heartbeats.seconds_until_due(shards=12, is_overbooked=is_overbooked) == wait_s
+    assert heartbeats.seconds_until_due(shards=12, booked=booked) == wait_s
 
 
 @pytest.mark.parametrize(
@@ -108,6 +168,6 @@ def test_an_executor_may_catch_up_after_a_failover_if_its_shards_fit(is_overbook
     ids=["growing", "constant", "tiny", "like the peer's", "shrinking", "batches"],
 )
 def test_only_an_unusual_backlog_is_an_overload(backlogs, peer_backlog, is_due):
-    heartbeats = Heartbeats(NORMAL._replace(backlog=peer_backlog))
+    heartbeats = Heartbeats(replace(NORMAL, backlog=peer_backlog))
     results = [heartbeats.send(backlog=backlog) for backlog in backlogs]
     assert results[-1] == is_due

@@ -67,9 +67,12 @@ def expects_relief(
 def protect_relieved(
     mode: Mode, soft: SoftState, executors: tuple[PlanExecutor, ...], now: float
 ) -> tuple[PlanExecutor, ...]:
-    """Close the executors whose loads have recently proved to be too low."""
+    """Close the executors whose loads have recently proved too low, or are still clipped."""
     since = now - (UNEXPLAINED_RELIEF_S if mode.sheds else UNEXPLAINED_S)
     closed = {name for name, at in soft.overloads.unexplained_at.items() if at > since}
+    if not mode.sheds:
+        overloads = soft.overloads
+        closed |= {name for name in overloads.full if overloads.executors[name].next_round_s}
     if not closed or mode in (OPERATOR, REFILL):
         return executors
     return tuple(replace(one, is_open=False) if one.name in closed else one for one in executors)
@@ -149,7 +152,9 @@ def _has_time(
 
 
 def _fresh_loads(soft: SoftState, executor: str, held: ShardLoads) -> ShardLoads:
-    shift = soft.loads.shift(executor)
+    overload, shift = soft.overloads.executors.get(executor), soft.loads.shift(executor)
+    if overload and overload.trusts_means:
+        return held
     if executor in soft.overloads.due:
         return ShardLoads.of(held.keys, [*map(shift.sample().get, held.keys, held.loads)])
     return replace(held, total=max(0.0, held.total + shift.excess)) if held.keys else held
@@ -163,12 +168,12 @@ def record_relief(namespace: NamespaceState, soft: SoftState, plan: Plan, now: f
     for name in shed.keys() & soft.overloads.due:
         overload = soft.overloads.executors[name]
         overload.to_shed -= shed[name]
-        overload.shed += shed[name]
         if overload.to_shed <= 0.0 or plan.stop is not StopReason.BUDGET:
             soft.overloads.end_round(name)
         if not _do_loads_show_overload(namespace, soft, name):
             soft.overloads.unexplained_at[name] = now
-        soft.loads.adopt_sample(name)
+        if not overload.trusts_means:
+            soft.loads.adopt_sample(name)
     # No pause is longer than the time since the last, or a large fleet would never be fine-tuned.
     soft.pause_tuning(namespace, now, at_most_s=now - soft.balancer.tuning_from)
 

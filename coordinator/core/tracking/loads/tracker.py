@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from itertools import islice
 from math import exp, fsum, inf
 from operator import truediv
-from typing import NamedTuple, cast
+from typing import cast
 
 from coordinator.core.tracking.loads.shift import LoadShift
 from coordinator.core.tracking.loads.table import (
@@ -59,8 +59,9 @@ class ProcessSignals:
     move_pause_s: float | None = None
 
 
-class RecentLoad(NamedTuple):
-    """An executor's load over its last few reports."""
+@dataclass(slots=True)
+class RecentLoad:
+    """An executor's load over its last few reports. The tracker updates it in place."""
 
     total: float
     top: float
@@ -109,12 +110,10 @@ class LoadTracker:
     report. Sum divided by weight is an unbiased mean: the first report counts in full.
     """
 
-    def __init__(self, horizon_s: float, interval_s: float, full: Container[str] = ()) -> None:
-        """`interval_s` is the heartbeat interval, which a first report is assumed to cover.
-
-        `full` is a live view of the executors that have no time left.
-        """
-        self._full = full
+    def __init__(self, horizon_s: float, interval_s: float) -> None:
+        """`interval_s` is the heartbeat interval, which a first report is assumed to cover."""
+        self.full: Container[str] = ()
+        """A live view of the executors that have no time left."""
         self._horizon_s = horizon_s
         self._interval_s = interval_s
         self._reported_at: dict[str, float] = {}
@@ -245,12 +244,14 @@ class LoadTracker:
     def _note_report(self, executor: str, total: float, top: float, window_s: float) -> None:
         self._note_changed(executor)
         self._latest[executor] = total
-        was_total, was_top = self._recent.get(executor) or (total, top)
-        intervals = max(1.0, window_s / self._interval_s)  # a report may cover several heartbeats
-        fresh = 1.0 - (RECENT_S / (self._interval_s + RECENT_S)) ** intervals
-        self._recent[executor] = RecentLoad(
-            was_total + fresh * (total - was_total), was_top + fresh * (top - was_top)
-        )
+        recent = self._recent.get(executor)
+        if recent is None:
+            recent = self._recent[executor] = RecentLoad(total, top)
+        kept = RECENT_S / (self._interval_s + RECENT_S)
+        if window_s > self._interval_s:  # a report may cover several heartbeats
+            kept **= window_s / self._interval_s
+        recent.total += (1.0 - kept) * (total - recent.total)
+        recent.top += (1.0 - kept) * (top - recent.top)
 
     def _note_shift(
         self,
@@ -260,7 +261,7 @@ class LoadTracker:
         smoothed: float,
         window_s: float,
     ) -> None:
-        shift, is_full = self._shifts.get(executor), executor in self._full
+        shift, is_full = self._shifts.get(executor), executor in self.full
         if shift is None:
             shift = self._shifts[executor] = LoadShift()
         shift.excess += window_s / (window_s + RECENT_S) * (sum(loads) - smoothed - shift.excess)
