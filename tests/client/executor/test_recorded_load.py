@@ -178,6 +178,17 @@ def test_a_pause_for_a_slow_renewal_is_not_time_left(monkeypatch):
     assert monitor.read(2.0).busy_ratio == 1.0
 
 
+@pytest.mark.parametrize(
+    ("busy_s", "after_s", "capacity"), [(1.5, 2, 0.5), (0, 2, 1), (0, 30, 0.5)]
+)
+def test_a_busy_worker_notices_a_new_cpu_limit_at_once(monkeypatch, busy_s, after_s, capacity):
+    monkeypatch.setattr(LoopTime, "take", lambda _: (busy_s, {}))
+    recorded = RecordedLoad(LoadRecorder(), "jobs", UNDECLARED_CAPACITY, [0.5, 1.0].pop)
+    recorded.measure(0.0)
+    recorded.measure(after_s)
+    assert recorded.capacity == capacity
+
+
 def test_an_early_heartbeat_after_one_job_does_not_report_a_full_worker(monkeypatch):
     monkeypatch.setattr(LoopTime, "take", lambda _: (0.1, {}))
     recorded = RecordedLoad(LoadRecorder(), "jobs", 1.0, lambda: math.inf)

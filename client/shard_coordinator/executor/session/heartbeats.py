@@ -302,6 +302,7 @@ class HeartbeatSender:
         profile = self._profile
         stopping = self._runner.stopping(is_leaving=self._is_leaving)
         connected = [shard.key for shard in self._runner.in_use() if shard.activity.is_connected]
+        process = self._read_process(now)  # this also updates the capacity
         heartbeat = Heartbeat(
             incarnation=self.incarnation,
             sequence=self._sequence,
@@ -322,7 +323,7 @@ class HeartbeatSender:
             max_shards=profile.max_shards,
             max_memory=profile.max_memory,
             runs_tasks=self.runs_tasks and self._sends_notice,
-            process=self._read_process(now),
+            process=process,
             traffic=self._read_traffic(),
             warning=self._warnings() if self.reports_failures else "",
             notice=self._notices() if self._sends_notice else "",

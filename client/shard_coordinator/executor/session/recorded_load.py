@@ -9,7 +9,8 @@ from shard_coordinator.load import LoadRecorder
 from shard_coordinator.protocol import UNDECLARED_CAPACITY
 
 _GIL_CORES_MAX: Final = 1.5  # a process that uses more is not limited by the GIL
-_LIMIT_INTERVAL_S: Final = 30.0  # a container can be resized; until then, throttling shows it
+_LIMIT_INTERVAL_S: Final = 30.0  # a container can be resized
+_LIMIT_BUSY_S: Final = 1.0  # a busy worker reads its limit again after this much work
 
 
 class RecordedLoad:
@@ -30,6 +31,7 @@ class RecordedLoad:
         self._declared: Final = capacity
         self._read_limit: Final = cpu_limit
         self._limit, self._limit_read_at = math.inf, -math.inf
+        self._limit_read_busy_s = 0.0
         self._loads: Mapping[str, float] = {}
 
     @property
@@ -53,7 +55,10 @@ class RecordedLoad:
 
     def measure(self, now: float) -> None:
         """Read the recorder. Call `take` before the next call."""
-        if self._read_limit is not None and now >= self._limit_read_at + _LIMIT_INTERVAL_S:
+        is_old = now >= self._limit_read_at + _LIMIT_INTERVAL_S
+        has_worked = self.loop_busy_s >= self._limit_read_busy_s + _LIMIT_BUSY_S
+        if self._read_limit is not None and (is_old or has_worked):
+            self._limit_read_busy_s = self.loop_busy_s
             self._limit, self._limit_read_at = self._read_limit(), now
         loop_cores = 0.0 if self.is_cpu_only or self.is_simulated else min(1.0, self.capacity)
         self._recorder._loop_cores = loop_cores  # noqa: SLF001
