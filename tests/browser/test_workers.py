@@ -48,3 +48,16 @@ async def test_traffic_and_a_cut_off_worker_are_shown(
             await tab.page.wait_for_selector("#detail dt:text('Unreachable from')")
             assert "web-a, web-b" in await read_text(tab, "#detail")
             assert tab.errors == []
+
+
+async def test_a_worker_with_a_backlog_is_shown_to_have_no_time_left(
+    tmp_path: Path, open_tab: OpenTab
+):
+    workers = {"calm": {"host": "a"}, "behind": {"host": "b", "backlog": lambda: 100}}
+    async with running_cluster(tmp_path) as cluster:
+        await cluster.create_namespace(NAMESPACE, POLICY, kind="fixed", shard_count=12)
+        async with running_executors(cluster, workers):
+            tab = await open_tab(cluster.nodes.urls[0])
+            await tab.page.wait_for_selector("#executors tr:has-text('behind') .no_time_left")
+            assert (await read_table(tab, "executors"))["behind"]["Status"] == "no time left"
+            await tab.page.wait_for_selector("#holds :text('no time left')")

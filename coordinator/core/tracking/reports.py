@@ -232,8 +232,11 @@ class ExecutorReports:
 
     def _record_unused(self, executor: str, loads: Collection[float | None]) -> None:
         """`loads` are in the order of the executor's `keys`."""
-        flags = bytes([load == 0.0 for load in loads]) if 0.0 in loads else b""
-        self.unused[executor] = UnusedShards(self.keys[executor], flags)
+        keys, before = self.keys[executor], self.unused.get(executor)
+        if not all(loads) and 0.0 in loads:  # the first test is faster
+            self.unused[executor] = UnusedShards(keys, bytes([load == 0.0 for load in loads]))
+        elif before is None or before.is_unused or before.reported is not keys:
+            self.unused[executor] = UnusedShards(keys, b"")
 
     def _try_fast_path(
         self,

@@ -82,6 +82,8 @@ class PendingStarts:
 
     def confirm(self, heartbeat: Heartbeat) -> list[str]:
         """Drop and return the starts that a heartbeat shows complete; all if it lists no shards."""
+        if not self._starts:
+            return []
         keys = [key for key, start in self._starts.items() if start.executor == heartbeat.executor]
         if keys and (listed := heartbeat.shards) is not None:
             keys = [key for key in keys if key in listed and key not in heartbeat.starting]

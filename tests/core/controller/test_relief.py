@@ -1,6 +1,7 @@
 """An executor that has no time left sheds load, as quickly as the pause of a move justifies."""
 
 from functools import partial
+from itertools import cycle
 
 import pytest
 
@@ -89,6 +90,36 @@ def test_a_backlog_is_enough_for_a_relief_that_levelling_does_not_undo(seen):
     world.run_for(seconds=200)
     assert world.is_relieved()
     assert "e1" not in world.new_owners_since(world.changed_at)
+
+
+def test_an_executor_whose_backlog_varies_is_shown_as_saturated():
+    world, backlogs = Workers(has_pool=True, mode=BalancerMode.OFF), cycle([100.0, 99.0])
+    world.executors["e1"].report_process = lambda: ProcessSignals(
+        backlog=next(backlogs), move_pause_s=0.05
+    )
+    world.run_for(seconds=8)
+    assert [n for n in world.executors if is_saturated(world.namespace, world.soft_state, n)] == [
+        "e1"
+    ]
+
+
+def test_a_relief_after_a_lower_cpu_limit_keeps_the_means_because_fresh_loads_are_clipped():
+    world = Workers().run_for(seconds=90)
+    keys, executor = world.keys_owned_by("e1"), world.executors["e1"]
+    world.soft_state.balancer.next_pass_at = world.now + 60  # a levelling would also help
+    world.demand.update(dict.fromkeys(keys, 0.04))
+    executor.capacity = 0.4 * CAPACITY
+    world.run_until(lambda w: w.moves, within_s=6)
+    assert world.moves[0].note.startswith("e1 has no time left: it takes e1 from 1.4")
+    assert world.soft_state.loads.smoothed(keys[0]) == pytest.approx(0.06 * CAPACITY, rel=0.05)
+
+
+def test_levelling_gives_nothing_back_to_an_executor_that_is_still_full():
+    world = Workers().overload_e1()
+    world.run_until(lambda w: w.moves, within_s=6)
+    world.executors["e1"].report_process = lambda: ProcessSignals(busy_ratio=1.0, move_pause_s=9.0)
+    world.demand.update(dict.fromkeys(world.keys_owned_by("e1"), 0.001))
+    assert "e1" not in world.run_for(seconds=40).new_owners_since(world.changed_at)
 
 
 def test_a_backlog_that_no_move_clears_does_not_empty_its_executor():

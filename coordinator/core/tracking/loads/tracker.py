@@ -314,9 +314,9 @@ class LoadTracker:
         except TypeError:
             missing = loads.count(None)
         else:
-            missing = 0
             self._no_load_since.pop(executor, None)
-        if missing in (0, len(loads)):
+            return loads
+        if missing == len(loads):
             return loads
         before, pairs = self._no_load_since.get(executor, {}), [*zip(keys, loads, strict=True)]
         since = {key: before.get(key, now) for key, load in pairs if load is None}
