@@ -207,7 +207,9 @@ SYSTEMD_ANALYZE = shutil.which("systemd-analyze") or ""
 
 @pytest.mark.skipif(not SYSTEMD_ANALYZE, reason="systemd-analyze is not installed")
 @pytest.mark.parametrize(
-    "unit", [UNIT, UNIT.parents[1] / "web/counts.service"], ids=["node", "web"]
+    "unit",
+    [UNIT, CONFIGS / "web/counts.service", CONFIGS / "worker/tenants@.service"],
+    ids=["node", "web", "worker"],
 )
 def test_systemd_accepts_the_unit_and_rates_it_hardened(tmp_path: Path, unit: Path) -> None:
     assert re.search(r"^LimitNOFILE=\d{5}", unit.read_text(), re.MULTILINE)

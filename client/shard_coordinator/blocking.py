@@ -506,6 +506,10 @@ class Executor(_Facade[shard_coordinator.Executor]):
         """How long a shard may be unused before it ends, by the option or else by the policy."""
         return self._checked_inner.idle_timeout_s
 
+    def health(self) -> shard_coordinator.Health:
+        """Return liveness, readiness and metrics; see `shard_coordinator.Executor.health`."""
+        return self._checked_inner.health()
+
     def count_interruption(self) -> None:
         """Add a request or job that was cut short to the coordinator's `work_interrupted_total`."""
         self._loop_thread.run(_call(self._inner.count_interruption))

@@ -230,6 +230,9 @@ class HeartbeatAnswer(Struct, frozen=True):
     report_starts: bool = False  # the leader wants a heartbeat as soon as new shards run
     accepts_extensions: bool = False  # nodes before 0.7.0 reject `busy_ratio` and later fields
     wants_cpu_loads: bool = False  # another executor's loads do not include blocked time
+    regressions: int = 0  # shards that began to fail here, and are not known to be broken
+    backoff: str = ""  # why the executor is backed off: "failed_starts" or "crashes"
+    is_outage: bool = False  # most of the namespace fails
 
 
 class Assignment(Struct, frozen=True):

@@ -22,6 +22,7 @@ from coordinator.core.commands import (
 from coordinator.core.controller.controller import Controller
 from coordinator.core.controller.key_lists import listed_elsewhere
 from coordinator.core.controller.membership import arrival_floor, join_command
+from coordinator.core.controller.regressions import backoff_cause, count_regressions
 from coordinator.core.model.policy import LeaseLoss
 from coordinator.core.model.types import ExecutorStatus
 from coordinator.core.state.namespace import NamespaceState
@@ -75,6 +76,9 @@ class HeartbeatResult(NamedTuple):
     report_starts: bool
     is_cut_off: bool
     give_up: list[tuple[str, int]]
+    regressions: int
+    backoff: str | None
+    is_outage: bool
 
 
 class ConfirmedTerm(NamedTuple):
@@ -347,4 +351,7 @@ def _heartbeat_result(
         report_starts=wants_start_reports(state, soft, heartbeat),
         is_cut_off=heartbeat.executor in soft.cut_off,
         give_up=soft.tasks.to_give_up(heartbeat.executor),
+        regressions=count_regressions(state, soft, heartbeat.executor),
+        backoff=backoff_cause(soft, heartbeat.executor),
+        is_outage=bool(soft.verdicts.outages),
     )

@@ -72,7 +72,7 @@ def _kustomization(namespace: str) -> str:
     files: [clients/{role}.token, clients/api-ca.pem]
     options: {{ disableNameSuffixHash: true }}
 """
-        for role in ("executor", "router", "metrics")
+        for role in ("executor", "router", "worker", "metrics")
     )
     return f"""# Apply with `kubectl apply -k`. This folder holds secrets.
 apiVersion: kustomize.config.k8s.io/v1beta1

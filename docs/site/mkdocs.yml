@@ -85,6 +85,7 @@ nav:
       - docs/protocol.md
   - Run a cluster:
       - docs/deployment.md
+      - docs/worker-deployment.md
       - docs/web-deployment.md
       - docs/security.md
       - docs/backup.md

@@ -80,7 +80,7 @@ def test_the_token_file_is_private_and_never_overwritten(
         (["--role", "root", "--label", "a"], "invalid choice"),
         (["--role", "viewer", "--label", "a b"], "does not match"),
         (["--role", "viewer", "--label", 'a" }\n"b'], "does not match"),
-        (["--role", "router", "--label", "a", "--host", "h"], "applies only to the executor role"),
+        (["--role", "router", "--label", "a", "--host", "h"], "applies only to the executor and"),
         (
             ["--role", "metrics", "--label", "a", "--namespace", "n"],
             "the metrics role cannot be limited",

@@ -84,6 +84,7 @@ async def test_the_generated_manifests_run_a_cluster_that_recovers_from_two_lost
         with pytest.raises(errors.Forbidden):
             await as_router.delete_namespace("jobs")
     await check_the_web_service_is_admitted(kube)
+    await check_the_workers_are_admitted(kube)
     await check_recovery_from_the_first_pod(kube, urls, tls)
     await check_only_changed_settings_restart_pods(kube, installed)
 
@@ -128,6 +129,21 @@ async def check_the_web_service_is_admitted(kube: Kubernetes):
         files += [f"{mount['mountPath']}/{item['path']}" for item in items if item["key"] in data]
     needed = [one["value"] for one in container["env"] if one["name"].endswith("_FILE")]
     assert sorted(files) == sorted(needed)
+
+
+async def check_the_workers_are_admitted(kube: Kubernetes):
+    """The Deployment of docs/worker-deployment.md gets its pods, and their credentials exist."""
+    steps = documented_script("worker-deployment.md", "Run the workers", containing="apply")
+    await kube.run(f"cd {DOCS.parent}\n{steps.splitlines()[0]}")
+    condition = "--for=jsonpath={.status.replicas}=3 --timeout=100s"
+    await kube.run(f"kubectl -n shards wait deployment/tenants {condition}")
+    objects = await kube.get_objects("deployments,secrets")
+    spec = objects["Deployment", "tenants"]["spec"]["template"]["spec"]
+    (container,) = spec["containers"]
+    assert spec["terminationGracePeriodSeconds"] >= LEAVE_TIMEOUT_S + 5
+    folder = container["volumeMounts"][0]["mountPath"]
+    files = {f"{folder}/{name}" for name in volume_files(spec["volumes"][0], objects)}
+    assert files == {one["value"] for one in container["env"] if one["name"].endswith("_FILE")}
 
 
 async def check_recovery_from_the_first_pod(kube: Kubernetes, urls, tls):

@@ -218,7 +218,8 @@ class Worker:
         if isinstance(error := self.router.last_error, _MISCONFIGURED):
             raise PermissionError(
                 f"cannot read the routing table ({error}); set `router_token_file` or"
-                " SHARDCTL_ROUTER_TOKEN_FILE to a token with the router role"
+                " SHARDCTL_ROUTER_TOKEN_FILE to a token with the router role, or use one token with"
+                " the worker role"
             )
         self._is_starting = False
 

@@ -5,6 +5,7 @@ import contextlib
 import difflib
 import inspect
 import logging
+import math
 import os
 import platform
 import random
@@ -35,6 +36,9 @@ from shard_coordinator.activity import Activity
 from shard_coordinator.connection import Access, Connection
 from shard_coordinator.executor.components import LoadSources, build_components
 from shard_coordinator.executor.jobs.definitions import JobFunction, define_job
+from shard_coordinator.executor.jobs.health.monitor import HealthMonitor
+from shard_coordinator.executor.jobs.health.report import Health
+from shard_coordinator.executor.jobs.health.server import HealthServer, parse_address
 from shard_coordinator.executor.jobs.scheduler import CONCURRENT_JOBS_MAX, Scheduler
 from shard_coordinator.executor.key_lists.complete import CompleteList
 from shard_coordinator.executor.key_lists.creation import router_access
@@ -112,7 +116,9 @@ class Executor:
         address: Where callers reach this process. Routers receive it unchanged.
         host: The machine's name, for drains. It defaults to the hostname, so set it in a container.
         version: Your service's release. In a deploy, shards that must move prefer the newest.
-        router_token_file: With `keys`, a token with the router role, which may create shards.
+        health_address: Serves `/livez`, `/readyz` and `/metrics` at this `HOST:PORT`, or on all
+            interfaces with `:PORT`. See `health`.
+        router_token_file: With `keys`, a router's token, unless the executor's has the worker role.
             Without `endpoints`, it defaults to `SHARDCTL_ROUTER_TOKEN_FILE`.
         **access: `token`, `token_file` and `tls`; see `Access`.
 
@@ -132,7 +138,8 @@ class Executor:
         max_concurrent_callbacks: How many starts, and how many stops, run at a time. A shard keeps
             serving while its stop waits for a turn.
         max_concurrent_jobs: How many runs of `job` functions this executor has at a time.
-        join_timeout_s: How long entering waits for the first acknowledged heartbeat.
+        join_timeout_s: How long entering waits for the first acknowledged heartbeat. The default is
+            30, or no limit with a `health_address`, so that an outage causes no restarts.
         finish_timeout_s: Makes moves wait for running work: `Shard.in_use` blocks and the calls of
             a `Switchboard`. The shard keeps serving meanwhile. Balancing never interrupts work,
             and a drain or another required move does so after this many seconds. With `task` or
@@ -189,6 +196,7 @@ class Executor:
         zone: str = "",
         capacity: float = UNDECLARED_CAPACITY,
         version: str = "",
+        health_address: str | None = None,
         labels: Mapping[str, str] | None = None,
         max_shards: int | None = None,
         max_memory: int | None = None,
@@ -198,7 +206,7 @@ class Executor:
         on_lease: LeaseCallback | None = None,
         max_concurrent_callbacks: int = CONCURRENT_CALLBACKS_MAX,
         max_concurrent_jobs: int = CONCURRENT_JOBS_MAX,
-        join_timeout_s: float = JOIN_TIMEOUT_S,
+        join_timeout_s: float | UnsetType = UNSET,
         leave_timeout_s: float = LEAVE_TIMEOUT_S,
         finish_timeout_s: float | None = None,
         idle_timeout_s: float | None = None,
@@ -222,6 +230,9 @@ class Executor:
         self._is_named: Final = name is not None
         self._require_name_for(back_within_s=back_within_s, lock_dir=lock_dir)
         name = unique_name() if name is None else name
+        self._health_address = None if health_address is None else parse_address(health_address)
+        if join_timeout_s is UNSET:
+            join_timeout_s = JOIN_TIMEOUT_S if health_address is None else math.inf
         self._join_timeout_s: Final = join_timeout_s
         self._back_within_s: Final = validate_back_within(back_within_s)
         host = socket.gethostname() if host is None else host
@@ -282,6 +293,10 @@ class Executor:
                 endpoints, namespace=namespace, transport=transport, rng=rng, clock=clock, **access
             )
             self._key_list = CompleteList(keys, self._router, keys_interval_s, self._components)
+        list_problem = str if self._key_list is None else self._key_list.setup_problem
+        self._health: Final = HealthMonitor(
+            self._profile, self._components, self._scheduler, list_problem, clock
+        )
         self._on_lease: Final = _require_sync(on_lease)
         self._tasks: list[asyncio.Task[None]] = []
         self._has_failed, self._has_left = asyncio.Event(), asyncio.Event()
@@ -338,6 +353,13 @@ class Executor:
         return self._components.runner.owned(
             key if isinstance(key, str) else optional_key_text(key)
         )
+
+    def health(self) -> Health:
+        """Return liveness, readiness and metrics, for a program that has its own server.
+
+        Call it regularly, from any thread. It waits at most 0.5 s for a busy event loop.
+        """
+        return self._health.check()
 
     def count_interruption(self) -> None:
         """Add a request or job that was cut short to the coordinator's `work_interrupted_total`."""
@@ -450,7 +472,9 @@ class Executor:
                 " `on_start` and `on_stop`"
             )
         self._separate_from_parent()
-        self._take_lock()
+        self._take_port_and_lock()
+        self._health.attach()
+        self._undo.callback(self._health.detach)
         record_loop_thread()
         self._user_task, self._pid = asyncio.current_task(), os.getpid()
         exit_signals.reset_in_children(self)
@@ -517,6 +541,13 @@ class Executor:
             job_gate.protecting(lambda by_s: runner.lease.is_renewal_due(clock() - by_s))
         )
 
+    def _take_port_and_lock(self) -> None:
+        with contextlib.ExitStack() as undo:
+            if self._health_address is not None:
+                undo.callback(HealthServer(self._health_address, self.health).close)
+            self._take_lock()
+            self._undo.push(undo.pop_all())
+
     def _take_lock(self) -> None:
         heartbeats, endpoints = self._components.heartbeats, self._components.connection.endpoints
         is_supported = platform.system() == "Linux" and not any(map(is_in_process, endpoints))
@@ -557,7 +588,7 @@ class Executor:
             await self._has_left.wait()
             return
         self._is_entered, self._is_leaving = False, True
-        self._code.is_leaving = True
+        self._code.is_leaving = self._health.is_leaving = True
         exit_signals.hold(self)
         try:
             await self._shut_down(self._shutdown.run(back_within_s))
@@ -663,7 +694,7 @@ class Executor:
         """End the executor: revoke all shards and cancel the `with` block."""
         if self._failure is not None:
             return
-        self._failure = error
+        self._failure, self._health.has_failed = error, True
         _log.error("executor_ended executor=%s error=%s", self.name, error)
         self._components.runner.close_incarnation(keeps_expiry=True)
         self._has_failed.set()

@@ -15,6 +15,7 @@ class Role(StrEnum):
 
     EXECUTOR = "executor"
     ROUTER = "router"
+    WORKER = "worker"
     OPERATOR = "operator"
     VIEWER = "viewer"
     METRICS = "metrics"
@@ -41,9 +42,13 @@ class Permission(StrEnum):
     """Read the metrics, which cover all namespaces."""
 
 
+_OF_EXECUTOR: Final = frozenset({Permission.OPEN, Permission.REPORT, Permission.FOLLOW})
+_OF_ROUTER: Final = frozenset({Permission.OPEN, Permission.LOOK_UP, Permission.CREATE})
+
 GRANTS: Final[Mapping[Role, frozenset[Permission]]] = {
-    Role.EXECUTOR: frozenset({Permission.OPEN, Permission.REPORT, Permission.FOLLOW}),
-    Role.ROUTER: frozenset({Permission.OPEN, Permission.LOOK_UP, Permission.CREATE}),
+    Role.EXECUTOR: _OF_EXECUTOR,
+    Role.ROUTER: _OF_ROUTER,
+    Role.WORKER: _OF_EXECUTOR | _OF_ROUTER,
     Role.OPERATOR: frozenset(Permission),
     Role.VIEWER: frozenset(
         {Permission.OPEN, Permission.FOLLOW, Permission.LOOK_UP, Permission.VIEW, Permission.SCRAPE}

@@ -200,11 +200,12 @@ def _check_entry(path: str, label: str, entry: _Entry, errors: ErrorCollector) -
             errors.add(f"{path}.{limit}", "is empty; list names, or omit the key to allow all")
     if entry.role is Role.METRICS and entry.namespaces:
         errors.add(f"{path}.namespaces", "the metrics role cannot be limited to namespaces")
-    if entry.role is not Role.EXECUTOR:
+    if entry.role not in (Role.EXECUTOR, Role.WORKER):
         for limit in ("executors", "hosts", "capacity_max"):
             if getattr(entry, limit):
                 errors.add(
-                    f"{path}.{limit}", f"applies only to the executor role, not {entry.role}"
+                    f"{path}.{limit}",
+                    f"applies only to the executor and worker roles, not {entry.role}",
                 )
 
 

@@ -239,6 +239,9 @@ def _heartbeat_response(app: AppContext, result: HeartbeatResult) -> HeartbeatRe
         report_starts=result.report_starts or UNSET,
         is_cut_off=result.is_cut_off or UNSET,
         give_up=[*starmap(ClaimRecord, result.give_up)] if result.give_up else UNSET,
+        regressions=result.regressions or UNSET,
+        backoff=result.backoff or UNSET,
+        is_outage=result.is_outage or UNSET,
     )
 
 

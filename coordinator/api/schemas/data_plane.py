@@ -249,6 +249,13 @@ class HeartbeatResponse(Struct, frozen=True, kw_only=True):
     `failed_stops`."""
     can_hand_off: bool | UnsetType = UNSET
     """False if the executor is leaving and no other executor takes shards. Otherwise omitted."""
+    regressions: int | UnsetType = UNSET
+    """For a readiness check: about how many shards began to fail on this executor, even if they
+    have moved since. Shards that fail everywhere while others work do not count."""
+    backoff: str | UnsetType = UNSET
+    """While the executor is backed off, the cause: `failed_starts` or `crashes`."""
+    is_outage: bool | UnsetType = UNSET
+    """True while most of the namespace fails, so that `regressions` may have a common cause."""
 
 
 class AssignmentRecord(Struct, frozen=True, gc=False):

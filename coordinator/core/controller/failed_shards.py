@@ -15,6 +15,7 @@ from coordinator.core.health.retries import (
 from coordinator.core.model.eligibility import eligible_among
 from coordinator.core.model.shard import Shard
 from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.state.poison import failed_starts_of
 from coordinator.core.state.room import current_room
 from coordinator.core.tracking.soft_state import SoftState
 
@@ -47,12 +48,29 @@ def record_failures(namespace: NamespaceState, soft: SoftState, now: float) -> N
         if known.standing is not Standing.PARKED or (order and order.series.may_have_worked):
             is_suspect = _failed_while_others_work(soft, shard) and shard.previous in available
             known.standing = Standing.SUSPECT if is_suspect else Standing.UNDECIDED
+        _record_regression(namespace, soft, shard)
         row = soft.exclusions.rows[Fault.FAILURES].get(executor := shard.previous or "")
         if known.starts and row is not None and row.is_active and row.tested_at is not None:
             # A probe has failed. The backoff could end before the shard works elsewhere.
             blame_executor(soft, executor, shard.key, PROOF_S, now)
     if not soft.verdicts.outages:
         soft.verdicts.next_at = now  # before balancing moves any more shards
+
+
+def _record_regression(namespace: NamespaceState, soft: SoftState, shard: Shard) -> None:
+    failed = soft.failures
+    first = failed[shard.key].first_executor
+    # A new leader does not know where a shard with earlier failures began to fail.
+    is_inherited = (
+        failed_starts_of(shard) > 1 and failed[shard.key].since < soft.began_at + MEMORY_S
+    )
+    if failed.is_blamed(shard):
+        failed.excuse_first_executor(shard.key)
+    elif first == shard.previous and first in namespace.executors and not is_inherited:
+        keys = failed.first_failed_on.setdefault(first, set())
+        keys.add(shard.key)
+        if len(keys) > 2 * len(namespace.shards):  # most have ended since
+            failed.first_failed_on[first] = set(filter(namespace.shards.__contains__, keys))
 
 
 def _failed_while_others_work(soft: SoftState, shard: Shard) -> bool:
@@ -79,10 +97,13 @@ def follow_failed_shards(namespace: NamespaceState, soft: SoftState, now: float)
             continue
         shard = namespace.shards.get(key)
         if shard is None or shard.fate is not None or now - known.last_at > MEMORY_S:
+            soft.failures.excuse_first_executor(key)
             del soft.failures[key]
         elif known.standing is Standing.WORKS:
             continue
         elif _has_recovered(soft, shard, known, now):
+            if known.failed_everywhere or shard.executor == known.first_executor:
+                soft.failures.excuse_first_executor(key)  # it was not a move that cured it
             if known.standing is Standing.PARKED:
                 repaired_since.append(known.since)
             elif _was_cured_by_move(soft, shard, known):

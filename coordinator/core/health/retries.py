@@ -71,6 +71,7 @@ class FailedShard:
     proof_s: float = PROOF_S
     works_since: float = inf
     """Since when it has run without a failure."""
+    first_executor: str = ""
 
 
 class FailedShards(dict[str, FailedShard]):
@@ -81,11 +82,21 @@ class FailedShards(dict[str, FailedShard]):
     probe_at: float | None = None
     """While no start succeeds, when a healthy shard is next moved as a probe."""
 
+    def __init__(self) -> None:
+        super().__init__()
+        self.first_failed_on: dict[str, set[str]] = {}
+        """By executor, the shards that began to fail there. A move does not remove them."""
+
+    def excuse_first_executor(self, key: str) -> None:
+        """Stop counting a shard against the executor on which it began to fail."""
+        if key in self:
+            self.first_failed_on.get(self[key].first_executor, set()).discard(key)
+
     def record_failure(self, shard: Shard, open_names: Collection[str], now: float) -> FailedShard:
         """Count the failure that left `shard` unassigned, and schedule its retry."""
         known = self.get(shard.key)
         if known is None or known.standing is Standing.WORKS:
-            known = self[shard.key] = FailedShard(now, now)
+            known = self[shard.key] = FailedShard(now, now, first_executor=shard.previous or "")
         known.last_epoch, known.last_at, known.works_since = shard.epoch, now, inf
         known.executors[shard.previous or ""] = shard.epoch
         known.failed_after_move = False

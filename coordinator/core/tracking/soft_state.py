@@ -127,6 +127,7 @@ class SoftState:
 
     def forgive(self, key: str, now: float) -> None:
         """Forget a shard's failures, and make the retry of its automatic park due."""
+        self.failures.excuse_first_executor(key)
         self.failures.pop(key, None)
         self.tasks.stop_orders.pop(key, None)
         self.parks.forgive(key, now)
@@ -190,6 +191,7 @@ class SoftState:
         self.reports.forget_incarnation(executor, incarnation)
         if executor not in self.leases:
             self.forget_reports(executor)
+            self.failures.first_failed_on.pop(executor, None)
             self.work.forget(executor)
             self.jobs.forget(executor)
             self.key_lists.forget(executor)

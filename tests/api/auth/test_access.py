@@ -55,11 +55,11 @@ def allowed_roles(route: Route) -> set[str]:
     """Return the roles allowed on a route, specified independently of the route table."""
     match route.audience, route.method:
         case "executor", "GET":
-            return {"executor", "viewer", "operator"}
+            return {"executor", "worker", "viewer", "operator"}
         case "executor", _:
-            return {"executor", "operator"}
+            return {"executor", "worker", "operator"}
         case "router", _:
-            return {"router", "viewer", "operator"}
+            return {"router", "worker", "viewer", "operator"}
         case "operator", "GET":
             return {"viewer", "operator"}
         case "operator", _ if route.path.endswith(("/balance/what-if", "/import/preview")):

@@ -121,7 +121,7 @@ def test_certificate_must_match_exactly_one_entry():
         ),
         (
             f'[tokens]\na = {{ role = "router", sha256 = "{VALID_HASH}", hosts = ["n"] }}',
-            "tokens.a.hosts: applies only to the executor role, not router",
+            "tokens.a.hosts: applies only to the executor and worker roles, not router",
         ),
         (
             f'[tokens]\na = {entry_for("x")}\n[certificates]\na = {{ role = "viewer" }}',

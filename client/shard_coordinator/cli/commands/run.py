@@ -70,11 +70,17 @@ def _parse_signal(_context: click.Context, _option: click.Parameter, text: str) 
     "--router-token-file",
     envvar="SHARDCTL_ROUTER_TOKEN_FILE",
     metavar="FILE",
-    help="A router's token, which may create the listed shards. [SHARDCTL_ROUTER_TOKEN_FILE]",
+    help="A router's token, unless yours has the worker role. [SHARDCTL_ROUTER_TOKEN_FILE]",
 )
 @click.option("--name", help="The executor's name.  [default: HOST-PID]")
 @click.option("--host", help="The machine's name, for drains.  [default: the hostname]")
 @click.option("--address", default="", help="The address that routers get for its shards.")
+@click.option("--version", default="", help="The command's release, for deploys.")
+@click.option(
+    "--health-address",
+    metavar="[HOST]:PORT",
+    help="Serve /livez, /readyz and /metrics there, and wait for the nodes without a time limit.",
+)
 @click.option("--zone", default="", help="The executor's zone.")
 @click.option("--label", "labels", metavar="NAME=VALUE", multiple=True, help="A label, for pools.")
 @click.option(

@@ -275,6 +275,23 @@ class Scheduler:
         times_ms += self._queue.first_times_ms()
         return max(0.0, self._records.now_ms() - min(times_ms, default=math.inf)) / 1000
 
+    def results(self) -> tuple[set[str], set[str], dict[str, float]]:
+        """Name the jobs that fail and that have succeeded, with the seconds to each first run."""
+        failed, succeeded, now_ms = set(), set(), self._records.now_ms()
+        first_runs_s: dict[str, float] = {}
+        for job in self._all_jobs():
+            name = job.job.name
+            if job.has_succeeded:
+                succeeded.add(name)
+            elif job.failed is not None:
+                failed.add(name)
+            else:
+                due_in_s = (job.ready_ms - now_ms) / 1000
+                first_runs_s[name] = min(due_in_s, first_runs_s.get(name, math.inf))
+            if len(succeeded) == len(self.jobs):
+                break  # the rest would not change the executor's readiness
+        return failed, succeeded, first_runs_s
+
     def _on_heartbeat(self) -> int:
         """Make the periodic checks, and return the number of runs that count as backlog."""
         self._follow_cluster()

@@ -67,6 +67,14 @@ class CompleteList(KeyFollower):
         self._heartbeats.key_list = self._reports.build
         self._heartbeats.on_key_list_response = self._record_response
 
+    def setup_problem(self) -> str:
+        """Return what suggests that this executor's settings keep it from following the list."""
+        if not self._has_list:
+            return "the keys have not been read"
+        if isinstance(self._router.last_error, errors.Forbidden | errors.Unauthenticated):
+            return "the token may not create shards; use one with the worker role"
+        return ""
+
     def _is_allowed(self, key: str) -> bool:
         # Without any list, an outage of the list's source would stop every restarted executor.
         if key in self or self._has_list is False:

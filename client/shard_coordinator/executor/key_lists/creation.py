@@ -64,7 +64,10 @@ async def _look_up(router: Router, key: str) -> Exception | None:
 def describe_refusal(error: Exception) -> str:
     """Describe a router's error, with what to do about it."""
     if isinstance(error, errors.Forbidden):
-        return f"{error}; set `router_token_file` or SHARDCTL_ROUTER_TOKEN_FILE to a router's token"
+        return (
+            f"{error}; use a token with the worker role, or set `router_token_file` or"
+            " SHARDCTL_ROUTER_TOKEN_FILE to a router's token"
+        )
     if isinstance(error, errors.NotFound):
         return f"{error}; a list of keys needs an open namespace"
     return str(error)

@@ -92,6 +92,7 @@ class HeartbeatSender:
         self.on_key_list_response: Callable[[KeyListReport, list[str]], None] = lambda *_: None
         self.runs_tasks = False
         self.interval_s = _INTERVAL_S
+        self.last_response: HeartbeatAnswer | None = None
         self.last_error: errors.ShardCoordinatorError | None = None
         self._profile: Final = profile
         self._connection: Final = connection
@@ -268,6 +269,7 @@ class HeartbeatSender:
         return True
 
     def _apply_settings(self, renewal: HeartbeatAnswer) -> None:
+        self.last_response = renewal
         self._lease_ttl_s = renewal.lease_ttl_s
         self.interval_s = max(0.01, renewal.heartbeat_interval_s)
         has_changed = renewal.status != self.status and not self._is_leaving  # an exit also drains

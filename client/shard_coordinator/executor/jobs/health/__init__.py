@@ -1,0 +1,1 @@
+"""Liveness, readiness and metrics of one executor."""

@@ -1,0 +1,158 @@
+"""Collects an executor's facts on its event loop, for health checks from any thread.
+
+It does nothing between checks. If the loop is too busy to respond, a check uses the last facts.
+"""
+
+import asyncio
+import contextlib
+import math
+import threading
+from collections.abc import Callable
+from typing import Final
+
+from shard_coordinator._support.forks import register_after_fork
+from shard_coordinator.executor.components import Components
+from shard_coordinator.executor.jobs.health.readiness import Facts, Readiness
+from shard_coordinator.executor.jobs.health.report import Health, format_metrics
+from shard_coordinator.executor.jobs.scheduler import Scheduler
+from shard_coordinator.executor.session.profile import ExecutorProfile
+from shard_coordinator.lease import LeaseState
+from shard_coordinator.protocol import Failures
+
+# Longer than a blocking call waits for an unreachable database. The shards have moved long before.
+STUCK_S: Final = 300.0
+_RESPONSE_S: Final = 0.5  # half of Kubernetes' default timeout for a probe
+_RECOVERED_S: Final = 10.0  # by how much a run must outlast the failed one, as for the leader
+_BLOCKS: Final = "in_use()"  # a task's blocks count as one job with this name
+_NOT_JOINED: Final = "the executor has not joined; see its log"
+
+
+class HealthMonitor:
+    """Answers the health checks of one executor."""
+
+    def __init__(
+        self,
+        profile: ExecutorProfile,
+        components: Components,
+        scheduler: Scheduler,
+        list_problem: Callable[[], str],
+        clock: Callable[[], float],
+    ) -> None:
+        self.is_leaving = self.has_failed = False
+        self._profile, self._scheduler, self._list_problem = profile, scheduler, list_problem
+        self._runner, self._heartbeats = components.runner, components.heartbeats
+        self._clock: Final = clock
+        self._readiness: Final = Readiness()
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._reason = _NOT_JOINED
+        self._values: dict[str, float] = {}
+        self._requested_at = math.inf  # of the update that the loop has not begun yet
+        self._updated: Final = threading.Condition()
+        register_after_fork(self, HealthMonitor.detach)
+
+    def attach(self) -> None:
+        """Read the facts on the running event loop from now on."""
+        self._loop, self.is_leaving = asyncio.get_running_loop(), False
+
+    def detach(self) -> None:
+        """Stop using the event loop."""
+        self._loop, self._values, self.is_leaving = None, {}, True
+
+    def check(self) -> Health:
+        """Return the current health."""
+        blocked_s = self._refresh()
+        is_stuck = blocked_s >= STUCK_S
+        reason = "the event loop is blocked" if is_stuck else self._obstacle() or self._reason
+        values = self._values | {
+            "ready": not reason,
+            "has_lease": self._has_lease(),
+            "loop_blocked_seconds": blocked_s,
+        }
+        return Health(
+            is_live=not (is_stuck or self.has_failed),
+            is_ready=not reason,
+            reason=reason,
+            metrics=format_metrics(self._profile.namespace, self._profile.name, values),
+        )
+
+    def _refresh(self) -> float:
+        """Have the event loop update the facts. Return for how long it has not responded."""
+        if (loop := self._loop) is None:
+            return 0.0
+        if loop is _running_loop():
+            self._update()
+            return 0.0
+        with self._updated:
+            if self._requested_at == math.inf:
+                self._requested_at = self._clock()
+                with contextlib.suppress(RuntimeError):  # the loop has closed
+                    loop.call_soon_threadsafe(self._respond)
+            self._updated.wait(_RESPONSE_S)
+            return max(0.0, self._clock() - self._requested_at)
+
+    def _respond(self) -> None:
+        with self._updated:
+            self._requested_at = math.inf
+            self._update()
+            self._updated.notify_all()
+
+    def _has_lease(self) -> bool:
+        has_joined = self._loop is not None and self._heartbeats.joined.is_set()
+        return has_joined and self._runner.state is not LeaseState.LOST
+
+    def _obstacle(self) -> str:
+        """Return why the executor cannot run shards. This does not need the event loop."""
+        if self.has_failed:
+            return "the executor has ended with an error"
+        if self.is_leaving:
+            return "the executor is leaving"
+        if not self._heartbeats.joined.is_set():
+            return _NOT_JOINED
+        if not self._has_lease():
+            return "the lease has expired"
+        return "the executor cannot reach its store or peers" if self._heartbeats.is_cut_off else ""
+
+    def _update(self) -> None:
+        runner, now = self._runner, self._clock()
+        if (response := self._heartbeats.last_response) is None:
+            return
+        started, failures = runner.started(), runner.failures.report(now)
+        failing = sum(_is_failing(failures[one.key]) for one in started if one.key in failures)
+        failed, succeeded, next_runs_s = self._scheduler.results()
+        if not self._scheduler.jobs and any(one.needs_job for one in failures.values()):
+            failed.add(_BLOCKS)
+        if any(shard.activity.job_done_at > -math.inf for shard in started):
+            succeeded.add(_BLOCKS)
+        facts = Facts(
+            obstacle=self._obstacle(),
+            list_problem=self._list_problem(),
+            assigned=len(runner.granted()),
+            started=len(started),
+            failing=failing,
+            failed_jobs=frozenset(failed),
+            succeeded_jobs=frozenset(succeeded),
+            next_runs_s=tuple(next_runs_s.items()),
+            term=response.term,
+            regressions=response.regressions,
+            backoff=response.backoff,
+            is_outage=response.is_outage,
+        )
+        self._reason = self._readiness.check(facts, now)
+        self._values = {
+            "shards": len(started),
+            "shards_failing": failing,
+            "oldest_work_seconds": max(runner.oldest_jobs(now).values(), default=0.0),
+            "job_late_seconds": self._scheduler.late_s() if self._scheduler.jobs else 0.0,
+        }
+
+
+def _is_failing(failures: Failures) -> bool:
+    has_recovered = failures.did_work or failures.running_s >= failures.ran_s + _RECOVERED_S
+    return failures.needs_job or (failures.count > 1 and not has_recovered)
+
+
+def _running_loop() -> asyncio.AbstractEventLoop | None:
+    try:
+        return asyncio.get_running_loop()
+    except RuntimeError:
+        return None

@@ -1,0 +1,97 @@
+# The workers of docs/worker-deployment.md, in the Kubernetes namespace of the nodes.
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: tenants
+spec:
+  replicas: 3
+  selector:
+    matchLabels: { app: tenants }
+  strategy:
+    # One pod that is not ready then stops the rollout.
+    rollingUpdate: { maxSurge: 1, maxUnavailable: 0 }
+  # A new pod gets its tenants when an old one leaves, which takes up to 25 s. They must have time
+  # to fail before the next old pod leaves.
+  minReadySeconds: 60
+  # A pod may wait 300 s for a job's first run, and then for minReadySeconds again.
+  progressDeadlineSeconds: 600
+  template:
+    metadata:
+      labels: { app: tenants }
+    spec:
+      # 25 s for running work and saves (leave_timeout_s), and 10 s to spare.
+      terminationGracePeriodSeconds: 35
+      # As process 1, a worker would ignore SIGTERM until it has joined.
+      shareProcessNamespace: true
+      automountServiceAccountToken: false
+      securityContext:
+        runAsNonRoot: true
+        seccompProfile: { type: RuntimeDefault }
+      topologySpreadConstraints:
+        - maxSkew: 1
+          topologyKey: kubernetes.io/hostname
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels: { app: tenants }
+      containers:
+        - name: worker
+          image: registry.example/tenants:1
+          ports:
+            - { name: health, containerPort: 8080 }
+          envFrom:
+            - configMapRef: { name: shard-coordinator-client }
+          env:
+            - { name: SHARDCTL_CA_FILE, value: /etc/tenants/api-ca.pem }
+            - { name: SHARDCTL_TOKEN_FILE, value: /etc/tenants/worker.token }
+            - { name: TMPDIR, value: /tmp }
+            - { name: WORKER_HEALTH_ADDRESS, value: ":8080" }
+            - name: WORKER_NAME
+              valueFrom:
+                fieldRef: { fieldPath: metadata.name }
+            - name: WORKER_HOST
+              valueFrom:
+                fieldRef: { fieldPath: spec.nodeName }
+            # Unlike the image's tag, it also changes with the settings.
+            - name: WORKER_VERSION
+              valueFrom:
+                fieldRef: { fieldPath: "metadata.labels['pod-template-hash']" }
+          startupProbe:
+            httpGet: { path: /livez, port: health }
+            periodSeconds: 2
+            timeoutSeconds: 2
+            failureThreshold: 150
+          readinessProbe:
+            httpGet: { path: /readyz, port: health }
+            periodSeconds: 5
+            timeoutSeconds: 5
+            failureThreshold: 2
+          livenessProbe:
+            httpGet: { path: /livez, port: health }
+            periodSeconds: 10
+            timeoutSeconds: 10
+            failureThreshold: 6
+          resources:
+            requests: { cpu: "1", memory: 256Mi }
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: { drop: [ALL] }
+          volumeMounts:
+            - { name: credentials, mountPath: /etc/tenants, readOnly: true }
+            - { name: tmp, mountPath: /tmp }
+      volumes:
+        - name: credentials
+          secret: { secretName: shard-coordinator-worker }
+        # For the lock file that proves a crash. It outlasts a restart of the container.
+        - name: tmp
+          emptyDir: {}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: tenants
+spec:
+  maxUnavailable: 1
+  unhealthyPodEvictionPolicy: AlwaysAllow
+  selector:
+    matchLabels: { app: tenants }

@@ -1,0 +1,33 @@
+"""Tells an executor what it cannot see by itself, for its readiness check."""
+
+from math import ceil
+
+from coordinator.core.health.exclusions import Fault
+from coordinator.core.health.retries import Standing
+from coordinator.core.health.verdict import Signal
+from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.tracking.soft_state import SoftState
+
+
+def count_regressions(namespace: NamespaceState, soft: SoftState, executor: str) -> int:
+    """Count the shards that began to fail on the executor, and are not known to be broken.
+
+    Those that were taken from it count as at most half of an average executor's shards. After a
+    repair it gets other shards, which must be able to outnumber them.
+    """
+    taken = soft.failures.first_failed_on.get(executor, ())
+    count = min(len(taken), ceil(len(namespace.shards) / len(namespace.executors) / 2))
+    for key, series in soft.tasks.of_executor(executor).items():
+        has_only_failed = series.needs_job and not series.has_worked
+        if series.signal is Signal.TASK or has_only_failed:
+            count += soft.failures.standing(key) is Standing.WORKS
+    return count
+
+
+def backoff_cause(soft: SoftState, executor: str) -> Fault | None:
+    """Why the executor is backed off, if it is."""
+    for fault in (Fault.CRASHES, Fault.FAILURES):
+        row = soft.exclusions.rows[fault].get(executor)
+        if row is not None and row.is_active:
+            return fault
+    return None

@@ -1,0 +1,40 @@
+"""Which failures the leader counts against an executor's readiness."""
+
+from coordinator.core.controller.regressions import backoff_cause, count_regressions
+from coordinator.core.health.exclusions import Fault
+from tests.core.controller.test_task_failures import TaskWorld
+
+
+def regressions(world):
+    namespace, soft = world.namespace, world.soft_state
+    counts = {name: count_regressions(namespace, soft, name) for name in namespace.executors}
+    return {name: count for name, count in counts.items() if count}
+
+
+def test_shards_that_a_move_has_cured_still_count_up_to_half_a_share():
+    world = TaskWorld()
+    world.soft_state.failures.first_failed_on["e1"] = {f"ended-{n}" for n in range(24)}
+    world.fails = lambda executor, _key: executor == "e1"
+    world.run_for(30)
+    assert backoff_cause(world.soft_state, "e1") is Fault.FAILURES
+    assert backoff_cause(world.soft_state, "e2") is None
+    assert regressions(world.run_for(300)) == {"e1": 2}
+    assert len(world.soft_state.failures.first_failed_on["e1"]) == 4
+
+
+def test_a_broken_shard_counts_only_where_it_began_to_fail_until_it_has_failed_everywhere():
+    world = TaskWorld()
+    first = world.owners["0"]
+    world.revoked.add("0")
+    assert regressions(world.run_for(10)) == {first: 1}
+    assert regressions(world.run_for(50)) == {first: 1}
+    assert world.owners["0"] != first
+    assert regressions(world.run_for(150)) == {}
+
+
+def test_an_outage_counts_until_it_ends():
+    world = TaskWorld()
+    world.fails = lambda _executor, _key: True
+    assert sum(regressions(world.run_for(20)).values()) == 12
+    world.fails = lambda _executor, _key: False
+    assert regressions(world.run_for(60)) == {}

@@ -1,0 +1,84 @@
+"""Which releases the shipped Deployment rolls out, by its probes and timings, in virtual time."""
+
+import asyncio
+
+import pytest
+
+from shard_coordinator.executor.jobs.health.readiness import PROBATION_S
+from tests.fleet.rollout import deployed
+
+pytestmark = pytest.mark.long
+
+KINDS = ["job", "task", "start"]
+FLEETS = {
+    **{kind: {"kind": kind, "broken": 2} for kind in KINDS},
+    "rare job": {"every_s": 300},
+    "rare blocks": {"kind": "task", "every_s": 60},
+    "slow failures": {"kind": "task", "fails_after_s": 30, "broken": 1},
+    "slow starts": {"kind": "start", "fails_after_s": 30, "broken": 1},
+    "one tenant each": {"kind": "task", "tenants": 3},
+}
+
+
+@pytest.mark.parametrize("release", ["good", "no-join", "no-keys", "failing"])
+async def test_only_a_good_release_completes_and_the_tenants_work_afterwards(release):
+    async with deployed() as deployment:
+        assert await deployment.roll_out(release) == (release == "good")
+        assert not await deployment.idle_tenants()
+
+
+@pytest.mark.parametrize("fleet", FLEETS)
+async def test_a_failing_release_stays_stopped_through_an_election_until_it_is_fixed(fleet):
+    async with deployed(**FLEETS[fleet]) as deployment:
+        assert not await deployment.roll_out("failing", deadline_s=300)
+        await deployment.cluster.elect()
+        assert not await deployment.roll_out("failing", deadline_s=120)
+        assert [pod.release for pod in deployment.pods].count("first") >= 2
+        assert await deployment.roll_out("fixed"), deployment.reasons()
+        assert not await deployment.idle_tenants()
+
+
+async def test_a_rollback_completes():
+    async with deployed() as deployment:
+        assert not await deployment.roll_out("failing", deadline_s=120)
+        assert await deployment.roll_out("first")
+        assert not await deployment.idle_tenants()
+
+
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize(("tenants", "broken"), [(1, 0), (3, 1), (12, 3)])
+async def test_standbys_and_broken_tenants_do_not_stop_a_good_release(kind, tenants, broken):
+    async with deployed(kind=kind, tenants=tenants, broken=broken) as deployment:
+        await deployment.cluster.elect()
+        assert await deployment.roll_out("good"), deployment.reasons()
+
+
+async def test_a_job_that_is_not_due_for_long_does_not_delay_a_rollout():
+    async with deployed(every_s=30 * 86_400) as deployment:
+        began_at = deployment.cluster.now()
+        assert await deployment.roll_out("good")
+        assert deployment.cluster.now() - began_at < 240
+
+
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("tenants", [1, 12])
+async def test_a_rollout_continues_after_outages_which_restart_no_worker(kind, tenants):
+    async with deployed(kind=kind, tenants=tenants) as deployment:
+        rollout = asyncio.create_task(deployment.roll_out("good"))
+        await asyncio.sleep(50)
+        deployment.is_database_down = True
+        await asyncio.sleep(120)
+        deployment.cluster.down()
+        await asyncio.sleep(120)
+        deployment.cluster.up()
+        deployment.is_database_down = False
+        assert await rollout, deployment.reasons()
+        assert not await deployment.idle_tenants()
+
+
+async def test_established_workers_stay_ready_while_the_database_is_down():
+    async with deployed() as deployment:
+        await asyncio.sleep(PROBATION_S)
+        deployment.is_database_down = True
+        assert await deployment.idle_tenants() == set(deployment.keys)
+        assert not deployment.reasons()
