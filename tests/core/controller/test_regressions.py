@@ -38,3 +38,22 @@ def test_an_outage_counts_until_it_ends():
     assert sum(regressions(world.run_for(20)).values()) == 12
     world.fails = lambda _executor, _key: False
     assert regressions(world.run_for(60)) == {}
+
+
+def test_a_single_shard_that_failed_on_every_standby_stops_counting_when_it_works():
+    world = TaskWorld(shards=1)
+    first = world.owners["0"]
+    world.revoked.add("0")
+    assert regressions(world.run_for(150)) == {first: 1}
+    world.revoked.clear()
+    assert regressions(world.run_for(90)) == {}
+
+
+def test_a_new_version_of_a_key_ends_its_count():
+    world = TaskWorld()
+    first = world.owners["0"]
+    world.revoked.add("0")
+    assert first in regressions(world.run_for(60))
+    for key in ("0", "1"):
+        world.soft_state.forgive(key, world.now)
+    assert first not in regressions(world)
