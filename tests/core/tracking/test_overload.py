@@ -96,6 +96,9 @@ def test_a_fleet_that_is_often_full_by_chance_waits_unless_loads_changed(usage, 
         heartbeats.send(used=used)
     assert (heartbeats.seconds_until_due(**usage) == 4) == is_quick
     assert heartbeats.tracker.executors["a"].to_shed == to_shed
+    heartbeats.tracker.end_round("a")
+    heartbeats.seconds_until_due(**usage)
+    assert heartbeats.tracker.executors["a"].to_shed == 0.33
 
 
 def test_drops_after_a_start_or_a_move_are_not_noise():
@@ -142,6 +145,15 @@ def test_recurring_spikes_are_waited_out_until_they_stop(mean, calm_count, wait_
     assert heartbeats.seconds_until_due() == wait_s
 
 
+@pytest.mark.parametrize(("count", "key"), [(1, "hot"), (2, "")], ids=["too short", "slower"])
+def test_only_a_surge_of_one_shard_that_would_cause_moves_counts_as_a_spike(count, key):
+    heartbeats = Heartbeats()
+    for _ in range(3):
+        heartbeats.send(count=count, used=1.0, surge=SURGE._replace(key=key))
+        heartbeats.send(count=10)
+    assert heartbeats.seconds_until_due() == 4
+
+
 def test_an_executor_may_be_full_while_it_starts_many_shards():
     assert Heartbeats().seconds_until_due(shards=410) == 20
 
@@ -149,10 +161,13 @@ def test_an_executor_may_be_full_while_it_starts_many_shards():
 @pytest.mark.parametrize(("booked", "wait_s"), [(0.85, 50), (0.95, 4)])
 def test_an_executor_may_catch_up_after_a_failover_if_its_shards_fit(booked, wait_s):
     heartbeats = Heartbeats()
+    for used in [0.5, 1.0, 0.6] * 50:
+        heartbeats.send(used=used)
     heartbeats.tracker.observe("lost", NORMAL, heartbeats.now, INTERVAL_S)
     heartbeats.send(count=5)
     heartbeats.tracker.forget("lost")
-    assert heartbeats.seconds_until_due(shards=12, booked=booked) == wait_s
+    assert heartbeats.seconds_until_due(shards=12, booked=booked, surge=SURGE) == wait_s
+    assert heartbeats.tracker.executors["a"].surge is None
 
 
 @pytest.mark.parametrize(
