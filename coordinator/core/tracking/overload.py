@@ -52,10 +52,13 @@ BACKLOG_OVER_MEAN: Final = 1.5
 """It must also be this many times the fleet's mean, and must not be shrinking."""
 
 SPIKE_S: Final = 10.0
-"""A surge was a spike if, this long after the overload, the shard's mean is below half of its peak.
+"""A surge was a spike if, this long after the overload, the shard's mean is well below its peak.
 Executors wait this long while spikes recur, or while most are full and the rest may follow."""
 
-SPIKE_MEMORY_S: Final = 120.0
+SPIKE_LEFT_RATIO: Final = 0.6
+"""The part of the peak that may be left in that mean, which a relief restarts from the peak."""
+
+SPIKE_MEMORY_S: Final = 180.0
 """The time in which the count of spikes decays to 1/e."""
 
 EXECUTORS_PER_SPIKE: Final = 8
@@ -294,7 +297,7 @@ class OverloadTracker:
         return self._spikes * exp((self._spikes_at - now) / SPIKE_MEMORY_S)
 
     def _count_spike(self, surge: Surge, now: float) -> None:
-        is_over = (self._mean_load(surge.key) or 0.0) < surge.load / 2
+        is_over = (self._mean_load(surge.key) or 0.0) < SPIKE_LEFT_RATIO * surge.load
         change = 1.0 if is_over else -0.5
         self._spikes, self._spikes_at = max(0.0, self._recent_spikes(now) + change), now
 

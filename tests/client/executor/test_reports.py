@@ -18,7 +18,7 @@ import pytest
 from shard_coordinator import LoadRecorder
 from shard_coordinator.executor.session.report_schedule import Report
 from shard_coordinator.executor.shards.reconciler import Reconciler
-from shard_coordinator.protocol import Heartbeat, HeldShard
+from shard_coordinator.protocol import Heartbeat, HeldShard, ProcessSignals
 from shard_coordinator.testing import LocalCluster
 
 
@@ -209,3 +209,10 @@ async def test_a_failed_heartbeat_is_followed_by_a_report():
         await service.wait_for_heartbeats(total=2)
         service.cluster.heal("a")
         assert service.report_flags == [False, True]
+
+
+@pytest.mark.parametrize(("busy_ratio", "can_wait"), [(0.8, True), (0.9, False)])
+def test_a_worker_with_little_time_left_reports_even_unchanged_loads(busy_ratio, can_wait):
+    process = ProcessSignals(busy_ratio=busy_ratio)
+    report = Report.of(Heartbeat(incarnation="i", sequence=1, shards={}, process=process))
+    assert report.repeats(report) == can_wait

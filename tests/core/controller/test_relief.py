@@ -5,6 +5,8 @@ from itertools import cycle
 
 import pytest
 
+from coordinator.core.controller.balancing.relief import expects_relief
+from coordinator.core.controller.fleet import build_fleet
 from coordinator.core.model.policy import BalanceBy, BalancerMode
 from coordinator.core.tracking.capacity import is_saturated
 from coordinator.core.tracking.loads.tracker import ProcessSignals
@@ -120,6 +122,28 @@ def test_levelling_gives_nothing_back_to_an_executor_that_is_still_full():
     world.executors["e1"].report_process = lambda: ProcessSignals(busy_ratio=1.0, move_pause_s=9.0)
     world.demand.update(dict.fromkeys(world.keys_owned_by("e1"), 0.001))
     assert "e1" not in world.run_for(seconds=40).new_owners_since(world.changed_at)
+
+
+def test_a_full_executor_that_reports_no_loads_sheds_by_count():
+    world = Workers(seen=None)
+    world.demand.update(dict.fromkeys(world.keys_owned_by("e1"), 0.12))
+    assert world.run_until(Workers.is_relieved, within_s=20) <= 6
+
+
+def test_a_sample_does_not_bring_back_a_retired_shard():
+    world = Workers(mode=BalancerMode.OFF).overload_e1().run_for(seconds=6)
+    loads, (hot, retired, *_) = world.soft_state.loads, world.keys_owned_by("e1")
+    loads.forget(retired)
+    loads.adopt_sample("e1")
+    assert loads.smoothed(hot) == pytest.approx(0.46 * CAPACITY)
+    assert loads.smoothed(retired) is None
+
+
+@pytest.mark.parametrize(("policy", "expected"), [({}, {"e1"}), ({"quiet_mark": 0.9}, set())])
+def test_the_status_expects_a_relief_only_if_the_policy_allows_one(policy, expected):
+    world = Workers(pause_s=3.0, **policy).overload_e1().run_for(seconds=6)
+    fleet = build_fleet(world.namespace, world.soft_state, world.now)
+    assert expects_relief(world.namespace, world.soft_state, fleet.executors) == expected
 
 
 def test_a_backlog_that_no_move_clears_does_not_empty_its_executor():

@@ -101,6 +101,14 @@ def test_a_fleet_that_is_often_full_by_chance_waits_unless_loads_changed(usage, 
     assert heartbeats.tracker.executors["a"].to_shed == 0.33
 
 
+def test_old_noise_is_forgotten():
+    heartbeats = Heartbeats()
+    for used in [0.3, 1.0] * 300:
+        heartbeats.send(used=used)
+    heartbeats.send(count=2000)
+    assert heartbeats.seconds_until_due() == 4
+
+
 def test_drops_after_a_start_or_a_move_are_not_noise():
     heartbeats = Heartbeats()
     for _ in range(30):
@@ -158,16 +166,17 @@ def test_an_executor_may_be_full_while_it_starts_many_shards():
     assert Heartbeats().seconds_until_due(shards=410) == 20
 
 
-@pytest.mark.parametrize(("booked", "wait_s"), [(0.85, 50), (0.95, 4)])
-def test_an_executor_may_catch_up_after_a_failover_if_its_shards_fit(booked, wait_s):
+@pytest.mark.parametrize(("booked", "is_due"), [(0.85, False), (0.95, True)])
+def test_an_executor_may_catch_up_after_a_failover_if_its_shards_fit(booked, is_due):
     heartbeats = Heartbeats()
     for used in [0.5, 1.0, 0.6] * 50:
         heartbeats.send(used=used)
     heartbeats.tracker.observe("lost", NORMAL, heartbeats.now, INTERVAL_S)
     heartbeats.send(count=5)
     heartbeats.tracker.forget("lost")
-    assert heartbeats.seconds_until_due(shards=12, booked=booked, surge=SURGE) == wait_s
+    assert heartbeats.send(count=2, used=1.0, shards=12, booked=booked, surge=SURGE) == is_due
     assert heartbeats.tracker.executors["a"].surge is None
+    assert heartbeats.seconds_until_due(shards=12, booked=booked) == (2 if is_due else 46)
 
 
 @pytest.mark.parametrize(

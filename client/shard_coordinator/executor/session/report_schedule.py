@@ -21,6 +21,12 @@ _NOISE_RATIO_MAX: Final = 0.05
 NEARLY_FULL_RATIO: Final = 0.85
 
 
+def is_nearly_full(heartbeat: Heartbeat) -> bool:
+    """Whether little time is left now. Loads are means since the last report, and may hide that."""
+    process = heartbeat.process
+    return process is not UNSET and (process.busy_ratio or 0.0) >= NEARLY_FULL_RATIO
+
+
 @dataclass(frozen=True, slots=True)
 class Report:
     """What a heartbeat says about the shards."""
@@ -52,6 +58,7 @@ class Report:
             nearly_full=NEARLY_FULL_RATIO * capacity,
             needs_attention=bool(heartbeat.starting or heartbeat.last_held or heartbeat.failing)
             or heartbeat.status != "active"
+            or is_nearly_full(heartbeat)
             or sum(loads) >= NEARLY_FULL_RATIO * capacity,
         )
 

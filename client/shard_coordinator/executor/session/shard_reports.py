@@ -7,7 +7,11 @@ from typing import Final
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from shard_coordinator.executor.session.report_schedule import Report, ReportSchedule
+from shard_coordinator.executor.session.report_schedule import (
+    Report,
+    ReportSchedule,
+    is_nearly_full,
+)
 from shard_coordinator.executor.session.sampling import LoadSampler
 from shard_coordinator.executor.shards.runner import ShardRunner
 from shard_coordinator.protocol import Heartbeat
@@ -58,7 +62,7 @@ class ShardReports:
         last = self.schedule.current(now, interval_s)
         if last is None or self._held.version != self._reported_version:
             return True
-        if heartbeat.failing or heartbeat.connected != last.connected:
+        if heartbeat.failing or heartbeat.connected != last.connected or is_nearly_full(heartbeat):
             return True
         # This total omits loads set by user code. If the last report had any, the totals differ,
         # and the caller builds a full report to compare.
