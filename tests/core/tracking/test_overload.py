@@ -185,11 +185,20 @@ def test_an_executor_may_catch_up_after_a_failover_if_its_shards_fit(booked, is_
         ([10, 20], 0, True),
         ([20] * 30, 0, True),
         ([1, 2, 3], 0, False),
-        ([100, 110] * 10, 100, False),
+        ([100] * 20, 100, False),
+        ([20] * 30, 15, False),
         ([*range(100, 40, -5)], 0, False),
         ([0, 20, 40, 60] * 3, 0, False),
     ],
-    ids=["growing", "constant", "tiny", "like the peer's", "shrinking", "batches"],
+    ids=[
+        "growing",
+        "constant",
+        "tiny",
+        "like the peer's",
+        "a little above it",
+        "shrinking",
+        "batches",
+    ],
 )
 def test_only_an_unusual_backlog_is_an_overload(backlogs, peer_backlog, is_due):
     heartbeats = Heartbeats(replace(NORMAL, backlog=peer_backlog))
