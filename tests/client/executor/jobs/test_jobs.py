@@ -12,7 +12,7 @@ from types import SimpleNamespace
 import pytest
 
 from shard_coordinator import LoadRecorder, errors
-from shard_coordinator.executor.jobs import pool_calls
+from shard_coordinator.executor.jobs import pool_calls, records
 from shard_coordinator.testing import LocalCluster, node
 from shard_coordinator.transport import TransportFailed
 
@@ -188,6 +188,43 @@ async def test_one_run_makes_up_for_downtime_even_before_the_first(site):
     await site.start("b", schedule=schedule)
     await site.cluster.advance(5)
     assert [due.isoformat() for due in site.done["0"]] == ["2027-01-17T12:00:00+01:00"]
+
+
+async def test_a_shard_that_returns_before_its_records_are_written_repeats_no_run(
+    site, monkeypatch
+):
+    site.duration_s = lambda _, key: 6 - int(key) / 10
+    await site.start("a", schedule={"every": DAY})
+    await site.declare(6)
+    await site.cluster.advance(4)  # the records will be queued in the reverse order of the reads
+    monkeypatch.setattr(records, "_BATCH_MAX", 1)
+    site.jobs_route = "down"
+    await site.cluster.advance(3)
+    site.cluster.down()
+    await asyncio.sleep(30)
+    site.cluster.up()
+    await asyncio.sleep(15)
+    site.jobs_route = "up"
+    await site.cluster.advance(10)
+    assert len(site.cluster.owners()) == 6
+    assert [len(dues) for dues in site.begun.values()] == [1] * 6
+
+
+async def test_no_run_begins_while_a_move_waits_for_another(site):
+    worker = site.worker("a", {"every": 1})
+
+    @worker.job(every=DAY)
+    async def report(_shard):
+        await asyncio.sleep(20)
+
+    await site.enter(worker)
+    await site.declare(1)
+    await site.start("b")
+    await site.cluster.operator().drain_executor("test", "a", reason="test")
+    await site.cluster.advance(5)
+    site.begun.clear()
+    await site.cluster.advance(5)
+    assert (site.begun, site.cluster.owners()) == ({}, {"0": "a"})
 
 
 async def test_an_overrun_is_followed_by_one_run(site):
