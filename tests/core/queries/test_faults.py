@@ -96,6 +96,8 @@ def test_late_jobs_are_named_while_their_executor_reports_them():
     world.soft_state.jobs.record_lateness("e1", 600.0, world.now)
     world.soft_state.jobs.record_lateness("e2", 200.0, world.now)
     assert notice(world, "jobs_late/jobs_late") == "Scheduled jobs are up to 10 min late on e1."
+    world.stop_and_leave("e2")
+    assert list(world.run_for(1).soft_state.jobs.lateness(world.now)) == ["e1"]
     assert not notice(world.run_for(31), "jobs_late/jobs_late")
 
 
