@@ -72,12 +72,13 @@ def test_every_heartbeat_field_is_described(heading, schema):
 
 
 def test_absent_response_fields_mean_what_openapi_says():
+    assert "A flag that a response omits is false" in PAGE
     properties = OPENAPI_DOCUMENT["components"]["schemas"]["HeartbeatAnswer"]["properties"]
     defaults = {name: schema.get("default") for name, schema in properties.items()}
     rows = {name.strip("`"): text for name, text in table_rows("Response field")}
     for name, default in defaults.items():
         if isinstance(default, bool | float | str):
-            (stated,) = re.findall(r"Absent means `?(\w+)", rows[name])
+            (stated,) = re.findall(r"Absent means `?(\w+)", rows[name]) or ["false"]
             assert default == (stated if isinstance(default, str) else json.loads(stated)), name
 
 
