@@ -41,7 +41,7 @@ from shard_coordinator.errors import (
     Unreachable,
 )
 from shard_coordinator.executor.executor import Executor
-from shard_coordinator.executor.jobs.health.report import Health
+from shard_coordinator.executor.health.report import Health
 from shard_coordinator.hashing import shard_for
 from shard_coordinator.lease import LeaseState
 from shard_coordinator.load import LoadRecorder

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from shard_coordinator.executor.jobs.health.readiness import PROBATION_S
+from shard_coordinator.executor.health.readiness import PROBATION_S
 from tests.fleet.rollout import deployed
 
 pytestmark = pytest.mark.long

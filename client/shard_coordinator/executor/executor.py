@@ -35,10 +35,10 @@ from shard_coordinator._support.wrong_with import WrongWith
 from shard_coordinator.activity import Activity
 from shard_coordinator.connection import Access, Connection
 from shard_coordinator.executor.components import LoadSources, build_components
+from shard_coordinator.executor.health.monitor import HealthMonitor
+from shard_coordinator.executor.health.report import Health
+from shard_coordinator.executor.health.server import HealthServer, parse_address
 from shard_coordinator.executor.jobs.definitions import JobFunction, define_job
-from shard_coordinator.executor.jobs.health.monitor import HealthMonitor
-from shard_coordinator.executor.jobs.health.report import Health
-from shard_coordinator.executor.jobs.health.server import HealthServer, parse_address
 from shard_coordinator.executor.jobs.scheduler import CONCURRENT_JOBS_MAX, Scheduler
 from shard_coordinator.executor.key_lists.complete import CompleteList
 from shard_coordinator.executor.key_lists.creation import router_access

@@ -11,10 +11,10 @@ import threading
 import pytest
 
 from shard_coordinator import Executor
-from shard_coordinator.executor.jobs.health import monitor
-from shard_coordinator.executor.jobs.health.readiness import Facts, Readiness
-from shard_coordinator.executor.jobs.health.report import format_metrics
-from shard_coordinator.executor.jobs.health.server import CONNECTIONS_MAX, parse_address
+from shard_coordinator.executor.health import monitor
+from shard_coordinator.executor.health.readiness import Facts, Readiness
+from shard_coordinator.executor.health.report import format_metrics
+from shard_coordinator.executor.health.server import CONNECTIONS_MAX, parse_address
 from shard_coordinator.testing import LocalCluster
 from tests.ports import free_port
 

@@ -12,7 +12,7 @@ from socketserver import BaseServer
 from typing import Final
 
 from shard_coordinator._support.forks import close_in_children
-from shard_coordinator.executor.jobs.health.report import Health
+from shard_coordinator.executor.health.report import Health
 
 CONNECTIONS_MAX: Final = 16  # a further one ends the oldest, so idle clients cannot fail a probe
 _TIMEOUT_S: Final = 10.0

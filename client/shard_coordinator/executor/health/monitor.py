@@ -12,8 +12,8 @@ from typing import Final
 
 from shard_coordinator._support.forks import register_after_fork
 from shard_coordinator.executor.components import Components
-from shard_coordinator.executor.jobs.health.readiness import Facts, Readiness
-from shard_coordinator.executor.jobs.health.report import Health, format_metrics
+from shard_coordinator.executor.health.readiness import Facts, Readiness
+from shard_coordinator.executor.health.report import Health, format_metrics
 from shard_coordinator.executor.jobs.scheduler import Scheduler
 from shard_coordinator.executor.session.profile import ExecutorProfile
 from shard_coordinator.lease import LeaseState
