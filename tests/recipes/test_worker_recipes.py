@@ -22,6 +22,7 @@ def run_block(containing):
     return names
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["job", "plain job", "task"])
 async def test_log_lines_and_traces_name_their_tenant(kind, monkeypatch, capsys):
     sdk = pytest.importorskip("opentelemetry.sdk.trace", reason="run `make test-recipes`")

@@ -22,11 +22,13 @@ pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 READS = ("balance", "balance/placement", "balance/series", "balance/plan", "executors", "shards/k0")
 CACHES_OF_DERIVED_VALUES = {"roster", "totals", "_loads", "_changed", "_recent_mean"}
+METHODS_OF_OTHER_PARTS = {"_mean_load"}  # pickling one would include its part's caches
 
 
 def attributes_without_caches(value: object) -> dict[str, object]:
     names = getattr(value, "__slots__", None) or getattr(value, "__dict__", ())
-    return {name: getattr(value, name) for name in names if name not in CACHES_OF_DERIVED_VALUES}
+    ignored = CACHES_OF_DERIVED_VALUES | METHODS_OF_OTHER_PARTS
+    return {name: getattr(value, name) for name in names if name not in ignored}
 
 
 def serialize(soft_state: SoftState) -> dict[str, bytes]:
