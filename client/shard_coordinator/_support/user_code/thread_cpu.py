@@ -99,7 +99,7 @@ class ThreadCpu:
         """
         while set_up:
             set_up.pop()()
-        thread, loop = current.thread, getattr(self._local, "loop", None) or self.loop_time()
+        thread, loop = current.thread, self.loop_time()
         outer_account, thread.account = thread.account, (self, name)
         outer = None if outer_account is None else self._switch(None)  # pauses a `call`
         charged_s, held_s, began_at = thread.charged_s, thread.held_s, time.perf_counter()
@@ -127,7 +127,7 @@ class ThreadCpu:
                 loop.step_cpu_s += thread.charged_s - charged_s
             elif outer is not None:
                 self._switch(outer)
-            thread.account, value = outer_account, None
+            thread.account, value = outer_account, None  # an error would refer to this frame
 
     def take(self) -> dict[ShardName, float]:
         """Return and reset the CPU used. On Linux this includes functions still running."""

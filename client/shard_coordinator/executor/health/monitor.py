@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import Final
 
 from shard_coordinator._support.forks import register_after_fork
+from shard_coordinator._support.green_threads import running_loop
 from shard_coordinator.executor.components import Components
 from shard_coordinator.executor.health.readiness import Facts, Readiness
 from shard_coordinator.executor.health.report import Health, format_metrics
@@ -79,7 +80,7 @@ class HealthMonitor:
         """Have the event loop update the facts. Return for how long it has not responded."""
         if (loop := self._loop) is None:
             return 0.0
-        if loop is _running_loop():
+        if loop is running_loop():
             self._update()
             return 0.0
         with self._updated:
@@ -149,10 +150,3 @@ class HealthMonitor:
 def _is_failing(failures: Failures) -> bool:
     has_recovered = failures.did_work or failures.running_s >= failures.ran_s + _RECOVERED_S
     return failures.needs_job or (failures.count > 1 and not has_recovered)
-
-
-def _running_loop() -> asyncio.AbstractEventLoop | None:
-    try:
-        return asyncio.get_running_loop()
-    except RuntimeError:
-        return None
