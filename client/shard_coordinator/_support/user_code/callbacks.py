@@ -120,7 +120,7 @@ class CallbackThread:
         self._jobs: Final[queue.SimpleQueue[Callable[[], None] | None]] = queue.SimpleQueue()
         self._thread: threading.Thread | None = None
         self._busy_since: float | None = None
-        self._wait_is_over: Final = asyncio.Event()
+        self._free_or_hung: Final = asyncio.Event()
 
     @property
     def is_busy(self) -> bool:
@@ -131,17 +131,17 @@ class CallbackThread:
         """Set `is_hung` if the current function has run for `limit_s`."""
         if self._busy_since is not None and self._loop.time() - self._busy_since >= limit_s:
             self.is_hung = True
-            self._wait_is_over.set()
+            self._free_or_hung.set()
 
     async def wait_until_free(self) -> bool:
         """Wait until `run` may be called. Return False if the current function hangs."""
         while self.is_busy and not self.is_hung:
-            await self._wait_is_over.wait()
+            await self._free_or_hung.wait()
         return not self.is_busy
 
     def _set_free(self) -> None:
         self._busy_since, self.is_hung = None, False
-        self._wait_is_over.set()
+        self._free_or_hung.set()
 
     def close(self, last: Callable[[], None] | None = None) -> None:
         """End the thread after its current function, and after `last`, which must not raise."""
@@ -157,7 +157,7 @@ class CallbackThread:
     async def run_unpaced(self, function: Callable[[], T]) -> T:
         """`run` for a function that runs for long, which the pacer's checks would slow down."""
         self._busy_since = self._loop.time()
-        self._wait_is_over.clear()
+        self._free_or_hung.clear()
         try:
             thread = self._thread = self._thread or await pacing.paced(self._start())
         except asyncio.CancelledError:

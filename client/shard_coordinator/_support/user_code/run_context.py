@@ -114,7 +114,8 @@ def _create_task(previous: Any, constructor: Any, loop: Any, work: Any, /, **opt
     if not isinstance(work, Coroutine):
         return create(work)
     if (account := current.thread.account) is not None and type(work) is not Measured:
-        work = Measured(work, account[0].step_for(account[1]))
+        cpu, name = account
+        work = Measured(work, cpu.step_for(name))
     context = options.get("context")
     run = current_run.get() if context is None else context.get(current_run)
     return create(work) if run is None else run.start_task(work, create)

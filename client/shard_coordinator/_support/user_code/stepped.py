@@ -25,15 +25,15 @@ class Stepped(Coroutine[Any, Any, T], Generator[Any, Any, T]):
 
     __next__ = send  # the inherited method would add a call to every step
 
-    def throw(self, *error: Any) -> Any:
+    def throw(self, error: Any, value: Any = None, _traceback: Any = None, /) -> Any:
         """Raise inside the coroutine, and run until the next suspension."""
         try:
-            return self._step(self._inner.throw, error[1] if any(error[1:2]) else error[0])
+            return self._step(self._inner.throw, value or error)  # with a value, `error` is a type
         finally:
-            del error
+            del error, value
 
     def close(self) -> None:
-        """Close the coroutine. That is no step, because the garbage collector does it anywhere."""
+        """Close the coroutine without `step`, because the garbage collector can call this."""
         self._inner.close()
 
     def __await__(self) -> Generator[Any, Any, T]:

@@ -8,7 +8,7 @@ import asyncio
 import inspect
 from typing import Any, Final
 
-# Whether the caller of a function of asyncio awaits the tasks that it creates to their end.
+# By asyncio function. A shielded task is no child, because it may outlive its caller.
 _CREATES_CHILD: Final = {"gather": True, "TaskGroup.create_task": True, "shield": False}
 _TASK_CREATION: Final = (
     "asyncio.",

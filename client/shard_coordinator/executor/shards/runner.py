@@ -127,7 +127,7 @@ class ShardRunner:
         self._on_error: Final = on_error  # called when an internal task fails
         self._state = LeaseState.SUSPENDED
         self._shards: Final[dict[str, ShardRun]] = {}
-        self._unbegun: Final[set[str]] = set()  # they enter `_shards` with their first callback
+        self._queued: Final[set[str]] = set()  # they enter `_shards` with their first callback
         self._used: Final[set[str]] = set()  # includes each key in use; any thread adds to it
         self.held: Final = HeldShards(self.reconciler, self._shards)
         self._tasks: set[asyncio.Task[None]] = set()
@@ -160,7 +160,7 @@ class ShardRunner:
     @property
     def live_count(self) -> int:
         """The number of shards that are prepared, running or in a callback."""
-        return len(self._shards) + len(self._unbegun)
+        return len(self._shards) + len(self._queued)
 
     def feed(self, event: Event) -> None:
         """Pass an event to the reconciler and perform the resulting actions."""
@@ -447,7 +447,7 @@ class ShardRunner:
         match action:
             case Prepare(key, _) | Start(key, _):
                 self._queue_start(key, is_start=isinstance(action, Start))
-            case Adopt(key, _) | Revoke(key, _) if key in self._unbegun:
+            case Adopt(key, _) | Revoke(key, _) if key in self._queued:
                 pass  # `_begin` asks the reconciler
             case Adopt(key, epoch):
                 self._shards[key].adopt(epoch)
@@ -467,7 +467,7 @@ class ShardRunner:
 
     def _queue_start(self, key: str, *, is_start: bool) -> None:
         if key not in self._shards:
-            self._unbegun.add(key)
+            self._queued.add(key)
         self._start_queue.add(key, is_start=is_start, is_promoted=key in self.starts.keys)
 
     def _begin_due_starts(self) -> None:
@@ -575,7 +575,7 @@ class ShardRunner:
         await self._leave_spawn()
         await self.pacer.enter()
         self.observe_lease()  # it may have expired while this callback was queued
-        self._unbegun.discard(key)
+        self._queued.discard(key)
         if self.reconciler.is_wanted(key):
             ended = await self._start(key, is_start=is_start)
         else:
