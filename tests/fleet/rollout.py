@@ -40,6 +40,7 @@ class Deployment:
         self.keys = [f"tenant-{number}" for number in range(tenants)]
         self.broken = set(self.keys[:broken])
         self.is_database_down = False
+        self.failing_release = "failing"
         self.pods, self.tasks = [], []
         self.restarts = 0
         self._worked, self._started = set(), set()
@@ -85,7 +86,7 @@ class Deployment:
             return self.keys
 
         async def work(shard):
-            if release == "failing" or shard.key in self.broken or self.is_database_down:
+            if release == self.failing_release or shard.key in self.broken or self.is_database_down:
                 await asyncio.sleep(self.fails_after_s)
                 raise ConnectionError("no database")
             self._worked.add(shard.key)
