@@ -52,6 +52,10 @@ LATE_S = 0.2
 OVERLOADED_S = 0.5
 """While heartbeats wait this long, the leader does not even decode their shard lists."""
 
+SLOW_LIST_S = 0.1
+"""After a shard list that took this long to read, the executor's next ones may be skipped. The
+heartbeats behind such a list wait in their sockets, so the two limits above miss that delay."""
+
 ADDRESSES_COMPARED = 256
 """A join looks for a shared address among this many of the newest executors. Workers behind one
 port start together, and comparing all would take most of a join's time in a large fleet."""
@@ -113,9 +117,11 @@ class Heartbeats:
         if state is None or state.info.window is not None:
             return False
         if self._wait_s(received_at) < OVERLOADED_S:
-            if not (is_very_large(state) and self._loop.is_current(confirmed.controller)):
+            if not self._loop.is_current(confirmed.controller):
                 return False
             soft = confirmed.controller.soft_state(state, self._clock.monotonic())
+            if not (is_very_large(state) or soft.reports.read_s.get(executor, 0.0) >= SLOW_LIST_S):
+                return False
             if not can_list_wait(state, soft, executor, received_at):
                 return False
         return not (guard.holds_any(received_at) or guard.is_checking(cluster, received_at))
@@ -145,6 +151,8 @@ class Heartbeats:
             return None
         if not record_heartbeat(state, soft, heartbeat):
             return None
+        if heartbeat.shards is not None:
+            soft.reports.read_s[heartbeat.executor] = self._clock.monotonic() - now
         self._count("ok")
         return self._result(state, soft, heartbeat, confirmed.term)
 

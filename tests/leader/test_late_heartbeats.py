@@ -118,6 +118,28 @@ async def test_a_very_large_namespace_is_balanced_from_every_third_list(monkeypa
         assert len(stopped) == len(set(stopped)) <= 2
 
 
+@pytest.mark.parametrize(
+    ("read_s", "share"), [(0.05, 1), (0.15, 1 / 3), (0.55, 1 / 6), (3, 1 / 11)]
+)
+async def test_lists_that_take_long_to_read_are_read_less_often(monkeypatch, read_s, share):
+    stopped, try_heartbeat = [], Heartbeats.try_heartbeat
+
+    def try_slowly(self, *arguments):
+        with monkeypatch.context() as patch:
+            now, reads = self._clock.monotonic(), count_calls(patch, ExecutorReports, "record")
+            patch.setattr(self._clock, "monotonic", lambda: now + read_s * len(reads))
+            return try_heartbeat(self, *arguments)
+
+    monkeypatch.setattr(Heartbeats, "try_heartbeat", try_slowly)
+    monkeypatch.setattr(ExecutorReports, "interval_s", lambda *_: 0.0)
+    async with uneven_cluster(stopped) as (cluster, _):
+        heartbeats = count_calls(monkeypatch, Heartbeats, "try_heartbeat")
+        await cluster.advance(120)
+        read = sum(not report.is_list_unread for _, report, _ in heartbeats)
+        assert read / len(heartbeats) == pytest.approx(share, abs=0.03)
+        assert stopped == []
+
+
 async def test_an_overloaded_leader_reads_the_claims_of_a_recovery(monkeypatch):
     stopped = []
     async with uneven_cluster(stopped) as (cluster, executors):

@@ -19,6 +19,9 @@ REPORT_INTERVALS: Final = 5
 REPORTS_PER_HORIZON: Final = 20
 """The fewest reports per smoothing horizon, so that a short horizon still averages fresh loads."""
 
+READ_TIME_RATIO: Final = 0.05
+"""The part of the leader's time that one executor's shard lists should take at most."""
+
 
 class ExecutorReports:
     """What each executor last reported. Passes shard lists on to the load and stray trackers."""
@@ -52,6 +55,8 @@ class ExecutorReports:
         self.notices: dict[str, str] = {}
         """Likewise, `Heartbeat.notice`."""
         self.unused: dict[str, UnusedShards] = {}
+        self.read_s: dict[str, float] = {}
+        """How long the leader took to read each executor's last shard list."""
         self._recorded_at: dict[str, float] = {}
         """When the last report arrived that was not skipped, by executor."""
         self._unread: set[str] = set()
@@ -128,9 +133,13 @@ class ExecutorReports:
         return bool(self._without_busy_ratio) and executor not in self._without_busy_ratio
 
     def is_recent(self, namespace: NamespaceState, executor: str, now: float) -> bool:
-        """Whether a list was recorded within half the time between the reports at rest."""
-        recorded_at = self._recorded_at.get(executor)
-        return recorded_at is not None and now - recorded_at < _rest_s(namespace) / 2
+        """Whether a list was recorded within half the time between the reports at rest.
+
+        A list that took long to read stays recent for up to twice the time between those reports.
+        """
+        recorded_at, rest_s = self._recorded_at.get(executor), _rest_s(namespace)
+        pause_s = min(self.read_s.get(executor, 0.0) / READ_TIME_RATIO, 2 * rest_s)
+        return recorded_at is not None and now - recorded_at < max(rest_s / 2, pause_s)
 
     def forget_incarnation(self, executor: str, incarnation: str) -> None:
         """Drop the state of a closed incarnation."""
@@ -151,6 +160,7 @@ class ExecutorReports:
         self.warnings.pop(executor, None)
         self.notices.pop(executor, None)
         self.unused.pop(executor, None)
+        self.read_s.pop(executor, None)
         self._recorded_at.pop(executor, None)
         self._unread.discard(executor)
         self._strays.forget(executor)

@@ -154,6 +154,22 @@ async def test_a_queued_start_never_runs_after_the_lease_is_lost(fake, callback_
         assert callback_log.calls == [("e1", "start", "a"), ("e1", "stop", "a")]
 
 
+async def test_starts_stay_queued_while_the_lease_is_suspended(fake):
+    async def start(shard):
+        if shard.key == "a":
+            fake.heartbeat_override = error_response(503, "no_leader")
+            fake.clock.skip(LEASE_TTL_S / 2)
+
+    fake.assign(a=to_run(epoch=5), b=to_run(epoch=6))
+    async with fake.new_executor(on_start=start, max_concurrent_callbacks=1) as executor:
+        await until(executor.running)
+        await asyncio.sleep(1)
+        assert set(executor.running()) == {"a"}
+        assert set(fake.heartbeats[-1]["shards"]) == {"a", "b"}
+        fake.heartbeat_override = None
+        await until(lambda: set(executor.running()) == {"a", "b"})
+
+
 async def test_a_callback_that_blocks_past_the_lease_is_stopped_before_new_starts(
     fake, callback_log
 ):

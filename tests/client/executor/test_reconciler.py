@@ -24,6 +24,7 @@ from shard_coordinator.executor.shards.events import (
     Closed,
     Leaving,
     Lost,
+    RestartRequested,
     Start,
     Stop,
     Suspended,
@@ -97,6 +98,16 @@ def test_starts_are_deferred_while_suspended_until_the_next_renewal():
     driver.feed(Suspended())
     assert driver.feed(assigned(revision=2, a=to_run(epoch=5))) == []
     assert driver.feed(renewed(revision=2)) == [Start("a", epoch=5)]
+
+
+def test_the_end_of_a_suspension_visits_only_the_shards_that_waited_for_it():
+    driver = driver_with_lease()
+    driver.feed(assigned(revision=2, a=to_run(epoch=5), b=to_run(epoch=6)))
+    driver.feed(CallbackEnded("a"), CallbackEnded("b"), Suspended())
+    assert driver.feed(RestartRequested("a")) == []
+    driver.reconciler.take_changes()
+    assert driver.feed(renewed(revision=2)) == [Stop("a", epoch=5)]
+    assert list(driver.reconciler.take_changes()) == ["a"]
 
 
 def test_a_suspension_after_a_loss_does_not_prevent_the_restart():

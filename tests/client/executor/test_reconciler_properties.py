@@ -38,6 +38,7 @@ from shard_coordinator.executor.shards.events import (
     Suspended,
     TimePassed,
 )
+from shard_coordinator.executor.shards.held import HeldShards
 from shard_coordinator.executor.shards.reconciler import Reconciler
 from shard_coordinator.protocol import Cursor
 from tests.client.assignments import Assignment, to_run
@@ -64,6 +65,7 @@ class ReconcilerModel(RuleBasedStateMachine):
         super().__init__()
         self.reconciler = Reconciler(has_prepare=True)
         self.reconciler_with_deltas = Reconciler(has_prepare=True)
+        self.list = HeldShards(self.reconciler_with_deltas, {})
         self.now = 0.0
         # The coordinator.
         self.cluster_number = 1
@@ -99,6 +101,12 @@ class ReconcilerModel(RuleBasedStateMachine):
         assert self.reconciler_with_deltas.wake_at() == self.reconciler.wake_at()
         for action in actions:
             self.check_and_apply(action)
+
+    @invariant()
+    def the_list_for_heartbeats_follows_each_change(self):
+        listed = self.list.report(self.now, 0.0, None)
+        assert {key: held.epoch for key, held in listed.items()} == self.reconciler.held()
+        assert set(self.list.starting) == {key for key in listed if self.phase(key) == "starting"}
 
     def check_and_apply(self, action):
         key, epoch = action.key, action.epoch

@@ -267,7 +267,7 @@ class Scheduler:
         meter.job_load = max(_LOAD_MIN, slots)
         if (recorded := self._components.heartbeats.monitor.recorded) is not None:
             meter.load_min = recorded.capacity * slots / self._slots
-        self._components.runner.held.note_estimate(tenant.run)
+        self._components.runner.held.note_run(tenant.run)
 
     def late_s(self) -> float:
         """Return how long the most overdue run has waited, for a slot or for the run before."""

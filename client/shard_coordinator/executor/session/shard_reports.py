@@ -45,7 +45,8 @@ class ShardReports:
         if loads is not None or self._may_be_due(heartbeat, now, interval_s):
             full = self._with_shards(heartbeat, loads, now, interval_s)
             if with_starting:
-                full = replace(full, starting=self._held.starting, memory=self._held.memory)
+                starting, memory = list(self._held.starting), self._held.memory.copy()
+                full = replace(full, starting=starting, memory=memory)
             report = Report.of(full)
             if self.schedule.is_due(report, now, interval_s):
                 return full, report

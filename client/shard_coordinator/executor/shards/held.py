@@ -1,12 +1,13 @@
 """Lists the held shards and their loads for heartbeats.
 
-Visiting every shard would be most of an idle executor's work. The list is therefore kept until the
-shards change, and a report visits only those whose load is measured or has a new estimate.
+Visiting every shard would be most of an idle executor's work. The list is therefore kept, and a
+report visits only the shards that have changed, or whose load is measured or has a new estimate.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Final
 
+from shard_coordinator.executor.shards.local_shard import LocalShard, Phase
 from shard_coordinator.executor.shards.reconciler import Reconciler
 from shard_coordinator.executor.shards.shard_run import ShardRun
 from shard_coordinator.protocol import HeldShard
@@ -18,12 +19,12 @@ class HeldShards:
 
     def __init__(self, reconciler: Reconciler, runs: Mapping[str, ShardRun]) -> None:
         self.version = 0
-        self.starting: list[str] = []
+        self.starting: Final[dict[str, None]] = {}
         self.memory: dict[str, int] = {}
         self.estimated_load = 0.0  # what scheduled jobs have added to the measured loads
         self._reconciler: Final = reconciler
         self._runs: Final = runs
-        self._is_outdated = self._has_figures = True
+        self._has_figures = True
         self._epochs: dict[str, int] = {}
         self._entries: dict[str, HeldShard] = {}
         self._meters: dict[str, LoadMeter] = {}  # those that the next report reads
@@ -31,33 +32,42 @@ class HeldShards:
 
     def outdate(self) -> None:
         """Note a change of the shards or their epochs."""
-        self._is_outdated = True
-        self.note_figure()
+        self.version += 1
 
     def note_figure(self) -> None:
         """Note a load or an amount of memory from user code. Thread-safe."""
         self._has_figures = True
         self.version += 1
 
-    def note_estimate(self, run: ShardRun) -> None:
-        """Note that the load of a shard's scheduled jobs may have changed."""
+    def note_run(self, run: ShardRun) -> None:
+        """Have the next report read a run that is new, or whose jobs have a new estimate."""
         if run.key in self._epochs:
             self._meters[run.key] = run.state.meter
 
     def _refresh(self) -> None:
-        if self._is_outdated:
-            self._is_outdated = False
-            self._epochs, self.starting = self._reconciler.held(), self._reconciler.starting()
-            self._entries = {key: HeldShard(epoch) for key, epoch in self._epochs.items()}
-        if not self._has_figures:
-            return
-        self._has_figures = False  # first, so that no thread's figure is missed
-        self._meters, self._estimates, self.memory = {}, {}, {}
-        for key, run in self._runs.items():
-            if key in self._epochs:
-                self._meters[key] = run.state.meter
+        changes = self._reconciler.take_changes()
+        for key, shard in changes.items():
+            self._update(key, shard)
+        keys: Iterable[str] = filter(self._runs.__contains__, changes)
+        if self._has_figures:
+            self._has_figures = False  # first, so that no thread's figure is missed
+            keys, self.memory = self._runs, {}
+        for key in keys:
+            run = self._runs[key]
+            self.note_run(run)
             if run.state.memory is not None:
                 self.memory[key] = run.state.memory
+
+    def _update(self, key: str, shard: LocalShard | None) -> None:
+        for table in (self.starting, self.memory, self._meters, self._estimates):
+            table.pop(key, None)
+        if shard is None or not shard.is_held:
+            self._epochs.pop(key, None)
+            self._entries.pop(key, None)
+            return
+        self._epochs[key], self._entries[key] = shard.epoch, HeldShard(shard.epoch)
+        if shard.phase is Phase.STARTING:
+            self.starting[key] = None
 
     def report_given(self, loads: Mapping[str, float]) -> dict[str, HeldShard]:
         """Return the shards with these loads, in place of their meters'."""

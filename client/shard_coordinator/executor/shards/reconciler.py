@@ -77,6 +77,7 @@ class Reconciler:
         self._shards: dict[str, LocalShard] = {}
         # The keys of live or assigned shards, except those that simply start, run or stop.
         self._unsettled: Final[dict[str, None]] = {}
+        self._changed: dict[str, None] = {}
         self._released: Final = ReleasedEpochs()
 
     @property
@@ -93,6 +94,11 @@ class Reconciler:
     def floor(self) -> Cursor | None:
         """The oldest cursor accepted for an assignment set. None while there is no lease."""
         return self._floor
+
+    @property
+    def is_leaving(self) -> bool:
+        """Whether the executor will start no more shards."""
+        return self._is_leaving
 
     @property
     def is_empty(self) -> bool:
@@ -116,13 +122,10 @@ class Reconciler:
         """Return the epochs to report in a heartbeat; see `LocalShard.is_held`."""
         return {key: shard.epoch for key, shard in self._shards.items() if shard.is_held}
 
-    def starting(self) -> list[str]:
-        """The held shards whose start is queued or in progress."""
-        return [
-            key
-            for key, shard in self._shards.items()
-            if shard.phase is Phase.STARTING and shard.is_held
-        ]
+    def take_changes(self) -> dict[str, LocalShard | None]:
+        """Return the shards that may have changed since the last call, or None if one is gone."""
+        keys, self._changed = self._changed, {}
+        return {key: self._shards.get(key) for key in keys}
 
     def last_held(self) -> dict[str, int]:
         """Return the epochs of shards stopped by a lost lease, until the next assignment set."""
@@ -233,7 +236,8 @@ class Reconciler:
     # Event handlers
 
     def _renewed(self, event: Renewed, now: float) -> list[Action]:
-        cursor, before = event.cursor, (self._lease, self._floor, self._withheld.keys())
+        cursor, lease_before = event.cursor, self._lease
+        ownership_before = (self._floor, self._withheld.keys())
         if self._floor is None or self._floor.cluster_id != cursor.cluster_id:
             self._floor = cursor
             self._assigned = None
@@ -244,8 +248,12 @@ class Reconciler:
         self._hung_stop_s = max(local_shard.HUNG_STOP_S, event.ttl_s)
         for shard in filter(None, map(self._shards.get, overdue)):
             shard.was_withheld = True
-        is_same = before == (self._lease, self._floor, self._withheld.keys())
-        return [] if is_same else self._converge_all(now)
+        if ownership_before != (self._floor, self._withheld.keys()):
+            return self._converge_all(now)
+        if self._lease is lease_before:
+            return []
+        # Visiting every shard after a late renewal would make the next one late too.
+        return [action for key in list(self._unsettled) for action in self._converge(key, now)]
 
     def _lease_lost(self, now: float, *, is_closed: bool = False) -> list[Action]:
         self._released.record_lease_loss(self._shards.values())
@@ -360,6 +368,7 @@ class Reconciler:
 
     def _converge(self, key: str, now: float, *, is_new_set: bool = False) -> list[Action]:
         actions = self._transition(key, now, is_new_set=is_new_set)
+        self._changed[key] = None
         if self._is_settled(key):
             self._unsettled.pop(key, None)
         else:
@@ -367,13 +376,15 @@ class Reconciler:
         return actions
 
     def _is_settled(self, key: str) -> bool:
-        """Whether neither time nor a change to other shards' assignments can affect the shard."""
+        """Whether time, the end of a suspension and other shards' assignments cannot affect it."""
         shard = self._shards.get(key)
         if shard is None:
             return self._assignment(key) is None or (self._is_leaving and self.is_assigned(key))
         if shard.phase is Phase.STOPPING:
             return not (shard.is_orphan or shard.was_withheld or shard.lost_lease)
-        return shard.phase is Phase.RUNNING or shard.phase is Phase.STARTING
+        if shard.phase is Phase.RUNNING:
+            return not shard.must_restart
+        return shard.phase is Phase.STARTING
 
     def _transition(self, key: str, now: float, *, is_new_set: bool) -> list[Action]:
         shard = self._shards.get(key)

@@ -471,6 +471,8 @@ class ShardRunner:
         self._start_queue.add(key, is_start=is_start, is_promoted=key in self.starts.keys)
 
     def _begin_due_starts(self) -> None:
+        if self._state is LeaseState.SUSPENDED and not self.reconciler.is_leaving:
+            return  # each would be skipped and queued again, which delays the renewal further
         for key, is_start, context in self._start_queue.take_due():
             self._spawn(self._begin(key, is_start=is_start), context)
 
@@ -560,7 +562,7 @@ class ShardRunner:
         handle.activity.is_kept = partial(self.is_kept, key)
         handle.activity.on_begin = partial(self._used.add, key)
         self._shards[key] = ShardRun(handle, state, self._code, self.failures, self._work_changed)
-        self.held.outdate()
+        self.held.note_run(self._shards[key])
         return self._shards[key]
 
     def _report_crash(self, handle: Shard, error: str, exception: BaseException | None) -> None:

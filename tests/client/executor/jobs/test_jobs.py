@@ -9,6 +9,7 @@ from datetime import timedelta
 from itertools import pairwise
 from types import SimpleNamespace
 
+import anyio.to_thread
 import pytest
 
 from shard_coordinator import LoadRecorder, errors
@@ -510,6 +511,7 @@ async def wait_in_real_time(event):
     [
         (asyncio.to_thread, 2),
         (asyncio.to_thread, None),
+        (anyio.to_thread.run_sync, 2),
         (in_own_pool, 2),
         (with_own_timeout, 2),
         (beside_an_error, None),
