@@ -215,14 +215,16 @@ class Scheduler:
         self._failing[job] = None
         if failed.count == 1 or _is_another_minute(before.error_ms, now_ms):
             self._records.write(job.record)
+        is_repeat = failed.count > 1 and text == before.error
         _log.error(
-            "job_failed job=%s shard=%r namespace=%s failures=%d retry_in_s=%.1f",
+            "job_failed job=%s shard=%r namespace=%s failures=%d retry_in_s=%.1f error=%r",
             job.job.name,
             attempt.shard.key,
             attempt.shard.namespace,
             failed.count,
             (job.ready_ms - now_ms) / 1000,
-            exc_info=error,
+            text,
+            exc_info=None if is_repeat else error,
         )
 
     def _end(self, job: ShardJob) -> None:

@@ -481,6 +481,16 @@ async def test_a_thread_past_its_timeout_overlaps_with_no_retry_and_no_new_owner
     assert (len(calls), site.cluster.owners()["0"] == shard.executor) == (1, False)
 
 
+async def test_a_repeated_error_is_logged_with_one_traceback(site, caplog):
+    site.fails = lambda _worker, _key: True
+    await site.start("a")
+    await site.declare(1)
+    await site.cluster.until(lambda: len(site.begun["0"]) > 3)
+    logged = [one for one in caplog.records if one.msg.startswith("job_failed")][:3]
+    assert [bool(one.exc_info) for one in logged] == [True, False, False]
+    assert "no route" in logged[-1].getMessage()
+
+
 class OwnPool(ThreadPoolExecutor):
     """Like a process pool, it must get the function unchanged."""
 
