@@ -4,10 +4,12 @@ import contextlib
 import functools
 from collections.abc import Callable, Iterator
 from types import TracebackType
-from typing import Any, Final, NoReturn, ParamSpec, TypeVar, cast
+from typing import Any, Final, NoReturn, ParamSpec, TypeVar
 
 P = ParamSpec("P")
 F = TypeVar("F", bound=Callable[..., object])
+
+_ENDED: Final = object()
 
 
 class WrongWithError(TypeError, AttributeError):
@@ -28,18 +30,24 @@ class WrongWith:
 
 
 class InUse:
-    """The result of `Shard.in_use`: a context manager that is also a decorator."""
+    """The result of `Shard.in_use`: a context manager that is also a decorator.
 
-    __slots__ = ("_manager",)
+    It runs the generator itself, because the result of `contextlib.contextmanager` takes no
+    `__aenter__`, and a wrapper around that would slow down every job.
+    """
+
+    __slots__ = ("_args", "_generator", "_options", "_steps")
     __aenter__ = WrongWith(
         "write `with shard.in_use():` without `async`; the block may still contain `await`"
     )
 
-    def __init__(self, manager: Any) -> None:
-        self._manager: Final = manager
+    def __init__(self, generator: Any, args: tuple[Any, ...], options: dict[str, Any]) -> None:
+        self._generator, self._args, self._options = generator, args, options
+        self._steps: Final = generator(*args, **options)
 
     def __enter__(self) -> None:
-        self._manager.__enter__()
+        if self._steps.gi_suspended or next(self._steps, _ENDED) is _ENDED:
+            raise RuntimeError("call `in_use()` again for each block")
 
     def __exit__(
         self,
@@ -47,19 +55,30 @@ class InUse:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        self._manager.__exit__(kind, error, trace)  # it never suppresses an error
+        if kind is None:
+            next(self._steps, None)
+            return
+        error = kind() if error is None else error
+        try:
+            self._steps.throw(error)
+        except BaseException as raised:
+            # A generator turns a `StopIteration` into a `RuntimeError`.
+            is_converted = isinstance(error, StopIteration) and raised.__cause__ is error
+            if raised is not error and not is_converted:
+                raise
+            error.__traceback__ = trace  # without this frame, which refers to the error
 
     def __call__(self, function: F) -> F:
         """Run each call of the function in a block."""
-        return cast("F", self._manager(function))
+        manager = contextlib.contextmanager(self._generator)(*self._args, **self._options)
+        return manager(function)
 
 
 def in_use_manager(generator: Callable[P, Iterator[None]]) -> Callable[P, InUse]:
-    """Like `contextlib.contextmanager`, for an `in_use` method."""
-    create = contextlib.contextmanager(generator)
+    """Like `contextlib.contextmanager`, for an `in_use` method. It must suppress no error."""
 
     @functools.wraps(generator)
     def in_use(*args: P.args, **options: P.kwargs) -> InUse:
-        return InUse(create(*args, **options))
+        return InUse(generator, args, options)
 
     return in_use

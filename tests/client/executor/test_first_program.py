@@ -141,6 +141,26 @@ def test_in_use_is_also_a_decorator():
     assert [double(1), double(2)] == [2, 4]
 
 
+@pytest.mark.parametrize("kind", [OSError, StopIteration, GeneratorExit, asyncio.CancelledError])
+def test_an_error_leaves_in_use_unchanged(kind):
+    shard, error = LoneShard("acme"), kind()
+    with pytest.raises(kind) as raised, shard.in_use():
+        raise error
+    assert raised.value is error
+    assert error.__traceback__.tb_next is None
+    assert not shard.activity.requests()
+
+
+def test_the_result_of_in_use_serves_one_block():
+    shard = LoneShard("acme")
+    with (block := shard.in_use()):
+        with pytest.raises(RuntimeError, match="again for each block"), block:
+            pass
+        assert shard.activity.requests()
+    with pytest.raises(RuntimeError, match="again for each block"), block:
+        pass
+
+
 @pytest.mark.parametrize("variable", ["SHARDCTL_CA_FILE", "SHARDCTL_TOKEN_FILE"])
 def test_a_missing_file_is_reported_with_its_variable(variable, monkeypatch, tmp_path):
     monkeypatch.setenv(variable, str(tmp_path / "missing"))

@@ -22,6 +22,13 @@ _DECAY: Final = 0.9  # per job, so that one long job is forgotten after some doz
 _COMPARED_JOBS_MAX: Final = 16  # at the end of each job; a shard can have thousands open
 
 
+class _History:
+    """What the earlier jobs of a worker have shown."""
+
+    usual_s = 0.0
+    may_be_helper = False  # other jobs may be waiting for its jobs, as a batch does for its items
+
+
 class Jobs:
     """The `in_use` blocks of one run. A worker is a task or a thread that enters them."""
 
@@ -29,9 +36,7 @@ class Jobs:
         self._scope, self._main, self._members = scope, main, members
         self._activity: Final[Activity] = scope.activity
         # By worker, and by coroutine function for the tasks that do only one job.
-        self._usual_s: Final = weakref.WeakKeyDictionary[object, float]()
-        # Whether other jobs may be waiting for a worker's jobs, as a batch does for its items.
-        self._may_be_helper: Final = weakref.WeakKeyDictionary[object, bool]()
+        self._histories: Final = weakref.WeakKeyDictionary[object, _History]()
 
     def blocks(self) -> list[Block]:
         """Return the run's open blocks."""
@@ -42,34 +47,33 @@ class Jobs:
         """Record a block that was admitted, and has ended."""
         if block.is_part_of_job or (worker := block.worker()) is None:
             return
-        for key in (worker,) if self.has_done_job(worker) else (worker, _kind(worker)):
-            self._usual_s[key] = max(duration_s, _DECAY * self._usual_s.get(key, 0.0))
-        may_be_helper = False
+        if (own := self._histories.get(worker)) is None:
+            own, shared = _History(), self._histories.setdefault(_kind(worker), _History())
+            shared.usual_s = max(duration_s, _DECAY * shared.usual_s)
+            self._histories[worker] = own
+        own.usual_s, own.may_be_helper = max(duration_s, _DECAY * own.usual_s), False
         for use in self._activity.requests()[:_COMPARED_JOBS_MAX]:
-            if use is block or may_be_helper:
+            if use is block or own.may_be_helper:
                 break
-            may_be_helper = (
-                isinstance(use, Block) and use.is_work and not self._is_peer(worker, use)
-            )
-        self._may_be_helper[worker] = may_be_helper
+            if isinstance(use, Block) and use.is_work:
+                own.may_be_helper = not self._is_peer(worker, use)
 
     def _is_peer(self, worker: object, job: Block) -> bool:
         """Whether the job's worker runs the same function, with jobs that are not much longer."""
-        other_s = max(self._activity.age_s(job), self._expected_s(job.worker()))
-        return (
-            _kind(job.worker()) is _kind(worker) and other_s <= _PEER_RATIO * self._usual_s[worker]
-        )
+        other_s = max(self._activity.age_s(job), self._history(job.worker()).usual_s)
+        is_similar = other_s <= _PEER_RATIO * self._history(worker).usual_s
+        return is_similar and _kind(job.worker()) is _kind(worker)
 
-    def _expected_s(self, key: object) -> float:
-        return self._usual_s[key] if self.has_done_job(key) else 0.0
+    def _history(self, key: object) -> _History:
+        return self._histories[key] if key in self._histories else _History()
 
     def has_done_job(self, worker: object) -> bool:
         """Whether the worker has ended a job before."""
-        return worker in self._usual_s
+        return worker in self._histories
 
     def is_long(self, job: Block, age_s: float) -> bool:
         """Whether the job is far from its usual end, so that balancing should not wait for it."""
-        return not job.is_part_of_job and abs(age_s - self._expected_s(job.worker())) > SOON_S
+        return not job.is_part_of_job and abs(age_s - self._history(job.worker()).usual_s) > SOON_S
 
     def admits(self, block: Block, *, is_closed: bool) -> bool:
         """Whether a block may begin although the run should end."""
@@ -77,9 +81,9 @@ class Jobs:
         member = self._members.get(current_task())
         if any(job in block.enclosing or self._would_cancel(member, job) for job in others):
             return True
-        is_helper = self._may_be_helper.get(block.worker(), False)
+        is_helper = self._history(block.worker()).may_be_helper
         if is_closed:
-            batches = (job for job in others if not self._may_be_helper.get(job.worker() or job))
+            batches = (job for job in others if not self._history(job.worker()).may_be_helper)
             return is_helper and any(map(self._ends_soon, batches))
         if not self.has_done_job(block.worker()):
             return True  # its parent has taken this job from a queue, and would take the next
@@ -121,7 +125,7 @@ class Jobs:
         if not (isinstance(use, Block) and use.scope is self._scope):
             return age_s < LONG_WORK_S
         key = use.worker() if self.has_done_job(use.worker()) else _kind(use.worker())
-        usual_s = self._expected_s(key)
+        usual_s = self._history(key).usual_s
         is_usual = abs(age_s - usual_s) <= SOON_S and age_s <= 2 * usual_s + _SLACK_S
         return use.is_part_of_job or (self.has_done_job(key) and is_usual)
 
