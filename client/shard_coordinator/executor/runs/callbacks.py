@@ -34,11 +34,5 @@ class CallbackRun(Run):
 
     async def stop(self) -> None:
         """Call `on_stop`, and wait for the tasks that it has cancelled."""
-        with self.scope.entered():
-            self.scope.begin_clean_up()
-            try:
-                await run_callback(self._on_stop, self._shard)
-            finally:
-                await self.scope.close()
-        if self.scope.error is not None:
-            raise self.scope.error
+        self.scope.begin_clean_up()
+        await self.scope.run_and_close(lambda: run_callback(self._on_stop, self._shard))

@@ -18,21 +18,22 @@ _TASK_CREATION: Final = (
 _HELD_TASKS_MAX: Final = 100  # a longer list in a generator is data, and is not searched
 
 
-def read_task_creation(*coroutines: object) -> tuple[bool, object]:
+def read_task_creation(main: object, parent: object) -> tuple[bool, object]:
     """Return whether the new task is a child, and the code of the coroutine that creates it.
 
-    A child is from `gather`, a task group or the bodies of these coroutines.
+    A child is from `gather`, a task group or the body of either coroutine.
     """
-    frame, is_child, creator = inspect.currentframe(), None, None
-    while frame is not None and (is_child is None or creator is None):
-        code = frame.f_code
-        creator = creator or (code if code.co_flags & inspect.CO_COROUTINE else None)
-        if is_child is None and frame.f_globals.get("__name__", "").startswith(_TASK_CREATION):
-            is_child = _CREATES_CHILD.get(code.co_qualname)
-        elif is_child is None:
-            is_child = any(frame is getattr(one, "cr_frame", None) for one in coroutines)
+    frame, is_child = inspect.currentframe(), None
+    while frame and frame.f_globals.get("__name__", "").startswith(_TASK_CREATION):
+        if is_child is None:
+            is_child = _CREATES_CHILD.get(frame.f_code.co_qualname)
         frame = frame.f_back
-    return bool(is_child), creator
+    if frame and is_child is None:
+        is_in_main = frame is getattr(main, "cr_frame", None)
+        is_child = is_in_main or frame is getattr(parent, "cr_frame", None)
+    while frame and not frame.f_code.co_flags & inspect.CO_COROUTINE:
+        frame = frame.f_back
+    return bool(is_child), frame and frame.f_code
 
 
 def code_awaiting_slot(coroutine: Any) -> object:

@@ -43,7 +43,7 @@ class GeneratorRun(Run):
 
     async def start(self, on_end: Callable[[BaseException | None], object]) -> None:
         """Run the generator up to its `yield`."""
-        self._task = asyncio.create_task(self._run())
+        self._task = asyncio.create_task(self.scope.run_and_close(self._run_generator))
         try:
             await self._wait_for_yield()
         except asyncio.CancelledError:
@@ -75,15 +75,6 @@ class GeneratorRun(Run):
     def _failure(self) -> BaseException:
         error = None if self._task.cancelled() else self._task.exception()
         return error or self._worker_error or RuntimeError("the shard generator was cancelled")
-
-    async def _run(self) -> None:
-        with self.scope.entered():
-            try:
-                await self._run_generator()
-            finally:
-                await self.scope.close()
-        if self.scope.error is not None:
-            raise self.scope.error
 
     async def _run_generator(self) -> None:
         try:

@@ -4,7 +4,7 @@ import asyncio
 import enum
 import weakref
 from collections.abc import Iterator
-from typing import Any, Final
+from typing import Any
 
 from shard_coordinator.executor.deadlines import NEVER
 
@@ -26,6 +26,10 @@ class Member:
     """
 
     task: asyncio.Task[Any]
+    role = Role.SHARED
+    is_from_library = True  # only `owns_tasks` can make it a child
+    is_from_callback = True  # a pooled connection calls back in the context of its opener's run
+    helps_clean_up = False  # it closes a generator, or a task that is ending has started it
     awaited: asyncio.Future[Any] | None = None  # while it is suspended
     started_in: object = None  # the code of the coroutine function that created it
     is_waiting_for_end = False  # its wait for a semaphore was withdrawn
@@ -38,16 +42,14 @@ class Member:
     _earlier_requests = 0  # the part of `task.cancelling()` that is not about this stop
     _delivered_requests = 0  # `task.cancelling()` when it last resumed
     _errors: tuple[weakref.ref[BaseException], ...] = ()
+    # Weak, or tasks that each start their successor would form an endless chain.
+    _parent: "weakref.ref[Member] | None" = None
 
-    def __init__(self, role: Role, parent: "Member | None", work: object = None) -> None:
-        self.role, self.work = role, work
-        self.is_from_library = role is not Role.OWNED  # only `owns_tasks` can make it a child
-        # A callback of a pooled connection has the context of the run that opened it.
-        self.is_from_callback: bool = parent.is_from_callback if parent else role is not Role.OWNED
-        # Weak, or tasks that each start their successor would form an endless chain.
-        self._parent: Final = None if parent is None else weakref.ref(parent)
-        is_parent_ending = parent is not None and (parent.helps_clean_up or parent.is_cancelled)
-        self.helps_clean_up: bool = role is Role.CLOSER or is_parent_ending
+    def __init__(self, parent: "Member | None" = None, work: object = None) -> None:
+        self.work = work
+        if parent is not None:
+            self._parent, self.is_from_callback = weakref.ref(parent), parent.is_from_callback
+            self.helps_clean_up = parent.helps_clean_up or parent.is_cancelled
 
     def ancestors(self) -> Iterator["Member"]:
         """Yield the task that started this one, and so on."""

@@ -10,7 +10,7 @@ import enum
 import functools
 import logging
 import weakref
-from collections.abc import AsyncGenerator, Coroutine, Iterator
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterator
 from concurrent.futures import Future
 from typing import Any, Final
 
@@ -41,7 +41,7 @@ _CLOSER_TYPE: Final = "async_generator_athrow"
 class Ending(enum.IntEnum):
     """How far the end of a run has come. It only advances."""
 
-    NOT_ASKED = enum.auto()
+    NOT_ASKED = 0  # false, which each step can test faster than it can look up a member
     ASKED = enum.auto()  # a task's jobs are ending
     CLEANING_UP = enum.auto()  # the task was cancelled, or the stop code runs
     RETURNED = enum.auto()  # the user's function has ended, and what it started is ending
@@ -64,8 +64,8 @@ class Scope:
         self._survivors: Final = survivors
         self._members: Final[dict[asyncio.Task[Any] | None, Member]] = {}
         self._generators: weakref.WeakKeyDictionary[Any, None] | None = None  # oldest first
-        self._thread_calls: Final[dict[Future[None], str]] = {}
-        self._abandoned_at: Final[dict[Future[None], float]] = {}  # of the calls that still run
+        # Each call's name, and since when no task has awaited it.
+        self._thread_calls: Final[dict[Future[None], tuple[str, float]]] = {}
         self._began_at: Final = self._clock()
         self._timed_out_at = -NEVER
         self._cancelled_at = NEVER
@@ -92,9 +92,10 @@ class Scope:
         if self.ending is Ending.COMPLETE:  # from a survivor, a timer or a pooled connection
             return self._name_late_task(create(work))
         parent = self._members.get(current_task())
-        is_closer = type(work).__name__ == _CLOSER_TYPE
-        member = Member(Role.CLOSER if is_closer else Role.SHARED, parent, work)
-        if not is_closer:
+        member = Member(parent, work)
+        if type(work).__name__ == _CLOSER_TYPE:
+            member.role, member.helps_clean_up = Role.CLOSER, True
+        else:
             self._classify(member, parent)
         task = member.task = create(self._followed(member, work))
         self._members[task] = member
@@ -139,26 +140,27 @@ class Scope:
         self, call: Future[None], func: object, result: asyncio.Future[Any]
     ) -> None:
         """Note a call in a thread pool."""
+        name = name_of(func)
 
         def abandon(_result: object) -> None:
-            self._abandoned_at[call] = self._clock()
+            self._thread_calls[call] = name, self._clock()
             call.add_done_callback(forget)
 
         def forget(_call: object) -> None:
-            del self._thread_calls[call], self._abandoned_at[call]
+            del self._thread_calls[call]
             self.note_change()
 
-        self._thread_calls[call] = name_of(func)
+        self._thread_calls[call] = name, NEVER
         result.add_done_callback(abandon)
 
     def _threads_awaited_until(self) -> float:
-        calls = list(self._thread_calls) if self._owns_all else []
-        abandoned_at = max((self._abandoned_at.get(call, NEVER) for call in calls), default=-NEVER)
+        calls = self._thread_calls.copy().values() if self._owns_all else ()
+        abandoned_at = max((at for _, at in calls), default=-NEVER)
         return thread_deadline(abandoned_at, self._timed_out_at, self._cancelled_at)
 
     def note_change(self) -> None:
         """Review an end that is in progress, as after a change of the lease. Thread-safe."""
-        if Ending.NOT_ASKED < self.ending < Ending.COMPLETE:
+        if self.is_ending and self.ending is not Ending.COMPLETE:
             self._alarm.wake()
 
     # The steps of its tasks
@@ -196,15 +198,20 @@ class Scope:
         return member.awaited
 
     @property
+    def is_ending(self) -> bool:
+        """Whether the run was asked to end, or has ended."""
+        return bool(self.ending)
+
+    @property
     def _is_end_wanted(self) -> bool:
-        return self._is_move_queued or self.ending is not Ending.NOT_ASKED
+        return self._is_move_queued or bool(self.ending)
 
     def _note_error(self, member: Member, error: BaseException) -> bool:
         """Record the error that ends a task. Return whether to hold that end back for now."""
         if isinstance(error, TimeoutError):
             self._timed_out_at = self._clock()
         if not isinstance(error, Exception):
-            if self.ending is not Ending.NOT_ASKED:
+            if self.is_ending:
                 self.release_variables(error)
         elif self.ending >= Ending.CLEANING_UP:
             self._has_clean_up_raised |= member.is_cancelled
@@ -226,6 +233,16 @@ class Scope:
         if self._members:
             self._alarm.wake()
 
+    async def run_and_close(self, call: Callable[[], Awaitable[object]]) -> None:
+        """Run the last of the user's code, and end what it leaves behind. Raises their errors."""
+        with self.entered():
+            try:
+                await call()
+            finally:
+                await self.close()
+        if self.error is not None:
+            raise self.error
+
     async def close(self) -> None:
         """End what the user's function has left behind. Call this inside `entered`."""
         self.begin_clean_up()
@@ -244,7 +261,7 @@ class Scope:
         if self._survivors is not None:
             for survivor in list(self._members) or self._open_generators():
                 self._survivors.add(self._shard, survivor, name_of(survivor))
-            for call, name in self._thread_calls.copy().items():
+            for call, (name, _) in self._thread_calls.copy().items():
                 self._survivors.add(self._shard, call, name)
 
     def _close_oldest_generator(self) -> bool:

@@ -48,7 +48,9 @@ class TaskScope(Scope, ShardTaskScope):
         self._limits = _OWNER_LIMITS if owns_tasks else StopLimits()
         self._shown_errors, self._on_child_error = child_errors, on_child_error
         self._loop, self._thread = asyncio.get_running_loop(), threading.get_ident()
-        self._main: Member = Member(Role.OWNED, None)
+        self._main: Member = Member()
+        self._main.role = Role.OWNED
+        self._main.is_from_library = self._main.is_from_callback = False
         self.jobs: Final = Jobs(self, self._main, self._members)
         self._work_ended_at = NEVER
         self._waits_for_jobs = True
@@ -179,11 +181,6 @@ class TaskScope(Scope, ShardTaskScope):
         raise member.refusal()
 
     # The stop
-
-    @property
-    def is_ending(self) -> bool:
-        """Whether the run was asked to end, or has ended."""
-        return self.ending is not Ending.NOT_ASKED
 
     def is_cleaning_up(self) -> bool:
         """Whether the current task was cancelled, or knows of the stop."""

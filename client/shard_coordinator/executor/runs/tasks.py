@@ -149,17 +149,14 @@ class TaskRun(Run):
             await self.scope.run(work, body)
 
     async def _call_in_thread(self) -> Any:
-        context, shard = shared_context(), self._shard  # it may run an event loop of its own
-
-        def call() -> object:
-            if self._recorder is None:
-                return context.run(self._function, shard)
-            return context.run(self._recorder.call, shard, self._function, shard)
-
+        call = functools.partial(self._function, self._shard)
+        if self._recorder is not None:
+            call = functools.partial(self._recorder.call, self._shard, call)
+        context = shared_context()  # it may run an event loop of its own
         self.scope.is_in_thread = True
         try:
             with contextlib.closing(CallbackThread()) as thread:
-                return await thread.run_unpaced(call)
+                return await thread.run_unpaced(lambda: context.run(call))
         finally:
             self.scope.is_in_thread = False
 

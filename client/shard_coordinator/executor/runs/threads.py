@@ -3,13 +3,15 @@
 Objects such as `sqlite3` connections work only in the thread that created them.
 """
 
+import contextlib
 import contextvars
 import logging
 from collections import Counter
 from collections.abc import AsyncGenerator, Callable, Iterator
+from functools import partial
 from typing import Any, Final, TypeVar
 
-from shard_coordinator._support.user_code.callbacks import CallbackThread, run_callback
+from shard_coordinator._support.user_code.callbacks import CallbackThread
 from shard_coordinator.shard import Shard
 
 T = TypeVar("T")
@@ -37,18 +39,14 @@ def in_one_thread(
     shard_counts = Counter[CallbackThread]()
 
     async def run(shard: Shard) -> AsyncGenerator[T, None]:
-        generator, context = function(shard), contextvars.copy_context()
-
-        def advance() -> list[Any]:  # in a list, because `run_callback` awaits an awaitable
-            return [context.run(next, generator, _ENDED)]
-
+        advance: Any = partial(contextvars.copy_context().run, next, function(shard), _ENDED)
         idle = [thread for thread in shard_counts if not thread.is_busy]
         is_full = idle and len(shard_counts) >= 2 * concurrency
         thread = min(idle, key=shard_counts.__getitem__) if is_full else CallbackThread()
         shard_counts[thread] += 1
         _thread_by_shard[shard] = thread
         try:
-            while (value := (await _run_in(thread, advance, shard))[0]) is not _ENDED:
+            while (value := await _run_in(thread, advance, shard)) is not _ENDED:
                 yield value
         finally:
             _thread_by_shard.pop(shard, None)
@@ -70,4 +68,5 @@ async def _run_in(thread: CallbackThread, step: Callable[[], T], shard: Shard) -
         shard.key,
         "another shard's callback hangs in the thread that started it",
     )
-    return await run_callback(step)
+    with contextlib.closing(CallbackThread()) as other:
+        return await other.run(step)
