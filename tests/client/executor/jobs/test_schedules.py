@@ -5,11 +5,15 @@ from datetime import UTC, datetime, timedelta
 from functools import partial
 from itertools import pairwise
 
+import msgspec
 import pytest
 
+from coordinator.api.schemas.jobs import JobsRequest
+from coordinator.core.model import jobs as model
 from shard_coordinator import Executor
+from shard_coordinator.executor.jobs import definitions, records, scheduler
 from shard_coordinator.executor.jobs.definitions import define_job
-from shard_coordinator.executor.jobs.progress import ShardJob
+from shard_coordinator.executor.jobs.progress import CLOCK_SKEW_MS, ShardJob
 from shard_coordinator.executor.jobs.schedules import parse_schedule
 
 HOUR, DAY = 3_600_000, 86_400_000
@@ -79,8 +83,35 @@ def test_an_owner_continues_from_a_run_at_nine(cron, arrives_h, due_h):
     assert new.due_ms(max(now_ms, new.ready_ms)) == NEW_YEAR + due_h * HOUR
 
 
-def test_a_range_of_days_can_end_on_sunday():
-    assert job(cron="0 0 * * sat-sun").schedule.after("", NEW_YEAR + DAY) == NEW_YEAR + 2 * DAY
+@pytest.mark.parametrize(
+    ("cron", "zone", "times"),
+    [
+        ("0 0 * * sat-sun", None, "2027-01-02T00:00Z 2027-01-03T00:00Z 2027-01-09T00:00Z"),
+        ("0 0 * * */2", None, "2026-01-01T00:00Z 2026-01-03T00:00Z 2026-01-04T00:00Z"),
+        ("0 0 L * *", None, "2015-09-30T00:00Z 2015-10-31T00:00Z 2015-11-30T00:00Z"),
+        ("0 0 2 * FRI", None, "2023-05-02T00:00Z 2023-05-05T00:00Z"),  # either field
+        ("0 0 */2 * FRI", None, "2023-05-05T00:00Z 2023-05-19T00:00Z"),  # both, as in Debian
+        ("0 0 * * 0-4", "America/Chicago", "2021-03-14T00:00-06 2021-03-15T00:00-05"),
+        ("0 2 * * *", "America/New_York", "2013-03-09T02:00-05 2013-03-10T03:00-04"),
+        (
+            "30 * * * *",
+            "Europe/Helsinki",
+            "2017-10-29T03:30+03 2017-10-29T03:30+02 2017-10-29T04:30+02",
+        ),
+    ],
+)
+def test_due_times_that_other_schedulers_got_wrong(cron, zone, times):
+    schedule = job(cron=cron, timezone=zone).schedule
+    times_ms = [round(datetime.fromisoformat(one).timestamp()) * 1000 for one in times.split()]
+    for due, following in pairwise(times_ms):
+        assert (schedule.latest("", following - 1), schedule.after("", due)) == (due, following)
+
+
+def test_the_kit_and_the_nodes_have_the_same_limits():
+    assert (CLOCK_SKEW_MS, scheduler._JOBS_MAX) == (model.CLOCK_SKEW_MS, model.JOBS_MAX)
+    record = {"key": "acme", "job": "x" * definitions._NAME_CHARS_MAX, "next_ms": 0}
+    batch = {"records": [record] * records._BATCH_MAX, "read": ["acme"] * records._BATCH_MAX}
+    msgspec.convert({"incarnation": "a" * 32, **batch}, JobsRequest)
 
 
 def test_a_retry_waits_for_a_twentieth_of_the_failure_within_limits():
@@ -111,6 +142,7 @@ def test_a_retry_waits_for_a_twentieth_of_the_failure_within_limits():
         ({"cron": "0 0 */31 2 MON#5"}, "matches no date"),
         ({"cron": "* * * * * *"}, "five fields"),
         ({"cron": "*/90 * * * *"}, "cannot exceed 60; use `every`"),
+        ({"cron": "0 8 * * FRI-MON"}, "bad day-of-week"),
         ({"cron": "@daily"}, "five fields"),
         ({"cron": "0 9 * * *", "timezone": "Paris"}, "unknown time zone 'Paris'"),
         ({"cron": "0 9 * * *", "timezone": "Europe"}, "unknown time zone"),
