@@ -26,6 +26,9 @@ class Tenant(models.Model):
         with connection.cursor() as cursor:
             cursor.execute("INSERT INTO runs SELECT %s FROM pg_sleep(0.05)", [self.id])
 """
+ASYNC_JOB = """async def sync(shard):
+            from asgiref.sync import sync_to_async
+            await sync_to_async((await Tenant.objects.aget(id=shard.key)).sync)()"""
 TABLES = """
 CREATE TABLE shop_tenant AS SELECT generate_series(1, 1000) AS id; CREATE TABLE runs (id int)
 """
@@ -59,11 +62,16 @@ async def test_the_test(shard_cluster):
 @pytest.mark.long
 @pytest.mark.timeout(500)
 @pytest.mark.usefixtures("shard_node")
-@pytest.mark.parametrize("max_age", [0, None])
-async def test_django_serves_a_thousand_tenants(tmp_path, processes, monkeypatch, max_age):
+@pytest.mark.parametrize(("max_age", "is_async"), [(0, False), (None, False), (0, True)])
+async def test_django_serves_a_thousand_tenants(
+    tmp_path, processes, monkeypatch, max_age, is_async
+):
     monkeypatch.chdir(tmp_path)
     (commands := tmp_path / "shop/management/commands").mkdir(parents=True)
     write_examples("docs/jobs.md", commands)
+    if is_async:
+        program = commands / "run_jobs.py"
+        program.write_text(re.sub(r"def sync\(shard\):\n.*", ASYNC_JOB, program.read_text()))
     (tmp_path / "shop/models.py").write_text(MODELS)
     database = {"ENGINE": "django.db.backends.postgresql", "NAME": "fence", "CONN_MAX_AGE": max_age}
     settings = f"INSTALLED_APPS = ['shop']\nDATABASES = {{'default': {database}}}"

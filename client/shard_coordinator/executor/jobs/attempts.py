@@ -5,7 +5,6 @@ import contextvars
 import inspect
 import logging
 import math
-import sys
 from collections.abc import Callable, Coroutine
 from datetime import datetime
 from functools import partial
@@ -17,7 +16,11 @@ from shard_coordinator._support.user_code.pacing import Pacer
 from shard_coordinator.activity import Use
 from shard_coordinator.errors import LeaseLost, Misdirected
 from shard_coordinator.executor.jobs.definitions import Job
-from shard_coordinator.executor.jobs.pool_calls import PoolCalls
+from shard_coordinator.executor.jobs.django_connections import (
+    refresh_connections,
+    repair_async_connections,
+)
+from shard_coordinator.executor.jobs.leftovers import Leftovers
 from shard_coordinator.load import LoadRecorder
 from shard_coordinator.shard import Shard
 
@@ -50,23 +53,11 @@ class JobThreads:
 
 def _run_in_thread(function: Callable[[], object]) -> object:
     job_gate.wait()
-    _refresh_django()
+    refresh_connections()
     try:
         return function()
     finally:
-        _refresh_django()
-
-
-def _refresh_django() -> None:
-    """Close broken and expired connections, as Django does around each request."""
-    db = sys.modules.get("django.db")
-    if (
-        db
-        and hasattr(db, "close_old_connections")
-        and sys.modules["django.conf"].settings.configured
-    ):
-        db.reset_queries()
-        db.close_old_connections()
+        refresh_connections()
 
 
 class Attempt(Use):
@@ -78,7 +69,7 @@ class Attempt(Use):
         self.job, self.shard, self.due_ms, self.began_ms = job, shard, due_ms, began_ms
         self.has_succeeded = False  # which a thread can do even after its timeout
         self._is_in_thread = self._is_cancelled = False
-        self._pool_calls: Final = PoolCalls()
+        self._leftovers: Leftovers | None = None  # of an async run
 
     @property
     def what(self) -> str:
@@ -130,11 +121,27 @@ class Attempt(Use):
             timer = asyncio.get_running_loop().call_later(self.job.timeout_s, self._time_out)
         try:
             await self._call_and_catch()
-            self._is_in_thread = True  # so that neither a timeout nor a stop ends this wait
-            await self._pool_calls.wait(has_succeeded=self.has_succeeded)
+            if timer is not None and not self.has_succeeded:
+                timer.cancel()  # a timeout would hide the error
+            if self._leftovers is not None:
+                await self._wait_for(self._leftovers)
         finally:
             if timer is not None:
                 timer.cancel()
+
+    async def _wait_for(self, leftovers: Leftovers) -> None:
+        self._is_in_thread = True  # so that neither a timeout nor a stop ends this wait
+        if not self.has_succeeded:
+            if count := await leftovers.wait_for_all():
+                _log.warning(
+                    "job_left_work_running job=%s shard=%r tasks_and_calls=%d hint=%s",
+                    self.job.name,
+                    self.shard.key,
+                    count,
+                    "the next run no longer waits for them; create shared clients outside of jobs",
+                )
+            repair_async_connections()
+        await leftovers.wait_for_cancelled_calls()
 
     async def _call_and_catch(self) -> None:
         try:
@@ -158,7 +165,7 @@ class Attempt(Use):
         if isinstance(result, Coroutine) and self._recorder is not None:
             result = self._recorder.measure(self.shard, result)
         if inspect.isawaitable(result):  # also from a decorator's plain wrapper
-            self._pool_calls.watch()
+            self._leftovers = Leftovers()
             await result
 
     def _call_function(self) -> object:
