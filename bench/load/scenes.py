@@ -73,6 +73,9 @@ class Scene:
             factor = utilisation * self.workers / sum(self.loads)
             self.loads = [min(0.5, load * factor) for load in self.loads]
 
+    def use_equal_tenants(self, per_worker: int) -> None:
+        self.loads = [self.setup.utilisation / per_worker] * (per_worker * self.workers)
+
     def raise_a_tenant(self, load: float, *, at: int = 0, for_s: int = 0) -> int:
         """Give this load to one of the tenants that need about 4 %, and return the tenant."""
         closest = sorted(range(len(self.loads)), key=lambda key: abs(self.loads[key] - 0.04))
@@ -178,6 +181,18 @@ def step_election(scene: Scene) -> None:
     scene.events.append(Event(2, "elect"))
 
 
+def step_many(scene: Scene) -> None:
+    """The step, among 250 equal tenants per worker"""
+    scene.use_equal_tenants(250)
+    step(scene)
+
+
+def throttled_many(scene: Scene) -> None:
+    """The slower worker, among 250 equal tenants per worker"""
+    scene.use_equal_tenants(250)
+    throttled(scene)
+
+
 def steady(_scene: Scene) -> None:
     """Nothing changes"""
 
@@ -228,7 +243,7 @@ SCENES: Final[dict[str, Callable[[Scene], None]]] = {
     scene.__name__: scene
     for scene in (
         *(step, burst, giant, throttled, periodic, cold_start, skewed, process_pool, replay),
-        *(step_add, step_now, step_election),
+        *(step_add, step_now, step_election, step_many, throttled_many),
         *(steady, long_jobs, spikes, overfull, deploy, deploy_version, restart, crash),
     )
 }

@@ -26,6 +26,13 @@ def test_only_plain_locks_stay_behind_after_a_step():
     assert behind == ["Locks"]
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("scene", ["step_many", "throttled_many"])
+def test_a_worker_with_many_light_tenants_catches_up_within_twenty_seconds(scene):
+    jobs = Jobs(Scene(Setup(scene, seed=2, seconds=30, warm_up_s=100)))
+    assert max(MODELS["Ours"](jobs).longest_delays_s[20:]) < 1
+
+
 @pytest.mark.parametrize("arguments", ["stop", "step:x", "replay", "step_now --real", "--quota 1"])
 def test_a_run_that_cannot_work_is_refused(arguments):
     with pytest.raises(SystemExit, match="2"):

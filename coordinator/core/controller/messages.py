@@ -110,18 +110,20 @@ REASON_CHARS_MAX: Final = 120
 """An operator's reason is cut to this length, because every move repeats it."""
 
 
-def format_weight(weight: float) -> str:
-    """Format a weight: load or shard count, divided by a capacity that may be undeclared."""
-    return f"{weight:.3g}"
+def _describe_change(before: float, after: float) -> str:
+    """Give two weights with enough digits to tell them apart, also for a light shard.
+
+    A weight is a load or a shard count, divided by a capacity that may be undeclared.
+    """
+    digits = next((n for n in range(3, 7) if f"{before:.{n}g}" != f"{after:.{n}g}"), 3)
+    return f"from {before:.{digits}g} to {after:.{digits}g}"
 
 
 def describe_move(move: Move) -> str:
     """Describe the purpose and effect of a balancing move."""
     effect = (
-        f"it takes {move.source} from {format_weight(move.source_before)}"
-        f" to {format_weight(move.source_after)} in weight"
-        f" and {move.target} from {format_weight(move.target_before)} to"
-        f" {format_weight(move.target_after)}"
+        f"it takes {move.source} {_describe_change(move.source_before, move.source_after)}"
+        f" in weight and {move.target} {_describe_change(move.target_before, move.target_after)}"
     )
     if move.is_source_full:
         return f"{move.source} has no time left: {effect}"

@@ -55,6 +55,10 @@ SPIKE_S: Final = 10.0
 """A surge was a spike if, this long after the overload, the shard's mean is well below its peak.
 Executors wait this long while spikes recur, or while most are full and the rest may follow."""
 
+SPIKE_SIZE_MIN: Final = 0.03
+"""A smaller surge is no spike. It passes for a change only while the variance is too low, as it is
+in a namespace's first seconds."""
+
 SPIKE_LEFT_RATIO: Final = 0.6
 """The part of the peak that may be left in that mean, which a relief restarts from the peak."""
 
@@ -204,6 +208,11 @@ class OverloadTracker:
         self._heard_at = -inf
         self._catch_up_until = -inf
 
+    @property
+    def chance(self) -> float:
+        """The largest size of a surge that random arrivals explain."""
+        return SURGE_FACTOR * self._variance_s
+
     def observe(self, executor: str, usage: Usage, now: float, interval_s: float) -> None:
         """Record a heartbeat. One that is early says too little, and a late one counts once."""
         self._heard_at = now
@@ -266,22 +275,22 @@ class OverloadTracker:
     def _record_full(self, executor: str, overload: Overload, now: float) -> None:
         self.full.add(executor)
         overload.full_at, surge = now, overload.last.surge
-        if overload.is_catching_up or (surge and surge.size <= SURGE_FACTOR * self._variance_s):
+        if overload.is_catching_up or (surge and surge.size <= self.chance):
             surge = None
         if surge or overload.last.booked > (BOOKED_MAX if overload.is_catching_up else OVERBOOKED):
             overload.chance_s = min(overload.chance_s, WAIT_MIN_S)
-        if surge and surge.key and overload.is_lasting:
+        if surge and surge.key and surge.size >= SPIKE_SIZE_MIN and overload.is_lasting:
             overload.surge = max(surge, overload.surge or surge)
-        if not self._is_due(overload, now):
+        is_slowed = bool(surge and not surge.key) or overload.last.booked > OVERBOOKED
+        if not self._is_due(overload, now, may_be_spike=not is_slowed):
             self.due.discard(executor)
         elif executor not in self.due:
-            is_slowed = (surge and not surge.key) or overload.last.booked > OVERBOOKED
             if is_slowed and not overload.next_round_s:
                 overload.to_shed = SLOWED_SHED_RATIO
             self.due.add(executor)
             self.wants_pass = True
 
-    def _is_due(self, overload: Overload, now: float) -> bool:
+    def _is_due(self, overload: Overload, now: float, *, may_be_spike: bool) -> bool:
         if overload.full_s < overload.wait_s:
             return False
         if now < overload.starts_until and overload.full_s < WAIT_MAX_S:
@@ -289,7 +298,8 @@ class OverloadTracker:
         if overload.is_catching_up and overload.last.booked < BOOKED_MAX:
             return False
         usual_spikes = max(1.0, len(self.executors) / EXECUTORS_PER_SPIKE)
-        if self._recent_spikes(now) > usual_spikes or 2 * len(self.full) > len(self.executors):
+        expects_spike = may_be_spike and self._recent_spikes(now) > usual_spikes
+        if expects_spike or 2 * len(self.full) > len(self.executors):
             return overload.full_s >= SPIKE_S
         return True
 

@@ -14,6 +14,9 @@ from coordinator.core.tracking.loads.tracker import STRAINED_LAG_S
 QUICK_S: Final = 1.0
 """A move is quick if its shard is reported as running within this time of the decision."""
 
+RELIEF_LAG_S: Final = QUICK_S / 2
+"""The lag that slows down a relief. Its targets are busy, and lag a little without any start."""
+
 EXTRA_MAX: Final = 124
 """With the default limit, 128 shards of one executor can be down if starts suddenly turn slow."""
 
@@ -24,6 +27,8 @@ class MovePace:
     def __init__(self) -> None:
         self.extra = 0
         """How many moves may be in flight beyond the policy's limits."""
+        self.lag_max_s = STRAINED_LAG_S
+        """A start is not quick if its executor's event loop lags this much."""
         self.struggling: set[str] = set()
         """The executors whose latest starts lagged or mostly failed."""
         self._deadlines: dict[str, float] = {}
@@ -47,7 +52,7 @@ class MovePace:
     def record_heartbeat(self, heartbeat: Heartbeat, started: Collection[str]) -> None:
         """Judge the moves whose starts this heartbeat confirms, and those whose tasks now fail."""
         lag_s = heartbeat.process and heartbeat.process.event_loop_lag_s
-        is_strained = heartbeat.is_late or (lag_s or 0.0) >= STRAINED_LAG_S
+        is_strained = heartbeat.is_late or (lag_s or 0.0) >= self.lag_max_s
         failing = set(heartbeat.failing or ())
         if is_strained or 2 * len(failing.intersection(started)) > len(started):
             self.struggling.add(heartbeat.executor)

@@ -14,6 +14,7 @@ from tests.core import command_builders as cmd
 from tests.core.builders import balancer_policy
 from tests.core.controller_world import World
 from tests.core.simulated_executor import UNDECLARED_CAPACITY
+from tests.core.tracking.test_pace import heartbeat
 
 CAPACITY = 2.0
 
@@ -137,6 +138,48 @@ def test_a_sample_does_not_bring_back_a_retired_shard():
     loads.adopt_sample("e1")
     assert loads.smoothed(hot) == pytest.approx(0.46 * CAPACITY)
     assert loads.smoothed(retired) is None
+
+
+@pytest.mark.parametrize("rise", [1.0, 1.6])
+def test_a_relief_keeps_the_proportions_of_shards_whose_jobs_are_rare(rise):
+    world = Workers(shards=600, mode=BalancerMode.OFF)
+    loads, keys = world.soft_state.loads, world.keys_owned_by("e1")
+    usual = world.demand[keys[0]]
+    world.demand.update(dict.fromkeys(keys[::2], 0.0) | dict.fromkeys(keys[1::2], 2 * rise * usual))
+    world.executors["e1"].report_process = lambda: ProcessSignals(busy_ratio=1.0, move_pause_s=9.0)
+    world.run_for(seconds=4)
+    loads.adopt_sample("e1", chance=0.03)
+    assert loads.loads_of(keys) == pytest.approx([rise * usual * CAPACITY] * len(keys), rel=0.3)
+
+
+@pytest.mark.parametrize(("lag_s", "speeds_up"), [(0.2, True), (0.6, False)])
+def test_a_relief_speeds_up_although_its_targets_lag_a_little(lag_s, speeds_up):
+    world = Workers(shards=600).run_for(seconds=90)
+    for name in ("e2", "e3"):
+        world.executors[name].report_process = lambda: ProcessSignals(
+            event_loop_lag_s=lag_s, busy_ratio=0.6, move_pause_s=0.05
+        )
+    world.overload_e1().run_until(lambda w: w.moves, within_s=6)
+    pace = world.soft_state.balancer.pace
+    signals = world.executors["e2"].report_process()
+    pace.record_heartbeat(heartbeat(world.now, "e2", process=signals), [world.moves[0].key])
+    assert (pace.extra > 0) == speeds_up
+
+
+def test_two_full_executors_do_not_overload_the_same_target():
+    world = Workers(shards=90)
+    world.demand.update(dict.fromkeys(world.keys_owned_by("e3"), 0.005))
+    for name in ("e1", "e2"):
+        world.demand[world.keys_owned_by(name)[0]] = 0.55
+    for _ in range(30):
+        assert world.run_for(seconds=1).demand_on("e3") <= 1.0
+    assert world.is_relieved()
+
+
+def test_the_explanation_of_a_light_move_shows_its_effect():
+    world = Workers(shards=3000).run_for(seconds=60).overload_e1()
+    world.run_until(lambda w: w.moves, within_s=6)
+    assert "it takes e1 from 1 to 0.999 in weight and e2 from 0.6 to 0.601" in world.moves[0].note
 
 
 @pytest.mark.parametrize(("policy", "expected"), [({}, {"e1"}), ({"quiet_mark": 0.9}, set())])

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from coordinator.core.tracking.loads.surge import Surge, find_surge
+from coordinator.core.tracking.loads.surge import Surge, find_changes, find_surge
 from coordinator.core.tracking.overload import OverloadTracker, Usage
 
 INTERVAL_S = 2.0
@@ -141,23 +141,50 @@ def test_a_surge_names_what_has_risen(loads, means, key):
 
 
 @pytest.mark.parametrize(
-    ("mean", "calm_count", "wait_s"), [(0.1, 0, 10), (0.1, 100, 4), (0.5, 0, 4)]
+    ("loads", "means", "own", "together"),
+    [
+        ([0.97, 0.03, 0, 0], [0.5, 0.01, 0.01, 0.01], {"a": 0.97}, {}),
+        ([0.5, 0.49, 0.01, 0], [0.5, 0.01, 0.01, 0.01], {"a": 0.5, "b": 0.49}, {}),
+        ([0.99, 0.01, 0, 0], [0.5, None, 0.0, 0.0], {"a": 0.99, "b": 0.01}, {}),
+        ([0.88, 0.06, 0.06, 0], [0.5, 0.01, 0.01, 0.01], {"a": 0.88}, dict.fromkeys("bcd", 0.04)),
+    ],
+    ids=["one job by chance", "surge", "unmeasured", "slower executor"],
 )
-def test_recurring_spikes_are_waited_out_until_they_stop(mean, calm_count, wait_s):
+def test_a_sample_shows_light_shards_only_as_a_group(loads, means, own, together):
+    changes = find_changes(dict(zip("abcd", loads, strict=True)), means, chance=0.03)
+    assert changes == (own, pytest.approx(together))
+
+
+@pytest.mark.parametrize(
+    ("mean", "calm_count", "usage", "wait_s"),
+    [
+        (0.1, 0, {}, 10),
+        (0.1, 100, {}, 4),
+        (0.5, 0, {}, 4),
+        (0.1, 0, {"surge": SURGE._replace(key="")}, 4),
+        (0.1, 0, {"booked": 1.5}, 4),
+    ],
+    ids=["spikes", "long ago", "lasting changes", "slower executor", "lower CPU limit"],
+)
+def test_recurring_spikes_are_waited_out_until_they_stop(mean, calm_count, usage, wait_s):
     heartbeats = Heartbeats()
     heartbeats.means["hot"] = mean
     for _ in range(2):
         heartbeats.send(count=2, used=1.0, surge=SURGE)
         heartbeats.send(count=10)
     heartbeats.send(count=calm_count)
-    assert heartbeats.seconds_until_due() == wait_s
+    assert heartbeats.seconds_until_due(**usage) == wait_s
 
 
-@pytest.mark.parametrize(("count", "key"), [(1, "hot"), (2, "")], ids=["too short", "slower"])
-def test_only_a_surge_of_one_shard_that_would_cause_moves_counts_as_a_spike(count, key):
+@pytest.mark.parametrize(
+    ("count", "surge"),
+    [(1, SURGE), (2, SURGE._replace(key="")), (2, SURGE._replace(size=0.01))],
+    ids=["too short", "slower", "small"],
+)
+def test_only_a_surge_of_one_shard_that_would_cause_moves_counts_as_a_spike(count, surge):
     heartbeats = Heartbeats()
     for _ in range(3):
-        heartbeats.send(count=count, used=1.0, surge=SURGE._replace(key=key))
+        heartbeats.send(count=count, used=1.0, surge=surge)
         heartbeats.send(count=10)
     assert heartbeats.seconds_until_due() == 4
 

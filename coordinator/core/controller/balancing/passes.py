@@ -50,7 +50,7 @@ from coordinator.core.tracking.in_flight import (
     is_pace_adaptive,
 )
 from coordinator.core.tracking.modes import REFILL, SHED, TUNE, Mode
-from coordinator.core.tracking.pace import MovePace
+from coordinator.core.tracking.pace import RELIEF_LAG_S, MovePace
 from coordinator.core.tracking.soft_state import SoftState
 
 T = TypeVar("T")
@@ -140,6 +140,8 @@ def _finish_pass(
     soft.balancer.is_descending = is_cut_short and not is_dry and not is_urgent
     if is_urgent and not is_dry and (plan.moves or soft.balancer.began_with_moves):
         soft.balancer.pace = pace or MovePace()
+        if result.mode is SHED:
+            soft.balancer.pace.lag_max_s = RELIEF_LAG_S
         # Too many starts at once may have caused a backoff, although each of them looked quick.
         timed = (m.key for m in plan.moves if not soft.exclusions.was_backed_off(m.target))
         soft.balancer.pace.record_moves(timed, now)

@@ -156,7 +156,8 @@ def _fresh_loads(soft: SoftState, executor: str, held: ShardLoads) -> ShardLoads
     if overload and overload.trusts_means:
         return held
     if executor in soft.overloads.due:
-        return ShardLoads.of(held.keys, [*map(shift.sample().get, held.keys, held.loads)])
+        own, together = soft.loads.changes(executor, soft.overloads.chance)
+        return ShardLoads.of(held.keys, [*map((together | own).get, held.keys, held.loads)])
     return replace(held, total=max(0.0, held.total + shift.excess)) if held.keys else held
 
 
@@ -173,7 +174,7 @@ def record_relief(namespace: NamespaceState, soft: SoftState, plan: Plan, now: f
         if not _do_loads_show_overload(namespace, soft, name):
             soft.overloads.unexplained_at[name] = now
         if not overload.trusts_means:
-            soft.loads.adopt_sample(name)
+            soft.loads.adopt_sample(name, soft.overloads.chance)
     # No pause is longer than the time since the last, or a large fleet would never be fine-tuned.
     soft.pause_tuning(namespace, now, at_most_s=now - soft.balancer.tuning_from)
 

@@ -11,6 +11,12 @@ from typing import Final, NamedTuple
 LIGHT_SHARE: Final = 0.1
 """Shards with at most this part of the executor's load are compared only as a group."""
 
+SPARSE_RATIO: Final = 0.5
+"""A shard whose mean is below this part of the chance has about one job in a sample, or none."""
+
+GROUP_CHANCE_RATIO: Final = 0.5
+"""Chance moves one sum less far than the luckiest of many shards."""
+
 
 class Surge(NamedTuple):
     """The largest rise of a load above its mean."""
@@ -21,6 +27,37 @@ class Surge(NamedTuple):
     key: str
     """Empty for the light shards, whose loads rise together if the executor has become slower."""
     load: float
+
+
+class Changes(NamedTuple):
+    """The loads that a sample shows better than the means do, by key."""
+
+    own: dict[str, float]
+    """The fresh loads of the shards that have enough jobs, or that have surged."""
+    together: dict[str, float]
+    """If the other shards have risen as a group, their means times that rise."""
+
+
+def find_changes(
+    fresh: Mapping[str, float], means: Sequence[float | None], chance: float
+) -> Changes:
+    """`chance` is the largest size of a surge that random arrivals explain.
+
+    A few seconds show only which of many light shards happened to have a job. Moving those would
+    shed a fraction of what their fresh loads promise.
+    """
+    chance *= sum(fresh.values())
+    own, others, others_load = {}, {}, 0.0
+    for (key, load), mean in zip(fresh.items(), means, strict=True):
+        if mean is None or mean >= SPARSE_RATIO * chance or _distance(load, mean) >= chance:
+            own[key] = load
+        else:
+            others[key] = mean
+            others_load += load
+    mean = sum(others.values())
+    if not 0.0 < mean < others_load or _distance(others_load, mean) < GROUP_CHANCE_RATIO * chance:
+        return Changes(own, {})
+    return Changes(own, {key: load * others_load / mean for key, load in others.items()})
 
 
 def find_surge(fresh: Mapping[str, float], means: Sequence[float | None]) -> Surge | None:
@@ -39,8 +76,12 @@ def find_surge(fresh: Mapping[str, float], means: Sequence[float | None]) -> Sur
             candidates.append((key, load, mean))
     candidates.append(("", light_load, light_mean))
     surges = (
-        Surge((sqrt(load) - sqrt(mean)) ** 2 / total, key, load)
+        Surge(_distance(load, mean) / total, key, load)
         for key, load, mean in candidates
         if load > mean
     )
     return max(surges, default=None)
+
+
+def _distance(load: float, mean: float) -> float:
+    return (sqrt(load) - sqrt(mean)) ** 2

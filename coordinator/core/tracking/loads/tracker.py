@@ -11,7 +11,8 @@ from math import exp, fsum, inf
 from operator import truediv
 from typing import cast
 
-from coordinator.core.tracking.loads.shift import LoadShift
+from coordinator.core.tracking.loads.shift import SAMPLE_S, LoadShift
+from coordinator.core.tracking.loads.surge import Changes, find_changes
 from coordinator.core.tracking.loads.table import (
     BLOCK_MAX,
     UNMEASURED,
@@ -289,11 +290,23 @@ class LoadTracker:
         """How the executor's recent reports differ from the smoothed loads."""
         return self._shifts.get(executor) or LoadShift()
 
-    def adopt_sample(self, executor: str) -> None:
-        """Restart the means of the executor's shards from its sample, if it has one."""
+    def changes(self, executor: str, chance: float) -> Changes:
+        """What the executor's sample shows despite `chance`. With 0, that is every load."""
+        fresh = self.shift(executor).sample()
+        return find_changes(fresh, self.loads_of([*fresh]), chance)
+
+    def adopt_sample(self, executor: str, chance: float = 0.0) -> None:
+        """Restart the means of the executor's shards from their `changes`."""
+        own, together = self.changes(executor, chance)
         shift = self._shifts.pop(executor, LoadShift())
         weight = weight_of(shift.sampled_s, self._horizon_s)
-        for key, load in shift.sample().items():
+        # Their proportions are from the old means, so one report must not outweigh them.
+        group_weight = weight_of(SAMPLE_S, self._horizon_s)
+        for key, load in together.items():
+            _, known, at = self._means.get(key) or UNMEASURED
+            known = min(known, group_weight)
+            self._means.put(key, (load * known, known, at))
+        for key, load in own.items():
             if (mean := self._means.get(key)) is not None:
                 # A short sample can miss the jobs of a light shard, which would then seem idle.
                 kept = mean[0] / mean[1] * exp(-shift.sampled_s / RECENT_S)
