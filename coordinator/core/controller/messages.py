@@ -110,21 +110,20 @@ REASON_CHARS_MAX: Final = 120
 """An operator's reason is cut to this length, because every move repeats it."""
 
 
-def _describe_change(before: float, after: float) -> str:
-    """Give two weights with enough digits to tell them apart, also for a light shard.
+def _format_weights(before: float, after: float) -> tuple[str, str]:
+    """Give two weights enough digits to tell them apart, also for a light shard.
 
     A weight is a load or a shard count, divided by a capacity that may be undeclared.
     """
     digits = next((n for n in range(3, 7) if f"{before:.{n}g}" != f"{after:.{n}g}"), 3)
-    return f"from {before:.{digits}g} to {after:.{digits}g}"
+    return f"{before:.{digits}g}", f"{after:.{digits}g}"
 
 
 def describe_move(move: Move) -> str:
     """Describe the purpose and effect of a balancing move."""
-    effect = (
-        f"it takes {move.source} {_describe_change(move.source_before, move.source_after)}"
-        f" in weight and {move.target} {_describe_change(move.target_before, move.target_after)}"
-    )
+    source = " to ".join(_format_weights(move.source_before, move.source_after))
+    target = " to ".join(_format_weights(move.target_before, move.target_after))
+    effect = f"it takes {move.source} from {source} in weight and {move.target} from {target}"
     if move.is_source_full:
         return f"{move.source} has no time left: {effect}"
     match move.reason:
@@ -151,13 +150,15 @@ def describe_required_move(cause: Cause, source: str, target: str, reason: str) 
 
 def describe_rejection(rejection: Rejection, *, cooldown_s: float = 0.0) -> str:
     """Describe why a move is not made."""
+    source_before, source_after = _format_weights(rejection.source_before, rejection.source_after)
+    target_before, target_after = _format_weights(rejection.target_before, rejection.target_after)
     return _REJECTIONS[rejection.rule].format(
         source=rejection.source,
         target=rejection.target,
-        source_before=format_weight(rejection.source_before),
-        source_after=format_weight(rejection.source_after),
-        target_before=format_weight(rejection.target_before),
-        target_after=format_weight(rejection.target_after),
+        source_before=source_before,
+        source_after=source_after,
+        target_before=target_before,
+        target_after=target_after,
         worth=f"{rejection.worth:.0%}",
         rest=f" for {cooldown_s:.0f} s more" if cooldown_s > 0.0 else "",
     )
