@@ -55,6 +55,7 @@ class JobRecords:
         self._profile, self._components, self._reader = profile, components, reader
         self._clock, self._rng = clock, rng
         self._unwritten: Final[dict[str, dict[str, JobProgress]]] = {}  # by key and job
+        self._first: Final[set[tuple[str, str]]] = set()  # those from `write_first`
         self._unread: Final[dict[Shard, float]] = {}  # with the time of its start
         self.offset_ms = 0.0  # of the leader's clock from the lease clock
         self.is_busy = False  # a request is in progress, or a shard waits for one
@@ -80,6 +81,16 @@ class JobRecords:
         """Queue a record for the next batch."""
         self._unwritten.setdefault(record.key, {})[record.job] = record
         self._has_news.set()
+
+    def write_first(self, record: JobProgress) -> None:
+        """Send at once a record with a due time of which no other owner would know."""
+        self.write(record)
+        self._first.add((record.key, record.job))
+        self._hurry()
+
+    def awaits_first(self, record: JobProgress) -> bool:
+        """Return whether `write_first` is still unconfirmed for this shard and job."""
+        return (record.key, record.job) in self._first
 
     def report_lateness(self) -> None:
         """Send a request, unless one was sent recently."""
@@ -170,6 +181,7 @@ class JobRecords:
             queued = self._unwritten[record.key]
             if queued[record.job] is record:
                 del queued[record.job]
+                self._first.discard((record.key, record.job))
             if not queued:
                 del self._unwritten[record.key]
         self._has_written.set()

@@ -35,7 +35,7 @@ _log: Final = logging.getLogger("client.jobs")
 # Each run may hold a connection. Nine executors then fit in PostgreSQL's default of 100.
 CONCURRENT_JOBS_MAX: Final = 10
 _JOBS_MAX: Final = 32  # nodes accept no more
-_POSTPONE_MS: Final = 1_000  # for a run whose shard is about to move, or is restarting
+_POSTPONE_MS: Final = 1_000  # while a shard is about to move, restarts, or lacks a first record
 _LEASE_MARGIN_S: Final = 0.1
 _LAST_WRITE_S: Final = 2.0
 _BACKLOG_RATIO: Final = 0.1  # of its period; a run that has waited less is only part of a burst
@@ -139,7 +139,12 @@ class Scheduler:
             self._queue.put(job)
             if job.failed is not None:
                 self._failing[job] = None
-            if job.record != records.get(name):  # or no owner would know of a missed first run
+            if job.record == records.get(name):
+                continue
+            # Without the record, an owner that starts after this due time would wait for the next.
+            if job.record.next_ms > started_ms:
+                self._records.write_first(job.record)
+            else:
                 self._records.write(job.record)
         self._estimate_load(tenant)
         self._alarm.wake()
@@ -191,7 +196,7 @@ class Scheduler:
         now_ms = self._records.now_ms()
         while (job := self._queue.next_beside(self._running, now_ms)) and job.ready_ms <= now_ms:
             run = self._tenants[job.record.key].run
-            if run.admits_jobs:
+            if run.admits_jobs and not self._records.awaits_first(job.record):
                 self._queue.discard(job)
                 self._begin(job, run.handle, now_ms)
             else:

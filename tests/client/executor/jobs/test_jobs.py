@@ -37,6 +37,8 @@ class Site:
         async def request(method, url, *rest):
             if url.endswith("/jobs") and self.jobs_route == "down":
                 raise TransportFailed("refused", was_sent=False)
+            if self.jobs_route == "read_only" and "next_ms" in repr(rest):
+                raise TransportFailed("refused", was_sent=False)
             if url.endswith("/jobs") and self.jobs_route == "missing":
                 url += "-unknown"
             return await deliver(method, url, *rest)
@@ -201,6 +203,54 @@ async def test_a_first_due_time_before_the_records_are_read_is_not_skipped(site)
     await site.cluster.advance(20)
     site.jobs_route = "up"
     await site.cluster.until(lambda: site.done)
+
+
+@pytest.mark.parametrize("new", ["shard", "job", "schedule"])
+async def test_a_crash_just_after_a_start_skips_no_first_due_time(site, new):
+    schedule = {"cron": "1 8 * * *"}  # it is 8:00
+    if new != "shard":
+        old = site.cluster.executor("old", on_start=None, on_stop=None)
+
+        async def sync(_shard): ...
+
+        sync.__name__ = "sync" if new == "schedule" else "other"
+        old.job(cron="0 12 * * *")(sync)
+        await site.enter(old)
+        await site.declare(1)
+        await old.leave()
+    (first,) = await site.start("a", schedule=schedule)
+    if new == "shard":
+        await site.declare(1)
+    await site.cluster.until(first.running)
+    await asyncio.sleep(0.1)
+    site.cluster.cut("a")  # for good, so the nodes see a crash
+    await site.cluster.advance(70)
+    await site.start("b", schedule=schedule)
+    await site.cluster.advance(30)
+    assert [due.isoformat() for due in site.done["0"]] == ["2027-01-15T08:01:00+00:00"]
+
+
+@pytest.mark.parametrize(
+    ("schedule", "waits"),
+    [({"cron": "1 8 * * *"}, True), ({"every": DAY}, False), ({"every": 5}, False)],
+)
+async def test_a_run_that_no_other_owner_would_repeat_waits_for_its_record(site, schedule, waits):
+    await site.start("a", schedule=schedule)
+    await site.cluster.advance(50)
+    site.jobs_route = "read_only"
+    await site.declare(1)
+    await site.cluster.advance(20)
+    assert bool(site.begun) != waits
+    site.jobs_route = "up"
+    await site.cluster.until(lambda: site.done, within_s=3)
+
+
+async def test_a_new_cron_shard_makes_up_for_no_earlier_time(site):
+    await site.start("a", schedule={"cron": "1 8 * * *"})
+    await site.cluster.advance(70)
+    await site.declare(1)
+    await site.cluster.advance(10)
+    assert not site.begun
 
 
 async def test_a_shard_that_returns_before_its_records_are_written_repeats_no_run(
