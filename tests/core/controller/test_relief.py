@@ -10,6 +10,7 @@ from coordinator.core.controller.fleet import build_fleet
 from coordinator.core.model.policy import BalanceBy, BalancerMode
 from coordinator.core.tracking.capacity import is_saturated
 from coordinator.core.tracking.loads.tracker import ProcessSignals
+from coordinator.core.tracking.overload import OverloadTracker
 from tests.core import command_builders as cmd
 from tests.core.builders import balancer_policy
 from tests.core.controller_world import World
@@ -150,6 +151,15 @@ def test_a_relief_keeps_the_proportions_of_shards_whose_jobs_are_rare(rise):
     world.run_for(seconds=4)
     loads.adopt_sample("e1", chance=0.03)
     assert loads.loads_of(keys) == pytest.approx([rise * usual * CAPACITY] * len(keys), rel=0.3)
+
+
+def test_a_relief_does_not_overrate_the_light_shards_that_happened_to_have_a_job(monkeypatch):
+    monkeypatch.setattr(OverloadTracker, "chance", 0.03)
+    world = Workers(shards=600).run_for(seconds=300)
+    _, *keys = world.keys_owned_by("e1")
+    world.demand.update(dict.fromkeys(keys, 0.0) | dict.fromkeys(keys[::5], 5 * 0.003))
+    world.overload_e1().run_until(lambda w: w.moves, within_s=6)
+    assert "it takes e1 from 1 to 0.997 in weight" in world.moves[0].note
 
 
 @pytest.mark.parametrize(("lag_s", "speeds_up"), [(0.2, True), (0.6, False)])

@@ -144,11 +144,12 @@ def test_a_surge_names_what_has_risen(loads, means, key):
     ("loads", "means", "own", "together"),
     [
         ([0.97, 0.03, 0, 0], [0.5, 0.01, 0.01, 0.01], {"a": 0.97}, {}),
+        ([0.96, 0.02, 0.02, 0], [0.5, 0.01, 0.01, 0.01], {"a": 0.96}, {}),
         ([0.5, 0.49, 0.01, 0], [0.5, 0.01, 0.01, 0.01], {"a": 0.5, "b": 0.49}, {}),
         ([0.99, 0.01, 0, 0], [0.5, None, 0.0, 0.0], {"a": 0.99, "b": 0.01}, {}),
         ([0.88, 0.06, 0.06, 0], [0.5, 0.01, 0.01, 0.01], {"a": 0.88}, dict.fromkeys("bcd", 0.04)),
     ],
-    ids=["one job by chance", "surge", "unmeasured", "slower executor"],
+    ids=["one job by chance", "a few more jobs", "surge", "unmeasured", "slower executor"],
 )
 def test_a_sample_shows_light_shards_only_as_a_group(loads, means, own, together):
     changes = find_changes(dict(zip("abcd", loads, strict=True)), means, chance=0.03)
