@@ -406,7 +406,7 @@ def credentials(
     try:
         TokenFile(token_file)
     except TokenFileError as error:
-        raise click.UsageError(str(error)) from None
+        raise click.UsageError(f"--token-file or SHARDCTL_TOKEN_FILE: {error}") from None
     return options | {"token_file": token_file}
 
 
@@ -418,4 +418,10 @@ def _tls_context(
     try:
         return load_tls(ca_file, certificate, key)
     except ValueError as error:
-        raise click.UsageError(str(error)) from None
+        given = {"ca-file": ca_file, "certificate": certificate, "key": key}
+        sources = ", ".join(
+            f"--{name} or SHARDCTL_{name.upper().replace('-', '_')}"
+            for name, path in given.items()
+            if path is not None
+        )
+        raise click.UsageError(f"{sources}: {error}") from None

@@ -36,6 +36,10 @@ IDLE_RATIO_MIN: Final = 0.15
 SURGE_FACTOR: Final = 1.5
 """A surge of this many times the variance is no chance, however busy the fleet is."""
 
+CHANCE_MIN: Final = 0.03
+"""A surge of this size may be chance even if the variance is low, as it is in a namespace's first
+seconds, or if its executors were always full."""
+
 CLIPPED_WEIGHT: Final = 2.0
 """A drop from full counts this many times in the variance, because the peak before it is hidden."""
 
@@ -54,10 +58,6 @@ BACKLOG_OVER_MEAN: Final = 1.5
 SPIKE_S: Final = 10.0
 """A surge was a spike if, this long after the overload, the shard's mean is well below its peak.
 Executors wait this long while spikes recur, or while most are full and the rest may follow."""
-
-SPIKE_SIZE_MIN: Final = 0.03
-"""A smaller surge is no spike. It passes for a change only while the variance is too low, as it is
-in a namespace's first seconds."""
 
 SPIKE_LEFT_RATIO: Final = 0.6
 """The part of the peak that may be left in that mean, which a relief restarts from the peak."""
@@ -210,8 +210,14 @@ class OverloadTracker:
 
     @property
     def chance(self) -> float:
-        """The largest size of a surge that random arrivals explain."""
-        return SURGE_FACTOR * self._variance_s
+        """The largest size of a surge that random arrivals may explain."""
+        return max(CHANCE_MIN, SURGE_FACTOR * self._variance_s)
+
+    @property
+    def is_between_rounds(self) -> bool:
+        """Whether an executor that has shed load may soon have to shed more."""
+        overloads = map(self.executors.__getitem__, self.full)
+        return any(one.next_round_s and one.full_s < WAIT_MAX_S for one in overloads)
 
     def observe(self, executor: str, usage: Usage, now: float, interval_s: float) -> None:
         """Record a heartbeat. One that is early says too little, and a late one counts once."""
@@ -275,11 +281,11 @@ class OverloadTracker:
     def _record_full(self, executor: str, overload: Overload, now: float) -> None:
         self.full.add(executor)
         overload.full_at, surge = now, overload.last.surge
-        if overload.is_catching_up or (surge and surge.size <= self.chance):
+        if overload.is_catching_up or (surge and surge.size <= SURGE_FACTOR * self._variance_s):
             surge = None
         if surge or overload.last.booked > (BOOKED_MAX if overload.is_catching_up else OVERBOOKED):
             overload.chance_s = min(overload.chance_s, WAIT_MIN_S)
-        if surge and surge.key and surge.size >= SPIKE_SIZE_MIN and overload.is_lasting:
+        if surge and surge.key and surge.size >= self.chance and overload.is_lasting:
             overload.surge = max(surge, overload.surge or surge)
         is_slowed = bool(surge and not surge.key) or overload.last.booked > OVERBOOKED
         if not self._is_due(overload, now, may_be_spike=not is_slowed):

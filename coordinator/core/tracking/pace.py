@@ -14,7 +14,10 @@ from coordinator.core.tracking.loads.tracker import STRAINED_LAG_S
 QUICK_S: Final = 1.0
 """A move is quick if its shard is reported as running within this time of the decision."""
 
-RELIEF_LAG_S: Final = QUICK_S / 2
+RELIEF_QUICK_S: Final = 3.0
+"""The same in a relief. Even a trivial stop waits for several long turns of a full event loop."""
+
+RELIEF_LAG_S: Final = 0.5
 """The lag that slows down a relief. Its targets are busy, and lag a little without any start."""
 
 EXTRA_MAX: Final = 124
@@ -27,8 +30,8 @@ class MovePace:
     def __init__(self) -> None:
         self.extra = 0
         """How many moves may be in flight beyond the policy's limits."""
-        self.lag_max_s = STRAINED_LAG_S
-        """A start is not quick if its executor's event loop lags this much."""
+        self.is_relief = False
+        """Whether some of its moves were for an executor that has no time left."""
         self.struggling: set[str] = set()
         """The executors whose latest starts lagged or mostly failed."""
         self._deadlines: dict[str, float] = {}
@@ -47,12 +50,14 @@ class MovePace:
 
     def record_moves(self, keys: Iterable[str], now: float) -> None:
         """Start timing these moves."""
-        self._deadlines.update(dict.fromkeys(keys, now + QUICK_S))
+        quick_s = RELIEF_QUICK_S if self.is_relief else QUICK_S
+        self._deadlines.update(dict.fromkeys(keys, now + quick_s))
 
     def record_heartbeat(self, heartbeat: Heartbeat, started: Collection[str]) -> None:
         """Judge the moves whose starts this heartbeat confirms, and those whose tasks now fail."""
         lag_s = heartbeat.process and heartbeat.process.event_loop_lag_s
-        is_strained = heartbeat.is_late or (lag_s or 0.0) >= self.lag_max_s
+        lag_max_s = RELIEF_LAG_S if self.is_relief else STRAINED_LAG_S
+        is_strained = heartbeat.is_late or (lag_s or 0.0) >= lag_max_s
         failing = set(heartbeat.failing or ())
         if is_strained or 2 * len(failing.intersection(started)) > len(started):
             self.struggling.add(heartbeat.executor)

@@ -35,6 +35,8 @@ def test_set_options_nest_at_dots_and_their_values_are_parsed_as_json():
         ("--endpoints ftp://127.0.0.1 namespace list", "invalid endpoint"),
         ("--endpoints , namespace list", "at least one endpoint"),
         ("--token-file /nowhere namespace list", "/nowhere cannot be read"),
+        ("--token-file /nowhere namespace list", "--token-file or SHARDCTL_TOKEN_FILE: "),
+        ("--ca-file /nowhere namespace list", "--ca-file or SHARDCTL_CA_FILE: "),
         ("executor list", "no namespace selected"),
         ("namespace list -o yaml", "'yaml' is not one of"),
         ("namespace update x", "nothing to change"),

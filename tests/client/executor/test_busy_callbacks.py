@@ -165,6 +165,39 @@ async def test_a_stuck_loop_loses_the_lease_and_names_the_shard_while_stuck(node
         assert "blocked by shard '1'" in "".join(executor._components.runner.notices())
 
 
+@pytest.mark.long
+async def test_a_task_that_stops_does_not_wait_for_a_job_of_each_other_task(node_url):
+    count, jobs, cleanups, is_busy = 100, [], [], asyncio.Event()
+    executor = Executor([node_url], namespace="full", name="a")
+
+    @executor.task
+    async def run(shard):
+        await is_busy.wait()
+        try:
+            while not cleanups:
+                time.sleep(0.1)  # noqa: ASYNC251
+                jobs.append(shard.key)
+                await asyncio.sleep(0)
+            await asyncio.Event().wait()
+        finally:
+            jobs_before = len(jobs)
+            for _ in range(10):
+                await asyncio.sleep(0)
+            cleanups.append(len(jobs) - jobs_before)
+
+    async with Operator([node_url]) as operator:
+        policy = {"initial_hold_s": 0, "lease_ttl_s": 20}
+        keys = [str(number) for number in range(count)]
+        await operator.create_namespace("full", policy=policy)
+        await operator.declare_shards("full", keys)
+        async with executor:
+            await until(lambda: len(executor.running()) == count, 60)
+            is_busy.set()
+            await operator.retire_shard("full", "0")
+            await until(lambda: cleanups, 45)
+    assert cleanups[0] < count / 2
+
+
 async def test_saves_that_wait_for_io_all_run_at_once():
     barrier, passed = threading.Barrier(SHARDS), []
 

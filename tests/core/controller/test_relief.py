@@ -10,10 +10,10 @@ from coordinator.core.controller.fleet import build_fleet
 from coordinator.core.model.policy import BalanceBy, BalancerMode
 from coordinator.core.tracking.capacity import is_saturated
 from coordinator.core.tracking.loads.tracker import ProcessSignals
-from coordinator.core.tracking.overload import OverloadTracker
 from tests.core import command_builders as cmd
 from tests.core.builders import balancer_policy
 from tests.core.controller_world import World
+from tests.core.queries.test_holds import holds_by_name
 from tests.core.simulated_executor import UNDECLARED_CAPACITY
 from tests.core.tracking.test_pace import heartbeat
 
@@ -153,8 +153,7 @@ def test_a_relief_keeps_the_proportions_of_shards_whose_jobs_are_rare(rise):
     assert loads.loads_of(keys) == pytest.approx([rise * usual * CAPACITY] * len(keys), rel=0.3)
 
 
-def test_a_relief_does_not_overrate_the_light_shards_that_happened_to_have_a_job(monkeypatch):
-    monkeypatch.setattr(OverloadTracker, "chance", 0.03)
+def test_a_relief_does_not_overrate_the_light_shards_that_happened_to_have_a_job():
     world = Workers(shards=600).run_for(seconds=300)
     _, *keys = world.keys_owned_by("e1")
     world.demand.update(dict.fromkeys(keys, 0.0) | dict.fromkeys(keys[::5], 5 * 0.003))
@@ -162,18 +161,27 @@ def test_a_relief_does_not_overrate_the_light_shards_that_happened_to_have_a_job
     assert "it takes e1 from 1 to 0.997 in weight" in world.moves[0].note
 
 
-@pytest.mark.parametrize(("lag_s", "speeds_up"), [(0.2, True), (0.6, False)])
-def test_a_relief_speeds_up_although_its_targets_lag_a_little(lag_s, speeds_up):
+@pytest.mark.parametrize(
+    ("lag_s", "move_s", "speeds_up"), [(0.2, 2.0, True), (0.6, 0.1, False), (0.0, 3.5, False)]
+)
+def test_a_relief_speeds_up_although_busy_executors_are_a_little_slow(lag_s, move_s, speeds_up):
     world = Workers(shards=600).run_for(seconds=90)
-    for name in ("e2", "e3"):
-        world.executors[name].report_process = lambda: ProcessSignals(
-            event_loop_lag_s=lag_s, busy_ratio=0.6, move_pause_s=0.05
-        )
     world.overload_e1().run_until(lambda w: w.moves, within_s=6)
-    pace = world.soft_state.balancer.pace
-    signals = world.executors["e2"].report_process()
-    pace.record_heartbeat(heartbeat(world.now, "e2", process=signals), [world.moves[0].key])
+    pace, signals = world.soft_state.balancer.pace, ProcessSignals(event_loop_lag_s=lag_s)
+    report = heartbeat(world.now + move_s, "e2", process=signals)
+    pace.record_heartbeat(report, [world.moves[0].key])
     assert (pace.extra > 0) == speeds_up
+
+
+def test_a_relief_keeps_its_pace_from_round_to_round_and_is_not_shown_as_skipped():
+    world = Workers(shards=600).run_for(seconds=90).overload_e1(demand=0.8)
+    world.run_until(lambda w: w.moves, within_s=6)
+    pace = world.soft_state.balancer.pace
+    while not world.is_relieved():
+        assert world.soft_state.balancer.pace is pace
+        assert "skipped/listening" not in holds_by_name(world)
+        assert world.run_for(seconds=1).now < world.changed_at + 120
+    assert world.run_for(seconds=90).soft_state.balancer.pace is None
 
 
 def test_two_full_executors_do_not_overload_the_same_target():

@@ -78,11 +78,12 @@ class Pacer:
                 waiter.set_result(None)
         asyncio.get_running_loop().call_soon(self._wake_some)
 
-    def pause(self, now: float, error: BaseException | None) -> asyncio.Future[None] | None:
+    def pause(self, now: float, error: object, *, is_stop: bool = False) -> Any:
         """Return what a step must wait for if the loop is late. A cancellation never waits."""
         if error is None and now > self._stalls_at:
-            self._resuming.append(suspension())
-            return self._resuming[-1]
+            queue = self._entering if is_stop else self._resuming
+            queue.append(suspension())
+            return queue[-1]
         self._schedule_tick()
         return None
 

@@ -50,7 +50,7 @@ from coordinator.core.tracking.in_flight import (
     is_pace_adaptive,
 )
 from coordinator.core.tracking.modes import REFILL, SHED, TUNE, Mode
-from coordinator.core.tracking.pace import RELIEF_LAG_S, MovePace
+from coordinator.core.tracking.pace import MovePace
 from coordinator.core.tracking.soft_state import SoftState
 
 T = TypeVar("T")
@@ -121,7 +121,9 @@ def _finish_pass(
     namespace: NamespaceState, soft: SoftState, result: BalancePass, now: float, at_ms: int
 ) -> list[Command]:
     """Record a completed pass, and return the handoffs that are still valid."""
-    pace, soft.balancer.pace = soft.balancer.pace, None  # kept only while urgent moves continue
+    pace = soft.balancer.pace
+    if not soft.overloads.is_between_rounds:
+        soft.balancer.pace = None  # kept only while urgent moves continue
     skipped = result.skipped or decide(namespace, soft, now, at_ms).why_not(result.mode)
     if skipped in (*OUTAGE_SKIPS, "mixed_versions", "paused", "off"):
         soft.balancer.urgency.changed_at = now  # catch up when the hold ends
@@ -140,8 +142,7 @@ def _finish_pass(
     soft.balancer.is_descending = is_cut_short and not is_dry and not is_urgent
     if is_urgent and not is_dry and (plan.moves or soft.balancer.began_with_moves):
         soft.balancer.pace = pace or MovePace()
-        if result.mode is SHED:
-            soft.balancer.pace.lag_max_s = RELIEF_LAG_S
+        soft.balancer.pace.is_relief |= result.mode is SHED
         # Too many starts at once may have caused a backoff, although each of them looked quick.
         timed = (m.key for m in plan.moves if not soft.exclusions.was_backed_off(m.target))
         soft.balancer.pace.record_moves(timed, now)

@@ -61,6 +61,8 @@ def skipped(seen: Observation) -> Iterator[Finding]:
     reason = why_idle(namespace, soft, seen.now, seen.at_ms)
     if reason in OUTAGE_SKIPS:  # these are conditions of their own
         return
+    if reason == LISTENING and expects_relief(namespace, soft, seen.fleet.executors):
+        return  # only fine tuning waits
     if reason:
         message = f"Balancing is skipped: {messages.SKIPS[reason]}."
         is_fault = _has_lasted(seen, reason) and _is_harmful(namespace, soft, seen.fleet, reason)
