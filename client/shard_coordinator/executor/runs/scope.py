@@ -180,7 +180,7 @@ class Scope:
         if member.is_waiting_for_end and member.was_delivered:
             return suspension()  # until the task itself is cancelled
         is_paced = pacer and (member is self._main or now > pacer.at_risk_at)
-        if is_paced and (pause := pacer.pause(now, error, is_stop=bool(self.ending))):
+        if pacer and is_paced and (pause := pacer.pause(now, error, is_stop=bool(self.ending))):
             return pause
         member.note_step(error)
         signals.keep_handlers(now - self._began_at)
