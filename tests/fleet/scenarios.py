@@ -88,6 +88,11 @@ async def mostly_idle(fleet: SimulatedFleet) -> None:
     fleet.launch_executors(size - size // 2)
     await fleet.require_balanced(after_event_s=120, and_for_s=0)
     counts = [len(process.running_shards) for process in fleet.serving_executors]
+    if fleet.parameters.tenant_count:
+        # Ordinary tenants are not idle, so they move for the counts only off a quiet executor.
+        share = sum(counts) / len(counts)
+        fleet.require_at_most("shards below the share", share - min(counts), limit=0.2 * share)
+        return
     # The counts may differ by a fifth of their mean.
     fleet.require_at_most(
         "difference in shards", max(counts) - min(counts), limit=0.2 * SHARDS_PER_EXECUTOR
