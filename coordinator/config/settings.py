@@ -216,7 +216,8 @@ def url_error(url: str) -> str | None:
     """Return an error message if `url` is not a valid API URL, else None."""
     try:
         parts = urlsplit(url)
-        is_usable = parts.scheme in {"http", "https"} and bool(parts.hostname) and parts.port != 0
+        has_host = bool((parts.hostname or "").strip())
+        is_usable = parts.scheme in {"http", "https"} and has_host and parts.port != 0
     except ValueError:
         is_usable = False
     if not is_usable or parts.path.rstrip("/") or parts.query or parts.fragment or parts.username:

@@ -134,6 +134,7 @@ def test_a_member_with_a_bad_name_is_reported():
         "10.0.0.1:7070",
         "ftp://h",
         "http://",
+        "http:// ",
         "http://h/path",
         "http://h?x=1",
         "http://u@h",
