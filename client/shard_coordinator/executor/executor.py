@@ -678,6 +678,7 @@ class Executor:
 
     def _spawn(self, work: Coroutine[object, object, None]) -> None:
         task = asyncio.create_task(self._supervise(work))
+        task.add_done_callback(lambda _: work.close())  # an exit may cancel it before it begins
         self._tasks.append(task)
 
     async def _supervise(self, work: Coroutine[object, object, None]) -> None:
