@@ -186,14 +186,13 @@ async def test_a_task_that_stops_does_not_wait_for_a_job_of_each_other_task(node
             cleanups.append(len(jobs) - jobs_before)
 
     async with Operator([node_url]) as operator:
-        policy = {"initial_hold_s": 0, "lease_ttl_s": 20}
-        keys = [str(number) for number in range(count)]
-        await operator.create_namespace("full", policy=policy)
-        await operator.declare_shards("full", keys)
+        await operator.create_namespace("full", policy={"initial_hold_s": 0})
+        await operator.declare_shards("full", [str(number) for number in range(count)])
         async with executor:
             await until(lambda: len(executor.running()) == count, 60)
             is_busy.set()
-            await operator.retire_shard("full", "0")
+            await until(lambda: jobs)
+            await operator.retire_shard("full", jobs[0])
             await until(lambda: cleanups, 45)
     assert cleanups[0] < count / 2
 
