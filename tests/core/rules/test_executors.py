@@ -17,6 +17,7 @@ record* is an entry of `namespace.closed`.
 import pytest
 
 from coordinator.core.commands import Command, Reason
+from coordinator.core.model.events import EventKind
 from coordinator.core.model.policy import Policy
 from coordinator.core.model.shard import Cause, ShardState
 from coordinator.core.model.types import CloseCause, ExecutorStatus
@@ -27,6 +28,7 @@ from tests.core import command_builders as cmd
 from tests.core.builders import (
     WARMUP_POLICY,
     acknowledge_release,
+    apply_and_get_events,
     apply_ok,
     duties_by_key,
     epoch_of,
@@ -398,3 +400,12 @@ def test_close_records_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
         apply_ok(state, cmd.join("e1", incarnation=f"e1-{number}"))
     # e1-7 is current. Of the six incarnations before it, the last three are remembered.
     assert list(namespace_of(state).closed) == [("e1", "e1-4"), ("e1", "e1-5"), ("e1", "e1-6")]
+
+
+def test_handoffs_to_a_lost_executor_are_aborted_in_the_order_of_their_keys() -> None:
+    """A replica that has loaded a snapshot does not know in which order they began."""
+    state = state_with(executors=2, shards=6)
+    for key in "402":
+        apply_ok(state, cmd.move_shard(key, target="e2"))
+    events = apply_and_get_events(state, cmd.close_incarnation("e2"))
+    assert [one.shard for one in events if one.kind is EventKind.HANDOFF_ABORTED] == [*"024"]
