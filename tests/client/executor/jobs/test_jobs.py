@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import re
+import sys
 import threading
 from collections import Counter, defaultdict
 from concurrent.futures import ThreadPoolExecutor
@@ -682,7 +683,8 @@ async def in_later_task(work):
         (in_later_task, "OSError"),
         (in_wait, "TimeoutError"),
         (in_shield, "TimeoutError"),
-        (in_python_task, "TimeoutError"),
+        # From 3.14 on, asyncio itself does not list such a task.
+        *([(in_python_task, "TimeoutError")] if sys.version_info < (3, 14) else []),
         (in_clean_up, "TimeoutError"),
     ],
 )
