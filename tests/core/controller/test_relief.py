@@ -207,6 +207,15 @@ def test_the_status_expects_a_relief_only_if_the_policy_allows_one(policy, expec
     assert expects_relief(world.namespace, world.soft_state, fleet.executors) == expected
 
 
+def test_the_status_expects_no_relief_if_one_shard_fills_the_executor():
+    world = Workers(pause_s=9.0, mode=BalancerMode.OFF).overload_e1(demand=2.0)
+    world.demand.update(dict.fromkeys(world.keys_owned_by("e1")[1:], 0.0))
+    world.run_for(seconds=30)
+    fleet = build_fleet(world.namespace, world.soft_state, world.now)
+    assert "e1" in world.soft_state.overloads.full
+    assert "e1" not in expects_relief(world.namespace, world.soft_state, fleet.executors)
+
+
 def test_a_backlog_that_no_move_clears_does_not_empty_its_executor():
     world = Workers(has_pool=True, seen=0.01)
     world.stuck.add("e1")

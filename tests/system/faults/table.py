@@ -556,7 +556,7 @@ async def pins_overload_an_executor(site):
         await site.operator.pin_shard(NAMESPACE, key, "e1", reason="test")
 
 
-@fault("BlockedByFloor", "ExecutorsSaturated", warning="Saturated executors", minutes=16)
+@fault("BlockedByFloor", "ExecutorsSaturated", warning="moves cannot help", minutes=16)
 async def one_shard_overloads_any_executor(site):
     await site.start_fleet(3, with_loads(0.05), balancer={"smoothing_horizon_s": 2})
     for name in ("e1", "e2", "e3"):

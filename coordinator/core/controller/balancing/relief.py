@@ -60,8 +60,17 @@ def expects_relief(
     helped = {one.name for one in executors if one.pool in pools and allows_relief(namespace)}
     overloads = soft.overloads
     return {
-        name for name in helped & overloads.full if overloads.executors[name].full_s < WAIT_MAX_S
+        name
+        for name in helped & overloads.full
+        if overloads.executors[name].full_s < WAIT_MAX_S
+        and not _is_filled_by_one_shard(namespace, soft, name)
     }
+
+
+def _is_filled_by_one_shard(namespace: NamespaceState, soft: SoftState, executor: str) -> bool:
+    recent, capacity = soft.loads.recent(executor), namespace.executors[executor].profile.capacity
+    is_known = has_known_capacity(namespace, soft, executor)
+    return is_known and recent is not None and recent.top >= FULL_RATIO * capacity
 
 
 def protect_relieved(
