@@ -78,7 +78,9 @@ class Pacer:
                 waiter.set_result(None)
         asyncio.get_running_loop().call_soon(self._wake_some)
 
-    def pause(self, now: float, error: object, *, is_stop: bool = False) -> Any:
+    def pause(
+        self, now: float, error: BaseException | None, *, is_stop: bool = False
+    ) -> asyncio.Future[None] | None:
         """Return what a step must wait for if the loop is late. A cancellation never waits."""
         if error is None and now > self._stalls_at:
             queue = self._entering if is_stop else self._resuming

@@ -12,10 +12,10 @@ LIGHT_SHARE: Final = 0.1
 """Shards with at most this part of the executor's load are compared only as a group."""
 
 SPARSE_RATIO: Final = 0.5
-"""A shard whose mean is below this part of the chance has about one job in a sample, or none."""
+"""A shard whose mean is below this part of the noise has at most about one job in a sample."""
 
 GROUP_CHANCE_RATIO: Final = 0.5
-"""Chance moves one sum less far than the luckiest of many shards."""
+"""A group's threshold is this part of a shard's: among many shards, one outlier is likely."""
 
 
 class Surge(NamedTuple):
@@ -46,16 +46,16 @@ def find_changes(
     A few seconds show only which of many light shards happened to have a job. Moving those would
     shed a fraction of what their fresh loads promise.
     """
-    chance *= sum(fresh.values())
+    noise = chance * sum(fresh.values())
     own, others, others_load = {}, {}, 0.0
     for (key, load), mean in zip(fresh.items(), means, strict=True):
-        if mean is None or mean >= SPARSE_RATIO * chance or _distance(load, mean) >= chance:
+        if mean is None or mean >= SPARSE_RATIO * noise or _distance(load, mean) >= noise:
             own[key] = load
         else:
             others[key] = mean
             others_load += load
     mean = sum(others.values())
-    if not 0.0 < mean < others_load or _distance(others_load, mean) < GROUP_CHANCE_RATIO * chance:
+    if not 0.0 < mean < others_load or _distance(others_load, mean) < GROUP_CHANCE_RATIO * noise:
         return Changes(own, {})
     return Changes(own, {key: load * others_load / mean for key, load in others.items()})
 

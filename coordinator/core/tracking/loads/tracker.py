@@ -291,7 +291,7 @@ class LoadTracker:
         return self._shifts.get(executor) or LoadShift()
 
     def changes(self, executor: str, chance: float) -> Changes:
-        """What the executor's sample shows despite `chance`. With 0, that is every load."""
+        """Apply `find_changes` to the executor's sample. A `chance` of 0 keeps every load."""
         fresh = self.shift(executor).sample()
         return find_changes(fresh, self.loads_of([*fresh]), chance)
 
