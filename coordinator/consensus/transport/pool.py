@@ -113,10 +113,19 @@ class LinkPool:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
         if server is not None:
-            server.close()
+            await self._stop_accepting(server)
         for link in [*self.up.values(), *self._unidentified]:
             link.close()
         await asyncio.sleep(0)  # lets the transports call connection_lost
+
+    async def _stop_accepting(self, server: asyncio.Server) -> None:
+        """Close the port, and wait until every accepted connection has registered its link."""
+        for listener in server.sockets:
+            self.loop.remove_reader(listener)
+        # asyncio leaks an accepted socket if the server closes before it has a transport.
+        await asyncio.sleep(0)
+        server.close()
+        await asyncio.sleep(0)  # lets the transports call connection_made
 
     # Membership.
 

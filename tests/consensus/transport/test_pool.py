@@ -7,10 +7,13 @@ connected and reads that version of the set of Raft messages.
 """
 
 import asyncio
+import contextlib
 import random
+import socket
 from collections.abc import AsyncIterator
 
 import pytest
+import uvloop
 
 from coordinator.consensus import ConsensusConfig
 from coordinator.consensus.base.codec import pack
@@ -184,3 +187,24 @@ async def test_a_removed_member_that_writes_before_it_reads_gets_the_last_messag
         link.write([pack({"type": "ping"})])
     link.transport.resume_reading()
     await until(lambda: received == ["last"])
+
+
+@pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
+@pytest.mark.parametrize("iterations", range(6))
+def test_a_stop_closes_a_connection_that_is_being_accepted(monkeypatch, run, iterations):
+    """An event loop needs several iterations to accept a connection and report it."""
+
+    async def connect_and_stop(client):
+        pools = Pools(StubDns(monkeypatch))
+        pool = await pools.start("a", members="a")
+        client.connect(("127.0.0.1", pools.ports["a"]))
+        for _ in range(iterations):
+            await asyncio.sleep(0)
+        await pool.stop()
+        # Blocks the loop, so that neither a timeout nor the loop's end can close the connection.
+        with contextlib.suppress(ConnectionResetError):
+            assert client.recv(1) == b""
+
+    with socket.socket() as client:
+        client.settimeout(5)
+        run(connect_and_stop(client))
