@@ -77,8 +77,9 @@ class Pool:
     def _open(self, session: _Session) -> Table:
         if session.table is None:
             session.connection = connect(self._database, self._statement_s)
-            session.table = Table(session.connection, self._database, self._table)
-        if session.is_closed:
+            if not session.is_closed:  # it would create the tables for a store that has ended
+                session.table = Table(session.connection, self._database, self._table)
+        if session.is_closed or session.table is None:
             raise TimeoutError
         return session.table
 

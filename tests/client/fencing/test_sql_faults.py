@@ -2,6 +2,8 @@
 
 import asyncio
 import contextlib
+import sqlite3
+import threading
 import time
 
 import psycopg
@@ -9,7 +11,7 @@ import pytest
 
 from shard_coordinator import OutcomeUnknown, Refused, SqlStore, Unavailable
 from shard_coordinator.fencing import Token
-from shard_coordinator.stored import databases, refusals, sql
+from shard_coordinator.stored import databases, pool, refusals, sql
 from shard_coordinator.stored.databases import connect
 from shard_coordinator.stored.stores import watched_cache
 from shard_coordinator.stored.table import Row, Table, Write
@@ -435,3 +437,25 @@ def test_batches_of_large_values_share_one_statement(db, url, compression, is_po
     assert all(value == key + text for _, key, value, *_ in rows(db))
     used = db.execute("SELECT DISTINCT pg_column_compression(value) FROM shard_state")
     assert used == [(compression,)]
+
+
+async def test_a_connection_that_opens_after_its_call_was_cancelled_creates_no_table(
+    tmp_path, monkeypatch
+):
+    released, threads = threading.Event(), []
+
+    def connect_slowly(*arguments):
+        threads.append(threading.current_thread())
+        released.wait(60)
+        return connect(*arguments)
+
+    monkeypatch.setattr(pool, "connect", connect_slowly)
+    database = find_database(f"sqlite:///{tmp_path}/db")
+    probe = asyncio.create_task(pool.Pool(database, "shard_state", 60).run(Table.probe, 60))
+    await until(lambda: threads)
+    probe.cancel()
+    await asyncio.wait([probe])
+    released.set()
+    await until(lambda: not threads[0].is_alive())
+    with contextlib.closing(sqlite3.connect(tmp_path / "db")) as db:
+        assert db.execute("SELECT name FROM sqlite_master").fetchall() == []
