@@ -8,6 +8,7 @@ import pytest
 from coordinator.core.controller.balancing.relief import expects_relief
 from coordinator.core.controller.fleet import build_fleet
 from coordinator.core.model.policy import BalanceBy, BalancerMode
+from coordinator.core.queries.explain import explain
 from coordinator.core.tracking.capacity import is_saturated
 from coordinator.core.tracking.loads.tracker import ProcessSignals
 from tests.core import command_builders as cmd
@@ -180,6 +181,10 @@ def test_a_relief_keeps_its_pace_from_round_to_round_and_is_not_shown_as_skipped
     while not world.is_relieved():
         assert world.soft_state.balancer.pace is pace
         assert "skipped/listening" not in holds_by_name(world)
+        shard = world.namespace.shards[world.keys_owned_by("e1")[-1]]
+        assert (
+            "skipped" not in explain(world.namespace, world.soft_state, shard, world.now, 0).stays
+        )
         assert world.run_for(seconds=1).now < world.changed_at + 120
     assert world.run_for(seconds=90).soft_state.balancer.pace is None
 

@@ -14,7 +14,7 @@ from coordinator.core.controller.balancing.decide import (
 from coordinator.core.controller.balancing.quiet import is_quiet
 from coordinator.core.controller.balancing.relief import expects_relief
 from coordinator.core.controller.balancing.urgent import find_relievable
-from coordinator.core.controller.fleet import Fleet, counts_shards, load_distribution
+from coordinator.core.controller.fleet import Fleet, build_fleet, counts_shards, load_distribution
 from coordinator.core.model.policy import BalancerMode
 from coordinator.core.planner import BlockedReason, Plan, StopReason
 from coordinator.core.planner.capacity import is_within
@@ -48,6 +48,9 @@ def why_no_rebalance(namespace: NamespaceState, soft: SoftState, now: float, at_
 def why_idle(namespace: NamespaceState, soft: SoftState, now: float, at_ms: int) -> str:
     """Why the balancer moves nothing. Reasons that depend on loads come from the last pass."""
     reason = decide(namespace, soft, now, at_ms).why_not(soft.balancer.mode)
+    if reason == LISTENING and soft.overloads.full:
+        executors = build_fleet(namespace, soft, now).executors
+        reason = "" if expects_relief(namespace, soft, executors) else reason
     return (_dry_run(namespace) or reason) if reason in ("", STALE_DATA, LISTENING) else reason
 
 
@@ -61,8 +64,6 @@ def skipped(seen: Observation) -> Iterator[Finding]:
     reason = why_idle(namespace, soft, seen.now, seen.at_ms)
     if reason in OUTAGE_SKIPS:  # these are conditions of their own
         return
-    if reason == LISTENING and expects_relief(namespace, soft, seen.fleet.executors):
-        return  # only fine tuning waits
     if reason:
         message = f"Balancing is skipped: {messages.SKIPS[reason]}."
         is_fault = _has_lasted(seen, reason) and _is_harmful(namespace, soft, seen.fleet, reason)
