@@ -6,11 +6,11 @@ import contextvars
 import inspect
 import logging
 import queue
-import sys
 import threading
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Any, Final, ParamSpec, TypeVar
 
+from shard_coordinator._support.django_db import django_db
 from shard_coordinator._support.user_code import pacing
 
 P = ParamSpec("P")
@@ -207,11 +207,5 @@ class CallbackThread:
         while job := self._jobs.get():
             job()
             del job  # an idle thread must not keep a stopped shard's state alive
-        _close_django_connections()
-
-
-def _close_django_connections() -> None:
-    """Django's pool does not take back the connection of a thread that has ended."""
-    connections = getattr(sys.modules.get("django.db"), "connections", None)
-    if connections is not None and sys.modules["django.conf"].settings.configured:
-        connections.close_all()
+        if db := django_db():  # its pool does not take back the connection of an ended thread
+            db.connections.close_all()

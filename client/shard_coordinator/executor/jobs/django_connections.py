@@ -5,21 +5,15 @@ import contextlib
 import sys
 from typing import Any, Final
 
+from shard_coordinator._support.django_db import django_db
 from shard_coordinator._support.user_code.run_context import shared_context
 
 _repairs: Final[set[asyncio.Task[None]]] = set()  # the event loop refers to tasks only weakly
 
 
-def _django_db() -> Any:
-    """Return `django.db`, if the program has loaded and configured it."""
-    db = sys.modules.get("django.db")
-    is_loaded = hasattr(db, "close_old_connections")
-    return db if is_loaded and sys.modules["django.conf"].settings.configured else None
-
-
 def refresh_connections() -> None:
     """Close this thread's broken and expired connections."""
-    if db := _django_db():
+    if db := django_db():
         db.reset_queries()
         db.close_old_connections()
 
@@ -29,7 +23,7 @@ def repair_async_connections() -> None:
 
     This does not wait, because that thread may hang. It runs the retry's queries afterwards.
     """
-    if db := _django_db():
+    if db := django_db():
         repair = sys.modules["asgiref.sync"].sync_to_async(_close_broken)(db)
         task = asyncio.create_task(repair, context=shared_context())
         _repairs.add(task)

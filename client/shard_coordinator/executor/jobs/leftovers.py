@@ -65,7 +65,8 @@ def _context_of(task: asyncio.Task[Any]) -> Context:
     for part in gc.get_referents(task):  # its own context comes before those of its callbacks
         if isinstance(part, Context):
             return part
-    return getattr(task, "_context", Context())  # a task that is written in Python
+    # A task that is written in Python has it among its attributes.
+    return next((part for part in vars(task).values() if isinstance(part, Context)), Context())
 
 
 def _end_of(call: Future[Any]) -> asyncio.Future[Any]:
