@@ -16,6 +16,7 @@ from tests.installed.debian import (
     needs_root_and_tools,
     run,
     time_limit,
+    wait_for,
 )
 
 pytestmark = [pytest.mark.slow, time_limit, needs_root_and_tools]
@@ -52,7 +53,7 @@ def test_node_serves_as_a_dedicated_user(machine: BootedDebian) -> None:
     user = "stat --format=%U /proc/$(systemctl show --property=MainPID --value shard-coordinator)"
     assert machine.execute(user) == "shard-coordinator"
     assert machine.execute(f"stat -c '%U %a' {STATE_DIR}") == "shard-coordinator 700"
-    assert "leader n1" in machine.unit_property("StatusText")
+    wait_for(lambda: "leader n1" in machine.unit_property("StatusText"))
 
 
 def test_reload_reaches_the_running_process(machine: BootedDebian) -> None:
