@@ -38,6 +38,14 @@ async def test_a_failing_release_stays_stopped_through_an_election_until_it_is_f
         assert not await deployment.idle_tenants()
 
 
+@pytest.mark.parametrize("kind", KINDS)
+async def test_a_rollout_continues_after_a_fault_of_only_the_new_workers(kind):
+    async with deployed(kind=kind) as deployment:
+        assert not await deployment.roll_out("failing", deadline_s=100)
+        deployment.failing_release = None
+        assert await deployment.roll_out("failing"), deployment.reasons()
+
+
 async def test_a_rollback_completes():
     async with deployed() as deployment:
         assert not await deployment.roll_out("failing", deadline_s=120)
