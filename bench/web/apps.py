@@ -1,6 +1,6 @@
 """The applications that the web benchmark measures, as factories for uvicorn.
 
-The counters count the requests for each key. The two tenant applications only use CPU time,
+The counters count the requests for each key. The two tenant applications only use time,
 and show how evenly load is spread. Responses include the worker's PID, so that the benchmark can
 tell which process served a request.
 
@@ -184,11 +184,13 @@ def bare_counter() -> FastAPI:
 
 
 def tenants() -> FastAPI:
-    """An application that uses `cpu_s` seconds of CPU for any tenant, and returns its PID."""
+    """An application that computes for `cpu_s`, blocks for `block_s`, and returns its PID."""
     app = FastAPI()
 
     @app.get("/tenants/{_tenant}")
-    async def compute(_tenant: str, cpu_s: float = 0.0) -> int:
+    async def compute(_tenant: str, cpu_s: float = 0.0, block_s: float = 0.0) -> int:
+        if block_s:
+            time.sleep(block_s)  # noqa: ASYNC251 - as a synchronous driver does
         ends_at = time.thread_time() + cpu_s
         while time.thread_time() < ends_at:
             pass

@@ -45,6 +45,8 @@ class Sizes:
     skew_name_set_count: int = 51
     """How many sets of tenant names to try. `skew` compares the middleware with nginx's hash, whose
     balance depends on the names, so it uses the set with the median imbalance."""
+    step_phase_s: float = 60.0
+    """The duration of the traffic before the step of `step`, and of that after it."""
 
 
 QUICK: Final = Sizes(
@@ -64,5 +66,6 @@ QUICK: Final = Sizes(
     skew_round_s=1.0,
     skew_warm_up_s=1.0,
     skew_name_set_count=3,
+    step_phase_s=3.0,
 )
 """The sizes for `--quick`, which only checks that the benchmark works."""

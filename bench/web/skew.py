@@ -11,25 +11,21 @@ is a perfect balance.
 
 import asyncio
 import collections
-import contextlib
-import os
 import random
-import shutil
 import time
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import Sequence
 from statistics import fmean
-from typing import Final, NamedTuple
+from typing import Final
 
 import aiohttp
 
 from bench.samples import Samples
+from bench.web.deployments import running_pair
 from bench.web.sizes import Sizes
-from tests.ports import free_ports
 from tests.rig.cpu import cpu_s
 from tests.rig.results import percentile
-from tests.rig.web_servers import Servers, wait_for_port
+from tests.rig.web_servers import Servers
 
-NGINX: Final = shutil.which("nginx", path=f"{os.environ.get('PATH')}:/usr/sbin") or "nginx"
 WORKER_COUNT: Final = 4
 TENANT_COUNT: Final = 40
 TENANT_WEIGHTS: Final = [1 / rank for rank in range(1, TENANT_COUNT + 1)]
@@ -37,33 +33,6 @@ TENANT_WEIGHTS: Final = [1 / rank for rank in range(1, TENANT_COUNT + 1)]
 worker's share, so an even placement exists."""
 REQUESTS_PER_S: Final = 100
 REQUEST_CPU_S: Final = 0.010
-CONSISTENT_HASH_DIRECTIVE: Final = "hash $tenant consistent;"
-ROUND_ROBIN_DIRECTIVE: Final = ""
-"""Round robin is nginx's default way to choose a worker, and so needs no directive."""
-_NGINX_CONFIG: Final = """
-daemon off; master_process off; pid nginx-{port}.pid; error_log stderr;
-events {{ worker_connections 4096; }}
-http {{
-    access_log off;
-    client_body_temp_path .; proxy_temp_path .; fastcgi_temp_path .;
-    uwsgi_temp_path .; scgi_temp_path .;
-    map $uri $tenant {{ ~^/tenants/([^/]+) $1; }}
-    upstream workers {{ {balancing} {upstreams} keepalive 64; keepalive_timeout 2s; }}
-    server {{
-        listen 127.0.0.1:{port};
-        location / {{
-            proxy_pass http://workers; proxy_http_version 1.1; proxy_set_header Connection "";
-        }}
-    }}
-}}
-"""
-
-
-class Deployment(NamedTuple):
-    """Workers behind nginx."""
-
-    url: str
-    worker_pids: list[int]
 
 
 async def measure(launcher: Servers, sizes: Sizes, samples: Samples) -> None:
@@ -71,12 +40,7 @@ async def measure(launcher: Servers, sizes: Sizes, samples: Samples) -> None:
     connector = aiohttp.TCPConnector(limit=0)  # never queue requests in the client
     async with (
         aiohttp.ClientSession(raise_for_status=True, connector=connector) as http,
-        _running_deployment(
-            launcher, factory="tenants", balancing=CONSISTENT_HASH_DIRECTIVE
-        ) as hashed,
-        _running_deployment(
-            launcher, factory="sharded_tenants", balancing=ROUND_ROBIN_DIRECTIVE
-        ) as sharded,
+        running_pair(launcher, WORKER_COUNT) as (sharded, hashed),
     ):
         tenants = await _pick_tenant_names(http, hashed.url, sizes.skew_name_set_count)
         # Let the coordinator's balancer learn the loads from unmeasured traffic.
@@ -94,29 +58,6 @@ async def measure(launcher: Servers, sizes: Sizes, samples: Samples) -> None:
                 )
                 samples.add("Latency, p50", column, percentile(latencies_s, 0.5), "s")
                 samples.add("Latency, p99", column, percentile(latencies_s, 0.99), "s")
-
-
-@contextlib.asynccontextmanager
-async def _running_deployment(
-    launcher: Servers, factory: str, balancing: str
-) -> AsyncIterator[Deployment]:
-    """Run nginx and one uvicorn process per worker. `factory` is a function in `bench.web.apps`."""
-    port, *worker_ports = free_ports(1 + WORKER_COUNT)
-    port_by_worker = {f"{factory}-{worker_port}": worker_port for worker_port in worker_ports}
-    starts = [
-        launcher.start_uvicorn(name, worker_port, f"bench.web.apps:{factory}", "--factory")
-        for name, worker_port in port_by_worker.items()
-    ]
-    await asyncio.gather(*starts)
-    upstreams = " ".join(f"server 127.0.0.1:{worker_port};" for worker_port in worker_ports)
-    config = launcher.folder / f"{factory}.conf"
-    config.write_text(_NGINX_CONFIG.format(balancing=balancing, upstreams=upstreams, port=port))
-    proxy = f"nginx-{port}"
-    await launcher.processes.start(proxy, [NGINX, "-p", str(launcher.folder), "-c", str(config)])
-    await wait_for_port(port)
-    pids = [launcher.processes.running[name].pid for name in port_by_worker]
-    yield Deployment(f"http://127.0.0.1:{port}", pids)
-    await asyncio.gather(*map(launcher.processes.kill, [proxy, *port_by_worker]))
 
 
 async def _pick_tenant_names(
