@@ -150,6 +150,17 @@ def _awaiting_lists(namespace: NamespaceState, soft: SoftState, now: float) -> s
     return {name for name in names & unread if pools[name] in served}
 
 
+def after_first_reads(
+    namespace: NamespaceState, soft: SoftState, executors: Iterable[PlanExecutor], now: float
+) -> tuple[PlanExecutor, ...]:
+    """Open the executors that only wait for their lists. A drain can count on them."""
+    waiting = _awaiting_lists(namespace, soft, now).difference(backed_off(namespace, soft, now))
+    return tuple(
+        replace(one, is_open=True, is_source=True) if one.name in waiting else one
+        for one in executors
+    )
+
+
 def _newest(namespace: NamespaceState) -> frozenset[str]:
     version, records = namespace.info.newest_version, namespace.executors.values()
     return frozenset(

@@ -5,6 +5,7 @@ from collections import Counter
 
 import pytest
 
+from shard_coordinator import calls
 from shard_coordinator.executor.key_lists import versions
 from shard_coordinator.testing import LocalCluster
 from tests.client.executor.test_key_lists import SIX, Table, follower, forever
@@ -46,6 +47,21 @@ async def test_a_slow_first_read_delays_no_key_for_long():
             await cluster.until(lambda: b.running().keys() == SIX, within_s=1)
             await b.leave()
             await cluster.until(lambda: new.running().keys() == SIX, within_s=5)
+
+
+async def test_a_drain_counts_on_an_executor_that_still_reads_its_first_list():
+    slow = SlowTable(SIX)
+    slow.read_s = 2
+    async with LocalCluster() as cluster, follower(cluster, SIX) as a:
+        await cluster.until(lambda: a.running().keys() == SIX)
+        async with follower(cluster, slow, "new") as new:
+            await cluster.advance(0.5)
+            operator = cluster.operator()
+            drain = calls.drain_executor("test", "a", "deploy", force=False, expires_in_s=None)
+            room = (await operator.connection.send(calls.dry_run(drain), timeout_s=5)).room
+            assert (room.executors, room.unplaced) == (1, 0)
+            await operator.drain_executor("test", "a", reason="deploy")
+            await cluster.until(lambda: new.running().keys() == SIX, within_s=10)
 
 
 async def test_a_parked_key_that_returns_to_the_list_is_retried_at_once():
