@@ -9,7 +9,7 @@ from coordinator.api.dispatch.context import RequestContext
 from coordinator.api.http.problems import ApiError
 from coordinator.api.http.query import idempotency_key
 from coordinator.api.schemas.actions import HeadroomView
-from coordinator.core.controller.fleet import after_first_reads, build_fleet
+from coordinator.core.controller.fleet import build_fleet
 from coordinator.core.planner import Scenario
 from coordinator.core.planner.whatif import without_executors, without_temporary_holds
 from coordinator.core.queries.headroom import headroom_without
@@ -34,8 +34,7 @@ async def preview_drain(ctx: RequestContext[Any], drained: Collection[str]) -> P
     namespace, soft = leader_view(ctx)
     headroom = headroom_without(namespace, soft, drained, ctx.app.clock.monotonic())
     inputs = await ctx.app.plan_worker.planner_input(namespace, soft)
-    executors = after_first_reads(namespace, soft, inputs.executors, ctx.app.clock.monotonic())
-    before = without_temporary_holds(Scenario(executors, inputs.holdings))
+    before = without_temporary_holds(Scenario(inputs.executors, inputs.holdings))
     after = await run_simulation(ctx, lambda: without_executors(before, drained))
     hottest_after, hottest_executor = _find_hottest(after)
     remaining = HeadroomView(

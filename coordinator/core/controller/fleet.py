@@ -7,7 +7,7 @@ from collections.abc import Container, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 
-from coordinator.core.controller.health import backed_off, open_names
+from coordinator.core.controller.health import backed_off
 from coordinator.core.controller.ramp_up import FillLimit, fill_limits
 from coordinator.core.model.eligibility import Room, eligible_among
 from coordinator.core.model.policy import BalanceBy, Policy
@@ -32,7 +32,7 @@ class Fleet:
     unmeasured: dict[str, int] = field(default_factory=dict)
     """The number of unmeasured shards by executor. Each counts with the load `mean`."""
     newest: frozenset[str] = frozenset()
-    """During a deploy, the executors that run the new version."""
+    """During a deploy, the executors that run the new version, and can start shards at once."""
     ramping: dict[str, FillLimit] = field(default_factory=dict)
     """The current ramp-up limit of each newly joined executor."""
     is_by_count: bool = False
@@ -101,7 +101,9 @@ def build_fleet(namespace: NamespaceState, soft: SoftState, now: float) -> Fleet
     if namespace.placeable or namespace.imported or any(unmeasured.values()):
         mean = soft.loads.mean()
         loads = {name: load + unmeasured[name] * mean for name, load in loads.items()}
-    newest = _newest(namespace) if soft.rollout.is_mixed(namespace, now) else frozenset()
+    newest: frozenset[str] = frozenset()
+    if soft.rollout.is_mixed(namespace, now):
+        newest = _newest(namespace) - soft.key_lists.unread
     ramps = fill_limits(namespace, soft, now)
     return Fleet(
         tuple((executors | _adjusted_executors(namespace, soft, leaving, now)).values()),
@@ -121,9 +123,8 @@ def build_fleet(namespace: NamespaceState, soft: SoftState, now: float) -> Fleet
 def _adjusted_executors(
     namespace: NamespaceState, soft: SoftState, leaving: Mapping[str, int], now: float
 ) -> dict[str, PlanExecutor]:
-    """The executors that differ from the roster: not ready, backed off, or in a handoff."""
+    """The executors that differ from the roster: silent, backed off, or in a handoff."""
     silent = soft.leases.silent(namespace.info.policy.lease_ttl_s, now)
-    unready = silent | _awaiting_lists(namespace, soft, now)
     targets = (namespace.shards[key].target or "" for key in namespace.in_flight)
     excluded, starting = backed_off(namespace, soft, now), soft.starts.by_executor()
     waiting = soft.work.waiting_by_executor(namespace)
@@ -132,33 +133,12 @@ def _adjusted_executors(
             namespace,
             record,
             leaving.get(name, 0) + starting[name] - waiting[name],
-            is_silent=name in unready,
+            is_silent=name in silent,
             is_backed_off=name in excluded,
         )
-        for name in unready.union(leaving, targets, excluded, starting)
+        for name in silent.union(leaving, targets, excluded, starting)
         if (record := namespace.executors.get(name)) is not None
     }
-
-
-def _awaiting_lists(namespace: NamespaceState, soft: SoftState, now: float) -> set[str]:
-    """The executors that cannot start shards yet, while another in their pool can."""
-    if not (unread := soft.key_lists.unread):
-        return set()
-    names = open_names(namespace, soft, now)
-    pools = {name: namespace.pool_of(namespace.executors[name]) for name in names}
-    served = {pools[name] for name in names - unread}
-    return {name for name in names & unread if pools[name] in served}
-
-
-def after_first_reads(
-    namespace: NamespaceState, soft: SoftState, executors: Iterable[PlanExecutor], now: float
-) -> tuple[PlanExecutor, ...]:
-    """Open the executors that only wait for their lists. A drain can count on them."""
-    waiting = _awaiting_lists(namespace, soft, now).difference(backed_off(namespace, soft, now))
-    return tuple(
-        replace(one, is_open=True, is_source=True) if one.name in waiting else one
-        for one in executors
-    )
 
 
 def _newest(namespace: NamespaceState) -> frozenset[str]:

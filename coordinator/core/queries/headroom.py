@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from math import fsum
 from typing import Final
 
-from coordinator.core.controller.fleet import Fleet, after_first_reads, build_fleet
+from coordinator.core.controller.fleet import Fleet, build_fleet
 from coordinator.core.planner import by_pool
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.capacity import has_known_capacities
@@ -74,7 +74,6 @@ def headroom_without(
     With pools, the remaining executors are those of the drained pool that fares worst.
     """
     fleet = build_fleet(namespace, soft, now)
-    fleet = replace(fleet, executors=after_first_reads(namespace, soft, fleet.executors, now))
     whole = _headroom(namespace, soft, fleet, gone)
     parts = []
     for name, pool in by_pool(fleet.executors).items() if namespace.info.policy.pools else ():

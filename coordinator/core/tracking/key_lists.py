@@ -4,7 +4,8 @@ The leader never sees a list, only its digest and the existing shards that it la
 counts as listing a key until it, or one with the same digest, has reported otherwise.
 
 A stale list may still have deleted keys. If another list lacks a key, a stale one therefore counts
-only if its executor runs that key already, or if all lists are stale.
+only if the key runs under a stale list already, or if all lists are stale. Nor does an executor
+without its first list get such a key.
 """
 
 from collections.abc import Collection, Mapping
@@ -40,8 +41,10 @@ class KeyLists:
             self.forget(name)
             return
         if report.is_stale and not report.digest:
-            self.forget(name)
-            self.unread.add(name)
+            if name not in self.unread:
+                self.forget(name)
+                self.unread.add(name)
+                self._bans = None
             return
         if self._digests.get(name) != report.digest:
             self.forget(name)
@@ -66,7 +69,9 @@ class KeyLists:
 
     def forget(self, executor: str) -> None:
         """Drop an executor's list."""
-        self.unread.discard(executor)
+        if executor in self.unread:
+            self.unread.remove(executor)
+            self._bans = None
         self._stale.pop(executor, None)
         if (digest := self._digests.pop(executor, None)) is None:
             return
@@ -108,5 +113,5 @@ class KeyLists:
     def _banned(self, digests: tuple[str, ...], stale_owner: str | None) -> frozenset[str]:
         """The bans of a key that only the lists with these digests have."""
         listing = frozenset[str]().union(*map(self._members.__getitem__, digests))
-        trusted = listing - (self._doubted().keys() - {stale_owner})
-        return frozenset(self._digests) - trusted if trusted else listing
+        trusted = listing if stale_owner in listing else listing.difference(self._doubted())
+        return frozenset(self._digests).union(self.unread) - trusted if trusted else listing

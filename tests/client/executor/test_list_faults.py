@@ -44,9 +44,24 @@ async def test_a_slow_first_read_delays_no_key_for_long():
         ):
             await cluster.advance(0.5)
             await a.leave()
-            await cluster.until(lambda: b.running().keys() == SIX, within_s=1)
-            await b.leave()
-            await cluster.until(lambda: new.running().keys() == SIX, within_s=5)
+            await cluster.until(lambda: len(b.running()) == 3, within_s=1)  # new is not preferred
+            await cluster.until(lambda: len(new.running()) == 3, within_s=5)
+
+
+@pytest.mark.parametrize("placement", ["load", "hash"])
+async def test_a_slow_first_read_does_not_change_the_first_placement(placement):
+    owners = []
+    for read_s in (0, 20):
+        slow = SlowTable(SIX)
+        slow.read_s = read_s
+        async with LocalCluster() as cluster:
+            policy = {"initial_hold_s": 3, "initial_placement": placement}
+            await cluster.operator().change_policy("test", policy)
+            async with follower(cluster, SIX), follower(cluster, slow, "b"):
+                await cluster.advance(4)
+                owners.append(cluster.owners())
+    assert owners[0] == owners[1]
+    assert set(owners[0].values()) == {"a", "b"}
 
 
 async def test_a_drain_counts_on_an_executor_that_still_reads_its_first_list():

@@ -123,8 +123,20 @@ def test_a_stale_list_keeps_its_own_keys_and_attracts_no_others(world):
     assert deleted in world.run_for(3).listed_elsewhere("e3")
 
 
-def test_an_executor_without_its_first_list_gets_shards_only_if_no_other_can(world):
+def test_an_executor_without_its_first_list_gets_only_the_keys_that_every_list_has(world):
+    special, common, *_ = world.keys_owned_by("e2")
+    world.lacks = {"e3": {special}}
+    assert world.run_for(3).fleet_totals().allows(special, "e1")
     world.unread = {"e1"}
-    assert world.run_for(3).fleet_totals().open_executors.keys() == {"e2", "e3"}
-    world.unread = {"e1", "e2", "e3"}
-    assert world.run_for(3).fleet_totals().open_executors.keys() == world.unread
+    fleet = world.run_for(3).fleet_totals()
+    assert "e1" in fleet.open_executors
+    assert (fleet.allows(special, "e1"), fleet.allows(common, "e1")) == (False, True)
+    world.soft_state.key_lists.forget("e1")  # its read has failed
+    assert world.fleet_totals().allows(special, "e1")
+
+
+def test_a_key_that_runs_under_a_stale_list_can_move_to_another_stale_list(world):
+    key = world.keys_owned_by("e1")[0]
+    world.lacks, world.stale = {"e3": {key}}, {"e1", "e2"}
+    fleet = world.run_for(3).fleet_totals()
+    assert (fleet.allows(key, "e2"), fleet.allows(key, "e3")) == (True, False)
