@@ -3,9 +3,9 @@
 The leader never sees a list, only its digest and the existing shards that it lacks. An executor
 counts as listing a key until it, or one with the same digest, has reported otherwise.
 
-A stale list may still have deleted keys. If another list lacks a key, a stale one therefore counts
-only if the key runs under a stale list already, or if all lists are stale. Nor does an executor
-without its first list get such a key.
+A stale list may still have deleted keys. It therefore does not count for a key that its owner has
+*dropped*: listed, and then no longer. That another list lacks a key proves nothing, as it may be
+for another region. An executor without its first list gets no key that only some lists have.
 """
 
 from collections.abc import Collection, Mapping
@@ -24,8 +24,11 @@ class KeyLists:
         """By executor, the unlisted keys that it has asked to hand over."""
         self.unread: set[str] = set()
         """The executors whose first read is in progress. Their starts wait for it."""
-        self._stale: dict[str, frozenset[str]] = {}
-        """By executor with a stale list, the keys that it owns."""
+        self._stale: set[str] = set()
+        self._had: dict[str, set[str]] = {}
+        """By executor, the keys that it both owned and listed before its list last changed."""
+        self._dropped: dict[str, set[str]] = {}
+        """By executor. They are tracked only while some list is stale."""
         self._digests: dict[str, str] = {}
         """By executor."""
         self._members: dict[str, set[str]] = {}
@@ -47,14 +50,13 @@ class KeyLists:
                 self._bans = None
             return
         if self._digests.get(name) != report.digest:
+            had = self._listed_own_keys(namespace, name)
             self.forget(name)
-            self._digests[name] = report.digest
+            self._digests[name], self._had[name] = report.digest, had
             self._members.setdefault(report.digest, set()).add(name)
             self._bans = None
-        stale_before = self._stale.pop(name, None)
-        if report.is_stale:
-            self._stale[name] = frozenset(namespace.owned(name))
-        if self._stale.get(name) != stale_before:
+        if report.is_stale != (name in self._stale):
+            self._stale ^= {name}
             self._bans = None
         unlisted = self._unlisted.setdefault(report.digest, set())
         reported = (*report.unlisted, *report.declined)
@@ -63,19 +65,33 @@ class KeyLists:
                 unlisted.intersection_update(namespace.shards)
             unlisted.update(new)
             self._bans = None
+        dropped = self._had[name] & unlisted & namespace.owned(name).keys() if self._stale else None
+        if self._dropped.pop(name, None) != (dropped or None):
+            self._bans = None
+        if dropped:
+            self._dropped[name] = dropped
         self.declined.pop(name, None)
         if report.declined:
             self.declined[name] = report.declined
+
+    def _listed_own_keys(self, namespace: NamespaceState, executor: str) -> set[str]:
+        """The executor's keys that its present list has, or that an earlier one had."""
+        if (digest := self._digests.get(executor)) is None:
+            return set()
+        lacked, had = self._unlisted[digest], self._had[executor]
+        return {key for key in namespace.owned(executor) if key not in lacked or key in had}
 
     def forget(self, executor: str) -> None:
         """Drop an executor's list."""
         if executor in self.unread:
             self.unread.remove(executor)
             self._bans = None
-        self._stale.pop(executor, None)
         if (digest := self._digests.pop(executor, None)) is None:
             return
         self.declined.pop(executor, None)
+        self._dropped.pop(executor, None)
+        self._stale.discard(executor)
+        del self._had[executor]
         self._bans = None
         self._members[digest].remove(executor)
         if not self._members[digest]:
@@ -83,18 +99,17 @@ class KeyLists:
 
     def is_listed(self, key: str) -> bool:
         """Whether some executor lists the key."""
-        listing = (digest for digest, unlisted in self._unlisted.items() if key not in unlisted)
-        names = (name for digest in listing for name in self._members[digest])
-        doubted = self._doubted()
-        return any(name not in doubted or key in doubted[name] for name in names)
-
-    def _doubted(self) -> Mapping[str, frozenset[str]]:
-        return self._stale if len(self._stale) < len(self._digests) else {}
+        listing = [
+            self._members[one] for one, lacked in self._unlisted.items() if key not in lacked
+        ]
+        if any(not names <= self._stale for names in listing):
+            return True
+        return bool(listing) and not any(key in keys for keys in self._dropped.values())
 
     def bans(self) -> Mapping[str, frozenset[str]]:
         """By key, the executors that do not list it although another does.
 
-        A key that nobody lists avoids only the stale lists that have it, so that its owner ends it.
+        A dropped key that only stale lists have avoids just those, so that its owner ends it.
         """
         if self._bans is None:
             self._bans = self._find_bans() if len(self._unlisted) > 1 else {}
@@ -103,15 +118,15 @@ class KeyLists:
     def _find_bans(self) -> dict[str, frozenset[str]]:
         lists = self._unlisted
         bans: dict[str, frozenset[str]] = {}
-        stale_owners = {key: name for name, keys in self._doubted().items() for key in keys}
+        dropped = set[str]().union(*self._dropped.values())
         banned = cache(self._banned)  # most keys share their bans
         for key in set.union(*lists.values()) - set.intersection(*lists.values()):
             digests = tuple(digest for digest in lists if key not in lists[digest])
-            bans[key] = banned(digests, stale_owners.get(key))
+            bans[key] = banned(digests, is_dropped=key in dropped)
         return bans
 
-    def _banned(self, digests: tuple[str, ...], stale_owner: str | None) -> frozenset[str]:
+    def _banned(self, digests: tuple[str, ...], *, is_dropped: bool) -> frozenset[str]:
         """The bans of a key that only the lists with these digests have."""
         listing = frozenset[str]().union(*map(self._members.__getitem__, digests))
-        trusted = listing if stale_owner in listing else listing.difference(self._doubted())
+        trusted = listing - self._stale if is_dropped else listing
         return frozenset(self._digests).union(self.unread) - trusted if trusted else listing

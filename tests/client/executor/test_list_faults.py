@@ -33,6 +33,41 @@ async def test_a_deleted_key_does_not_move_to_an_executor_that_cannot_read(hangs
             assert b.running().keys() == {"only-b"}
 
 
+@pytest.mark.parametrize("hangs", [False, True])
+async def test_an_executor_that_cannot_read_takes_over_the_keys_of_its_region(hangs):
+    stale = SlowTable(SIX)
+    async with (
+        LocalCluster() as cluster,
+        follower(cluster, SIX) as a,
+        follower(cluster, stale, "b") as b,
+        follower(cluster, {"other"}, "c"),
+    ):
+        await cluster.advance(20)
+        stale.rows, stale.read_s = OSError(), 999 if hangs else 0
+        await cluster.advance(10)
+        assert a.running()
+        await a.leave()
+        await cluster.until(lambda: b.running().keys() == SIX, within_s=3)
+        await cluster.advance(60)
+        assert b.running().keys() == SIX
+
+
+async def test_balancing_waits_for_a_first_list_which_may_be_another_regions():
+    slow, started = SlowTable({"other"}), Counter()
+    slow.read_s = 20
+
+    async def run(shard):
+        started[shard.key] += 1
+        await forever()
+
+    async with LocalCluster() as cluster, follower(cluster, SIX, task=run):
+        await cluster.operator().change_policy("test", {"balancer": {"mode": "on"}})
+        await cluster.advance(30)
+        async with follower(cluster, slow, "b", task=run):
+            await cluster.advance(60)
+            assert started == dict.fromkeys([*SIX, "other"], 1)
+
+
 async def test_a_slow_first_read_delays_no_key_for_long():
     slow = SlowTable(SIX)
     slow.read_s = 999

@@ -111,16 +111,23 @@ def test_the_keys_of_ended_shards_are_forgotten(world):
     assert [key for key in "abcd" if not lists.is_listed(key)] == ["d"]
 
 
-def test_a_stale_list_keeps_its_own_keys_and_attracts_no_others(world):
+def test_a_stale_list_keeps_its_own_keys_and_attracts_no_dropped_ones(world):
     own, deleted = world.keys_owned_by("e1")[0], world.keys_owned_by("e2")[0]
-    world.stale = {"e1"}
-    world.run_for(3).lacks = dict.fromkeys(("e2", "e3"), frozenset({own, deleted}))
+    world.stale, world.lacks = {"e1"}, {"e3": {own, deleted}}
+    world.run_for(3).lacks["e2"] = {own, deleted}
     assert world.run_for(10).listed_elsewhere("e2") == [own]
-    world.crash("e2")
-    world.run_for(30)
-    assert (world.owners[own], world.owners[deleted]) == ("e1", "e3")
-    world.stale.add("e3")  # no list is known to be newer now
-    assert deleted in world.run_for(3).listed_elsewhere("e3")
+    assert (world.owners[own], world.fleet_totals().allows(deleted, "e1")) == ("e1", False)
+    world.lacks["e2"] |= {world.keys_owned_by("e3")[0]}  # a further change keeps the drop
+    assert deleted not in world.run_for(10).listed_elsewhere("e2")
+    world.stale.clear()  # a fresh read has the key too
+    assert world.run_for(10).owners[deleted] == "e1"
+
+
+def test_a_stale_list_takes_over_the_keys_that_another_list_never_had(world):
+    keys = set(world.keys_owned_by("e2"))
+    world.lacks, world.stale = {"e3": keys}, {"e1"}
+    world.run_for(10).crash("e2")
+    assert keys <= set(world.run_for(30).keys_owned_by("e1"))
 
 
 def test_an_executor_without_its_first_list_gets_only_the_keys_that_every_list_has(world):

@@ -97,7 +97,7 @@ def plan_balance(
 
 def _schedule_fill(namespace: NamespaceState, soft: SoftState, now: float) -> None:
     """Bring the next pass forward for a new executor. A term's first pass waits for all reports."""
-    if soft.rollout.has_newcomer and now >= soft.rollout.settled_at:
+    if soft.rollout.has_newcomer and now >= soft.rollout.settled_at and not soft.key_lists.unread:
         soft.rollout.has_newcomer = False
         if soft.balancer.last_pass is not None:
             soft.balancer.schedule_early_pass(namespace, now)

@@ -73,12 +73,13 @@ def _is_filled_by_one_shard(namespace: NamespaceState, soft: SoftState, executor
     return is_known and recent is not None and recent.top >= FULL_RATIO * capacity
 
 
-def protect_relieved(
+def close_unready(
     mode: Mode, soft: SoftState, executors: tuple[PlanExecutor, ...], now: float
 ) -> tuple[PlanExecutor, ...]:
-    """Close the executors whose loads have recently proved too low, or are still clipped."""
+    """Close the executors that await their keys, or whose loads are clipped or proved too low."""
     since = now - (UNEXPLAINED_RELIEF_S if mode.sheds else UNEXPLAINED_S)
     closed = {name for name, at in soft.overloads.unexplained_at.items() if at > since}
+    closed |= soft.key_lists.unread
     if not mode.sheds:
         overloads = soft.overloads
         closed |= {name for name in overloads.full if overloads.executors[name].next_round_s}
