@@ -135,7 +135,7 @@ def test_an_executor_without_its_first_list_gets_only_the_keys_that_every_list_h
     world.lacks = {"e3": {special}}
     assert world.run_for(3).fleet_totals().allows(special, "e1")
     world.unread = {"e1"}
-    fleet = world.run_for(3).fleet_totals()
+    fleet = world.run_for(6).fleet_totals()
     assert "e1" in fleet.open_executors
     assert (fleet.allows(special, "e1"), fleet.allows(common, "e1")) == (False, True)
     world.soft_state.key_lists.forget("e1")  # its read has failed

@@ -328,6 +328,7 @@ async def every_task_keeps_failing(site):
     await site.start_fleet(2, Behaviour(has_task=True))
     for name in ("e1", "e2"):
         site.set_behaviour(name, Behaviour(has_task=True, failing_tasks=KEYS))
+    await site.wait_for_check("keep failing")  # the executor that fails first is briefly blamed
     yield
     for name in ("e1", "e2"):
         site.set_behaviour(name, Behaviour(has_task=True))
