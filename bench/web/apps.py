@@ -1,6 +1,6 @@
 """The applications that the web benchmark measures, as factories for uvicorn.
 
-The counters count the requests for each key. The two tenant applications only use time,
+The counters count the requests for each key. The two tenant applications only compute or block,
 and show how evenly load is spread. Responses include the worker's PID, so that the benchmark can
 tell which process served a request.
 

@@ -77,7 +77,7 @@ class Pool:
     def _open(self, session: _Session) -> Table:
         if session.table is None:
             session.connection = connect(self._database, self._statement_s)
-            if not session.is_closed:  # it would create the tables for a store that has ended
+            if not session.is_closed:  # `Table` creates tables, which a closed session must not
                 session.table = Table(session.connection, self._database, self._table)
         if session.is_closed or session.table is None:
             raise TimeoutError

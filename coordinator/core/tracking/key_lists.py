@@ -28,7 +28,7 @@ class KeyLists:
         self._had: dict[str, set[str]] = {}
         """By executor, the keys that it both owned and listed before its list last changed."""
         self._dropped: dict[str, set[str]] = {}
-        """By executor. They are tracked only while some list is stale."""
+        """By executor, the keys that it has dropped. Tracked only while some list is stale."""
         self._digests: dict[str, str] = {}
         """By executor."""
         self._members: dict[str, set[str]] = {}
@@ -65,14 +65,19 @@ class KeyLists:
                 unlisted.intersection_update(namespace.shards)
             unlisted.update(new)
             self._bans = None
-        dropped = self._had[name] & unlisted & namespace.owned(name).keys() if self._stale else None
-        if self._dropped.pop(name, None) != (dropped or None):
-            self._bans = None
-        if dropped:
-            self._dropped[name] = dropped
+        self._record_dropped(namespace, name, unlisted)
         self.declined.pop(name, None)
         if report.declined:
             self.declined[name] = report.declined
+
+    def _record_dropped(self, namespace: NamespaceState, executor: str, unlisted: set[str]) -> None:
+        dropped: set[str] = set()
+        if self._stale:
+            dropped = self._had[executor] & unlisted & namespace.owned(executor).keys()
+        if dropped != self._dropped.pop(executor, set()):
+            self._bans = None
+        if dropped:
+            self._dropped[executor] = dropped
 
     def _listed_own_keys(self, namespace: NamespaceState, executor: str) -> set[str]:
         """The executor's keys that its present list has, or that an earlier one had."""
@@ -109,7 +114,7 @@ class KeyLists:
     def bans(self) -> Mapping[str, frozenset[str]]:
         """By key, the executors that do not list it although another does.
 
-        A dropped key that only stale lists have avoids just those, so that its owner ends it.
+        If only stale lists have a dropped key, those are banned instead, so that its owner ends it.
         """
         if self._bans is None:
             self._bans = self._find_bans() if len(self._unlisted) > 1 else {}

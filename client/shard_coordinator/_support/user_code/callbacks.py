@@ -207,5 +207,5 @@ class CallbackThread:
         while job := self._jobs.get():
             job()
             del job  # an idle thread must not keep a stopped shard's state alive
-        if db := django_db():  # its pool does not take back the connection of an ended thread
+        if db := django_db():  # Django's pool does not reclaim an ended thread's connection
             db.connections.close_all()

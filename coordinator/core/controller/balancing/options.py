@@ -9,7 +9,8 @@ from math import fsum
 from coordinator.core.controller.balancing.obstacles import applies
 from coordinator.core.controller.balancing.planner_input import PlannerInput
 from coordinator.core.controller.balancing.quiet import find_busy, quiet_mark, water_marks
-from coordinator.core.controller.balancing.relief import close_unready, relief_inputs
+from coordinator.core.controller.balancing.relief import relief_inputs
+from coordinator.core.controller.balancing.targets import close_unfit_targets
 from coordinator.core.controller.ramp_up import FairShare, FillLimit, fill_limits
 from coordinator.core.model.policy import EXECUTOR_LIMIT, TOTAL_LIMIT, BalanceBy, BalancerPolicy
 from coordinator.core.planner import Incremental, PlanOptions, RampAllowance, ShardHold, by_pool
@@ -71,7 +72,7 @@ def inputs_for(
     options = options_for(mode, namespace, soft, now, by_count=snapshot.is_by_count)
     options = replace(options, ramps=_ramps(snapshot, fill_limits(namespace, soft, now)))
     holdings, restart = snapshot.holdings, soft.rollout.restart
-    executors = close_unready(mode, soft, snapshot.executors, now)
+    executors = close_unfit_targets(mode, soft, snapshot.executors, now)
     if not mode.is_urgent:
         return PlanInputs(executors, holdings, options)
     busy = find_busy(namespace, soft, namespace.info.policy.balancer, snapshot, now)

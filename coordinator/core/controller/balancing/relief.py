@@ -21,7 +21,6 @@ from coordinator.core.planner.relief import TARGET_MAX
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.capacity import has_known_capacity, is_saturated
 from coordinator.core.tracking.decisions import PlanInputs
-from coordinator.core.tracking.modes import OPERATOR, REFILL, Mode
 from coordinator.core.tracking.overload import FULL_RATIO, WAIT_MAX_S, Overload
 from coordinator.core.tracking.soft_state import SoftState
 
@@ -37,13 +36,6 @@ LOAD_MIN: Final = 1e-9
 KEPT_SHARE: Final = 1 / 3
 """A backlog may belong to a shard that is stuck, so it never takes an executor below this part of
 the mean number of shards."""
-
-UNEXPLAINED_S: Final = 1800.0
-"""An executor that was full although its loads showed room gets no shards by those loads for this
-long. They would undo its relief."""
-
-UNEXPLAINED_RELIEF_S: Final = 30.0
-"""The same for the shards of another full executor."""
 
 
 def allows_relief(namespace: NamespaceState) -> bool:
@@ -71,21 +63,6 @@ def _is_filled_by_one_shard(namespace: NamespaceState, soft: SoftState, executor
     recent, capacity = soft.loads.recent(executor), namespace.executors[executor].profile.capacity
     is_known = has_known_capacity(namespace, soft, executor)
     return is_known and recent is not None and recent.top >= FULL_RATIO * capacity
-
-
-def close_unready(
-    mode: Mode, soft: SoftState, executors: tuple[PlanExecutor, ...], now: float
-) -> tuple[PlanExecutor, ...]:
-    """Close the executors that await their keys, or whose loads are clipped or proved too low."""
-    since = now - (UNEXPLAINED_RELIEF_S if mode.sheds else UNEXPLAINED_S)
-    closed = {name for name, at in soft.overloads.unexplained_at.items() if at > since}
-    closed |= soft.key_lists.unread
-    if not mode.sheds:
-        overloads = soft.overloads
-        closed |= {name for name in overloads.full if overloads.executors[name].next_round_s}
-    if not closed or mode in (OPERATOR, REFILL):
-        return executors
-    return tuple(replace(one, is_open=False) if one.name in closed else one for one in executors)
 
 
 def relief_inputs(
