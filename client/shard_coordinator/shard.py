@@ -48,6 +48,10 @@ class LoadMeter:
         self._acked_at = now
         self._sent: tuple[float, float] | None = None  # total and time of the report in flight
 
+    def set_jobs(self, job_load: float, load_min: float) -> None:
+        """Set the estimated load of the shard's scheduled jobs."""
+        self.job_load, self.load_min = job_load, load_min
+
     def with_jobs(self, load: float | None) -> float | None:
         """Combine a result of `report` with the load of the shard's scheduled jobs."""
         if not self.is_used:

@@ -19,8 +19,10 @@ from shard_coordinator.executor.session.shard_reports import ShardReports
 from shard_coordinator.executor.session.start_reports import StartReporter
 from shard_coordinator.executor.shards.failures import FailureLog
 from shard_coordinator.executor.shards.runner import ShardRunner
+from shard_coordinator.executor.shards.shard_run import ScheduledJobs
 from shard_coordinator.lease import LeaseState
 from shard_coordinator.load import LoadRecorder
+from shard_coordinator.protocol import Failures
 from shard_coordinator.traffic import Traffic
 
 
@@ -41,6 +43,19 @@ class Components:
     def lock(self) -> NameLock | None:
         """The lock that proves this process's exit."""
         return self.heartbeats.lock
+
+    def connect_jobs(
+        self,
+        jobs: ScheduledJobs,
+        failures: Callable[[], dict[str, Failures]],
+        backlog: Callable[[], int],
+    ) -> None:
+        """Add scheduled jobs, which are registered only after the components were created."""
+        self.runner.jobs = jobs
+        self.runner.failures.is_in_use = True
+        self.runner.failures.of_jobs = failures
+        self.heartbeats.runs_tasks = True
+        self.heartbeats.monitor.job_backlog = backlog
 
 
 @dataclass(frozen=True, slots=True)

@@ -119,7 +119,7 @@ class HealthMonitor:
             return
         started, failures = runner.started(), runner.failures.report(now)
         failing = sum(_is_failing(failures[one.key]) for one in started if one.key in failures)
-        failed, succeeded, next_runs_s = self._scheduler.results()
+        failed, succeeded, next_runs_s = self._scheduler.failures.results()
         if not self._scheduler.jobs and any(one.needs_job for one in failures.values()):
             failed.add(_BLOCKS)
         if any(shard.activity.job_done_at > -math.inf for shard in started):

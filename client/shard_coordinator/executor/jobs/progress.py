@@ -8,9 +8,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from shard_coordinator._support.user_code.redaction import redacted
 from shard_coordinator.executor.jobs.definitions import Job
-from shard_coordinator.protocol import Failures, JobProgress
+from shard_coordinator.protocol import JobProgress
 
 CLOCK_SKEW_MS: Final = 60_000  # nodes let an owner replace a due time that is further ahead
 
@@ -34,11 +33,11 @@ class FailedRuns:
 class ShardJob:
     """One job of one shard, while this executor owns the shard."""
 
-    __slots__ = ("failed", "has_succeeded", "job", "ready_ms", "record", "usual_ms")
+    __slots__ = ("definition", "failed", "has_succeeded", "ready_ms", "record", "usual_ms")
 
     def __init__(self, job: Job, key: str, record: JobProgress | None, now_ms: int) -> None:
         """Continue from the previous owner's record, if there is one."""
-        self.job: Final = job
+        self.definition: Final = job
         self.failed: FailedRuns | None = None
         self.has_succeeded = False  # on this executor
         self.record = record or JobProgress(key, job.name, job.schedule.first(key, now_ms))
@@ -50,7 +49,7 @@ class ShardJob:
 
     def plan(self, now_ms: int) -> None:
         """Fit the record to the schedule and the clock, which may both have changed."""
-        record, schedule, key = self.record, self.job.schedule, self.record.key
+        record, schedule, key = self.record, self.definition.schedule, self.record.key
         due_ms = record.due_ms
         if due_ms > now_ms + 2 * schedule.period_ms + CLOCK_SKEW_MS:
             due_ms = schedule.latest(key, now_ms)  # it ran under a clock that was far ahead
@@ -63,11 +62,15 @@ class ShardJob:
 
     def due_ms(self, now_ms: int) -> int:
         """Return the due time of a run that begins now. It makes up for all earlier ones."""
-        return max(self.record.next_ms, self.job.schedule.latest(self.record.key, now_ms))
+        return max(self.record.next_ms, self.definition.schedule.latest(self.record.key, now_ms))
 
     def after(self, at_ms: int) -> int:
         """Return the first due time after this time."""
-        return self.job.schedule.after(self.record.key, at_ms)
+        return self.definition.schedule.after(self.record.key, at_ms)
+
+    def postpone(self, until_ms: int) -> None:
+        """Let the next attempt wait, because its shard cannot begin one now."""
+        self.ready_ms = until_ms
 
     def succeed(self, due_ms: int, began_ms: int, duration_ms: int) -> None:
         """Record a run that has returned."""
@@ -82,12 +85,15 @@ class ShardJob:
             duration_ms=duration_ms,
         )
 
-    def fail(self, error: str, now_ms: int, duration_ms: int, jitter: float) -> FailedRuns:
+    def fail(
+        self, error: str, now_ms: int, duration_ms: int, jitter: float, fence_epoch: int = 0
+    ) -> FailedRuns:
         """Record a failed run, and plan its retry. `jitter` is a random number from 0 to 1."""
         failed = self.failed = self.failed or FailedRuns(now_ms)
         least_ms, most_ms = _RETRY_LIMITS_MS
         limit_ms = min(max(_RETRY_RATIO * (now_ms - failed.first_ms), least_ms), most_ms)
         failed.count += 1
+        failed.fence_epoch = fence_epoch
         failed.delay_ms, failed.duration_ms = min(2 * failed.delay_ms, limit_ms), duration_ms
         self.ready_ms = min(now_ms + round(failed.delay_ms * (1 - jitter / 2)), self.after(now_ms))
         self.record = replace(self.record, error=error, error_ms=now_ms)
@@ -96,21 +102,4 @@ class ShardJob:
     @property
     def load(self) -> float:
         """The part of the time in which the job runs. Unlike a measured rate, it has no bursts."""
-        return min(1.0, self.usual_ms / self.job.schedule.period_ms)
-
-    def describe_failures(self, now_ms: int, *, with_error: bool) -> Failures | None:
-        """Return the evidence for a heartbeat, unless the last run has succeeded."""
-        if (failed := self.failed) is None:
-            return None
-        return Failures(
-            count=failed.count,
-            for_s=max(0, now_ms - failed.first_ms) / 1000,
-            ran_s=failed.duration_ms / 1000,
-            error=redacted(f"job {self.job.name}: {self.record.error}") if with_error else "",
-            fence_epoch=failed.fence_epoch,
-            did_work=False,
-            needs_job=True,
-            may_have_worked=True,  # a park would stop the shard's other jobs
-            worked_before=self.has_succeeded,
-            is_scheduled=True,
-        )
+        return min(1.0, self.usual_ms / self.definition.schedule.period_ms)

@@ -57,7 +57,7 @@ class JobRecords:
         self._unwritten: Final[dict[str, dict[str, JobProgress]]] = {}  # by key and job
         self._first: Final[set[tuple[str, str]]] = set()  # those from `write_first`
         self._unread: Final[dict[Shard, float]] = {}  # with the time of its start
-        self.offset_ms = 0.0  # of the leader's clock from the lease clock
+        self._offset_ms = 0.0  # of the leader's clock from the lease clock
         self.is_busy = False  # a request is in progress, or a shard waits for one
         self._responded_at: float | None = None
         self._has_news: Final = asyncio.Event()
@@ -66,7 +66,11 @@ class JobRecords:
 
     def now_ms(self) -> int:
         """Return the leader's time. It is valid once a shard has been resumed."""
-        return int(1000 * self._clock() + self.offset_ms)
+        return int(1000 * self._clock() + self._offset_ms)
+
+    def skip(self, step_ms: int) -> None:
+        """Follow a step of the leader's clock without a request."""
+        self._offset_ms += step_ms
 
     def read(self, shard: Shard) -> None:
         """Fetch the records of a shard that has just started, and pass them to the reader."""
@@ -159,11 +163,11 @@ class JobRecords:
 
     def _set_clock(self, leader_ms: int, sent_at: float) -> None:
         """The leader read its clock during the request. Keep an offset that agrees with that."""
-        self._responded_at, before_ms = self._clock(), self.offset_ms
+        self._responded_at, before_ms = self._clock(), self._offset_ms
         least_ms = leader_ms - 1000 * self._responded_at
         if not least_ms <= before_ms <= leader_ms + 1 - 1000 * sent_at:
-            self.offset_ms = least_ms
-        self._reader.follow_clock(self.offset_ms - before_ms)
+            self._offset_ms = least_ms
+        self._reader.follow_clock(self._offset_ms - before_ms)
 
     def _resume(self, shards: Iterable[Shard], response: JobsAnswer) -> None:
         by_key: dict[str, list[JobProgress]] = {}
@@ -173,7 +177,7 @@ class JobRecords:
             # The shard may have returned before its own last records were written.
             known = [*by_key.get(shard.key, ()), *self._unwritten.get(shard.key, {}).values()]
             latest = {one.job: one for one in sorted(known, key=lambda one: one.due_ms)}
-            started_ms = int(1000 * self._unread.pop(shard) + self.offset_ms)
+            started_ms = int(1000 * self._unread.pop(shard) + self._offset_ms)
             self._reader.resume(shard, latest, started_ms)
 
     def _confirm(self, batch: Iterable[JobProgress]) -> None:

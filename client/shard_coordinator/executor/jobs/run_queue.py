@@ -35,7 +35,7 @@ class RunQueue:
     def put(self, job: ShardJob) -> None:
         """Add a job, or move it to its new time."""
         entry = self._current[job] = (job.ready_ms, next(self._numbers), job)
-        heapq.heappush(self._heaps[_Kind(job.job.name, job.failed is not None)], entry)
+        heapq.heappush(self._heaps[_Kind(job.definition.name, job.failed is not None)], entry)
 
     def discard(self, job: ShardJob) -> None:
         """Remove a job, if it is queued."""
@@ -58,14 +58,16 @@ class RunQueue:
         """Return the job to run next beside these, even if its time has not come."""
         if (free := self._slots - len(running)) <= 0:
             return None
-        active = Counter(one.job.name for one in running)
+        active = Counter(one.definition.name for one in running)
         reserved = min(len(self._job_names) - len(active), self._slots // 2)
         may_retry = 2 * sum(one.failed is not None for one in running) < self._slots
 
         def rank(head: tuple[_Entry, _Kind]) -> tuple[bool, _Entry]:
             entry, kind = head
             job = entry[2]
-            can_wait = kind.is_retry or 2 * (now_ms - job.ready_ms) < job.job.schedule.period_ms
+            can_wait = (
+                kind.is_retry or 2 * (now_ms - job.ready_ms) < job.definition.schedule.period_ms
+            )
             return can_wait or active[kind.job] >= self._slots // 2, entry
 
         for (_, _, job), kind in sorted(self._heads(), key=rank):
