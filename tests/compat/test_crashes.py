@@ -37,7 +37,7 @@ workers, servers, own_worker_numbers = asgi.workers, asgi.servers, asgi.own_work
 http = asgi.http
 
 
-@pytest.fixture(scope="module", params=["0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0"])
+@pytest.fixture(scope="module", params=["0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0"])
 def release_version(request):
     """Selects the release whose source the fixture `release_dir` unpacks."""
     return request.param

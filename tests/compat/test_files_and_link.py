@@ -35,6 +35,7 @@ def backup_contents(data):
         del records["saved_at_ms"]
         for shard in records.get("shards", ()):
             shard.pop("load", None)
+            shard.pop("load_weight", None)  # decays with the age of the load
     return parts
 
 

@@ -24,7 +24,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 workers, own_worker_numbers = asgi.workers, asgi.own_worker_numbers
 
 
-@pytest.fixture(scope="module", params=["0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0"])
+@pytest.fixture(scope="module", params=["0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0"])
 def release_version(request):
     """Selects the release whose source the fixture `release_dir` unpacks."""
     return request.param
@@ -46,7 +46,9 @@ async def test_sticky_sessions_are_never_served_by_a_worker_without_them(
     assert await serving_worker(workers.http, old_url) == "old"
 
 
-@pytest.mark.parametrize("release_version", ["0.3.0", "0.4.0", "0.5.0", "0.6.0"], indirect=True)
+@pytest.mark.parametrize(
+    "release_version", ["0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0"], indirect=True
+)
 async def test_each_version_begins_and_continues_sessions_on_the_other(
     workers: WebWorkers, processes: Processes, release_dir
 ):
@@ -80,6 +82,8 @@ async def test_each_version_begins_and_continues_sessions_on_the_other(
         ("0.5.0", "unix"),
         ("0.6.0", "tls"),
         ("0.6.0", "unix"),
+        ("0.7.0", "tls"),
+        ("0.7.0", "unix"),
     ],
     indirect=["release_version"],
 )

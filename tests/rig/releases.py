@@ -11,6 +11,7 @@ RELEASE_COMMITS: Final = {
     "0.4.0": "d4d40a171a895da1472435c2dea600498ac60823",
     "0.5.0": "50a2b94d8bd0aadfa156598128dbc1a2c9800200",
     "0.6.0": "68207eaef0e5382dbe6d6d9dfb11fce24ad14124",
+    "0.7.0": "d3bf987ba88e0dd3ebaa25a1defe67e6b0af9246",
 }
 ROOT: Final = Path(__file__).parents[2]
 

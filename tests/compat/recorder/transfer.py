@@ -5,12 +5,14 @@ as CSV or JSON lines. This module runs inside an unpacked earlier release, so it
 release's code. `test_files_and_link.py` checks that the current code still reads the files.
 """
 
+import asyncio
 from pathlib import Path
 
 from shard_coordinator import Executor, Operator, Router, views
 from shard_coordinator.transfer.records import ShardRecord
 from shard_coordinator.transfer.shard_file import parse_shards, to_csv, to_json_lines
 from tests.client.cluster import NAMESPACE, InProcessCluster
+from tests.waiting import until
 
 YEAR_2100_MS = 4_102_444_800_000
 # The keys and reasons are awkward for CSV: non-ASCII text, a formula, leading zeros, quotes and a
@@ -26,6 +28,26 @@ POLICY = {"idle_shard_ttl_s": 86400, "lease_ttl_s": 30, "mass_failure_hold_s": 9
 
 async def _nothing(_):
     pass
+
+
+async def _run_a_job(cluster, operator):
+    """Leave a job's record with a value in every field: the run fails once, and then succeeds."""
+    executor = Executor(cluster.endpoints, namespace="scheduled", name="a", keys=["acme"])
+    errors = [ValueError('the token of "zürich" has expired')]
+
+    @executor.job(every=3600)
+    async def sync(_):
+        await asyncio.sleep(0.01)
+        if errors:
+            raise errors.pop()
+
+    async def has_succeeded():
+        jobs = () if errors else (await operator.shard("scheduled", "acme")).jobs
+        return jobs and jobs[0].last_run
+
+    await operator.create_namespace("scheduled")
+    async with executor:
+        await until(has_succeeded, within_s=60)
 
 
 async def record_transfer():
@@ -51,6 +73,7 @@ async def record_transfer():
         await operator.cordon_zone(NAMESPACE, "east", reason="maintenance")
         await operator.pause_balance(NAMESPACE, reason="incident")
         await operator.create_namespace("fixed", kind="fixed", shard_count=3)
+        await _run_a_job(cluster, operator)
         await operator.save_backup("backup")
         shards = await operator.export_shards(NAMESPACE)
     await cluster.stop()
