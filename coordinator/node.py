@@ -7,16 +7,11 @@ import random
 import time
 from typing import ClassVar
 
-from coordinator.api import (
-    APP_CONTEXT,
-    FAST_PATH,
-    ROUTE_INDEX,
-    Acceptor,
-    AccessControl,
-    ApiTls,
-    Listener,
-    make_app,
-)
+from coordinator.api.app import APP_CONTEXT, FAST_PATH, ROUTE_INDEX, make_app
+from coordinator.api.auth.access import AccessControl
+from coordinator.api.auth.tls import ApiTls
+from coordinator.api.server.acceptor import Acceptor
+from coordinator.api.server.listener import Listener
 from coordinator.config.settings import Settings, SettingsError
 from coordinator.consensus import ConsensusConfig, ConsensusError, ConsensusNode, name_warnings
 from coordinator.core.tracking.connection_budget import unused_after_s

@@ -11,47 +11,52 @@
 See also the `blocking`, `errors`, `fencing` and `testing` modules.
 """
 
+import importlib as _importlib
+import typing as _typing
+
 from shard_coordinator._support.loggers import link_loggers as _link_loggers
-from shard_coordinator.command.runner import run_command
-from shard_coordinator.connection import Access
-from shard_coordinator.errors import (
-    BadAnswer,
-    BadFile,
-    Conflict,
-    Contended,
-    FencedOut,
-    Forbidden,
-    IncarnationClosed,
-    Invalid,
-    LeaseLost,
-    Misdirected,
-    NoLeader,
-    NotFound,
-    OutcomeUnknown,
-    PreconditionFailed,
-    RateLimited,
-    Recovering,
-    Refused,
-    ShardCoordinatorError,
-    ShardParked,
-    TimedOut,
-    Unassigned,
-    Unauthenticated,
-    Unavailable,
-    Unreachable,
-)
-from shard_coordinator.executor.executor import Executor
-from shard_coordinator.executor.health.report import Health
-from shard_coordinator.hashing import shard_for
-from shard_coordinator.lease import LeaseState
-from shard_coordinator.load import LoadRecorder
-from shard_coordinator.operator import Operator
-from shard_coordinator.router import Router
-from shard_coordinator.shard import Shard
-from shard_coordinator.stored import SqlStore, Stored
-from shard_coordinator.switchboard import Switchboard
-from shard_coordinator.table import Owner
-from shard_coordinator.transfer.records import ShardRecord
+
+if _typing.TYPE_CHECKING:
+    from shard_coordinator.command.runner import run_command
+    from shard_coordinator.connection import Access
+    from shard_coordinator.errors import (
+        BadAnswer,
+        BadFile,
+        Conflict,
+        Contended,
+        FencedOut,
+        Forbidden,
+        IncarnationClosed,
+        Invalid,
+        LeaseLost,
+        Misdirected,
+        NoLeader,
+        NotFound,
+        OutcomeUnknown,
+        PreconditionFailed,
+        RateLimited,
+        Recovering,
+        Refused,
+        ShardCoordinatorError,
+        ShardParked,
+        TimedOut,
+        Unassigned,
+        Unauthenticated,
+        Unavailable,
+        Unreachable,
+    )
+    from shard_coordinator.executor.executor import Executor
+    from shard_coordinator.executor.health.report import Health
+    from shard_coordinator.hashing import shard_for
+    from shard_coordinator.lease import LeaseState
+    from shard_coordinator.load import LoadRecorder
+    from shard_coordinator.operator import Operator
+    from shard_coordinator.router import Router
+    from shard_coordinator.shard import Shard
+    from shard_coordinator.stored import SqlStore, Stored
+    from shard_coordinator.switchboard import Switchboard
+    from shard_coordinator.table import Owner
+    from shard_coordinator.transfer.records import ShardRecord
 
 __all__ = [
     "Access",
@@ -94,5 +99,47 @@ __all__ = [
     "run_command",
     "shard_for",
 ]
+
+# Each name is imported at its first use, because the node and both commands import this package
+# for a few helpers. The names that are not listed here are in `errors`.
+_MODULES = {
+    "Access": "connection",
+    "Executor": "executor.executor",
+    "Health": "executor.health.report",
+    "LeaseState": "lease",
+    "LoadRecorder": "load",
+    "Operator": "operator",
+    "Owner": "table",
+    "Router": "router",
+    "Shard": "shard",
+    "ShardRecord": "transfer.records",
+    "SqlStore": "stored",
+    "Stored": "stored",
+    "Switchboard": "switchboard",
+    "run_command": "command.runner",
+    "shard_for": "hashing",
+}
+
+
+def _import_attribute(name: str) -> object:
+    """Import a public name, or a submodule as in `shard_coordinator.errors.NotFound`."""
+    if name in __all__:
+        module = _importlib.import_module(f"{__name__}.{_MODULES.get(name, 'errors')}")
+        return globals().setdefault(name, getattr(module, name))
+    if name.isidentifier() and not name.startswith("_"):
+        try:
+            return _importlib.import_module(f"{__name__}.{name}")
+        except ModuleNotFoundError as missing:
+            if missing.name != f"{__name__}.{name}":
+                raise
+    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+
+
+def __dir__() -> list[str]:
+    return sorted({*globals(), *__all__})
+
+
+if not _typing.TYPE_CHECKING:  # a type checker would accept every misspelled name
+    __getattr__ = _import_attribute
 
 _link_loggers()

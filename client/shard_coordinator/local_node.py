@@ -30,7 +30,11 @@ _POLL_S: Final = 0.02
 _RETRY_S: Final = 2.0  # after a start that failed
 _LOG_BYTES_MAX: Final = 1 << 20  # a longer log is emptied at the next start
 # The fork takes the node out of the caller's process tree, so nothing has to wait for it.
-_PROGRAM: Final = "import os\nif not os.fork(): from coordinator.command.local import main; main()"
+_PROGRAM: Final = """import os
+if not os.fork():
+    from coordinator.command import import_command
+    import_command("coordinator.command.local").main()
+"""
 
 
 class _Lock:

@@ -1,5 +1,6 @@
 """Builds a node's aiohttp application from the route table."""
 
+import asyncio
 import random
 from collections.abc import AsyncIterator
 from functools import cache
@@ -63,7 +64,7 @@ def make_app(
         plan_worker=PlanWorker(clock),
         access=access,
         response_cache=ResponseCache(clock),
-        openapi=_document(),
+        openapi=_LazyDocument().get,
         response_budget=ResponseBudget(
             settings.limits.answer_bytes, settings.limits.answer_timeout_s
         ),
@@ -89,6 +90,25 @@ def make_app(
     app.on_shutdown.append(_release_polls)
     app.cleanup_ctx.append(_close_forwarder)
     return app
+
+
+class _LazyDocument:
+    """Builds the OpenAPI document at its first request, so that a node's start does not wait.
+
+    That takes a few tenths of a second, so it runs in a thread, which all requests share.
+    """
+
+    def __init__(self) -> None:
+        self._building: asyncio.Future[bytes] | None = None
+
+    async def get(self) -> bytes:
+        if self._building is None:
+            self._building = asyncio.get_running_loop().run_in_executor(None, _document)
+        try:
+            return await asyncio.shield(self._building)
+        except Exception:  # it reads source files, for which descriptors may be lacking now
+            self._building = None
+            raise
 
 
 @cache

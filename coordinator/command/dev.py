@@ -16,7 +16,7 @@ from typing import Any, Final
 
 import uvloop
 
-from coordinator.api import APP_CONTEXT
+from coordinator.api.app import APP_CONTEXT
 from coordinator.api.dispatch.context import AppContext, RequestContext
 from coordinator.api.http.problems import refused
 from coordinator.config.environment import misspelled_variables

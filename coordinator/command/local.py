@@ -18,8 +18,9 @@ from typing import Any, Final
 
 import uvloop
 
-from coordinator.api import APP_CONTEXT, Acceptor
+from coordinator.api.app import APP_CONTEXT
 from coordinator.api.dispatch.context import RequestContext
+from coordinator.api.server.acceptor import Acceptor
 from coordinator.command.dev import HEARTBEAT, LIMITS, POLICY, OnDemandNamespaces
 from coordinator.command.local_claims import NamespaceClaims
 from coordinator.config.settings import (

@@ -16,7 +16,7 @@ from typing import Any
 import aiohttp
 from yarl import URL
 
-from coordinator.api import APP_CONTEXT
+from coordinator.api.app import APP_CONTEXT
 from coordinator.node import Node
 from tests.api.nodes import RUNNING_NODES, cluster_settings, running_nodes
 from tests.api.responses import ApiResponse, check_response

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from coordinator.api import FAST_PATH
+from coordinator.api.app import FAST_PATH
 from coordinator.node import Node
 from tests.api.responses import ApiResponse
 from tests.waiting import PATIENCE_S

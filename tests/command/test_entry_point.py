@@ -18,12 +18,12 @@ from shard_coordinator._support.extras import install_advice
 PROJECT = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text())["project"]
 
 
-def run_command_without(package: str) -> subprocess.CompletedProcess[str]:
+def run_command_without(package: str, argument="--version") -> subprocess.CompletedProcess[str]:
     program = (
         f"import sys; sys.modules[{package!r}] = None\n"  # as if it could not be found
         "from coordinator.command import main; main()"
     )
-    argv = [sys.executable, "-c", program, "--version"]
+    argv = [sys.executable, "-c", program, argument]
     return subprocess.run(argv, capture_output=True, text=True, check=False)
 
 
@@ -61,4 +61,4 @@ def test_the_optional_modules_match_the_extra() -> None:
 
 
 def test_a_missing_module_outside_the_extra_gives_the_usual_traceback() -> None:
-    assert "ModuleNotFoundError" in run_command_without("msgspec").stderr
+    assert "ModuleNotFoundError" in run_command_without("msgspec", "init").stderr

@@ -8,7 +8,7 @@ import asyncio
 
 import pytest
 
-from coordinator.api import APP_CONTEXT
+from coordinator.api.app import APP_CONTEXT
 from coordinator.consensus import NotLeader
 from coordinator.core.commands import CreateNamespace, DeclareShards, Reason
 from coordinator.core.model.policy import Policy

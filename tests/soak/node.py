@@ -23,6 +23,7 @@ import msgpack
 
 import coordinator.__main__ as product
 from coordinator.api.server import relay
+from coordinator.command import serve
 from coordinator.consensus import ConsensusNode
 from coordinator.core import state_machine
 from coordinator.core.model import balance_series, events, ownership_history
@@ -76,5 +77,5 @@ if __name__ == "__main__":
     shrink_buffers()
     SampledNode.samples_path = Path(sys.argv.pop(1))
     # Make the ordinary entry point build a `SampledNode`.
-    product.StartOptions = partial(StartOptions, node_type=SampledNode)
+    serve.StartOptions = partial(StartOptions, node_type=SampledNode)
     product.main()

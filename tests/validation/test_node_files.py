@@ -51,7 +51,7 @@ def run_check_option(monkeypatch, capsys):
 
     def run_check_option():
         monkeypatch.setattr(sys, "argv", ["shard-coordinator", "--config", str(CONFIG), "--check"])
-        monkeypatch.setattr(program, "set_up_logs", lambda *_: None)
+        monkeypatch.setattr("coordinator.command.serve.set_up_logs", lambda *_: None)
         with pytest.raises(SystemExit) as raised:
             program.main()
         return raised.value.code, capsys.readouterr().err

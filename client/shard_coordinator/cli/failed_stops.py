@@ -11,7 +11,8 @@ import msgspec
 from shard_coordinator import errors, views
 from shard_coordinator._support.action_warnings import unreported_stops
 from shard_coordinator.cli import errors as cli_errors
-from shard_coordinator.cli.session import Session, print_status
+from shard_coordinator.cli.console import print_status
+from shard_coordinator.cli.session import Session
 
 SHOWN_MAX: Final = 20
 _PAGE_SIZE: Final = 1000

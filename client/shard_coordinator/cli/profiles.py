@@ -17,8 +17,8 @@ from shard_coordinator._support.parsing.toml import parse_toml
 from shard_coordinator._support.parsing.values import (
     expand_home,
 )
+from shard_coordinator.cli.console import print_data, print_status
 from shard_coordinator.cli.output import align_columns
-from shard_coordinator.cli.session import print_data, print_status
 
 FILE_BYTES_MAX: Final = 65_536
 _PATH_KEYS: Final = {"token_file", "ca_file", "certificate", "key"}

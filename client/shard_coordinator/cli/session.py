@@ -1,7 +1,6 @@
-"""Shared command infrastructure: settings, credentials, requests, output and error handling."""
+"""Shared command infrastructure: credentials, requests and the output of responses."""
 
 import asyncio
-import contextlib
 import functools
 import os
 import shutil
@@ -19,6 +18,8 @@ from shard_coordinator._support.connection.token_file import TokenFile, TokenFil
 from shard_coordinator.calls import Call
 from shard_coordinator.cli import errors as cli_errors
 from shard_coordinator.cli import output
+from shard_coordinator.cli.console import for_stdout, print_data, print_status
+from shard_coordinator.cli.invocation import Settings
 from shard_coordinator.cli.output import FORMATS, Format, TableLayout
 from shard_coordinator.connection import decoded_answer
 from shard_coordinator.operator import Operator
@@ -27,28 +28,12 @@ from shard_coordinator.views import DryRunAnswer
 
 T = TypeVar("T")
 
-DEFAULT_TIMEOUT_S: Final = 10.0  # request timeout, longer than an election
 WATCH_WAIT_S: Final = 5.0  # maximum refresh interval; load changes produce no event
 WATCH_EVERY_S: Final = 0.5  # minimum refresh interval; there may be hundreds of events a second
 WATCH_PAUSE_S: Final = 1.0  # retry delay while the cluster is unavailable
 # There is no token flag, because other processes can read command-line arguments.
 TOKEN_VARIABLE: Final = "SHARDCTL_TOKEN"  # noqa: S105 - the variable's name
 _CLEAR: Final = "\x1b[H\x1b[2J"
-
-
-@dataclass(frozen=True, slots=True)
-class Settings:
-    """The resolved global options."""
-
-    endpoints: tuple[str, ...]
-    namespace: str | None = None
-    output: Format = "table"
-    has_header: bool = True
-    token_file: str | None = None
-    ca_file: str | None = None
-    certificate: str | None = None
-    key: str | None = None
-    timeout_s: float = DEFAULT_TIMEOUT_S
 
 
 @dataclass(frozen=True, slots=True)
@@ -160,17 +145,6 @@ class Session:
         self.warn(response.warnings)
 
 
-def print_data(text: str) -> None:
-    """Print data to stdout."""
-    if text:
-        click.echo(for_stdout(text))
-
-
-def for_stdout(text: str) -> str:
-    """Return data unchanged for a pipe or a file, and without control characters for a terminal."""
-    return cli_errors.escape_controls(text) if sys.stdout.isatty() else text
-
-
 def print_raw(body: bytes) -> None:
     """Print a response unmodified, adding a newline only on a terminal."""
     click.echo(for_stdout(body.decode()), nl=sys.stdout.isatty())
@@ -196,13 +170,6 @@ def describe_dry_run(preview: DryRunAnswer) -> Iterator[str]:
         yield f"destination utilisation: {preview.target_before:.0%} -> {preview.target_after:.0%}"
 
 
-def print_status(text: str) -> None:
-    """Print a status or error message to stderr."""
-    if text:
-        with contextlib.suppress(BrokenPipeError):  # A closed pipe must not end a change halfway.
-            click.echo(cli_errors.printable(text), err=True)
-
-
 def print_warnings(warnings: Iterable[str]) -> None:
     """Print each warning to stderr."""
     for warning in warnings:
@@ -220,53 +187,61 @@ def command(
     is_change: bool = False,
     can_watch: bool = False,
 ) -> Callable[[Handler], Handler]:
-    """Register an async function `(session, **arguments)` as a command of `group`.
-
-    The command also accepts the namespace and output options after its name. `is_change` adds
-    `--dry-run`, and `can_watch` adds `--watch`.
-    """
+    """Add the decorated function to `group`. See `build_command`."""
 
     def register(body: Handler) -> Handler:
-        @click.pass_context
-        @functools.wraps(body)
-        def run(
-            context: click.Context,
-            /,
-            *,
-            namespace: str | None,
-            output: Format | None,
-            no_header: bool,
-            dry_run: bool = False,
-            watch: bool = False,
-            **arguments: Any,
-        ) -> None:
-            settings: Settings = context.obj
-            settings = replace(
-                settings,
-                namespace=namespace or settings.namespace,
-                output=output or settings.output,
-                has_header=settings.has_header and not no_header,
-            )
-            if watch and settings.output == "json":
-                raise click.UsageError("watching does not support -o json: use -o jsonl")
-            handler = with_watch(body) if watch else body
-            try:
-                status = asyncio.run(_run(settings, handler, arguments, is_dry_run=dry_run))
-            except errors.ShardCoordinatorError as error:
-                print_status(cli_errors.format_error(context.command_path, error))
-                status = cli_errors.exit_code(error)
-            context.exit(status or cli_errors.DONE)
-
-        function: Callable[..., Any] = run
-        for option in _common_options(is_change=is_change, can_watch=can_watch):
-            function = option(function)
-        click_command = click.command(name, help=body.__doc__)(function)
+        click_command = build_command(name, body, is_change=is_change, can_watch=can_watch)
         group.add_command(click_command)
         for alias in aliases:
             group.add_command(click_command, alias)
         return body
 
     return register
+
+
+def build_command(
+    name: str, body: Handler, *, is_change: bool = False, can_watch: bool = False
+) -> click.Command:
+    """Make a command of an async function `(session, **arguments)`.
+
+    The command also accepts the namespace and output options after its name. `is_change` adds
+    `--dry-run`, and `can_watch` adds `--watch`.
+    """
+
+    @click.pass_context
+    @functools.wraps(body)
+    def run(
+        context: click.Context,
+        /,
+        *,
+        namespace: str | None,
+        output: Format | None,
+        no_header: bool,
+        dry_run: bool = False,
+        watch: bool = False,
+        **arguments: Any,
+    ) -> None:
+        settings: Settings = context.obj
+        settings = replace(
+            settings,
+            namespace=namespace or settings.namespace,
+            output=output or settings.output,
+            has_header=settings.has_header and not no_header,
+        )
+        if watch and settings.output == "json":
+            raise click.UsageError("watching does not support -o json: use -o jsonl")
+        handler = with_watch(body) if watch else body
+        try:
+            status = asyncio.run(_run(settings, handler, arguments, is_dry_run=dry_run))
+        except errors.ShardCoordinatorError as error:
+            print_status(cli_errors.format_error(context.command_path, error))
+            status = cli_errors.exit_code(error)
+        context.exit(status or cli_errors.DONE)
+
+    function: Callable[..., Any] = run
+    for option in _common_options(is_change=is_change, can_watch=can_watch):
+        function = option(function)
+    return click.command(name, help=body.__doc__)(function)
 
 
 def with_watch(body: Handler) -> Handler:
@@ -330,70 +305,6 @@ async def _run(
     )
     async with operator:
         return await body(Session(settings, operator, is_dry_run), **arguments)
-
-
-def global_options_first(root: click.Group, arguments: list[str]) -> list[str]:
-    """Move global options before the command, which is where click expects them."""
-
-    def options_of(command: click.Command) -> dict[str, click.Option]:
-        options = (option for option in command.params if isinstance(option, click.Option))
-        return {flag: option for option in options for flag in option.opts}
-
-    first: list[str] = []
-    rest: list[str] = []
-    current: click.Command = root
-    global_options, words = options_of(root), iter(arguments)
-    del global_options["--version"]  # after a command, it would skip the command and exit with 0
-    local_options: dict[str, click.Option] = {}
-    for word in words:
-        if word == "--":
-            return [*first, *rest, word, *words]
-        flag = word.partition("=")[0] if word.startswith("--") else word[:2]
-        option = local_options.get(flag) or global_options.get(flag)
-        target = rest if option is None or flag in local_options else first
-        target.append(word)
-        if option is not None and not option.is_flag and word == flag:
-            if (value := next(words, None)) is None:
-                raise click.UsageError(f"Option {flag!r} requires an argument")
-            target.append(value)
-        elif isinstance(current, click.Group) and word in current.commands:
-            current = current.commands[word]
-            local_options = options_of(current)
-        elif option is None and not current.context_settings.get("allow_interspersed_args", True):
-            return [*first, *rest, *words]  # the remaining words belong to another program
-    return first + rest
-
-
-def _describe_usage_error(error: click.ClickException) -> str:
-    context = getattr(error, "ctx", None)
-    path = "shardctl" if context is None else context.command_path
-    return f"{error.format_message().removesuffix('.')} — see `{path} --help`"
-
-
-def run_group(group: click.Group, arguments: list[str]) -> int:
-    """Run a command line and return its exit code. Errors print one line, without a traceback."""
-    try:
-        arguments = global_options_first(group, arguments)
-        status = group.main(arguments, prog_name="shardctl", standalone_mode=False)
-    except click.exceptions.Exit as error:
-        return error.exit_code
-    except click.exceptions.NoArgsIsHelpError as error:
-        error.show()
-        return cli_errors.USAGE
-    except click.ClickException as error:
-        print_status(f"shardctl: {_describe_usage_error(error)}")
-        return cli_errors.USAGE
-    except (click.Abort, KeyboardInterrupt):
-        print_status("shardctl: interrupted")
-        return cli_errors.INTERRUPTED
-    except BrokenPipeError:
-        return cli_errors.DONE  # the reader, such as `head`, closed the pipe
-    except Exception as error:  # noqa: BLE001 - reported as one line
-        print_status(
-            f"shardctl: internal error — {type(error).__name__}: {error} — please report this bug"
-        )
-        return cli_errors.REFUSED
-    return status if isinstance(status, int) else cli_errors.DONE
 
 
 def credentials(

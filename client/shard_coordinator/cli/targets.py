@@ -8,7 +8,8 @@ from typing import Final, NamedTuple
 
 from shard_coordinator import errors, views
 from shard_coordinator._support.action_warnings import describe_location, no_executors
-from shard_coordinator.cli.session import Session, print_status
+from shard_coordinator.cli.console import print_status
+from shard_coordinator.cli.session import Session
 
 _MEMBERSHIP_EVENTS: Final = tuple(
     f"executor_{change}" for change in ("joined", "restarted", "left", "lost", "closed")

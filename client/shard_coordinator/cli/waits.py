@@ -19,8 +19,9 @@ from rich.table import Column
 from shard_coordinator import errors
 from shard_coordinator.cli import awaited_work, failed_stops
 from shard_coordinator.cli import errors as cli_errors
+from shard_coordinator.cli.console import print_status
 from shard_coordinator.cli.failed_stops import Period
-from shard_coordinator.cli.session import Session, print_status
+from shard_coordinator.cli.session import Session
 from shard_coordinator.cli.targets import Target, executors_of, require_seen
 from shard_coordinator.cli.times import DURATION
 from shard_coordinator.operator import WAIT_TIMEOUT_S

@@ -11,7 +11,7 @@ from typing import Any, Final, cast
 
 from aiohttp import web
 
-from coordinator.api import make_app
+from coordinator.api.app import make_app
 from coordinator.config.settings import ApiSettings, NodeSettings, Settings
 from coordinator.consensus import ChangeRefused, ConsensusNode, NotLeader, Status, TransferFailed
 from coordinator.core.commands import CloseWindow

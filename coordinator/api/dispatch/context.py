@@ -74,7 +74,7 @@ class AppContext:
     plan_worker: PlanWorker
     access: AccessControl
     response_cache: ResponseCache
-    openapi: bytes
+    openapi: Callable[[], Awaitable[bytes]]
     response_budget: ResponseBudget
     routing_cache: RoutingCache = field(default_factory=RoutingCache)
     before_handler: "Callable[[str, RequestContext[Any]], Awaitable[None]] | None" = None

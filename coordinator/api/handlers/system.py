@@ -60,7 +60,7 @@ async def metrics(ctx: RequestContext[None]) -> web.Response:
 
 async def openapi(ctx: RequestContext[None]) -> web.Response:
     """Return the OpenAPI document."""
-    return ctx.respond_bytes(ctx.app.openapi, 200, {"Content-Type": JSON})
+    return ctx.respond_bytes(await ctx.app.openapi(), 200, {"Content-Type": JSON})
 
 
 async def problem(ctx: RequestContext[None]) -> web.Response:

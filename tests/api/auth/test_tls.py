@@ -24,7 +24,7 @@ import aiohttp
 import pytest
 import uvloop
 
-from coordinator.api import read_tls
+from coordinator.api.auth.tls import read_tls
 from coordinator.api.server import listener, throttle
 from coordinator.api.server.throttle import HANDSHAKES_MAX
 from coordinator.node import Node, StartError

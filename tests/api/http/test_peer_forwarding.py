@@ -12,7 +12,7 @@ from dataclasses import dataclass
 import pytest
 from msgspec.structs import replace
 
-from coordinator.api import APP_CONTEXT
+from coordinator.api.app import APP_CONTEXT
 from coordinator.api.auth.tokens import TokenStore
 from coordinator.api.http.forward import HOP_HEADER, Forwarder
 from coordinator.node import Node

@@ -18,7 +18,7 @@ from typing import NamedTuple
 import pytest
 from aiohttp import web
 
-from coordinator.api import APP_CONTEXT, FAST_PATH
+from coordinator.api.app import APP_CONTEXT, FAST_PATH
 from coordinator.api.server import connection
 from coordinator.api.server.fast_path import PendingRequest
 from coordinator.node import Node

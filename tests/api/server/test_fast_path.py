@@ -17,7 +17,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from coordinator.api import APP_CONTEXT
+from coordinator.api.app import APP_CONTEXT
 from coordinator.api.handlers import executors
 from coordinator.node import Node
 from tests.api.client import (

@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 
-from coordinator.api import APP_CONTEXT
+from coordinator.api.app import APP_CONTEXT
 from coordinator.node import Node
 from tests.api.client import (
     ApiClient,

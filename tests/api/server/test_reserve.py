@@ -6,7 +6,7 @@ import contextlib
 import aiohttp
 from aiohttp import web
 
-from coordinator.api import APP_CONTEXT
+from coordinator.api.app import APP_CONTEXT
 from coordinator.api.server import listener
 from tests.api.server.test_fast_long_polls import (
     create_poll_urls,

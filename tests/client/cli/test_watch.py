@@ -14,7 +14,8 @@ import pytest
 
 from shard_coordinator import Operator
 from shard_coordinator.cli import errors as cli_errors
-from shard_coordinator.cli.session import Session, Settings, with_watch
+from shard_coordinator.cli.invocation import Settings
+from shard_coordinator.cli.session import Session, with_watch
 from tests.client.cli.running import shardctl_process
 from tests.client.scripted import ok, problem, scripted_server
 

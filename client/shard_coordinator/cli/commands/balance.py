@@ -12,8 +12,9 @@ from shard_coordinator import calls, errors, views
 from shard_coordinator.cli import errors as cli_errors
 from shard_coordinator.cli import failed_stops, output, waits
 from shard_coordinator.cli.commands.namespaces import parse_policy
+from shard_coordinator.cli.console import print_data, print_status
 from shard_coordinator.cli.output import Column, TableLayout, field_column
-from shard_coordinator.cli.session import Session, command, print_data, print_status
+from shard_coordinator.cli.session import Session, command
 from shard_coordinator.cli.times import DURATION
 from shard_coordinator.operator import CALCULATION_TIMEOUT_S
 

@@ -5,8 +5,9 @@ import msgspec
 
 from shard_coordinator import calls, errors, members, views
 from shard_coordinator.cli import output
+from shard_coordinator.cli.console import print_data, print_status
 from shard_coordinator.cli.errors import printable
-from shard_coordinator.cli.session import Session, command, print_data, print_status
+from shard_coordinator.cli.session import Session, command
 from shard_coordinator.cli.survey import Survey, describe_hold, lost_namespace_warnings
 
 # Exit codes of the Nagios plugin convention.

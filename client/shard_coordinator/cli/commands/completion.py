@@ -3,7 +3,7 @@
 import click
 from click.shell_completion import get_completion_class
 
-from shard_coordinator.cli.session import print_data
+from shard_coordinator.cli.console import print_data
 
 
 @click.command("completion")

@@ -13,7 +13,8 @@ from aiohttp import web
 
 from shard_coordinator import calls
 from shard_coordinator._support.connection.endpoints import LOCAL
-from shard_coordinator.cli.session import Session, print_data, print_status
+from shard_coordinator.cli.console import print_data, print_status
+from shard_coordinator.cli.session import Session, build_command
 from shard_coordinator.connection import default_transport
 from shard_coordinator.transport import TransportFailed
 
@@ -70,3 +71,6 @@ async def dashboard(session: Session, port: int) -> None:
         print_data(f"http://127.0.0.1:{listening.getsockname()[1]}{prefix}{fragment}")
         print_status("serving the dashboard; press Ctrl-C to stop")
         await asyncio.Event().wait()
+
+
+dashboard_command = build_command("dashboard", dashboard)

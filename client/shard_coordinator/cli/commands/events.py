@@ -9,8 +9,9 @@ import msgspec
 from shard_coordinator import calls, errors, views
 from shard_coordinator.calls import EventFilters
 from shard_coordinator.cli import output, prompts
+from shard_coordinator.cli.console import print_status
 from shard_coordinator.cli.errors import printable
-from shard_coordinator.cli.session import Session, command, print_status
+from shard_coordinator.cli.session import Session, command
 from shard_coordinator.cli.times import TIMESTAMP
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -138,5 +139,7 @@ def _describe(event: views.EventView) -> str:
     return printable(f"{event.kind}{scope}{reason}, by {event.by or 'unknown'} at {event.at}")
 
 
-TOP_LEVEL_COMMANDS: Final = (events.commands["undo"], events.commands["watch"])
-"""Commands that are also available at the top level."""
+# These two are also available at the top level.
+undo_command, watch_command = events.commands["undo"], events.commands["watch"]
+TOP_LEVEL_COMMANDS: Final = (undo_command, watch_command)
+"""Released in 0.1.0 as `client.cli.events.SHORT`."""

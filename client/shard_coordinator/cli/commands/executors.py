@@ -8,7 +8,8 @@ import click
 from shard_coordinator import calls
 from shard_coordinator.calls import Call, Verb
 from shard_coordinator.cli import failed_stops, output, prompts, waits
-from shard_coordinator.cli.session import Session, command, print_status
+from shard_coordinator.cli.console import print_status
+from shard_coordinator.cli.session import Session, command
 from shard_coordinator.cli.targets import Target, warn_if_no_executors
 from shard_coordinator.cli.times import DURATION
 from shard_coordinator.cli.waits import wait_drained, wait_undrained

@@ -3,8 +3,9 @@
 import click
 
 from shard_coordinator import calls, views
+from shard_coordinator.cli.console import print_status
 from shard_coordinator.cli.output import TableLayout, field_column
-from shard_coordinator.cli.session import Session, command, print_status
+from shard_coordinator.cli.session import Session, command
 from shard_coordinator.protocol import decoded, encoded
 
 POOLS = TableLayout(

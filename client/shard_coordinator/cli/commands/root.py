@@ -8,30 +8,10 @@ import click
 from shard_coordinator._support.connection.endpoints import parse_endpoints
 from shard_coordinator._support.connection.environment import DEFAULT_ENDPOINT
 from shard_coordinator.cli import profiles
-from shard_coordinator.cli.commands import (
-    balance,
-    cluster,
-    completion,
-    dashboard,
-    drains,
-    events,
-    executors,
-    mass_failure,
-    namespaces,
-    pools,
-    shards,
-    status,
-    transfer,
-)
-from shard_coordinator.cli.commands.run import run as run_executor
+from shard_coordinator.cli.commands.catalog import CatalogGroup
+from shard_coordinator.cli.console import print_data
+from shard_coordinator.cli.invocation import DEFAULT_TIMEOUT_S, Settings, run_group
 from shard_coordinator.cli.output import FORMATS, Format
-from shard_coordinator.cli.session import (
-    DEFAULT_TIMEOUT_S,
-    Settings,
-    command,
-    print_data,
-    run_group,
-)
 from shard_coordinator.cli.times import DURATION
 
 DISTRIBUTION = "shard-coordinator"
@@ -39,6 +19,7 @@ DISTRIBUTION = "shard-coordinator"
 
 @click.group(
     "shardctl",
+    cls=CatalogGroup,
     context_settings={"help_option_names": ["-h", "--help"]},
     epilog="Exit status: 0 success, 1 refused, 2 usage error or not confirmed, 3 not found,"
     " 4 conflict, 5 unreachable or no quorum, 6 wait timed out, 7 finished but a stop failed,"
@@ -151,25 +132,7 @@ def version() -> None:
     print_data(metadata.version(DISTRIBUTION))
 
 
-command(shardctl, "status")(status.status)
-command(shardctl, "dashboard")(dashboard.dashboard)
-for subcommand in (
-    namespaces.namespace,
-    executors.executor,
-    shards.shard,
-    pools.pool,
-    drains.drain,
-    balance.balance,
-    events.events,
-    mass_failure.mass_failure,
-    cluster.cluster,
-    transfer.backup,
-    run_executor,
-    *events.TOP_LEVEL_COMMANDS,
-    profiles.profile,
-    completion.completion,
-):
-    shardctl.add_command(subcommand)
+shardctl.add_command(profiles.profile)
 
 
 def run(arguments: list[str]) -> int:

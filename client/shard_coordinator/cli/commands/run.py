@@ -15,7 +15,8 @@ from shard_coordinator._support.cpu_limit import cpu_limit
 from shard_coordinator._support.log_writer import NonBlockingHandler
 from shard_coordinator._support.parsing.keys import is_valid_key
 from shard_coordinator.cli import errors as cli_errors
-from shard_coordinator.cli.session import Settings, credentials
+from shard_coordinator.cli.invocation import Settings
+from shard_coordinator.cli.session import credentials
 from shard_coordinator.cli.times import DURATION
 from shard_coordinator.command.init_process import continue_in_child
 from shard_coordinator.command.listing import ListingCommand

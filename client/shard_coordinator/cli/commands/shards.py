@@ -10,8 +10,9 @@ import msgspec
 
 from shard_coordinator import calls
 from shard_coordinator.cli import failed_stops, output
+from shard_coordinator.cli.console import print_data, print_status
 from shard_coordinator.cli.prompts import confirm, yes_option
-from shard_coordinator.cli.session import Session, command, print_data, print_status
+from shard_coordinator.cli.session import Session, command
 from shard_coordinator.cli.times import DURATION, TIMESTAMP
 from shard_coordinator.cli.waits import (
     wait_assigned,

@@ -7,7 +7,8 @@ import msgspec
 from shard_coordinator import errors, views
 from shard_coordinator.cli import errors as cli_errors
 from shard_coordinator.cli import output
-from shard_coordinator.cli.session import Session, print_data, print_status
+from shard_coordinator.cli.console import print_data, print_status
+from shard_coordinator.cli.session import Session, build_command
 from shard_coordinator.cli.survey import Survey, describe_hold, lost_namespace_warnings
 
 ROWS_MAX: Final = 8
@@ -87,3 +88,6 @@ async def _row(session: Session, view: views.NamespaceView) -> dict[str, Any]:
         "draining": sum(drain.state != "drained" for drain in drains),
         "drained": sum(drain.state == "drained" for drain in drains),
     }
+
+
+status_command = build_command("status", status)

@@ -16,8 +16,9 @@ from click.core import ParameterSource
 from shard_coordinator import errors
 from shard_coordinator._support.atomic_file import replace_file
 from shard_coordinator.cli.commands.shards import shard
+from shard_coordinator.cli.console import for_stdout, print_status
 from shard_coordinator.cli.prompts import confirm, has_terminal, interrupted_by, yes_option
-from shard_coordinator.cli.session import Session, command, for_stdout, print_status, print_warnings
+from shard_coordinator.cli.session import Session, command, print_warnings
 from shard_coordinator.cli.times import DURATION
 from shard_coordinator.protocol import encoded
 from shard_coordinator.transfer import operations, shard_file
