@@ -26,6 +26,9 @@ from shard_coordinator import errors
 from shard_coordinator._support import signals as exit_signals
 from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator._support.cpu_limit import cpu_limit
+from shard_coordinator._support.frameworks.django_connections import (
+    keep_repairing_async_connections,
+)
 from shard_coordinator._support.green_threads import record_loop_thread
 from shard_coordinator._support.job_gate import job_gate
 from shard_coordinator._support.parsing.keys import Key, optional_key_text
@@ -482,6 +485,7 @@ class Executor:
         self._undo.callback(release_hooks, asyncio.get_running_loop())
         if not self._is_simulated:
             self._protect_lease()
+            self._spawn(keep_repairing_async_connections())
         for work in (
             self._components.heartbeats.run(),
             self._components.poller.run(),

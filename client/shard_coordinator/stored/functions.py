@@ -7,6 +7,7 @@ import inspect
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
+from shard_coordinator._support.frameworks.django_connections import close_broken_connections
 from shard_coordinator._support.user_code.callbacks import CallbackThread, is_async
 from shard_coordinator.errors import FencedOut
 from shard_coordinator.shard import Shard
@@ -123,7 +124,7 @@ class Functions:
             return await function(*arguments)
         thread = self._idle_threads.pop() if self._idle_threads else CallbackThread()
         try:
-            result = await thread.run(functools.partial(function, *arguments))
+            result = await thread.run(functools.partial(_call_in_thread, function, arguments))
         finally:
             if thread.is_busy or self._is_closed:
                 thread.close()
@@ -132,3 +133,8 @@ class Functions:
             else:
                 self._idle_threads.append(thread)
         return await result if inspect.isawaitable(result) else result
+
+
+def _call_in_thread(function: Callable[..., Any], arguments: Sequence[object]) -> Any:
+    close_broken_connections()
+    return function(*arguments)

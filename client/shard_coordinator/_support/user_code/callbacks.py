@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import contextvars
+import functools
 import inspect
 import logging
 import queue
@@ -10,7 +11,8 @@ import threading
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Any, Final, ParamSpec, TypeVar
 
-from shard_coordinator._support.django_db import django_db
+from shard_coordinator._support.frameworks.calls import call_with_own_state
+from shard_coordinator._support.frameworks.django_connections import django_db
 from shard_coordinator._support.user_code import pacing
 
 P = ParamSpec("P")
@@ -58,9 +60,9 @@ async def run_callback(
     if is_async(function):
         result = function(*args, **kwargs)
     else:
-        context = contextvars.copy_context()
+        context, call = contextvars.copy_context(), functools.partial(function, *args, **kwargs)
         with contextlib.closing(CallbackThread()) as thread:
-            result = await thread.run(lambda: context.run(function, *args, **kwargs))
+            result = await thread.run(lambda: context.run(call_with_own_state, call))
     return await pacing.paced(result) if inspect.isawaitable(result) else result
 
 

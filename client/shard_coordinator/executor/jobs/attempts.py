@@ -1,6 +1,7 @@
 """Calls a job's function once: a coroutine in a task, or a plain function in a shared thread."""
 
 import asyncio
+import contextlib
 import contextvars
 import inspect
 import logging
@@ -10,16 +11,23 @@ from datetime import datetime
 from functools import partial
 from typing import Final
 
+from shard_coordinator._support.frameworks.calls import call_with_own_state
+from shard_coordinator._support.frameworks.django_connections import (
+    check_async_connections,
+    refresh_connections,
+)
+from shard_coordinator._support.frameworks.django_locals import copy_locals
+from shard_coordinator._support.frameworks.flask_context import OwnAppContext, current_app
+from shard_coordinator._support.frameworks.flask_sessions import (
+    can_have_sessions_on_loop,
+    report_shared_session,
+)
 from shard_coordinator._support.job_gate import job_gate
 from shard_coordinator._support.user_code.callbacks import CallbackThread
 from shard_coordinator._support.user_code.pacing import Pacer
 from shard_coordinator.activity import Use
 from shard_coordinator.errors import LeaseLost, Misdirected
 from shard_coordinator.executor.jobs.definitions import Job
-from shard_coordinator.executor.jobs.django_connections import (
-    refresh_connections,
-    repair_async_connections,
-)
 from shard_coordinator.executor.jobs.leftovers import Leftovers
 from shard_coordinator.load import LoadRecorder
 from shard_coordinator.shard import Shard
@@ -55,7 +63,7 @@ def _run_in_thread(function: Callable[[], object]) -> object:
     job_gate.wait()
     refresh_connections()
     try:
-        return function()
+        return call_with_own_state(function)
     finally:
         refresh_connections()
 
@@ -65,11 +73,14 @@ class Attempt(Use):
 
     needs_task = True
 
-    def __init__(self, job: Job, shard: Shard, due_ms: int, began_ms: int) -> None:
+    def __init__(self, job: Job, shard: Shard, due_ms: int, began_ms: int, slots: int) -> None:
         self.job, self.shard, self.due_ms, self.began_ms = job, shard, due_ms, began_ms
         self.has_succeeded = False  # which a thread can do even after its timeout
         self._is_in_thread = self._is_cancelled = False
         self._leftovers: Leftovers | None = None  # of an async run
+        self._app_context: OwnAppContext | None = None  # likewise
+        self._error: BaseException | None = None  # for its teardown
+        self._slots: Final = slots
 
     @property
     def what(self) -> str:
@@ -128,19 +139,26 @@ class Attempt(Use):
         finally:
             if timer is not None:
                 timer.cancel()
+        if self._app_context is not None:
+            await self._tear_down(self._app_context)
+
+    async def _tear_down(self, app_context: OwnAppContext) -> None:
+        """On the event loop, a teardown would close a thread-local session that other runs use."""
+        self._is_in_thread = True
+        error, self._error = self._error, None
+        with contextlib.closing(CallbackThread()) as thread:
+            await thread.run_unpaced(partial(app_context.close, error))
 
     async def _wait_for(self, leftovers: Leftovers) -> None:
         self._is_in_thread = True  # so that neither a timeout nor a stop ends this wait
-        if not self.has_succeeded:
-            if count := await leftovers.wait_for_all():
-                _log.warning(
-                    "job_left_work_running job=%s shard=%r tasks_and_calls=%d hint=%s",
-                    self.job.name,
-                    self.shard.key,
-                    count,
-                    "the next run no longer waits for them; create shared clients outside of jobs",
-                )
-            repair_async_connections()
+        if not self.has_succeeded and (count := await leftovers.wait_for_all()):
+            _log.warning(
+                "job_left_work_running job=%s shard=%r tasks_and_calls=%d hint=%s",
+                self.job.name,
+                self.shard.key,
+                count,
+                "the next run no longer waits for them; create shared clients outside of jobs",
+            )
         await leftovers.wait_for_cancelled_calls()
 
     async def _call_and_catch(self) -> None:
@@ -149,6 +167,8 @@ class Attempt(Use):
         except (KeyboardInterrupt, GeneratorExit):
             raise
         except BaseException as error:  # noqa: BLE001 - one shard must not end the process
+            if self._app_context is not None:
+                self._error = error
             if not self._is_caused_by_kit(error):
                 self._on_failure(error)
         else:
@@ -161,12 +181,24 @@ class Attempt(Use):
         return is_stopping and isinstance(error, Misdirected | LeaseLost)
 
     async def _call(self) -> None:
+        if self.job.is_async:
+            await check_async_connections()
         result = self._call_function() if self.job.is_async else await self._call_in_thread()
         if isinstance(result, Coroutine) and self._recorder is not None:
             result = self._recorder.measure(self.shard, result)
         if inspect.isawaitable(result):  # also from a decorator's plain wrapper
             self._leftovers = Leftovers()
+            self._separate_from_other_runs()
             await result
+
+    def _separate_from_other_runs(self) -> None:
+        copy_locals()
+        if (app := current_app()) is None:
+            return
+        if can_have_sessions_on_loop(app, self._slots):
+            self._app_context = OwnAppContext()
+        else:
+            report_shared_session(app)
 
     def _call_function(self) -> object:
         self.shard.require_owned()  # the process may have been paused since the run was chosen

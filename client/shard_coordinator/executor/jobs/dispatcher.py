@@ -88,7 +88,8 @@ class Dispatcher:
         self._alarm.set(math.inf if job is None else (job.ready_ms - now_ms) / 1000)
 
     def _begin(self, job: ShardJob, shard: Shard, now_ms: int) -> None:
-        attempt = self._running[job] = Attempt(job.definition, shard, job.due_ms(now_ms), now_ms)
+        attempt = Attempt(job.definition, shard, job.due_ms(now_ms), now_ms, self._load.slots)
+        self._running[job] = attempt
         shard.activity.begin(attempt)
         attempt.start(self._threads, self._pacer, self._recorder, partial(self._fail, job))
         attempt.task.add_done_callback(lambda _: self._end(job))

@@ -13,11 +13,11 @@ class JobLoad:
 
     def __init__(self, components: Components, slots: int) -> None:
         self._held, self._recorded = components.runner.held, components.heartbeats.monitor.recorded
-        self._slots: Final = slots
+        self.slots: Final = slots
 
     def estimate(self, tenant: Tenant) -> None:
         """Follow a change of a shard's schedules, or of the durations of its runs."""
         slots = sum(job.load for job in tenant.jobs)
-        cores = 0.0 if self._recorded is None else self._recorded.capacity * slots / self._slots
+        cores = 0.0 if self._recorded is None else self._recorded.capacity * slots / self.slots
         tenant.run.state.meter.set_jobs(max(_LOAD_MIN, slots), cores)
         self._held.note_run(tenant.run)

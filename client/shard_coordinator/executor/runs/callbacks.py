@@ -1,9 +1,11 @@
 """Runs a shard with the callbacks `on_start` and `on_stop`."""
 
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Final
 
-from shard_coordinator._support.user_code.callbacks import run_callback
+from shard_coordinator._support.frameworks.calls import StartAndStop
+from shard_coordinator._support.user_code.callbacks import is_async, run_callback
 from shard_coordinator.executor.runs.run import Run
 from shard_coordinator.executor.runs.scope import Scope
 from shard_coordinator.executor.runs.survivors import Survivors
@@ -18,6 +20,9 @@ class CallbackRun(Run):
     def __init__(
         self, on_start: ShardCallback, on_stop: ShardCallback, survivors: Survivors, shard: Shard
     ) -> None:
+        if not (is_async(on_start) or is_async(on_stop)):
+            halves = StartAndStop()
+            on_start, on_stop = partial(halves.start, on_start), partial(halves.stop, on_stop)
         self._on_start: Final = on_start
         self._on_stop: Final = on_stop
         self._shard: Final = shard

@@ -8,6 +8,10 @@ import logging
 from collections.abc import Callable, Coroutine
 from typing import Any, Final
 
+from shard_coordinator._support.frameworks.calls import call_with_own_state
+from shard_coordinator._support.frameworks.django_locals import copy_locals
+from shard_coordinator._support.frameworks.flask_context import current_app
+from shard_coordinator._support.frameworks.flask_sessions import report_shared_session
 from shard_coordinator._support.hints import log_hint
 from shard_coordinator._support.user_code.callbacks import CallbackThread, error_text, is_async
 from shard_coordinator._support.user_code.run_context import shared_context
@@ -145,6 +149,8 @@ class TaskRun(Run):
         is_plain = not is_async(self._function)
         body = await self._call_in_thread() if is_plain else self._function(self._shard)
         if isinstance(body, Coroutine):  # also from a lambda, or from a decorator's wrapper
+            copy_locals()
+            report_shared_session(current_app())
             work = body if self._recorder is None else self._recorder.measure(self._shard, body)
             await self.scope.run(work, body)
 
@@ -156,7 +162,7 @@ class TaskRun(Run):
         self.scope.is_in_thread = True
         try:
             with contextlib.closing(CallbackThread()) as thread:
-                return await thread.run_unpaced(lambda: context.run(call))
+                return await thread.run_unpaced(lambda: context.run(call_with_own_state, call))
         finally:
             self.scope.is_in_thread = False
 

@@ -11,6 +11,8 @@ from collections.abc import AsyncGenerator, Callable, Iterator
 from functools import partial
 from typing import Any, Final, TypeVar
 
+from shard_coordinator._support.frameworks.calls import GeneratorSteps
+from shard_coordinator._support.frameworks.flask_context import current_app
 from shard_coordinator._support.user_code.callbacks import CallbackThread
 from shard_coordinator.shard import Shard
 
@@ -35,12 +37,17 @@ def in_one_thread(
 
     There are enough threads for `concurrency` starts and as many stops at a time, and more while
     all are busy. A thread ends with its last shard.
+
+    In a Flask context, each shard has its own thread. The teardown after a stop closes the thread's
+    `scoped_session`, and would discard the changes of other shards.
     """
     shard_counts = Counter[CallbackThread]()
 
     async def run(shard: Shard) -> AsyncGenerator[T, None]:
-        advance: Any = partial(contextvars.copy_context().run, next, function(shard), _ENDED)
-        idle = [thread for thread in shard_counts if not thread.is_busy]
+        steps = GeneratorSteps(function(shard), _ENDED)
+        advance: Any = partial(contextvars.copy_context().run, steps.advance)
+        shared = shard_counts if current_app() is None else ()
+        idle = [thread for thread in shared if not thread.is_busy]
         is_full = idle and len(shard_counts) >= 2 * concurrency
         thread = min(idle, key=shard_counts.__getitem__) if is_full else CallbackThread()
         shard_counts[thread] += 1
@@ -53,7 +60,7 @@ def in_one_thread(
             shard_counts[thread] -= 1
             if not shard_counts[thread]:
                 del shard_counts[thread]
-                thread.close()
+                thread.close(steps.close)
 
     return run
 

@@ -1,0 +1,1 @@
+"""Gives user code the state that Flask or Django would give a request. Imports neither."""
