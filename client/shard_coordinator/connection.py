@@ -18,6 +18,7 @@ from shard_coordinator._support.connection.endpoints import LOCAL, Endpoints, pa
 from shard_coordinator._support.connection.environment import read_endpoints, read_tls, read_token
 from shard_coordinator._support.connection.retry import RetryBudget, full_jitter_s, spread_s
 from shard_coordinator._support.connection.token_file import TokenFile
+from shard_coordinator._support.forks import new_rng
 from shard_coordinator.calls import Call
 from shard_coordinator.discovery import Discovery
 from shard_coordinator.transport import Response, Transport, TransportFailed, transport_to
@@ -81,7 +82,7 @@ class Connection:
                 token, token_file = read_token(os.environ)
         else:
             endpoints = parse_endpoints(endpoints, has_tls=tls is not None)
-        self._rng: Final = rng or random.Random()
+        self._rng: Final = rng or new_rng()
         self._endpoints: Final = Endpoints(endpoints, self._rng)
         if token is not None and token_file is not None:
             raise ValueError("pass either `token` or `token_file`, not both")

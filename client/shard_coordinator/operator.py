@@ -13,6 +13,7 @@ import msgspec
 from shard_coordinator import calls, errors, members, views
 from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator._support.connection.retry import full_jitter_s, poll_wait_s
+from shard_coordinator._support.forks import new_rng
 from shard_coordinator._support.parsing.keys import Key, as_list
 from shard_coordinator._support.parsing.values import expand_home
 from shard_coordinator.calls import Call, EventFilters
@@ -60,7 +61,7 @@ class Operator:
             endpoints, transport=transport, rng=rng, monotonic=monotonic, sleep=sleep, **access
         )
         self._timeout_s: Final = timeout_s
-        self._rng: Final = rng or random.Random()
+        self._rng: Final = rng or new_rng()
         self._monotonic: Final = monotonic
         self._sleep: Final = sleep
 

@@ -22,6 +22,7 @@ from shard_coordinator._support.connection.retry import (
     poll_wait_s,
     spread_s,
 )
+from shard_coordinator._support.forks import new_rng
 from shard_coordinator._support.parsing.keys import Key, key_text
 from shard_coordinator._support.timeouts import timeout
 from shard_coordinator._support.user_code.callbacks import is_cancelling
@@ -89,7 +90,7 @@ class Router:
     ) -> None:
         self._namespace: Final = namespace
         self._clock: Final = clock
-        self._rng: Final = rng or random.Random()
+        self._rng: Final = rng or new_rng()
         self._connection: Final = Connection(
             endpoints, transport=transport, rng=self._rng, monotonic=clock, **access
         )

@@ -7,6 +7,7 @@ would stay true there after the parent released the shard.
 import contextlib
 import logging
 import os
+import random
 import weakref
 from collections.abc import Callable, Iterable
 from typing import Any, Final, TypeVar
@@ -23,6 +24,13 @@ _owners: Final[weakref.WeakKeyDictionary[Any, Callable[[Any], object]]] = (
 def register_after_fork(owner: T, cleanup: Callable[[T], object]) -> None:
     """Call `cleanup(owner)` in each forked child. Keeps only a weak reference to `owner`."""
     _owners[owner] = cleanup
+
+
+def new_rng() -> random.Random:
+    """Return a generator that each forked child seeds again, so that their retries spread out."""
+    rng = random.Random()
+    register_after_fork(rng, random.Random.seed)
+    return rng
 
 
 def close_in_children(owner: object, descriptors: Iterable[int]) -> None:

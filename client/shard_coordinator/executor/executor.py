@@ -26,6 +26,7 @@ from shard_coordinator import errors
 from shard_coordinator._support import signals as exit_signals
 from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator._support.cpu_limit import cpu_limit
+from shard_coordinator._support.forks import new_rng, register_after_fork
 from shard_coordinator._support.frameworks.django_connections import (
     keep_repairing_async_connections,
 )
@@ -225,7 +226,7 @@ class Executor:
         **access: Unpack[Access],
     ) -> None:
         _reject_unknown_options(access)
-        rng = rng or random.Random()
+        rng = rng or new_rng()
         self._recorder: Final = recorder
         self._code: Final = ShardCode(on_start, on_stop, on_prepare)
         self._concurrency: Final = max_concurrent_callbacks
@@ -310,6 +311,7 @@ class Executor:
             timeout_s=leave_timeout_s,
             has_failed=self._has_failed,
         )
+        register_after_fork(self, Executor._after_fork)
 
     def _require_name_for(self, **options: object) -> None:
         for option, value in options.items():
@@ -465,6 +467,7 @@ class Executor:
         return function
 
     async def __aenter__(self) -> Self:
+        self._require_same_process()
         if self._user_task is not None:
             raise RuntimeError("an Executor can be entered only once; create a new one")
         if self._scheduler.jobs:
@@ -474,12 +477,12 @@ class Executor:
                 "no callbacks: use `@executor.job`, `@executor.task` or `@executor.shard`, or pass"
                 " `on_start` and `on_stop`"
             )
-        self._separate_from_parent()
+        self._separate_from_parent()  # a server in C may fork without Python's hooks
         self._take_port_and_lock()
         self._health.attach()
         self._undo.callback(self._health.detach)
         record_loop_thread()
-        self._user_task, self._pid = asyncio.current_task(), os.getpid()
+        self._user_task = asyncio.current_task()
         exit_signals.reset_in_children(self)
         retain_hooks()
         self._undo.callback(release_hooks, asyncio.get_running_loop())
@@ -524,10 +527,24 @@ class Executor:
         self._is_entered = True
         return self
 
+    def _after_fork(self) -> None:
+        if self._user_task is None:
+            self._separate_from_parent()
+        else:
+            self._components.runner.revoke_in_child()
+
+    def _require_same_process(self) -> None:
+        if self._user_task is not None and self._pid != os.getpid():
+            raise RuntimeError(
+                f"the executor was entered in process {self._pid}, and cannot run in its forked"
+                " child; enter it after the fork"
+            )
+
     def _separate_from_parent(self) -> None:
         """Keep the children of a fork from joining as one executor, and running the same shards."""
         if self._pid == os.getpid():
             return
+        self._pid = os.getpid()
         self._components.heartbeats.incarnation = uuid.uuid4().hex
         if not self._is_named:
             self._profile.name = unique_name()
@@ -579,6 +596,7 @@ class Executor:
         """
         if not self._is_entered and not self._is_leaving:
             return
+        self._require_same_process()
         self._require_name_for(back_within_s=back_within_s)
         reserve_s = (
             self._back_within_s if back_within_s is None else validate_back_within(back_within_s)
@@ -625,6 +643,7 @@ class Executor:
         From then until the executor has left, a second SIGTERM is ignored, so that the shards are
         saved. A second Ctrl-C is not. By default, a SIGHUP that would end the process counts too.
         """
+        self._require_same_process()
         if self._user_task is None:
             _log.warning(
                 "executor_not_started executor=%s hint=%s",

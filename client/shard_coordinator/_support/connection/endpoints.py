@@ -9,6 +9,8 @@ from collections.abc import Sequence
 from typing import Final
 from urllib.parse import urlsplit
 
+from shard_coordinator._support.forks import register_after_fork
+
 DEFAULT_PORT: Final = 7070
 LOCAL: Final = "local://"  # the node that the kit starts for this user and machine
 # How long to ignore leader hints for an unreachable node. Followers keep naming it until the next
@@ -95,9 +97,9 @@ class Endpoints:
         # Following a plain HTTP leader hint would send a TLS client's token unencrypted.
         self._is_tls_only: Final = all(url.startswith("https://") for url in normalized)
         self._rng: Final = rng
-        # A random starting node spreads clients over the cluster.
-        start = rng.randrange(len(normalized))
-        self._queue = [*normalized[start:], *normalized[:start]]  # reads go to the first
+        self._queue = list(normalized)  # reads go to the first
+        self._choose_first()
+        register_after_fork(self, Endpoints._choose_first)
         self._advertised: Sequence[str] = ()
         self._members: tuple[str, ...] = ()
         self._leader: str | None = None
@@ -109,6 +111,11 @@ class Endpoints:
         self._failed: set[str] = set()  # configured URLs, until the cluster responds there again
         self._spare_due_at: dict[str, float] = {}
         self._reached: set[str] = set()  # the members that have ever responded
+
+    def _choose_first(self) -> None:
+        """A random starting node spreads clients over the cluster."""
+        start = self._rng.randrange(len(self._queue))
+        self._queue = [*self._queue[start:], *self._queue[:start]]
 
     @property
     def urls(self) -> tuple[str, ...]:

@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import os
 import random
 from collections.abc import Callable
 from heapq import nlargest
@@ -152,8 +153,10 @@ class HeartbeatSender:
 
     async def run(self) -> None:
         """Send heartbeats until cancelled. Raises if the executor cannot join or rejoin."""
-        failures = 0
+        failures, pid = 0, os.getpid()
         while True:
+            if os.getpid() != pid:  # it would keep shards that it may not run
+                raise RuntimeError("an executor cannot continue in a forked child; enter it there")
             began_at = self._clock()
             self._wakeup.clear()
             try:

@@ -12,7 +12,6 @@ from itertools import islice
 from typing import Any, Final, assert_never
 
 from shard_coordinator._support.alarm import Alarm
-from shard_coordinator._support.forks import register_after_fork
 from shard_coordinator._support.store_reports import StoreReports
 from shard_coordinator._support.user_code.callbacks import (
     CANCEL_TIMEOUT_S,
@@ -134,9 +133,9 @@ class ShardRunner:
         self._start_queue: Final = StartQueue(concurrency_max)
         self.pacer: Final = Pacer(clock, lambda: self.lease.is_renewal_due(clock()))
         self._timer_changed: Final = asyncio.Event()
-        register_after_fork(self, ShardRunner._after_fork)
 
-    def _after_fork(self) -> None:
+    def revoke_in_child(self) -> None:
+        """Keep a forked child from acting on its parent's shards."""
         self.lease.close()
         for shard in self._shards.values():
             shard.state.meter.after_fork()
