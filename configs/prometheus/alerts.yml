@@ -91,6 +91,16 @@ groups:
         annotations:
           summary: "Event loop lag on {{ $labels.instance }} is {{ $value | humanizeDuration }} (p99). A 0.5 s stall can cause an election."
           runbook: docs/runbook.md#shardcoordinatorlooplate
+      - alert: ShardCoordinatorCpuHeadroomLow
+        # Any node can become the leader, so the lowest limit counts.
+        expr: >-
+          max by (job, cluster) (rate(process_cpu_seconds_total[5m]) and on (job, cluster, instance) shard_coordinator_cpu_limit_cores)
+          / min by (job, cluster) (shard_coordinator_cpu_limit_cores) > 0.7
+        for: 10m
+        labels: { severity: ticket }
+        annotations:
+          summary: "The busiest node needs {{ $value | humanizePercentage }} of a node's CPU limit. Losing the leader could end every lease."
+          runbook: docs/runbook.md#shardcoordinatorcpuheadroomlow
       - alert: ShardCoordinatorDiskSlow
         expr: histogram_quantile(0.99, rate(shard_coordinator_raft_sync_seconds_bucket[5m])) > 0.25
         for: 10m

@@ -27,6 +27,7 @@ from coordinator.metrics.namespaces import (
 )
 from coordinator.runtime.clock import Clock
 from coordinator.store.store import ReplicatedStore
+from shard_coordinator._support.cpu_limit import cpu_limit
 
 EXECUTORS_PER_BATCH: Final = 200
 """Executors collected before yielding to the event loop. A batch takes a few milliseconds."""
@@ -109,6 +110,7 @@ class NodeMetrics:
         families.add("http_connections", stats.connections())
         families.add("http_connections_held_back", stats.throttled())
         families.add("http_connections_max", self._budget.total)
+        families.add("cpu_limit_cores", min(1.0, cpu_limit()))  # a node has one event loop
         left_s = stats.api_certificate_left_s()
         if left_s is not None:
             families.add("api_certificate_left_seconds", left_s)

@@ -63,6 +63,7 @@ NODE_GAUGES: Final[Definitions] = {
         (),
     ),
     "http_connections_max": ("Limit on open API connections", ()),
+    "cpu_limit_cores": ("CPU that the node can use: one core, or its lower cgroup quota", ()),
     "namespaces": ("Namespaces in the cluster", ()),
     "namespaces_unlisted": ("Namespaces omitted because of the series limit", ()),
 }

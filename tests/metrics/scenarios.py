@@ -107,6 +107,14 @@ SCENARIOS: Final = {
         increase_per_minute=histogram("loop_lag_seconds", duration_s=0.5, labels='instance="n1",'),
         labels=N1_LABELS,
     ),
+    "CpuHeadroomLow": Scenario(
+        fires_after_minutes=11,
+        constant={
+            f"{P}cpu_limit_cores{N1_SELECTOR}": 1,
+            f'{P}cpu_limit_cores{{instance="n2"}}': 0.1,
+        },
+        increase_per_minute={f"process_cpu_seconds_total{N1_SELECTOR}": 30},
+    ),
     "DiskSlow": Scenario(
         fires_after_minutes=11,
         increase_per_minute=histogram("raft_sync_seconds", duration_s=0.5, labels='instance="n1",'),

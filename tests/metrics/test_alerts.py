@@ -224,3 +224,24 @@ def test_a_healthy_cluster_does_not_hide_another(tmp_path: Path, label: str) -> 
     inputs = [{"series": name, "values": values} for name, values in series.items()]
     test = {"interval": "1m", "input_series": inputs, "promql_expr_test": [expected]}
     assert_rule_tests_pass(tmp_path, {"rule_files": [str(ALERTS_FILE)], "tests": [test]})
+
+
+@needs_promtool
+@pytest.mark.parametrize(("node_share", "fires"), [(0.68, False), (0.72, True)])
+def test_cpu_headroom_counts_only_the_nodes(tmp_path: Path, node_share, fires) -> None:
+    series = {
+        f'{PREFIX}cpu_limit_cores{{instance="n1"}}': "0.5x20",
+        'process_cpu_seconds_total{instance="n1"}': f"0+{30 * node_share:g}x20",
+        'process_cpu_seconds_total{instance="another-program"}': "0+60x20",
+    }
+    check = {
+        "expr": f'count(ALERTS{{alertname="{ALERT_PREFIX}CpuHeadroomLow",alertstate="firing"}})',
+        "eval_time": "20m",
+        "exp_samples": [{"labels": "{}", "value": 1}] if fires else [],
+    }
+    test = {
+        "interval": "1m",
+        "input_series": [{"series": name, "values": values} for name, values in series.items()],
+        "promql_expr_test": [check],
+    }
+    assert_rule_tests_pass(tmp_path, {"rule_files": [str(ALERTS_FILE)], "tests": [test]})

@@ -17,7 +17,7 @@ from coordinator.core.controller.balancing import passes
 from coordinator.core.queries.conditions import assignment, balancing, executors
 from coordinator.core.rules import RULES
 from coordinator.leader import divergence
-from coordinator.metrics import definitions
+from coordinator.metrics import collector, definitions
 from coordinator.store import symptoms
 
 
@@ -52,6 +52,7 @@ def install_defects(settings: Path):
         return start_cordon(txn, replace(command, target="e2") if has("wrong_rule") else command)
 
     JournalFile.commit, passes._pass, RULES[StartCordon] = faulty_commit, slow_pass, wrong_cordon
+    collector.cpu_limit = lambda: 0.0001 if has("low_cpu_limit") else 1.0
     if has("other_version"):
         definitions.__version__ += ".post1"
 

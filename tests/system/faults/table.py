@@ -215,6 +215,11 @@ async def certificate_expires_in_three_days(site):
     site.nodes.send_signal("n1", signal.SIGHUP)
 
 
+@reminder("CpuHeadroomLow", minutes=16)
+async def leader_is_near_its_cpu_limit(site):
+    site.set_defect("n1", "low_cpu_limit")
+
+
 @reminder("VersionsMixed", minutes=130, size=3)
 async def upgrade_is_left_unfinished(site):
     site.set_defect("n3", "other_version")
