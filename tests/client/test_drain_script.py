@@ -1,0 +1,96 @@
+"""Runs the curl script of docs/operations.md, which drains a host in all namespaces."""
+
+import asyncio
+import contextlib
+import os
+
+import pytest
+
+from shard_coordinator import Operator
+from tests.client.callback_log import CallbackLog
+from tests.system.doc_scripts import documented_script
+from tests.waiting import until
+
+SCRIPT = documented_script("operations.md", "Drain a host with curl", containing="curl")
+POLICY = {
+    "lease_ttl_s": 60.0,
+    "heartbeat_interval_s": 0.2,
+    "initial_hold_s": 0.0,
+    "balancer": {"mode": "off"},
+}
+
+pytestmark = pytest.mark.long
+
+
+class Site:
+    """`host-a` runs the shards of two namespaces, and has no executor in a third."""
+
+    def __init__(self, nodes, operator, stack):
+        self.nodes, self.operator, self._stack = nodes, operator, stack
+        self.saved, self.can_save = [], True
+
+    async def start(self):
+        for namespace in ("billing", "idle", "orders"):
+            await self.operator.create_namespace(namespace, policy=POLICY)
+            await self.nodes.close_claim_window(namespace)
+        for namespace in ("billing", "orders"):
+            log, endpoints = CallbackLog(), self.nodes.endpoints
+            await self.operator.declare_shards(namespace, [f"{namespace}-1"])
+            await self._stack.enter_async_context(
+                log.new_executor(endpoints, namespace, "a", on_stop=self._save)
+            )
+            await until(lambda log=log: log.calls)
+            await self._stack.enter_async_context(log.new_executor(endpoints, namespace, "b"))
+
+    async def _save(self, shard):
+        if not self.can_save:
+            raise OSError("the disk is full")
+        self.saved.append(shard.key)
+
+    async def start_script(self, host, node=0):
+        return await asyncio.create_subprocess_exec(
+            *("timeout", "100", "bash", "-c", SCRIPT, "drain.sh", host),
+            env={**os.environ, "API": self.nodes.endpoints[node]},
+            stdout=asyncio.subprocess.PIPE,
+        )
+
+
+async def result_of(script):
+    output, _ = await script.communicate()
+    return script.returncode, output.decode().splitlines()[-1]
+
+
+@pytest.fixture
+async def site(three_nodes):
+    async with (
+        Operator(three_nodes.endpoints, timeout_s=60) as operator,
+        contextlib.AsyncExitStack() as stack,
+    ):
+        site = Site(three_nodes, operator, stack)
+        await site.start()
+        yield site
+
+
+async def test_it_waits_through_a_change_of_leader_until_the_host_is_empty(site):
+    await site.operator.pin_shard("orders", "orders-1", "a", reason="test")
+    script = await site.start_script("host-a")
+    await script.stdout.readuntil(b'"state":"blocked"')
+    await site.operator.transfer_leadership()
+    await script.stdout.readuntil(b'"state":"blocked"')
+    await site.operator.unpin_shard("orders", "orders-1")
+    assert (await result_of(script))[0] == 0
+    assert site.saved == ["billing-1", "orders-1"]
+    for node in (1, 2):  # it can be repeated, through any node
+        assert (await result_of(await site.start_script("host-a", node)))[0] == 0
+
+
+async def test_a_misspelt_host_is_not_reported_as_empty(site):
+    assert await result_of(await site.start_script("host-z")) == (1, "host-z has no executors")
+
+
+async def test_a_failed_save_fails_the_script(site):
+    site.can_save = False
+    status, line = await result_of(await site.start_script("host-a"))
+    site.can_save = True
+    assert status == 7
+    assert "stop_failed" in line
