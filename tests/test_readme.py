@@ -205,3 +205,10 @@ def test_the_readme_names_the_python_that_the_package_asks_for():
     package = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     assert package["requires-python"] == ">=3.11"
     assert "Python ≥ 3.11" in README
+
+
+def test_every_command_of_the_installation_page_covers_the_first_example():
+    page = (ROOT / "docs/install.md").read_text()
+    commands = re.findall(r"(?m)^(?:pip install|uv add|uv tool install) .*", page)
+    assert commands
+    assert [command for command in commands if "server" not in command] == []

@@ -20,7 +20,8 @@ executor = Executor(
 )
 
 
-@executor.job(every=10)
+# Without a timeout, a job that hangs never counts as failed.
+@executor.job(every=10, timeout_s=20)
 async def sync(shard: Shard) -> None:
     """Do one tenant's work."""
     log.info("synced %s", shard.key)

@@ -40,7 +40,8 @@ def _kubernetes_steps(out: Path, namespace: str) -> str:
   kubectl create namespace {namespace}
   kubectl apply -k {_quote(out)}
 Clients find the endpoints in the ConfigMap shard-coordinator-client, and their credentials in the
-secrets shard-coordinator-executor and shard-coordinator-router. From this machine:
+secret of their role: shard-coordinator-executor, shard-coordinator-router, or
+shard-coordinator-worker, which covers both. From this machine:
   kubectl -n {namespace} port-forward service/shard-coordinator {DEFAULT_API_PORT} &
 """
 
@@ -51,6 +52,7 @@ def _client_steps(out: Path, endpoints: str) -> str:
   export SHARDCTL_CA_FILE={_quote(out / "clients" / "api-ca.pem")}
   export SHARDCTL_TOKEN_FILE={_quote(out / "clients" / "operator.token")}
   shardctl status
+Give your workers {out / "clients" / "worker.token"} instead of the operator's token.
 The certificates expire in {CERTIFICATE_DAYS} days. Keep this folder, off the nodes, to renew them:
   shard-coordinator cert renew --dir {_quote(out)}
 """

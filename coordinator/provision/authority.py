@@ -103,9 +103,16 @@ def names_in(certificate: Path) -> list[str]:
     ]
 
 
+def keep_out_of_git(folder: Path) -> None:
+    """Make git ignore a new folder of secrets, which is often created beside the user's code."""
+    (folder / ".gitignore").write_text("# This folder holds secrets.\n*\n")
+
+
 def issue_for_members(folder: Path, members: Iterable[str], days: int) -> None:
     """Issue Raft certificates into one folder. Creates the CA only if no part of it exists."""
-    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+    if not folder.is_dir():  # an existing folder may also hold files that belong in git
+        folder.mkdir(mode=0o700, parents=True)
+        keep_out_of_git(folder)
     if not any(os.path.lexists(folder / name) for name in ("ca.pem", "ca.key")):
         create_ca(folder / "ca.pem", "coordinator peers")
     for member in members:

@@ -26,7 +26,8 @@ class Certificate(NamedTuple):
 
 
 def write_shared_files(folder: Path) -> str:
-    """Write `ca/` and `clients/`, and return the text of the tokens file."""
+    """Write `.gitignore`, `ca/` and `clients/`, and return the text of the tokens file."""
+    authority.keep_out_of_git(folder)
     for name in ("ca", "clients"):
         (folder / name).mkdir()
     # Separate CAs, so that an API certificate cannot join the cluster.

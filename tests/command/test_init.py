@@ -9,6 +9,7 @@ import contextlib
 import os
 import shutil
 import ssl
+import subprocess
 import sys
 
 import pytest
@@ -16,6 +17,7 @@ import pytest
 from coordinator.command.init import main
 from coordinator.config.settings import load_settings
 from coordinator.demo.processes import Processes
+from coordinator.provision.authority import issue_for_members
 from coordinator.validation import validate
 from shard_coordinator import Operator, errors
 from tests.ports import free_port_pair
@@ -91,6 +93,21 @@ def test_each_nodes_settings_have_its_host_and_the_data_folder():
         ("https://[2001:db8::1]:7070", "[::]:7071"),
     ]
     assert nodes[0].storage.dir == '/a "b"\\é'
+
+
+@pytest.mark.parametrize(
+    ("arguments", "credentials"),
+    [("localhost", "worker.token"), ("--kubernetes shards --image node:1", "coordinator-worker")],
+)
+def test_git_stages_no_secret_and_the_steps_name_the_workers(
+    tmp_path, capsys, arguments, credentials
+):
+    assert main(arguments.split()) == 0
+    assert credentials in capsys.readouterr().out
+    issue_for_members(tmp_path / "raft", ["n1"], days=1)  # as configs/certs.sh does
+    (tmp_path / "app.py").touch()
+    script = "git init --quiet && git add --all && git ls-files"
+    assert subprocess.check_output(["/bin/sh", "-c", script], text=True) == "app.py\n"
 
 
 def test_the_files_are_private_and_a_second_run_changes_nothing(tmp_path, capsys):
