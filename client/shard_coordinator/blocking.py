@@ -23,10 +23,8 @@ import os
 import signal
 import threading
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
-from datetime import timedelta
 from types import TracebackType
 from typing import Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar, Unpack, overload
-from zoneinfo import ZoneInfo
 
 import shard_coordinator
 from shard_coordinator._support import signals as exit_signals
@@ -37,6 +35,7 @@ from shard_coordinator._support.wrong_with import WrongWith
 from shard_coordinator.activity import Block
 from shard_coordinator.command.runner import STOP_TIMEOUT_S, Command, ProcessOptions
 from shard_coordinator.executor.executor import JobT, TaskT
+from shard_coordinator.executor.jobs.definitions import CronArgument, EveryArgument, ZoneArgument
 from shard_coordinator.executor.runs.generators import ShardGenerator
 from shard_coordinator.executor.runs.tasks import ShardTask
 from shard_coordinator.protocol import RoutedExecutor
@@ -449,14 +448,23 @@ class Executor(_Facade[shard_coordinator.Executor]):
 
     def job(
         self,
-        every: float | timedelta | None = None,
+        every: EveryArgument = None,
         *,
-        cron: str | None = None,
-        timezone: str | ZoneInfo | None = None,
+        cron: CronArgument = None,
+        timezone: ZoneArgument = None,
         timeout_s: float | None = None,
+        retries: int | None = None,
+        name: str | None = None,
     ) -> Callable[[JobT], JobT]:
         """Call a function for each shard on a schedule; see `shard_coordinator.Executor.job`."""
-        return self._inner.job(every=every, cron=cron, timezone=timezone, timeout_s=timeout_s)
+        return self._inner.job(
+            every=every,
+            cron=cron,
+            timezone=timezone,
+            timeout_s=timeout_s,
+            retries=retries,
+            name=name,
+        )
 
     def shard(self, function: ShardGenerator) -> ShardGenerator:
         """Register a generator that runs each shard; see `shard_coordinator.Executor.shard`."""

@@ -14,11 +14,9 @@ import socket
 import threading
 import uuid
 from collections.abc import Callable, Coroutine, Mapping, Sequence
-from datetime import timedelta
 from functools import partial
 from types import TracebackType
 from typing import Final, Self, TypeVar, Unpack, overload
-from zoneinfo import ZoneInfo
 
 from msgspec import UNSET, UnsetType
 
@@ -42,7 +40,13 @@ from shard_coordinator.executor.components import LoadSources, build_components
 from shard_coordinator.executor.health.monitor import HealthMonitor
 from shard_coordinator.executor.health.report import Health
 from shard_coordinator.executor.health.server import HealthServer, parse_address
-from shard_coordinator.executor.jobs.definitions import JobFunction, define_job
+from shard_coordinator.executor.jobs.definitions import (
+    CronArgument,
+    EveryArgument,
+    JobFunction,
+    ZoneArgument,
+    define_job,
+)
 from shard_coordinator.executor.jobs.scheduler import CONCURRENT_JOBS_MAX, Scheduler
 from shard_coordinator.executor.key_lists.complete import CompleteList
 from shard_coordinator.executor.key_lists.creation import router_access
@@ -290,6 +294,8 @@ class Executor:
             clock=clock,
             rng=rng,
         )
+        # A bare `@executor.job` passes its function as `every`, and never uses the decorator.
+        self._unused_periods: Final[list[object]] = []
         self._key_list: CompleteList | None = None
         if keys is not None:
             access = router_access(access, router_token_file, reads_environment=endpoints is None)
@@ -409,13 +415,15 @@ class Executor:
 
     def job(
         self,
-        every: float | timedelta | None = None,
+        every: EveryArgument = None,
         *,
-        cron: str | None = None,
-        timezone: str | ZoneInfo | None = None,
+        cron: CronArgument = None,
+        timezone: ZoneArgument = None,
         timeout_s: float | None = None,
+        retries: int | None = None,
+        name: str | None = None,
     ) -> Callable[[JobT], JobT]:
-        """Register a function to call for each shard, once for each due time of a schedule.
+        """Register a function to call for each shard, at least once for each due time.
 
             @executor.job(every=300)
             async def sync(shard): ...
@@ -423,27 +431,44 @@ class Executor:
             @executor.job(cron="0 9 * * MON-FRI", timezone="Europe/Paris")
             def report(shard, due): ...
 
-        The coordinator records each run under the function's name, so the schedule survives moves
+        The coordinator records each run under the job's name, so the schedule survives moves
         and deploys. After downtime, one run makes up for all that were missed. A run that fails or
         is lost in a crash is repeated with the same `due`, an aware datetime, until the next is
         due. A plain function runs in a thread.
 
+        `every`, `cron` and `timezone` may be plain or async functions of the shard. They are called
+        like a run when the shard starts, and so again when its key gets a new version. None from
+        `every` or `cron` turns the job off for that shard.
+
         Args:
             every: The period, in seconds or as a timedelta. A new shard runs at once, and then at
                 its own offset in each period.
-            cron: Instead of `every`, a cron expression with five fields.
+            cron: Instead of `every`, a cron expression with five fields, or one like "@daily".
             timezone: The time zone of `cron`, by default UTC.
             timeout_s: A longer run fails. A coroutine is cancelled, and a thread is waited for.
+            retries: How often an error or a timeout is retried for one due time. By default there
+                is no limit. A run that an exit or a crash cuts short is always repeated.
+            name: The job's name, by default that of the function.
 
         """
         if callable(every):
-            raise TypeError("a job needs a schedule, as in `@executor.job(every=300)`")
+            self._unused_periods.append(every)
 
         def register(function: JobT) -> JobT:
             if self._user_task is not None:
                 raise RuntimeError("register jobs before entering the executor")
+            if every in self._unused_periods:
+                self._unused_periods.remove(every)
             self._scheduler.register(
-                define_job(function, every=every, cron=cron, timezone=timezone, timeout_s=timeout_s)
+                define_job(
+                    function,
+                    every=every,
+                    cron=cron,
+                    timezone=timezone,
+                    timeout_s=timeout_s,
+                    retries=retries,
+                    name=name,
+                )
             )
             self._components.runner.waits.enable(max(FINISH_TIMEOUT_S, timeout_s or 0.0))
             return function
@@ -466,17 +491,24 @@ class Executor:
         self._code.register_generator(function, self._concurrency)
         return function
 
-    async def __aenter__(self) -> Self:
-        self._require_same_process()
-        if self._user_task is not None:
-            raise RuntimeError("an Executor can be entered only once; create a new one")
-        if self._scheduler.jobs:
-            self._scheduler.attach()
-        elif self._code.is_empty:
+    def _check_code(self) -> None:
+        if self._unused_periods:
+            raise TypeError(
+                f"{self._unused_periods[0]!r} needs a schedule, as in `@executor.job(every=300)`"
+            )
+        if self._code.is_empty and not self._scheduler.jobs:
             raise RuntimeError(
                 "no callbacks: use `@executor.job`, `@executor.task` or `@executor.shard`, or pass"
                 " `on_start` and `on_stop`"
             )
+
+    async def __aenter__(self) -> Self:
+        self._require_same_process()
+        if self._user_task is not None:
+            raise RuntimeError("an Executor can be entered only once; create a new one")
+        self._check_code()
+        if self._scheduler.jobs:
+            self._scheduler.attach()
         self._separate_from_parent()  # a server in C may fork without Python's hooks
         self._take_port_and_lock()
         self._health.attach()

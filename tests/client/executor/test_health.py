@@ -15,6 +15,7 @@ from shard_coordinator.executor.health import monitor
 from shard_coordinator.executor.health.readiness import Facts, Readiness
 from shard_coordinator.executor.health.report import format_metrics
 from shard_coordinator.executor.health.server import CONNECTIONS_MAX, parse_address
+from shard_coordinator.executor.jobs.metrics import RunCounts
 from shard_coordinator.testing import LocalCluster
 from tests.ports import free_port
 
@@ -144,7 +145,8 @@ def test_the_forms_of_an_address():
 
 @pytest.mark.skipif(not shutil.which("promtool"), reason="promtool is not installed")
 def test_prometheus_accepts_the_metrics():
-    text = format_metrics("a", 'b"\\\n', {"ready": True, "job_late_seconds": 0.25})
+    jobs = {"sync": RunCounts().with_run().with_duration(2), '"\\': RunCounts()}
+    text = format_metrics("a", 'b"\\\n', {"ready": True, "job_late_seconds": 0.25}, jobs)
     command = [shutil.which("promtool"), "check", "metrics"]
     result = subprocess.run(command, input=text, capture_output=True, text=True, check=False)
     assert result.returncode == 0, result.stderr

@@ -73,7 +73,9 @@ class HealthMonitor:
             is_live=not (is_stuck or self.has_failed),
             is_ready=not reason,
             reason=reason,
-            metrics=format_metrics(self._profile.namespace, self._profile.name, values),
+            metrics=format_metrics(
+                self._profile.namespace, self._profile.name, values, self._scheduler.run_counts()
+            ),
         )
 
     def _refresh(self) -> float:

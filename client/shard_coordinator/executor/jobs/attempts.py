@@ -7,7 +7,7 @@ import inspect
 import logging
 import math
 from collections.abc import Callable, Coroutine
-from datetime import datetime
+from datetime import datetime, tzinfo
 from functools import partial
 from typing import Final
 
@@ -73,9 +73,14 @@ class Attempt(Use):
 
     needs_task = True
 
-    def __init__(self, job: Job, shard: Shard, due_ms: int, began_ms: int, slots: int) -> None:
+    def __init__(
+        self, job: Job, shard: Shard, due_ms: int, began_ms: int, slots: int, *, zone: tzinfo
+    ) -> None:
         self.job, self.shard, self.due_ms, self.began_ms = job, shard, due_ms, began_ms
         self.has_succeeded = False  # which a thread can do even after its timeout
+        self.error_count = 0  # an error can follow a timeout
+        self.result: object = None
+        self._zone: Final = zone
         self._is_in_thread = self._is_cancelled = False
         self._leftovers: Leftovers | None = None  # of an async run
         self._app_context: OwnAppContext | None = None  # likewise
@@ -120,9 +125,13 @@ class Attempt(Use):
         self._is_cancelled = self.task.cancel()
         return self._is_cancelled
 
+    def _fail(self, error: BaseException) -> None:
+        self.error_count += 1
+        self._on_failure(error)
+
     def _time_out(self) -> None:
         detail = ", and its thread is still running" if self._is_in_thread else ""
-        self._on_failure(TimeoutError(f"the run took over {self.job.timeout_s:g} s{detail}"))
+        self._fail(TimeoutError(f"the run took over {self.job.timeout_s:g} s{detail}"))
         self._cancel()
 
     async def _run(self) -> None:
@@ -170,7 +179,7 @@ class Attempt(Use):
             if self._app_context is not None:
                 self._error = error
             if not self._is_caused_by_kit(error):
-                self._on_failure(error)
+                self._fail(error)
         else:
             self.has_succeeded = not self._is_cancelled  # or it caught that, and gave up
 
@@ -189,7 +198,8 @@ class Attempt(Use):
         if inspect.isawaitable(result):  # also from a decorator's plain wrapper
             self._leftovers = Leftovers()
             self._separate_from_other_runs()
-            await result
+            result = await result
+        self.result = result
 
     def _separate_from_other_runs(self) -> None:
         copy_locals()
@@ -202,7 +212,7 @@ class Attempt(Use):
 
     def _call_function(self) -> object:
         self.shard.require_owned()  # the process may have been paused since the run was chosen
-        due = datetime.fromtimestamp(self.due_ms / 1000, self.job.schedule.zone)
+        due = datetime.fromtimestamp(self.due_ms / 1000, self._zone)
         return self.job.call(self.shard, due)
 
     async def _call_in_thread(self) -> object:

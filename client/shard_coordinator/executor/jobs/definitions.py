@@ -2,19 +2,34 @@
 
 import inspect
 import math
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
-from datetime import datetime
+from datetime import datetime, timedelta
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple, TypeVar
+from zoneinfo import ZoneInfo
 
 from shard_coordinator._support.user_code.callbacks import is_async
 from shard_coordinator.executor.jobs.schedules import MINUTE_MS, Schedule, parse_schedule
 from shard_coordinator.shard import Shard
 
 JobFunction = Callable[..., object]
+_T = TypeVar("_T")
+_OfShard = Callable[[Shard], _T | Awaitable[_T]]
+EveryArgument = float | timedelta | _OfShard[float | timedelta | None] | None
+CronArgument = str | _OfShard[str | None] | None
+ZoneArgument = str | ZoneInfo | _OfShard[str | ZoneInfo | None] | None
 
 _NAME_CHARS_MAX: Final = 128
+# These stand in for functions, so that the other arguments are checked at registration.
+_VALID_VALUES: Final = {"every": 60, "cron": "@daily", "timezone": "UTC"}
+
+
+class PerShard(NamedTuple):
+    """The arguments `every`, `cron` and `timezone`, in that order, if any is a function."""
+
+    constants: Mapping[str, object]
+    functions: Mapping[str, Callable[[Shard], object]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -22,38 +37,92 @@ class Job:
     """A function and its schedule."""
 
     name: str
-    schedule: Schedule
+    schedule: Schedule | PerShard
     timeout_s: float | None
     call: Callable[[Shard, datetime], object]
     is_async: bool
+    retries: int | None = None  # for one due time
+
+    @property
+    def is_per_shard(self) -> bool:
+        """Whether each shard has its own schedule."""
+        return isinstance(self.schedule, PerShard)
+
+    @property
+    def schedule_text(self) -> str:
+        """The schedule, for operators."""
+        return "per shard" if isinstance(self.schedule, PerShard) else str(self.schedule)
 
     @property
     def is_stored(self) -> bool:
         """Whether the coordinator replicates its records."""
-        return self.schedule.period_ms >= MINUTE_MS
+        return isinstance(self.schedule, PerShard) or self.schedule.period_ms >= MINUTE_MS
 
 
 def define_job(
-    function: JobFunction, *, every: object, cron: object, timezone: object, timeout_s: object
+    function: JobFunction,
+    *,
+    every: object,
+    cron: object,
+    timezone: object,
+    timeout_s: object,
+    retries: object = None,
+    name: object = None,
 ) -> Job:
     """Check the arguments of `Executor.job`."""
-    name = _name_of(function)
-    schedule = parse_schedule(name, every, cron, timezone)
+    name = _name_of(function) if name is None else _checked_name(name)
+    schedule = _define_schedule(name, {"every": every, "cron": cron, "timezone": timezone})
     if not isinstance(timeout_s, int | float | None):
         raise TypeError(f"job {name!r}: `timeout_s` must be a number, got {timeout_s!r}")
     if timeout_s is not None and not 0 < timeout_s < math.inf:
         raise ValueError(f"job {name!r}: `timeout_s` must be more than 0, got {timeout_s!r}")
-    return Job(name, schedule, timeout_s, _with_due(name, function), is_async(function))
+    if isinstance(retries, bool) or not isinstance(retries, int | None):
+        raise TypeError(f"job {name!r}: `retries` must be an integer or None, got {retries!r}")
+    if retries is not None and retries < 0:
+        raise ValueError(
+            f"job {name!r}: `retries` must be 0 or more, or None for no limit, got {retries}"
+        )
+    return Job(name, schedule, timeout_s, _with_due(name, function), is_async(function), retries)
+
+
+def _define_schedule(job: str, arguments: Mapping[str, object]) -> Schedule | PerShard:
+    functions = {name: value for name, value in arguments.items() if callable(value)}
+    constants = {name: value for name, value in arguments.items() if name not in functions}
+    schedule = parse_schedule(job, **_VALID_VALUES | constants)
+    for name, function in functions.items():
+        try:
+            signature = inspect.signature(function)
+        except ValueError:  # as for some built-in functions
+            continue
+        if not _accepts(signature, "shard"):
+            raise TypeError(
+                f"job {job!r}: the function for `{name}` must take (shard), but takes {signature}"
+            )
+    return PerShard(constants, functions) if functions else schedule
+
+
+def _checked_name(name: object) -> str:
+    if not isinstance(name, str):
+        raise TypeError(f"a job's `name` must be text, got {name!r}")
+    if not _is_valid_name(name):
+        raise ValueError(
+            f"a job's `name` must have 1 to {_NAME_CHARS_MAX} printable characters, got {name!r}"
+        )
+    return str.__str__(name)  # the value of an enum's member
+
+
+def _is_valid_name(name: str) -> bool:
+    return name.isprintable() and 0 < len(name) <= _NAME_CHARS_MAX
 
 
 def _name_of(function: JobFunction) -> str:
     if isinstance(function, partial) and not hasattr(function, "__name__"):
         return _name_of(function.func)
     name: str = getattr(function, "__name__", type(function).__name__)
-    if name == "<lambda>" or not (name.isprintable() and 0 < len(name) <= _NAME_CHARS_MAX):
+    if name == "<lambda>" or not _is_valid_name(name):
         raise ValueError(
             f"a job's runs are recorded under its function's name, which cannot be {name!r};"
-            f" define it with `def`, and a name of up to {_NAME_CHARS_MAX} characters"
+            f" define it with `def`, or pass a `name` of up to {_NAME_CHARS_MAX} characters"
         )
     return name
 

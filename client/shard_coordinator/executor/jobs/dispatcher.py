@@ -1,29 +1,23 @@
-"""Begins runs when they are due and a slot is free, and records how they end."""
+"""Begins runs when they are due and a slot is free."""
 
-import logging
 import math
-import random
 from collections.abc import Mapping
+from datetime import UTC
 from functools import partial
 from typing import Final
 
 from shard_coordinator._support.alarm import Alarm
-from shard_coordinator._support.user_code.callbacks import cancel_tasks, error_text
+from shard_coordinator._support.user_code.callbacks import cancel_tasks
 from shard_coordinator._support.user_code.pacing import Pacer
-from shard_coordinator._support.user_code.redaction import redacted
 from shard_coordinator.executor.jobs.attempts import Attempt, JobThreads
-from shard_coordinator.executor.jobs.failure_reports import FailureReports
 from shard_coordinator.executor.jobs.load import JobLoad
-from shard_coordinator.executor.jobs.progress import CLOCK_SKEW_MS, ShardJob
+from shard_coordinator.executor.jobs.progress import ShardJob
 from shard_coordinator.executor.jobs.records import JobRecords
+from shard_coordinator.executor.jobs.results import Results
 from shard_coordinator.executor.jobs.run_queue import RunQueue
-from shard_coordinator.executor.jobs.schedules import MINUTE_MS
 from shard_coordinator.executor.jobs.tenants import Tenant
-from shard_coordinator.executor.shards.failures import fence_epoch
 from shard_coordinator.load import LoadRecorder
 from shard_coordinator.shard import Shard
-
-_log: Final = logging.getLogger("client.jobs")
 
 _POSTPONE_MS: Final = 1_000  # while a shard is about to move, restarts, or lacks a first record
 _BACKLOG_RATIO: Final = 0.1  # of its period; a run that has waited less is only part of a burst
@@ -38,15 +32,14 @@ class Dispatcher:
         queue: RunQueue,
         records: JobRecords,
         *,
-        failures: FailureReports,
+        results: Results,
         load: JobLoad,
         pacer: Pacer,
         recorder: LoadRecorder | None,
-        rng: random.Random,
     ) -> None:
         self._tenants, self._queue, self._records = tenants, queue, records
-        self._failures, self._load = failures, load
-        self._pacer, self._recorder, self._rng = pacer, recorder, rng
+        self._results, self._load = results, load
+        self._pacer, self._recorder = pacer, recorder
         self._threads: Final = JobThreads()
         self._running: Final[dict[ShardJob, Attempt]] = {}
 
@@ -88,40 +81,23 @@ class Dispatcher:
         self._alarm.set(math.inf if job is None else (job.ready_ms - now_ms) / 1000)
 
     def _begin(self, job: ShardJob, shard: Shard, now_ms: int) -> None:
-        attempt = Attempt(job.definition, shard, job.due_ms(now_ms), now_ms, self._load.slots)
+        definition = job.definition if job.lookup is None else job.lookup.next_call()
+        zone = UTC if job.schedule is None else job.schedule.zone
+        attempt = Attempt(
+            definition, shard, job.due_ms(now_ms), now_ms, self._load.slots, zone=zone
+        )
         self._running[job] = attempt
+        self._results.record_begin(job)
         shard.activity.begin(attempt)
         attempt.start(self._threads, self._pacer, self._recorder, partial(self._fail, job))
         attempt.task.add_done_callback(lambda _: self._end(job))
 
     def _fail(self, job: ShardJob, error: BaseException) -> None:
-        attempt, now_ms, before = self._running[job], self._records.now_ms(), job.record
-        text = "".join(char if char.isprintable() else " " for char in redacted(error_text(error)))
-        failed = job.fail(text, now_ms, attempt.duration_ms, self._rng.random(), fence_epoch(error))
-        self._failures.update(job)
-        if failed.count == 1 or _is_another_minute(before.error_ms, now_ms):
-            self._records.write(job.record)
-        is_repeat = failed.count > 1 and text == before.error
-        _log.error(
-            "job_failed job=%s shard=%r namespace=%s failures=%d retry_in_s=%.1f error=%r",
-            job.definition.name,
-            attempt.shard.key,
-            attempt.shard.namespace,
-            failed.count,
-            (job.ready_ms - now_ms) / 1000,
-            text,
-            exc_info=None if is_repeat else error,
-        )
+        self._results.record_error(job, self._running[job], error)
 
     def _end(self, job: ShardJob) -> None:
-        attempt, before = self._running.pop(job), job.record
-        if attempt.has_succeeded:
-            job.succeed(attempt.due_ms, attempt.began_ms, attempt.duration_ms)
-            self._failures.update(job)
-            if job.definition.is_stored or _is_another_minute(before.due_ms, attempt.due_ms):
-                self._records.write(job.record)
-        if attempt.began_ms > (now_ms := self._records.now_ms()) + CLOCK_SKEW_MS:
-            job.plan(now_ms)  # the clock was set back during the run
+        attempt = self._running.pop(job)
+        self._results.record_end(job, attempt)
         attempt.shard.activity.end(attempt)
         if (tenant := self._tenants.get(attempt.shard.key)) is not None:
             self._queue.put(job)
@@ -137,8 +113,11 @@ class Dispatcher:
         return math.inf if job is None else max(0, job.ready_ms - now_ms)
 
     def late_s(self) -> float:
-        """Return how long the most overdue run has waited, for a slot or for the run before."""
-        times_ms = [job.after(attempt.due_ms) for job, attempt in self._running.items()]
+        """Return how long the most overdue run has waited, for a slot, a run or its schedule."""
+        times_ms = [
+            job.after(attempt.due_ms) if job.lookup is None else attempt.began_ms
+            for job, attempt in self._running.items()
+        ]
         times_ms += self._queue.first_times_ms()
         return max(0.0, self._records.now_ms() - min(times_ms, default=math.inf)) / 1000
 
@@ -146,11 +125,7 @@ class Dispatcher:
         """Return the number of runs that have waited for too long."""
         now_ms = self._records.now_ms()
         return sum(
-            now_ms - job.ready_ms > _BACKLOG_RATIO * job.definition.schedule.period_ms
+            now_ms - job.ready_ms > _BACKLOG_RATIO * job.schedule.period_ms
             for job in self._queue.overdue(now_ms)
+            if job.schedule is not None
         )
-
-
-def _is_another_minute(before_ms: int, after_ms: int) -> bool:
-    """Limits the writes that only inform operators."""
-    return before_ms // MINUTE_MS != after_ms // MINUTE_MS

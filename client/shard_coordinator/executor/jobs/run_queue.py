@@ -1,10 +1,11 @@
 """Decides which run gets an executor's next slot: the longest overdue. It does no I/O.
 
 Two limits keep runs that hang or fail slowly from stopping the others. Retries get at most half of
-the slots, and one slot stays free for each job that has no run, up to half of them.
+the slots, and one slot stays free while any job has no run.
 
 A long burst of one job would still make a more frequent job skip due times. A run that has waited
-for half of its period therefore goes first, until its job has half of the slots.
+for half of its period therefore goes first, until its job has half of the slots. So does the lookup
+of a schedule, whose period is not known yet.
 """
 
 import heapq
@@ -13,7 +14,7 @@ from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator
 from typing import Final, NamedTuple
 
-from shard_coordinator.executor.jobs.progress import ShardJob
+from shard_coordinator.executor.jobs.progress import OFF_MS, ShardJob
 
 _Entry = tuple[int, int, ShardJob]  # the number keeps equal times in the order of arrival
 
@@ -34,6 +35,9 @@ class RunQueue:
 
     def put(self, job: ShardJob) -> None:
         """Add a job, or move it to its new time."""
+        if job.ready_ms == OFF_MS:
+            self.discard(job)
+            return
         entry = self._current[job] = (job.ready_ms, next(self._numbers), job)
         heapq.heappush(self._heaps[_Kind(job.definition.name, job.failed is not None)], entry)
 
@@ -59,15 +63,14 @@ class RunQueue:
         if (free := self._slots - len(running)) <= 0:
             return None
         active = Counter(one.definition.name for one in running)
-        reserved = min(len(self._job_names) - len(active), self._slots // 2)
+        reserved = min(len(self._job_names) - len(active), 1, self._slots // 2)
         may_retry = 2 * sum(one.failed is not None for one in running) < self._slots
 
         def rank(head: tuple[_Entry, _Kind]) -> tuple[bool, _Entry]:
             entry, kind = head
             job = entry[2]
-            can_wait = (
-                kind.is_retry or 2 * (now_ms - job.ready_ms) < job.definition.schedule.period_ms
-            )
+            period_ms = 0 if job.schedule is None else job.schedule.period_ms
+            can_wait = kind.is_retry or 2 * (now_ms - job.ready_ms) < period_ms
             return can_wait or active[kind.job] >= self._slots // 2, entry
 
         for (_, _, job), kind in sorted(self._heads(), key=rank):

@@ -16,8 +16,10 @@ from shard_coordinator.executor.jobs.definitions import Job
 from shard_coordinator.executor.jobs.dispatcher import Dispatcher
 from shard_coordinator.executor.jobs.failure_reports import FailureReports
 from shard_coordinator.executor.jobs.load import JobLoad
+from shard_coordinator.executor.jobs.metrics import RunCounts
 from shard_coordinator.executor.jobs.progress import CLOCK_SKEW_MS, ShardJob
 from shard_coordinator.executor.jobs.records import JobRecords
+from shard_coordinator.executor.jobs.results import Results
 from shard_coordinator.executor.jobs.run_queue import RunQueue
 from shard_coordinator.executor.jobs.tenants import Tenant, all_jobs
 from shard_coordinator.executor.session.profile import ExecutorProfile
@@ -64,24 +66,22 @@ class Scheduler:
         self._records: Final = JobRecords(profile, components, self, clock, rng)
         self._load: Final = JobLoad(components, slots)
         self.failures: Final = FailureReports(self.jobs, self._tenants, self._records.now_ms)
+        self._results: Final = Results(self._records, self.failures, rng)
         self._dispatcher: Final = Dispatcher(
             self._tenants,
             RunQueue(slots, self.jobs),
             self._records,
-            failures=self.failures,
+            results=self._results,
             load=self._load,
             pacer=components.runner.pacer,
             recorder=recorder,
-            rng=rng,
         )
         self._cluster_id = ""
 
     def register(self, job: Job) -> None:
         """Add a job, before `attach`."""
         if job.name in self.jobs:
-            raise ValueError(
-                f"two jobs are named {job.name!r}; give each schedule a function with its own name"
-            )
+            raise ValueError(f"two jobs are named {job.name!r}; give one of them another `name`")
         if len(self.jobs) == _JOBS_MAX:
             raise ValueError(f"job {job.name!r}: an executor can have at most {_JOBS_MAX} jobs")
         self.jobs[job.name] = job
@@ -127,14 +127,7 @@ class Scheduler:
             job = ShardJob(definition, shard.key, records.get(name), started_ms)
             tenant.jobs.append(job)
             self._dispatcher.add(job)
-            self.failures.update(job)
-            if job.record == records.get(name):
-                continue
-            # Without the record, an owner that starts after this due time would wait for the next.
-            if job.record.next_ms > started_ms:
-                self._records.write_first(job.record)
-            else:
-                self._records.write(job.record)
+            self._results.record_plan(job, records.get(name))
         self._load.estimate(tenant)
 
     async def stop(self, shard: Shard) -> None:
@@ -148,7 +141,7 @@ class Scheduler:
         self._follow_cluster()
         self._forget(shard.key)
         for job in tenant.jobs:
-            if not job.definition.is_stored:
+            if job.is_frequent:
                 self._records.write(job.record)
         while shard.key in self._records.unwritten_keys() and shard.lease_left_s > _LEASE_MARGIN_S:
             await self._records.write_now(shard.lease_left_s - _LEASE_MARGIN_S / 2)
@@ -166,7 +159,8 @@ class Scheduler:
         if cursor is not None and cursor.cluster_id != self._cluster_id:
             self._cluster_id = cursor.cluster_id
             for job in all_jobs(self._tenants):
-                self._records.write(job.record)
+                if job.has_record:
+                    self._records.write(job.record)
 
     def follow_clock(self, step_ms: float) -> None:
         """Handle a response, in which the leader's clock has stepped by so much."""
@@ -198,6 +192,10 @@ class Scheduler:
     def late_s(self) -> float:
         """Return how long the most overdue run has waited."""
         return self._dispatcher.late_s()
+
+    def run_counts(self) -> dict[str, RunCounts]:
+        """Return the totals of every job, also before its first run. Thread-safe."""
+        return {name: self._results.counts.get(name, RunCounts()) for name in list(self.jobs)}
 
     def last_error(self, key: str) -> tuple[str, int] | None:
         """Return the text and the fence's epoch of a failing job of the shard, if it has one."""

@@ -7,6 +7,7 @@ import functools
 import hashlib
 import re
 from datetime import UTC, datetime, timedelta, tzinfo
+from decimal import Decimal
 from itertools import islice
 from typing import Final
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
@@ -18,6 +19,17 @@ _EVERY_MIN_S: Final = 0.01
 _EVERY_MAX_S: Final = 366 * 86_400
 _STEPS_MAX: Final = (60, 24, 31, 12, 7)  # by field
 _CRON_FIELDS: Final = "minute, hour, day of month, month and day of week"
+_NICKNAMES: Final = {
+    "@hourly": "0 * * * *",
+    "@daily": "0 0 * * *",
+    "@midnight": "0 0 * * *",
+    "@weekly": "0 0 * * SUN",
+    "@monthly": "0 0 1 * *",
+    "@yearly": "0 0 1 1 *",
+    "@annually": "0 0 1 1 *",
+}
+_SAMPLE_START: Final = datetime(2024, 1, 1, tzinfo=UTC)
+_CACHED_MAX: Final = 8192  # shards share the results for equal schedules
 
 
 class Every:
@@ -28,6 +40,9 @@ class Every:
     def __init__(self, job: str, period_ms: int) -> None:
         self.period_ms: Final = period_ms
         self._job: Final = job
+
+    def __str__(self) -> str:
+        return f"every {self.period_ms / 1000:.12g} s"
 
     def latest(self, key: str, at_ms: int) -> int:
         """Return the last due time up to `at_ms`."""
@@ -43,27 +58,21 @@ class Every:
 
 
 class Cron:
-    """A cron expression in a time zone. All shards have the same due times."""
+    """A cron expression in a time zone. Its due times do not depend on the key."""
 
     def __init__(self, expression: str, zone: tzinfo) -> None:
         self.zone: Final = zone
         self._expression: Final = expression
-        self._after_minute: Final = functools.lru_cache(maxsize=256)(self._search)
-        sample = list(islice(CronSim(expression, datetime(2024, 1, 1, tzinfo=UTC)), 101))
-        if len(sample) < 2:
-            raise CronSimError("It matches no date")
-        self.period_ms: Final = (sample[-1] - sample[0]) // timedelta(milliseconds=len(sample) - 1)
-        """The mean time between due times."""
+        self.period_ms: Final = _mean_period_ms(expression)
+        # This raises if daylight saving skips every match.
+        self.after("", round(_SAMPLE_START.timestamp()) * 1000)
 
-    def _search(self, minute: int) -> int:
-        # In an hour that occurs twice, the first match may be one that has passed.
-        matches = CronSim(self._expression, datetime.fromtimestamp(minute * 60, self.zone))
-        times_ms = (round(match.timestamp()) * 1000 for match in matches)
-        return next(at_ms for at_ms in times_ms if at_ms > minute * MINUTE_MS)
+    def __str__(self) -> str:
+        return f"{self._expression} {self.zone}"
 
     def after(self, _key: str, at_ms: int) -> int:
         """Return the first due time after `at_ms`."""
-        return self._after_minute(at_ms // MINUTE_MS)
+        return _match_after(self._expression, self.zone, at_ms // MINUTE_MS)
 
     def latest(self, key: str, at_ms: int) -> int:
         """Return the last due time up to `at_ms`."""
@@ -85,6 +94,23 @@ class Cron:
 Schedule = Every | Cron
 
 
+@functools.lru_cache(maxsize=_CACHED_MAX)
+def _mean_period_ms(expression: str) -> int:
+    sample = list(islice(CronSim(expression, _SAMPLE_START), 101))
+    if len(sample) < 2:
+        raise CronSimError("It matches no date")
+    return (sample[-1] - sample[0]) // timedelta(milliseconds=len(sample) - 1)
+
+
+@functools.lru_cache(maxsize=_CACHED_MAX)
+def _match_after(expression: str, zone: tzinfo, minute: int) -> int:
+    for match in CronSim(expression, datetime.fromtimestamp(minute * 60, zone)):
+        # In an hour that occurs twice, the first match may be one that has passed.
+        if (at_ms := round(match.timestamp()) * 1000) > minute * MINUTE_MS:
+            return at_ms
+    raise CronSimError("It matches no date")
+
+
 def parse_schedule(job: str, every: object, cron: object, timezone: object) -> Schedule:
     """Return the schedule for these arguments of `Executor.job`, or raise why they are invalid."""
     if (every is None) == (cron is None):
@@ -94,6 +120,8 @@ def parse_schedule(job: str, every: object, cron: object, timezone: object) -> S
     if timezone is not None:
         raise ValueError(f"job {job!r}: `timezone` applies only to `cron`, not to `every`")
     seconds = every.total_seconds() if isinstance(every, timedelta) else every
+    if isinstance(seconds, Decimal):  # from a NUMERIC column
+        seconds = float(seconds)
     if isinstance(seconds, bool) or not isinstance(seconds, int | float):
         raise TypeError(f"job {job!r}: `every` must be seconds or a timedelta, got {every!r}")
     if not _EVERY_MIN_S <= seconds <= _EVERY_MAX_S:
@@ -105,6 +133,10 @@ def _parse_cron(job: str, expression: object, zone: tzinfo) -> Cron:
     if not isinstance(expression, str):
         raise TypeError(f"job {job!r}: `cron` must be text like '0 9 * * *', got {expression!r}")
     problem = f"job {job!r}: invalid cron expression {expression!r}"
+    if (nickname := expression.strip().lower()).startswith("@"):
+        if nickname not in _NICKNAMES:
+            raise ValueError(f"{problem}: use five fields, or one of {', '.join(_NICKNAMES)}")
+        expression = _NICKNAMES[nickname]
     if len(fields := expression.upper().split()) != len(_STEPS_MAX):
         raise ValueError(f"{problem}: it needs five fields, like '0 9 * * *': {_CRON_FIELDS}")
     for field, most in zip(fields, _STEPS_MAX, strict=True):

@@ -13,7 +13,7 @@ from coordinator.core.model import jobs as model
 from shard_coordinator import Executor
 from shard_coordinator.executor.jobs import definitions, records, scheduler
 from shard_coordinator.executor.jobs.definitions import define_job
-from shard_coordinator.executor.jobs.progress import CLOCK_SKEW_MS, ShardJob
+from shard_coordinator.executor.jobs.progress import CLOCK_SKEW_MS, OFF_MS, Failure, ShardJob
 from shard_coordinator.executor.jobs.schedules import parse_schedule
 
 HOUR, DAY = 3_600_000, 86_400_000
@@ -109,18 +109,42 @@ def test_due_times_that_other_schedulers_got_wrong(cron, zone, times):
 
 def test_the_kit_and_the_nodes_have_the_same_limits():
     assert (CLOCK_SKEW_MS, scheduler._JOBS_MAX) == (model.CLOCK_SKEW_MS, model.JOBS_MAX)
-    record = {"key": "acme", "job": "x" * definitions._NAME_CHARS_MAX, "next_ms": 0}
+    record = {"key": "acme", "job": "x" * definitions._NAME_CHARS_MAX, "next_ms": OFF_MS}
     batch = {"records": [record] * records._BATCH_MAX, "read": ["acme"] * records._BATCH_MAX}
     msgspec.convert({"incarnation": "a" * 32, **batch}, JobsRequest)
 
 
-def test_a_retry_waits_for_a_twentieth_of_the_failure_within_limits():
-    failing, now_ms = ShardJob(job(every=7 * 86_400), "acme", None, NEW_YEAR), NEW_YEAR
-    while now_ms < NEW_YEAR + DAY:
-        failed = failing.fail("down", now_ms, 0, jitter=0.0)
-        assert failing.ready_ms - now_ms <= min(max((now_ms - NEW_YEAR) / 20 + 1, 25_000), 300_000)
+def test_the_wait_for_a_retry_doubles_up_to_five_minutes():
+    failing, waits_s = ShardJob(job(cron="@daily"), "acme", None, NEW_YEAR), []
+    for _ in range(11):
         now_ms = failing.ready_ms
-    assert failed.count < 360
+        failing.fail(failing.due_ms(now_ms), Failure("down", now_ms), jitter=0.0)
+        waits_s.append((failing.ready_ms - now_ms) / 1000)
+    assert waits_s == [1, 2, 4, 8, 16, 32, 64, 128, 256, 300, 300]
+
+
+def test_a_clock_that_is_set_back_grants_no_further_attempt():
+    definition = job(cron="@daily", retries=0)
+    old = ShardJob(definition, "acme", None, NEW_YEAR - 1)
+    old.fail(NEW_YEAR, Failure("down", NEW_YEAR + 5), jitter=0.0)
+    new = ShardJob(definition, "acme", old.record, NEW_YEAR - HOUR)
+    assert (new.ready_ms, new.abandoned_due_ms) == (NEW_YEAR + DAY, NEW_YEAR)
+
+
+@pytest.mark.parametrize(
+    ("cron", "hours"),
+    [
+        ("@hourly", 1),
+        (" @Daily\n", 24),
+        ("@midnight", 24),
+        ("@weekly", 48),
+        ("@monthly", 31 * 24),
+        ("@yearly", 365 * 24),
+        ("@annually", 365 * 24),
+    ],
+)
+def test_nicknames_mean_the_same_as_in_cron(cron, hours):
+    assert job(cron=cron).schedule.after("", NEW_YEAR) == NEW_YEAR + hours * HOUR
 
 
 @pytest.mark.parametrize(
@@ -143,7 +167,15 @@ def test_a_retry_waits_for_a_twentieth_of_the_failure_within_limits():
         ({"cron": "* * * * * *"}, "five fields"),
         ({"cron": "*/90 * * * *"}, "cannot exceed 60; use `every`"),
         ({"cron": "0 8 * * FRI-MON"}, "bad day-of-week"),
-        ({"cron": "@daily"}, "five fields"),
+        ({"cron": "@reboot"}, "one of @hourly"),
+        ({"cron": "* 2 * 3 0L", "timezone": "Europe/Paris"}, "matches no date"),
+        ({"every": 60, "retries": -1}, "0 or more"),
+        ({"every": 60, "retries": True}, "an integer"),
+        ({"every": lambda: 60}, "`every` must take"),
+        ({"every": sync, "cron": sync}, "not both"),
+        ({"every": 60, "timezone": sync}, "only to `cron`"),
+        ({"cron": "0 25 * * *", "timezone": sync}, "bad hour"),
+        ({"cron": sync, "timezone": "Paris"}, "unknown time zone"),
         ({"cron": "0 9 * * *", "timezone": "Paris"}, "unknown time zone 'Paris'"),
         ({"cron": "0 9 * * *", "timezone": "Europe"}, "unknown time zone"),
         ({"cron": "0 9 * * *", "timezone": ""}, "unknown time zone"),
@@ -155,7 +187,7 @@ def test_a_bad_schedule_names_the_job_and_the_cause(options, message):
         job(**options)
 
 
-def test_a_function_that_cannot_be_a_job_is_refused():
+async def test_a_function_that_cannot_be_a_job_is_refused():
     def generator(shard):
         yield shard
 
@@ -174,8 +206,12 @@ def test_a_function_that_cannot_be_a_job_is_refused():
     ]:
         with pytest.raises((TypeError, ValueError), match=message):
             executor.job(every=60)(function)
-    with pytest.raises(TypeError, match="needs a schedule"):
-        executor.job(sync)
+    for name in ("", "a\nb", "x" * 129, 5):
+        with pytest.raises((TypeError, ValueError), match="a job's `name` must"):
+            executor.job(every=60, name=name)(sync)
+    executor.job(sync)
+    with pytest.raises(TypeError, match=r"sync.* needs a schedule"):
+        await executor.__aenter__()
 
 
 def test_due_is_passed_only_to_a_function_that_asks_for_it():
