@@ -8,6 +8,7 @@ from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field
 from typing import Any, Final, TypeVar
 from uuid import UUID
+from zoneinfo import ZoneInfo
 
 import msgspec
 
@@ -112,6 +113,8 @@ def _comparable(version: object) -> object:
     """Return an immutable value that is equal in the next read, unless the version changes."""
     if version is None or isinstance(version, str | int | enum.Enum):
         return version
+    if isinstance(version, ZoneInfo):  # it has no `==`, but some ORMs return it for a column
+        return version.key
     if type(version).__eq__ is object.__eq__:
         raise TypeError(f"a version must be comparable with ==, unlike {type(version).__name__}")
     if not _is_hashable(version):  # such as a JSON column

@@ -24,7 +24,9 @@ class Table(dict):
     """One column of the tenants' rows, which is also their version."""
 
     async def versions(self):
-        return [(key, repr(value)) for key, value in self.items()]
+        return [
+            (key, repr(one) if isinstance(one, Exception) else one) for key, one in self.items()
+        ]
 
     async def read(self, shard):
         if isinstance(value := self[shard.key], Exception):
