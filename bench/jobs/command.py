@@ -3,6 +3,7 @@
 - faults: missed, repeated and late runs in a deploy and in crashes, with APScheduler in a task and
   Celery beat on Redis. A round takes six minutes, and fails if we miss a run. Needs `apscheduler`.
 - idle: the CPU and memory of workers with hourly jobs, and with a sleep loop per tenant
+- schedules: the same for one hourly schedule, and for a period of about an hour from each tenant
 """
 
 import asyncio
@@ -155,7 +156,6 @@ async def faults(root: Path, rounds: int) -> Result:
 async def idle(
     root: Path, rounds: int, tenants: int, seconds: float, other_python: str | None
 ) -> Result:
-    samples = Samples()
     columns = {
         f"Sleep loops, {tenants:,}": ("sleep_loop", tenants, sys.executable),
         f"Jobs, {tenants:,}": ("hourly_job", tenants, sys.executable),
@@ -163,6 +163,24 @@ async def idle(
     }
     if other_python is not None:
         columns[f"Other kit's sleep loops, {tenants:,}"] = ("sleep_loop", tenants, other_python)
+    samples = await measure_idle(root, rounds, columns, seconds)
+    return Result({"jobs-idle": samples.to_table("Tenants on three workers")})
+
+
+async def schedules(root: Path, rounds: int, tenants: int, seconds: float) -> Result:
+    columns = {
+        "One schedule": ("hourly_job", tenants, sys.executable),
+        "A period for each tenant": ("own_periods", tenants, sys.executable),
+    }
+    samples = await measure_idle(root, rounds, columns, seconds)
+    return Result({"jobs-schedules": samples.to_table(f"{tenants:,} tenants on three workers")})
+
+
+async def measure_idle(
+    root: Path, rounds: int, columns: dict[str, tuple[str, int, str]], seconds: float
+) -> Samples:
+    """Run a fleet for each column, given its kind of worker, its tenants and its Python."""
+    samples = Samples()
     for _ in range(rounds):
         async with contextlib.AsyncExitStack() as stack:
             fleets = {
@@ -178,19 +196,23 @@ async def idle(
             for column, fleet in fleets.items():
                 memory = sum(map(resident_bytes, fleet.processes.pids))
                 samples.add("Workers' memory", column, memory / 1e6, "MB")
-    return Result({"jobs-idle": samples.to_table("Tenants on three workers")})
+    return samples
 
 
 def main(argv: Sequence[str]) -> int:
     parser = make_parser("jobs", __doc__)
-    parser.add_argument("part", choices=("faults", "idle"))
-    parser.add_argument("--quick", action="store_true", help="for idle: few tenants, for 2 s")
+    parser.add_argument("part", choices=("faults", "idle", "schedules"))
+    parser.add_argument("--quick", action="store_true", help="not for faults: few tenants, for 2 s")
     parser.add_argument("--other-python", help="for idle: a Python with another release of the kit")
     add_rounds_option(parser)
     args = parser.parse_args(argv)
     if args.part == "faults":
         return run_benchmark(lambda root: faults(root, args.rounds), as_json=args.json)
     tenants, seconds = (100, 2.0) if args.quick else (10_000, 75.0)
+    if args.part == "schedules":
+        return run_benchmark(
+            lambda root: schedules(root, args.rounds, tenants, seconds), as_json=args.json
+        )
     return run_benchmark(
         lambda root: idle(root, args.rounds, tenants, seconds, args.other_python), as_json=args.json
     )

@@ -44,6 +44,12 @@ def hourly_job(executor: Executor, ledger: str) -> None:
         record_run(ledger, shard.key, 0, 0)
 
 
+def own_periods(executor: Executor, ledger: str) -> None:
+    @executor.job(every=lambda shard: random.Random(shard.key).uniform(3300, 3900))
+    async def sync(shard: Shard) -> None:
+        record_run(ledger, shard.key, 0, 0)
+
+
 def sleep_loop(executor: Executor, ledger: str) -> None:
     @executor.task
     async def run_tenant(shard: Shard) -> None:
@@ -57,7 +63,9 @@ def sleep_loop(executor: Executor, ledger: str) -> None:
 
 async def main(kind: str, name: str, endpoints: str, ledger: str) -> None:
     executor = Executor(endpoints, namespace="jobs", name=name)
-    kinds = {one.__name__: one for one in (cron_job, apscheduler, hourly_job, sleep_loop)}
+    kinds = {
+        one.__name__: one for one in (cron_job, apscheduler, hourly_job, own_periods, sleep_loop)
+    }
     kinds[kind](executor, ledger)
     async with executor:
         await executor.run_until_signalled()
