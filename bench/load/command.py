@@ -1,7 +1,8 @@
-"""Measures how many jobs begin over 1 s late while the load changes, and how many tenants move.
+"""Measures how many jobs begin late while the load changes, and how many tenants move.
 
 All systems get the same jobs. A scene is written as NAME, or as NAME:SECONDS to set how long a
 tenant takes to start (default 0.05). Runs use virtual time unless you pass --real.
+`generated` draws another scene from each seed, and reports means.
 """
 
 import argparse
@@ -11,7 +12,7 @@ import re
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
-from statistics import median
+from statistics import mean, median, stdev
 from typing import Final
 
 from bench.cli import (
@@ -22,6 +23,7 @@ from bench.cli import (
     print_result,
     run_benchmark,
 )
+from bench.load.generated import GENERATED, GROUPS, WARM_UP_S, generate
 from bench.load.jobs import Jobs, Score
 from bench.load.model import play_locks, play_queue
 from bench.load.plot import draw_delays
@@ -46,6 +48,7 @@ Rounds = list[dict[str, Score]]
 
 def build_jobs(scene: str, seed: int, args: argparse.Namespace) -> Jobs:
     name, _, start_s = scene.partition(":")
+    warm_up_s = WARM_UP_S if name == GENERATED else 180
     setup = Setup(
         scene=name,
         seed=seed,
@@ -53,11 +56,11 @@ def build_jobs(scene: str, seed: int, args: argparse.Namespace) -> Jobs:
         utilisation=args.busy / 100,
         workers=args.workers,
         seconds=args.seconds or (120 if args.real else 0),
-        warm_up_s=args.warm_up or (60 if args.real else 180),
+        warm_up_s=args.warm_up or (60 if args.real else warm_up_s),
         series=args.series,
         quota=args.quota,
     )
-    return Jobs(Scene(setup))
+    return Jobs(generate(setup) if name == GENERATED else Scene(setup))
 
 
 def measure_virtual(args: argparse.Namespace) -> Result:
@@ -69,6 +72,34 @@ def measure_virtual(args: argparse.Namespace) -> Result:
             rounds.append({system: MODELS[system](jobs) for system in args.systems})
             _print_round(scene, seed, rounds[-1])
     return _summarise("load", results, args.plot)
+
+
+def measure_generated(args: argparse.Namespace) -> Result:
+    logging.disable(logging.WARNING)
+    groups: dict[str, Rounds] = {name: [] for name in GROUPS}
+    for seed in args.seeds:
+        jobs = build_jobs(GENERATED, seed, args)
+        scores = {system: MODELS[system](jobs) for system in args.systems}
+        _print_round(GENERATED, seed, scores)
+        for name, includes in GROUPS.items():
+            if includes(jobs.scene):
+                groups[name].append(scores)
+    lines = [[name, *_format_means(rounds)] for name, rounds in groups.items() if rounds]
+    head = ["Late jobs (moves)", "Scenes", *args.systems, "Ours minus shedding locks"]
+    return Result({"load-generated": Table(head, lines)})
+
+
+def _format_means(rounds: Rounds) -> list[str]:
+    """The number of scenes, each system's means, and a difference with its standard error."""
+    cells = [str(len(rounds))]
+    for system in rounds[0]:
+        late = mean(scores[system].late_percent for scores in rounds)
+        moves = mean(len(scores[system].moves_at) for scores in rounds)
+        cells.append(f"{late:.1f} % ({moves:.0f})")
+    if len(rounds) == 1 or not {OURS, SHEDDING} <= rounds[0].keys():
+        return [*cells, ""]
+    gaps = [scores[OURS].late_percent - scores[SHEDDING].late_percent for scores in rounds]
+    return [*cells, f"{mean(gaps):+.1f} ± {stdev(gaps) / len(gaps) ** 0.5:.1f}"]
 
 
 async def measure_real(args: argparse.Namespace, root: Path) -> Result:
@@ -120,13 +151,21 @@ def _describe(scene: str) -> str:
     return f"{SCENES[name].__doc__}" + (f", and a start takes {start_s} s" if start_s else "")
 
 
+def seed_range(text: str) -> range:
+    first, _, last = text.partition("-")
+    seeds = range(int(first), int(last or first) + 1)
+    if not seeds:
+        raise ValueError(text)
+    return seeds
+
+
 def main(argv: Sequence[str]) -> int:
     parser = make_parser("load", __doc__)
     parser.epilog = "\n".join(f"{name:15} {_describe(name)}" for name in SCENES)
     add = parser.add_argument
     add("scenes", nargs="*", metavar="SCENE", help="listed below")
     add("--systems", nargs="+", choices=MODELS, default=list(MODELS))
-    add("--seeds", nargs="+", type=int, default=[11, 12, 13], help="default 11 12 13")
+    add("--seeds", nargs="+", type=seed_range, default=[range(11, 14)], help="default 11-13")
     add("--workers", type=positive_int, default=0, help="default 6, with 12 tenants each")
     add("--busy", type=positive_int, default=70, help="the workers' mean percentage; default 70")
     add("--seconds", type=positive_int, default=0, help="how long jobs are scored")
@@ -136,6 +175,11 @@ def main(argv: Sequence[str]) -> int:
     add("--quota", type=float, default=0.0, help="with --real: jobs compute, on this many cores")
     add("--plot", type=Path, help="draw the first scene's median run into this SVG file")
     args = parser.parse_args(argv)
+    args.seeds = [seed for seeds in args.seeds for seed in seeds]
+    if GENERATED in args.scenes:
+        if len(args.scenes) > 1 or args.real or args.plot:
+            parser.error(f"{GENERATED} runs alone, in virtual time and without --plot")
+        return print_result(measure_generated(args), as_json=args.json)
     playable = [name for name in SCENES if name != "replay" or args.series]
     if not (args.scenes or args.series or args.real):
         print_progress("replay is skipped: it needs --series")

@@ -7,12 +7,12 @@ from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
+from math import ceil
 from typing import Final
 
 from bench.load.scenes import Scene
 from tests.rig.results import percentile
 
-LATE_S: Final = 1.0
 NEVER: Final = 1e6
 
 
@@ -30,11 +30,9 @@ class Jobs:
     def __init__(self, scene: Scene) -> None:
         self.scene: Final = scene
         self.tenants: Final = range(len(scene.loads))
-        self.ends_at: Final = scene.warm_up_s + scene.seconds + 2
+        self.ends_at: Final = scene.warm_up_s + scene.seconds + ceil(scene.late_s) + 1
         """Late enough to tell whether the last scored job was late."""
-        self.sizes_s: Final = [
-            max(0.01, load / 3) if scene.is_cost_hidden else scene.job_s for load in scene.loads
-        ]
+        self.sizes_s: Final = [scene.own_job_s.get(key, scene.job_s) for key in self.tenants]
         self.due_at: Final[list[float]] = []
         """The jobs of one tenant after another. Each tenant's last is `NEVER` due."""
         self.first: Final = [0]
@@ -42,6 +40,9 @@ class Jobs:
         for tenant in self.tenants:
             self.due_at.extend([*self._arrivals(tenant), NEVER])
             self.first.append(len(self.due_at))
+        is_unequal = scene.has_unequal_jobs
+        self.factors: Final = [scene.rng.expovariate(1) if is_unequal else 1.0 for _ in self.due_at]
+        """By job, its size over the mean of its tenant."""
         self._cleared_at = scene.warm_up_s - 20
 
     def _arrivals(self, tenant: int) -> Iterator[float]:
@@ -77,8 +78,9 @@ class Jobs:
                 second = int(self.due_at[job] - since)
                 delays_s.append(delay_s)
                 longest_s[second] = max(longest_s[second], delay_s)
+        late = sum(delay_s > self.scene.late_s for delay_s in delays_s)
         return Score(
-            late_percent=100 * sum(delay_s > LATE_S for delay_s in delays_s) / len(delays_s),
+            late_percent=100 * late / len(delays_s),
             p99_s=percentile(sorted(delays_s), 0.99),
             moves_at=sorted(at - since for at in moves_at if at > since),
             longest_delays_s=longest_s,

@@ -3,6 +3,7 @@
 from collections import defaultdict, deque
 from collections.abc import Iterator
 from heapq import heapify, heappop, heappush, heapreplace
+from math import exp
 from typing import Final
 
 from bench.load.jobs import NEVER, Jobs, Score
@@ -23,6 +24,7 @@ class Worker:
         self._fleet = fleet
         self._free_at = started_at
         self._busy_s = 0.0
+        self._running = -1  # the tenant of the latest job
         self._turns: list[tuple[float, int]] = []  # a heap of when each tenant can continue
         self._used_s: dict[int, float] = defaultdict(float)
 
@@ -31,14 +33,14 @@ class Worker:
         return [tenant for _, tenant in self._turns]
 
     def start(self, tenant: int, at: float) -> None:
-        if tenant in self._fleet.started:
-            self._fleet.moves_at.append(at)
-        self._fleet.started.add(tenant)
+        self._fleet.record_start(tenant, at)
         heappush(self._turns, (max(at, self._fleet.due_at(tenant)), tenant))
 
-    def stop(self, tenant: int) -> None:
+    def stop(self, tenant: int, now: float) -> float:
+        """Return how long the tenant's running job still takes."""
         self._turns = [turn for turn in self._turns if turn[1] != tenant]
         heapify(self._turns)
+        return max(0.0, self._free_at - now) if tenant == self._running else 0.0
 
     def advance(self, now: float) -> None:
         """Do the jobs that begin before `now`."""
@@ -48,12 +50,16 @@ class Worker:
             job_s = fleet.begin_job(tenant, at) * self.slowdown + STEP_S
             self._used_s[tenant] += job_s
             self._busy_s += job_s
-            self._free_at = at + job_s
+            self._free_at, self._running = at + job_s, tenant
             heapreplace(turns, (max(self._free_at, fleet.due_at(tenant)), tenant))
 
-    def take_used_s(self) -> dict[int, float]:
+    def take_used_s(self, now: float) -> dict[int, float]:
         """Return each tenant's time since the last call."""
+        self.advance(now)
         used_s, self._used_s = self._used_s, defaultdict(float)
+        if (left_s := self._free_at - now) > 0.0 and self._running in used_s:
+            self._used_s[self._running] = left_s
+            used_s[self._running] = max(0.0, used_s[self._running] - left_s)
         return used_s
 
     def busy_s(self, now: float) -> float:
@@ -71,7 +77,8 @@ class Worker:
         """Count the jobs that are due."""
         self.advance(now)
         fleet = self._fleet
-        return sum(fleet.jobs.first_from(key, now) - fleet.next_job[key] for key in self.tenants)
+        behind = (key for key in self.tenants if fleet.due_at(key) < now)
+        return sum(fleet.jobs.first_from(key, now) - fleet.next_job[key] for key in behind)
 
 
 class Fleet:
@@ -81,20 +88,33 @@ class Fleet:
         self.jobs: Final = jobs
         self.workers: Final = {number: Worker(self) for number in range(jobs.scene.workers)}
         self.next_job: Final = jobs.first[:-1]
-        self.started: Final[set[int]] = set()
-        self.moves_at: Final[list[float]] = []
+        self._started: set[int] = set()
+        self._moves_at: list[float] = []
+        self._cold_since: dict[int, float] = {}
         self._began_at = [0.0] * len(jobs.due_at)
         self._events = deque(sorted(jobs.scene.events))
 
     def due_at(self, tenant: int) -> float:
         return self.jobs.due_at[self.next_job[tenant]]
 
+    def record_start(self, tenant: int, at: float) -> None:
+        scene = self.jobs.scene
+        if tenant in self._started:
+            self._moves_at.append(at)
+        self._started.add(tenant)
+        if scene.cold_factor > 1.0 and at > scene.warm_up_s:
+            self._cold_since[tenant] = at
+
     def begin_job(self, tenant: int, at: float) -> float:
         """Record the begin of the tenant's next job, and return the job's size."""
         job = self.next_job[tenant]
         self._began_at[job] = at
         self.next_job[tenant] = self.jobs.after(tenant, job, at)
-        return self.jobs.sizes_s[tenant]
+        size_s = self.jobs.sizes_s[tenant] * self.jobs.factors[job]
+        if tenant in self._cold_since:
+            scene, age_s = self.jobs.scene, at - self._cold_since[tenant]
+            size_s *= 1.0 + (scene.cold_factor - 1.0) * exp(-age_s / scene.cold_s)
+        return size_s
 
     def advance(self, now: float) -> Iterator[Event]:
         """Do the jobs up to `now`. Apply the due events to the workers, and yield them."""
@@ -104,20 +124,22 @@ class Fleet:
             event = self._events.popleft()
             if event.kind == "add":
                 self.workers[event.worker] = Worker(self, now)
+            elif event.worker not in self.workers:
+                continue
             elif event.kind == "lose":
                 self.workers[event.worker].lost_at = now
             elif event.kind == "throttle":
-                self.workers[event.worker].slowdown = 2.0
+                self.workers[event.worker].slowdown = event.slowdown
             yield event
 
     def score(self) -> Score:
-        return self.jobs.score(self._began_at, self.moves_at)
+        return self.jobs.score(self._began_at, self._moves_at)
 
 
 def play_locks(jobs: Jobs, *, sheds: bool = False) -> Score:
     """Each second, workers take free locks up to an equal count."""
     fleet, free = Fleet(jobs), list(jobs.tenants)
-    shedders: dict[Worker, Shedder] = defaultdict(Shedder)
+    shedders: dict[Worker, Shedder] = defaultdict(lambda: Shedder(jobs.scene))
     for now in range(jobs.ends_at + 1):
         stopped = [event.worker for event in fleet.advance(now) if event.kind == "stop"]
         for number, worker in list(fleet.workers.items()):
@@ -128,28 +150,33 @@ def play_locks(jobs: Jobs, *, sheds: bool = False) -> Score:
         if not sheds:
             for worker, share in shares.items():
                 for tenant in sorted(worker.tenants)[share:]:
-                    worker.stop(tenant)
+                    worker.stop(tenant, now)
                     free.append(tenant)
         free.sort(reverse=True)
-        for worker, share in shares.items():
-            while free and len(worker.tenants) < share:
-                worker.start(free.pop(), now + jobs.scene.setup.start_s)
+        room = {one: share - len(one.tenants) for one, share in shares.items() if now < one.lost_at}
+        while free and room:
+            taker = max(room, key=room.__getitem__)
+            room[taker] -= 1
+            taker.start(free.pop(), now + jobs.scene.setup.start_s)
+            shedders[taker].record_move(now)
         if sheds:
-            _shed(fleet, {one: shedders[one] for one in workers if now < one.lost_at}, now)
+            _shed(fleet, {worker: shedders[worker] for worker in room}, now)
     return fleet.score()
 
 
 def _shed(fleet: Fleet, shedders: dict[Worker, Shedder], now: float) -> None:
     behind_s = {}
     for worker, shedder in shedders.items():
-        shedder.record(worker.tenants, worker.take_used_s(), 1.0)
+        shedder.record(worker.tenants, worker.take_used_s(now), 1.0)
         behind_s[worker] = now - min(map(fleet.due_at, worker.tenants), default=NEVER)
     idlest = min(shedders, key=lambda worker: shedders[worker].busy_ratio)
     for worker, shedder in shedders.items():
-        tenant = shedder.choose(behind_s[worker], shedders[idlest].busy_ratio)
-        if tenant is not None:
-            worker.stop(tenant)
-            idlest.start(tenant, now + fleet.jobs.scene.setup.start_s)
+        if worker is idlest:
+            continue
+        for tenant in shedder.choose(behind_s[worker], shedders[idlest].busy_ratio, now):
+            idlest.start(tenant, now + worker.stop(tenant, now) + fleet.jobs.scene.setup.start_s)
+            shedder.record_move(now)
+            shedders[idlest].record_move(now)
 
 
 def play_queue(jobs: Jobs) -> Score:

@@ -50,7 +50,7 @@ async def play_real(folder: Path, jobs: Jobs, system: str) -> Score:
             await _create_tables(servers, jobs)
         await start(range(scene.workers))
         await _wait_until(lambda: progress.has_begun)
-        for at, kind, number in sorted(scene.events):
+        for at, kind, number, _ in sorted(scene.events):
             await asyncio.sleep(scene.warm_up_s + at - progress.now())
             if kind == "add":
                 await start([number])

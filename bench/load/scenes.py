@@ -44,6 +44,7 @@ class Event(NamedTuple):
     at: int
     kind: Literal["add", "stop", "lose", "throttle", "elect", "balance"]
     worker: int = 0
+    slowdown: float = 1.0
 
 
 class Scene:
@@ -53,11 +54,22 @@ class Scene:
         is_skewed = setup.scene == "skewed"
         self.workers: Final = setup.workers or (8 if is_skewed else 6)
         self.warm_up_s, self.seconds, self.job_s = setup.warm_up_s, 180, 0.025
+        self.late_s = 1.0
+        """A job that begins more than this long after it was due is late."""
         self.has_regular_jobs = False
+        self.has_unequal_jobs = False
         self.has_versions = False
+        self.reports_backlog = False
         self.is_cost_hidden = False
+        """Jobs run where the kit cannot measure them."""
+        self.is_start_hidden = False
+        """A task loads its state outside `in_use()`."""
+        self.cold_factor, self.cold_s = 1.0, 1.0
+        """After a move, jobs take this many times as long. The excess fades to 1/e in `cold_s`."""
+        self.own_job_s: dict[int, float] = {}
+        """The tenants whose jobs do not take `job_s`."""
         self.events: list[Event] = []
-        self.changes: dict[int, list[tuple[int, float]]] = defaultdict(list)
+        self.changes: dict[int, list[tuple[float, float]]] = defaultdict(list)
         """By tenant, the times at which its load changes, with the new load."""
         self.unscored: set[int] = set()
         loads = sorted(read_snapshot(LOADS).loads.values())
@@ -103,7 +115,7 @@ def giant(scene: Scene) -> None:
 
 def throttled(scene: Scene) -> None:
     """One worker drops to half its speed"""
-    scene.events.append(Event(0, "throttle", scene.rng.randrange(scene.workers)))
+    scene.events.append(Event(0, "throttle", scene.rng.randrange(scene.workers), slowdown=2.0))
 
 
 def periodic(scene: Scene) -> None:
@@ -129,7 +141,8 @@ def skewed(scene: Scene) -> None:
 def process_pool(scene: Scene) -> None:
     """Jobs of unequal size run in a process pool, and workers report `backlog`"""
     cold_start(scene)
-    scene.is_cost_hidden = scene.has_regular_jobs = True
+    scene.is_cost_hidden = scene.reports_backlog = scene.has_regular_jobs = True
+    scene.own_job_s = {tenant: max(0.01, load / 3) for tenant, load in enumerate(scene.loads)}
 
 
 def replay(scene: Scene) -> None:

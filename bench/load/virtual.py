@@ -4,13 +4,13 @@ The jobs and the kit's measurements of them are models, so this tests only the l
 """
 
 import asyncio
+import contextlib
 import itertools
 import random
 from collections import defaultdict
 from collections.abc import Callable, Coroutine
 from typing import Any, Final, TypeVar
 
-from msgspec import UNSET
 from msgspec.structs import replace
 
 from bench.load.jobs import Jobs, Score
@@ -30,27 +30,28 @@ class ModelRecorder(LoadRecorder):
     def __init__(self, worker: Worker, jobs: Jobs, now: Callable[[], float]) -> None:
         super().__init__()
         self._worker, self._jobs, self._now = worker, jobs, now
-        self._last_reading = (now(), 0.0)
+        self._earlier = self._latest = (now() - 1.0, 0.0)  # a time, and the busy time until then
 
     def measure(self, _shard: object, work: Coroutine[Any, Any, T]) -> Coroutine[Any, Any, T]:
         return work
 
     def take(self, _namespace: str) -> dict[str, float]:
-        self._worker.advance(self._now())
-        used = self._worker.take_used_s()
+        used = self._worker.take_used_s(self._now())
         if self._jobs.scene.is_cost_hidden:
             used = {key: STEP_S * used[key] / self._jobs.sizes_s[key] for key in used}
         return {str(tenant): used_s for tenant, used_s in used.items()}
 
     def complete(self, signals: ProcessSignals) -> ProcessSignals:
         """Replace the figures of the benchmark's own process."""
-        now, (read_at, was_busy_s) = self._now(), self._last_reading
+        now, scene = self._now(), self._jobs.scene
+        if scene.reports_backlog:
+            signals = replace(signals, backlog=self._worker.backlog(now))
+        if scene.is_cost_hidden:
+            return replace(signals, busy_ratio=0.0)
         busy_s = self._worker.busy_s(now)
-        self._last_reading = (now, busy_s)
-        if self._jobs.scene.is_cost_hidden:
-            return replace(signals, busy_ratio=0.0, backlog=self._worker.backlog(now))
-        if now <= read_at:
-            return replace(signals, busy_ratio=UNSET)
+        if now - self._latest[0] >= 1.0:  # the kit's shortest window
+            self._earlier, self._latest = self._latest, (now, busy_s)
+        read_at, was_busy_s = self._earlier
         ratio = min(max(0.0, (busy_s - was_busy_s) / (now - read_at)), 1.0)
         return replace(signals, busy_ratio=ratio, event_loop_lag_s=self._worker.lag_s(now))
 
@@ -111,7 +112,7 @@ class Run:
         async def run_tenant(shard: Shard) -> None:
             if self._began_at is None:
                 self._began_at = self._cluster.now()
-            with shard.in_use():
+            with contextlib.nullcontext() if scene.is_start_hidden else shard.in_use():
                 await asyncio.sleep(scene.setup.start_s)
             worker.advance(self.now())
             worker.start(int(shard.key), self.now())
@@ -119,7 +120,8 @@ class Run:
                 await asyncio.Event().wait()
             finally:
                 worker.advance(self.now())
-                worker.stop(int(shard.key))
+                if left_s := worker.stop(int(shard.key), self.now()):
+                    await asyncio.sleep(left_s)
 
         async with executor:
             await self._exits[number].wait()

@@ -16,7 +16,7 @@ import msgspec
 
 from bench.load.jobs import NEVER, Jobs
 from bench.load.scenes import LEASE_S, Scene, Setup
-from bench.load.shedding import Shedder
+from bench.load.shedding import SHED_RATIO, Shedder
 from bench.tenants.workers.app import NAMESPACE, Guard
 from bench.tenants.workers.postgresql_locks import RELEASE, TAKE
 from shard_coordinator import Executor, LoadRecorder, Shard
@@ -35,7 +35,7 @@ FROM workers JOIN pg_stat_activity USING (pid)"""
 _NEXT_JOB: Final = """SELECT id FROM tenants WHERE due_at <= $1
 ORDER BY due_at LIMIT 1 FOR UPDATE SKIP LOCKED"""
 _SHED_TOGETHER_MAX: Final = 4
-"""More free locks than this come from a worker that has gone, and are shared by count."""
+"""More free locks than so many workers shed come from one that has gone, and are shared."""
 
 
 class Progress:
@@ -140,7 +140,7 @@ class LockWorker:
     def __init__(self, app: App, db: asyncpg.Connection, *, sheds: bool) -> None:
         self._app, self._db, self._sheds = app, db, sheds
         self._tasks: dict[int, asyncio.Task[None]] = {}
-        self._shedder = Shedder()
+        self._shedder = Shedder(app.jobs.scene)
         self._checked_at = time.monotonic()
 
     async def run(self, should_exit: asyncio.Event) -> None:
@@ -164,13 +164,14 @@ class LockWorker:
         free = sorted(set(tenants).difference(locked))
         share = len(tenants[sorted(idlest_first).index(pid) :: len(idlest_first)])
         room = share - len(self._tasks)
-        if self._sheds and len(free) <= _SHED_TOGETHER_MAX:
+        if self._sheds and len(free) <= _SHED_TOGETHER_MAX * max(1, SHED_RATIO * share):
             room = len(free) if pid == idlest_first[0] else 0
         if room < 0 and not self._sheds:
             await self._release(list(self._tasks)[share:])
         if room > 0 and free:
             for (tenant,) in await self._db.fetch(TAKE, free, room):
                 self._tasks[tenant] = asyncio.create_task(self._app.run_tenant(tenant))
+                self._shedder.record_move(time.monotonic())
 
     async def _shed(self, idlest_busy: float) -> None:
         app, now = self._app, time.monotonic()
@@ -178,8 +179,9 @@ class LockWorker:
         self._checked_at = now
         app.used_s.clear()
         behind_s = app.progress.now() - min(map(app.due_at, self._tasks), default=NEVER)
-        if (tenant := self._shedder.choose(behind_s, idlest_busy)) is not None:
-            await self._release([tenant])
+        if tenants := self._shedder.choose(behind_s, idlest_busy, now):
+            self._shedder.record_move(now)
+            await self._release(tenants)
 
     async def _release(self, tenants: list[int]) -> None:
         for tenant in tenants:
