@@ -4,8 +4,7 @@ from typing import Final
 
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.heartbeat import Heartbeat
-from coordinator.core.tracking.loads.surge import Surge, find_surge
-from coordinator.core.tracking.overload import FULL_RATIO, SPIKE_S, Usage
+from coordinator.core.tracking.overload import FULL_RATIO, Usage
 from coordinator.core.tracking.soft_state import SoftState
 
 BACKLOG_MAX: Final = 1e12
@@ -57,20 +56,5 @@ def record_utilisation(namespace: NamespaceState, soft: SoftState, heartbeat: He
     if shards and not is_default and (heartbeat.declares_capacity or high_mark):
         used = max(used, soft.loads.latest(name) / (capacity * max(1.0, high_mark or 0.0)))
     backlog = min(signals.backlog, BACKLOG_MAX) if signals.backlog else 0.0
-    usage = Usage(used, backlog, signals.move_pause_s, shards)
-    if used >= FULL_RATIO:
-        smoothed = soft.loads.last_report(name)
-        usage.used = min(used, 1.0)
-        if smoothed is not None:
-            usage.booked = smoothed.total / max(capacity, soft.loads.latest(name))
-        usage.surge = _find_surge(soft, name)
+    usage = Usage(min(used, 1.0), backlog, signals.move_pause_s, shards)
     soft.overloads.observe(name, usage, heartbeat.received_at, policy.heartbeat_interval_s)
-
-
-def _find_surge(soft: SoftState, executor: str) -> Surge | None:
-    """Check only the first seconds of an overload, because that reads every shard."""
-    overload = soft.overloads.executors.get(executor)
-    if overload is None or overload.full_s >= SPIKE_S:
-        return None
-    fresh = soft.loads.shift(executor).sample()
-    return find_surge(fresh, soft.loads.loads_of([*fresh]))

@@ -5,12 +5,8 @@ of a move, unless it is likely to end by itself. Its loads are clipped, so they 
 much it must shed. It therefore sheds a part in each *round*, until it has time left again.
 """
 
-from collections.abc import Callable
 from dataclasses import dataclass, replace
-from math import exp, inf
 from typing import Final
-
-from coordinator.core.tracking.loads.surge import Surge
 
 FULL_RATIO: Final = 0.95
 """Utilisation that counts as full. A capped load, such as CPU, reads just under capacity."""
@@ -55,35 +51,10 @@ BACKLOG_DROPS: Final = 4.0
 BACKLOG_OVER_MEAN: Final = 1.5
 """It must also be this many times the fleet's mean, and must not be shrinking."""
 
-SPIKE_S: Final = 10.0
-"""A surge was a spike if, this long after the overload, the shard's mean is well below its peak.
-Executors wait this long while spikes recur, or while most are full and the rest may follow."""
-
-SPIKE_LEFT_RATIO: Final = 0.6
-"""The part of the peak that may be left in that mean, which a relief restarts from the peak."""
-
-SPIKE_MEMORY_S: Final = 180.0
-"""The time in which the count of spikes decays to 1/e."""
-
-EXECUTORS_PER_SPIKE: Final = 8
-"""Spikes recur if their count exceeds one for this many executors."""
-
-CATCH_UP_FACTOR: Final = 5.0
-"""Shards that were down may keep their new executor full for this many times as long."""
-
-BOOKED_MAX: Final = 0.9
-"""With smoothed loads above this part of its capacity, an executor would catch up too slowly."""
-
-OVERBOOKED: Final = 1.1
-"""Above this part, the smoothed loads show the demand better than fresh ones, which are clipped."""
-
 SHED_RATIO: Final = 0.2
 """The part of its load that an executor sheds in the first round, which may be for a spike."""
 
 LATER_SHED_RATIO: Final = 0.33
-
-SLOWED_SHED_RATIO: Final = 0.5
-"""The first round of an executor that has become slower, or is overbooked."""
 
 SETTLING_READINGS: Final = 3
 """An executor's first heartbeats show its starts, and do not count in the variance."""
@@ -102,9 +73,6 @@ class Usage:
     pause_s: float
     """How long a move pauses one of its shards."""
     shards: int
-    booked: float = 0.0
-    """The smoothed loads of its shards over the most that it can do. Set only while it is full."""
-    surge: Surge | None = None
 
 
 @dataclass(slots=True)
@@ -121,17 +89,10 @@ class Overload:
     """For how long it has been full; 0 if it is not."""
     chance_s: float = WAIT_MIN_S
     """For how long it may be full by chance."""
-    starts_until: float = -inf
-    """Until when the starts of new shards may keep it full, if each one computes."""
-    catches_up_until: float = -inf
-    """The same for the work that built up while those shards were down."""
     next_round_s: float = 0.0
     """The value of `full_s` at which the next round begins; 0 before the first has ended."""
     to_shed: float = SHED_RATIO
     """The part of its load that it has yet to shed in this round."""
-    surge: Surge | None = None
-    """The largest surge beyond chance, until it is known whether that was a spike."""
-    full_at: float = -inf
     readings: int = 0
     _earlier_used: float = 0.0  # `used` without the last heartbeat
     _recent_s: float = 0.0
@@ -141,16 +102,6 @@ class Overload:
     def is_lasting(self) -> bool:
         """Whether it has been full for longer than chance explains."""
         return self.full_s > 0.0 and self.full_s >= self.chance_s
-
-    @property
-    def is_catching_up(self) -> bool:
-        """Whether its fresh loads may include work that built up before a failover."""
-        return self.heard_at < self.catches_up_until
-
-    @property
-    def trusts_means(self) -> bool:
-        """Whether a relief uses its smoothed loads, and keeps them."""
-        return self.is_catching_up or self.last.booked > OVERBOOKED
 
     @property
     def wait_s(self) -> float:
@@ -189,9 +140,7 @@ class Overload:
 class OverloadTracker:
     """The executors of one namespace that report the pause of a move."""
 
-    def __init__(self, mean_load: Callable[[str], float | None], *, has_owners: bool) -> None:
-        self._mean_load = mean_load
-        self._first_placed_at = -inf if has_owners else inf
+    def __init__(self) -> None:
         self.executors: dict[str, Overload] = {}
         self.full: set[str] = set()
         """Those whose last heartbeat showed no time left."""
@@ -204,9 +153,6 @@ class OverloadTracker:
         self._used_sum = self._backlog_sum = 0.0
         self._variance_s = 0.0  # of the time used per second: about the length of a job
         self._observed_s = 0.0
-        self._spikes, self._spikes_at = 0.0, -inf
-        self._heard_at = -inf
-        self._catch_up_until = -inf
 
     @property
     def chance(self) -> float:
@@ -221,17 +167,12 @@ class OverloadTracker:
 
     def observe(self, executor: str, usage: Usage, now: float, interval_s: float) -> None:
         """Record a heartbeat. One that is early says too little, and a late one counts once."""
-        self._heard_at = now
         overload = self.executors.get(executor) or self._add(executor, usage, now, interval_s)
         window_s, last = now - overload.heard_at, overload.last
         if window_s > interval_s:
             window_s = interval_s
         elif window_s < interval_s / 4:
             return
-        if usage.shards > last.shards and overload.full_s < WAIT_MAX_S:
-            starts_s = (usage.shards - last.shards) * usage.pause_s
-            overload.starts_until = overload.heard_at + min(starts_s, WAIT_MAX_S)
-            overload.catches_up_until = self._catch_up_until
         overload.heard_at = now
         if DIP_RATIO <= usage.used < FULL_RATIO < last.used:
             usage = replace(usage, used=FULL_RATIO)
@@ -248,20 +189,14 @@ class OverloadTracker:
         self._backlog_sum += overload.backlog - was_backlog
         if is_full:
             overload.full_s += window_s
-            self._record_full(executor, overload, now)
+            self._record_full(executor, overload)
         elif overload.full_s:
             overload.full_s, overload.next_round_s, overload.to_shed = 0.0, 0.0, SHED_RATIO
             self.full.discard(executor)
             self.due.discard(executor)
-        elif overload.surge and now >= overload.full_at + SPIKE_S:
-            self._count_spike(overload.surge, now)
-            overload.surge = None
 
     def _add(self, executor: str, usage: Usage, now: float, interval_s: float) -> Overload:
         overload = self.executors[executor] = Overload(replace(usage, shards=0), now - interval_s)
-        self._first_placed_at = min(self._first_placed_at, now)
-        if now < self._first_placed_at + WAIT_MIN_S:
-            overload.chance_s = 0.0  # the first placement knew no loads
         return overload
 
     def _measure_noise(self, overload: Overload, usage: Usage, window_s: float) -> None:
@@ -278,44 +213,13 @@ class OverloadTracker:
         if self._observed_s < VARIANCE_S:
             self._observed_s += window_s
 
-    def _record_full(self, executor: str, overload: Overload, now: float) -> None:
+    def _record_full(self, executor: str, overload: Overload) -> None:
         self.full.add(executor)
-        overload.full_at, surge = now, overload.last.surge
-        if overload.is_catching_up or (surge and surge.size <= SURGE_FACTOR * self._variance_s):
-            surge = None
-        if surge or overload.last.booked > (BOOKED_MAX if overload.is_catching_up else OVERBOOKED):
-            overload.chance_s = min(overload.chance_s, WAIT_MIN_S)
-        if surge and surge.key and surge.size >= self.chance and overload.is_lasting:
-            overload.surge = max(surge, overload.surge or surge)
-        is_slowed = bool(surge and not surge.key) or overload.last.booked > OVERBOOKED
-        if not self._is_due(overload, now, may_be_spike=not is_slowed):
+        if overload.full_s < overload.wait_s:
             self.due.discard(executor)
         elif executor not in self.due:
-            if is_slowed and not overload.next_round_s:
-                overload.to_shed = SLOWED_SHED_RATIO
             self.due.add(executor)
             self.wants_pass = True
-
-    def _is_due(self, overload: Overload, now: float, *, may_be_spike: bool) -> bool:
-        if overload.full_s < overload.wait_s:
-            return False
-        if now < overload.starts_until and overload.full_s < WAIT_MAX_S:
-            return False
-        if overload.is_catching_up and overload.last.booked < BOOKED_MAX:
-            return False
-        usual_spikes = max(1.0, len(self.executors) / EXECUTORS_PER_SPIKE)
-        expects_spike = may_be_spike and self._recent_spikes(now) > usual_spikes
-        if expects_spike or 2 * len(self.full) > len(self.executors):
-            return overload.full_s >= SPIKE_S
-        return True
-
-    def _recent_spikes(self, now: float) -> float:
-        return self._spikes * exp((self._spikes_at - now) / SPIKE_MEMORY_S)
-
-    def _count_spike(self, surge: Surge, now: float) -> None:
-        is_over = (self._mean_load(surge.key) or 0.0) < SPIKE_LEFT_RATIO * surge.load
-        change = 1.0 if is_over else -0.5
-        self._spikes, self._spikes_at = max(0.0, self._recent_spikes(now) + change), now
 
     def end_round(self, executor: str) -> None:
         """Let a due executor wait for the effect of its moves."""
@@ -325,12 +229,10 @@ class OverloadTracker:
         self.due.discard(executor)
 
     def forget(self, executor: str) -> None:
-        """Drop an incarnation that has ended. Its shards may be down since its last heartbeat."""
+        """Drop an incarnation that has ended."""
         self.full.discard(executor)
         self.due.discard(executor)
         self.unexplained_at.pop(executor, None)
         if (ended := self.executors.pop(executor, None)) is not None:
             self._used_sum -= ended.used
             self._backlog_sum -= ended.backlog
-            catch_up_s = min(CATCH_UP_FACTOR * (self._heard_at - ended.heard_at), WAIT_MAX_S)
-            self._catch_up_until = max(self._catch_up_until, self._heard_at + catch_up_s)

@@ -85,7 +85,7 @@ class SoftState:
         self.errors = LastErrors()
 
         self.loads = LoadTracker(balancer.smoothing_horizon_s, policy.heartbeat_interval_s)
-        self.overloads = OverloadTracker(self.loads.smoothed, has_owners=namespace.has_owners)
+        self.overloads = OverloadTracker()
         self.loads.full = self.overloads.full
         self.reports = ExecutorReports(self.loads, self.strays, self.tasks)
         self.totals = self.reports.totals

@@ -108,17 +108,6 @@ def test_an_executor_whose_backlog_varies_is_shown_as_saturated():
     ]
 
 
-def test_a_relief_after_a_lower_cpu_limit_keeps_the_means_because_fresh_loads_are_clipped():
-    world = Workers().run_for(seconds=90)
-    keys, executor = world.keys_owned_by("e1"), world.executors["e1"]
-    world.soft_state.balancer.next_pass_at = world.now + 60  # a levelling would also help
-    world.demand.update(dict.fromkeys(keys, 0.04))
-    executor.capacity = 0.4 * CAPACITY
-    world.run_until(lambda w: w.moves, within_s=6)
-    assert world.moves[0].note.startswith("e1 has no time left: it takes e1 from 1.4")
-    assert world.soft_state.loads.smoothed(keys[0]) == pytest.approx(0.06 * CAPACITY, rel=0.05)
-
-
 def test_levelling_gives_nothing_back_to_an_executor_that_is_still_full():
     world = Workers().overload_e1()
     world.run_until(lambda w: w.moves, within_s=6)

@@ -4,20 +4,19 @@ from dataclasses import replace
 
 import pytest
 
-from coordinator.core.tracking.loads.surge import Surge, find_changes, find_surge
+from coordinator.core.tracking.loads.surge import find_changes
 from coordinator.core.tracking.overload import OverloadTracker, Usage
 
 INTERVAL_S = 2.0
 NORMAL = Usage(used=0.7, backlog=0.0, pause_s=0.05, shards=10)
-SURGE = Surge(size=0.3, key="hot", load=0.5)
 
 
 class Heartbeats:
     """Sends the heartbeats of "a", beside those of a steady peer."""
 
     def __init__(self, peer=NORMAL):
-        self.means, self.now, self.peer = {}, 0.0, peer
-        self.tracker = OverloadTracker(self.means.get, has_owners=True)
+        self.now, self.peer = 0.0, peer
+        self.tracker = OverloadTracker()
         self.send(count=150)
 
     def send(self, count=1, after_s=INTERVAL_S, **usage):
@@ -52,15 +51,6 @@ def test_only_a_second_reading_just_below_full_ends_an_overload():
     assert [heartbeats.send(used=0.94), heartbeats.send(used=0.94)] == [True, False]
 
 
-@pytest.mark.parametrize("has_owners", [False, True])
-def test_one_full_heartbeat_is_enough_only_after_the_first_placement(has_owners):
-    tracker = OverloadTracker({}.get, has_owners=has_owners)
-    tracker.observe("peer", NORMAL, 0.0, INTERVAL_S)
-    tracker.observe("a", NORMAL, 0.0, INTERVAL_S)
-    tracker.observe("a", replace(NORMAL, used=1.0), INTERVAL_S, INTERVAL_S)
-    assert bool(tracker.due) != has_owners
-
-
 def test_one_long_stall_is_no_overload():
     assert not Heartbeats().send(after_s=8.0, used=1.0)
 
@@ -78,27 +68,11 @@ def test_the_full_part_of_the_previous_heartbeat_counts(used, wait_s):
     assert heartbeats.seconds_until_due() == wait_s
 
 
-@pytest.mark.parametrize(
-    ("usage", "is_quick", "to_shed"),
-    [
-        ({}, False, 0.2),
-        ({"surge": SURGE._replace(size=0.01)}, False, 0.2),
-        ({"booked": 0.95}, False, 0.2),
-        ({"surge": SURGE}, True, 0.2),
-        ({"surge": SURGE._replace(key="")}, True, 0.5),
-        ({"booked": 1.5}, True, 0.5),
-    ],
-    ids=str,
-)
-def test_a_fleet_that_is_often_full_by_chance_waits_unless_loads_changed(usage, is_quick, to_shed):
+def test_a_fleet_that_is_often_full_by_chance_waits_longer():
     heartbeats = Heartbeats()
     for used in [0.5, 1.0, 0.6] * 50:
         heartbeats.send(used=used)
-    assert (heartbeats.seconds_until_due(**usage) == 4) == is_quick
-    assert heartbeats.tracker.executors["a"].to_shed == to_shed
-    heartbeats.tracker.end_round("a")
-    heartbeats.seconds_until_due(**usage)
-    assert heartbeats.tracker.executors["a"].to_shed == 0.33
+    assert heartbeats.seconds_until_due() >= 8
 
 
 def test_old_noise_is_forgotten():
@@ -119,27 +93,6 @@ def test_drops_after_a_start_or_a_move_are_not_noise():
     assert heartbeats.seconds_until_due() == 4
 
 
-def test_an_executor_waits_while_most_are_full():
-    heartbeats = Heartbeats()
-    heartbeats.peer = replace(NORMAL, used=1.0)
-    assert heartbeats.seconds_until_due() == 10
-
-
-@pytest.mark.parametrize(
-    ("loads", "means", "key"),
-    [
-        ([0.3, 0.4, 0.05, 0.05], [0.5, 0.05, 0.05, 0.05], "b"),
-        ([0.7, 0.1, 0.1, 0.1], [0.6, 0.05, 0.05, 0.05], ""),
-        ([0.5, 0.4, 0.05, 0.05], [0.5, None, 0.05, 0.05], None),
-        ([0.0] * 4, [0.0] * 4, None),
-    ],
-    ids=["busier shard", "slower executor", "unmeasured", "idle"],
-)
-def test_a_surge_names_what_has_risen(loads, means, key):
-    surge = find_surge(dict(zip("abcd", loads, strict=True)), means)
-    assert (surge and surge.key) == key
-
-
 @pytest.mark.parametrize(
     ("loads", "means", "own", "together"),
     [
@@ -154,57 +107,6 @@ def test_a_surge_names_what_has_risen(loads, means, key):
 def test_a_sample_shows_light_shards_only_as_a_group(loads, means, own, together):
     changes = find_changes(dict(zip("abcd", loads, strict=True)), means, chance=0.03)
     assert changes == (own, pytest.approx(together))
-
-
-@pytest.mark.parametrize(
-    ("mean", "calm_count", "usage", "wait_s"),
-    [
-        (0.1, 0, {}, 10),
-        (0.1, 100, {}, 4),
-        (0.5, 0, {}, 4),
-        (0.1, 0, {"surge": SURGE._replace(key="")}, 4),
-        (0.1, 0, {"booked": 1.5}, 4),
-    ],
-    ids=["spikes", "long ago", "lasting changes", "slower executor", "lower CPU limit"],
-)
-def test_recurring_spikes_are_waited_out_until_they_stop(mean, calm_count, usage, wait_s):
-    heartbeats = Heartbeats()
-    heartbeats.means["hot"] = mean
-    for _ in range(2):
-        heartbeats.send(count=2, used=1.0, surge=SURGE)
-        heartbeats.send(count=10)
-    heartbeats.send(count=calm_count)
-    assert heartbeats.seconds_until_due(**usage) == wait_s
-
-
-@pytest.mark.parametrize(
-    ("count", "surge"),
-    [(1, SURGE), (2, SURGE._replace(key="")), (2, SURGE._replace(size=0.01))],
-    ids=["too short", "slower", "small"],
-)
-def test_only_a_surge_of_one_shard_that_would_cause_moves_counts_as_a_spike(count, surge):
-    heartbeats = Heartbeats()
-    for _ in range(3):
-        heartbeats.send(count=count, used=1.0, surge=surge)
-        heartbeats.send(count=10)
-    assert heartbeats.seconds_until_due() == 4
-
-
-def test_an_executor_may_be_full_while_it_starts_many_shards():
-    assert Heartbeats().seconds_until_due(shards=410) == 20
-
-
-@pytest.mark.parametrize(("booked", "is_due"), [(0.85, False), (0.95, True)])
-def test_an_executor_may_catch_up_after_a_failover_if_its_shards_fit(booked, is_due):
-    heartbeats = Heartbeats()
-    for used in [0.5, 1.0, 0.6] * 50:
-        heartbeats.send(used=used)
-    heartbeats.tracker.observe("lost", NORMAL, heartbeats.now, INTERVAL_S)
-    heartbeats.send(count=5)
-    heartbeats.tracker.forget("lost")
-    assert heartbeats.send(count=2, used=1.0, shards=12, booked=booked, surge=SURGE) == is_due
-    assert heartbeats.tracker.executors["a"].surge is None
-    assert heartbeats.seconds_until_due(shards=12, booked=booked) == (2 if is_due else 46)
 
 
 @pytest.mark.parametrize(

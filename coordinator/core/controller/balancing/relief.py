@@ -139,9 +139,7 @@ def _has_time(
 
 
 def _fresh_loads(soft: SoftState, executor: str, held: ShardLoads) -> ShardLoads:
-    overload, shift = soft.overloads.executors.get(executor), soft.loads.shift(executor)
-    if overload and overload.trusts_means:
-        return held
+    shift = soft.loads.shift(executor)
     if executor in soft.overloads.due:
         own, together = soft.loads.changes(executor, soft.overloads.chance)
         return ShardLoads.of(held.keys, [*map((together | own).get, held.keys, held.loads)])
@@ -160,8 +158,7 @@ def record_relief(namespace: NamespaceState, soft: SoftState, plan: Plan, now: f
             soft.overloads.end_round(name)
         if not _do_loads_show_overload(namespace, soft, name):
             soft.overloads.unexplained_at[name] = now
-        if not overload.trusts_means:
-            soft.loads.adopt_sample(name, soft.overloads.chance)
+        soft.loads.adopt_sample(name, soft.overloads.chance)
     # No pause is longer than the time since the last, or a large fleet would never be fine-tuned.
     soft.pause_tuning(namespace, now, at_most_s=now - soft.balancer.tuning_from)
 
