@@ -96,6 +96,8 @@ test-installed: setup ## test the systemd unit and the container image (needs ro
 CHAINLIT_TESTS := $(foreach name,keeps_its_count breaks_without_the_middleware,'tests/recipes/test_frameworks.py::test_a_session_$(name)[Chainlit]')
 test-recipes: ## run docs/recipes.md with the real libraries and their clients (needs chromium)
 	@$(call environment,build/recipes) '.[server,cli,dev,recipes]'
+	@for file in tests/recipes/older/*.txt; do build/recipes/bin/uv pip install --quiet --python build/recipes \
+	  --target build/recipes/older/$$(basename $$file .txt) --requirement $$file || exit 1; done
 	@$(call environment,build/chainlit) '.[server,cli,dev,browser]' chainlit
 	@build/recipes/bin/python -m pytest tests/recipes $(addprefix --deselect=,$(CHAINLIT_TESTS)) $(ARGS) || test $$? = 5
 	@build/chainlit/bin/python -m pytest $(CHAINLIT_TESTS) $(ARGS) || test $$? = 5

@@ -1,0 +1,157 @@
+"""A `flask` command that enters executors, with Flask-SQLAlchemy on PostgreSQL."""
+
+import asyncio
+import contextvars
+import queue
+import sqlite3
+
+import click
+from flask import Flask, current_app, g
+from flask_sqlalchemy import SQLAlchemy
+
+from tests.recipes.programs import KEYS, new_barrier, new_executor, run_async_job, running, take
+
+app = Flask("shop")
+app.config["SQLALCHEMY_DATABASE_URI"] = "postgresql+psycopg2://"
+app.config["SQLALCHEMY_TRACK_MODIFICATIONS"] = False
+app.config["SQLALCHEMY_ENGINE_OPTIONS"] = {"pool_timeout": 10}
+db = SQLAlchemy(app)
+region = contextvars.ContextVar("region")
+closed = []
+MANY = [str(number) for number in range(40)]  # the pool has 15 connections
+
+
+class Entry(db.Model):
+    key = db.Column(db.Text, primary_key=True)
+    count = db.Column(db.Integer, default=0)
+
+
+@app.teardown_appcontext
+def close(_error):
+    closed.extend(g.pop(name) for name in ("vendor", "tenant") if name in g)
+    if "breaks_teardown" in g:
+        raise OSError("expected")
+
+
+def saved():
+    db.session.rollback()
+    return {entry.key: entry.count for entry in db.session.query(Entry)}
+
+
+def begin(key):
+    g.tenant = key
+    db.session.add(Entry(key=key))
+    db.session.flush()
+
+
+def end(key):
+    (db.session.rollback if key == "a" else db.session.commit)()
+    db.session.query(Entry).all()  # only the teardown returns this connection
+    return g.get("tenant"), g.vendor, region.get(), current_app.name
+
+
+def assert_separate(results):
+    assert results == {key: (key, "vendor", "eu", "shop") for key in KEYS}
+    assert sorted(closed) == KEYS
+    assert db.engine.pool.checkedout() == 0
+    assert saved() == {"b": 0, "c": 0}
+
+
+def tenants_have_own_transactions(kind):
+    wait = new_barrier()
+
+    def bill(key):
+        begin(key)
+        wait()
+        return end(key)
+
+    with running(kind, bill) as results:
+        pass
+    assert_separate(results)
+
+
+def async_runs_have_own_transactions():
+    barrier = asyncio.Barrier(len(KEYS))
+
+    async def bill(key):
+        begin(key)
+        await barrier.wait()
+        return await asyncio.to_thread(end, key)
+
+    assert_separate(run_async_job(bill))
+
+
+def more_async_runs_than_connections_can_read():
+    barrier = asyncio.Barrier(len(MANY))
+
+    async def read(_key):
+        count = db.session.query(Entry).count()
+        await barrier.wait()
+        return count
+
+    assert run_async_job(read, MANY, max_concurrent_jobs=40) == dict.fromkeys(MANY, 0)
+
+
+def a_stop_saves_what_its_start_has_loaded(kind):
+    db.session.add_all(Entry(key=key) for key in MANY)
+    db.session.commit()
+    entries = {}
+
+    def load(key):
+        entries[key] = db.session.get(Entry, key)
+
+    with running(kind, load, lambda _: db.session.commit(), MANY):
+        for entry in entries.values():
+            entry.count += 1
+    assert saved() == dict.fromkeys(MANY, 1)
+
+
+def a_stop_ends_the_transaction_of_its_start(kind):
+    with running(kind, begin, end, max_concurrent_callbacks=1):
+        assert saved() == {}
+    assert saved() == {"b": 0, "c": 0}
+
+
+def a_connection_in_g_is_not_shared_if_the_program_can_open_one():
+    def get_db(_key):
+        if "db" not in g:
+            g.db = sqlite3.connect(":memory:")
+        return g.db
+
+    outer = get_db(None)
+    with running("job", get_db) as results:
+        assert len({outer, *results.values()}) == 4
+    with running("job", lambda _: g.db) as results:
+        assert set(results.values()) == {outer}
+
+
+def a_failed_teardown_leaks_no_connection():
+    def read(key):
+        g.breaks_teardown = True
+        end(key)
+
+    with running("job", read):
+        pass
+    assert db.engine.pool.checkedout() == 0
+
+
+def each_read_of_the_keys_has_a_new_session():
+    sessions = queue.SimpleQueue()
+
+    def tenants():
+        sessions.put(db.session())
+        return db.session.query(Entry.key)
+
+    with new_executor(tenants, keys_interval_s=1, on_start=str, on_stop=str):
+        assert len({db.session(), *take(sessions, 2)}) == 3
+
+
+@app.cli.command("check")
+@click.argument("name")
+@click.argument("args", nargs=-1)
+def check(name, args):
+    db.drop_all()
+    db.create_all()
+    g.vendor = "vendor"
+    region.set("eu")
+    globals()[name](*args)

@@ -1,0 +1,86 @@
+"""Runs the checks of the Flask and Django programs, with current and older libraries."""
+
+import importlib.util
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from shard_coordinator.testing import private_node
+from tests.client.fencing import servers
+from tests.docs.pages import ROOT
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.timeout(400),
+    pytest.mark.skipif(
+        not importlib.util.find_spec("flask_sqlalchemy"), reason="run `make test-recipes`"
+    ),
+]
+
+VERSIONS = ["current", *sorted(file.stem for file in Path(__file__).parent.glob("older/*.txt"))]
+WITH_STOP = ["generator", "callbacks"]
+KINDS = ["job", "task", *WITH_STOP]
+FLASK = ["flask", "check"]
+
+
+@pytest.fixture(scope="module")
+def run():
+    with private_node(), servers.postgresql() as login:
+        env = os.environ | {f"PG{name.upper()}": str(value) for name, value in login.items()}
+        env["FLASK_APP"] = "tests.recipes.flask_program"
+
+        def run_module(versions, *command):
+            older = Path(sys.prefix, "older", versions)
+            assert versions == "current" or older.is_dir(), "run `make test-recipes`"
+            return subprocess.run(
+                [sys.executable, "-m", *command],
+                cwd=ROOT,
+                env=env | {"PYTHONPATH": str(older)},
+                timeout=300,
+                check=False,
+            ).returncode
+
+        yield run_module
+
+
+@pytest.mark.parametrize("versions", VERSIONS)
+@pytest.mark.parametrize(
+    "check",
+    [
+        *(f"tenants_have_own_transactions {kind}" for kind in KINDS),
+        *(f"a_stop_saves_what_its_start_has_loaded {kind}" for kind in WITH_STOP),
+        *(f"a_stop_ends_the_transaction_of_its_start {kind}" for kind in WITH_STOP),
+        "more_async_runs_than_connections_can_read",
+        "a_connection_in_g_is_not_shared_if_the_program_can_open_one",
+        "a_failed_teardown_leaks_no_connection",
+        "each_read_of_the_keys_has_a_new_session",
+    ],
+)
+def test_flask(run, versions, check):
+    assert run(versions, *FLASK, *check.split()) == 0
+
+
+@pytest.mark.parametrize("versions", [one for one in VERSIONS if one != "2021"])
+def test_async_runs_have_own_transactions_since_flask_sqlalchemy_3(run, versions):
+    assert run(versions, *FLASK, "async_runs_have_own_transactions") == 0
+
+
+@pytest.mark.parametrize("versions", VERSIONS)
+@pytest.mark.parametrize(
+    "check",
+    [
+        *(f"tenants_have_own_zones_and_cache_clients {kind}" for kind in KINDS),
+        "a_run_does_not_get_the_zone_of_the_last",
+        "async_runs_have_own_zones",
+        "no_async_run_gets_a_connection_that_broke_before",
+        "an_async_task_that_catches_errors_reconnects",
+        "a_generators_stop_reconnects",
+        "generators_in_one_thread_have_own_transactions",
+        "a_stores_functions_reconnect",
+    ],
+)
+def test_django(run, versions, check):
+    assert run(versions, "tests.recipes.django_program", *check.split()) == 0
