@@ -86,6 +86,28 @@ class Failures(Struct, frozen=True, omit_defaults=True):
     is_scheduled: bool = False  # a scheduled job has failed, and not a task
 
 
+class JobFailure(Struct, frozen=True, omit_defaults=True):
+    """A shard whose last run of a scheduled job has failed."""
+
+    for_s: float  # seconds since its first failed run here began, or else since the shard arrived
+    last_s: float | None = None  # seconds since its last failed run here began, if there was one
+    ran_s: float = 0.0  # how long that run took
+    is_inherited: bool = False  # whether it was failing when the shard arrived
+
+
+class JobReport(Struct, frozen=True, omit_defaults=True):
+    """How one scheduled job fares on an executor."""
+
+    shards: int = 0  # the shards for which the job is on
+    failing: int = 0  # those whose last run has failed, here or on an earlier owner
+    regressed: int = 0  # those of them that began to fail here
+    late: int = 0  # the shards whose run is overdue and has not begun, except retries
+    worked_s: float | None = None  # seconds since a run last succeeded, if any has
+    failing_s: float = 0.0  # the median `for_s` of all failing shards
+    period_s: float = 0.0  # the time between the due times of a failing shard
+    failures: dict[str, JobFailure] = {}  # by key, the failing shards with the lowest `for_s`
+
+
 class KeyListReport(Struct, frozen=True, omit_defaults=True):
     """How an executor's list of keys differs from the namespace's shards."""
 
@@ -133,6 +155,8 @@ class Heartbeat(Struct, frozen=True, omit_defaults=True):
     key_list: KeyListReport | UnsetType = UNSET
     runs_tasks: bool = False  # its shards are spread even under a low load
     child_errors: dict[str, str] = {}  # by key; needs `accepts_extensions`
+    jobs: dict[str, JobReport] = {}  # by name; this and later fields need `accepts_jobs`
+    wants_probe: bool = False  # after `follows_crash`, until a shard has worked
 
 
 class EpochRef(Struct, frozen=True):
@@ -233,6 +257,8 @@ class HeartbeatAnswer(Struct, frozen=True):
     regressions: int = 0  # shards that began to fail here, and are not known to be broken
     backoff: str = ""  # why the executor is backed off: "failed_starts" or "crashes"
     is_outage: bool = False  # most of the namespace fails
+    accepts_jobs: bool = False  # nodes before 0.8.0 reject `Heartbeat.jobs` and later fields
+    follows_crash: bool = False  # at a join: the previous incarnation crashed soon after its start
 
 
 class Assignment(Struct, frozen=True):

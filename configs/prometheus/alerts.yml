@@ -209,8 +209,21 @@ groups:
         for: 1m
         labels: { severity: page }
         annotations:
-          summary: "Tasks in {{ $labels.namespace }} keep failing. `shardctl shard list --health failing` shows their errors."
+          summary: "Tasks or jobs in {{ $labels.namespace }} keep failing. `shardctl shard list --health failing` shows their errors."
           runbook: docs/runbook.md#shardcoordinatorshardsfailing
+      - alert: ShardCoordinatorJobsFailing
+        expr: max by (job, cluster, namespace) (shard_coordinator_hold{kind="jobs_failing"}) == 1
+        for: 5m
+        labels: { severity: ticket }
+        annotations:
+          summary: "A scheduled job in {{ $labels.namespace }} keeps failing for a few shards. `shardctl cluster check` names it."
+          runbook: docs/runbook.md#shardcoordinatorjobsfailing
+      - alert: ShardCoordinatorWorkRunsLong
+        expr: max by (job, cluster, namespace) (shard_coordinator_hold{kind="long_job"}) == 1
+        labels: { severity: ticket }
+        annotations:
+          summary: "A job or a block in {{ $labels.namespace }} has run for over 15 minutes, and may hang."
+          runbook: docs/runbook.md#shardcoordinatorworkrunslong
       - alert: ShardCoordinatorStartSlow
         expr: max by (job, cluster, namespace) (shard_coordinator_hold{kind="slow_start"}) == 1
         labels: { severity: ticket }

@@ -80,6 +80,7 @@ class HeartbeatResult(NamedTuple):
     report_starts: bool
     is_cut_off: bool
     give_up: list[tuple[str, int]]
+    follows_crash: bool
     regressions: int
     backoff: str | None
     is_outage: bool
@@ -359,6 +360,8 @@ def _heartbeat_result(
         report_starts=wants_start_reports(state, soft, heartbeat),
         is_cut_off=heartbeat.executor in soft.cut_off,
         give_up=soft.tasks.to_give_up(heartbeat.executor),
+        follows_crash=heartbeat.joining
+        and soft.crashes.has_crashed_early(state, heartbeat.executor),
         regressions=count_regressions(state, soft, heartbeat.executor),
         backoff=backoff_cause(soft, heartbeat.executor),
         is_outage=bool(soft.verdicts.outages),

@@ -213,7 +213,7 @@ def _build_placement(
 def _failing_views(soft: SoftState, shards: list[Shard]) -> list[FailingShard]:
     views = []
     for shard in sorted(shards[:FAILING_MAX], key=lambda shard: shard.key):
-        series = soft.tasks.of_shard(shard)
+        series = soft.tasks.of_task_or_job(shard)
         views.append(
             FailingShard(
                 key=shard.key,

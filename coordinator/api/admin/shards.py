@@ -208,7 +208,7 @@ def _shard_view(ctx: RequestContext[Any], soft: SoftState | None, shard: Shard) 
     namespace, now = ctx.namespace, ctx.app.clock.monotonic()
     stats = None if soft is None else shard_stats(soft, shard.key, now)
     owner = namespace.executors.get(shard.executor or "")
-    series = None if soft is None else soft.tasks.of_shard(shard)
+    series = None if soft is None else soft.tasks.of_task_or_job(shard)
     return ShardView(
         key=shard.key,
         state=shard.state,

@@ -6,6 +6,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 
 from coordinator.config.policy import LeaseSeconds, ShardCount
 from coordinator.core.model.events import StopFailure
+from coordinator.core.model.jobs import JOBS_MAX
 from coordinator.core.model.policy import MEMORY_MAX, LeaseLoss
 from coordinator.core.model.types import EPOCH_MAX, ExecutorStatus
 
@@ -19,6 +20,7 @@ Capacity = Annotated[float, Meta(gt=0, le=1_000_000_000_000)]
 HostName = Annotated[str, Meta(pattern=r"^([A-Za-z0-9][A-Za-z0-9._:@-]{0,127})?$(?!\n)")]
 ShortText = Annotated[str, Meta(pattern=r"^[^\x00-\x1f\x7f-\x9f]{0,256}$(?!\n)")]
 ExecutorName = Annotated[str, Meta(pattern=r"^[A-Za-z0-9][A-Za-z0-9._:@-]{0,127}$(?!\n)")]
+JobName = Annotated[str, Meta(pattern=r"^[^\x00-\x1f\x7f-\x9f]{1,128}$(?!\n)")]
 SchedulingStatus = Literal["active", "cordoned", "draining", "drained"]
 
 
@@ -70,7 +72,32 @@ class TaskFailures(Struct, frozen=True, gc=False, forbid_unknown_fields=True, om
     """The last error. The first 256 characters are kept. If omitted, the previous one stays."""
     fence_epoch: Epoch = 0  #: The epoch in the store, if its fence rejected a write.
     is_scheduled: bool = False
-    """It is a scheduled job, which may not have been due elsewhere. Needs `accepts_extensions`."""
+    """It is a scheduled job, for which no shard is given up. Needs `accepts_extensions`."""
+
+
+class JobFailure(Struct, frozen=True, gc=False, forbid_unknown_fields=True, omit_defaults=True):
+    """A shard whose last run of a scheduled job has failed."""
+
+    for_s: Measurement
+    """Seconds since its first failed run here began, or else since the shard arrived."""
+    last_s: Measurement | None = None
+    """Seconds since its last failed run here began, if there was one."""
+    ran_s: Measurement = 0.0  #: How long that run took.
+    is_inherited: bool = False  #: Whether it was failing when the shard arrived.
+
+
+class JobReport(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+    """How one scheduled job fares on an executor."""
+
+    shards: Count = 0  #: The shards for which the job is on.
+    failing: Count = 0  #: Those whose last run has failed, here or on an earlier owner.
+    regressed: Count = 0  #: Those of them that began to fail here.
+    late: Count = 0  #: The shards whose run is overdue and has not begun, except retries.
+    worked_s: Measurement | None = None  #: Seconds since a run last succeeded, if any has.
+    failing_s: Measurement = 0.0  #: The median `for_s` of all failing shards.
+    period_s: Measurement = 0.0  #: The time between the due times of a failing shard.
+    failures: Annotated[dict[str, JobFailure], Meta(max_length=100)] = {}
+    """By key, the failing shards with the lowest `for_s`."""
 
 
 class TrafficReport(Struct, frozen=True, forbid_unknown_fields=True):
@@ -182,6 +209,11 @@ class HeartbeatRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     runs_tasks: bool = False
     """Whether its shards are background tasks, which are spread over all executors even under a low
     load. It needs `accepts_notice`."""
+    jobs: Annotated[dict[JobName, JobReport], Meta(max_length=JOBS_MAX)] = {}
+    """Every scheduled job of the executor, by name, in every heartbeat. It needs `accepts_jobs`."""
+    wants_probe: bool = False
+    """After `follows_crash`, until a shard has worked: the executor is given a shard if it has
+    none. It needs `accepts_jobs`."""
     last_held: dict[ShardKey, Epoch] = {}  #: Epochs of shards stopped because the lease expired.
     lease_ttl_s: LeaseSeconds | None = None
     """The value from the last response. A cluster that lost its state waits this long before it
@@ -227,6 +259,11 @@ class HeartbeatResponse(Struct, frozen=True, kw_only=True):
     this."""
     accepts_extensions: bool = False
     """`process` may include `busy_ratio` and `move_pause_s`. Older nodes omit this."""
+    accepts_jobs: bool = False
+    """Heartbeats may include `jobs` and `wants_probe`. Nodes before 0.8.0 omit this."""
+    follows_crash: bool | UnsetType = UNSET
+    """For a readiness check, in the response to a join: the previous incarnation with this name
+    ended without leaving, and is not known to have run for 10 minutes."""
     wants_cpu_loads: bool | UnsetType = UNSET
     """True while another executor sends no `busy_ratio`. To keep loads comparable, leave blocked
     and throttled time out of them."""

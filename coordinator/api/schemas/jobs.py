@@ -4,13 +4,18 @@ from typing import Annotated, Final
 
 from msgspec import Meta, Struct, structs
 
-from coordinator.api.schemas.data_plane import Incarnation, Measurement, ShardKey, ShortText
+from coordinator.api.schemas.data_plane import (
+    Incarnation,
+    JobName,
+    Measurement,
+    ShardKey,
+    ShortText,
+)
 from coordinator.core.model.jobs import JOBS_MAX, JobRecord
 
 _BATCH: Final = Meta(max_length=500)
 
 UnixMs = Annotated[int, Meta(ge=0, le=253_402_300_799_000)]  # up to the year 9999
-JobName = Annotated[str, Meta(pattern=r"^[^\x00-\x1f\x7f-\x9f]{1,128}$(?!\n)")]
 
 
 class JobProgress(

@@ -1,7 +1,7 @@
 """Judges failed starts and failing tasks, and acts on the verdict.
 
 An owner that is told to give a shard up stops it, and acknowledges it as failed. From there, a
-failing task is treated like a failed start.
+failing task is treated like a failed start. Scheduled jobs are never given up: see `failed_jobs`.
 """
 
 from collections.abc import Iterable, Iterator
@@ -10,6 +10,7 @@ from math import ceil
 from typing import Final
 
 from coordinator.core.controller.evidence import FleetEvidence, collect_evidence
+from coordinator.core.controller.failed_jobs import judge_jobs
 from coordinator.core.controller.failed_shards import (
     blame_executor,
     follow_failed_shards,
@@ -42,6 +43,7 @@ def judge_failures(namespace: NamespaceState, soft: SoftState, now: float) -> No
     verdicts.outages -= {Signal.START, Signal.TASK}
     verdicts.suspects.clear()
     follow_failed_shards(namespace, soft, now)
+    judge_jobs(namespace, soft, now)
     end_backoffs(namespace, soft, now)
     soft.parks.forget_old(now)
     soft.tasks.drop_completed_orders(namespace)
@@ -67,10 +69,7 @@ def _judge(
     """Judge one signal, and record its suspects and any outage."""
     seen, excluded = evidence.by_executor, soft.exclusions.active(Fault.FAILURES)
     verdict = judge(seen, pools, excluded, evidence.failing_anywhere)
-    # Scheduled jobs count against an executor only once they have worked on another.
-    comparable = {name for name in seen if not seen[name].is_scheduled or name in excluded}
-    verdict = verdict._replace(blamed=verdict.blamed & comparable)
-    with_incidents = {name for name in comparable if seen[name].failing >= INCIDENTS_MIN}
+    with_incidents = {name for name in seen if seen[name].failing >= INCIDENTS_MIN}
     if signal is Signal.INTERRUPTION:  # those tasks may have worked, so a suspicion is not enough
         return Verdict(set(), verdict.blamed & with_incidents.union(excluded), is_outage=False)
     if verdict.is_outage:

@@ -38,6 +38,7 @@ from coordinator.core.controller.elections import (
     record_silence_marks,
     resume_timers,
 )
+from coordinator.core.controller.failed_jobs import plan_job_moves
 from coordinator.core.controller.failover import plan_failover
 from coordinator.core.controller.mass_failure import plan_mass_failure
 from coordinator.core.controller.membership import next_return, plan_expiries, plan_returns
@@ -179,6 +180,7 @@ class Controller:
             or plan_last_resort(namespace, soft, now, at_ms)
             or plan_required_moves(namespace, soft, now, at_ms)
             or plan_declined_moves(namespace, soft, now, at_ms)
+            or plan_job_moves(namespace, soft, now, at_ms)
             or plan_limit_moves(namespace, soft, now, at_ms)
             or plan_memory_reset(namespace, soft, now)
             or plan_repacking(namespace, soft, now, at_ms)

@@ -14,6 +14,7 @@ from coordinator.core.commands import (
     SettleLease,
 )
 from coordinator.core.controller.cut_offs import gives_up_busy_shards
+from coordinator.core.controller.failed_jobs import is_about_to_fail
 from coordinator.core.controller.mass_failure import is_withheld
 from coordinator.core.controller.withdrawals import should_withdraw
 from coordinator.core.model.actions import Target, targets_of
@@ -78,6 +79,7 @@ def _withdraw(namespace: NamespaceState, soft: SoftState, now: float) -> list[Ha
     unlisted = soft.key_lists.bans()  # such a shard cannot stay with its owner
     moves = soft.work.moves_with_work(namespace)
     moves = [shard for shard in moves if shard.executor not in unlisted.get(shard.key, ())]
+    moves = [shard for shard in moves if not is_about_to_fail(soft, shard)]
     cut_off = {name for name in soft.cut_off if gives_up_busy_shards(soft, name)}
     shards = [shard for shard in moves if should_withdraw(namespace, shard, cut_off)]
     for shard in shards:

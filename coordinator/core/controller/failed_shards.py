@@ -1,10 +1,23 @@
-"""Records the shards that were acknowledged as failed, and notices when they work again."""
+"""Follows each shard whose start has failed or whose task was given up, until it works again.
+
+One failure does not show whether the shard, its executor or a shared dependency is broken. The
+shard is therefore tried on other executors, and its `Standing` holds what that has shown so far:
+
+| Standing  | The shard                            | If it then works                         |
+| UNDECIDED | has failed, and others may fail too  | Its earlier owners are blamed, if it was |
+| SUSPECT   | has failed where other shards work   |   the move that cured it.                |
+| PARKED    | failed everywhere; `poison` sets it  | Shards that broke with it are retried.   |
+| WORKS     | works again, and only keeps its bans |                                          |
+
+Starts are ordered by epoch, and not by the time of their report. Every assignment gets a higher
+epoch, so "a higher epoch has started" means that a start has worked since.
+"""
 
 from math import inf
 from typing import Final
 
 from coordinator.core.controller.health import eligible_pools, is_working, open_names
-from coordinator.core.health.exclusions import Fault
+from coordinator.core.health.exclusions import Exclusion, Fault
 from coordinator.core.health.retries import (
     MEMORY_S,
     PROOF_S,
@@ -20,7 +33,7 @@ from coordinator.core.state.room import current_room
 from coordinator.core.tracking.soft_state import SoftState
 
 PROBE_PROOF_MAX_S: Final = 900.0
-"""The longest time for which a probe must work. A task may have waited a day for its failed job."""
+"""The longest time for which a probe must work. A task may have waited a day for work."""
 
 
 def record_aborted_warmups(namespace: NamespaceState, soft: SoftState, now: float) -> None:
@@ -42,22 +55,55 @@ def record_failures(namespace: NamespaceState, soft: SoftState, now: float) -> N
         return
     available, room = open_names(namespace, soft, now), current_room(namespace)
     for shard in new:
+        executor = shard.previous or ""
         listing = available.difference(soft.key_lists.bans().get(shard.key, ()))
         known = failed.record_failure(shard, eligible_among(room, shard.key, listing), now)
-        order = soft.tasks.order_for(shard)
-        if known.standing is not Standing.PARKED or (order and order.series.may_have_worked):
-            is_suspect = _failed_while_others_work(soft, shard) and shard.previous in available
-            known.standing = Standing.SUSPECT if is_suspect else Standing.UNDECIDED
+        _update_standing(soft, shard, was_owner_open=executor in available)
         _record_regression(namespace, soft, shard)
-        row = soft.exclusions.rows[Fault.FAILURES].get(executor := shard.previous or "")
-        if known.starts and row is not None and row.is_active and row.tested_at is not None:
-            # A probe has failed. The backoff could end before the shard works elsewhere.
+        if known.starts and _is_being_probed(soft, executor):
+            # Blame it at once, because its backoff could end before the shard works elsewhere.
             blame_executor(soft, executor, shard.key, PROOF_S, now)
     if not soft.verdicts.outages:
         soft.verdicts.next_at = now  # before balancing moves any more shards
 
 
+def _is_being_probed(soft: SoftState, executor: str) -> bool:
+    row = soft.exclusions.rows[Fault.FAILURES].get(executor)
+    return row is not None and row.is_active and row.tested_at is not None
+
+
+def _update_standing(soft: SoftState, shard: Shard, *, was_owner_open: bool) -> None:
+    known, order = soft.failures[shard.key], soft.tasks.order_for(shard)
+    may_have_worked = order is not None and order.series.may_have_worked
+    if known.standing is Standing.PARKED and not may_have_worked:
+        return  # its retry has failed, so it is parked again
+    if order is None:
+        starts = _record_failed_start(known, shard.epoch, soft.failures.started_epoch)
+        others_work = known.failed_everywhere and starts.success_epoch < shard.epoch
+    else:
+        known.starts = None
+        known.futile_runs = 0 if may_have_worked else known.futile_runs + 1
+        known.proof_s = PROOF_S + order.series.attempt_s
+        others_work = order.blames_shard
+    known.standing = Standing.SUSPECT if others_work and was_owner_open else Standing.UNDECIDED
+
+
+def _record_failed_start(known: FailedShard, epoch: int, started_epoch: int) -> FailedStarts:
+    """Note the first start of another shard that has worked since this one began to fail.
+
+    A shard is suspected only if it has failed both before and after such a start. A success before
+    its failures fits an outage that has begun since, and one after them an outage that has ended.
+    """
+    starts = known.starts = known.starts or FailedStarts(epoch)
+    # An executor that does not report `starting` makes this very attempt look like a success.
+    is_other_shard = started_epoch != epoch
+    if is_other_shard and started_epoch > starts.first_epoch:
+        starts.success_epoch = min(starts.success_epoch, started_epoch)
+    return starts
+
+
 def _record_regression(namespace: NamespaceState, soft: SoftState, shard: Shard) -> None:
+    """Count the shard against the readiness of the executor on which it began to fail."""
     failed = soft.failures
     first = failed[shard.key].first_executor
     # A new leader does not know where a shard with earlier failures began to fail.
@@ -71,21 +117,6 @@ def _record_regression(namespace: NamespaceState, soft: SoftState, shard: Shard)
         keys.add(shard.key)
         if len(keys) > 2 * len(namespace.shards):  # most have ended since
             failed.first_failed_on[first] = set(filter(namespace.shards.__contains__, keys))
-
-
-def _failed_while_others_work(soft: SoftState, shard: Shard) -> bool:
-    """Note how the shard failed. A start must have failed both before and after another worked."""
-    known, order = soft.failures[shard.key], soft.tasks.order_for(shard)
-    if order is not None:
-        known.starts = None
-        known.futile_runs = 0 if order.series.may_have_worked else known.futile_runs + 1
-        known.proof_s = PROOF_S + order.series.attempt_s
-        return order.blames_shard
-    starts = known.starts = known.starts or FailedStarts(shard.epoch)
-    # An executor that does not report `starting` makes this very attempt look like a success.
-    if starts.first_epoch < soft.failures.started_epoch != shard.epoch:
-        starts.success_epoch = min(starts.success_epoch, soft.failures.started_epoch)
-    return known.failed_everywhere and starts.success_epoch < shard.epoch
 
 
 def follow_failed_shards(namespace: NamespaceState, soft: SoftState, now: float) -> None:
@@ -114,7 +145,7 @@ def follow_failed_shards(namespace: NamespaceState, soft: SoftState, now: float)
 
 
 def _has_recovered(soft: SoftState, shard: Shard, known: FailedShard, now: float) -> bool:
-    """Follow the shard's new run. Return whether it has done a job, or lasted without a failure."""
+    """Follow the shard's new run. Return whether it has done work, or lasted without a failure."""
     series = soft.tasks.of_shard(shard)
     if series is not None and series.has_worked:
         return True
@@ -123,12 +154,12 @@ def _has_recovered(soft: SoftState, shard: Shard, known: FailedShard, now: float
         return soft.heard_at(shard.executor or "") - known.works_since >= known.proof_s
     if series is not None:
         known.works_since, known.last_at = inf, now
-        known.failed_after_move |= series.is_scheduled and series.is_recurring
     return False
 
 
 def _was_cured_by_move(soft: SoftState, shard: Shard, known: FailedShard) -> bool:
-    has_failed_here = known.failed_after_move or soft.tasks.of_shard(shard) is not None
+    """A shard that has also failed on its present owner was cured by something else."""
+    has_failed_here = soft.tasks.of_shard(shard) is not None
     return not (known.failed_everywhere or has_failed_here)
 
 
@@ -147,13 +178,15 @@ def _blame_earlier_owners(soft: SoftState, key: str, now: float) -> None:
         starts_again = known.starts and soft.unstarted.started_epoch(executor) > epoch
         row = soft.exclusions.rows[Fault.FAILURES].get(executor)
         is_counted = row is not None and row.is_active and row.epoch >= epoch
-        works_again = soft.tasks.job_recovered_at.get(executor, -inf) >= known.since
-        if not (starts_again or works_again or is_counted):
+        if not (starts_again or is_counted):
             blame_executor(soft, executor, key, known.proof_s, now)
 
 
-def blame_executor(soft: SoftState, executor: str, key: str, proof_s: float, now: float) -> None:
+def blame_executor(
+    soft: SoftState, executor: str, key: str, proof_s: float, now: float
+) -> Exclusion:
     """Count a shard's failure against an executor."""
     epoch = soft.unstarted.started_epoch(executor)
     row = soft.exclusions.record_incident(Fault.FAILURES, executor, key, epoch, now)
     row.proof_s = min(max(row.proof_s, proof_s), PROBE_PROOF_MAX_S)
+    return row

@@ -65,6 +65,8 @@ def join_command(
     """
     record = namespace.executors.get(heartbeat.executor)
     holder = "" if record is None else record.predecessor or record.incarnation
+    if record is not None:
+        soft.crashes.record_age(namespace, record, at_ms)
     verdict = NO_CRASH
     if holder and (heartbeat.predecessor_dead == holder or not namespace.owned(heartbeat.executor)):
         verdict = assess_crash(namespace, soft, heartbeat.executor, holder, heartbeat.received_at)
@@ -211,6 +213,7 @@ def _closing_commands(
 ) -> list[Command]:
     """Close an expired incarnation, and reassign as many of its shards as one step may."""
     close = _bare_close(namespace, soft, record, cause=cause, now=now, at_ms=at_ms)
+    soft.crashes.record_age(namespace, record, at_ms)
     is_kept = close.reserve_s > 0.0  # then the first command may already finish the removal
     count = removal.BATCH_SHARDS if is_kept else PLANNED_MAX
     first, *rest = _place_batches(

@@ -21,7 +21,19 @@ def count_regressions(namespace: NamespaceState, soft: SoftState, executor: str)
         has_only_failed = series.needs_job and not series.has_worked
         if series.signal is Signal.TASK or has_only_failed:
             count += soft.failures.standing(key) is Standing.WORKS
-    return count
+    return count + _count_failed_jobs(soft, executor)
+
+
+def _count_failed_jobs(soft: SoftState, executor: str) -> int:
+    """A job counts only if the executor may be at fault: not for a few shards, or in an outage."""
+    tracker = soft.job_failures
+    counts = (
+        status.regressed
+        for job, status in tracker.of_executor(executor).items()
+        if status.has_regressed and job not in tracker.outages
+    )
+    moved = sum(one.is_regression for one in tracker.awaited_from(executor))
+    return max(counts, default=0) + moved
 
 
 def backoff_cause(soft: SoftState, executor: str) -> Fault | None:

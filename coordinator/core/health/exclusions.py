@@ -56,6 +56,8 @@ class Exclusion:
     proof_s: float = PROOF_S
     """How long the executor's probe must work. It exceeds the slowest failed attempt."""
     works_since: float = inf
+    job: str | None = None
+    """The scheduled job that fails on the executor, if that is the cause."""
     is_for_store: bool = False
     """Whether the worker was last cut off for its store, and not for a broken pair."""
 
@@ -94,7 +96,7 @@ class Exclusions:
     def release(self, fault: Fault, name: str, now: float) -> None:
         """End an exclusion."""
         row = self.rows[fault][name]
-        row.is_active, row.until = False, min(row.until, now)
+        row.is_active, row.until, row.job = False, min(row.until, now), None
 
     def probe_at(self, executor: str) -> float | None:
         """When a backed-off executor is due for its probe; None while the probe runs."""

@@ -64,8 +64,6 @@ class FailedShard:
     """How many assignments in a row have ended because its task failed without any work."""
     failed_everywhere: bool = False
     """Whether no other executor is left to try. Only then does a retry wait."""
-    failed_after_move: bool = False
-    """Whether its scheduled job has also failed on its current owner. A success ends the report."""
     delay_s: float = 0.0
     retry_at: float = -inf
     proof_s: float = PROOF_S
@@ -99,7 +97,6 @@ class FailedShards(dict[str, FailedShard]):
             known = self[shard.key] = FailedShard(now, now, first_executor=shard.previous or "")
         known.last_epoch, known.last_at, known.works_since = shard.epoch, now, inf
         known.executors[shard.previous or ""] = shard.epoch
-        known.failed_after_move = False
         choices = [shard.pin] if shard.pin in open_names else open_names
         is_exhausted = all(name in known.executors for name in choices)
         if known.failed_everywhere or is_exhausted or len(known.executors) >= TRIED_MAX:

@@ -34,8 +34,6 @@ class Evidence(NamedTuple):
     has_worked: bool = True
     unproven: int = 0
     """The number of running tasks that started too recently to count as working."""
-    is_scheduled: bool = False
-    """Whether only scheduled jobs fail. A peer may seem to work because its runs were not due."""
 
     @property
     def fails(self) -> bool:

@@ -9,6 +9,13 @@ from coordinator.core.model.shard import Shard, StrikeKind
 from coordinator.core.tracking.failures.last_errors import ERRORS_MAX, ShardError
 from coordinator.core.tracking.soft_state import SoftState
 
+FEW_SHARDS: Final = 3
+FEW_SHARDS_RATIO: Final = 0.01
+"""If no more than either of these break at about the same time, nobody is paged for them."""
+
+LARGE_SHARE: Final = 0.2
+"""While more of the shards are broken, and more than one, the page lasts."""
+
 GROUPS_NAMED_MAX: Final = 2
 """Errors quoted in one message, which is a single line."""
 

@@ -32,7 +32,7 @@ def health_of(
         return None
     if namespace.executors[shard.executor].predecessor is not None:
         return Health.STARTING
-    series = soft.tasks.of_shard(shard)
+    series = soft.tasks.of_task_or_job(shard)
     if _is_store_failing(soft, shard.executor) or (series is not None and series.is_down):
         return Health.FAILING
     return Health.RUNNING if soft.unstarted.since_ms(shard) is None else Health.STARTING
@@ -49,7 +49,8 @@ def executor_health(
         return Counter({Health.STARTING: owned})
     if _is_store_failing(soft, executor):
         return Counter({Health.FAILING: owned})
-    failing = min(owned, soft.tasks.failing_count(executor))
+    with_failing_job = len(soft.tasks.scheduled.get(executor, ()))
+    failing = min(owned, soft.tasks.failing_count(executor) + with_failing_job)
     starting = min(owned - failing, soft.unstarted.count(namespace, executor))
     running = owned - failing - starting
     return Counter({Health.STARTING: starting, Health.RUNNING: running, Health.FAILING: failing})
@@ -86,9 +87,11 @@ def _has_current_report(
 
 
 def all_failing_keys(namespace: NamespaceState, soft: SoftState) -> Iterator[str]:
-    """Like `failing_keys`, plus the parked shards and those without a store. Keys can repeat."""
+    """Like `failing_keys`, plus those with a failing job, a park or no store. Keys can repeat."""
     yield from failing_keys(namespace, soft)
     for executor in namespace.executors:
+        owned = namespace.owned(executor)
+        yield from filter(owned.__contains__, soft.tasks.scheduled.get(executor, ()))
         if _is_store_failing(soft, executor):
-            yield from namespace.owned(executor)
+            yield from owned
     yield from namespace.strikes.auto_parked

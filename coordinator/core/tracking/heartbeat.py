@@ -82,6 +82,74 @@ class ReportedFailures(Protocol):
         ...
 
 
+class ReportedJobFailure(Protocol):
+    """A shard whose last run of a scheduled job has failed."""
+
+    @property
+    def for_s(self) -> float:
+        """Seconds since its first failed run here began, or else since the shard arrived."""
+        ...
+
+    @property
+    def last_s(self) -> float | None:
+        """Seconds since its last failed run here began, if there was one."""
+        ...
+
+    @property
+    def ran_s(self) -> float:
+        """How long that run took."""
+        ...
+
+    @property
+    def is_inherited(self) -> bool:
+        """Whether it was failing when the shard arrived."""
+        ...
+
+
+class ReportedJob(Protocol):
+    """How one scheduled job fares on an executor."""
+
+    @property
+    def shards(self) -> int:
+        """The shards for which the job is on."""
+        ...
+
+    @property
+    def failing(self) -> int:
+        """Those whose last run has failed, here or on an earlier owner."""
+        ...
+
+    @property
+    def regressed(self) -> int:
+        """Those of them that began to fail here."""
+        ...
+
+    @property
+    def late(self) -> int:
+        """The shards whose run is overdue and has not begun, except retries."""
+        ...
+
+    @property
+    def worked_s(self) -> float | None:
+        """Seconds since a run last succeeded, if any has."""
+        ...
+
+    @property
+    def failing_s(self) -> float:
+        """The median `for_s` of all failing shards."""
+        ...
+
+    @property
+    def period_s(self) -> float:
+        """The time between the due times of a failing shard."""
+        ...
+
+    @property
+    def failures(self) -> Mapping[str, ReportedJobFailure]:
+        """By key, the failing shards with the lowest `for_s`."""
+        ...
+
+
 class KeyListReport(NamedTuple):
     """How an executor's list of keys differs from the shards."""
 
@@ -181,6 +249,10 @@ class Heartbeat:
     memory: Mapping[str, int] | None = None
     """The memory of the shards that report it, by key."""
     key_list: KeyListReport | None = None
+    jobs: Mapping[str, ReportedJob] = field(default_factory=dict)
+    """Every scheduled job of the executor, by name. Kits before 0.8.0 report none."""
+    wants_probe: bool = False
+    """Whether its readiness check needs a shard, because the process before it has crashed."""
     runs_tasks: bool = False
     declares_capacity: bool = False
     """Whether the heartbeat named `capacity`; otherwise the profile holds the default."""

@@ -91,6 +91,8 @@ def record_heartbeat(namespace: NamespaceState, soft: SoftState, heartbeat: Hear
     if not heartbeat.is_list_unread:
         _record_starts(namespace, soft, heartbeat)
         _record_tasks(namespace, soft, heartbeat)
+    if heartbeat.jobs:
+        soft.job_failures.record(namespace, heartbeat)
     soft.reports.record(namespace, heartbeat)
     record_utilisation(namespace, soft, heartbeat)
     soft.work.record(namespace, heartbeat)
@@ -121,6 +123,9 @@ def _record_tasks(namespace: NamespaceState, soft: SoftState, heartbeat: Heartbe
         return
     started = len(namespace.owned(name)) - soft.unstarted.count(namespace, name)
     soft.tasks.record(namespace, heartbeat, started)
-    for key, series in soft.tasks.down(namespace, name).items():
+    scheduled = soft.tasks.scheduled.get(name, {})
+    if heartbeat.runs_tasks and not heartbeat.jobs:
+        soft.job_failures.record_unnamed(namespace, heartbeat, scheduled, started)
+    for key, series in (soft.tasks.down(namespace, name) | scheduled).items():
         at_ms = heartbeat.at_ms - round(1000 * (heartbeat.received_at - series.last_at))
         soft.errors.record(key, heartbeat.executor, heartbeat.failing[key].error, max(0, at_ms))

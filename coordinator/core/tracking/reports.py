@@ -38,6 +38,7 @@ class ExecutorReports:
         """Executors whose heartbeats include a capacity."""
         self.task_runners: set[str] = set()
         """Executors whose shards are background tasks or commands."""
+        self.wanting_probe: set[str] = set()
         self.listing: set[str] = set()
         """Executors that have listed their shards. They omit the list only if it is unchanged."""
         self.keys: dict[str, tuple[str, ...]] = {}
@@ -107,6 +108,10 @@ class ExecutorReports:
             self._without_busy_ratio.discard(heartbeat.executor)
         elif not heartbeat.joining:  # a new process does not know yet that it may send one
             self._without_busy_ratio.add(heartbeat.executor)
+        if heartbeat.wants_probe:
+            self.wanting_probe.add(heartbeat.executor)
+        else:
+            self.wanting_probe.discard(heartbeat.executor)
         if heartbeat.runs_tasks:
             self.task_runners.add(heartbeat.executor)
         if heartbeat.declares_capacity:
@@ -150,6 +155,7 @@ class ExecutorReports:
         """Forget what the executor's previous incarnation reported."""
         self.declared_capacity.discard(executor)
         self.task_runners.discard(executor)
+        self.wanting_probe.discard(executor)
         self._without_busy_ratio.discard(executor)
         self.listing.discard(executor)
         self._loads.restart(executor)
@@ -174,6 +180,7 @@ class ExecutorReports:
         if (
             namespace.info.window is not None
             or executor in self._tasks.executors
+            or executor in self._tasks.scheduled
             or executor in self._unread
             or self.steady.get(executor) != namespace.assignments_revision(executor)
             or len(self.keys[executor]) != len(namespace.owned(executor))

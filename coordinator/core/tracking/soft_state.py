@@ -22,6 +22,7 @@ from coordinator.core.tracking.arrival import FirstArrival
 from coordinator.core.tracking.balancer import BalancerState, BalanceSamples
 from coordinator.core.tracking.claims import ClaimTracker
 from coordinator.core.tracking.failures.crashes import CrashTracker
+from coordinator.core.tracking.failures.jobs import JobFailureTracker
 from coordinator.core.tracking.failures.last_errors import LastErrors
 from coordinator.core.tracking.failures.mass_failure import MassFailureTracker
 from coordinator.core.tracking.failures.tasks import TaskFailureTracker
@@ -81,6 +82,7 @@ class SoftState:
         self.failures = FailedShards()
         self.parks = Parks()
         self.tasks = TaskFailureTracker(self.failures)
+        self.job_failures = JobFailureTracker()
         self.unstarted = UnstartedShards()
         self.errors = LastErrors()
 
@@ -202,6 +204,7 @@ class SoftState:
         self.reports.reset(executor)
         self.overloads.forget(executor)
         self.tasks.forget(executor)
+        self.job_failures.forget(executor)
         self.unstarted.forget(executor)
 
     def record_claims(

@@ -60,6 +60,7 @@ async def test_first_heartbeat_joins_and_returns_the_lease(api: ApiClient):
         "accepts_store": True,
         "accepts_notice": True,
         "accepts_extensions": True,
+        "accepts_jobs": True,
         "accepts_failing": True,
         "report_interval_s": 0.0,
         "release_timeout_s": 30.0,

@@ -86,7 +86,7 @@ class TaskWorld(World):
                 task.started_at = self.now + min(2.0**task.count, 25.0)
                 task.count += 1
             running_s = max(0.0, self.now - task.started_at)
-            if running_s >= 120 or (running_s and self.flags.get("is_scheduled")):
+            if running_s >= 120:
                 task.count = 0
             if task.count:
                 for_s = self.now - task.first_failed_at
@@ -416,37 +416,6 @@ def test_a_broken_host_gets_only_probes_until_it_is_repaired(attempt_s, did_work
     assert not world.leader_commands(commands.ParkPoison)
     world.fails = lambda _executor, _key: False
     world.run_until(lambda w: w.shard_counts["e1"] >= 3, within_s=500)
-
-
-def scheduled_world():
-    world = TaskWorld(shards=24)
-    world.flags = {"is_scheduled": True, "needs_job": True, "may_have_worked": True}
-    return world
-
-
-@pytest.mark.parametrize("lasts_s", [25, 45, 100])
-def test_an_outage_is_not_the_fault_of_the_executor_whose_jobs_were_due_first(lasts_s):
-    world = scheduled_world()
-    first, since = world.keys_owned_by("e1"), world.now
-    world.fails = lambda _executor, key: (0 if key in first else 55) < world.now - since < lasts_s
-    for _ in range(lasts_s + 40):
-        assert not world.run_for(1).backed_off
-
-
-def test_jobs_that_move_as_an_outage_ends_do_not_count_against_their_executor():
-    world = scheduled_world()
-    *moved, stays = world.keys_owned_by("e1")[:3]
-    world.revoked = set(moved)
-    world.run_for(25).revoked.add(stays)
-    world.run_until(lambda w: w.shard_counts["e1"] == 6, within_s=30)
-    world.revoked.clear()
-    assert not world.run_for(30).soft_state.exclusions.was_backed_off("e1")
-
-
-def test_an_executor_is_backed_off_once_its_failed_jobs_work_elsewhere():
-    world = scheduled_world()
-    world.fails = lambda executor, _key: executor == "e1"
-    world.run_until(lambda w: w.backed_off == {"e1"} and not w.shard_counts["e1"], within_s=55)
 
 
 def test_a_probe_must_outlast_a_timeout_although_another_shard_failed_at_once():

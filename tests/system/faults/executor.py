@@ -7,11 +7,13 @@ the arguments of `Executor`, both in JSON.
 import asyncio
 import json
 import sys
+import time
 from pathlib import Path
 
 import msgspec
 
 from shard_coordinator import Executor, Shard
+from shard_coordinator.executor.shards.runner import ShardRunner
 
 
 class Behaviour(msgspec.Struct, frozen=True):
@@ -20,6 +22,11 @@ class Behaviour(msgspec.Struct, frozen=True):
     loads: dict[str, float] = {}
     has_task: bool = False
     """Whether it runs a task instead of the start and stop callbacks. This is read only once."""
+    has_job: bool = False
+    """Likewise for a daily job with a timeout."""
+    failing_jobs: list[str] = []
+    hanging_work: list[str] = []
+    """The shards whose job or block hangs. It is reported as 15 minutes older than it is."""
     failing_tasks: list[str] = []
     failing_starts: list[str] = []
     hanging_starts: list[str] = []
@@ -31,7 +38,16 @@ async def run(path: Path, options: dict) -> None:
     def behaviour():
         return msgspec.json.decode(path.read_bytes(), type=Behaviour)
 
+    def sync(shard: Shard):
+        while shard.key in behaviour().hanging_work:
+            time.sleep(0.5)
+        if shard.key in behaviour().failing_jobs:
+            raise PermissionError("the token was revoked")
+
     async def work(shard: Shard):
+        if shard.key in behaviour().hanging_work:
+            with shard.in_use():
+                await asyncio.Event().wait()
         while shard.key not in behaviour().failing_tasks:  # noqa: ASYNC110 - polls a file
             await asyncio.sleep(0.5)
         raise ConnectionError("the database is down")
@@ -51,7 +67,13 @@ async def run(path: Path, options: dict) -> None:
     def loads():
         return behaviour().loads
 
-    if behaviour().has_task:
+    if behaviour().hanging_work:
+        ages = ShardRunner.oldest_jobs
+        ShardRunner.oldest_jobs = lambda runner, now: ages(runner, now + 900)
+    if behaviour().has_job:
+        executor = Executor(loads=loads, **options)
+        executor.job(every=86_400, timeout_s=5)(sync)
+    elif behaviour().has_task:
         executor = Executor(loads=loads, **options)
         executor.task(work)
     else:

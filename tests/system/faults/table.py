@@ -379,6 +379,34 @@ async def three_executors_are_lost_one_by_one(site):
         await site.wait_for_owners([f"e{number}" for number in range(lost + 1, 5)])
 
 
+async def _run_until_hold(site, behaviour, kind):
+    await site.create_namespace()
+    site.set_behaviour("e1", behaviour)
+    await site.start_executor("e1")
+
+    async def is_held():
+        return any(hold.kind == kind for hold in await site.operator.holds())
+
+    await until(is_held, 30 + WAIT_S)
+
+
+@fault("ShardsFailing", "WorkRunsLong", warning="Job sync fails")
+async def every_job_hangs_beyond_its_timeout(site):
+    await _run_until_hold(site, Behaviour(has_job=True, hanging_work=KEYS), "failing")
+    yield
+    site.set_behaviour("e1", Behaviour())
+
+
+@reminder("JobsFailing")
+async def a_job_fails_for_one_tenant(site):
+    await _run_until_hold(site, Behaviour(has_job=True, failing_jobs=["3"]), "jobs_failing")
+
+
+@reminder("WorkRunsLong")
+async def a_block_hangs(site):
+    await _run_until_hold(site, Behaviour(has_task=True, hanging_work=["3"]), "long_job")
+
+
 @reminder("JobsLate")
 async def scheduled_runs_wait_for_ten_minutes(site):
     await site.start_fleet(1)

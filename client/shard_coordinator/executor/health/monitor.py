@@ -120,7 +120,11 @@ class HealthMonitor:
         if (response := self._heartbeats.last_response) is None:
             return
         started, failures = runner.started(), runner.failures.report(now)
-        failing = sum(_is_failing(failures[one.key]) for one in started if one.key in failures)
+        failing = {
+            one.key for one in started if one.key in failures and _is_failing(failures[one.key])
+        }
+        regressed = {key for key in failing if not failures[key].is_scheduled}
+        regressed |= failing & self._scheduler.failures.regressed_keys()
         failed, succeeded, next_runs_s = self._scheduler.failures.results()
         if not self._scheduler.jobs and any(one.needs_job for one in failures.values()):
             failed.add(_BLOCKS)
@@ -131,7 +135,7 @@ class HealthMonitor:
             list_problem=self._list_problem(),
             assigned=len(runner.granted()),
             started=len(started),
-            failing=failing,
+            failing=len(regressed),
             failed_jobs=frozenset(failed),
             succeeded_jobs=frozenset(succeeded),
             next_runs_s=tuple(next_runs_s.items()),
@@ -139,11 +143,13 @@ class HealthMonitor:
             regressions=response.regressions,
             backoff=response.backoff,
             is_outage=response.is_outage,
+            follows_crash=self._heartbeats.follows_crash,
         )
         self._reason = self._readiness.check(facts, now)
+        self._heartbeats.wants_probe = self._readiness.wants_probe
         self._values = {
             "shards": len(started),
-            "shards_failing": failing,
+            "shards_failing": len(failing),
             "oldest_work_seconds": max(runner.oldest_jobs(now).values(), default=0.0),
             "job_late_seconds": self._scheduler.late_s() if self._scheduler.jobs else 0.0,
         }

@@ -3,6 +3,10 @@
 A new executor is on probation: it is not ready while most of its shards fail. Only the leader knows
 which shards were broken before they arrived, so it counts the others, as *regressions*. After the
 probation the rule is that of a web worker, which stays ready unless it is worse off than its peers.
+
+An empty executor is ready, because a standby must not stall a rollout. But a release that dies of
+its first shard restarts empty too. After such a crash, the executor therefore asks the leader for a
+shard, and is not ready without one. It waits only so long, because there may be none to give.
 """
 
 import math
@@ -10,7 +14,8 @@ from dataclasses import dataclass
 from typing import Final
 
 PROBATION_S: Final = 600.0  # of running shards, without most of them failing
-FIRST_RESULT_S: Final = 300.0  # the longest wait for a first start, or a job's first run
+FIRST_RESULT_S: Final = 300.0  # the longest wait for a probe, a first start, or a first run
+PROBE_S: Final = 60.0  # of being ready with shards, after which an earlier crash is forgotten
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -21,7 +26,7 @@ class Facts:
     list_problem: str = ""  # why it cannot follow its keys
     assigned: int = 0
     started: int = 0
-    failing: int = 0  # of the started shards
+    failing: int = 0  # of the started shards; this and the next omit jobs that arrived failing
     failed_jobs: frozenset[str] = frozenset()
     succeeded_jobs: frozenset[str] = frozenset()
     next_runs_s: tuple[tuple[str, float], ...] = ()  # by job, not counting retries
@@ -29,13 +34,16 @@ class Facts:
     regressions: int = 0
     backoff: str = ""
     is_outage: bool = False
+    follows_crash: bool = False  # the previous process crashed during its probation
 
 
 class Readiness:
     """Remembers what the facts of one moment do not show."""
 
     def __init__(self) -> None:
-        self._is_proven = False
+        self.wants_probe = False
+        self._is_proven = self._is_probe_over = False
+        self._empty_since = self._probed_since = math.inf
         self._has_shards_since = self._works_since = math.inf
         self._failed_jobs: set[str] = set()
         self._succeeded_jobs: set[str] = set()
@@ -44,6 +52,19 @@ class Readiness:
 
     def check(self, facts: Facts, now: float) -> str:
         """Return why the executor is not ready, or an empty text if it is."""
+        reason = self._check_shards(facts, now)
+        is_probed = not reason and facts.assigned > 0
+        is_empty = not reason and not facts.assigned
+        self._probed_since = min(self._probed_since, now) if is_probed else math.inf
+        self._empty_since = min(self._empty_since, now) if is_empty else math.inf
+        self._is_probe_over |= now >= self._probed_since + PROBE_S
+        self._is_probe_over |= now >= self._empty_since + FIRST_RESULT_S
+        self.wants_probe = facts.follows_crash and not self._is_probe_over
+        if self.wants_probe and is_empty:
+            return "the previous process crashed; waiting for a shard to show that this one works"
+        return reason
+
+    def _check_shards(self, facts: Facts, now: float) -> str:
         self._has_shards_since = min(self._has_shards_since, now) if facts.assigned else math.inf
         working = self._count_working(facts)
         regressions = self._count_regressions(facts, working)

@@ -1,7 +1,7 @@
 """Begins runs when they are due and a slot is free."""
 
 import math
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from datetime import UTC
 from functools import partial
 from typing import Final
@@ -111,6 +111,10 @@ class Dispatcher:
         now_ms = self._records.now_ms()
         job = self._queue.next_beside(self._running, now_ms)
         return math.inf if job is None else max(0, job.ready_ms - now_ms)
+
+    def late(self) -> Iterator[ShardJob]:
+        """Yield the jobs that have waited for a slot for a second or more, except retries."""
+        return self._queue.overdue(self._records.now_ms() - 1000)
 
     def late_s(self) -> float:
         """Return how long the most overdue run has waited, for a slot, a run or its schedule."""

@@ -1,14 +1,40 @@
 """Tells the leader and the readiness check which jobs fail, and which work."""
 
+import heapq
 import math
-from collections.abc import Callable, Collection, Mapping
+import statistics
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Iterable, Mapping
+from dataclasses import dataclass
 from typing import Final
+
+from msgspec.structs import replace
 
 from shard_coordinator._support.user_code.redaction import redacted
 from shard_coordinator.executor.jobs.progress import ShardJob
 from shard_coordinator.executor.jobs.tenants import Tenant, all_jobs
 from shard_coordinator.executor.shards.failures import ERRORS_MAX
-from shard_coordinator.protocol import Failures
+from shard_coordinator.protocol import Failures, JobFailure, JobReport
+
+_LISTED_MAX: Final = 50  # failing shards that a heartbeat names for each job
+
+
+@dataclass(slots=True)
+class _FailingHere:
+    """What this executor has seen of one shard's failing job. Times are the starts of runs."""
+
+    first_ms: int  # of the shard itself, until a run has failed here
+    is_inherited: bool
+    last_ms: int | None = None
+    duration_ms: int = 0
+
+    def describe(self, now_ms: int) -> JobFailure:
+        return JobFailure(
+            for_s=_age_s(self.first_ms, now_ms),
+            last_s=None if self.last_ms is None else _age_s(self.last_ms, now_ms),
+            ran_s=self.duration_ms / 1000,
+            is_inherited=self.is_inherited,
+        )
 
 
 class FailureReports:
@@ -18,28 +44,76 @@ class FailureReports:
         self, names: Collection[str], tenants: Mapping[str, Tenant], now_ms: Callable[[], int]
     ) -> None:
         self._names, self._tenants, self._now_ms = names, tenants, now_ms
-        self._failing: Final[dict[ShardJob, None]] = {}  # in the order of their last failures
+        self._failing: Final[dict[ShardJob, _FailingHere]] = {}  # ordered by last failure
+        self._on: Final = defaultdict[str, set[ShardJob]](set)
+        self._worked_ms: Final[dict[str, int]] = {}
 
     def update(self, job: ShardJob) -> None:
-        """Take note of a job that has arrived, failed or succeeded."""
-        self._failing.pop(job, None)
-        if job.failed is not None:
-            self._failing[job] = None
+        """Take note of a job that has arrived, got its schedule, failed or succeeded."""
+        name, now_ms, seen = job.definition.name, self._now_ms(), self._failing.pop(job, None)
+        if job.is_off:
+            self.forget(job)
+            return
+        self._on[name].add(job)
+        if (failed := job.failed) is not None:
+            seen = self._failing[job] = seen or _FailingHere(now_ms, not failed.is_here)
+            if failed.is_here:
+                began_ms = now_ms - failed.duration_ms
+                if seen.last_ms is None:
+                    seen.first_ms = began_ms
+                seen.last_ms, seen.duration_ms = began_ms, failed.duration_ms
+        elif job.has_succeeded:
+            self._worked_ms[name] = now_ms
 
     def forget(self, job: ShardJob) -> None:
         """Drop a job that no longer runs here."""
         self._failing.pop(job, None)
+        self._on[job.definition.name].discard(job)
+
+    def by_job(self, late: Iterable[ShardJob]) -> dict[str, JobReport]:
+        """Describe every job, given the runs that are late. It visits no idle shard."""
+        late_counts = Counter(job.definition.name for job in late)
+        failing: dict[str, dict[ShardJob, _FailingHere]] = {name: {} for name in self._names}
+        for job, seen in self._failing.items():
+            failing[job.definition.name][job] = seen
+        return {name: self._report(name, failing[name], late_counts[name]) for name in failing}
+
+    def _report(self, name: str, failing: Mapping[ShardJob, _FailingHere], late: int) -> JobReport:
+        now_ms, worked_ms = self._now_ms(), self._worked_ms.get(name)
+        report = JobReport(
+            shards=len(self._on[name]),
+            late=late,
+            worked_s=None if worked_ms is None else _age_s(worked_ms, now_ms),
+        )
+        if not failing:
+            return report
+        newest = heapq.nlargest(_LISTED_MAX, failing, key=lambda job: failing[job].first_ms)
+        since_ms = statistics.median_high(seen.first_ms for seen in failing.values())
+        schedule = newest[0].schedule
+        return replace(
+            report,
+            failing=len(failing),
+            regressed=sum(not seen.is_inherited for seen in failing.values()),
+            failing_s=_age_s(since_ms, now_ms),
+            period_s=0.0 if schedule is None else schedule.period_ms / 1000,
+            failures={job.record.key: failing[job].describe(now_ms) for job in newest},
+        )
+
+    def regressed_keys(self) -> set[str]:
+        """Return the shards with a job that began to fail here."""
+        return {job.record.key for job, seen in self._failing.items() if not seen.is_inherited}
 
     def results(self) -> tuple[set[str], set[str], dict[str, float]]:
-        """Name the jobs that fail and that have succeeded, with the seconds to each first run."""
+        """Name the jobs that began to fail here and that succeeded, and time each first run."""
         failed, succeeded, now_ms = set(), set(), self._now_ms()
         first_runs_s: dict[str, float] = {}
         for job in all_jobs(self._tenants):
             name = job.definition.name
             if job.has_succeeded:
                 succeeded.add(name)
-            elif job.failed is not None:
-                failed.add(name)
+            elif (seen := self._failing.get(job)) is not None:
+                if not seen.is_inherited:
+                    failed.add(name)
             else:
                 due_in_s = (job.ready_ms - now_ms) / 1000
                 first_runs_s[name] = min(due_in_s, first_runs_s.get(name, math.inf))
@@ -63,6 +137,10 @@ class FailureReports:
             if entry is not None and entry.for_s >= report.get(job.record.key, entry).for_s:
                 report[job.record.key] = entry
         return report
+
+
+def _age_s(at_ms: int, now_ms: int) -> float:
+    return max(0, now_ms - at_ms) / 1000
 
 
 def _describe(job: ShardJob, now_ms: int, *, with_error: bool) -> Failures | None:

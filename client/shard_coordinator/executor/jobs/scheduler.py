@@ -25,7 +25,7 @@ from shard_coordinator.executor.jobs.tenants import Tenant, all_jobs
 from shard_coordinator.executor.session.profile import ExecutorProfile
 from shard_coordinator.executor.shards.shard_run import ShardRun
 from shard_coordinator.load import LoadRecorder
-from shard_coordinator.protocol import JobProgress
+from shard_coordinator.protocol import JobProgress, JobReport
 from shard_coordinator.shard import Shard
 
 _log: Final = logging.getLogger("client.jobs")
@@ -196,6 +196,10 @@ class Scheduler:
     def run_counts(self) -> dict[str, RunCounts]:
         """Return the totals of every job, also before its first run. Thread-safe."""
         return {name: self._results.counts.get(name, RunCounts()) for name in list(self.jobs)}
+
+    def report(self) -> dict[str, JobReport]:
+        """Describe each job for a heartbeat."""
+        return self.failures.by_job(self._dispatcher.late())
 
     def last_error(self, key: str) -> tuple[str, int] | None:
         """Return the text and the fence's epoch of a failing job of the shard, if it has one."""

@@ -83,6 +83,8 @@ class HeartbeatSender:
         self.status = "active"  # as reported by the coordinator
         self.is_cut_off = False  # likewise
         self.should_report_starts = False  # likewise
+        self.follows_crash = False  # likewise, when this process first joined
+        self.wants_probe = False  # set by the readiness check
         self.joined: Final = asyncio.Event()  # set by the first acknowledged heartbeat
         self.leave_acknowledged: Final = asyncio.Event()
         self.can_hand_off = True  # false once the coordinator says that nobody takes the shards
@@ -116,6 +118,7 @@ class HeartbeatSender:
         self._sends_store = False  # likewise
         self._sends_notice = False  # likewise
         self._sends_extensions = False  # likewise
+        self._sends_jobs = False  # likewise
         self._is_joining = True
         self._is_leaving = False
         self._back_within_s: float | UnsetType = UNSET
@@ -255,7 +258,9 @@ class HeartbeatSender:
         process = rejected.process or ProcessSignals()
         has_time_fields = process.busy_ratio is not UNSET or process.move_pause_s is not UNSET
         has_task_fields = has_did_work or rejected.job_ages or rejected.runs_tasks
-        if has_time_fields or rejected.child_errors or _has_recovery_fields(rejected):
+        if rejected.jobs or rejected.wants_probe:
+            self._sends_jobs = False  # a node of 0.7.0 leads now
+        elif has_time_fields or rejected.child_errors or _has_recovery_fields(rejected):
             self._sends_extensions = False  # a node of 0.6.0 leads now
         elif has_task_fields or rejected.key_list is not UNSET or rejected.notice:
             self._sends_notice = False  # a node of 0.5.0 leads now
@@ -272,6 +277,8 @@ class HeartbeatSender:
         return True
 
     def _apply_settings(self, renewal: HeartbeatAnswer) -> None:
+        if self.last_response is None:
+            self.follows_crash = renewal.follows_crash
         self.last_response = renewal
         self._lease_ttl_s = renewal.lease_ttl_s
         self.interval_s = max(0.01, renewal.heartbeat_interval_s)
@@ -293,6 +300,7 @@ class HeartbeatSender:
         self._sends_store = renewal.accepts_store
         self._sends_notice = renewal.accepts_notice
         self._sends_extensions = renewal.accepts_extensions
+        self._sends_jobs = renewal.accepts_jobs
         if (recorded := self.monitor.recorded) is not None:
             recorded.is_cpu_only = renewal.wants_cpu_loads or not renewal.accepts_extensions
         self.is_cut_off = renewal.is_cut_off
@@ -328,6 +336,7 @@ class HeartbeatSender:
             max_shards=profile.max_shards,
             max_memory=profile.max_memory,
             runs_tasks=self.runs_tasks and self._sends_notice,
+            wants_probe=self.wants_probe and self._sends_jobs,
             process=process,
             traffic=self._read_traffic(),
             warning=self._warnings() if self.reports_failures else "",
@@ -337,6 +346,8 @@ class HeartbeatSender:
             else {},
             job_ages=self._job_ages(now) if self._sends_notice else {},
         )
+        if self._sends_jobs and self._runner.jobs is not None:
+            heartbeat = replace(heartbeat, jobs=self._runner.jobs.report())
         failing = self._runner.failures.report(
             now, with_work=self._sends_notice, with_jobs=self._sends_extensions
         )

@@ -263,6 +263,9 @@ class ShardRunner:
             if shard is not None:
                 last = self.failures.last_error(shard.handle)
                 if last is None and self.jobs is not None:
+                    # Only a leader of 0.7.0 gives up for a job. It repeats the order.
+                    if shard.handle.activity.work():
+                        continue
                     last = self.jobs.last_error(ref.key)
                 error, epoch = last or ("its task failed", 0)
                 self.feed(GivenUp(ref.key, ref.epoch, error, epoch))

@@ -18,6 +18,7 @@ from shard_coordinator.executor.runs.run import Run
 from shard_coordinator.executor.shards.failures import FailureLog
 from shard_coordinator.executor.shards.work import Step, WorkWait, WorkWaits
 from shard_coordinator.lease import Lease
+from shard_coordinator.protocol import JobReport
 from shard_coordinator.shard import HandleState, Shard
 
 _log: Final = logging.getLogger("client.bodies")
@@ -43,6 +44,9 @@ class ScheduledJobs(Protocol):
 
     async def stop(self, shard: Shard) -> None:
         """Return once the shard may be released. Its other code has stopped."""
+
+    def report(self) -> dict[str, JobReport]:
+        """Describe each job for a heartbeat."""
 
     def last_error(self, key: str) -> tuple[str, int] | None:
         """Return the text and the fence's epoch of a failing job of the shard, if it has one."""

@@ -1,7 +1,8 @@
 """Moves one light shard, as a probe, to test whether an executor can start shards.
 
-A probe tests a backed-off executor. When no other shard is starting, it also distinguishes a broken
-shard from a broken dependency. Each probe interrupts a healthy shard, so probes back off too.
+A probe tests an executor that is backed off, or that asks for one after a crash. When no other
+shard is starting, it also distinguishes a broken shard from a broken dependency. Each probe
+interrupts a healthy shard, so probes back off too.
 """
 
 from itertools import islice
@@ -9,7 +10,7 @@ from typing import Final
 
 from coordinator.core.commands import Command, StartHandoffs
 from coordinator.core.controller.fleet import build_fleet
-from coordinator.core.controller.health import backed_off
+from coordinator.core.controller.health import backed_off, open_names
 from coordinator.core.health.exclusions import DELAYS, Fault
 from coordinator.core.health.retries import Standing
 from coordinator.core.health.verdict import Signal
@@ -37,7 +38,7 @@ def plan_probe(namespace: NamespaceState, soft: SoftState, now: float, at_ms: in
         target = _target_for_starts(namespace, soft, now)
     else:
         soft.failures.probe_at = None
-        target = _backed_off_target(namespace, soft, now)
+        target = _backed_off_target(namespace, soft, now) or _unproven_target(namespace, soft, now)
     if not target or (move := _lightest_move(namespace, soft, target, now)) is None:
         return []
     return [StartHandoffs(namespace=namespace.info.name, moves=(move,), at_ms=at_ms)]
@@ -80,6 +81,16 @@ def _backed_off_target(namespace: NamespaceState, soft: SoftState, now: float) -
     return ""
 
 
+def _unproven_target(namespace: NamespaceState, soft: SoftState, now: float) -> str:
+    """An empty executor that cannot become ready without a shard, because it follows a crash."""
+    empty = {name for name in soft.reports.wanting_probe if not namespace.owned(name)}
+    if not empty:
+        return ""
+    receiving = {namespace.shards[key].target for key in namespace.in_flight}
+    names = (empty & open_names(namespace, soft, now)) - receiving
+    return min((name for name in names if not soft.exclusions.backoffs(name)), default="")
+
+
 def _lightest_move(
     namespace: NamespaceState, soft: SoftState, target: str, now: float
 ) -> HandoffStart | None:
@@ -90,6 +101,8 @@ def _lightest_move(
     fleet = build_fleet(namespace, soft, now)
     pool = namespace.pool_of(namespace.executors[target])
     sources = (e.name for e in fleet.open_executors.values() if e.name != target and e.pool == pool)
+    # One that is proving itself keeps its only shard.
+    sources = (n for n in sources if n not in soft.reports.wanting_probe or fleet.counts[n] > 1)
     source = max(sources, key=fleet.counts.__getitem__, default="")
     shards = (namespace.shards[key] for key in islice(namespace.owned(source), CANDIDATES_MAX))
     shard = min(
@@ -102,7 +115,7 @@ def _lightest_move(
             and fleet.allows(candidate.key, target)
         ),
         key=lambda candidate: (
-            soft.tasks.of_shard(candidate) is not None,
+            soft.tasks.of_task_or_job(candidate) is not None,
             soft.failures.standing(candidate.key) is not Standing.WORKS,
             candidate.marks is not UNMARKED,
             candidate.key in soft.reports.connected.get(source, ()),

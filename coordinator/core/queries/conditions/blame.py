@@ -12,8 +12,14 @@ from coordinator.core.health.retries import Standing
 from coordinator.core.health.verdict import Signal
 from coordinator.core.model.shard import Shard
 from coordinator.core.queries.conditions.executors import RECENT_MINUTES
+from coordinator.core.queries.conditions.failed_jobs import describe_failing_jobs
 from coordinator.core.queries.conditions.model import Finding, Observation, Severity
-from coordinator.core.queries.failures import describe_errors
+from coordinator.core.queries.failures import (
+    FEW_SHARDS,
+    FEW_SHARDS_RATIO,
+    LARGE_SHARE,
+    describe_errors,
+)
 from coordinator.core.queries.shard_health import EXAMINED_MAX, failing_keys
 from coordinator.core.queries.traffic import describe_unreachable, list_names, unreachable_hosts
 from coordinator.core.tracking.failures.tasks import FailureSeries
@@ -22,18 +28,11 @@ from coordinator.core.tracking.soft_state import SoftState
 STORE_FAILING_S: Final = 10.0
 """How long a store must fail before that needs attention. A database restarts faster."""
 
-FEW_SHARDS: Final = 3
-FEW_SHARDS_RATIO: Final = 0.01
-"""If no more than either of these break at about the same time, nobody is paged for them."""
-
-LARGE_SHARE: Final = 0.2
-"""While more of the shards are broken, and more than one, the page lasts."""
-
 RESTARTS_MIN: Final = 3
 
 
 def failing_shards(seen: Observation) -> Iterator[Finding]:
-    """Shards that keep failing for an unknown reason, many that just broke, or over a fifth.
+    """Tasks that keep failing for an unknown reason, or a task or job that fails for many shards.
 
     This pages. A few shards that are known to be broken are left out, so that the page ends, and
     the next fault pages again.
@@ -57,6 +56,8 @@ def failing_shards(seen: Observation) -> Iterator[Finding]:
         sentences.append(f"{len(broken)} of {total} shards are broken.")
     if sentences:
         yield Finding(" ".join(sentences))
+    if message := describe_failing_jobs(seen, is_widespread=True):
+        yield Finding(message, "job_widespread")
 
 
 def _keeps_failing(soft: SoftState, shard: Shard) -> bool:

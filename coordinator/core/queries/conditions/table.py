@@ -6,8 +6,13 @@ loops, for a warning whose kind it does not know.
 
 from typing import Final
 
-from coordinator.core.queries.conditions import assignment, balancing, blame, executors
+from coordinator.core.queries.conditions import assignment, balancing, blame, executors, failed_jobs
 from coordinator.core.queries.conditions.model import Alert, Condition, Severity
+
+_FIX_TASK: Final = "Fix the error: see `{ctl} shard list --health failing`. Tasks are retried."
+_FIX_JOB: Final = (
+    "Fix the error: see `{ctl} job list JOB`. To retry at once, run `{ctl} job run JOB KEY`."
+)
 
 CONDITIONS: Final = (
     Condition(
@@ -39,10 +44,14 @@ CONDITIONS: Final = (
         blame.failing_shards,
         Severity.WARNING,
         Alert("ShardsFailing", "page", for_minutes=1),
-        dict.fromkeys(
-            ("failing", "tasks_failing"),
-            "Fix the error: see `{ctl} shard list --health failing`. Tasks are retried.",
-        ),
+        {"failing": _FIX_TASK, "tasks_failing": _FIX_TASK, "job_widespread": _FIX_JOB},
+    ),
+    Condition(
+        "jobs_failing",
+        failed_jobs.failing_jobs,
+        Severity.NOTICE,
+        Alert("JobsFailing", "ticket", for_minutes=5),
+        {"jobs_failing": _FIX_JOB},
     ),
     Condition(
         "task_restarts",
@@ -68,9 +77,9 @@ CONDITIONS: Final = (
         "long_job",
         executors.long_jobs,
         Severity.NOTICE,
-        alert=None,
-        remedies={
-            "long_job": "See `{ctl} shard show KEY`. If the job hangs, give its calls a timeout,"
+        Alert("WorkRunsLong", "ticket"),
+        {
+            "long_job": "See `{ctl} shard show KEY`. If the work hangs, give its calls a timeout,"
             " and restart its executor."
         },
     ),

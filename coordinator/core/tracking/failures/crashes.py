@@ -4,12 +4,14 @@ Strikes are replicated, but a new leader counts crashes from zero. Undercounting
 adds evidence against a shard.
 """
 
+from collections import deque
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from itertools import islice
 from typing import Final, NamedTuple
 
 from coordinator.core.model.shard import Shard, StrikeKind
+from coordinator.core.model.types import CloseCause, Executor
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state.poison import (
     STORM_LEASES,
@@ -25,6 +27,9 @@ FORGET_EVERY_S: Final = 10.0
 
 SCAN_MAX: Final = 500
 """Shards whose strikes one step examines or clears. 500 long keys fill a quarter of a log entry."""
+
+PROBATION_S: Final = 600.0
+"""A process that has run for this long has proven its release, as in the kit's readiness check."""
 
 CRASHES_MAX: Final = 1024
 """Crashes kept. More than this in ten minutes is a storm in any fleet."""
@@ -60,6 +65,8 @@ class CrashTracker:
     last_at: float = float("-inf")
     next_scan_at: float = float("-inf")
     """When the next scan for expired strikes is due."""
+    _proven: deque[tuple[str, str]] = field(default_factory=lambda: deque(maxlen=CRASHES_MAX))
+    """The incarnations that crashed after their probation."""
     _scan: Iterator[str] | None = None
     """The keys that remain in the current scan."""
     _trial: tuple[float, float] = (0.0, 0.0)
@@ -98,6 +105,26 @@ class CrashTracker:
             and 2 * crash_count > namespace.strikes.crashes
         )
         return CrashVerdict(is_crash=True, withhold_at=crash_count if should_withhold else 0)
+
+    def record_age(self, namespace: NamespaceState, record: Executor, at_ms: int) -> None:
+        """Note whether an incarnation that is about to be closed has completed its probation."""
+        proven_ms, owned = at_ms - 1000 * PROBATION_S, namespace.owned(record.id)
+        if record.joined_at_ms > proven_ms:
+            return
+        # A standby that dies of its first shard has proven nothing by waiting.
+        if not owned or any(namespace.shards[key].since_ms <= proven_ms for key in owned):
+            self._proven.append((record.id, record.incarnation))
+
+    def has_crashed_early(self, namespace: NamespaceState, executor: str) -> bool:
+        """Whether the executor's last closed incarnation crashed, and not after its probation.
+
+        The crash is read from the replicated state, because a crash loop can outlast a leader.
+        """
+        for closed, cause in reversed(namespace.closed.items()):
+            if closed[0] == executor:
+                is_crash = cause in (CloseCause.EXPIRED, CloseCause.SUPERSEDED)
+                return is_crash and closed not in self._proven
+        return False
 
     def is_recorded(self, executor: str, incarnation: str) -> bool:
         """Whether this incarnation's crash is already recorded."""

@@ -47,7 +47,6 @@ class FailureSeries:
     """Whether a job is known to have succeeded under this epoch."""
     is_recurring: bool
     """Whether it has failed several times, and no job has succeeded since."""
-    is_scheduled: bool
 
     @property
     def is_down(self) -> bool:
@@ -78,6 +77,8 @@ class TaskFailureTracker:
     def __init__(self, failed: FailedShards) -> None:
         self._failed = failed
         self._series: dict[str, dict[str, FailureSeries]] = {}
+        self.scheduled: dict[str, dict[str, FailureSeries]] = {}
+        """By executor, the shards that have a failing job. They are no evidence about tasks."""
         self._failing_counts: Counter[str] = Counter()
         self.evidence: dict[str, dict[Signal, Evidence]] = {}
         """By executor that reports failures. The silence of the others proves nothing."""
@@ -85,8 +86,6 @@ class TaskFailureTracker:
         self.tests: set[str] = set()
         """The shards that were given up only to see whether they work elsewhere."""
         self.failures_total = 0
-        self.job_recovered_at: dict[str, float] = {}
-        """By executor, when a scheduled job last ended its failures without a move."""
 
     @property
     def executors(self) -> Collection[str]:
@@ -96,22 +95,21 @@ class TaskFailureTracker:
     def record(self, namespace: NamespaceState, heartbeat: Heartbeat, started: int) -> None:
         """Replace the report of an executor that has `started` so many of its shards."""
         name, now = heartbeat.executor, heartbeat.received_at
-        before, owned = self._series.pop(name, {}), namespace.owned(name)
+        tasks_before, jobs_before = self._series.pop(name, {}), self.scheduled.pop(name, {})
+        owned = namespace.owned(name)
         for key, report in (heartbeat.failing or {}).items():
             held = (heartbeat.shards or {}).get(key)
             if held is None or owned.get(key) != held.epoch:
                 continue
+            before = jobs_before if report.is_scheduled else tasks_before
             series, new_failures = _updated(before.get(key), held.epoch, report, now)
-            self._series.setdefault(name, {})[key] = series
+            by_executor = self.scheduled if report.is_scheduled else self._series
+            by_executor.setdefault(name, {})[key] = series
             if name in self.evidence:  # the previous leader has counted those of a first report
                 self.failures_total += new_failures
             if self._is_relapse(key, series) and can_give_up(namespace):
                 # In this heartbeat's response, so that a retry is a single attempt.
                 self.stop_orders[key] = StopOrder(series, blames_shard=True)
-        for key in before.keys() - self.of_executor(name).keys():
-            has_stayed = key in (heartbeat.shards or {}) and owned.get(key) == before[key].epoch
-            if before[key].is_scheduled and has_stayed and key not in self.stop_orders:
-                self.job_recovered_at[name] = now
         self._failing_counts[name] = len(self.down(namespace, name))
         self._weigh(namespace, heartbeat, started)
 
@@ -151,7 +149,6 @@ class TaskFailureTracker:
                     failing_since=median(series.first_at for series in counted),
                     failed_at=max(series.last_at for series in failing),
                     grace_s=PROOF_S + median(series.attempt_s for series in failing),
-                    is_scheduled=all(series.is_scheduled for series in failing),
                 )
             evidence[signal] = seen
 
@@ -173,7 +170,7 @@ class TaskFailureTracker:
         self._series.pop(executor, None)
         self._failing_counts.pop(executor, None)
         self.evidence.pop(executor, None)
-        self.job_recovered_at.pop(executor, None)
+        self.scheduled.pop(executor, None)
 
     def of_executor(self, executor: str) -> Mapping[str, FailureSeries]:
         """The series in the executor's last report, by shard key."""
@@ -183,6 +180,13 @@ class TaskFailureTracker:
         """The series of the shard's current assignment."""
         series = self.of_executor(shard.executor or "").get(shard.key)
         return series if series is not None and series.epoch == shard.epoch else None
+
+    def of_task_or_job(self, shard: Shard) -> FailureSeries | None:
+        """Like `of_shard`, or else the series of the shard's failing job."""
+        series = self.scheduled.get(shard.executor or "", {}).get(shard.key)
+        return (
+            series if series is not None and series.epoch == shard.epoch else self.of_shard(shard)
+        )
 
     def failing(self, namespace: NamespaceState, executor: str) -> dict[str, FailureSeries]:
         """Like `down`, without the shards that only wait for their next job."""
@@ -251,7 +255,6 @@ def _updated(
         may_have_worked=report.may_have_worked or is_unclear,
         has_worked=report.worked_before or report.did_work is True,
         is_recurring=report.count > 1 and not report.did_work,
-        is_scheduled=report.is_scheduled,
     )
     return series, new_failures
 

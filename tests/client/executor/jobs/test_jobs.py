@@ -364,13 +364,15 @@ async def test_jobs_that_hang_for_all_shards_leave_a_slot_for_another_job(site):
     assert min(len(site.done[str(key)]) for key in range(30)) >= 4
 
 
-async def test_a_job_that_is_tried_elsewhere_keeps_its_error_until_it_succeeds(site):
+async def test_a_job_that_moves_keeps_its_error_until_it_succeeds(site):
     await site.start("a", schedule={"every": DAY})
     site.fails = lambda worker, key: (worker, key) == ("a", "0")
     site.duration_s = lambda worker, _: 15 if worker == "b" else 0
     await site.declare(5)
     await site.start("b", schedule={"every": DAY})
-    await site.cluster.until(lambda: site.cluster.owners().get("0") == "b", within_s=120)
+    await site.cluster.advance(3)
+    await site.cluster.operator().move_shard("test", "0", "b", reason="test")
+    await site.cluster.until(lambda: site.cluster.owners().get("0") == "b")
     assert "no route" in (await site.show("0")).last_error.error
     await site.cluster.advance(12)
     assert (await site.show("0")).health == "failing"

@@ -1,0 +1,132 @@
+"""Keeps each executor's last report on its scheduled jobs, and the verdicts on those jobs."""
+
+from collections.abc import Mapping
+from math import inf
+from typing import Final
+
+from coordinator.core.health.jobs import FailedJob, JobStatus, MovedJob
+from coordinator.core.planner.whatif import median
+from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.tracking.failures.crashes import PROBATION_S
+from coordinator.core.tracking.failures.tasks import FailureSeries
+from coordinator.core.tracking.heartbeat import Heartbeat, ReportedJob
+
+UNNAMED: Final = ""
+"""Stands for all jobs of a kit of 0.7.0, which reports only the shards that have a failing job."""
+
+
+class JobFailureTracker:
+    """The results of one namespace's scheduled jobs."""
+
+    def __init__(self) -> None:
+        self._statuses: dict[str, dict[str, JobStatus]] = {}
+        self.outages: set[str] = set()
+        """The jobs that fail everywhere."""
+        self.suspected_at: dict[tuple[str, str], float] = {}
+        """By executor and job, since when the job has failed there while it worked elsewhere."""
+        self.moved: dict[str, MovedJob] = {}
+        """By key, until the job succeeds."""
+        self.next_moves_at = -inf
+
+    def record(self, namespace: NamespaceState, heartbeat: Heartbeat) -> None:
+        """Replace the report of an executor that names its jobs."""
+        uptime_s = _uptime_s(namespace, heartbeat)
+        self._statuses[heartbeat.executor] = {
+            job: _status(report, heartbeat, uptime_s) for job, report in heartbeat.jobs.items()
+        }
+
+    def record_unnamed(
+        self,
+        namespace: NamespaceState,
+        heartbeat: Heartbeat,
+        series: Mapping[str, FailureSeries],
+        started: int,
+    ) -> None:
+        """Replace the report of any other executor, given the shards that have a failing job.
+
+        It reports no successes, so any other shard counts as working now. It reports an inherited
+        failure as one failed run, so only a second is known to have happened there.
+        """
+        now = heartbeat.received_at
+        since = median(one.first_at for one in series.values()) if series else now
+        is_old = _uptime_s(namespace, heartbeat) - (now - since) >= PROBATION_S
+        failures = {
+            key: FailedJob(
+                first_at=one.first_at,
+                last_at=one.last_at - one.attempt_s if one.count > 1 else -inf,
+                attempt_s=one.attempt_s,
+                is_inherited=not one.has_worked,
+            )
+            for key, one in series.items()
+        }
+        status = JobStatus(
+            shards=started,
+            failing=len(series),
+            regressed=len(series.keys() - self.moved.keys()),
+            failures=failures,
+            failing_since=since,
+            worked_at=inf,
+            version=heartbeat.profile.version,
+            is_established=is_old or any(one.has_worked for one in series.values()),
+        )
+        self._statuses[heartbeat.executor] = {UNNAMED: status}
+
+    def forget(self, executor: str) -> None:
+        """Drop the report of an incarnation that has ended."""
+        self._statuses.pop(executor, None)
+
+    def of_executor(self, executor: str) -> Mapping[str, JobStatus]:
+        """The executor's jobs, by name."""
+        return self._statuses.get(executor, {})
+
+    def failing_jobs(self) -> list[str]:
+        """Name the jobs that fail for any shard."""
+        reports = self._statuses.values()
+        return sorted({job for jobs in reports for job in jobs if jobs[job].failing})
+
+    def of_job(self, job: str) -> dict[str, JobStatus]:
+        """The job's status on each executor that reports it under this name."""
+        return {name: jobs[job] for name, jobs in self._statuses.items() if job in jobs}
+
+    def comparable(self, executor: str, job: str) -> JobStatus | None:
+        """The executor's status of a job that another kit may have reported."""
+        jobs = self.of_executor(executor)
+        if job == UNNAMED:
+            return max(jobs.values(), key=lambda one: (one.failing, one.worked_at), default=None)
+        return jobs.get(job) or jobs.get(UNNAMED)
+
+    def failure(self, executor: str, job: str, key: str) -> FailedJob | None:
+        """The shard's failure of this job, if the executor lists it."""
+        status = self.comparable(executor, job)
+        return None if status is None else status.failures.get(key)
+
+    def awaited_from(self, executor: str) -> list[MovedJob]:
+        """The shards that have left the executor, and have no result yet."""
+        return [moved for moved in self.moved.values() if moved.source == executor]
+
+
+def _uptime_s(namespace: NamespaceState, heartbeat: Heartbeat) -> float:
+    return (heartbeat.at_ms - namespace.executors[heartbeat.executor].joined_at_ms) / 1000
+
+
+def _status(report: ReportedJob, heartbeat: Heartbeat, uptime_s: float) -> JobStatus:
+    now = heartbeat.received_at
+
+    def time_of(age_s: float | None) -> float:
+        return -inf if age_s is None else now - age_s
+
+    return JobStatus(
+        shards=report.shards,
+        failing=report.failing,
+        regressed=report.regressed,
+        late=report.late,
+        failures={
+            key: FailedJob(now - one.for_s, time_of(one.last_s), one.ran_s, one.is_inherited)
+            for key, one in report.failures.items()
+        },
+        failing_since=now - report.failing_s,
+        worked_at=time_of(report.worked_s),
+        period_s=report.period_s,
+        version=heartbeat.profile.version,
+        is_established=report.worked_s is not None or uptime_s - report.failing_s >= PROBATION_S,
+    )
