@@ -14,7 +14,7 @@ from typing import Any, Final, cast
 
 from shard_coordinator._support.alarm import Alarm
 from shard_coordinator._support.green_threads import running_loop
-from shard_coordinator._support.user_code.run_context import current_run
+from shard_coordinator._support.user_code.run_context import calling_task, current_run
 from shard_coordinator.errors import LeaseLost
 
 _log: Final = logging.getLogger("client.keeper")
@@ -92,13 +92,21 @@ class ShardTaskScope(abc.ABC):
 
     @abc.abstractmethod
     def refuse_work(self) -> None:
-        """Raise `CancelledError`, which passes through the `except Exception` of a job loop.
+        """Raise `CancelledError`, which passes through the `except Exception` of a loop.
 
         Returns in a thread, and in the clean-up that follows the cancellation.
         """
 
     @abc.abstractmethod
-    def note_job_end(self, block: "Block", duration_s: float) -> None:
+    def note_refused_thread(self, block: "Block") -> None:
+        """Note that a thread is refused this block, even one without the run's context."""
+
+    @abc.abstractmethod
+    def note_stop_check(self) -> None:
+        """Note that the current task has read `is_wanted_elsewhere`."""
+
+    @abc.abstractmethod
+    def note_block_end(self, block: "Block", duration_s: float) -> None:
         """Record a block that was admitted, and has ended."""
 
     @abc.abstractmethod
@@ -111,7 +119,7 @@ class ShardTaskScope(abc.ABC):
 
     @abc.abstractmethod
     def interrupt(self, block: "Block") -> None:
-        """End the run although this job runs."""
+        """End the run although this block is open."""
 
     @abc.abstractmethod
     def is_cleaning_up(self) -> bool:
@@ -426,11 +434,13 @@ class Block(Use):
         self._activity: Final = activity
         self._what: Final = what
         self._is_cancelled = False
-        self.is_held = False  # by a generator across its `yield`, or by a task's clean-up
+        self.is_held = False  # by a generator across its `yield`, a clean-up or a paused loop
         self.scope: Final = activity.own_scope()
         self._task = current_task()
         self.is_in_thread: Final = self._task is None
         self.worker: Final[weakref.ref[Any]] = weakref.ref(self._task or threading.current_thread())
+        self.caller: Final = calling_task.get() if self.is_in_thread else self.worker
+        """Returns its task, or the task that has sent it to a thread, if that is known."""
         self.enclosing: tuple[Block, ...] = ()
         """In a shard's task: the open blocks inside which it, or its task or thread, began."""
         if self.scope is not None:
@@ -440,7 +450,7 @@ class Block(Use):
             run.note_other_shard()
 
     @property
-    def is_part_of_job(self) -> bool:
+    def is_nested(self) -> bool:
         """Whether it began inside an `in_use` block that is still open."""
         if not self.enclosing:
             return False
@@ -476,7 +486,7 @@ class Block(Use):
 
     def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
         task, self._task = self._task, None
-        self.enclosing = ()  # or jobs that each start their successor would form a chain
+        self.enclosing = ()  # or blocks that each start their successor would form a chain
         self._activity.last_worker = self.worker
         if self._what != STATE_USE:
             self._activity.count_job(error)

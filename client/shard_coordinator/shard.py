@@ -262,8 +262,10 @@ class Shard:
                     yield
                 finally:
                     if scope is not None:
-                        scope.note_job_end(block, activity.age_s(block))
+                        scope.note_block_end(block, activity.age_s(block))
                 return
+        if block.is_in_thread and activity.scope is not None:
+            activity.scope.note_refused_thread(block)
         if scope is not None:
             scope.refuse_work()
         raise Misdirected(f"shard {self.key!r} is stopping")
@@ -277,6 +279,8 @@ class Shard:
         """
         if is_wanted := self.activity.is_wanted:
             self.activity.note_stop_seen()
+        if self.activity.scope is not None:
+            self.activity.scope.note_stop_check()
         return is_wanted
 
     async def wanted_elsewhere(self) -> None:

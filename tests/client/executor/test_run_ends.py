@@ -204,6 +204,58 @@ async def test_an_owner_leaves_a_task_with_another_context_and_names_one_from_a_
     assert "task_starts_after_run namespace=test shard='0' coroutine=forever" in caplog.text
 
 
+@pytest.mark.parametrize("period_s", [1, 100])
+@pytest.mark.parametrize("form", ["task", "pool", "thread"])
+async def test_a_forgotten_scheduler_is_named_for_as_long_as_it_works(form, period_s):
+    is_stopped, loop = threading.Event(), asyncio.get_running_loop()
+
+    def tick():
+        if not is_stopped.is_set():
+            loop.call_later(period_s, tick)
+            _ = loop.create_task(asyncio.sleep(0)) if form == "task" else in_pool(None, int)
+
+    def in_pool(*call):
+        return loop.run_in_executor(*call)
+
+    async def run(_shard):
+        in_pool(None, int)  # the pool's new thread is shared
+        (thread.start if form == "thread" else tick)()
+        await forever()
+
+    thread = threading.Thread(target=is_stopped.wait, args=[60], daemon=True)
+    policy = {"lease_ttl_s": 60, "heartbeat_interval_s": 15}
+    async with (
+        LocalCluster(shard_count=1, policy=policy) as cluster,
+        new_executor(cluster, "a", run) as a,
+    ):
+        await cluster.advance(3)
+        await cluster.operator().drain_shard("test", "0", reason="test")
+        await cluster.advance(period_s)
+        for _ in range(30):
+            await cluster.advance(7)
+            assert "of shard '0'" in a._code.survivors.notice()
+        is_stopped.set()
+        if form == "thread":
+            thread.join()
+        await cluster.until(lambda: not a._code.survivors.notice(), within_s=210)
+
+
+async def test_a_pooled_listener_that_serves_another_shard_is_not_named():
+    async def run(shard):
+        await asyncio.sleep(int(shard.key))  # so that "0" opens the connection
+        while True:
+            await listen_on_a_pooled_connection(shard.in_use, shared)
+
+    with contextlib.closing(Shared()) as shared:
+        async with LocalCluster(shard_count=2) as cluster, new_executor(cluster, "a", run) as a:
+            await cluster.advance(5)
+            await cluster.operator().drain_shard("test", "0", reason="test")
+            await cluster.advance(20)
+            shared.close()
+            await cluster.advance(5)
+            assert not a._code.survivors.notice()
+
+
 async def test_an_owner_waits_for_its_thread():
     may_end = threading.Event()
 

@@ -34,6 +34,10 @@ class RunContext(Protocol):
 current_run: Final = contextvars.ContextVar[RunContext | None]("shard_run", default=None)
 on_pool_call: Final = contextvars.ContextVar[OnPoolCall | None]("on_pool_call", default=None)
 """Gets each call of a scheduled job in a pool of any kind, and the future that the job awaits."""
+calling_task: Final = contextvars.ContextVar[Callable[[], asyncio.Task[Any] | None]](
+    "calling_task", default=lambda: None
+)
+"""A weak reference to the run's task from which the running code, such as a thread's call, came."""
 _executor_counts: Final = weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, int]()
 
 
@@ -156,15 +160,17 @@ def _run_in_executor(previous: Any, executor: Any, func: Any, *args: Any) -> Any
         function = functools.partial(cpu.call, name, func)
     if run is None and on_call is None:
         return previous(executor, function, *args)
-    call = Future[None]()
+    call, caller = Future[None](), calling_task.get()
 
     def run_function() -> Any:
         job_gate.wait(call.cancelled)
         if not call.set_running_or_notify_cancel():
             return None
+        token = calling_task.set(caller)  # only `to_thread` copies the context
         try:
             return function(*args)
         finally:
+            calling_task.reset(token)
             call.set_result(None)
 
     result = previous(executor, run_function)

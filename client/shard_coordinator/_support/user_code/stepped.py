@@ -43,6 +43,13 @@ class Stepped(Coroutine[Any, Any, T], Generator[Any, Any, T]):
         return getattr(self._inner, attribute)  # task reprs and stack dumps read `cr_frame`
 
 
+def unwrapped(coroutine: object) -> object:
+    """Return the user's coroutine inside any `Stepped`."""
+    while isinstance(coroutine, Stepped):
+        coroutine = coroutine._inner  # noqa: SLF001 - this module's class
+    return coroutine
+
+
 def suspension() -> Any:
     """Return a new future, for which the task waits if a step returns it."""
     return next(asyncio.get_running_loop().create_future().__await__())

@@ -1,133 +1,168 @@
-"""Decides which workers of a task a move may end, and when, from their earlier jobs.
+"""Decides which `in_use` blocks of a task may still begin once its shard should move.
 
-A worker that is refused a job ends, and its shard then does less until it has moved. Balancing is
-worth that only if the jobs of the other workers are about to end too.
+A *worker* is a task or a thread that enters blocks. Busy workers never leave a moment without an
+open block, so a move must refuse their next blocks, and a worker that is refused ends.
+
+The invariant is that a refusal never keeps an open block from finishing. Refusing every new block
+would break it in three ways: the new block may be nested in an open one, its worker's end may
+cancel the task of an open one, or an open one may be waiting for it, as a batch does for its
+writer. The first two are known. The third is estimated from the worker's earlier blocks.
+
+Other blocks depend on the `_Urgency` of the move. `loops.py` deals with the loops that enter no
+block themselves, but start a task for each.
 """
 
 import asyncio
-import itertools
+import enum
 import weakref
 from collections.abc import Mapping
 from typing import Any, Final
 
 from shard_coordinator.activity import Activity, Block, ShardTaskScope, Use, current_task
 from shard_coordinator.executor.deadlines import LONG_WORK_S
-from shard_coordinator.executor.runs.frame_rules import code_awaiting_slot
 from shard_coordinator.executor.runs.members import Member
 
-SOON_S: Final = 30.0  # balancing waits for a job that should end within this time
-_SLACK_S: Final = 1.0  # short jobs vary by more than their own length
+SOON_S: Final = 30.0  # balancing waits for a block that should end within this time
+_SLACK_S: Final = 1.0  # short blocks vary by more than their own length
 _PEER_RATIO: Final = 3.0  # under a decorator, only the lengths tell a batch from its items
-_DECAY: Final = 0.9  # per job, so that one long job is forgotten after some dozens of short ones
-_COMPARED_JOBS_MAX: Final = 16  # at the end of each job; a shard can have thousands open
+_DECAY: Final = 0.9  # per block, so that a long one is forgotten after some dozens of short ones
+_COMPARED_BLOCKS_MAX: Final = 16  # at the end of each block; a shard can have thousands open
+
+
+class _Urgency(enum.Enum):
+    """How much a move may take from the workers."""
+
+    WAITING = enum.auto()  # all go on, because one that ended now would be missed for long
+    ENDING_WORKERS = enum.auto()  # each ends after its block, but a new one gets its first
+    CLOSED = enum.auto()  # the time for new work is over
 
 
 class _History:
-    """What the earlier jobs of a worker have shown."""
+    """What the earlier blocks of a worker have shown."""
 
-    usual_s = 0.0
-    may_be_helper = False  # other jobs may be waiting for its jobs, as a batch does for its items
+    usual_s = 0.0  # the length of its longest recent block
+    may_be_helper = False  # its last block ran within another, which may have waited for it
+
+    def add(self, duration_s: float) -> None:
+        self.usual_s = max(duration_s, _DECAY * self.usual_s)
 
 
-class Jobs:
-    """The `in_use` blocks of one run. A worker is a task or a thread that enters them."""
+class Blocks:
+    """The `in_use` blocks of one run."""
 
     def __init__(self, scope: ShardTaskScope, main: Member, members: Mapping[Any, Member]) -> None:
         self._scope, self._main, self._members = scope, main, members
         self._activity: Final[Activity] = scope.activity
-        # By worker, and by coroutine function for the tasks that do only one job.
+        # By worker, and by coroutine function for the tasks that are in their first block.
         self._histories: Final = weakref.WeakKeyDictionary[object, _History]()
 
-    def blocks(self) -> list[Block]:
+    def open(self) -> list[Block]:
         """Return the run's open blocks."""
         uses = self._activity.requests()
         return [use for use in uses if isinstance(use, Block) and use.scope is self._scope]
 
-    def record(self, block: Block, duration_s: float) -> None:
-        """Record a block that was admitted, and has ended."""
-        if block.is_part_of_job or (worker := block.worker()) is None:
-            return
-        if (own := self._histories.get(worker)) is None:
-            own, shared = _History(), self._histories.setdefault(_kind(worker), _History())
-            shared.usual_s = max(duration_s, _DECAY * shared.usual_s)
-            self._histories[worker] = own
-        own.usual_s, own.may_be_helper = max(duration_s, _DECAY * own.usual_s), False
-        for use in self._activity.requests()[:_COMPARED_JOBS_MAX]:
-            if use is block or own.may_be_helper:
-                break
-            if isinstance(use, Block) and use.is_work:
-                own.may_be_helper = not self._is_peer(worker, use)
-
-    def _is_peer(self, worker: object, job: Block) -> bool:
-        """Whether the job's worker runs the same function, with jobs that are not much longer."""
-        other_s = max(self._activity.age_s(job), self._history(job.worker()).usual_s)
-        is_similar = other_s <= _PEER_RATIO * self._history(worker).usual_s
-        return is_similar and _kind(job.worker()) is _kind(worker)
-
-    def _history(self, key: object) -> _History:
-        return self._histories[key] if key in self._histories else _History()
-
-    def has_done_job(self, worker: object) -> bool:
-        """Whether the worker has ended a job before."""
-        return worker in self._histories
-
-    def is_long(self, job: Block, age_s: float) -> bool:
-        """Whether the job is far from its usual end, so that balancing should not wait for it."""
-        return not job.is_part_of_job and abs(age_s - self._history(job.worker()).usual_s) > SOON_S
+    # Admission
 
     def admits(self, block: Block, *, is_closed: bool) -> bool:
         """Whether a block may begin although the run should end."""
-        others = [job for job in self.blocks() if job is not block and job.is_work]
-        member = self._members.get(current_task())
-        if any(job in block.enclosing or self._would_cancel(member, job) for job in others):
+        others = [other for other in self.open() if other is not block and other.is_work]
+        if any(other in block.enclosing or self._refusal_would_cancel(other) for other in others):
             return True
-        is_helper = self._history(block.worker()).may_be_helper
-        if is_closed:
-            batches = (job for job in others if not self._history(job.worker()).may_be_helper)
-            return is_helper and any(map(self._ends_soon, batches))
-        if not self.has_done_job(block.worker()):
-            return True  # its parent has taken this job from a queue, and would take the next
-        if others and is_helper:
-            return True
-        return not self._may_end_worker(block)
+        is_helper = self._is_from_helper(block)
+        match _Urgency.CLOSED if is_closed else self._urgency(block):
+            case _Urgency.WAITING:
+                return True
+            case _Urgency.ENDING_WORKERS:
+                if others and is_helper:
+                    return True
+                # A new task has probably been given a message that its queue no longer has.
+                return not self.has_ended_block(block.worker())
+            case _Urgency.CLOSED:
+                batches = (other for other in others if not self._is_from_helper(other))
+                return is_helper and any(map(self._ends_soon, batches))
 
-    def _would_cancel(self, member: Member | None, job: Block) -> bool:
-        """Whether the end of a task would reach the job's task, which it has started."""
-        worker = self._members.get(job.worker())
-        return member is self._main or (worker is not None and member in list(worker.ancestors()))
+    def may_end_workers(self) -> bool:
+        """Whether the move is worth the idle time of a worker that ends now."""
+        return self._urgency(None) is _Urgency.ENDING_WORKERS
 
-    def withdraw_slot_waits(self) -> list[Member]:
-        """Take each loop that starts a task per job out of its semaphore's queue, and return them.
-
-        Such a loop is waiting for jobs anyway, and has no slot yet that others could need.
-        """
-        tasks = [job.worker() for job in self.blocks() if job.is_work]
-        workers = {self._members[task] for task in tasks if task in self._members}
-        starts = {
-            (parent, child.started_in)
-            for worker in workers
-            for child, parent in itertools.pairwise([worker, *worker.ancestors()])
-            if not parent.serves_others and workers.isdisjoint([parent, *parent.ancestors()])
-        }
-        loops = [one for one, code in starts if code and code_awaiting_slot(one.work) is code]
-        if not loops or not self._may_end_worker(None):
-            return []
-        return [one for one in loops if one.awaited is not None and one.awaited.cancel()]
-
-    def _may_end_worker(self, new_block: Block | None) -> bool:
+    def _urgency(self, new_block: Block | None) -> _Urgency:
+        """Return the urgency while the shard is open."""
         others = [use for use in self._activity.work() if use is not new_block]
         if any(isinstance(use, Use) and use.needs_task for use in others):
-            return False
-        return self._activity.is_wanted or all(map(self._ends_soon, others))
+            return _Urgency.WAITING
+        is_required = self._activity.is_wanted  # otherwise the move is for balance
+        if is_required or all(map(self._ends_soon, others)):
+            return _Urgency.ENDING_WORKERS
+        return _Urgency.WAITING
+
+    def _refusal_would_cancel(self, other: Block) -> bool:
+        """Whether the current task has started the block's task, and so would take it along."""
+        current = self._members.get(current_task())
+        if current is self._main:
+            return True
+        worker = self._members.get(other.worker())
+        return worker is not None and current in worker.ancestors()
+
+    # Estimates from earlier blocks
+
+    def record(self, block: Block, duration_s: float) -> None:
+        """Record a block that was admitted, and has ended."""
+        worker = block.worker()
+        if block.is_nested or worker is None:
+            return
+        history = self._histories.get(worker)
+        if history is None:
+            self._histories.setdefault(_kind(worker), _History()).add(duration_s)
+            history = self._histories[worker] = _History()
+        history.add(duration_s)
+        history.may_be_helper = False
+        for older in self._activity.requests()[:_COMPARED_BLOCKS_MAX]:
+            if older is block:
+                break
+            if isinstance(older, Block) and older.is_work and not self._is_peer(worker, older):
+                history.may_be_helper = True
+                break
+
+    def has_ended_block(self, worker: object) -> bool:
+        """Whether the worker has ended a block before."""
+        return worker in self._histories
+
+    def is_long(self, block: Block, age_s: float) -> bool:
+        """Whether the block is far from its usual end, so that balancing should not wait for it."""
+        return not block.is_nested and abs(age_s - self._history(block.worker()).usual_s) > SOON_S
+
+    def is_overdue(self, block: Block) -> bool:
+        """Whether the block has run for longer than the recent ones like it."""
+        return self._activity.age_s(block) > (self._expected_s(block) or 0.0) + _SLACK_S
 
     def _ends_soon(self, use: object) -> bool:
         age_s = self._activity.age_s(use)
         if not (isinstance(use, Block) and use.scope is self._scope):
             return age_s < LONG_WORK_S
-        key = use.worker() if self.has_done_job(use.worker()) else _kind(use.worker())
-        usual_s = self._history(key).usual_s
-        is_usual = abs(age_s - usual_s) <= SOON_S and age_s <= 2 * usual_s + _SLACK_S
-        return use.is_part_of_job or (self.has_done_job(key) and is_usual)
+        if use.is_nested:
+            return True  # the block around it decides
+        expected_s = self._expected_s(use)
+        if expected_s is None:
+            return False
+        return abs(age_s - expected_s) <= SOON_S and age_s <= 2 * expected_s + _SLACK_S
+
+    def _expected_s(self, block: Block) -> float | None:
+        for key in (block.worker(), _kind(block.worker())):
+            if key in self._histories:
+                return self._histories[key].usual_s
+        return None
+
+    def _is_from_helper(self, block: Block) -> bool:
+        return self._history(block.worker()).may_be_helper
+
+    def _is_peer(self, worker: object, other: Block) -> bool:
+        """Whether the other block's worker runs the same function, with no much longer blocks."""
+        other_s = max(self._activity.age_s(other), self._history(other.worker()).usual_s)
+        is_similar = other_s <= _PEER_RATIO * self._history(worker).usual_s
+        return is_similar and _kind(other.worker()) is _kind(worker)
+
+    def _history(self, key: object) -> _History:
+        return self._histories[key] if key in self._histories else _History()
 
 
 def _kind(worker: object) -> object:

@@ -1,12 +1,18 @@
-"""Reads from stack frames which tasks belong to a shard, and which loops start a task per job.
+"""Reads from stack frames which tasks belong to a shard, and which loops start a task per block.
 
 Released programs rely on these rules: a pool that one shard's code opens must survive that shard,
-and a loop whose jobs always overlap must move. Do not extend them, and use frames nowhere else.
+and a loop whose blocks always overlap must move. Do not extend them, and use frames nowhere else.
 """
 
 import asyncio
+import gc
 import inspect
+import itertools
+import types
+from collections.abc import Iterator
 from typing import Any, Final
+
+from shard_coordinator._support.user_code.stepped import unwrapped
 
 # By asyncio function. A shielded task is no child, because it may outlive its caller.
 _CREATES_CHILD: Final = {"gather": True, "TaskGroup.create_task": True, "shield": False}
@@ -15,6 +21,7 @@ _TASK_CREATION: Final = (
     "shard_coordinator._support.user_code.",
     "shard_coordinator.executor.runs.",
 )
+_SLEEP: Final = asyncio.sleep.__code__
 _HELD_TASKS_MAX: Final = 100  # a longer list in a generator is data, and is not searched
 
 
@@ -36,13 +43,41 @@ def read_task_creation(main: object, parent: object) -> tuple[bool, object]:
     return bool(is_child), frame and frame.f_code
 
 
-def code_awaiting_slot(coroutine: Any) -> object:
+def _await_chain(awaitable: Any) -> Iterator[tuple[object, object]]:
+    """Yield a suspended coroutine and those that it awaits, each with its code."""
+    while True:
+        if type(awaitable).__name__ == "async_generator_asend":  # no attribute has its generator
+            generator = gc.get_referents(awaitable)[0]
+            yield generator, generator.ag_code
+            awaitable = generator.ag_await
+        elif hasattr(awaitable, "cr_code"):
+            yield unwrapped(awaitable), awaitable.cr_code
+            awaitable = awaitable.cr_await
+        else:
+            return
+
+
+def semaphore_caller(coroutine: object) -> object:
     """Return the code that awaits `Semaphore.acquire` in a suspended coroutine, if any."""
-    while (inner := getattr(coroutine, "cr_await", None)) is not None:
-        if getattr(inner, "cr_code", None) is asyncio.Semaphore.acquire.__code__:
-            return coroutine.cr_code
-        coroutine = inner
+    for (_, caller), (_, called) in itertools.pairwise(_await_chain(coroutine)):
+        if called is asyncio.Semaphore.acquire.__code__:
+            return caller
     return None
+
+
+def is_sleeping(coroutine: object) -> bool:
+    """Whether a coroutine is suspended in `asyncio.sleep`, and so waits for no other task."""
+    return any(code is _SLEEP for _, code in _await_chain(coroutine))
+
+
+def holds_lock(coroutine: object) -> bool:
+    """Whether a suspended coroutine is in the body of an `async with` of a lock or semaphore."""
+    chain = list(_await_chain(coroutine))
+    # A frame keeps the `__aexit__` of each such statement, also while it awaits `__aenter__`.
+    parts = (part for one, _ in chain for part in gc.get_referents(one))
+    functions = (part.__func__ if type(part) is types.MethodType else part for part in parts)
+    exits = sum(function is asyncio.Lock.__aexit__ for function in functions)
+    return exits > sum(code is asyncio.Lock.__aenter__.__code__ for _, code in chain)
 
 
 def held_tasks(generator: Any) -> set[asyncio.Task[Any]]:

@@ -33,7 +33,13 @@ class Member:
     awaited: asyncio.Future[Any] | None = None  # while it is suspended
     started_in: object = None  # the code of the coroutine function that created it
     is_waiting_for_end = False  # its wait for a semaphore was withdrawn
-    held_error: BaseException | None = None  # it was refused a job, and ends once `awaited` is done
+    returns_if_cancelled = False  # a clean-up awaits it, and expects no cancellation
+    is_paused = False  # a task that it started was refused a block; see `loops.py`
+    is_cancellation_deferred = False  # until that pause ends
+    has_just_started_task = False  # in its latest step
+    checks_for_stop = False  # it has read `is_wanted_elsewhere`
+    has_run = False
+    held_error: BaseException | None = None  # its refusal, raised once `awaited` is done
     has_seen_stop = False  # so it may be cleaning up
     serves_others = False  # it is shared, and it or a task of it has worked for another shard
     lost_at = NEVER  # when the loss of its cancellation was noticed
@@ -41,14 +47,17 @@ class Member:
     was_refused = False  # `in_use` has raised a cancellation in it
     _earlier_requests = 0  # the part of `task.cancelling()` that is not about this stop
     _delivered_requests = 0  # `task.cancelling()` when it last resumed
+    _has_just_checked = False
     _errors: tuple[weakref.ref[BaseException], ...] = ()
     # Weak, or tasks that each start their successor would form an endless chain.
     _parent: "weakref.ref[Member] | None" = None
+    _grandparent: "weakref.ref[Member] | None" = None
 
     def __init__(self, parent: "Member | None" = None, work: object = None) -> None:
         self.work = work
         if parent is not None:
             self._parent, self.is_from_callback = weakref.ref(parent), parent.is_from_callback
+            self._grandparent = parent._parent  # noqa: SLF001 - the same class
             self.helps_clean_up = parent.helps_clean_up or parent.is_cancelled
 
     def ancestors(self) -> Iterator["Member"]:
@@ -56,6 +65,13 @@ class Member:
         member: Member | None = self
         while member and member._parent and (member := member._parent()):  # noqa: SLF001
             yield member
+
+    def lineage(self) -> list["Member"]:
+        """Return it and its ancestors, also past a parent that has only started it and ended."""
+        line = [self, *self.ancestors()]
+        reference = line[-1]._grandparent  # noqa: SLF001 - the same class
+        older = reference and reference()
+        return [*line, older, *older.ancestors()] if older else line
 
     @property
     def is_cancelled(self) -> bool:
@@ -77,6 +93,15 @@ class Member:
         """Whether it has resumed since each request to cancel it."""
         return self._delivered_requests >= self.task.cancelling()
 
+    @property
+    def will_check_for_stop(self) -> bool:
+        """Whether it reads `is_wanted_elsewhere`, and may have taken a message since it did."""
+        return self.checks_for_stop and not self._has_just_checked
+
+    def note_stop_check(self) -> None:
+        """Record that it reads `is_wanted_elsewhere`."""
+        self.checks_for_stop = self._has_just_checked = True
+
     def ignore_earlier_cancellations(self) -> None:
         """Leave a shared task alone that has survived a cancellation before the stop."""
         if self.has_lost_cancellation and not self.was_refused:
@@ -85,6 +110,7 @@ class Member:
     def note_step(self, error: BaseException | None) -> None:
         """Record that the task goes on, with this error raised in it."""
         self.awaited, self._delivered_requests = None, self.task.cancelling()
+        self.has_just_started_task = self._has_just_checked = False
         if error is not None and isinstance(error, asyncio.CancelledError):
             self.is_waiting_for_end = False
             existing = (earlier for earlier in self._errors if earlier() is not None)

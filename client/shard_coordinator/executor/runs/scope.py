@@ -9,15 +9,21 @@ import contextlib
 import enum
 import functools
 import logging
+import threading
 import weakref
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterator
 from concurrent.futures import Future
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from shard_coordinator._support import signals
 from shard_coordinator._support.alarm import Alarm
 from shard_coordinator._support.user_code import pacing
-from shard_coordinator._support.user_code.run_context import CreateTask, current_run, install_hooks
+from shard_coordinator._support.user_code.run_context import (
+    CreateTask,
+    calling_task,
+    current_run,
+    install_hooks,
+)
 from shard_coordinator._support.user_code.stepped import Resume, Stepped, suspension
 from shard_coordinator.activity import current_task
 from shard_coordinator.executor.deadlines import (
@@ -27,7 +33,7 @@ from shard_coordinator.executor.deadlines import (
     stop_deadlines,
     thread_deadline,
 )
-from shard_coordinator.executor.runs.frame_rules import code_awaiting_slot
+from shard_coordinator.executor.runs.frame_rules import semaphore_caller
 from shard_coordinator.executor.runs.members import Member, Role
 from shard_coordinator.executor.runs.survivors import Survivors, is_unfinished, name_of
 from shard_coordinator.shard import Shard, lease_ends_at
@@ -42,7 +48,7 @@ class Ending(enum.IntEnum):
     """How far the end of a run has come. It only advances."""
 
     NOT_ASKED = 0  # false, which each step can test faster than it can look up a member
-    ASKED = enum.auto()  # a task's jobs are ending
+    ASKED = enum.auto()  # a task's blocks are ending
     CLEANING_UP = enum.auto()  # the task was cancelled, or the stop code runs
     RETURNED = enum.auto()  # the user's function has ended, and what it started is ending
     COMPLETE = enum.auto()
@@ -66,6 +72,7 @@ class Scope:
         self._generators: weakref.WeakKeyDictionary[Any, None] | None = None  # oldest first
         # Each call's name, and since when no task has awaited it.
         self._thread_calls: Final[dict[Future[None], tuple[str, float]]] = {}
+        self._threads: list[threading.Thread] = []  # those that an owner's tasks have started
         self._began_at: Final = self._clock()
         self._timed_out_at = -NEVER
         self._cancelled_at = NEVER
@@ -90,7 +97,9 @@ class Scope:
     def start_task(self, work: Coroutine[Any, Any, Any], create: CreateTask) -> asyncio.Task[Any]:
         """Create a task in the run's context."""
         if self.ending is Ending.COMPLETE:  # from a survivor, a timer or a pooled connection
-            return self._name_late_task(create(work))
+            task = create(work)
+            self._note_late_task(task)
+            return task
         parent = self._members.get(current_task())
         member = Member(parent, work)
         if type(work).__name__ == _CLOSER_TYPE:
@@ -103,13 +112,12 @@ class Scope:
         self.note_change()
         return task
 
-    def _name_late_task(self, task: asyncio.Task[Any]) -> asyncio.Task[Any]:
+    def _note_late_task(self, task: asyncio.Task[Any]) -> None:
+        self._name_late_work(task, name_of(task))
+
+    def _name_late_work(self, work: object, name: str) -> None:
         if self._survivors is not None and current_task() is None:  # a survivor is named already
-            hint = "stop its timer or connection in a `finally`, or omit owns_tasks if it is shared"
-            template = "task_starts_after_run namespace=%s shard=%r coroutine=%s hint=%s"
-            self._survivors.log_once(template, self._shard, task, hint)
-            self._survivors.add(self._shard, task, name_of(task))
-        return task
+            self._survivors.add_late(self._shard, work, name, self._cancelled_at)
 
     def _classify(self, member: Member, parent: Member | None) -> None:
         """Decide whether a new task is a child."""
@@ -141,6 +149,9 @@ class Scope:
     ) -> None:
         """Note a call in a thread pool."""
         name = name_of(func)
+        if self.ending is Ending.COMPLETE:
+            self._name_late_work(call, name)
+            return
 
         def abandon(_result: object) -> None:
             self._thread_calls[call] = name, self._clock()
@@ -172,18 +183,20 @@ class Scope:
     def _step(self, reference: Any, resume: Resume, error: BaseException | None) -> Any:
         """Run a step of the current task unless it must wait, and record how that goes."""
         member, now, pacer = reference(), self._clock(), pacing.current.get()
-        if not hasattr(member, "task"):  # an eager one runs before it is known
-            member.task = asyncio.current_task()
-            self._members[member.task] = member
+        if not member.has_run:
+            self._begin(member)
         if member.held_error is not None:
             raise member.held_error
         if member.is_waiting_for_end and member.was_delivered:
             return suspension()  # until the task itself is cancelled
+        if member.is_paused and (wake_up := self._hold_step(member, error)):
+            return wake_up
         is_paced = pacer and (member is self._main or now > pacer.at_risk_at)
         if pacer and is_paced and (pause := pacer.pause(now, error, is_stop=bool(self.ending))):
             return pause
         member.note_step(error)
         signals.keep_handlers(now - self._began_at)
+        thread_count = threading.active_count() if self._owns_all else 0
         try:
             member.awaited = resume(error)
         except (Exception, asyncio.CancelledError) as raised:
@@ -193,9 +206,24 @@ class Scope:
             member.held_error, member.awaited = raised, suspension()
         finally:
             del error
-        if self._is_end_wanted and (member.is_cancelled or code_awaiting_slot(member.work)):
+            if thread_count and threading.active_count() > thread_count:
+                self._note_threads(threading.enumerate()[thread_count:])
+        if self._is_end_wanted and (member.is_cancelled or semaphore_caller(member.work)):
             self._alarm.wake()
         return member.awaited
+
+    def _begin(self, member: Member) -> None:
+        if not hasattr(member, "task"):  # an eager one runs before it is known
+            member.task = cast("asyncio.Task[Any]", asyncio.current_task())
+            self._members[member.task] = member
+        member.has_run = True
+        calling_task.set(weakref.ref(member.task))
+
+    def _hold_step(self, member: Member, error: BaseException | None) -> Any:
+        """Return what a paused task waits for in place of its step, if anything."""
+
+    def _note_threads(self, started: list[threading.Thread]) -> None:
+        self._threads = [thread for thread in self._threads + started if thread.is_alive()]
 
     @property
     def is_ending(self) -> bool:
@@ -263,6 +291,8 @@ class Scope:
                 self._survivors.add(self._shard, survivor, name_of(survivor))
             for call, (name, _) in self._thread_calls.copy().items():
                 self._survivors.add(self._shard, call, name)
+            for thread in self._threads:
+                self._survivors.add_thread(self._shard, thread)
 
     def _close_oldest_generator(self) -> bool:
         generators = self._open_generators()

@@ -109,7 +109,7 @@ class TaskRun(Run):
             self._report_end(error)  # now, because the children may take long to end
             if error is not None and not is_stop_near:
                 self.scope.release_variables(error)
-            await self.scope.close_run(waits_for_jobs=is_stop_near)
+            await self.scope.close_run(waits_for_blocks=is_stop_near)
         # Code that knew of no stop has an ordinary failure, unless a store failed to save.
         may_have_cost_state = self.scope.was_told or isinstance(error, OutcomeUnknown)
         if is_stop_near and may_have_cost_state and isinstance(error, Exception):

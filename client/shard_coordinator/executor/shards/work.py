@@ -294,7 +294,7 @@ def _has_long_work(shard: Shard, now: float) -> bool:
 
 def _is_long(use: object, age_s: float) -> bool:
     if isinstance(use, Block) and isinstance(use.scope, TaskScope):
-        return use.scope.jobs.is_long(use, age_s)
+        return use.scope.blocks.is_long(use, age_s)
     return age_s >= LONG_WORK_S
 
 

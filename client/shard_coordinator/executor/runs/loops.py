@@ -1,0 +1,229 @@
+"""Stops the loops that take messages from a queue, and start a task for each.
+
+Such a loop enters no block, so it is never refused. Its tasks are, and each of them then frees its
+slot at once, so the loop would empty its queue. The invariant is that a stop never makes a loop
+take more messages than it would have taken anyway.
+
+Cancelling the loop would be simpler, but its task group would cancel the open blocks too. The loop
+is therefore *paused*: it runs no further step until the run's cancellation, which follows the last
+block. That happens at the earlier of two moments:
+
+- It waits for a slot of an `asyncio.Semaphore`. It has no message then, so nothing is lost.
+- One of its tasks is refused. It loses the messages that it has at that moment.
+
+The second can find the loop anywhere: it may hold a pool's only connection, or also read the
+responses that open blocks wait for. If the stop stands still, the loop is therefore resumed until
+its next refused task. That is repeated only if it has helped.
+"""
+
+import asyncio
+import itertools
+import logging
+import weakref
+from collections.abc import Mapping
+from typing import Any, Final
+
+from shard_coordinator._support.user_code.stepped import suspension
+from shard_coordinator.activity import Block
+from shard_coordinator.executor.deadlines import NEVER
+from shard_coordinator.executor.runs.blocks import Blocks
+from shard_coordinator.executor.runs.frame_rules import holds_lock, is_sleeping, semaphore_caller
+from shard_coordinator.executor.runs.members import Member, Role
+from shard_coordinator.executor.runs.survivors import name_of
+from shard_coordinator.shard import Shard
+
+_log: Final = logging.getLogger("client.bodies")
+
+_STANDSTILL_S: Final = 1.0
+
+_Waits = frozenset[asyncio.Future[Any] | None]
+
+
+class Loops:
+    """The loops of one run that should end."""
+
+    def __init__(self, shard: Shard, blocks: Blocks, members: Mapping[Any, Member]) -> None:
+        self._shard, self._blocks, self._members = shard, blocks, members
+        self._refused: Final = weakref.WeakSet[Member]()  # those that have started a refused task
+        # For each task that began during the stop: the tasks that led to it, up to the first that
+        # is older than the stop, and whether each was in `_refused` already.
+        self._starters: Final = weakref.WeakKeyDictionary[Member, dict[Member, bool]]()
+        self._paused: Final[dict[Member, asyncio.Future[None] | None]] = {}  # with what wakes each
+        self._waits: _Waits = frozenset()  # of the stop, at the last check for a standstill
+        self._check_at = NEVER
+        self._resumed_for: _Waits = frozenset()
+        self._has_resumed_in_vain = self._have_blocks_ended = False
+
+    # At a semaphore
+
+    def withdraw_slot_waits(self) -> bool:
+        """Take each loop out of its semaphore's queue for good. Return whether there was one.
+
+        A loop that was only paused would be given a slot, which other shards may need.
+        """
+        workers = set(self._open_blocks().values())
+        loops = {
+            parent
+            for worker in workers
+            for child, parent in itertools.pairwise(worker.lineage())
+            if not parent.serves_others
+            and workers.isdisjoint([parent, *parent.ancestors()])
+            and self._waits_for_slot(parent, child)
+        }
+        if not loops or not self._blocks.may_end_workers():
+            return False
+        withdrawn = [loop for loop in loops if loop.awaited is not None and loop.awaited.cancel()]
+        for loop in withdrawn:
+            loop.role, loop.is_waiting_for_end = Role.OWNED, True
+            if not loop.has_just_started_task:
+                _log.warning(
+                    "loop_stopped_at_semaphore namespace=%s shard=%r coroutine=%s hint=%s",
+                    self._shard.namespace,
+                    self._shard.key,
+                    name_of(loop.work),
+                    "a message that it took before this wait is lost; acquire the slot first",
+                )
+        return bool(withdrawn)
+
+    def _waits_for_slot(self, loop: Member, child: Member) -> bool:
+        """Whether the loop waits for a semaphore in order to start another task like `child`."""
+        caller = semaphore_caller(loop.work)
+        if caller is None:
+            return False
+        if caller is child.started_in:
+            return True
+        # In another function, the semaphore may limit something else, such as calls of an API.
+        if loop.will_check_for_stop or loop.has_seen_stop or holds_lock(loop.work):
+            return False
+        keeps_slot = caller is not asyncio.Semaphore.__aenter__.__code__
+        is_task_per_block = not self._blocks.has_ended_block(child.task)
+        return loop.has_just_started_task or (keeps_slot and is_task_per_block)
+
+    # At a refused task
+
+    def note_start(self, member: Member, parent: Member) -> None:
+        """Record who has started a task while the run should end."""
+        earlier = self._starters.get(parent, {})
+        starters = {one: is_repeat for one, is_repeat in earlier.items() if not one.task.done()}
+        self._starters[member] = starters | {parent: parent in self._refused}
+
+    def forget_starts(self) -> None:
+        """Undo `note_start`, because the move was withdrawn."""
+        self._starters.clear()
+
+    def began_during_stop(self, member: Member) -> bool:
+        """Whether another task has started this one while the run should end."""
+        return member in self._starters
+
+    def has_started_refused_task(self, member: Member) -> bool:
+        """Whether a task that it started during the stop was refused."""
+        return member in self._refused
+
+    def note_refused_task(self, member: Member) -> None:
+        """Pause the loop that has started this task."""
+        workers = set(self._open_blocks().values())
+        for starter, is_repeat in self._starters.get(member, {}).items():
+            # These may be no loops, or about to end. They are paused if they start another one.
+            may_wrap_task = self.began_during_stop(starter)
+            may_end_itself = starter.has_seen_stop or starter.checks_for_stop
+            may_go_on = may_wrap_task or may_end_itself or starter in workers
+            self._refused.add(starter)
+            if is_repeat or not may_go_on:
+                self._pause(starter)
+
+    def note_refused_call(self, caller: Member) -> None:
+        """Pause the loop behind a thread's call. The caller may first handle one `Misdirected`."""
+        if caller in self._refused:
+            self._pause(caller)
+        self._refused.add(caller)
+        self.note_refused_task(caller)
+
+    def _pause(self, loop: Member) -> None:
+        is_cleaning_up = loop.was_cancelled or (loop.is_cancelled and loop.is_handling_cancellation)
+        if loop.is_paused or loop.serves_others or is_cleaning_up or loop.task.done():
+            return
+        loop.is_paused, self._paused[loop] = True, None
+        for block in self._blocks.open():
+            if block.worker() is loop.task:
+                block.is_held = True  # or the stop would wait for the loop that it has paused
+        self._shard.activity.notify()
+        if self._resumed_for:
+            self._has_resumed_in_vain = not any(one and one.done() for one in self._resumed_for)
+
+    def hold_step(self, loop: Member, error: BaseException | None, *, is_cleaning_up: bool) -> Any:
+        """Return what a paused loop waits for in place of its step, or None if it is cancelled.
+
+        Before the clean-up, one cancellation is deferred. It is usually a timeout that the pause
+        has caused, after which the loop would take another message.
+        """
+        if isinstance(error, asyncio.CancelledError) and not loop.was_delivered:
+            if is_cleaning_up or loop.is_cancellation_deferred:
+                self._resume(loop)
+                return None
+            loop.is_cancellation_deferred = True
+        self._paused[loop] = suspension()
+        return self._paused[loop]
+
+    def resume_all(self) -> None:
+        """Let the paused loops go on."""
+        for loop in list(self._paused):
+            self._resume(loop)
+
+    def _resume(self, loop: Member) -> None:
+        wake_up = self._paused.pop(loop)
+        if wake_up is not None and not wake_up.done():
+            if loop.is_cancellation_deferred:
+                wake_up.cancel()
+            else:
+                wake_up.set_result(None)
+        loop.is_paused = loop.is_cancellation_deferred = False
+
+    # When the stop needs a loop
+
+    def resolve_standstill(self, now: float) -> float:
+        """Release the loops if the stop may be waiting for them. Return when to check again."""
+        withdrawn = [one for one in self._members.values() if one.is_waiting_for_end]
+        if not (self._paused or withdrawn):
+            self._check_at = NEVER
+            return NEVER
+        if now < self._check_at < NEVER:
+            return self._check_at
+        blocks = self._open_blocks()
+        if not (blocks or self._have_blocks_ended):  # the clean-up gets an attempt of its own
+            self._have_blocks_ended, self._has_resumed_in_vain = True, False
+        awaited = self._awaited_tasks(set(blocks.values()))
+        waits = frozenset(one.awaited for one in awaited)
+        is_unchanged = now >= self._check_at and waits == self._waits
+        self._waits, self._check_at = waits, now + _STANDSTILL_S
+        if not is_unchanged or any(is_sleeping(one.work) for one in awaited):
+            return self._check_at
+        if not self._shard.activity.work():
+            self._release_for_clean_up(withdrawn)
+        is_overdue = all(not one.is_in_thread and self._blocks.is_overdue(one) for one in blocks)
+        if waits and is_overdue and not self._has_resumed_in_vain:
+            self._resumed_for = waits
+            self.resume_all()
+        return self._check_at
+
+    def _release_for_clean_up(self, withdrawn: list[Member]) -> None:
+        """End the loops that a `finally` may await without cancelling them."""
+        for loop in withdrawn:
+            if any(one.was_cancelled for one in loop.ancestors()):
+                loop.returns_if_cancelled = True
+                loop.cancel()
+        for loop in [one for one in self._paused if one.is_cancellation_deferred]:
+            self._resume(loop)
+
+    def _awaited_tasks(self, workers: set[Member]) -> list[Member]:
+        """Return the tasks of the open blocks, or else those that are cleaning up."""
+        members = self._members.values()
+        running = [one for one in members if one.held_error is None and not one.is_paused]
+        if workers:
+            return [one for one in running if not workers.isdisjoint([one, *one.ancestors()])]
+        return [one for one in running if one.is_cancelled or one.has_seen_stop]
+
+    def _open_blocks(self) -> dict[Block, Member]:
+        """Return the blocks that a move waits for, each with its task or its thread's caller."""
+        blocks = [use for use in self._shard.activity.work() if isinstance(use, Block)]
+        tasks = {block: block.caller() for block in blocks}
+        return {one: self._members[task] for one, task in tasks.items() if task in self._members}
