@@ -115,6 +115,7 @@ BROKEN_HOSTS = {
     "one tenant each": ({"tenants": 3}, 0, 40),
     "one tenant and standbys": ({"tenants": 1}, 0, 40),
     "nightly": (NIGHTLY, 0, 50),
+    "no retries": ({"every": 10, "retries": 0}, 0, 50),
     "timeouts": ({}, 30, 180),
     "timeouts in all slots": ({"tenants": 90}, 30, 180),
 }
@@ -143,7 +144,7 @@ async def test_a_long_run_ends_on_a_broken_worker_which_returns_after_its_repair
         await fleet.watch(400)
         assert not fleet.on("a") & fleet.long_exports
         fleet.fails = lambda *_: False
-        await fleet.cluster.until(lambda: len(fleet.on("a")) >= 3, within_s=700)
+        await fleet.cluster.until(lambda: len(fleet.on("a")) >= 2, within_s=700)
 
 
 @pytest.mark.parametrize("after_s", [10, 18, 40])

@@ -132,15 +132,14 @@ def _has_ended(soft: SoftState, shard: Shard, moved: MovedJob, now: float) -> bo
         return False
     if moved.source == owner:  # the move was withdrawn
         moved.source = ""
-    has_job_worked = status.has_worked_since(moved.moved_at)
     if (failure := status.failures.get(shard.key)) is not None:
         moved.clear_since = inf
-        if failure.last_at > -inf:
-            moved.source, moved.failed_on[owner] = "", shard.epoch
-            moved.is_own_fault |= has_job_worked
+        if moved.source and failure.last_at > -inf:
+            moved.record_failure(owner, shard.epoch, status)
         return False
     moved.clear_since = min(moved.clear_since, now)
-    if not has_job_worked or soft.heard_at(owner) < moved.clear_since + RECORDS_READ_S:
+    has_read_records = soft.heard_at(owner) >= moved.clear_since + RECORDS_READ_S
+    if not (has_read_records and status.has_worked_since(moved.moved_at)):
         return False
     if moved.source:
         _blame_earlier_owners(soft, shard.key, moved, now)
@@ -257,6 +256,7 @@ def _record_test(soft: SoftState, shard: Shard, job: str, now: float) -> None:
         failed_on | {source: shard.epoch},
         source,
         moved_at=now,
+        failing_since=status.failing_since,
         is_regression=not failure.is_inherited,
         proof_s=PROOF_S + failure.attempt_s + min(status.period_s, PROBE_PERIOD_MAX_S),
     )

@@ -112,11 +112,24 @@ class MovedJob:
     source: str = ""
     """The executor that it last left. Empty once it has failed on the next one too."""
     moved_at: float = -inf
+    failing_since: float = inf
+    """When the job began to fail on the source."""
     is_regression: bool = False
     """Whether it began to fail on the source."""
     proof_s: float = 0.0
     """How long a probe takes to show this failure."""
     is_own_fault: bool = False
-    """Whether it has failed where the job works. It then stays there."""
+    """Whether it has failed where the job works for others. It is not tested again."""
     clear_since: float = inf
     """Since when its owner has reported no failure."""
+
+    def record_failure(self, owner: str, epoch: int, status: JobStatus) -> None:
+        """End the test, because the job has failed on the new owner too.
+
+        That owner may be just as broken, unless the job has succeeded there meanwhile. But a second
+        failure on one executor settles it, so that no shard moves back and forth.
+        """
+        has_others = status.shards > status.failing
+        has_worked = status.worked_at >= self.failing_since - SAME_TIME_S
+        self.is_own_fault = (has_others and has_worked) or owner in self.failed_on
+        self.source, self.failed_on[owner] = "", epoch

@@ -23,6 +23,7 @@ WORKING = {"assigned": 4, "started": 4}
 FAILING = {**WORKING, "failing": 4, "regressions": 4}
 SYNC = frozenset({"sync"})
 DUE = {**WORKING, "next_runs_s": (("sync", 200),)}
+CRASHED = {"follows_crash": True}
 PROVEN = [WORKING] * 3
 # The facts of checks that are five minutes apart, and a word of the last reason.
 HISTORIES = {
@@ -41,6 +42,12 @@ HISTORIES = {
     "daily job": ([{**WORKING, "next_runs_s": (("sync", 4000),)}], ""),
     "starting": ([{"assigned": 1}], "to start"),
     "crashing": ([{"backoff": "crashes"}], "crashed"),
+    "empty after a crash": ([CRASHED], "previous process crashed"),
+    "probed after a crash": ([{**CRASHED, **WORKING}], ""),
+    "probe taken away": ([{**CRASHED, **WORKING}, CRASHED], "previous process crashed"),
+    "probe passed": ([{**CRASHED, **WORKING}] * 2 + [CRASHED], ""),
+    "no shard to probe with": ([CRASHED] * 2, ""),
+    "backoff ended": ([{**CRASHED, "backoff": "crashes"}, CRASHED], "previous process crashed"),
     "no list": ([{**WORKING, "list_problem": "no keys"}] * 4, "no keys"),
     "outage": ([*PROVEN, FAILING], ""),
     "broken host": ([*PROVEN, {**FAILING, "backoff": "failed_starts"}], "failed"),

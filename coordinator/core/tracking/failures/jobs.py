@@ -14,6 +14,9 @@ from coordinator.core.tracking.heartbeat import Heartbeat, ReportedJob
 UNNAMED: Final = ""
 """Stands for all jobs of a kit of 0.7.0, which reports only the shards that have a failing job."""
 
+TEST_HOLD_S: Final = 30.0
+"""The longest time for which an executor is not refilled while its moved shards have no result."""
+
 
 class JobFailureTracker:
     """The results of one namespace's scheduled jobs."""
@@ -99,6 +102,11 @@ class JobFailureTracker:
         """The shard's failure of this job, if the executor lists it."""
         status = self.comparable(executor, job)
         return None if status is None else status.failures.get(key)
+
+    def under_test(self, now: float) -> set[str]:
+        """The executors that are about to be blamed or cleared, and should get no shards."""
+        recent = (one for one in self.moved.values() if now < one.moved_at + TEST_HOLD_S)
+        return {one.source for one in recent if one.source}
 
     def awaited_from(self, executor: str) -> list[MovedJob]:
         """The shards that have left the executor, and have no result yet."""

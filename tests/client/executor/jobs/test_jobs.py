@@ -320,7 +320,8 @@ async def test_a_failing_job_is_retried_shown_and_does_not_stop_the_others(site)
     assert (shard.health, shard.parked) == ("failing", None)
     assert shard.jobs[1].last_error == "OSError: no route to postgres://***@db"
     site.fails = lambda *_: False
-    await site.cluster.advance(30)
+    await site.cluster.until(lambda: site.done["0"], within_s=300)
+    await site.cluster.advance(3)
     assert set(site.begun["0"]) == set(site.done["0"])
     assert (await site.show("0")).health == "running"
     dues = [due for key, due in polls if key == "0"]
