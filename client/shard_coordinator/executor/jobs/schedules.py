@@ -63,8 +63,11 @@ class Cron:
     def __init__(self, expression: str, zone: tzinfo) -> None:
         self.zone: Final = zone
         self._expression: Final = expression
-        self.period_ms: Final = _mean_period_ms(expression)
-        # This raises if daylight saving skips every match.
+        # A sample takes milliseconds, so shards that differ only in their time of day share one.
+        fields = expression.split()
+        fields[:2] = ["0" if field.isdigit() else field for field in fields[:2]]
+        self.period_ms: Final = _mean_period_ms(" ".join(fields))
+        # This raises if that time is invalid, or if daylight saving skips every match.
         self.after("", round(_SAMPLE_START.timestamp()) * 1000)
 
     def __str__(self) -> str:
