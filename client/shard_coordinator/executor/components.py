@@ -9,6 +9,7 @@ from shard_coordinator.connection import Connection
 from shard_coordinator.executor.runs.code import ShardCode
 from shard_coordinator.executor.session.assignments import AckSender, AssignmentPoller
 from shard_coordinator.executor.session.heartbeats import HeartbeatSender
+from shard_coordinator.executor.session.job_slots import JobSlots
 from shard_coordinator.executor.session.name_lock import NameLock
 from shard_coordinator.executor.session.process_monitor import BacklogCallback, ProcessMonitor
 from shard_coordinator.executor.session.profile import ExecutorProfile
@@ -49,6 +50,7 @@ class Components:
         jobs: ScheduledJobs,
         failures: Callable[[], dict[str, Failures]],
         backlog: Callable[[], int],
+        slots: JobSlots | None,
     ) -> None:
         """Add scheduled jobs, which are registered only after the components were created."""
         self.runner.jobs = jobs
@@ -56,6 +58,7 @@ class Components:
         self.runner.failures.of_jobs = failures
         self.heartbeats.runs_tasks = True
         self.heartbeats.monitor.job_backlog = backlog
+        self.heartbeats.monitor.job_slots = slots
 
 
 @dataclass(frozen=True, slots=True)

@@ -116,6 +116,8 @@ class ExecutorReports:
             self.task_runners.add(heartbeat.executor)
         if heartbeat.declares_capacity:
             self.declared_capacity.add(heartbeat.executor)
+        else:
+            self.declared_capacity.discard(heartbeat.executor)
 
     def _can_wait(self, namespace: NamespaceState, heartbeat: Heartbeat) -> bool:
         """Whether to skip the loads of a late heartbeat, which take most of its time.

@@ -185,7 +185,9 @@ class ShardJob:
     @property
     def load(self) -> float:
         """The part of the time in which the job runs. Unlike a measured rate, it has no bursts."""
-        return 0.0 if self.schedule is None else min(1.0, self.usual_ms / self.schedule.period_ms)
+        if self.schedule is None:  # a shard that has just moved must not look idle
+            return min(1.0, self.usual_ms / max(1, self.record.next_ms - self.record.due_ms))
+        return min(1.0, self.usual_ms / self.schedule.period_ms)
 
     # Results
 

@@ -64,7 +64,7 @@ class Scheduler:
         self._components, self._clock = components, clock
         self._tenants: Final[dict[str, Tenant]] = {}
         self._records: Final = JobRecords(profile, components, self, clock, rng)
-        self._load: Final = JobLoad(components, slots)
+        self._load: Final = JobLoad(components, slots, profile.capacity)
         self.failures: Final = FailureReports(self.jobs, self._tenants, self._records.now_ms)
         self._results: Final = Results(self._records, self.failures, rng)
         self._dispatcher: Final = Dispatcher(
@@ -90,7 +90,9 @@ class Scheduler:
         """Take part in the shards' starts and stops, and in the heartbeats."""
         self._dispatcher.open()
         _endpoints[self] = self._components.connection.endpoints
-        self._components.connect_jobs(self, self.failures.by_shard, self._on_heartbeat)
+        self._components.connect_jobs(
+            self, self.failures.by_shard, self._on_heartbeat, self._load.default_capacity
+        )
 
     async def run(self) -> None:
         """Exchange records with the coordinator until cancelled."""
@@ -208,6 +210,7 @@ class Scheduler:
     def _on_heartbeat(self) -> int:
         """Make the periodic checks, and return the number of runs that count as backlog."""
         self._follow_cluster()
+        self._load.follow_capacity(self._tenants.values())
         if self.late_s() < 1.0:
             return 0
         self._records.report_lateness()

@@ -303,6 +303,8 @@ class HeartbeatSender:
         self._sends_jobs = renewal.accepts_jobs
         if (recorded := self.monitor.recorded) is not None:
             recorded.is_cpu_only = renewal.wants_cpu_loads or not renewal.accepts_extensions
+        if (slots := self.monitor.job_slots) is not None and slots.follow(renewal, self._clock()):
+            self.send_now()
         self.is_cut_off = renewal.is_cut_off
         self.should_report_starts = renewal.report_starts
         self.reports_stops = renewal.release_timeout_s is not None
@@ -330,7 +332,7 @@ class HeartbeatSender:
             host=profile.host,
             address=profile.address,
             zone=profile.zone,
-            capacity=(self.monitor.recorded or profile).capacity,
+            capacity=(self.monitor.recorded or self.monitor.job_slots or profile).capacity,
             version=profile.version,
             labels=dict(profile.labels),
             max_shards=profile.max_shards,

@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 
 from msgspec import UNSET, UnsetType
 
+from shard_coordinator.executor.session.job_slots import JobSlots
 from shard_coordinator.executor.session.recorded_load import RecordedLoad
 from shard_coordinator.protocol import ProcessSignals
 
@@ -46,6 +47,7 @@ class ProcessMonitor:
         self._clock: Final = clock
         self._backlog: Final = backlog
         self.job_backlog: Callable[[], int] = int  # the overdue runs of scheduled jobs
+        self.job_slots: JobSlots | None = None
         self._cpu_clock: Final = cpu_clock
         self._cpu_s = cpu_clock()
         self._since = clock()
@@ -79,7 +81,7 @@ class ProcessMonitor:
 
     def _read_busy_ratio(self, now: float) -> float | UnsetType:
         if (recorded := self.recorded) is None:
-            return UNSET
+            return UNSET if self.job_slots is None else self.job_slots.busy_ratio()
         recorded.measure(now)
         if recorded.is_simulated:
             return UNSET

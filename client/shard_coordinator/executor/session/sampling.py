@@ -18,6 +18,7 @@ class LoadSampler:
     """Averages the `loads` callback's results, one per heartbeat, until a report delivers them."""
 
     def __init__(self, loads: LoadsCallback | None) -> None:
+        self.has_callback: Final = loads is not None
         self._loads: Final = loads
         self._newest: Mapping[str, float] = {}
         self._sums: dict[str, tuple[float, int]] = {}  # total and count since the last report

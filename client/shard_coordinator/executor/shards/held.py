@@ -22,6 +22,7 @@ class HeldShards:
         self.starting: Final[dict[str, None]] = {}
         self.memory: dict[str, int] = {}
         self.estimated_load = 0.0  # what scheduled jobs have added to the measured loads
+        self.has_measured_loads = False  # in any report so far
         self._reconciler: Final = reconciler
         self._runs: Final = runs
         self._has_figures = True
@@ -95,6 +96,7 @@ class HeldShards:
             if meter.is_used:
                 in_use[key] = meter
         self._meters, self.estimated_load = in_use, sum(self._estimates.values())
+        self.has_measured_loads |= bool(in_use)
         return self._entries.copy()
 
     def acknowledge(self) -> None:

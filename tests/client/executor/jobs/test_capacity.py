@@ -1,0 +1,100 @@
+"""How jobs share a worker's slots, and how full they make it."""
+
+import asyncio
+import random
+from collections import Counter
+
+import pytest
+
+from tests.client.executor.jobs.site import DAY, running_site
+
+
+def capacities(site):
+    executors = site.cluster._node.state.namespaces["test"].executors
+    return {name: one.profile.capacity for name, one in executors.items()}
+
+
+async def utilisation(site):
+    return (await site.cluster.operator().executor("test", "a")).utilisation
+
+
+@pytest.mark.parametrize(
+    ("options", "expected"), [({}, 0.2), ({"max_concurrent_jobs": 4}, 0.5), ({"capacity": 5}, 0.4)]
+)
+async def test_utilisation_is_the_share_of_slots_unless_a_capacity_is_declared(
+    site, options, expected
+):
+    site.duration_s = lambda *_: 1
+    await site.start("a", schedule={"every": 2}, **options)
+    await site.declare(4)
+    await site.cluster.advance(120)
+    assert await utilisation(site) == pytest.approx(expected, rel=0.15)
+
+
+async def test_idle_tenants_do_not_fill_a_worker(site):
+    await site.start("a", schedule={"cron": "@yearly"}, max_concurrent_jobs=1)
+    await site.declare(300)
+    await site.cluster.advance(20)
+    assert await utilisation(site) < 0.01
+
+
+async def test_slots_count_only_once_they_do_for_all_workers(site):
+    (old,) = await site.start("old", capacity=1)  # reports as 0.7.0 does
+    await site.declare(2)
+    await site.cluster.advance(5)
+    await site.start("a", "b", "c")
+    for _ in range(3):
+        for _ in range(60):
+            await asyncio.sleep(0.1)
+            assert set(capacities(site).values()) == {1}
+        await site.cluster.elect(1)
+    await old.leave()
+    await site.cluster.advance(20)
+    assert capacities(site) == dict.fromkeys("abc", 10)
+
+
+@pytest.mark.parametrize("has_callback", [False, True])
+async def test_slots_are_no_capacity_for_loads_in_another_unit(site, has_callback):
+    async def measure(shard):
+        shard.set_load(0.9)
+
+    async def loads():
+        return {"0": 0.9}
+
+    for name in "ab":
+        worker = site.worker(name, loads=loads if has_callback else None)
+        if not has_callback:
+            worker.job(every=DAY)(measure)
+        await site.enter(worker)
+    await site.declare(1)
+    await site.cluster.advance(15)
+    assert (capacities(site), await utilisation(site)) == ({"a": 1, "b": 1}, None)
+
+
+@pytest.mark.long
+async def test_light_tenants_spread_to_a_new_worker_and_then_stay():
+    rng = random.Random(1)
+    async with running_site(policy={"balancer": {"mode": "on"}}) as site:
+        site.duration_s = lambda *_: rng.expovariate(50)
+        await site.start("a", "b", schedule={"every": 60})
+        await site.declare(60)
+        await site.cluster.advance(120)
+        await site.start("c", schedule={"every": 60})
+        await site.cluster.advance(180)
+        owners = site.cluster.owners()
+        assert Counter(owners.values())["c"] >= 15
+        await site.cluster.advance(600)
+        assert site.cluster.owners() == owners
+
+
+async def test_idle_jobs_reserve_one_slot_between_them(site):
+    async def idle(_shard): ...
+
+    site.duration_s = lambda *_: 1
+    worker = site.worker("a")
+    for name in "vwxyz":
+        worker.job(cron="@monthly", name=name)(idle)
+    await site.enter(worker)
+    await site.declare(20)
+    await site.cluster.advance(5)
+    assert site.most_active == 9
