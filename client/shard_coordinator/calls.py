@@ -30,6 +30,7 @@ class Call(Generic[T]):
     is_mutation: bool = False  # sent with an idempotency key
     if_match: str = ""
     prefer: str = ""
+    since: str = ""  # the release that added the route, for the error from an older node
 
     @property
     def target(self) -> str:
@@ -104,6 +105,7 @@ def dry_run(call: Call[T]) -> Call[views.DryRunAnswer]:
         body=call.body,
         needs_leader=call.needs_leader,
         if_match=call.if_match,
+        since=call.since,
     )
 
 
@@ -576,3 +578,41 @@ def move_member(node: str, api: str, raft: str | None) -> Call[views.ClusterView
     """Register the addresses of a new or stopped node. Do this before starting it."""
     body = {"node": node, "api": api} | ({} if raft is None else {"raft": raft})
     return mutation("POST", "/v1/cluster/members", views.ClusterView, body)
+
+
+# Scheduled jobs
+
+_JOBS_SINCE = "0.8.0"
+
+
+def _job_segment(job: str) -> str:
+    if not job:
+        raise errors.Invalid("the job's name is empty", reason="invalid")
+    return quote_segment(job)
+
+
+def list_jobs(namespace: str) -> Call[views.JobList]:
+    """List the scheduled jobs."""
+    call = read_from_leader(f"{namespace_path(namespace)}/jobs", views.JobList)
+    return replace(call, since=_JOBS_SINCE)
+
+
+def job_shards(
+    namespace: str, job: str, *, state: str | None, limit: int | None
+) -> Call[views.JobShards]:
+    """List a job's shards, worst first."""
+    path = f"{namespace_path(namespace)}/jobs/{_job_segment(job)}/shards"
+    call = replace(read_from_leader(path, views.JobShards), since=_JOBS_SINCE)
+    return call.with_query(state=state and normalize_choice(state), limit=limit)
+
+
+def run_job(namespace: str, job: str, key: Key) -> Call[views.JobRunView]:
+    """Request a run of a shard's job."""
+    path = f"{shard_path(namespace, key)}/jobs/{_job_segment(job)}/run"
+    return replace(mutation("POST", path, views.JobRunView), since=_JOBS_SINCE)
+
+
+def job_run(namespace: str, run_id: str) -> Call[views.JobRunView]:
+    """Get a requested run."""
+    path = f"{namespace_path(namespace)}/job-runs/{quote_segment(run_id)}"
+    return replace(read_from_leader(path, views.JobRunView), since=_JOBS_SINCE)

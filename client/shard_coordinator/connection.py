@@ -226,6 +226,13 @@ class Connection:
                 self._endpoints.observe_full(url, self.answered_at)
             return response
         error = error_of(response)
+        if call.since and error.reason == "route_not_found":
+            raise errors.NotFound(
+                f"this request needs release {call.since} or later on every node; upgrade them",
+                reason=error.reason,
+                status=error.status,
+                request_id=error.request_id,
+            )
         if isinstance(error, errors.NoLeader) and self._may_use_certificate and self.leader:
             # Followers cannot forward such a client's requests, however slow the direct path is.
             self._endpoints.confirm(self.leader, self._monotonic())

@@ -322,6 +322,58 @@ class Operator:
             progress += ", waiting for running work" if previous.waiting else ""
         raise errors.TimedOut(f"drain {drain_id} did not finish within {timeout_s:g} s: {progress}")
 
+    # Scheduled jobs
+
+    async def jobs(self, namespace: str) -> list[views.JobSummary]:
+        """List the scheduled jobs, with counts of their running, late and failing shards."""
+        return (await self._send(calls.list_jobs(namespace))).jobs
+
+    async def job_shards(
+        self, namespace: str, job: str, *, state: str | None = None, limit: int | None = None
+    ) -> views.JobShards:
+        """List a job's shards, worst first: 100 by default, and at most 10,000."""
+        return await self._send(calls.job_shards(namespace, job, state=state, limit=limit))
+
+    async def run_job(self, namespace: str, job: str, key: Key) -> views.JobRunView:
+        """Ask a shard's owner to run a job once, and return without waiting for it.
+
+        Raises `NotFound` for an unknown job or shard, `ShardParked` or `Unassigned` without an
+        owner, and `Conflict` if the job is off for the shard or the owner's kit is too old.
+        """
+        return await self._send(calls.run_job(namespace, job, key))
+
+    async def job_run(self, namespace: str, run_id: str) -> views.JobRunView:
+        """Get a requested run. Raises `NotFound` if the leader no longer knows it."""
+        return await self._send(calls.job_run(namespace, run_id))
+
+    async def wait_job_run(
+        self, namespace: str, run: views.JobRunView, *, timeout_s: float = WAIT_TIMEOUT_S
+    ) -> views.JobRunView:
+        """Wait until a run from `run_job` has the state `succeeded`, `failed` or `lost`.
+
+        Retries during elections. Raises `TimedOut`, which does not cancel the run.
+        """
+        if not isinstance(run, views.JobRunView):
+            raise TypeError(f"`run` must be the result of `run_job` or `job_run`, got {run!r}")
+        call, deadline = calls.job_run(namespace, run.id), self._monotonic() + timeout_s
+        while (remaining_s := deadline - self._monotonic()) > 0.0:
+            try:
+                run = await self._send(call, min(remaining_s, self._timeout_s))
+            except (errors.Unavailable, errors.RateLimited):
+                pass
+            except errors.NotFound as error:
+                if error.reason == "namespace_not_found":
+                    raise
+                why = "the leader no longer knows the request, as can happen after an election"
+                return msgspec.structs.replace(run, state="lost", error=why)
+            if run.state not in {"waiting", "running"}:
+                return run
+            await self._sleep(min(_POLL_S, remaining_s))
+        raise errors.TimedOut(
+            f"job {run.job} of shard {run.key} did not end within {timeout_s:g} s;"
+            f" it was last seen {run.state}, and is not cancelled"
+        )
+
     # Balance
 
     async def balance(self, namespace: str) -> views.BalanceView:

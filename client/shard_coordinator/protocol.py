@@ -106,6 +106,9 @@ class JobReport(Struct, frozen=True, omit_defaults=True):
     failing_s: float = 0.0  # the median `for_s` of all failing shards
     period_s: float = 0.0  # the time between the due times of a failing shard
     failures: dict[str, JobFailure] = {}  # by key, the failing shards with the lowest `for_s`
+    schedule: str = ""  # a description for operators
+    running: dict[str, float] = {}  # by key, the ages of the oldest runs in seconds
+    overdue: dict[str, float] = {}  # by key, the longest waits for a slot or for the run before
 
 
 class KeyListReport(Struct, frozen=True, omit_defaults=True):
@@ -214,6 +217,20 @@ class JobProgress(Struct, frozen=True, gc=False, omit_defaults=True):
     error_ms: int = 0
 
 
+class RequestedRun(Struct, frozen=True, omit_defaults=True):
+    """A run that an operator has requested. The owner returns it with its progress."""
+
+    id: str
+    job: str
+    key: str
+    epoch: int
+    requested_ms: int
+    state: str = "waiting"  # or running, succeeded, failed or lost
+    due_ms: int = 0
+    duration_ms: int = 0
+    error: str = ""
+
+
 class JobsRequest(Struct, frozen=True, omit_defaults=True):
     """Records of scheduled jobs to write and to read. Safe to send late or twice."""
 
@@ -222,6 +239,7 @@ class JobsRequest(Struct, frozen=True, omit_defaults=True):
     records: list[JobProgress] = []
     read: list[str] = []  # shard keys
     late_s: float = 0.0
+    runs: list[RequestedRun] = []  # needs `accepts_jobs`
 
 
 # Responses to executors
@@ -258,6 +276,7 @@ class HeartbeatAnswer(Struct, frozen=True):
     backoff: str = ""  # why the executor is backed off: "failed_starts" or "crashes"
     is_outage: bool = False  # most of the namespace fails
     accepts_jobs: bool = False  # nodes before 0.8.0 reject `Heartbeat.jobs` and later fields
+    has_job_runs: bool = False  # a `JobsRequest` would return requested runs
     follows_crash: bool = False  # at a join: the previous incarnation crashed soon after its start
 
 
@@ -293,6 +312,7 @@ class JobsAnswer(Struct, frozen=True):
     now_ms: int
     interval_s: float  # between requests for which no start or stop waits
     records: list[JobProgress]
+    runs: list[RequestedRun] = []
 
 
 # Responses to routers

@@ -311,6 +311,56 @@ class JobView(Struct, frozen=True):
     duration_s: float | None = None
     last_error: str | None = None  # it stays after a successful run
     last_error_at: str | None = None
+    state: str | None = None  # failing, late, running, idle, parked or off; None if unknown
+    running_s: float | None = None  # the age of the run that is under way
+    late_s: float | None = None
+
+
+class JobShardView(JobView, frozen=True, kw_only=True):
+    """A scheduled job of a shard, with that shard's key and owner."""
+
+    key: str
+    executor: str | None = None
+
+
+class JobShards(Struct, frozen=True):
+    """A job's shards, worst first."""
+
+    shards: list[JobShardView]
+    total: int  # including those beyond the limit
+
+
+class JobSummary(Struct, frozen=True):
+    """A scheduled job, with counts of its shards."""
+
+    name: str
+    schedule: str | None = None  # None if no executor reports it
+    shards: int = 0  # except those that are parked, or for which it is off
+    running: int = 0
+    late: int = 0
+    failing: int = 0
+    longest_run: JobShardView | None = None  # among those under way
+    last_failure: JobShardView | None = None  # among the failing shards
+
+
+class JobList(Struct, frozen=True):
+    """The scheduled jobs of a namespace."""
+
+    jobs: list[JobSummary]
+
+
+class JobRunView(Struct, frozen=True):
+    """A requested run of a shard's job."""
+
+    id: str
+    job: str
+    key: str
+    state: str  # waiting, running, succeeded, failed, or lost: it may or may not have run
+    requested_at: str
+    executor: str | None = None
+    due: str | None = None  # what the function received
+    duration_s: float | None = None
+    error: str | None = None  # why it failed or was lost
 
 
 class ShardView(Struct, frozen=True):

@@ -24,6 +24,7 @@ from coordinator.api.admin import (
     shards,
 )
 from coordinator.api.admin import executors as admin_executors
+from coordinator.api.admin import jobs as admin_jobs
 from coordinator.api.auth.permissions import Permission
 from coordinator.api.dispatch.parameters import (
     AFTER,
@@ -284,6 +285,7 @@ ROUTES: Final[tuple[Route, ...]] = (
     *pools.routes,
     *shards.routes,
     *shard_actions.routes,
+    *admin_jobs.routes,
     *balance.routes,
     *plans.routes,
     *charts.routes,

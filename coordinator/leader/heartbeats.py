@@ -81,6 +81,7 @@ class HeartbeatResult(NamedTuple):
     is_cut_off: bool
     give_up: list[tuple[str, int]]
     follows_crash: bool
+    has_job_runs: bool
     regressions: int
     backoff: str | None
     is_outage: bool
@@ -362,6 +363,7 @@ def _heartbeat_result(
         give_up=soft.tasks.to_give_up(heartbeat.executor),
         follows_crash=heartbeat.joining
         and soft.crashes.has_crashed_early(state, heartbeat.executor),
+        has_job_runs=soft.jobs.runs.has_offers(state, heartbeat.executor, heartbeat.received_at),
         regressions=count_regressions(state, soft, heartbeat.executor),
         backoff=backoff_cause(soft, heartbeat.executor),
         is_outage=bool(soft.verdicts.outages),

@@ -89,8 +89,8 @@ def _has_any(rows: Sequence[Row], fields: list[str]) -> bool:
     return any(row.get(field) for row in rows for field in fields)
 
 
-def _oldest_job(row: Row) -> object:
-    age_s = row.get("oldest_job_s")
+def format_age(age_s: float | None) -> str | None:
+    """Format a duration in whole seconds or minutes."""
     if age_s is None:
         return None
     return f"{age_s:.0f}s" if age_s < 120 else f"{age_s / 60:.0f}m"
@@ -167,7 +167,7 @@ SHARDS: Final = TableLayout(
         field_column("pinned"),
         field_column("next"),
         Column("HEALTH", lambda row: row.get("health"), needs="health"),
-        Column("OLDEST-JOB", _oldest_job, needs="oldest_job_s"),
+        Column("OLDEST-JOB", lambda row: format_age(row.get("oldest_job_s")), needs="oldest_job_s"),
         field_column("host", wide=True),
         Column("WAITS-FOR", lambda row: (row.get("waiting") or {}).get("what"), is_wide=True),
         Column("COOLDOWN", _seconds("cooldown_left_s"), is_wide=True),

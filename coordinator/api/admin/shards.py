@@ -13,6 +13,7 @@ from aiohttp import web
 
 from coordinator.api.admin.awaited_work import work_of_shard
 from coordinator.api.admin.events import event_view
+from coordinator.api.admin.job_views import jobs_of_shard
 from coordinator.api.admin.leader_state import soft_state_if_leader
 from coordinator.api.admin.route_table import RouteTable
 from coordinator.api.dispatch.context import RequestContext, timestamp
@@ -20,7 +21,6 @@ from coordinator.api.dispatch.parameters import BY_EXECUTOR, NS, SHARD
 from coordinator.api.dispatch.route import LeaderForwarding, Parameter
 from coordinator.api.http.problems import ApiError, invalid
 from coordinator.api.http.query import INSTANT_PATTERN, optional_instant_ms
-from coordinator.api.schemas.jobs import JobView
 from coordinator.api.schemas.shards import (
     PastOwner,
     RejectedExecutor,
@@ -29,7 +29,6 @@ from coordinator.api.schemas.shards import (
     ShardView,
     StrikeView,
 )
-from coordinator.core.model.jobs import JobRecord
 from coordinator.core.model.ownership_history import OwnerAtTime
 from coordinator.core.model.shard import Fate, Shard, ShardState
 from coordinator.core.queries.explain import explain
@@ -171,9 +170,8 @@ async def show_shard(ctx: RequestContext[None]) -> web.Response:
             raise invalid("at", "must not be in the future")
         owner = namespace.tenures.owner_at(shard, namespace.info, at_ms)
         view = msgspec.structs.replace(view, then=_past_owner_view(owner, at_ms))
-    jobs = namespace.jobs.get(ctx.key) if soft is None else soft.jobs.records(namespace, ctx.key)
-    if jobs:
-        view = msgspec.structs.replace(view, jobs=[*map(_job_view, jobs)])
+    if jobs := jobs_of_shard(namespace, soft, ctx.key, now_ms):
+        view = msgspec.structs.replace(view, jobs=jobs)
     if soft is not None:
         explanation = explain(namespace, soft, shard, now, now_ms)
         view = msgspec.structs.replace(
@@ -254,18 +252,6 @@ def _error_view(soft: SoftState, shard: Shard, at_ms: int) -> ShardErrorView | N
         pattern=error_pattern(shard.key, error.text),
         executor=error.executor,
         at=timestamp(error.at_ms),
-    )
-
-
-def _job_view(record: JobRecord) -> JobView:
-    return JobView(
-        name=record.job,
-        last_run=_optional_timestamp(record.began_ms or None),
-        last_due=_optional_timestamp(record.due_ms or None),
-        duration_s=record.duration_ms / 1000 if record.began_ms else None,
-        next_run=timestamp(record.next_ms),
-        last_error=record.error or None,
-        last_error_at=_optional_timestamp(record.error_ms or None),
     )
 
 

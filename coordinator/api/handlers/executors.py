@@ -242,6 +242,7 @@ def _heartbeat_response(app: AppContext, result: HeartbeatResult) -> HeartbeatRe
         report_starts=result.report_starts or UNSET,
         is_cut_off=result.is_cut_off or UNSET,
         give_up=[*starmap(ClaimRecord, result.give_up)] if result.give_up else UNSET,
+        has_job_runs=result.has_job_runs or UNSET,
         follows_crash=result.follows_crash or UNSET,
         regressions=result.regressions or UNSET,
         backoff=result.backoff or UNSET,

@@ -3,13 +3,16 @@
 from typing import Final
 
 from aiohttp import web
+from msgspec.structs import asdict
 
 from coordinator.api.dispatch.context import RequestContext
 from coordinator.api.handlers.executors import check_host_scope
 from coordinator.api.http.problems import ApiError, refused
-from coordinator.api.schemas.jobs import JobProgress, JobsRequest, JobsResponse
+from coordinator.api.schemas.jobs import JobProgress, JobsRequest, JobsResponse, RequestedRun
 from coordinator.core.commands import RecordJobs, Refused
 from coordinator.core.model.jobs import JOBS_FORMAT
+from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.tracking.job_runs import Run, RunRequests
 
 INTERVAL_MIN_S: Final = 2.0
 """A crash repeats the runs that ended within one interval."""
@@ -21,7 +24,7 @@ async def sync(ctx: RequestContext[JobsRequest]) -> web.Response:
     """Commit an executor's records, and return those of the shards that it has started."""
     app, body = ctx.app, ctx.body
     check_host_scope(ctx.caller, ctx.namespace, ctx.executor, body.incarnation)
-    if body.records or body.read:
+    if body.records or body.read or body.runs:
         ctx.ready_namespace()  # in a claim window, owners and restored records are incomplete
     await _store(ctx)
     if body.read:
@@ -39,7 +42,18 @@ async def sync(ctx: RequestContext[JobsRequest]) -> web.Response:
         for record in tracker.records(namespace, key)
     ]
     interval_s = max(INTERVAL_MIN_S, len(namespace.executors) / BATCHES_PER_S)
-    return ctx.respond(JobsResponse(now_ms=now_ms, interval_s=interval_s, records=records))
+    runs = _exchange_runs(ctx, namespace, tracker.runs)
+    return ctx.respond(
+        JobsResponse(now_ms=now_ms, interval_s=interval_s, records=records, runs=runs)
+    )
+
+
+def _exchange_runs(
+    ctx: RequestContext[JobsRequest], namespace: NamespaceState, requests: RunRequests
+) -> list[RequestedRun]:
+    now = ctx.app.clock.monotonic()
+    requests.record(namespace, ctx.executor, (Run(**asdict(run)) for run in ctx.body.runs), now)
+    return [RequestedRun(**asdict(run)) for run in requests.offer(namespace, ctx.executor, now)]
 
 
 async def _store(ctx: RequestContext[JobsRequest]) -> None:

@@ -75,6 +75,18 @@ PROBLEMS: Final[Mapping[str, ProblemKind]] = {
         "A leader keeps its latest 128 decisions, and loses them when leadership changes. Use the"
         " events to find older moves.",
     ),
+    "job_not_found": ProblemKind(
+        404,
+        "No such job",
+        "The shard's owner, or every executor, lacks a scheduled job of that name. List the jobs"
+        " with GET /v1/namespaces/{namespace}/jobs.",
+    ),
+    "job_run_not_found": ProblemKind(
+        404,
+        "No such requested run",
+        "An election has lost the request, or its result is no longer among the latest 10,000."
+        " The job may or may not have run.",
+    ),
     "namespace_exists": ProblemKind(
         409,
         "The namespace exists with another kind or count",

@@ -91,7 +91,9 @@ def _nested_records(annotations: Iterable[Any]) -> Iterator[type]:
 def _field_descriptions(record: type) -> dict[str, str]:
     if record in POLICY_DESCRIPTIONS:
         return POLICY_DESCRIPTIONS[record]
-    return _read_field_docs(record.__module__).get(record.__name__, {})
+    own = _read_field_docs(record.__module__).get(record.__name__, {})
+    base = record.__mro__[1]
+    return _field_descriptions(base) | own if base.__module__ == record.__module__ else own
 
 
 @cache

@@ -49,6 +49,8 @@ _PATH_VARIABLES: Final[Mapping[str, tuple[str, dict[str, Any]]]] = {
     "drain": ("Drain ID.", {"minLength": 1}),
     "node": ("Node name.", {"minLength": 1}),
     "event": ("Event ID.", {"pattern": "^[0-9]{1,16}$"}),
+    "job": ("Job name.", {"minLength": 1}),
+    "run": ("The ID of a requested run.", {"minLength": 1}),
     "decision": ("Decision ID.", {"minLength": 1}),
     "reason": ("The `reason` of an error response.", {"enum": list(PROBLEMS)}),
     "asset": ("File name.", {"minLength": 1}),

@@ -6,7 +6,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 
 from coordinator.config.policy import LeaseSeconds, ShardCount
 from coordinator.core.model.events import StopFailure
-from coordinator.core.model.jobs import JOBS_MAX
+from coordinator.core.model.jobs import JOBS_MAX, OVERDUE_KEYS_MAX
 from coordinator.core.model.policy import MEMORY_MAX, LeaseLoss
 from coordinator.core.model.types import EPOCH_MAX, ExecutorStatus
 
@@ -98,6 +98,11 @@ class JobReport(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=T
     period_s: Measurement = 0.0  #: The time between the due times of a failing shard.
     failures: Annotated[dict[str, JobFailure], Meta(max_length=100)] = {}
     """By key, the failing shards with the lowest `for_s`."""
+    schedule: str = ""  #: A description for operators. The first 256 characters are shown.
+    running: Annotated[dict[str, Measurement], Meta(max_length=1000)] = {}
+    """By key, the ages of the oldest runs that are under way, in seconds."""
+    overdue: Annotated[dict[str, Measurement], Meta(max_length=OVERDUE_KEYS_MAX)] = {}
+    """By key, the longest waits of 10 s or more, for a slot or for the run before."""
 
 
 class TrafficReport(Struct, frozen=True, forbid_unknown_fields=True):
@@ -261,6 +266,8 @@ class HeartbeatResponse(Struct, frozen=True, kw_only=True):
     """`process` may include `busy_ratio` and `move_pause_s`. Older nodes omit this."""
     accepts_jobs: bool = False
     """Heartbeats may include `jobs` and `wants_probe`. Nodes before 0.8.0 omit this."""
+    has_job_runs: bool | UnsetType = UNSET
+    """True if operators have requested runs of scheduled jobs. Fetch them from the `jobs` route."""
     follows_crash: bool | UnsetType = UNSET
     """For a readiness check, in the response to a join: the previous incarnation with this name
     ended without leaving, and is not known to have run for 10 minutes."""

@@ -12,6 +12,8 @@ from coordinator.api.schemas.data_plane import (
     ShortText,
 )
 from coordinator.core.model.jobs import JOBS_MAX, JobRecord
+from coordinator.core.queries.jobs import JobState
+from coordinator.core.tracking.job_runs import RunState
 
 _BATCH: Final = Meta(max_length=500)
 
@@ -43,6 +45,22 @@ class JobProgress(
         return fields.pop("key"), JobRecord(**fields)
 
 
+class RequestedRun(
+    Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True
+):
+    """A run that an operator has requested. The owner returns it with its progress."""
+
+    id: Annotated[str, Meta(min_length=1, max_length=64)]  #: Run each ID only once.
+    job: JobName  #: The job's name.
+    key: ShardKey  #: Shard key.
+    epoch: Annotated[int, Meta(ge=0, le=2**63 - 1)]  #: The shard's epoch at the offer.
+    requested_ms: UnixMs  #: When the leader accepted the request.
+    state: RunState = RunState.WAITING  #: `lost` means that a stop has interrupted the run.
+    due_ms: UnixMs = 0  #: The run's due time, once it has begun.
+    duration_ms: UnixMs = 0  #: How long it took.
+    error: ShortText = ""  #: Why it failed or was lost.
+
+
 class JobsRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Records to write and to read. Safe to send late or twice."""
 
@@ -52,6 +70,8 @@ class JobsRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True)
     records: Annotated[tuple[JobProgress, ...], _BATCH] = ()  #: The records that have changed.
     read: Annotated[tuple[ShardKey, ...], _BATCH] = ()  #: The shards whose records to return.
     late_s: Measurement = 0.0  #: How long the most overdue run has waited to begin.
+    runs: Annotated[tuple[RequestedRun, ...], _BATCH] = ()
+    """The requested runs that were offered or have changed. Nodes before 0.8.0 reject this."""
 
 
 class JobsResponse(Struct, frozen=True, kw_only=True):
@@ -60,6 +80,7 @@ class JobsResponse(Struct, frozen=True, kw_only=True):
     now_ms: int  #: The leader's clock, which schedules follow, in Unix milliseconds.
     interval_s: float  #: The least time between requests for which no start or stop waits.
     records: list[JobProgress]  #: The records of the shards in `read`, after the writes.
+    runs: list[RequestedRun] = []  #: Requested runs, offered to the owner of their shards.
 
 
 class JobView(Struct, frozen=True, kw_only=True):
@@ -69,6 +90,58 @@ class JobView(Struct, frozen=True, kw_only=True):
     last_run: str | None  #: When its last successful run began.
     last_due: str | None  #: When that run was due.
     duration_s: float | None  #: How long that run took.
-    next_run: str  #: The next due time. It is in the past until that run has succeeded.
+    next_run: str
+    """The next due time. It is in the past while that run is under way or is retried, and in the
+    year 9999 if the job is off."""
     last_error: str | None  #: The last error, even if a run has succeeded since.
     last_error_at: str | None  #: When it happened.
+    state: JobState | None = None  #: Null without a leader, or if the owner lacks the job.
+    running_s: float | None = None  #: The age of the run that is under way.
+    late_s: float | None = None  #: How long a late run has waited.
+
+
+class JobShardView(JobView, frozen=True, kw_only=True):
+    """A scheduled job of a shard, with that shard's key and owner."""
+
+    key: str  #: Shard key.
+    executor: str | None  #: The shard's owner.
+
+
+class JobShards(Struct, frozen=True, kw_only=True):
+    """The shards of one job."""
+
+    shards: list[JobShardView]  #: Failing shards first, then late and running ones.
+    total: int  #: The number of matching shards, including those beyond `limit`.
+
+
+class JobSummary(Struct, frozen=True, kw_only=True):
+    """A scheduled job, with counts of its shards."""
+
+    name: str  #: The job's name.
+    schedule: str | None  #: A description for people. Null if no executor reports one.
+    shards: int  #: Its shards, except those that are parked or for which it is off.
+    running: int  #: Shards with a run under way. They may also be late or failing.
+    late: int  #: Shards that are not failing, and whose run has waited for 10 s or more.
+    failing: int  #: Shards without a successful run since their last error.
+    longest_run: JobShardView | None  #: The shard with the oldest run that is under way.
+    last_failure: JobShardView | None  #: The failing shard with the latest error.
+
+
+class JobList(Struct, frozen=True, kw_only=True):
+    """The scheduled jobs of a namespace."""
+
+    jobs: list[JobSummary]  #: Sorted by name.
+
+
+class JobRunView(Struct, frozen=True, kw_only=True):
+    """A requested run of a shard's job."""
+
+    id: str  #: Identifies the request. Several requests may share one run.
+    job: str  #: The job's name.
+    key: str  #: Shard key.
+    state: RunState  #: `succeeded`, `failed` and `lost` are final.
+    requested_at: str  #: When the leader accepted the request.
+    executor: str | None  #: The executor that last received it.
+    due: str | None  #: The due time that the function received.
+    duration_s: float | None  #: How long it ran until it succeeded or failed.
+    error: str | None  #: Why it failed or was lost.

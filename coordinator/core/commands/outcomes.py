@@ -17,6 +17,7 @@ class Reason(StrEnum):
     SHARD_NOT_FOUND = "shard_not_found"
     DRAIN_NOT_FOUND = "drain_not_found"
     EVENT_NOT_FOUND = "event_not_found"
+    JOB_NOT_FOUND = "job_not_found"
     CONFLICT = "conflict"
     INCARNATION_CLOSED = "incarnation_closed"
     SHARD_PARKED = "shard_parked"

@@ -18,6 +18,12 @@ JOBS_MAX: Final = 32
 UNLISTED_MS: Final = 7 * 86_400_000
 """How long such a record may be overdue. Until then, a rollback of the service still finds it."""
 
+OVERDUE_KEYS_MAX: Final = 50
+"""A heartbeat names at most so many late shards for each job."""
+
+OFF_MS: Final = 253_402_300_799_000
+"""The next due time of a job that is off: the end of the year 9999."""
+
 CLOCK_SKEW_MS: Final = 60_000
 """A due time that is further in the future was recorded under a wrong clock."""
 
@@ -34,6 +40,16 @@ class JobRecord(Struct, frozen=True, gc=False, array_like=True):
     duration_ms: int = 0
     error: str = ""
     error_ms: int = 0
+
+    @property
+    def is_failing(self) -> bool:
+        """Whether no run has succeeded since the error."""
+        return self.error_ms > self.began_ms + self.duration_ms
+
+    @property
+    def is_off(self) -> bool:
+        """Whether the shard has no schedule for the job, and not because its lookup fails."""
+        return self.next_ms == OFF_MS and not self.is_failing
 
 
 JobRecords = tuple[JobRecord, ...]

@@ -149,6 +149,21 @@ class ReportedJob(Protocol):
         """By key, the failing shards with the lowest `for_s`."""
         ...
 
+    @property
+    def schedule(self) -> str:
+        """A description for operators."""
+        ...
+
+    @property
+    def running(self) -> Mapping[str, float]:
+        """By key, the ages of the oldest runs that are under way, in seconds."""
+        ...
+
+    @property
+    def overdue(self) -> Mapping[str, float]:
+        """By key, the longest waits for a slot or for the run before, in seconds."""
+        ...
+
 
 class KeyListReport(NamedTuple):
     """How an executor's list of keys differs from the shards."""

@@ -93,6 +93,7 @@ def record_heartbeat(namespace: NamespaceState, soft: SoftState, heartbeat: Hear
         _record_tasks(namespace, soft, heartbeat)
     if heartbeat.jobs:
         soft.job_failures.record(namespace, heartbeat)
+    soft.jobs.record_reports(heartbeat)
     soft.reports.record(namespace, heartbeat)
     record_utilisation(namespace, soft, heartbeat)
     soft.work.record(namespace, heartbeat)

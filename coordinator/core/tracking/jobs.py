@@ -1,8 +1,9 @@
-"""What only the leader knows of scheduled jobs: lateness, and the records that are not stored."""
+"""What only the leader knows of scheduled jobs: reports, requests and unstored records."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Final
 
+from coordinator.core.commands import Reason, Refused
 from coordinator.core.model.jobs import (
     JobRecord,
     JobRecords,
@@ -10,7 +11,11 @@ from coordinator.core.model.jobs import (
     with_report,
     without_abandoned,
 )
+from coordinator.core.model.shard import Fate
 from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.tracking.failures.last_errors import ERROR_CHARS_MAX, one_line
+from coordinator.core.tracking.heartbeat import Heartbeat, ReportedJob
+from coordinator.core.tracking.job_runs import RunRequests
 
 LATENESS_TTL_S: Final = 30.0
 """An executor with late runs reports every 10 s."""
@@ -22,6 +27,63 @@ class JobTracker:
     def __init__(self) -> None:
         self._unstored: dict[str, JobRecords] = {}
         self._lateness: dict[str, tuple[float, float]] = {}  # with the time of the report
+        self.reports: dict[str, Mapping[str, ReportedJob]] = {}
+        """By executor, once its jobs are known. Empty if it has none, or its kit is too old."""
+        self._may_report: set[str] = set()  # the executors that have had `accepts_jobs` from us
+        self.runs = RunRequests(self.obstacle)
+
+    def record_reports(self, heartbeat: Heartbeat) -> None:
+        """Keep the executor's jobs. A first heartbeat without any does not prove it has none."""
+        executor = heartbeat.executor
+        if heartbeat.jobs or (executor in self._may_report and not heartbeat.joining):
+            self.reports[executor] = heartbeat.jobs
+        else:
+            self.reports.pop(executor, None)
+        self._may_report.add(executor)
+
+    def names(self) -> set[str]:
+        """The jobs that any executor reports."""
+        return set[str]().union(*self.reports.values())
+
+    def schedules(self) -> dict[str, set[str]]:
+        """The descriptions of each job's schedule. There may be several during a deploy."""
+        schedules: dict[str, set[str]] = {}
+        for reports in self.reports.values():
+            for name, report in reports.items():
+                schedules.setdefault(name, set()).add(one_line(report.schedule, ERROR_CHARS_MAX))
+        return schedules
+
+    def shard_keys(self, namespace: NamespaceState) -> list[str]:
+        """The keys that have a record or a run. Their shards may have been deleted."""
+        running = (
+            key for jobs in self.reports.values() for job in jobs.values() for key in job.running
+        )
+        unstored = dict.fromkeys([*self._unstored, *running])
+        return [*namespace.jobs, *(key for key in unstored if key not in namespace.jobs)]
+
+    def obstacle(self, namespace: NamespaceState, job: str, key: str) -> Refused | None:
+        """Why the shard's job cannot run on request, even after a wait for its owner."""
+        shard = namespace.shards.get(key)
+        if shard is None or shard.fate is Fate.RETIRED:
+            return Refused(Reason.SHARD_NOT_FOUND, f"shard {key!r} does not exist")
+        if shard.fate is Fate.PARKED:
+            return Refused(Reason.SHARD_PARKED, f"shard {key!r} is parked; undrain it to run jobs")
+        if (reports := self.reports.get(shard.executor or "")) is None:
+            return None
+        owner = f"executor {shard.executor} owns shard {key!r}"
+        if not reports:
+            detail = (
+                f"{owner}, but reports no jobs; if it has some, upgrade its kit to 0.8.0 or later"
+            )
+            return Refused(Reason.CONFLICT, detail)
+        if job not in reports:
+            detail = f"{owner}, but has no job {job[:128]!r}; its jobs are {', '.join(reports)}"
+            return Refused(Reason.JOB_NOT_FOUND, detail)
+        if any(record.job == job and record.is_off for record in self.records(namespace, key)):
+            return Refused(
+                Reason.CONFLICT, f"job {job!r} is off for shard {key!r}: its schedule is None"
+            )
+        return None
 
     def record_unstored(
         self,
@@ -55,3 +117,5 @@ class JobTracker:
     def forget(self, executor: str) -> None:
         """Drop the report of an incarnation that has ended."""
         self._lateness.pop(executor, None)
+        self.reports.pop(executor, None)
+        self._may_report.discard(executor)

@@ -1,11 +1,14 @@
-// The dialog that describes one shard or executor and offers `shardctl` commands to copy.
+// The dialog that describes one shard, executor or job, and offers `shardctl` commands to copy.
 
 import {
   formatCount, formatDuration, formatEventWord, formatInteger, formatNumber, formatPlacedWork, formatTime, formatUse, formatWork,
   humanize, shellQuote,
 } from "./format.js";
 import { byId, el, setText } from "./dom.js";
+import { renderJobStates } from "./jobs.js";
 import { paths } from "./paths.js";
+
+const TITLES = { shard: "Shard", executor: "Executor", job: "Job" };
 
 export class Detail {
   #dialog = byId("detail");
@@ -23,18 +26,19 @@ export class Detail {
     });
   }
 
-  /** Show the dialog. `kind` is "shard" or "executor". */
+  /** Show the dialog. `kind` is "shard", "executor" or "job". */
   async open(kind, name) {
     if (!name) return;
     const namespace = this.#namespace();
-    setText(byId("detail-title"), `${kind === "shard" ? "Shard" : "Executor"} ${name}`);
+    setText(byId("detail-title"), `${TITLES[kind]} ${name}`);
     byId("detail-body").replaceChildren(el("p", { class: "quiet" }, "Loading…"));
     if (!this.#dialog.open) this.#dialog.showModal();
     try {
       const { body } = await this.#api.get(paths[kind](namespace, name));
       const pool = this.#hasPools() ? body.pool : null;
-      const parts = kind === "shard" ? renderShard(body, pool) : renderExecutor(body, pool);
-      byId("detail-body").replaceChildren(...parts, ...renderCommands(kind, namespace, name));
+      const render = { shard: renderShard, executor: renderExecutor, job: renderJob }[kind];
+      const parts = render(body, { pool, open: this.open.bind(this) });
+      byId("detail-body").replaceChildren(...parts, ...renderCommands(kind, namespace, name, body.jobs));
     } catch (error) {
       byId("detail-body").replaceChildren(el("p", { role: "alert" }, error.message));
     }
@@ -47,7 +51,12 @@ function renderFields(pairs) {
     ...present.flatMap(([name, value]) => [el("dt", {}, name), el("dd", {}, String(value))]));
 }
 
-function renderShard(shard, pool) {
+function renderJob({ shards, total }, { open }) {
+  const part = total > shards.length ? `${formatInteger(shards.length)} of ` : "";
+  return [el("p", {}, `${part}${formatCount(total, "shard")}, worst first.`), renderJobStates("shard", shards, open)];
+}
+
+function renderShard(shard, { pool, open }) {
   return [
     shard.why_here ? el("p", {}, `Why here: ${shard.why_here}.`) : null,
     shard.why_no_move ? el("p", {}, `Balancing: ${shard.why_no_move}.`) : null,
@@ -72,6 +81,7 @@ function renderShard(shard, pool) {
       ["Since", shard.since && formatTime(new Date(shard.since))],
       ["Previous owner", shard.previous],
     ]),
+    shard.jobs ? el("section", {}, el("h3", {}, "Scheduled jobs"), renderJobStates("job", shard.jobs, open)) : null,
     shard.why_not_there?.length
       ? renderSection("Why not on other executors",
         shard.why_not_there.map((other) => `${other.executor}: ${other.why}`))
@@ -84,7 +94,7 @@ function renderShard(shard, pool) {
   ].filter(Boolean);
 }
 
-function renderExecutor(executor, pool) {
+function renderExecutor(executor, { pool }) {
   const process = executor.process ?? {};
   return [
     renderFields([
@@ -137,11 +147,16 @@ function renderSection(title, lines) {
   return el("section", {}, el("h3", {}, title), el("ul", {}, ...lines.map((line) => el("li", {}, line))));
 }
 
-function renderCommands(kind, namespace, name) {
-  const prefix = `shardctl -n ${shellQuote(namespace)} ${kind}`;
-  const lines = kind === "shard"
-    ? [`${prefix} inspect ${shellQuote(name)}`, `${prefix} drain ${shellQuote(name)} --reason TEXT`]
-    : [`${prefix} show ${shellQuote(name)}`, `${prefix} drain ${shellQuote(name)} --reason TEXT --wait`];
+function renderCommands(kind, namespace, name, jobs = []) {
+  const quoted = shellQuote(name);
+  const runs = jobs.filter((job) => job.state && job.state !== "off" && job.state !== "parked")
+    .map((job) => `job run ${shellQuote(job.name)} ${quoted} --wait`);
+  const commands = {
+    shard: [`shard inspect ${quoted}`, `shard drain ${quoted} --reason TEXT`, ...runs],
+    executor: [`executor show ${quoted}`, `executor drain ${quoted} --reason TEXT --wait`],
+    job: [`job list ${quoted}`],
+  };
+  const lines = commands[kind].map((command) => `shardctl -n ${shellQuote(namespace)} ${command}`);
   return [el("section", {}, el("h3", {}, "Commands"), ...lines.map(renderCommand))];
 }
 

@@ -12,6 +12,7 @@ const AFTER_EVENT_MS = 120; // coalesces the events of one commit into one refre
 const SERIES_MS = 5000;
 const NAMESPACES_MS = 10000;
 const PEERS_MS = 5000;
+const JOBS_PAUSE_RATIO = 20; // to the time of the last response, for which the leader read every shard
 const WAIT_S = 25;
 const EVENTS_KEPT = 1000; // one page, about 0.5 MB
 const CALCULATE_MS = 20000; // plans and capacity tables occupy a thread on the leader
@@ -28,6 +29,7 @@ export class Feed {
   #isDue = false;
   #calculatedAt = 0;
   #seriesAt = 0;
+  #jobsDueAt = 0;
   #namespacesAt = 0;
   #peersAt = -Infinity;
   #since = "";
@@ -59,7 +61,7 @@ export class Feed {
   #restart() {
     this.#controller.abort();
     this.#controller = new AbortController();
-    [this.#calculatedAt, this.#seriesAt, this.#since] = [0, 0, ""];
+    [this.#calculatedAt, this.#seriesAt, this.#jobsDueAt, this.#since] = [0, 0, 0, ""];
     if (document.hidden) {
       clearTimeout(this.#timer);
       return;
@@ -177,7 +179,21 @@ export class Feed {
     this.#emit("placement", placement.body);
     this.shards = placement.body.shards;
     if (performance.now() - this.#seriesAt >= SERIES_MS || !this.#since) await this.#fetchSeries(signal);
+    if (performance.now() >= this.#jobsDueAt) await this.#fetchJobs(signal);
     this.#calculate(false);
+  }
+
+  async #fetchJobs(signal) {
+    const startedAt = performance.now();
+    let jobs = [];
+    try {
+      ({ body: { jobs } } = await this.#api.get(paths.jobs(this.#namespace), { signal }));
+    } catch (error) {
+      if (error.reason !== "route_not_found") throw error; // a leader of an older version lacks the route
+    }
+    if (signal.aborted) return;
+    this.#jobsDueAt = startedAt + Math.max(REFRESH_MS, JOBS_PAUSE_RATIO * (performance.now() - startedAt));
+    this.#emit("jobs", jobs);
   }
 
   async #fetchSeries(signal) {

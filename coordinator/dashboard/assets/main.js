@@ -11,6 +11,7 @@ import {
   formatAge, formatCount, formatDuration, formatInteger, formatPercent, humanize,
 } from "./format.js";
 import { HeaviestTable } from "./heaviest.js";
+import { showJobs } from "./jobs.js";
 import { PlacementMap } from "./map.js";
 import { faultsOf, showNodes } from "./nodes.js";
 import { hasPools, showPools } from "./pools.js";
@@ -80,6 +81,7 @@ const handlers = {
     drawChart();
   },
   drains: showDrains,
+  jobs: (jobs) => showJobs(jobs, open),
   plan: showPlan,
   capacity: (report) => showCapacity(report, state.placement?.pools.length > 0),
   "plan-error": (error) => setText(byId("plan-text"), error.message),
@@ -130,6 +132,7 @@ function switchNamespace() {
   state.points.clear();
   state.counts.clear();
   Object.assign(state, { crashes: [], events: [], placement: null });
+  showJobs([], open);
   document.title = namespace() ? `${namespace()} – Shard Coordinator` : "Shard Coordinator";
   feed.follow(namespace());
 }

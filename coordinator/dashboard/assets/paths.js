@@ -11,6 +11,8 @@ export const paths = {
   plan: (namespace) => `${base(namespace)}/balance/plan`,
   capacity: (namespace) => `${base(namespace)}/balance/capacity`,
   drains: (namespace) => `${base(namespace)}/drains`,
+  jobs: (namespace) => `${base(namespace)}/jobs`,
+  job: (namespace, name) => `${base(namespace)}/jobs/${encodeURIComponent(name)}/shards`,
   events: (namespace, limit) => `${base(namespace)}/events?limit=${limit}`,
   newEvents: (namespace, cursor, waitS) =>
     `${base(namespace)}/events?limit=500&after=${encodeURIComponent(cursor)}&wait=${waitS}s`,

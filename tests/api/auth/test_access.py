@@ -38,6 +38,8 @@ PATH_VARIABLES = {
     "zone": "z",
     "key": "0",
     "decision": "1",
+    "job": "sync",
+    "run": "1",
 }
 ROUTES_WITH_DELETES_LAST = sorted(ROUTES, key=lambda route: route.method == "DELETE")
 """A DELETE may remove what the other routes address."""

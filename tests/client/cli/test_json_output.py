@@ -22,6 +22,7 @@ READ_COMMANDS = [
     ("shard list", "shards"),
     ("shard show a", None),
     ("shard inspect a --at 03:10", None),
+    ("job list", "jobs"),
     ("pool list", "pools"),
     ("drain list", "drains"),
     ("drain show d-1", None),
@@ -45,6 +46,7 @@ REQUIRED_FIELDS = {"namespace": "x", "pool": "p", "executor": "e1", "key": "a", 
 FIELDS_BY_GROUP = {
     "balance": {"plan": {"moved": [], "rejected": []}, "decision": {"id": "7"}, "moved": []},
     "drain": {"id": "d-1"},
+    "job": {"name": "sync"},
     "events": {"id": 7},
 }
 

@@ -20,7 +20,7 @@ from tests.client.sessions.session import Session
 READ_ONLY = {
     *("capacity", "check", "completion", "decision", "history", "list", "lookup", "plan", "show"),
     *("dashboard", "status", "use", "verify", "version", "wait", "watch", "what-if"),
-    "run",  # an executor, not an operator's action
+    "run",  # an executor, or a job: neither changes the cluster's facts
 }
 
 

@@ -30,6 +30,7 @@ COMMANDS: Final = {
     "drain": Entry("drains:drain", "Track drains of executors, hosts and zones."),
     "events": Entry("events:events", "Read the event log and undo operator actions."),
     "executor": Entry("executors:executor", "Manage executors, the processes that run shards."),
+    "job": Entry("jobs:job", "List and run scheduled jobs."),
     "mass-failure": Entry(
         "mass_failure:mass_failure", "Manage failover when many executors are unresponsive."
     ),

@@ -9,7 +9,7 @@ import click
 import msgspec
 
 from shard_coordinator import calls
-from shard_coordinator.cli import failed_stops, output
+from shard_coordinator.cli import failed_stops, job_tables, output
 from shard_coordinator.cli.console import print_data, print_status
 from shard_coordinator.cli.prompts import confirm, yes_option
 from shard_coordinator.cli.session import Session, command
@@ -25,18 +25,6 @@ from shard_coordinator.hashing import shard_for
 from shard_coordinator.operator import PAGE_LIMIT
 from shard_coordinator.views import ShardView
 
-_JOBS: Final = output.TableLayout(
-    "jobs",
-    "name",
-    (
-        output.field_column("name", "JOB"),
-        output.field_column("last_run", "LAST-RUN"),
-        output.field_column("duration_s", "SECONDS"),
-        output.field_column("next_run", "NEXT-RUN"),
-        output.field_column("last_error_at", "FAILED"),
-        output.field_column("last_error", "ERROR"),
-    ),
-)
 HISTORY: Final = output.TableLayout(
     "history",
     "id",
@@ -188,7 +176,7 @@ async def show(session: Session, key: str | None, key_option: str | None, at: st
     body = msgspec.json.encode(_reworded(shard_view))
     session.print_item(body, "key", without=(*_EXPLANATION_FIELDS, "jobs"))
     if "jobs" in shard_view:
-        session.print_list(body, _JOBS, before="\n")
+        session.print_list(body, job_tables.JOBS_OF_SHARD, before="\n")
     if "why_here" in shard_view:
         print_data("\n" + _format_explanation(shard_view))
         session.print_list(body, HISTORY, before="\n")

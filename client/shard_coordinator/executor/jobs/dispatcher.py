@@ -60,8 +60,12 @@ class Dispatcher:
 
     def add(self, job: ShardJob) -> None:
         """Queue a job that is not running, or follow a change of its time."""
-        self._queue.put(job)
+        self._enqueue(job)
         self._alarm.wake()
+
+    def _enqueue(self, job: ShardJob) -> None:
+        job.advance_if_requested(self._records.now_ms())
+        self._queue.put(job)
 
     def remove(self, job: ShardJob) -> None:
         """Begin no more runs of a job whose shard has stopped."""
@@ -83,11 +87,9 @@ class Dispatcher:
     def _begin(self, job: ShardJob, shard: Shard, now_ms: int) -> None:
         definition = job.definition if job.lookup is None else job.lookup.next_call()
         zone = UTC if job.schedule is None else job.schedule.zone
-        attempt = Attempt(
-            definition, shard, job.due_ms(now_ms), now_ms, self._load.slots, zone=zone
-        )
+        attempt = Attempt(definition, shard, job.begin(now_ms), now_ms, self._load.slots, zone=zone)
         self._running[job] = attempt
-        self._results.record_begin(job)
+        self._results.record_begin(job, attempt)
         shard.activity.begin(attempt)
         attempt.start(self._threads, self._pacer, self._recorder, partial(self._fail, job))
         attempt.task.add_done_callback(lambda _: self._end(job))
@@ -100,7 +102,7 @@ class Dispatcher:
         self._results.record_end(job, attempt)
         attempt.shard.activity.end(attempt)
         if (tenant := self._tenants.get(attempt.shard.key)) is not None:
-            self._queue.put(job)
+            self._enqueue(job)
             self._load.estimate(tenant)
             self.begin_due_runs()
 
@@ -116,12 +118,17 @@ class Dispatcher:
         """Yield the jobs that have waited for a slot for a second or more, except retries."""
         return self._queue.overdue(self._records.now_ms() - 1000)
 
+    def waiting_since(self, until_ms: int) -> Iterator[tuple[ShardJob, int]]:
+        """Yield each job that was late by that time, with the start of its wait."""
+        for job, attempt in self._running.items():
+            if (from_ms := _late_from_ms(job, attempt)) <= until_ms:
+                yield job, from_ms
+        for job in self._queue.overdue(until_ms):
+            yield job, job.ready_ms
+
     def late_s(self) -> float:
         """Return how long the most overdue run has waited, for a slot, a run or its schedule."""
-        times_ms = [
-            job.after(attempt.due_ms) if job.lookup is None else attempt.began_ms
-            for job, attempt in self._running.items()
-        ]
+        times_ms = [_late_from_ms(job, attempt) for job, attempt in self._running.items()]
         times_ms += self._queue.first_times_ms()
         return max(0.0, self._records.now_ms() - min(times_ms, default=math.inf)) / 1000
 
@@ -133,3 +140,8 @@ class Dispatcher:
             for job in self._queue.overdue(now_ms)
             if job.schedule is not None
         )
+
+
+def _late_from_ms(job: ShardJob, attempt: Attempt) -> int:
+    """Return from when an attempt delays its job's next run."""
+    return job.after(attempt.due_ms) if job.lookup is None else attempt.began_ms

@@ -70,9 +70,11 @@ class ShardJob:
         "definition",
         "failed",
         "has_succeeded",
+        "is_extra_run",
         "lookup",
         "ready_ms",
         "record",
+        "requested_ms",
         "schedule",
         "started_ms",
         "usual_ms",
@@ -89,6 +91,8 @@ class ShardJob:
         self.failed: FailedRuns | None = None
         self.schedule: Schedule | None = None
         self.lookup: Lookup | None = None
+        self.requested_ms: int | None = None  # of the first request that waits for a run
+        self.is_extra_run = False  # the latest run was requested outside the schedule
         if isinstance(job.schedule, Schedule):
             self._adopt(job.schedule, now_ms, is_new=record is None)
         else:
@@ -189,11 +193,48 @@ class ShardJob:
             return min(1.0, self.usual_ms / max(1, self.record.next_ms - self.record.due_ms))
         return min(1.0, self.usual_ms / self.schedule.period_ms)
 
+    # Requests of operators
+
+    def request(self, at_ms: int) -> None:
+        """Ask for a run that does not wait for a due time or a retry."""
+        self.requested_ms = self.requested_ms or at_ms
+
+    def cancel_request(self) -> None:
+        """Undo `request`."""
+        self.requested_ms = None
+
+    def advance_if_requested(self, now_ms: int) -> None:
+        """Make the job ready if a request waits."""
+        if self.requested_ms is not None:
+            self.ready_ms = min(self.ready_ms, now_ms)
+
+    def begin(self, now_ms: int) -> int:
+        """Return the due time of an attempt that begins now. A run serves the waiting request.
+
+        Programs use the due time as an idempotency key. A requested run therefore repeats one that
+        has not succeeded, and otherwise gets a time that no scheduled run has. With the previous
+        due time it would do nothing, and with the next it would cancel that run's effect.
+        """
+        requested_ms, self.is_extra_run = self.requested_ms, False
+        if requested_ms is None or self.lookup is not None:
+            return self.due_ms(now_ms)
+        self.requested_ms = None
+        if self.record.next_ms <= now_ms:
+            return self.due_ms(now_ms)
+        if (abandoned_ms := self.abandoned_due_ms) is not None:
+            return abandoned_ms
+        self.is_extra_run = True
+        is_scheduled_time = self.after(requested_ms - 1) == requested_ms
+        return requested_ms + 1 if is_scheduled_time else requested_ms
+
     # Results
 
     def succeed(self, due_ms: int, began_ms: int, duration_ms: int) -> None:
         """Record a run that has returned."""
-        self.ready_ms = self.after(due_ms)
+        if self.is_extra_run:
+            due_ms, self.ready_ms = self.record.due_ms, self.record.next_ms
+        else:
+            self.ready_ms = self.after(due_ms)
         self.usual_ms = (self.usual_ms + duration_ms) // 2 if self.record.due_ms else duration_ms
         self.failed, self.has_succeeded = None, True
         self.record = replace(
@@ -214,7 +255,9 @@ class ShardJob:
             self.lookup.restart()
             self.record = record_errors.with_schedule_error(self.record, error, now_ms)
             return failed
-        if retries is not None:
+        if self.is_extra_run:  # it is not retried
+            self.ready_ms, failed.wait_ms = self.record.next_ms, 0
+        elif retries is not None:
             attempt = self._attempt_number(due_ms, retries)
             error, next_ms = record_errors.with_attempt(error, attempt, retries), due_ms
             if attempt > retries:

@@ -13,12 +13,13 @@ from shard_coordinator._support.connection.retry import full_jitter_s
 from shard_coordinator.connection import decoded_answer
 from shard_coordinator.executor.components import Components
 from shard_coordinator.executor.session.profile import ExecutorProfile
-from shard_coordinator.protocol import JobProgress, JobsAnswer, JobsRequest
+from shard_coordinator.protocol import JobProgress, JobsAnswer, JobsRequest, RequestedRun
 from shard_coordinator.shard import Shard
 
 _log: Final = logging.getLogger("client.jobs")
 
 _BATCH_MAX: Final = 400  # even the largest records then fit in a request and in a log entry
+_RUNS_MAX: Final = 50  # reports of requested runs, which fit beside them
 _TIMEOUT_S: Final = 2.5  # a stop waits for its records, so a lease must allow several attempts
 _IDLE_HEARTBEATS: Final = 30  # between requests that only read the clock
 _LATE_INTERVAL_S: Final = 10.0  # between reports of lateness
@@ -33,6 +34,9 @@ class Reader(Protocol):
 
     def resume(self, shard: Shard, records: dict[str, JobProgress], started_ms: int) -> None:
         """Plan a shard's jobs, given their records by name."""
+
+    def take_request(self, offer: RequestedRun) -> None:
+        """Queue a run that an operator has requested."""
 
     def follow_clock(self, step_ms: float) -> None:
         """Handle a response, in which the leader's clock has stepped by so much."""
@@ -56,6 +60,7 @@ class JobRecords:
         self._clock, self._rng = clock, rng
         self._unwritten: Final[dict[str, dict[str, JobProgress]]] = {}  # by key and job
         self._first: Final[set[tuple[str, str]]] = set()  # those from `write_first`
+        self._unreported: Final[dict[str, RequestedRun]] = {}  # by ID
         self._unread: Final[dict[Shard, float]] = {}  # with the time of its start
         self._offset_ms = 0.0  # of the leader's clock from the lease clock
         self.is_busy = False  # a request is in progress, or a shard waits for one
@@ -75,7 +80,7 @@ class JobRecords:
     def read(self, shard: Shard) -> None:
         """Fetch the records of a shard that has just started, and pass them to the reader."""
         self._unread[shard] = self._clock()
-        self._hurry()
+        self.send_now()
 
     def cancel_read(self, shard: Shard) -> None:
         """Undo `read`. A response that is on its way would be too old for a later start."""
@@ -90,11 +95,16 @@ class JobRecords:
         """Send at once a record with a due time of which no other owner would know."""
         self.write(record)
         self._first.add((record.key, record.job))
-        self._hurry()
+        self.send_now()
 
     def awaits_first(self, record: JobProgress) -> bool:
         """Return whether `write_first` is still unconfirmed for this shard and job."""
         return (record.key, record.job) in self._first
+
+    def report_run(self, run: RequestedRun) -> None:
+        """Send the progress of a requested run at once."""
+        self._unreported[run.id] = run
+        self.send_now()
 
     def report_lateness(self) -> None:
         """Send a request, unless one was sent recently."""
@@ -102,16 +112,19 @@ class JobRecords:
             self._has_news.set()
 
     def unwritten_keys(self) -> Collection[str]:
-        """Return a live view of the keys that have queued records."""
-        return self._unwritten.keys()
+        """Return the keys that have queued records or reports."""
+        if not self._unreported:
+            return self._unwritten.keys()  # every stop asks, so avoid a copy
+        return self._unwritten.keys() | {run.key for run in self._unreported.values()}
 
     async def write_now(self, timeout_s: float) -> None:
         """Wait until another batch is confirmed, at most so long."""
         self._has_written.clear()
-        self._hurry()
+        self.send_now()
         await _wait(self._has_written, timeout_s)
 
-    def _hurry(self) -> None:
+    def send_now(self) -> None:
+        """Send a request without the usual pause."""
         self.is_busy = True
         self._is_awaited.set()
         self._has_news.set()
@@ -148,6 +161,7 @@ class JobRecords:
             records=batch,
             read=[shard.key for shard in shards],
             late_s=self._reader.late_s(),
+            runs=self._runs_to_report(),
         )
         call, sent_at = (
             calls.jobs(self._profile.namespace, self._profile.name, request),
@@ -159,7 +173,22 @@ class JobRecords:
         self._set_clock(response.now_ms, sent_at)
         self._resume(shards, response)
         self._confirm(batch)
-        return 0.0 if self._unread or len(batch) == _BATCH_MAX else response.interval_s
+        self._exchange_runs(request.runs, response.runs)
+        has_more = self._unread or self._unreported or len(batch) == _BATCH_MAX
+        return 0.0 if has_more else response.interval_s
+
+    def _runs_to_report(self) -> list[RequestedRun]:
+        leader = self._components.heartbeats.last_response
+        if leader is not None and not leader.accepts_jobs:
+            self._unreported.clear()  # a node of 0.7.0 would refuse the records with them
+        return list(islice(self._unreported.values(), _RUNS_MAX))
+
+    def _exchange_runs(self, sent: list[RequestedRun], offers: list[RequestedRun]) -> None:
+        for run in sent:
+            if self._unreported[run.id] is run:
+                del self._unreported[run.id]
+        for offer in offers:
+            self._reader.take_request(offer)
 
     def _set_clock(self, leader_ms: int, sent_at: float) -> None:
         """The leader read its clock during the request. Keep an offset that agrees with that."""

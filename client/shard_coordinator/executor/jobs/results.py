@@ -12,6 +12,7 @@ from shard_coordinator.executor.jobs.failure_reports import FailureReports
 from shard_coordinator.executor.jobs.metrics import RunCounts
 from shard_coordinator.executor.jobs.progress import CLOCK_SKEW_MS, Failure, ShardJob
 from shard_coordinator.executor.jobs.records import JobRecords
+from shard_coordinator.executor.jobs.requested_runs import RequestedRuns
 from shard_coordinator.executor.jobs.schedules import MINUTE_MS
 from shard_coordinator.executor.shards.failures import fence_epoch
 from shard_coordinator.protocol import JobProgress
@@ -22,8 +23,15 @@ _log: Final = logging.getLogger("client.jobs")
 class Results:
     """Follows the attempts of one executor."""
 
-    def __init__(self, records: JobRecords, failures: FailureReports, rng: random.Random) -> None:
+    def __init__(
+        self,
+        records: JobRecords,
+        failures: FailureReports,
+        requests: RequestedRuns,
+        rng: random.Random,
+    ) -> None:
         self._records, self._failures, self._rng = records, failures, rng
+        self._requests = requests
         self.counts: Final = defaultdict[str, RunCounts](RunCounts)  # by job, without lookups
 
     def record_plan(self, job: ShardJob, before: JobProgress | None) -> None:
@@ -37,8 +45,9 @@ class Results:
         else:
             self._records.write(job.record)
 
-    def record_begin(self, job: ShardJob) -> None:
+    def record_begin(self, job: ShardJob, attempt: Attempt) -> None:
         """Follow an attempt that begins."""
+        self._requests.record_begin(job, attempt)
         if job.lookup is None:
             self.counts[job.record.job] = self.counts[job.record.job].with_run()
 
@@ -64,6 +73,7 @@ class Results:
                 or _is_another_minute(before.error_ms, now_ms)
             ):
                 self._records.write(job.record)
+        self._requests.record_error(job, attempt)
         name, shard = job.definition.name, attempt.shard
         _log.error(
             "job_failed job=%s shard=%r namespace=%s failures=%d retry_in_s=%.1f error=%r",
@@ -84,6 +94,7 @@ class Results:
             self._end_run(job, attempt)
         elif attempt.has_succeeded and not attempt.error_count:
             self._end_lookup(job, attempt)
+        self._requests.record_end(job, attempt)
         if attempt.began_ms > (now_ms := self._records.now_ms()) + CLOCK_SKEW_MS:
             job.plan(now_ms)  # the clock was set back during the run
 

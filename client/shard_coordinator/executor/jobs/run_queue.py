@@ -39,7 +39,8 @@ class RunQueue:
             self.discard(job)
             return
         entry = self._current[job] = (job.ready_ms, next(self._numbers), job)
-        heapq.heappush(self._heaps[_Kind(job.definition.name, job.failed is not None)], entry)
+        is_retry = job.failed is not None and job.requested_ms is None
+        heapq.heappush(self._heaps[_Kind(job.definition.name, is_retry)], entry)
 
     def discard(self, job: ShardJob) -> None:
         """Remove a job, if it is queued."""

@@ -12,6 +12,7 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from shard_coordinator.executor.components import Components
+from shard_coordinator.executor.jobs.activity_reports import with_activity
 from shard_coordinator.executor.jobs.definitions import Job
 from shard_coordinator.executor.jobs.dispatcher import Dispatcher
 from shard_coordinator.executor.jobs.failure_reports import FailureReports
@@ -19,13 +20,14 @@ from shard_coordinator.executor.jobs.load import JobLoad
 from shard_coordinator.executor.jobs.metrics import RunCounts
 from shard_coordinator.executor.jobs.progress import CLOCK_SKEW_MS, ShardJob
 from shard_coordinator.executor.jobs.records import JobRecords
+from shard_coordinator.executor.jobs.requested_runs import RequestedRuns
 from shard_coordinator.executor.jobs.results import Results
 from shard_coordinator.executor.jobs.run_queue import RunQueue
 from shard_coordinator.executor.jobs.tenants import Tenant, all_jobs
 from shard_coordinator.executor.session.profile import ExecutorProfile
 from shard_coordinator.executor.shards.shard_run import ShardRun
 from shard_coordinator.load import LoadRecorder
-from shard_coordinator.protocol import JobProgress, JobReport
+from shard_coordinator.protocol import Cursor, HeartbeatAnswer, JobProgress, JobReport, RequestedRun
 from shard_coordinator.shard import Shard
 
 _log: Final = logging.getLogger("client.jobs")
@@ -66,7 +68,8 @@ class Scheduler:
         self._records: Final = JobRecords(profile, components, self, clock, rng)
         self._load: Final = JobLoad(components, slots, profile.capacity)
         self.failures: Final = FailureReports(self.jobs, self._tenants, self._records.now_ms)
-        self._results: Final = Results(self._records, self.failures, rng)
+        self._requests: Final = RequestedRuns(self._tenants, self._records)
+        self._results: Final = Results(self._records, self.failures, self._requests, rng)
         self._dispatcher: Final = Dispatcher(
             self._tenants,
             RunQueue(slots, self.jobs),
@@ -77,6 +80,7 @@ class Scheduler:
             recorder=recorder,
         )
         self._cluster_id = ""
+        self._leader = ("", 0)  # its cluster and term
 
     def register(self, job: Job) -> None:
         """Add a job, before `attach`."""
@@ -100,10 +104,10 @@ class Scheduler:
 
     async def write_last_records(self) -> None:
         """At the exit, try once more to write the records that outlasted their shard's lease."""
-        keys, deadline = self._records.unwritten_keys(), self._clock() + _LAST_WRITE_S
-        while keys and (left_s := deadline - self._clock()) > 0.0:
+        deadline = self._clock() + _LAST_WRITE_S
+        while self._records.unwritten_keys() and (left_s := deadline - self._clock()) > 0.0:
             await self._records.write_now(left_s)
-        if keys:
+        if keys := self._records.unwritten_keys():
             hint = "the coordinator was not reached, so their last runs may be repeated"
             _log.warning("job_runs_not_recorded shards=%d hint=%s", len(keys), hint)
 
@@ -152,8 +156,29 @@ class Scheduler:
         for job in self._tenants.pop(key).jobs:
             self._dispatcher.remove(job)
             self.failures.forget(job)
+            self._requests.forget(job)
+
+    def take_request(self, offer: RequestedRun) -> None:
+        """Queue a run that an operator has requested. It follows a run that is under way."""
+        job = self._requests.accept(offer)
+        if job is not None and job not in self._dispatcher.running:
+            self._dispatcher.add(job)
 
     # Changes of the coordinator
+
+    def follow_leader(self, response: HeartbeatAnswer) -> None:
+        """Fetch requested runs, and tell a new leader what only the last one knew."""
+        if response.has_job_runs:
+            self._records.send_now()
+        before, self._leader = (
+            self._leader,
+            (Cursor.parse(response.cursor).cluster_id, response.term),
+        )
+        if self._leader != before and response.accepts_jobs:
+            self._requests.repeat_reports()
+            for job in all_jobs(self._tenants):
+                if not job.definition.is_stored:
+                    self._records.write(job.record)
 
     def _follow_cluster(self) -> None:
         """Give all records to a cluster that has lost its state, or returned to an older one."""
@@ -201,7 +226,8 @@ class Scheduler:
 
     def report(self) -> dict[str, JobReport]:
         """Describe each job for a heartbeat."""
-        return self.failures.by_job(self._dispatcher.late())
+        reports = self.failures.by_job(self._dispatcher.late())
+        return with_activity(reports, self.jobs, self._dispatcher, self._records.now_ms())
 
     def last_error(self, key: str) -> tuple[str, int] | None:
         """Return the text and the fence's epoch of a failing job of the shard, if it has one."""

@@ -312,6 +312,8 @@ class HeartbeatSender:
         self._runner.stops.release_timeout_s = renewal.release_timeout_s or RELEASE_TIMEOUT_S
         self._runner.set_idle_ttl(renewal.idle_shard_ttl_s)
         self._reports.schedule.set_interval(renewal.report_interval_s)
+        if self._runner.jobs is not None:
+            self._runner.jobs.follow_leader(renewal)
 
     def _build_heartbeat(self, now: float) -> Heartbeat:
         profile = self._profile

@@ -18,7 +18,7 @@ from shard_coordinator.executor.runs.run import Run
 from shard_coordinator.executor.shards.failures import FailureLog
 from shard_coordinator.executor.shards.work import Step, WorkWait, WorkWaits
 from shard_coordinator.lease import Lease
-from shard_coordinator.protocol import JobReport
+from shard_coordinator.protocol import HeartbeatAnswer, JobReport
 from shard_coordinator.shard import HandleState, Shard
 
 _log: Final = logging.getLogger("client.bodies")
@@ -47,6 +47,9 @@ class ScheduledJobs(Protocol):
 
     def report(self) -> dict[str, JobReport]:
         """Describe each job for a heartbeat."""
+
+    def follow_leader(self, response: HeartbeatAnswer) -> None:
+        """Act on the response to a heartbeat."""
 
     def last_error(self, key: str) -> tuple[str, int] | None:
         """Return the text and the fence's epoch of a failing job of the shard, if it has one."""

@@ -58,9 +58,25 @@ def long_jobs(seen: Observation) -> Iterator[Finding]:
 def late_jobs(seen: Observation) -> Iterator[Finding]:
     """Scheduled runs that are long overdue, and have not begun."""
     lateness = seen.soft.jobs.lateness(seen.now)
-    if names := [name for name, late_s in lateness.items() if late_s >= LATE_JOB_S]:
-        minutes = max(lateness.values()) / 60
-        yield Finding(f"Scheduled jobs are up to {minutes:.0f} min late on {list_names(names)}.")
+    names = [name for name, late_s in lateness.items() if late_s >= LATE_JOB_S]
+    if not names:
+        return
+    minutes = max(lateness.values()) / 60
+    message = f"Scheduled jobs are up to {minutes:.0f} min late on {list_names(names)}."
+    runs = (
+        (age_s, job, key)
+        for name in names
+        for job, report in seen.soft.jobs.reports.get(name, {}).items()
+        for key, age_s in report.running.items()
+        if age_s >= LATE_JOB_S and key in seen.namespace.owned(name)
+    )
+    if (longest := max(runs, default=None)) is None:
+        yield Finding(message)
+        return
+    age_s, job, key = longest
+    yield Finding(
+        f"{message} Job {job} of shard {key} has run for {age_s / 60:.0f} min.", "long_run"
+    )
 
 
 def warnings(seen: Observation) -> Iterator[Finding]:

@@ -89,8 +89,10 @@ CONDITIONS: Final = (
         Severity.NOTICE,
         Alert("JobsLate", "ticket", for_minutes=5),
         {
-            "jobs_late": "Add executors, or raise their max_concurrent_jobs. If a run hangs,"
-            " `{ctl} shard list` shows its age."
+            "jobs_late": "See `{ctl} job list`. If runs wait for slots, add executors, or raise"
+            " their max_concurrent_jobs.",
+            "long_run": "If that run hangs, give its calls a timeout, and restart its executor."
+            " `{ctl} job list JOB` shows the shards that are late.",
         },
     ),
     Condition(
