@@ -101,7 +101,7 @@ class Blocks:
         if current is self._main:
             return True
         worker = self._members.get(other.worker())
-        return worker is not None and current in worker.ancestors()
+        return worker is not None and any(one is current for one in worker.ancestors())
 
     # Estimates from earlier blocks
 
