@@ -84,11 +84,19 @@ REQUESTS: list[tuple[Record, Record]] = [
     (protocol.Acks, data_plane.AcksRequest),
     (protocol.JobProgress, jobs.JobProgress),
     (protocol.JobsRequest, jobs.JobsRequest),
+    (protocol.RequestedRun, jobs.RequestedRun),
+    (protocol.JobReport, data_plane.JobReport),
+    (protocol.JobFailure, data_plane.JobFailure),
 ]
 
 RESPONSES: list[tuple[Record, Record]] = [
     (protocol.JobsAnswer, jobs.JobsResponse),
     (views.JobView, jobs.JobView),
+    (views.JobShardView, jobs.JobShardView),
+    (views.JobShards, jobs.JobShards),
+    (views.JobSummary, jobs.JobSummary),
+    (views.JobList, jobs.JobList),
+    (views.JobRunView, jobs.JobRunView),
     # The client's record and the node's record.
     (protocol.HeartbeatAnswer, data_plane.HeartbeatResponse),
     (protocol.Assignment, data_plane.AssignmentRecord),

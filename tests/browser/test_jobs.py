@@ -74,7 +74,7 @@ async def test_jobs_are_listed_with_their_names_and_errors_as_text(open_tab, sav
 
 async def test_the_page_stays_live_under_a_leader_without_the_route(open_tab):
     async with ready_node_and_client() as (_, api):
-        await api.create_namespace()
+        await api.join(await api.create_namespace(), "e1")
         tab = await open_tab("about:blank")
         problem = {"reason": "route_not_found"}
         await tab.page.route("**/jobs", lambda route: route.fulfill(status=404, json=problem))
