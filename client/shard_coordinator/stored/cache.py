@@ -1,8 +1,8 @@
 """Connects the parts of a `Stored` on one event loop, and gives each use its key's `Entry`.
 
 A use begins at once if its key is live. Otherwise it waits, for at most `timeout_s`, for room in
-memory, for a deletion, and for a load or a comparison. If the entry ends meanwhile, the use starts
-over with a new one.
+memory, for a deletion, for a load or a comparison, and for the trial of a refused value. If the
+entry ends meanwhile, the use starts over with a new one.
 """
 
 import asyncio
@@ -86,7 +86,7 @@ class Cache:
     async def begin(self, shard: Shard, key: str, use: KeyUse[Entry]) -> None:
         """Attach the use to the key's entry, once that is loaded and may be used."""
         entry = self.admitting(shard).entries.get(key)
-        if entry is None or entry.phase is not Phase.LIVE or entry.uses.pause is not None:
+        if entry is None or entry.phase is not Phase.LIVE or entry.uses.pause or entry.awaits_trial:
             entry = await self._wait_for_entry(shard, key)
         if self.saver.is_overdue(entry):
             raise Unavailable(f"key {key!r} has changes that are not saved") from entry.error
@@ -182,6 +182,10 @@ class Cache:
                 raise Unavailable(f"key {entry.key!r} is being deleted") from entry.error
         if entry.phase in _READING:
             await self._wait_for_read(entry, deadline)
+        while entry.awaits_trial and entry.phase is Phase.LIVE:
+            if self.loop.time() >= deadline:
+                raise Unavailable(f"key {entry.key!r} has a refused change") from entry.error
+            await asyncio.sleep(TICK_S)
         if entry.uses.pause is not None:
             await entry.uses.pause.wait()
 

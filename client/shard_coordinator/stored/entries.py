@@ -74,6 +74,7 @@ class Entry:
         "__weakref__",
         "_fingerprinted",
         "_pending_before_deletion",
+        "awaits_trial",
         "codec",
         "error",
         "is_confirmed",
@@ -107,6 +108,8 @@ class Entry:
         """Whether `pending` is being written."""
         self.error: Exception | None = None
         """Why the key has ended, or else why its last save failed."""
+        self.awaits_trial = False
+        """Whether `pending` was refused, and its next retry can show that it must be discarded."""
         self.was_written = False
         """Whether `saved` comes from a write, and not from the load."""
         self._pending_before_deletion: bytes | None = None
@@ -203,6 +206,7 @@ class Entry:
         """Record that the store has the pending snapshot."""
         self.saved, self.pending = self.pending, None
         self.is_writing, self.is_confirmed, self.was_written = False, True, True
+        self.awaits_trial = False
         self.set_error(None)
 
     def fail_write(self, error: Exception) -> None:

@@ -2,6 +2,11 @@
 
 The error is the same in both cases. A bad value must be discarded, so that its key can be used
 again. But if every write fails, as after a faulty migration, the changes must wait for the repair.
+
+Another key's write shows which it is. An idle store has none, and each further change of the key
+would be discarded with the bad one. So when the only refused key is used again, it gets a *trial*:
+its last saved value is written again. A trial is no earlier, because a faulty constraint may accept
+all old values, and then only the refusals of other keys show that.
 """
 
 import math
@@ -40,12 +45,19 @@ class Refusals:
             return True
         return now - refused_at >= _ALONE_S and self._is_alone(entry)
 
+    def is_trial_due(self, entry: Entry) -> bool:
+        """Whether to write the key's last saved value before the retry."""
+        return entry.awaits_trial and bool(entry.uses) and self._is_alone(entry)
+
     def record_refusal(self, entry: Entry, now: float) -> bool:
         """Return whether to retry. If nothing else fails, an awaited save gets the error."""
         is_awaited = any(use.calls_awaited for use in entry.uses)
         if is_awaited and entry not in self._refused_at and self._is_alone(entry):
             return False
-        self._refused_at.setdefault(entry, now)
+        if entry not in self._refused_at:
+            self._refused_at[entry], entry.awaits_trial = now, True
+        if not self._is_alone(entry):
+            entry.awaits_trial = False
         return True
 
     def _is_alone(self, entry: Entry) -> bool:

@@ -175,6 +175,8 @@ class SqlBackend:
         ((entry, snapshot),) = group.items()
         is_insert = entry.receipt.seen is None
         is_last = self._refusals.is_last_attempt(entry, time.monotonic(), is_insert=is_insert)
+        if not is_last and snapshot != DELETION and self._refusals.is_trial_due(entry):
+            is_last = await self._accepts_saved_value(entry)
         try:
             return await self._write_group(group)
         except RefusedError as error:
@@ -187,6 +189,17 @@ class SqlBackend:
             if not is_final and self._refusals.record_refusal(entry, time.monotonic()):
                 raise
             return {entry: UnsavableError(entry.key, error, verb="stored")}
+
+    async def _accepts_saved_value(self, entry: Entry) -> bool:
+        """Write it with a space first, because a trigger may ignore an unchanged text."""
+        try:
+            for suffix in (b" ", b""):
+                if not entry.saved or await self._write_group({entry: entry.saved + suffix}):
+                    return False
+        except RefusedError:
+            entry.awaits_trial = False
+            return False
+        return True
 
     async def _write_group(self, group: dict[Entry, bytes]) -> dict[Entry, Exception]:
         errors: dict[Entry, Exception] = {}

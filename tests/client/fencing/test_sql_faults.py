@@ -383,6 +383,32 @@ async def test_a_bad_value_that_nobody_awaits_is_discarded(
             assert stored.value == 0
 
 
+@on_all_databases
+@pytest.mark.parametrize(
+    ("event", "condition", "expected"),
+    [
+        ("INSERT", "NEW.value LIKE '%-%'", "[1]"),
+        ("UPDATE", "NEW.value LIKE '%-%'", "[1]"),
+        ("UPDATE", "LENGTH(NEW.value) != LENGTH(OLD.value)", "[-1,1]"),  # refuses all changes
+    ],
+)
+async def test_a_change_after_a_refused_one_is_kept(
+    db, url, *, event, condition, expected, refused
+):
+    store, shard = SqlStore(url, default=[], save_within_s=0.1, timeout_s=120), shard_at(1)
+    async with store.open(shard):
+        async with store.use(shard, "k") as stored:
+            if event == "UPDATE":
+                await stored.save()
+            add_refusing_trigger(db, event, condition)
+            stored.value.append(-1)
+        await until(lambda: refused, 60)
+        async with store.use(shard, "k") as stored:
+            stored.value.append(1)
+        db.execute("DROP TRIGGER refuse" + " ON shard_state" * (db.kind == "postgresql"))
+    assert rows(db)[0][2] == expected
+
+
 @run_on_databases("postgresql")
 async def test_an_awaited_save_outlasts_a_missing_partition(db, url, caplog):
     db.execute(f"{SqlStore(url).schema} PARTITION BY LIST (namespace)")
