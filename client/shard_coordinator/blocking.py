@@ -8,9 +8,9 @@
 
 They share one event loop in a daemon thread, and can be called from any other thread.
 
-Threads do not survive a fork, so objects created before one raise `ForkedError` in the child. They
-keep working in the parent. In a pre-fork server, create them in the worker (gunicorn: `post_fork`;
-Celery: `worker_process_init`).
+They can be created before a fork, and entered in the child (gunicorn: `post_fork`; Celery:
+`worker_process_init`). Threads do not survive a fork, so an object that the parent has entered, or
+has used for a request, raises `ForkedError` in the child. It keeps working in the parent.
 """
 
 import asyncio
@@ -55,14 +55,14 @@ _SIGNAL_POLL_S: Final = 0.1
 
 
 class ForkedError(RuntimeError):
-    """An object created before a fork was used in the child process."""
+    """An object that was in use before a fork was used in the child process."""
 
 
 class _LoopThread:
     """An event loop that runs in a daemon thread until the process exits."""
 
     def __init__(self) -> None:
-        self._pid: Final = os.getpid()
+        self.pid: Final = os.getpid()
         self.is_forked = False  # true in a forked child, where the thread does not exist
         register_after_fork(self, _LoopThread._after_fork)
         self._loop: Final = asyncio.new_event_loop()
@@ -89,8 +89,8 @@ class _LoopThread:
         """Raise `ForkedError` in a forked child."""
         if self.is_forked:
             raise ForkedError(
-                f"created in process {self._pid} and used in process {os.getpid()}: threads do not"
-                " survive a fork. Create this object after the fork, in the worker process"
+                f"created in process {self.pid} and used in process {os.getpid()}: threads do not"
+                " survive a fork. Enter and use this object only after the fork"
             )
 
     def _after_fork(self) -> None:
@@ -114,7 +114,7 @@ def _loop() -> _LoopThread:
     """Return this process's loop thread, starting it if necessary."""
     global _current  # noqa: PLW0603 - one loop per process
     with _lock:
-        if _current is None or _current.is_forked:
+        if _current is None or _current.pid != os.getpid():  # uWSGI may run no fork hooks
             _current = _LoopThread()
         return _current
 
@@ -134,14 +134,25 @@ class _Facade(Generic[A]):
         " `shard_coordinator` instead"
     )
 
-    def __init__(self, make: Callable[[], A]) -> None:
-        self._loop_thread: Final = _loop()
-        self._inner: Final = self._loop_thread.run(_call(make))
+    def __init__(self, inner: A) -> None:
+        self._inner: Final = inner
+        self._bound_to: _LoopThread | None = None  # the loop that has its tasks and connections
+
+    @property
+    def _loop_thread(self) -> _LoopThread:
+        """The loop for a call. The first call binds the object to this process."""
+        if self._bound_to is None:
+            self._bound_to = _loop()
+        return self._bound_to
+
+    def _require_same_process(self) -> None:
+        if self._bound_to is not None:
+            self._bound_to.require_same_process()
 
     @property
     def _checked_inner(self) -> A:
         """The wrapped object. Raises in a forked child, where its state would never update."""
-        self._loop_thread.require_same_process()
+        self._require_same_process()
         return self._inner
 
 
@@ -202,7 +213,7 @@ class Operator(_Facade[shard_coordinator.Operator]):
 
     @_with_signature_of(shard_coordinator.Operator)
     def __init__(self, *args: Any, **options: Any) -> None:
-        super().__init__(lambda: shard_coordinator.Operator(*args, **options))
+        super().__init__(shard_coordinator.Operator(*args, **options))
 
     def __enter__(self) -> Self:
         return self
@@ -283,7 +294,7 @@ class Router(_Facade[shard_coordinator.Router]):
 
     @_with_signature_of(shard_coordinator.Router)
     def __init__(self, *args: Any, **options: Any) -> None:
-        super().__init__(lambda: shard_coordinator.Router(*args, **options))
+        super().__init__(shard_coordinator.Router(*args, **options))
 
     def __enter__(self) -> Self:
         self._loop_thread.run(self._inner.__aenter__())
@@ -366,14 +377,20 @@ class Executor(_Facade[shard_coordinator.Executor]):
 
     @_with_signature_of(shard_coordinator.Executor)
     def __init__(self, *args: Any, **options: Any) -> None:
-        super().__init__(lambda: shard_coordinator.Executor(*args, **options))
+        super().__init__(shard_coordinator.Executor(*args, **options))
         self._has_ended: Final = threading.Event()
         self._future: concurrent.futures.Future[None] | None = None
         self._leave: asyncio.Event | None = None
 
+    @property
+    def _loop_thread(self) -> _LoopThread:
+        """Only entering binds an executor, since no other call starts anything."""
+        return self._bound_to or _loop()
+
     def __enter__(self) -> Self:
         entered: concurrent.futures.Future[None] = concurrent.futures.Future()
-        self._future = self._loop_thread.start(self._run(entered))
+        self._bound_to = self._loop_thread
+        self._future = self._bound_to.start(self._run(entered))
         self._future.add_done_callback(lambda _: self._has_ended.set())
         try:
             done, _ = concurrent.futures.wait(
@@ -414,7 +431,7 @@ class Executor(_Facade[shard_coordinator.Executor]):
 
     def wait(self, timeout_s: float | None = None) -> bool:
         """Wait until the executor ends. Return False on timeout."""
-        self._loop_thread.require_same_process()  # a forked child would wait forever
+        self._require_same_process()  # a forked child would wait forever
         return self._has_ended.wait(timeout_s)
 
     def run_until_signalled(
@@ -424,6 +441,7 @@ class Executor(_Facade[shard_coordinator.Executor]):
 
         Further signals are treated as in `shard_coordinator.Executor.run_until_signalled`.
         """
+        self._require_same_process()
         if self._future is None:
             _log.warning(
                 "executor_not_started executor=%s hint=%s",
@@ -553,7 +571,17 @@ class Switchboard(_Facade[shard_coordinator.Switchboard]):
 
     def __init__(self, executor: Executor, router: Router) -> None:
         self._parts: Final = executor._checked_inner, router._checked_inner  # noqa: SLF001
-        super().__init__(lambda: shard_coordinator.Switchboard(*self._parts))
+        super().__init__(shard_coordinator.Switchboard(*self._parts))
+        self._facades: Final = executor, router
+
+    @property
+    def _loop_thread(self) -> _LoopThread:
+        self._require_same_process()
+        return _loop()
+
+    def _require_same_process(self) -> None:
+        for facade in self._facades:
+            facade._require_same_process()  # noqa: SLF001
 
     owned = _blocking(shard_coordinator.Switchboard.owned)
     finish_requests = _blocking(shard_coordinator.Switchboard.finish_requests)

@@ -182,13 +182,17 @@ async def test_a_forked_child_needs_new_objects_and_the_parents_keep_working(clu
 
         operator = blocking.Operator([sys.argv[1]])
         operator.namespaces()
-        router = blocking.Router([sys.argv[1]], namespace="any")
-        executor = blocking.Executor([sys.argv[1]], namespace="any", name="e",
+        router = blocking.Router([sys.argv[1]], namespace="forks")
+        executor = blocking.Executor([sys.argv[1]], namespace="forks", name="e",
                                      on_start=print, on_stop=print)
+        board = blocking.Switchboard(executor, router)
+        operator.create_namespace("forks", kind="open")
+        router.__enter__(), executor.__enter__()
         # Even calls that only read local state must raise: the child's copy is never updated.
         calls = [operator.namespaces, lambda: router.owner("a"), lambda: router.is_stale,
                  lambda: len(router), lambda: executor.lease_state, lambda: executor.owned("a"),
-                 executor.wait]
+                 executor.wait, executor.__enter__, executor.run_until_signalled,
+                 lambda: board.find("a")]
         if os.fork() == 0:
             refused = 0
             for call in calls:

@@ -1,7 +1,7 @@
 """The kit's objects in a forked child process.
 
 A child inherits shard handles and locks, but not the tasks and threads that update or release them.
-The hooks of `register_after_fork` must therefore revoke the handles and replace the locks. The two
+The hooks of `register_after_fork` must therefore revoke the handles and replace the locks. The
 scripts run in a new interpreter, and exit with the status of their child.
 
 `FakeCoordinator` stands in for the nodes, and `assign` gives its executor a shard.
@@ -12,7 +12,9 @@ import os
 import subprocess
 import sys
 
-from shard_coordinator._support.forks import register_after_fork
+import pytest
+
+from shard_coordinator._support.forks import new_rng, register_after_fork
 
 FORK_WHILE_OWNING_A_SHARD = """
 import asyncio, os, sys
@@ -43,6 +45,93 @@ def test_a_forked_child_may_act_on_nothing():
         [sys.executable, "-c", FORK_WHILE_OWNING_A_SHARD], timeout=30, check=False
     )
     assert result.returncode == 0
+
+
+PRELOADED = """
+import asyncio, multiprocessing, os, sys
+import shard_coordinator
+from shard_coordinator import blocking
+
+kit = blocking if sys.argv[1] == "blocking" else shard_coordinator
+fork = multiprocessing.get_context("fork")
+runs, done = fork.Queue(), fork.Event()
+executor = kit.Executor(
+    namespace="jobs", keys=["a", "b"], max_shards=1, recorder=shard_coordinator.LoadRecorder()
+)
+router, operator = kit.Router(namespace="jobs"), kit.Operator()
+board = kit.Switchboard(executor, router)
+assert executor.running() == {}
+
+@executor.job(every=10**7)
+def sync(shard):
+    is_right = board.find(shard.key) is shard and f"-{os.getpid()}-" in executor.name
+    runs.put((shard.key, is_right))
+
+async def serve():
+    async with executor, router, operator:
+        await asyncio.to_thread(done.wait, 100)
+        assert await operator.namespaces()
+
+def main():
+    if kit is shard_coordinator:
+        return asyncio.run(serve())
+    with executor, router, operator:
+        done.wait(100)
+        assert operator.namespaces()
+
+children = [fork.Process(target=main, daemon=True) for _ in range(2)]
+for child in children:
+    child.start()
+assert {runs.get(timeout=60) for _ in children} == {("a", True), ("b", True)}
+done.set()
+for child in children:
+    child.join()
+    assert child.exitcode == 0
+"""
+
+
+@pytest.mark.long
+@pytest.mark.usefixtures("shard_node")
+@pytest.mark.parametrize("kit", ["async", "blocking"])
+def test_objects_that_were_created_before_a_fork_work_in_each_child(kit):
+    assert subprocess.run([sys.executable, "-c", PRELOADED, kit], check=False).returncode == 0
+
+
+ENTERED_BEFORE_THE_FORK = """
+import asyncio, os, signal, sys
+sys.path.insert(0, ".")
+from tests.client.fake_coordinator import FakeCoordinator
+from tests.waiting import until
+
+async def enter():
+    return await FakeCoordinator().new_executor().__aenter__()
+
+loop = asyncio.new_event_loop()
+executor = loop.run_until_complete(enter())
+if os.fork() == 0:
+    signal.alarm(30)
+    for call in (executor.__aenter__, executor.run_until_signalled, executor.leave):
+        try:
+            asyncio.run(call())
+        except RuntimeError as error:
+            print(error, flush=True)
+    loop.run_until_complete(until(lambda: not executor.health().is_live, 20))
+    os._exit(0)
+os._exit(os.waitstatus_to_exitcode(os.wait()[1]))
+"""
+
+
+def test_an_executor_that_was_entered_before_a_fork_raises_and_ends_in_the_child():
+    output = subprocess.check_output([sys.executable, "-c", ENTERED_BEFORE_THE_FORK], text=True)
+    assert output.count("enter it after the fork") == 3
+
+
+def test_a_child_does_not_repeat_its_parents_random_numbers():
+    rng = new_rng()
+    state = rng.getstate()
+    if (child := os.fork()) == 0:
+        os._exit(rng.getstate() == state)
+    assert os.waitpid(child, 0)[1] == 0
 
 
 class Resource:
