@@ -67,6 +67,7 @@ nav:
       - docs/jobs.md
       - docs/tasks.md
       - docs/keys.md
+      - docs/frameworks.md
       - docs/task-libraries.md
       - docs/queue-consumer.md
       - docs/commands.md
