@@ -4,6 +4,7 @@
   Celery beat on Redis. A round takes six minutes, and fails if we miss a run. Needs `apscheduler`.
 - idle: the CPU and memory of workers with hourly jobs, and with a sleep loop per tenant
 - schedules: the same for one hourly schedule, and for a period of about an hour from each tenant
+- list: how long `shardctl job list` takes, with three jobs, and late and failing tenants
 """
 
 import asyncio
@@ -20,6 +21,7 @@ from typing import Final
 from bench.baselines import redis
 from bench.cli import Result, add_rounds_option, create_round_folder, make_parser, run_benchmark
 from bench.jobs.ledger import TENANTS, delays_by_tenant
+from bench.jobs.listing import measure_lists
 from bench.samples import Samples
 from bench.web.servers import resident_bytes
 from shard_coordinator import Operator
@@ -39,6 +41,7 @@ class Fleet:
     server_pids: list[int]
     ledger: Path
     python: str = sys.executable
+    endpoints: str = ""
 
     async def start(self, *names: str) -> None:
         for name in names:
@@ -80,10 +83,16 @@ async def kit_fleet(
         running_nodes(folder, node_count, has_journal=True) as nodes,
         Processes(folder) as processes,
     ):
-        arguments = [",".join(nodes.urls), str(folder / "ledger")]
+        endpoints = ",".join(nodes.urls)
+        arguments = [endpoints, str(folder / "ledger")]
         commands = {name: ["bench.jobs.worker", kind, name, *arguments] for name in WORKERS}
         fleet = Fleet(
-            processes, commands, [*map(nodes.pid, nodes.names)], folder / "ledger", python
+            processes,
+            commands,
+            [*map(nodes.pid, nodes.names)],
+            folder / "ledger",
+            python,
+            endpoints,
         )
         async with Operator(nodes.urls, timeout_s=60) as operator, asyncio.timeout(300):
             await operator.create_namespace("jobs", kind="fixed", shard_count=tenants)
@@ -199,9 +208,18 @@ async def measure_idle(
     return samples
 
 
+async def lists(root: Path, rounds: int, tenants: int) -> Result:
+    samples = Samples()
+    for _ in range(rounds):
+        async with kit_fleet(root, "three_jobs", tenants, 1) as fleet:
+            await fleet.wait_for_first_runs(tenants)
+            await measure_lists(fleet.endpoints, fleet.server_pids, tenants, samples)
+    return Result({"jobs-list": samples.to_table(f"{tenants:,} tenants with three jobs")})
+
+
 def main(argv: Sequence[str]) -> int:
     parser = make_parser("jobs", __doc__)
-    parser.add_argument("part", choices=("faults", "idle", "schedules"))
+    parser.add_argument("part", choices=("faults", "idle", "schedules", "list"))
     parser.add_argument("--quick", action="store_true", help="not for faults: few tenants, for 2 s")
     parser.add_argument("--other-python", help="for idle: a Python with another release of the kit")
     add_rounds_option(parser)
@@ -209,6 +227,8 @@ def main(argv: Sequence[str]) -> int:
     if args.part == "faults":
         return run_benchmark(lambda root: faults(root, args.rounds), as_json=args.json)
     tenants, seconds = (100, 2.0) if args.quick else (10_000, 75.0)
+    if args.part == "list":
+        return run_benchmark(lambda root: lists(root, args.rounds, tenants), as_json=args.json)
     if args.part == "schedules":
         return run_benchmark(
             lambda root: schedules(root, args.rounds, tenants, seconds), as_json=args.json

@@ -50,6 +50,19 @@ def own_periods(executor: Executor, ledger: str) -> None:
         record_run(ledger, shard.key, 0, 0)
 
 
+def three_jobs(executor: Executor, ledger: str) -> None:
+    hourly_job(executor, ledger)
+
+    @executor.job(every=3600, retries=0)
+    async def mail(shard: Shard) -> None:
+        if int(shard.key) % 20 == 0:
+            raise PermissionError("the token was revoked")
+
+    @executor.job(cron="* * * * *")
+    async def export(_shard: Shard) -> None:
+        await asyncio.sleep(10)
+
+
 def sleep_loop(executor: Executor, ledger: str) -> None:
     @executor.task
     async def run_tenant(shard: Shard) -> None:
@@ -64,7 +77,8 @@ def sleep_loop(executor: Executor, ledger: str) -> None:
 async def main(kind: str, name: str, endpoints: str, ledger: str) -> None:
     executor = Executor(endpoints, namespace="jobs", name=name)
     kinds = {
-        one.__name__: one for one in (cron_job, apscheduler, hourly_job, own_periods, sleep_loop)
+        one.__name__: one
+        for one in (cron_job, apscheduler, hourly_job, own_periods, three_jobs, sleep_loop)
     }
     kinds[kind](executor, ledger)
     async with executor:

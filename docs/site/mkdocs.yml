@@ -65,6 +65,7 @@ nav:
   - Write a service:
       - docs/client.md
       - docs/jobs.md
+      - docs/job-operations.md
       - docs/tasks.md
       - docs/keys.md
       - docs/frameworks.md

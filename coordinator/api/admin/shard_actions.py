@@ -152,10 +152,18 @@ async def unpark(ctx: RequestContext[ReasonRequest]) -> web.Response:
     """Return a parked shard to service."""
     command = UnparkShard(**action_fields(ctx), key=ctx.key)
     would, shard = f"unpark shard {ctx.key}", ctx.namespace.shards.get(ctx.key)
-    warnings = () if shard and shard.fate is Fate.PARKED else (f"shard {ctx.key} was not parked",)
+    warnings = () if shard and shard.fate is Fate.PARKED else (_not_parked(ctx),)
     return await submit_command(
         ctx, command, lambda _: _respond(ctx), would=would, shards=1, warnings=warnings
     )
+
+
+def _not_parked(ctx: RequestContext[Any]) -> str:
+    namespace, soft = leader_view(ctx)
+    warning = f"shard {ctx.key} was not parked"
+    if any(record.is_failing for record in soft.jobs.records(namespace, ctx.key)):
+        warning += "; to retry its failing job, use `shardctl job run JOB KEY`"
+    return warning
 
 
 @_shard_action(SHARD, "shard_orders.retire", method="DELETE", statuses=(202, 204))

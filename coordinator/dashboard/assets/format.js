@@ -11,7 +11,11 @@ export function formatNumber(value) {
 }
 
 /** An axis label, without trailing zeros. */
-export const formatTick = (value) => (value >= 1000 ? formatInteger(value) : String(Number(value.toPrecision(3))));
+export function formatTick(value) {
+  if (value >= 1000) return formatInteger(value);
+  const rounded = Number(value.toPrecision(3));
+  return rounded > 0 && rounded < 0.001 ? rounded.toExponential() : String(rounded);
+}
 
 export const formatInteger = (value) => (value ?? 0).toLocaleString("en");
 export const formatPercent = (ratio) => `${(ratio * 100).toFixed(ratio < 0.1 ? 1 : 0)} %`;

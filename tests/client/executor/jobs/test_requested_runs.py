@@ -60,6 +60,16 @@ async def test_a_run_begins_within_a_heartbeat_and_leaves_the_schedule_alone(sit
     assert requested.tzinfo == scheduled.tzinfo
 
 
+async def test_a_request_waits_for_the_run_that_is_under_way(site):
+    site.duration_s = lambda *_: 15
+    await prepare(site, {"every": DAY})
+    await request(site)
+    await site.cluster.advance(5)
+    assert len(site.begun["0"]) == 1
+    await site.cluster.advance(25)
+    assert len(set(site.done["0"])) == 2
+
+
 async def test_requests_during_a_run_share_one_more_run_with_another_due(site):
     await prepare(site)
     site.duration_s = lambda *_: 30
@@ -226,6 +236,18 @@ async def test_through_a_fault_a_request_runs_at_most_once_and_its_result_is_tru
     assert result.state == RESULTS[event][STAGES.index(stage)]
     assert len(site.begun["0"]) <= 1
     assert len(site.done["0"]) == (result.state == "succeeded" or stage == "ended")
+
+
+async def test_a_run_of_which_the_leader_never_heard_is_repeated_with_the_same_due(site):
+    await prepare(site, shards=2, max_concurrent_jobs=1)
+    site.duration_s = lambda *_: 4
+    await request(site, "1")
+    run = await request(site)
+    await site.cluster.advance(3)
+    site.cluster.cut("a")
+    result = await result_of(site, run)
+    assert (result.state, result.executor) == ("succeeded", "b")
+    assert site.begun["0"] == [datetime.fromisoformat(run.requested_at)] * 2
 
 
 async def test_scheduled_successes_do_not_count_for_a_lost_request(site):
