@@ -54,6 +54,15 @@ class Ending(enum.IntEnum):
     COMPLETE = enum.auto()
 
 
+def _continues_refused_chain(parent: Member, member: Member) -> bool:
+    """Whether refused tasks keep starting their successors, which would empty their queue.
+
+    The first task that a refused one starts may only be putting its message back.
+    """
+    is_second_refused = parent.was_refused and parent.helps_clean_up
+    return is_second_refused and name_of(parent.work) == name_of(member.work)
+
+
 class Scope:
     """What one run has started. `TaskScope` adds the rules for `@executor.task`."""
 
@@ -109,7 +118,10 @@ class Scope:
         task = member.task = create(self._followed(member, work))
         self._members[task] = member
         task.add_done_callback(self._forget)
-        self.note_change()
+        if self.ending:
+            self._alarm.wake()
+            if parent is not None and _continues_refused_chain(parent, member):
+                task.cancel()
         return task
 
     def _note_late_task(self, task: asyncio.Task[Any]) -> None:

@@ -14,7 +14,7 @@ import weakref
 from collections.abc import Callable, Coroutine
 from typing import Any, Final
 
-from shard_coordinator._support.user_code.run_context import CreateTask, calling_task
+from shard_coordinator._support.user_code.run_context import calling_task
 from shard_coordinator.activity import Block, ShardTaskScope, current_task
 from shard_coordinator.errors import Misdirected
 from shard_coordinator.executor.deadlines import CLEANUP_S, NEVER, StopLimits
@@ -88,16 +88,6 @@ class TaskScope(Scope, ShardTaskScope):
             block.cancel_task()  # a task that is no child, but works on the shard
 
     # Children
-
-    def start_task(self, work: Coroutine[Any, Any, Any], create: CreateTask) -> asyncio.Task[Any]:
-        """Create a task in the run's context."""
-        task = super().start_task(work, create)
-        parent = self._members.get(current_task()) if self.ending else None
-        # Tasks that each start their successor are a loop too. The first may only be cleaning up.
-        is_second_refused = parent is not None and parent.was_refused and parent.helps_clean_up
-        if is_second_refused and name_of(current_task()) == name_of(task):
-            task.cancel()
-        return task
 
     def _classify(self, member: Member, parent: Member | None) -> None:
         bodies = (self._main.work, parent and parent.task.get_coro())
