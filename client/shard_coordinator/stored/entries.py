@@ -214,6 +214,14 @@ class Entry:
         self.is_writing = self.is_confirmed = False
         self.set_error(error)
 
+    def expect_trial(self) -> None:
+        """Let new uses wait, because their changes would be discarded with the refused one."""
+        self.awaits_trial = True
+
+    def end_trial(self) -> None:
+        """Admit new uses again, because the refusal may concern all keys."""
+        self.awaits_trial = False
+
     def withdraw_confirmation(self) -> None:
         """Record that the store has lost `saved`."""
         self.is_confirmed = False

@@ -55,9 +55,10 @@ class Refusals:
         if is_awaited and entry not in self._refused_at and self._is_alone(entry):
             return False
         if entry not in self._refused_at:
-            self._refused_at[entry], entry.awaits_trial = now, True
+            self._refused_at[entry] = now
+            entry.expect_trial()
         if not self._is_alone(entry):
-            entry.awaits_trial = False
+            entry.end_trial()
         return True
 
     def _is_alone(self, entry: Entry) -> bool:

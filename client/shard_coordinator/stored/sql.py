@@ -197,7 +197,7 @@ class SqlBackend:
                 if not entry.saved or await self._write_group({entry: entry.saved + suffix}):
                     return False
         except RefusedError:
-            entry.awaits_trial = False
+            entry.end_trial()
             return False
         return True
 
