@@ -22,6 +22,8 @@ MODELS = """
 from django.db import connection, models
 
 class Tenant(models.Model):
+    sync_interval = models.DurationField(null=True)
+
     def sync(self):
         with connection.cursor() as cursor:
             cursor.execute("INSERT INTO runs SELECT %s FROM pg_sleep(0.05)", [self.id])
@@ -30,7 +32,9 @@ ASYNC_JOB = """async def sync(shard):
             from asgiref.sync import sync_to_async
             await sync_to_async((await Tenant.objects.aget(id=shard.key)).sync)()"""
 TABLES = """
-CREATE TABLE shop_tenant AS SELECT generate_series(1, 1000) AS id; CREATE TABLE runs (id int)
+CREATE TABLE shop_tenant AS
+SELECT generate_series(1, 1000) AS id, interval '1 day' AS sync_interval;
+CREATE TABLE runs (id int)
 """
 
 
@@ -92,6 +96,8 @@ async def test_django_serves_a_thousand_tenants(
             " WHERE pid != pg_backend_pid() AND datname = 'fence'"
         )
         await until(lambda: served() == 1000, 300)
+        db.execute("DELETE FROM runs; UPDATE shop_tenant SET sync_interval = '1 s' WHERE id = 42")
+        await until(lambda: db.execute("SELECT FROM runs WHERE id = 42").rowcount >= 3, 60)
         show = re.search(r"```bash\nshardctl (.*)", PAGE)[1].split()
         shardctl = str(Path(sys.executable).with_name("shardctl"))
         shown = await asyncio.to_thread(subprocess.check_output, [shardctl, *show], text=True)

@@ -152,6 +152,20 @@ async def test_a_schedules_error_does_not_reset_the_retries(site):
     assert len(site.begun["a"]) == 7
 
 
+async def test_an_edit_whose_lookup_is_slow_skips_no_due_time(site):
+    table = Table(a="@daily")
+
+    async def cron(shard):
+        await asyncio.sleep(0 if table[shard.key] == "@daily" else 70)
+        return table[shard.key]
+
+    await site.start("w", schedule={"cron": cron}, keys=table.versions)
+    await site.cluster.advance(5)
+    await table.edit(site, a="1 8 * * *")
+    await site.cluster.advance(75)
+    assert days_and_hours(site.done["a"]) == [(15, 8)]
+
+
 async def test_lookups_have_the_limits_of_runs(site):
     active, counts, threads = set(), [], set()
 
