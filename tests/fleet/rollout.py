@@ -5,6 +5,7 @@ import contextlib
 import itertools
 import math
 import random
+from collections import defaultdict
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -17,6 +18,7 @@ MANIFEST = Path(__file__).parents[2] / "configs/worker/kubernetes.yaml"
 SPEC = next(yaml.safe_load_all(MANIFEST.read_text()))["spec"]
 POD = SPEC["template"]["spec"]
 (CONTAINER,) = POD["containers"]
+POLL_S = 20
 FIELD_BY_PATH = {"/livez": "is_live", "/readyz": "is_ready"}
 
 
@@ -26,20 +28,26 @@ class Pod:
     executor: Executor
     task: asyncio.Task | None = None
     ready_since: float = math.inf
+    crashes: int = 0
 
 
 class Deployment:
-    """A release named "no-join", "no-keys" or "failing" has that fault. Any other is good.
+    """A release named "no-join", "no-keys", "failing", "crashing" or "hanging" has that fault.
 
     The workers run a "job", a "task" or a "start" for each tenant, which works every `every_s`.
+    Beside a job, which may have a `cron` schedule instead, they run one that never fails.
     """
 
-    def __init__(self, cluster, *, kind="job", tenants=12, broken=0, every_s=10, fails_after_s=0):
+    def __init__(
+        self, cluster, *, kind="job", tenants=12, broken=0, every_s=10, fails_after_s=0, cron=None
+    ):
         self.cluster, self.kind = cluster, kind
         self.every_s, self.fails_after_s = every_s, fails_after_s
         self.keys = [f"tenant-{number}" for number in range(tenants)]
         self.broken = set(self.keys[:broken])
-        self.is_database_down = False
+        self.schedule = {"cron": cron} if cron else {"every": every_s}
+        self.polls = defaultdict(list)
+        self.is_database_down = self.is_vendor_down = False
         self.failing_release = "failing"
         self.pods, self.tasks = [], []
         self.restarts = 0
@@ -77,8 +85,16 @@ class Deployment:
         """Return why pods are not ready."""
         return {pod.executor.health().reason for pod in self.pods} - {""}
 
-    def _create(self, release):
-        name = f"{release}-{next(self._numbers)}"
+    def kill(self, pod):
+        """End its process without telling the nodes, and restart it with the kubelet's backoff."""
+        if pod in self.pods:
+            self.cluster.cut(pod.executor.name)
+            self.pods.remove(pod)
+            pod.task.cancel()
+            self._create(pod.release, killed=pod)
+
+    def _create(self, release, killed=None):
+        name = killed.executor.name if killed else f"{release}-{next(self._numbers)}"
 
         async def read_keys():
             if release == "no-keys" or self.is_database_down:
@@ -86,7 +102,13 @@ class Deployment:
             return self.keys
 
         async def work(shard):
-            if release == self.failing_release or shard.key in self.broken or self.is_database_down:
+            if release == "crashing":
+                self.kill(pod)
+                return
+            if release == "hanging":
+                await asyncio.Event().wait()
+            is_down = self.is_database_down or self.is_vendor_down
+            if release == self.failing_release or shard.key in self.broken or is_down:
                 await asyncio.sleep(self.fails_after_s)
                 raise ConnectionError("no database")
             self._worked.add(shard.key)
@@ -105,7 +127,7 @@ class Deployment:
         if release == "no-join":
             self.cluster.cut(name)
         self.pods.append(pod := Pod(release, executor))
-        pod.task = asyncio.create_task(self._run(pod))
+        pod.task = asyncio.create_task(self._run(pod, killed))
         self.tasks.append(pod.task)
 
     def _register(self, executor, work):
@@ -121,14 +143,23 @@ class Deployment:
             yield
             self._started.remove(shard.key)
 
+        async def poll(shard, due):
+            self.polls[shard.key].append(due.timestamp())
+
         if self.kind == "job":
-            executor.job(every=self.every_s)(work)
+            executor.job(**self.schedule)(work)
+            executor.job(every=POLL_S)(poll)
         elif self.kind == "task":
             executor.task(task)
         else:
             executor.shard(start)
 
-    async def _run(self, pod):
+    async def _run(self, pod, killed):
+        if killed:
+            pod.crashes = killed.crashes + 1
+            await asyncio.sleep(min(300, 10 * 2**killed.crashes) + 5)  # its lease ends meanwhile
+            await asyncio.wait([killed.task])
+            self.cluster.heal(pod.executor.name)
         async with asyncio.TaskGroup() as probes:
             probes.create_task(self._probe(pod, "readinessProbe"))
             probes.create_task(self._probe(pod, "livenessProbe"))

@@ -1,11 +1,12 @@
 """Which releases the shipped Deployment rolls out, by its probes and timings, in virtual time."""
 
 import asyncio
+from itertools import pairwise
 
 import pytest
 
 from shard_coordinator.executor.health.readiness import PROBATION_S
-from tests.fleet.rollout import deployed
+from tests.fleet.rollout import POLL_S, deployed
 
 pytestmark = pytest.mark.long
 
@@ -25,6 +26,8 @@ async def test_only_a_good_release_completes_and_the_tenants_work_afterwards(rel
     async with deployed() as deployment:
         assert await deployment.roll_out(release) == (release == "good")
         assert not await deployment.idle_tenants()
+        gaps_s = {round(b - a) for dues in deployment.polls.values() for a, b in pairwise(dues)}
+        assert gaps_s == {POLL_S}
 
 
 @pytest.mark.parametrize("fleet", FLEETS)
@@ -44,6 +47,71 @@ async def test_a_rollout_continues_after_a_fault_of_only_the_new_workers(kind):
         assert not await deployment.roll_out("failing", deadline_s=100)
         deployment.failing_release = None
         assert await deployment.roll_out("failing"), deployment.reasons()
+
+
+@pytest.mark.parametrize(("kind", "tenants"), [("job", 12), ("task", 12), ("job", 3)])
+async def test_a_release_that_crashes_stays_stopped_through_an_election(kind, tenants):
+    async with deployed(kind=kind, tenants=tenants) as deployment:
+        assert not await deployment.roll_out("crashing", deadline_s=200)
+        await deployment.cluster.elect()
+        assert not await deployment.roll_out("crashing")
+        assert [pod.release for pod in deployment.pods].count("first") >= 2
+        assert await deployment.roll_out("fixed"), deployment.reasons()
+        assert not await deployment.idle_tenants()
+
+
+@pytest.mark.parametrize(("kind", "tenants"), [("job", 12), ("job", 1), ("task", 2), ("start", 1)])
+async def test_a_good_release_completes_although_its_workers_were_killed_once(kind, tenants):
+    async with deployed(kind=kind, tenants=tenants) as deployment:
+        rollout = asyncio.create_task(deployment.roll_out("good", deadline_s=280))
+        await asyncio.sleep(90)
+        for pod in [pod for pod in deployment.pods if pod.release == "good"]:
+            deployment.kill(pod)
+        assert await rollout, deployment.reasons()
+        assert not await deployment.idle_tenants()
+
+
+async def test_an_established_worker_that_was_killed_is_ready_as_a_standby():
+    async with deployed(tenants=1) as deployment:
+        await asyncio.sleep(PROBATION_S)
+        (owner,) = deployment.cluster.owners("tenants").values()
+        deployment.kill(next(pod for pod in deployment.pods if pod.executor.name == owner))
+        await asyncio.sleep(60)
+        assert not deployment.reasons()
+        assert owner not in deployment.cluster.owners("tenants").values()
+
+
+@pytest.mark.parametrize(
+    ("options", "after_s"), [({}, 0), ({}, 90), ({"cron": "7 8 * * *"}, 0), ({"every_s": 200}, 30)]
+)
+async def test_a_job_that_fails_everywhere_does_not_stop_a_good_release(options, after_s):
+    async with deployed(**options) as deployment:
+        await asyncio.sleep(180)  # the nightly job is then due during the rollout
+        rollout = asyncio.create_task(deployment.roll_out("good", deadline_s=400))
+        await asyncio.sleep(after_s)
+        deployment.is_vendor_down = True
+        assert await rollout, deployment.reasons()
+        await asyncio.sleep(200)
+        assert not deployment.reasons()
+        assert "failing" in {hold.kind for hold in await deployment.cluster.operator().holds()}
+
+
+@pytest.mark.parametrize(
+    ("release", "options", "kinds"),
+    [
+        ("hanging", {}, {"jobs_late", "long_job"}),
+        ("hanging", {"kind": "task"}, {"long_job"}),
+        ("failing", {"cron": "*/15 * * * *"}, {"failing"}),
+    ],
+)
+async def test_a_bad_release_that_the_probes_miss_raises_an_alert(release, options, kinds):
+    """tests/system/faults shows that the shipped alerts fire for these holds."""
+    async with deployed(**options) as deployment:
+        assert await deployment.roll_out(release)
+        await asyncio.sleep(950)
+        for _ in range(12):  # longer than any of those alerts waits
+            assert kinds <= {hold.kind for hold in await deployment.cluster.operator().holds()}
+            await asyncio.sleep(30)
 
 
 async def test_a_rollback_completes():

@@ -1,8 +1,14 @@
 """Which failures the leader counts against an executor's readiness."""
 
+from dataclasses import replace
+
+import pytest
+
 from coordinator.core.controller.regressions import backoff_cause, count_regressions
 from coordinator.core.health.exclusions import Fault
+from coordinator.core.tracking.failures.crashes import PROBATION_S
 from tests.core.controller.test_task_failures import TaskWorld
+from tests.core.controller_world import fast_balancing_policy
 
 
 def regressions(world):
@@ -57,3 +63,36 @@ def test_a_new_version_of_a_key_ends_its_count():
     for key in ("0", "1"):
         world.soft_state.forgive(key, world.now)
     assert first not in regressions(world)
+
+
+@pytest.mark.parametrize(("age_s", "is_early"), [(0, True), (PROBATION_S, False)])
+def test_a_crash_is_early_unless_this_leader_knows_better(age_s, is_early):
+    world = TaskWorld(shards=2).run_for(age_s)
+    owner = world.owners["0"]
+    (standby,) = world.executors.keys() - world.owners.values()
+
+    def has_crashed_early(name):
+        return world.soft_state.crashes.has_crashed_early(world.namespace, name)
+
+    world.crash(owner)
+    world.run_for(30)
+    assert (has_crashed_early(owner), has_crashed_early(standby)) == (is_early, False)
+    world.crash(standby)  # of the shard that it has just got
+    world.run_for(60)
+    assert has_crashed_early(standby)
+    world.elect_leader()
+    assert has_crashed_early(owner)
+
+
+def test_standbys_that_ask_for_a_probe_get_the_only_shard_in_turn():
+    world = TaskWorld(shards=1, policy=fast_balancing_policy())
+    asking, heartbeat = (
+        sorted(world.executors.keys() - world.owners.values()),
+        world._next_heartbeat,
+    )
+    world._next_heartbeat = lambda one: replace(heartbeat(one), wants_probe=one.name in asking)
+    while asking:
+        since = world.now
+        assert [move.target for move in world.run_for(60).started_handoffs(since)] == [
+            asking.pop(0)
+        ]
