@@ -39,13 +39,23 @@ class Deployment:
     """
 
     def __init__(
-        self, cluster, *, kind="job", tenants=12, broken=0, every_s=10, fails_after_s=0, cron=None
+        self,
+        cluster,
+        *,
+        kind="job",
+        tenants=12,
+        broken=0,
+        every_s=10,
+        fails_after_s=0,
+        timeout_s=None,
+        cron=None,
     ):
         self.cluster, self.kind = cluster, kind
         self.every_s, self.fails_after_s = every_s, fails_after_s
         self.keys = [f"tenant-{number}" for number in range(tenants)]
         self.broken = set(self.keys[:broken])
         self.schedule = {"cron": cron} if cron else {"every": every_s}
+        self.timeout_s = timeout_s
         self.polls = defaultdict(list)
         self.is_database_down = self.is_vendor_down = False
         self.failing_release = "failing"
@@ -147,7 +157,7 @@ class Deployment:
             self.polls[shard.key].append(due.timestamp())
 
         if self.kind == "job":
-            executor.job(**self.schedule)(work)
+            executor.job(**self.schedule, timeout_s=self.timeout_s)(work)
             executor.job(every=POLL_S)(poll)
         elif self.kind == "task":
             executor.task(task)

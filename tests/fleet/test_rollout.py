@@ -14,6 +14,7 @@ KINDS = ["job", "task", "start"]
 FLEETS = {
     **{kind: {"kind": kind, "broken": 2} for kind in KINDS},
     "rare job": {"every_s": 300},
+    "job times out": {"fails_after_s": 3600, "timeout_s": 60},
     "rare blocks": {"kind": "task", "every_s": 60},
     "slow failures": {"kind": "task", "fails_after_s": 30, "broken": 1},
     "slow starts": {"kind": "start", "fails_after_s": 30, "broken": 1},

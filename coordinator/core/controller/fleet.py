@@ -7,7 +7,7 @@ from collections.abc import Container, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 
-from coordinator.core.controller.health import backed_off, open_names
+from coordinator.core.controller.health import backed_off
 from coordinator.core.controller.ramp_up import FillLimit, fill_limits
 from coordinator.core.model.eligibility import Room, eligible_among
 from coordinator.core.model.policy import BalanceBy, Policy
@@ -126,9 +126,7 @@ def _adjusted_executors(
     """The executors that differ from the roster: silent, backed off, or in a handoff."""
     silent = soft.leases.silent(namespace.info.policy.lease_ttl_s, now)
     targets = (namespace.shards[key].target or "" for key in namespace.in_flight)
-    excluded, starting = set(backed_off(namespace, soft, now)), soft.starts.by_executor()
-    if (tested := soft.job_failures.under_test(now)) and open_names(namespace, soft, now) - tested:
-        excluded |= tested
+    excluded, starting = backed_off(namespace, soft, now), soft.starts.by_executor()
     waiting = soft.work.waiting_by_executor(namespace)
     return {
         name: to_plan_executor(

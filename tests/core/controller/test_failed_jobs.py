@@ -226,6 +226,7 @@ def test_a_withdrawn_move_counts_against_nobody():
     world._follow_assignments = lambda _executor: None
     world.run_until(lambda w: w.moves, within_s=30)
     world.run_ages = dict.fromkeys(world.keys_owned_by("e1"), 5.0)
+    del world.run_for(3)._follow_assignments
     assert world.run_without_blame(20).shard_counts["e1"] == 4
     assert not world.soft_state.job_failures.awaited_from("e1")
 

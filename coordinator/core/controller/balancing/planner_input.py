@@ -94,7 +94,7 @@ class _InputBuilder:
         self._shard_loads: dict[str, ShardLoads] = {}
         self._unmeasured: dict[str, tuple[str, ...]] = {}
         self._fresh: dict[str, int] = {}
-        self._backed_off = backed_off(namespace, soft, now)
+        self._backed_off = {*backed_off(namespace, soft, now), *soft.job_failures.under_test(now)}
         self._starting = soft.starts.by_executor()
         self._waiting = soft.work.waiting_by_executor(namespace)
         self._revisions: dict[str, int] = {}

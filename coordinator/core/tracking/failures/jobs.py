@@ -104,7 +104,7 @@ class JobFailureTracker:
         return None if status is None else status.failures.get(key)
 
     def under_test(self, now: float) -> set[str]:
-        """The executors that are about to be blamed or cleared, and should get no shards."""
+        """The executors that are about to be blamed or cleared. Balancing does not refill them."""
         recent = (one for one in self.moved.values() if now < one.moved_at + TEST_HOLD_S)
         return {one.source for one in recent if one.source}
 
