@@ -251,6 +251,7 @@ def _record_test(soft: SoftState, shard: Shard, job: str, now: float) -> None:
     status = tracker.of_executor(source)[job]
     failure, before = status.failures[shard.key], tracker.moved.get(shard.key)
     failed_on = before.failed_on if before is not None and before.job == job else {}
+    tracker.tested_at[source] = now
     tracker.moved[shard.key] = MovedJob(
         job,
         failed_on | {source: shard.epoch},

@@ -15,7 +15,7 @@ UNNAMED: Final = ""
 """Stands for all jobs of a kit of 0.7.0, which reports only the shards that have a failing job."""
 
 TEST_HOLD_S: Final = 30.0
-"""The longest time for which an executor is not refilled while its moved shards have no result."""
+"""For how long balancing does not refill an executor after one of its shards left as a test."""
 
 
 class JobFailureTracker:
@@ -29,6 +29,8 @@ class JobFailureTracker:
         """By executor and job, since when the job has failed there while it worked elsewhere."""
         self.moved: dict[str, MovedJob] = {}
         """By key, until the job succeeds."""
+        self.tested_at: dict[str, float] = {}
+        """By executor, when the last of those left it."""
         self.next_moves_at = -inf
 
     def record(self, namespace: NamespaceState, heartbeat: Heartbeat) -> None:
@@ -77,6 +79,7 @@ class JobFailureTracker:
     def forget(self, executor: str) -> None:
         """Drop the report of an incarnation that has ended."""
         self._statuses.pop(executor, None)
+        self.tested_at.pop(executor, None)
 
     def of_executor(self, executor: str) -> Mapping[str, JobStatus]:
         """The executor's jobs, by name."""
@@ -105,8 +108,7 @@ class JobFailureTracker:
 
     def under_test(self, now: float) -> set[str]:
         """The executors that are about to be blamed or cleared. Balancing does not refill them."""
-        recent = (one for one in self.moved.values() if now < one.moved_at + TEST_HOLD_S)
-        return {one.source for one in recent if one.source}
+        return {name for name, at in self.tested_at.items() if now < at + TEST_HOLD_S}
 
     def awaited_from(self, executor: str) -> list[MovedJob]:
         """The shards that have left the executor, and have no result yet."""
