@@ -16,7 +16,7 @@ from coordinator.core.queries.shard_health import Health, all_failing_keys, name
 from tests.core import command_builders as cmd
 from tests.core.controller.test_regressions import regressions
 from tests.core.controller_world import NO_BALANCING, World, fast_balancing_policy
-from tests.core.queries.test_faults import notice
+from tests.core.queries.test_faults import notice, send_heartbeat
 from tests.core.queries.test_holds import holds_by_name
 
 RETRY_S = 4
@@ -229,6 +229,18 @@ def test_a_withdrawn_move_counts_against_nobody():
     del world.run_for(3)._follow_assignments
     assert world.run_without_blame(20).shard_counts["e1"] == 4
     assert not world.soft_state.job_failures.awaited_from("e1")
+
+
+def test_shards_stay_if_no_peer_has_room():
+    world = JobWorld(policy=replace(NO_BALANCING, max_shards_per_executor=4))
+    assert not world.break_executors("e1").run_without_blame(60).moves
+    assert world.page
+
+
+def test_a_report_need_not_list_its_failures():
+    world = JobWorld()
+    send_heartbeat(world, "e1", jobs={"sync": JobReport(shards=4, failing=4, failing_s=60)})
+    assert world.page == "Job sync fails for 4 of 12 shard(s)."
 
 
 def status(**fields):
