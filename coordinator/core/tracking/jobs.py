@@ -103,7 +103,8 @@ class JobTracker:
 
     def records(self, namespace: NamespaceState, key: str) -> JobRecords:
         """The shard's stored and unstored records."""
-        return latest_records([*self._unstored.get(key, ()), *namespace.jobs.get(key, ())])
+        stored, unstored = namespace.jobs.get(key, ()), self._unstored.get(key)
+        return latest_records([*unstored, *stored]) if unstored else stored
 
     def record_lateness(self, executor: str, late_s: float, now: float) -> None:
         """Note for how long the executor's most overdue run has waited."""
