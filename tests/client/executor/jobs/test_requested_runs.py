@@ -6,6 +6,7 @@ from datetime import datetime, timedelta
 
 import pytest
 
+from coordinator.core.tracking.job_runs import Run
 from shard_coordinator import errors
 from shard_coordinator.transport import TransportFailed
 from tests.client.executor.jobs.site import DAY, HOUR
@@ -93,6 +94,16 @@ async def test_a_due_time_during_a_requested_run_follows_it(site):
     await site.cluster.advance(75)
     assert [due.minute for due in site.done["0"]] == [0, 1]
     assert site.most_active == 1
+
+
+async def test_a_request_at_the_very_due_time_gets_another_due(site, monkeypatch):
+    await prepare(site)
+    await site.cluster.run_jobs(3 * HOUR)
+    (noon,) = site.done["0"]
+    at_noon = {"requested_ms": round(1000 * noon.timestamp())}
+    monkeypatch.setattr("coordinator.api.admin.jobs.Run", lambda **fields: Run(**fields | at_noon))
+    await run_now(site)
+    assert site.done["0"] == [noon, noon + timedelta(milliseconds=1)]
 
 
 async def test_with_full_slots_a_request_joins_the_late_run(site):
