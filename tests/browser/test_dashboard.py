@@ -197,8 +197,8 @@ async def test_request_rate_is_bounded(open_tab: OpenTab, cluster: Cluster):
     tab.page.on("request", lambda request: requested.append(request.url.partition("/v1/")[2]))
     started_at = time.monotonic()
     await asyncio.sleep(10.0)
-    # The page sends three requests every 2 s, three every 5 s, and the rest less often.
-    # That is a little over two requests per second, and the limit is four.
+    # The page sends four requests every 2 s, three every 5 s, and the rest less often.
+    # That is nearly three requests per second, and the limit is four.
     assert len(requested) < 4 * (time.monotonic() - started_at), requested
     long_polls = [url for url in requested if "wait=" in url]
     assert len(long_polls) <= 2  # each waits for up to 25 s, unless an event ends it
