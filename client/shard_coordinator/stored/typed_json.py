@@ -68,8 +68,7 @@ class TypedJson(UserCodec):
         if text is None or text == bare or not self._keeps_unknown:
             return self, bare
         row = json_values.decode(text)
-        load_again = functools.partial(self.decode, text)
-        unknown = UnknownFields(value, row, self._typed_dicts, self._losses.warn, load_again)
+        unknown = UnknownFields(value, row, self._typed_dicts, self._losses.warn)
         is_up_to_date = json_values.encode(row) == bare  # apart from its unknown fields
         if not is_up_to_date:
             data = json_values.decode(bare)

@@ -2,14 +2,13 @@
 
 The value has no room for such fields, so they are kept beside it, by the `id` of their record. They
 follow that record when it moves within the value. A new record inherits them only if it replaces
-the whole value, or is an equal record or a copy in the same place.
+the whole value, or is an unchanged copy in the same place.
 """
 
 from collections.abc import Callable, Container, Iterable, Mapping
 from itertools import chain
 from typing import Any, Final
 
-from shard_coordinator.stored.copies import Copies
 from shard_coordinator.stored.item_pairs import content_of, pair_with_originals
 from shard_coordinator.stored.json_values import Path
 from shard_coordinator.stored.layouts import Column, Layout, forms_by_step
@@ -30,14 +29,7 @@ _NAMES_PER_COLUMN_MAX: Final = 16  # with more, a pass over all records for each
 class UnknownFields:
     """The unknown fields of one key."""
 
-    def __init__(
-        self,
-        value: Any,
-        row: Any,
-        typed_dicts: list[Any],
-        on_loss: Warn,
-        load_again: Callable[[], Any],
-    ) -> None:
+    def __init__(self, value: Any, row: Any, typed_dicts: list[Any], on_loss: Warn) -> None:
         """Take the unknown fields out of `row`, from which the value was just loaded.
 
         The type's `TypedDict`s are needed because their values are plain dicts.
@@ -52,7 +44,6 @@ class UnknownFields:
             self._take_from(column)
         self._unmatched: Final = [(part, _names_in(rest)) for part, rest in self._layout.unmatched]
         self._layout.release_document()
-        self._copies: Final = Copies(self._layout.columns if self.fields else [], load_again)
         # These stay, because a record may be out of the value during one snapshot.
         self._loaded_layout: Final = self._layout
         self._loaded_contents: Final = self._contents
@@ -123,7 +114,7 @@ class UnknownFields:
         contents = self._loaded_contents | self._contents
         if gone := contents.keys() - present:
             former = {*self._loaded_layout.ids(), *self._layout.ids()}
-            heirs = _Heirs(self._layout, layout, former & present, self._is_record, self._copies)
+            heirs = _Heirs(self._layout, layout, former & present, self._is_record)
             for owner in filter(gone.__contains__, self._contents):
                 record, _, _ = self._layout.places[owner]
                 if (heir := heirs.find(record)) is not None:
@@ -139,18 +130,12 @@ class _Heirs:
     """Finds the part of a new layout that stands for a part of the former one."""
 
     def __init__(
-        self,
-        former: Layout,
-        new: Layout,
-        staying: set[int],
-        is_record: Callable[[Any], bool],
-        copies: Copies,
+        self, former: Layout, new: Layout, staying: set[int], is_record: Callable[[Any], bool]
     ) -> None:
         self._former: Final = former
         self._new: Final = new
         self._staying: Final = staying  # the `id`s of the new layout's parts that are not new
         self._is_record: Final = is_record
-        self._copies: Final = copies
         self._replacements: Final[dict[int, dict[Any, Any]]] = {}  # by former parent and step
 
     def find(self, part: Any) -> Any:
@@ -167,7 +152,7 @@ class _Heirs:
         if not self._may_replace(part, heir):
             return None
         if self._is_record(part) and content_of(part) != content_of(heir):
-            return heir if self._copies.is_copy(heir, part) else None
+            return None
         return heir
 
     def _may_replace(self, part: Any, other: Any) -> bool:

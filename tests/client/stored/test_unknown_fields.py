@@ -5,7 +5,7 @@ import dataclasses
 import datetime as dt
 import json
 import runpy
-from typing import Annotated, Literal
+from typing import Annotated
 
 import msgspec
 import pydantic
@@ -103,52 +103,6 @@ def test_in_another_record_only_the_same_objects_keep_their_fields(carry, note):
     row = {"o": {"number": 1, "item": A}}
     row = rewritten(dict[str, order], row, lambda old: {"o": order(2, carry(old["o"].item))})
     assert row["o"]["item"].get("note") == note
-
-
-PEAR = {"sku": "pear", "count": 1, "note": "ripe"}
-
-
-@pytest.mark.parametrize(
-    ("kind", "replace"),
-    [
-        (Item, dataclasses.replace),
-        (StructItem, msgspec.structs.replace),
-        (ModelItem, lambda old, **new: old.model_copy(update=new)),
-        pytest.param(
-            ModelItem, lambda old, **new: old.model_copy(update=new, deep=True), id="deep"
-        ),
-        (DictItem, dict),
-    ],
-)
-def test_a_changed_copy_keeps_the_fields(kind, replace):
-    changes = [lambda old, n=n: {"a": replace(old["a"], count=n)} for n in (2, 3)]
-    row = rewritten(dict[str, kind], {"a": PEAR}, *changes)
-    assert (row["a"]["count"], row["a"]["note"]) == (3, "ripe")
-
-
-def test_a_changed_copy_keeps_the_fields_inside_another_one():
-    order = dataclasses.make_dataclass("Order", [("item", Item)])
-    row = rewritten(
-        dict[str, order],
-        {"o": {"item": PEAR, "paid": True}},
-        lambda old: {"o": order(dataclasses.replace(old["o"].item, count=2))},
-    )
-    assert row == {"o": {"item": PEAR | {"count": 2}, "paid": True}}
-
-
-@dataclasses.dataclass
-class ItemWithConstants:
-    sku: Literal["pear"]
-    count: int
-    unit: str = "piece"
-
-
-@pytest.mark.parametrize("kind", [Item, StructItem, ModelItem, DictItem, ItemWithConstants])
-def test_another_record_with_some_equal_fields_inherits_nothing(kind):
-    parsed = TypedJson(kind).decode(b'{"sku": "pear", "count": 2}')
-    for other in (parsed, kind(sku="pear", count=2)):
-        row = rewritten(dict[str, kind], {"a": PEAR}, lambda _old, other=other: {"a": other})
-        assert "note" not in row["a"]
 
 
 def test_each_kept_name_is_logged_once(caplog):
@@ -286,3 +240,13 @@ def test_a_row_that_cannot_be_saved_can_still_be_read():
     codec, snapshot = typed.for_key(value, text)
     with pytest.raises(ValueError, match="token"):
         codec.check(value, snapshot)
+
+
+def test_a_new_record_that_reuses_a_value_of_the_old_one_inherits_nothing():
+    card = dataclasses.make_dataclass("Card", [("number", str), ("holder", str)])
+    row = rewritten(
+        dict[str, card],
+        {"card": {"number": "1111", "holder": "acme", "verified": True}},
+        lambda old: {"card": card("2222", old["card"].holder)},
+    )
+    assert row == {"card": {"number": "2222", "holder": "acme"}}
