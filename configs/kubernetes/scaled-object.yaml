@@ -7,10 +7,14 @@ spec:
   scaleTargetRef:
     name: orders-executors # your Deployment; add `kind: StatefulSet` for one of those
   minReplicaCount: 2
-  maxReplicaCount: 50
+  maxReplicaCount: 50 # no more than your database can serve
   advanced:
     horizontalPodAutoscalerConfig:
       behavior:
+        scaleUp:
+          # Executors that wait for a slow database look full too, and more of them do not help.
+          # Kubernetes rounds up, so a small fleet grows by one executor a minute.
+          policies: [{ type: Percent, value: 20, periodSeconds: 60 }]
         scaleDown:
           stabilizationWindowSeconds: 600
           # Each removed executor hands over its shards.

@@ -5,6 +5,7 @@ which only the leader exports. The query takes the maximum over all nodes and th
 docs/placement.md shows it, and a variant for one pool.
 """
 
+import math
 import re
 from pathlib import Path
 from typing import NamedTuple
@@ -59,6 +60,16 @@ def test_enough_replicas_run_even_at_the_edge_of_the_autoscalers_tolerance() -> 
     target = float(TRIGGER["metadata"]["threshold"])
     most_needed_per_replica = target * (1 + HPA_TOLERANCE)
     assert most_needed_per_replica <= 1
+
+
+def test_a_fleet_of_four_that_stays_full_at_most_triples_in_five_minutes() -> None:
+    behavior = SPEC["advanced"]["horizontalPodAutoscalerConfig"]["behavior"]
+    (policy,) = behavior["scaleUp"]["policies"]
+    assert policy["type"] == "Percent"
+    replicas = 4
+    for _ in range(300 // policy["periodSeconds"]):
+        replicas = math.ceil(replicas * (1 + policy["value"] / 100))
+    assert 8 <= replicas <= 12
 
 
 def test_the_manual_shows_the_query_of_the_example() -> None:

@@ -1,7 +1,9 @@
 """Plans the few moves that give full executors time again. It does not level the fleet.
 
 Here, an executor's capacity is the load at which it is full. A full executor serves its light
-shards completely, so the demand that its loads do not show belongs to the heaviest.
+shards completely, so the demand that its loads do not show belongs to the heaviest. That shard
+stays, because it might fill any executor. The others leave, heaviest first, for the executors with
+the most room. If too few of them fit, the second heaviest goes where lighter shards can make room.
 """
 
 from bisect import bisect_left, bisect_right
@@ -22,17 +24,8 @@ from coordinator.core.planner.working_state import MovableShards, WorkingState
 TARGET_MAX: Final = 0.9
 """The utilisation up to which other executors are filled."""
 
-CLIPPED_FACTOR: Final = 2.0
-"""The heaviest shard moves only to an executor that has room for this many times its load."""
-
 LIGHT_RATIO: Final = 0.08
 """An executor keeps its lightest shards, up to this part of its load: they take many moves."""
-
-HEAVY_RATIO: Final = 0.35
-"""Two shards that each have this part of a full executor's load both lack time."""
-
-ENOUGH_RATIO: Final = 0.65
-"""Shedding stops at this part of the wanted load, which is only an estimate."""
 
 LIGHTER_RATIO: Final = 0.7
 """Only shards below this part of a heavy one make room for it. Others would not fit either."""
@@ -74,17 +67,13 @@ class _Search:
 
     def _relieve(self, source: int, wanted: float) -> Generator[None, None, None]:
         state = self._state
-        before, loads = state.loads[source], state.movable(source).loads
-        has_heavy_pair = len(loads) > 1 and loads[-2] > HEAVY_RATIO * before
-        if not has_heavy_pair:
-            yield from self._shed(source, wanted)
+        before = state.loads[source]
+        yield from self._shed(source, wanted)
         if self._is_limited or before - state.loads[source] > wanted / 2:
             return
         step = self._separating_step(source)
         if step is not None and self._admit(step):
             yield from self._shed(step.target, -self._room(step.target))
-        elif has_heavy_pair:
-            yield from self._shed(source, wanted)
 
     def _shed(self, source: int, wanted: float) -> Generator[None, None, None]:
         """Move about this much load, in shards that fit elsewhere."""
@@ -92,14 +81,15 @@ class _Search:
         before, loads = state.loads[source], state.movable(source).loads
         light_count = bisect_right([*accumulate(loads)], LIGHT_RATIO * before)
         least = loads[light_count] if light_count < len(loads) else inf
-        while (shed := before - state.loads[source]) < ENOUGH_RATIO * wanted:
-            find = partial(self._fitting_step, source, least, wanted - shed)
+        while wanted > 0.0:
+            find = partial(self._fitting_step, source, least, wanted)
             step = find(state.movable(source))
             if step is None:
                 return
-            if not self._admit(sparing_connections(state, step, find)) and not self._can_move(
-                source
-            ):
+            step = sparing_connections(state, step, find)
+            if self._admit(step):
+                wanted -= step.shard.load
+            elif not self._can_move(source):
                 return
             yield
 
@@ -107,12 +97,10 @@ class _Search:
         self, source: int, least: float, wanted: float, shards: MovableShards
     ) -> Step | None:
         """Move the lightest shard that sheds `wanted`, or else the heaviest that fits."""
-        state, top = self._state, self._state.shard_loads[source].top
+        state = self._state
+        count = min(self._count_without_top(source, shards), bisect_left(shards.loads, wanted) + 1)
         for target in self._targets(source):
-            room = self._room(target)
-            end = min(bisect_right(shards.loads, room), bisect_left(shards.loads, wanted) + 1)
-            if CLIPPED_FACTOR * top > room and shards.loads[-1:] == [top]:
-                end = min(end, len(shards.loads) - 1)
+            end = min(count, bisect_right(shards.loads, self._room(target)))
             for index in reversed(range(bisect_left(shards.loads, least), end)):
                 state.work += 1
                 if state.allows(shards.keys[index], target):
@@ -122,7 +110,7 @@ class _Search:
     def _separating_step(self, source: int) -> Step | None:
         """Move the second heaviest shard to an executor that can pass lighter ones on."""
         state, shards = self._state, self._state.movable(source)
-        index = len(shards.loads) - 1 - (shards.loads[-1:] == [state.shard_loads[source].top])
+        index = self._count_without_top(source, shards) - 1
         if index < 0 or self._mean > TARGET_MAX:
             return None
         load = shards.loads[index]
@@ -135,6 +123,11 @@ class _Search:
             if load <= self._room(target) + passable and state.allows(shards.keys[index], target):
                 return self._step(source, target, shards, index)
         return None
+
+    def _count_without_top(self, source: int, shards: MovableShards) -> int:
+        """Count these shards, which are sorted by load, except for the executor's heaviest."""
+        has_top = shards.loads[-1:] == [self._state.shard_loads[source].top]
+        return len(shards.loads) - has_top
 
     def _room(self, target: int) -> float:
         return TARGET_MAX * self._state.capacities[target] - self._state.loads[target]

@@ -1,6 +1,6 @@
 """Reports each pool's size, waiting shards and need for executors, from totals and indexes."""
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from math import fsum
 from typing import Final
@@ -11,13 +11,18 @@ from coordinator.core.model.policy import Policy
 from coordinator.core.model.pools import DEFAULT_POOL, PoolMap
 from coordinator.core.planner import PlanExecutor, by_pool
 from coordinator.core.planner.capacity import executors_for_capacity
+from coordinator.core.planner.relief import TARGET_MAX
 from coordinator.core.planner.whatif import executors_for_ceilings, typical_ceilings
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state.room import accepting, live_limits
+from coordinator.core.tracking.loads.tracker import RecentLoad
 from coordinator.core.tracking.pool_indexes import UnassignedShards
 from coordinator.core.tracking.soft_state import SoftState
 
 _POOLS_NAMED_MAX: Final = 10
+
+STAYS_FULL_S: Final = 30.0
+"""An executor that has been full for this long is no spike, and has had time to shed load."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,7 +115,36 @@ def executors_needed(namespace: NamespaceState, soft: SoftState, fleet: Fleet) -
     if mark is None:
         return None
     until_first_pass = _lower_bound(fsum(fleet.loads.values()), fleet.open_executors.values(), mark)
-    return _estimates(soft, mark).get(DEFAULT_POOL, until_first_pass)
+    by_means = _estimates(soft, mark).get(DEFAULT_POOL, until_first_pass)
+    if by_means is None:
+        return None
+    return max(by_means, _needed_while_full(soft, fleet, fleet.executors, mark))
+
+
+def _needed_while_full(
+    soft: SoftState, fleet: Fleet, executors: Sequence[PlanExecutor], mark: float
+) -> int:
+    """The number that the recent loads call for while an executor stays full, and otherwise 0.
+
+    The smoothed loads would take many minutes to show a rise, because those of full executors are
+    clipped. For the same reason, this is only a lower bound.
+    """
+    overloads = (soft.overloads.executors.get(one.name) for one in executors)
+    if not any(one and one.full_s >= STAYS_FULL_S for one in overloads):
+        return 0
+    # With a mark of 1, clipped loads would never call for another executor.
+    mark = min(mark, TARGET_MAX * max(1.0, mark))
+    load = fsum(_recent_load(soft, one, mark) for one in executors if fleet.counts[one.name])
+    shards = sum(fleet.counts[one.name] for one in executors)
+    return min(shards, _lower_bound(load, executors, mark))
+
+
+def _recent_load(soft: SoftState, executor: PlanExecutor, mark: float) -> float:
+    """Includes time that the loads do not show. A shard above the mark counts as one executor."""
+    recent = soft.loads.recent(executor.name) or RecentLoad(0.0, 0.0)
+    overload = soft.overloads.measured(executor.name)
+    by_time = overload.used * executor.capacity if overload else 0.0
+    return max(recent.total, by_time) - max(0.0, recent.top - mark * executor.capacity)
 
 
 def _estimates(soft: SoftState, mark: float) -> Mapping[str, int | None]:
@@ -198,4 +232,5 @@ def _needed(
         )
         needs.append(_lower_bound(load, executors, mark) if shards else 0)
         needs.append(_estimates(soft, mark).get(pool))
+        needs.append(_needed_while_full(soft, fleet, executors, mark))
     return max((need for need in needs if need is not None), default=None)

@@ -1,4 +1,11 @@
-"""Decides whether executors' capacities are known, and which executors are saturated."""
+"""Reads how full an executor is from its loads, its capacity and the signals of its process.
+
+- `record_utilisation` passes each heartbeat to overload.py, which decides when shards move.
+- `is_saturated` is what statuses and alerts show. It includes weaker signs, such as a lagging
+  event loop on an executor that still has time left.
+
+Both compare loads with a capacity only if it is *known*, which means that it is in their unit.
+"""
 
 from typing import Final
 
@@ -18,9 +25,11 @@ that capacity even if its user gave none, and higher loads are evidently in anot
 def has_known_capacity(namespace: NamespaceState, soft: SoftState, executor: str) -> bool:
     """Whether the executor's capacity is in the unit of its loads, not just the default 1."""
     return (
-        (executor in soft.reports.declared_capacity and soft.loads.recent_mean() <= UNIT_LOAD_MAX)
-        or namespace.executors[executor].profile.capacity != 1.0
+        namespace.executors[executor].profile.capacity != 1.0
         or namespace.info.policy.balancer.high_mark is not None
+        or (
+            executor in soft.reports.declared_capacity and soft.loads.recent_mean() <= UNIT_LOAD_MAX
+        )
     )
 
 
@@ -34,27 +43,58 @@ def has_known_capacities(namespace: NamespaceState, soft: SoftState) -> bool:
 
 def is_saturated(namespace: NamespaceState, soft: SoftState, executor: str) -> bool:
     """Whether the executor has no time left, lags, has a lasting backlog or is at capacity."""
-    overload = soft.overloads.executors.get(executor)
-    if soft.loads.is_saturated(executor) or (overload is not None and overload.is_lasting):
+    overload = soft.overloads.measured(executor)
+    if overload is not None and overload.is_lasting:
         return True
-    recent = soft.loads.recent(executor) if namespace.owned(executor) else None
-    if recent is None or not has_known_capacity(namespace, soft, executor):
+    return _seems_full(namespace, soft, executor)
+
+
+def _seems_full(
+    namespace: NamespaceState, soft: SoftState, executor: str, latest: float = 0.0
+) -> bool:
+    """Judge without a measure of time: by lag, by backlog, or by the recent or `latest` load."""
+    if soft.loads.is_saturated(executor):
+        return True
+    recent = soft.loads.recent(executor)
+    if recent is None or not namespace.owned(executor):
         return False
-    full = max(1.0, namespace.info.policy.balancer.high_mark or 0.0)
-    return recent.total >= FULL_RATIO * full * namespace.executors[executor].profile.capacity
+    full_load = _full_load(namespace, namespace.executors[executor].profile.capacity)
+    is_at_capacity = max(recent.total, latest) >= FULL_RATIO * full_load
+    return is_at_capacity and has_known_capacity(namespace, soft, executor)
+
+
+def _full_load(namespace: NamespaceState, capacity: float) -> float:
+    """A high mark above 1 says that executors can take more than their capacity."""
+    return capacity * max(1.0, namespace.info.policy.balancer.high_mark or 0.0)
 
 
 def record_utilisation(namespace: NamespaceState, soft: SoftState, heartbeat: Heartbeat) -> None:
-    """Record whether the executor has time left, if it says what a move costs."""
+    """Tell the overload tracker whether the executor has time left."""
+    name = heartbeat.executor
+    usage = _measured_usage(namespace, soft, heartbeat)
+    if usage is None:
+        used = 1.0 if _seems_full(namespace, soft, name, soft.loads.latest(name)) else 0.0
+        usage = Usage(used, backlog=0.0, pause_s=None, shards=len(namespace.owned(name)))
+    interval_s = namespace.info.policy.heartbeat_interval_s
+    soft.overloads.observe(name, usage, heartbeat.received_at, interval_s)
+
+
+def _measured_usage(
+    namespace: NamespaceState, soft: SoftState, heartbeat: Heartbeat
+) -> Usage | None:
+    """None if the executor does not say what a move costs, or only its lag shows it as full."""
     name, signals, capacity = heartbeat.executor, heartbeat.process, heartbeat.profile.capacity
     if signals is None or signals.move_pause_s is None:
-        return
-    policy, shards = namespace.info.policy, len(namespace.owned(name))
-    used, high_mark = signals.busy_ratio or 0.0, policy.balancer.high_mark
-    # A recorder's default capacity is no limit: threads may use several cores.
-    is_default = signals.busy_ratio is not None and capacity == 1.0
-    if shards and not is_default and (heartbeat.declares_capacity or high_mark):
-        used = max(used, soft.loads.latest(name) / (capacity * max(1.0, high_mark or 0.0)))
-    backlog = min(signals.backlog, BACKLOG_MAX) if signals.backlog else 0.0
-    usage = Usage(min(used, 1.0), backlog, signals.move_pause_s, shards)
-    soft.overloads.observe(name, usage, heartbeat.received_at, policy.heartbeat_interval_s)
+        return None
+    used, shards = signals.busy_ratio or 0.0, len(namespace.owned(name))
+    measures_time = signals.busy_ratio is not None
+    has_limit = heartbeat.declares_capacity or namespace.info.policy.balancer.high_mark
+    if measures_time and capacity == 1.0:
+        has_limit = False  # that is a recorder's default, and threads may use several cores
+    if shards and has_limit:
+        used = max(used, soft.loads.latest(name) / _full_load(namespace, capacity))
+    backlog = min(signals.backlog or 0.0, BACKLOG_MAX)
+    has_better_sign = measures_time or backlog or used >= FULL_RATIO
+    if not has_better_sign and soft.loads.is_saturated(name):
+        return None
+    return Usage(min(used, 1.0), backlog, signals.move_pause_s, shards)

@@ -1,66 +1,71 @@
-"""Decides when an executor that has no time left sheds load.
+"""Decides when an executor that has no time left sheds load, and how much.
 
-While an executor is *full*, its work falls behind. It sheds load once that delay exceeds the pause
-of a move, unless it is likely to end by itself. Its loads are clipped, so they do not tell how
-much it must shed. It therefore sheds a part in each *round*, until it has time left again.
+An executor sheds a quarter of its load once it has been *full* for the longest of three times. That
+is one *round*. `clamp` keeps a time between 3 and 60 s.
+
+    clamp(8 * pause of a move)
+    clamp(100 * variance of the time used per second)
+    backoff * clamp(pause of a move)
+
+**Why eight pauses?** Nobody knows how long an overload will last. Moving at once would pay for
+every spike, and never moving would pay for every lasting change. So the executor waits until the
+overload has cost about as much as a move. If its demand is a quarter too high, it is two pauses
+behind after eight, and so has delayed its work by one pause on average.
+
+**Why the variance?** Random arrivals fill an executor now and then, and for longer if each piece of
+work is long. The variance is about that length times the utilisation.
+
+**Why a quarter?** A full executor's loads add up to its capacity, whatever the demand, so they do
+not tell how much is too much. If the executor stays full, the overload is neither a spike nor
+chance, so only the third time separates its further rounds.
+
+**Why back off?** Some overloads are not cured by moves: a stuck queue goes with its shard, and a
+cold cache fills the executor that took the shard. The leader cannot see such causes. It only sees
+that an executor of the last round is full again. So `backoff` begins at 1, doubles with each round,
+and halves with every 20 s in which the executor has time left. The targets of a round inherit it,
+or the overload would go from one executor to the next at full speed. With quick moves, an executor
+that stays full thus sheds after 3, 6, 12, 24 s and so on: about ten times in its first hour.
+
+capacity.py derives each `Usage` from a heartbeat, and planner/relief.py chooses the shards.
 """
 
-from dataclasses import dataclass, replace
+from collections.abc import Iterable
+from dataclasses import dataclass
 from typing import Final
+
+from coordinator.core.tracking.loads.tracker import RECENT_S
 
 FULL_RATIO: Final = 0.95
 """Utilisation that counts as full. A capped load, such as CPU, reads just under capacity."""
 
-DIP_RATIO: Final = 0.93
-"""One reading down to this does not end an overload: the measurement is not exact."""
-
-DELAY_PER_S: Final = 0.1
-"""The delay that a full executor is assumed to build up per second."""
+SHED_RATIO: Final = 0.25
+"""The part of its load that an executor sheds in a round."""
 
 WAIT_MIN_S: Final = 3.0
-"""A shorter time may be only a garbage collection or a single long job."""
+"""A shorter time may be only a garbage collection or one slow request."""
 
 WAIT_MAX_S: Final = 60.0
-"""An overload that lasts this long is relieved, however slowly shards start."""
+"""An overload that lasts this long is relieved, however much a move costs."""
 
-CHANCE_FACTOR: Final = 13.0
-"""A queue with random arrivals is rarely busy for this many times `variance / idle ratio ** 2`."""
+WAIT_PAUSES: Final = 8.0
 
-IDLE_RATIO_MIN: Final = 0.15
-"""That formula has no upper bound, but even a busy fleet may have an executor with room."""
+WAIT_VARIANCES: Final = 100.0
+"""Random arrivals rarely keep an executor full for this many times the variance."""
 
-SURGE_FACTOR: Final = 1.5
-"""A surge of this many times the variance is no chance, however busy the fleet is."""
-
-CHANCE_MIN: Final = 0.03
-"""A surge of this size may be chance even if the variance is low, as it is in a namespace's first
-seconds, or if its executors were always full."""
-
-CLIPPED_WEIGHT: Final = 2.0
-"""A drop from full counts this many times in the variance, because the peak before it is hidden."""
-
-VARIANCE_S: Final = 1800.0
+VARIANCE_SPAN_S: Final = 1800.0
 """The variance is a mean over heartbeats of any executors that cover this long together."""
 
-RECENT_S: Final = 4.0
-"""The recent utilisation and backlog are means over about this long, plus one heartbeat."""
+BACKOFF_HALF_LIFE_S: Final = 20.0
 
 BACKLOG_DROPS: Final = 4.0
-"""A backlog counts once it is this many times the amount by which it usually drops."""
+"""A backlog counts once it is this many times its usual drop. Work may arrive in batches."""
 
 BACKLOG_OVER_MEAN: Final = 1.5
 """It must also be this many times the fleet's mean, and must not be shrinking."""
 
-SHED_RATIO: Final = 0.2
-"""The part of its load that an executor sheds in the first round, which may be for a spike."""
 
-LATER_SHED_RATIO: Final = 0.33
-
-SETTLING_READINGS: Final = 3
-"""An executor's first heartbeats show its starts, and do not count in the variance."""
-
-ROUND_GAP_RATIO: Final = 0.3
-"""A round is followed by this part of the time spent full, in which the backlog may clear."""
+def _clamp(wait_s: float) -> float:
+    return min(max(WAIT_MIN_S, wait_s), WAIT_MAX_S)
 
 
 @dataclass(slots=True)  # frozen is four times slower to create
@@ -70,8 +75,9 @@ class Usage:
     used: float
     """The part of its time or capacity that it has used, from 0 to 1."""
     backlog: float
-    pause_s: float
-    """How long a move pauses one of its shards."""
+    pause_s: float | None
+    """What a move costs one of its shards. None if the executor is *unmeasured*: `used` is then
+    only 0 or 1, and the executor waits for `WAIT_MAX_S`."""
     shards: int
 
 
@@ -81,83 +87,86 @@ class Overload:
 
     last: Usage
     heard_at: float
-    used: float = 0.0
-    """Its recent utilisation."""
+    used: float
+    """Its mean utilisation over about `RECENT_S`."""
     backlog: float = 0.0
-    """Its recent backlog."""
+    """The same for its backlog."""
+    backoff: float = 1.0
+    # The next four describe the current overload.
     full_s: float = 0.0
     """For how long it has been full; 0 if it is not."""
     chance_s: float = WAIT_MIN_S
     """For how long it may be full by chance."""
     next_round_s: float = 0.0
-    """The value of `full_s` at which the next round begins; 0 before the first has ended."""
+    """The value of `full_s` at which the next round is due; 0 before the first has ended."""
     to_shed: float = SHED_RATIO
-    """The part of its load that it has yet to shed in this round."""
-    readings: int = 0
-    _earlier_used: float = 0.0  # `used` without the last heartbeat
-    _recent_s: float = 0.0
+    """The part of its load that it has yet to shed in this round, which may take several plans."""
     _backlog_drop: float = 1.0
 
     @property
     def is_lasting(self) -> bool:
         """Whether it has been full for longer than chance explains."""
-        return self.full_s > 0.0 and self.full_s >= self.chance_s
+        return self.full_s >= self.chance_s
 
     @property
-    def wait_s(self) -> float:
-        """For how long it must be full before it sheds load."""
-        pays_off_s = min(self.last.pause_s / DELAY_PER_S, WAIT_MAX_S)
-        return max(pays_off_s, self.chance_s, self.next_round_s)
+    def pause_s(self) -> float:
+        """The pause of a move. An unknown one is taken to be long."""
+        return WAIT_MAX_S if self.last.pause_s is None else self.last.pause_s
 
-    def shows_backlog(self, backlog: float, fleet_backlog: float) -> bool:
-        """Whether this backlog means that it is full, given the mean of all executors."""
-        usual = max(BACKLOG_DROPS * self._backlog_drop, BACKLOG_OVER_MEAN * fleet_backlog)
-        return backlog > max(FULL_RATIO * self.backlog, usual)
+    @property
+    def backoff_s(self) -> float:
+        """The third time at the top of this module."""
+        return self.backoff * _clamp(self.pause_s)
 
-    def begin(self, window_s: float, chance_s: float) -> None:
-        """Begin an overload. A rise in the last heartbeat shows how much of that one was full."""
-        if self.readings <= 1:  # the first covers time without shards too
-            return
-        self.chance_s = min(max(WAIT_MIN_S, chance_s), WAIT_MAX_S)
-        if (rise := self.last.used - self._earlier_used) > 0.0:
-            self.full_s = window_s * rise / (1.0 - self._earlier_used)
+    @property
+    def due_s(self) -> float:
+        """For how long a round has been due; negative while the executor waits."""
+        first_round_s = max(_clamp(WAIT_PAUSES * self.pause_s), self.chance_s, self.backoff_s)
+        return self.full_s - (self.next_round_s or first_round_s)
+
+    @property
+    def is_out_of_time(self) -> bool:
+        """Whether its utilisation shows it as full. The mean bridges one inexact reading."""
+        return self.last.used >= FULL_RATIO or self.used >= FULL_RATIO
+
+    def has_unusual_backlog(self, fleet_mean: float) -> bool:
+        """Whether its backlog shows it as full."""
+        usual = max(BACKLOG_DROPS * self._backlog_drop, BACKLOG_OVER_MEAN * fleet_mean)
+        is_shrinking = self.last.backlog < FULL_RATIO * self.backlog
+        return self.last.backlog > usual and not is_shrinking
 
     def add_to_means(self, usage: Usage, window_s: float) -> None:
         """Add a heartbeat that covers `window_s`."""
-        last, self.last = self.last, usage
-        self.readings += 1
-        self._earlier_used = self.used
-        weight = window_s / (self._recent_s + window_s)
-        if self._recent_s < RECENT_S:
-            self._recent_s = min(self._recent_s + window_s, RECENT_S)
+        weight = window_s / (RECENT_S + window_s)
         self.used += weight * (usage.used - self.used)
         self.backlog += weight * (usage.backlog - self.backlog)
-        if usage.backlog < last.backlog and not self.next_round_s:
-            drop = last.backlog - usage.backlog
-            self._backlog_drop += (drop - self._backlog_drop) / BACKLOG_DROPS
+        drop = self.last.backlog - usage.backlog
+        if drop > 0.0 and not self.next_round_s:
+            self._backlog_drop += weight * (drop - self._backlog_drop)
+        self.last = usage
+
+    def recover(self, window_s: float) -> None:
+        """Record that it has had time left for `window_s`."""
+        self.full_s, self.next_round_s, self.to_shed = 0.0, 0.0, SHED_RATIO
+        self.backoff = max(1.0, self.backoff * 0.5 ** (window_s / BACKOFF_HALF_LIFE_S))
 
 
 class OverloadTracker:
-    """The executors of one namespace that report the pause of a move."""
+    """The executors of one namespace."""
 
     def __init__(self) -> None:
         self.executors: dict[str, Overload] = {}
         self.full: set[str] = set()
         """Those whose last heartbeat showed no time left."""
         self.due: set[str] = set()
-        """Those that should shed load now."""
+        """Those whose wait is over."""
         self.wants_pass = False
         """Set when one becomes due, until the balancer has scheduled a pass."""
         self.unexplained_at: dict[str, float] = {}
         """When each last had to shed load although its loads showed room."""
-        self._used_sum = self._backlog_sum = 0.0
-        self._variance_s = 0.0  # of the time used per second: about the length of a job
+        self._backlog_sum = 0.0
+        self._variance_s = 0.0
         self._observed_s = 0.0
-
-    @property
-    def chance(self) -> float:
-        """The largest size of a surge that random arrivals may explain."""
-        return max(CHANCE_MIN, SURGE_FACTOR * self._variance_s)
 
     @property
     def is_between_rounds(self) -> bool:
@@ -165,67 +174,66 @@ class OverloadTracker:
         overloads = map(self.executors.__getitem__, self.full)
         return any(one.next_round_s and one.full_s < WAIT_MAX_S for one in overloads)
 
+    def measured(self, executor: str) -> Overload | None:
+        """The executor's state, unless it is unmeasured or has not been heard yet."""
+        overload = self.executors.get(executor)
+        return None if overload is None or overload.last.pause_s is None else overload
+
     def observe(self, executor: str, usage: Usage, now: float, interval_s: float) -> None:
         """Record a heartbeat. One that is early says too little, and a late one counts once."""
-        overload = self.executors.get(executor) or self._add(executor, usage, now, interval_s)
-        window_s, last = now - overload.heard_at, overload.last
-        if window_s > interval_s:
-            window_s = interval_s
-        elif window_s < interval_s / 4:
+        overload = self.executors.get(executor)
+        if overload is None:
+            overload = self.executors[executor] = Overload(usage, now - interval_s, usage.used)
+        window_s = min(now - overload.heard_at, interval_s)
+        if window_s < interval_s / 4:
             return
         overload.heard_at = now
-        if DIP_RATIO <= usage.used < FULL_RATIO < last.used:
-            usage = replace(usage, used=FULL_RATIO)
-        is_full = usage.used >= FULL_RATIO
-        if usage.backlog and not is_full:
-            is_full = overload.shows_backlog(usage.backlog, self._backlog_sum / len(self.executors))
-        if is_full and not overload.full_s:
-            idle = max(IDLE_RATIO_MIN, FULL_RATIO - self._used_sum / len(self.executors))
-            overload.begin(window_s, CHANCE_FACTOR * self._variance_s / idle**2)
-        self._measure_noise(overload, usage, window_s)
-        was_used, was_backlog = overload.used, overload.backlog
+        self._add_to_variance(overload, usage, window_s)
+        self._backlog_sum -= overload.backlog
         overload.add_to_means(usage, window_s)
-        self._used_sum += overload.used - was_used
-        self._backlog_sum += overload.backlog - was_backlog
-        if is_full:
-            overload.full_s += window_s
-            self._record_full(executor, overload)
-        elif overload.full_s:
-            overload.full_s, overload.next_round_s, overload.to_shed = 0.0, 0.0, SHED_RATIO
+        self._backlog_sum += overload.backlog
+        mean_backlog = self._backlog_sum / len(self.executors)
+        if overload.is_out_of_time or (
+            usage.backlog and overload.has_unusual_backlog(mean_backlog)
+        ):
+            self._record_full(executor, overload, window_s)
+        elif overload.full_s or overload.backoff > 1.0:
+            overload.recover(window_s)
             self.full.discard(executor)
             self.due.discard(executor)
 
-    def _add(self, executor: str, usage: Usage, now: float, interval_s: float) -> Overload:
-        overload = self.executors[executor] = Overload(replace(usage, shards=0), now - interval_s)
-        return overload
-
-    def _measure_noise(self, overload: Overload, usage: Usage, window_s: float) -> None:
+    def _add_to_variance(self, overload: Overload, usage: Usage, window_s: float) -> None:
         """Only drops count, as a rise may begin an overload. A drop after a move does not."""
         has_moves = overload.next_round_s or usage.shards != overload.last.shards
-        if has_moves or overload.readings < SETTLING_READINGS:
+        if has_moves or overload.last.pause_s is None:
             return
-        drop = overload.last.used - usage.used
-        variance_s = drop * drop * window_s if drop > 0.0 else 0.0
-        if overload.full_s:
-            variance_s *= CLIPPED_WEIGHT
-        weight = window_s / (self._observed_s + window_s)
-        self._variance_s += weight * (variance_s - self._variance_s)
-        if self._observed_s < VARIANCE_S:
-            self._observed_s += window_s
+        drop = max(0.0, overload.last.used - usage.used)
+        self._observed_s = min(self._observed_s, VARIANCE_SPAN_S) + window_s
+        weight = window_s / self._observed_s
+        self._variance_s += weight * (drop * drop * window_s - self._variance_s)
 
-    def _record_full(self, executor: str, overload: Overload) -> None:
+    def _record_full(self, executor: str, overload: Overload, window_s: float) -> None:
         self.full.add(executor)
-        if overload.full_s < overload.wait_s:
+        overload.full_s += window_s
+        overload.chance_s = _clamp(WAIT_VARIANCES * self._variance_s)
+        if overload.due_s < 0.0:
             self.due.discard(executor)
         elif executor not in self.due:
             self.due.add(executor)
             self.wants_pass = True
 
+    def pass_on_backoff(self, source: str, targets: Iterable[str]) -> None:
+        """Give the targets of a round the backoff that its source will have afterwards."""
+        backoff = 2.0 * self.executors[source].backoff
+        for target in filter(None, map(self.executors.get, targets)):
+            target.backoff = max(target.backoff, backoff)
+
     def end_round(self, executor: str) -> None:
-        """Let a due executor wait for the effect of its moves."""
+        """Let a due executor wait for the effect of its moves, and twice as long the next time."""
         overload = self.executors[executor]
-        overload.next_round_s = overload.full_s + ROUND_GAP_RATIO * min(overload.full_s, WAIT_MAX_S)
-        overload.to_shed = LATER_SHED_RATIO
+        overload.next_round_s = overload.full_s + overload.backoff_s
+        overload.backoff *= 2.0
+        overload.to_shed = SHED_RATIO
         self.due.discard(executor)
 
     def forget(self, executor: str) -> None:
@@ -234,5 +242,4 @@ class OverloadTracker:
         self.due.discard(executor)
         self.unexplained_at.pop(executor, None)
         if (ended := self.executors.pop(executor, None)) is not None:
-            self._used_sum -= ended.used
             self._backlog_sum -= ended.backlog

@@ -5,7 +5,7 @@ at once. When an executor stays overloaded, the smoothed loads may be out of dat
 from recent reports are measured again first. An urgent rebalance runs until the load is even.
 """
 
-from collections.abc import Hashable, Mapping
+from collections.abc import Hashable, Iterable, Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
 from math import inf
@@ -26,12 +26,8 @@ CHANGE_WINDOW_S: Final = 90.0
 SHARD_CHANGE_RATIO: Final = 0.1
 """The number of running shards must change by this fraction to count as a change."""
 
-SATURATED_S: Final = 60.0
-"""How long saturation must last before the whole fleet is levelled. Executors that report the
-pause of a move have shed load long before: see overload.py."""
-
 HOT_S: Final = 140.0
-"""How long an unsaturated executor must stay far above the others before shards move."""
+"""How long an executor must stay far above the others before shards move."""
 
 CYCLE_S: Final = 1100.0
 """Loads that shift back within this time are taken to be periodic. For `PERIODIC_S`, an
@@ -66,7 +62,7 @@ class UrgencyTracker:
     _members: Hashable = None
     _observed_at: float = inf
     _progress: dict[str, float] = field(default_factory=dict)
-    """By overloaded executor, the fraction of its wait that has passed."""
+    """By hot executor, the fraction of its wait that has passed."""
     _excess: dict[str, float] = field(default_factory=dict)
 
     def observe_fleet(self, members: Hashable, shards: int, now: float) -> None:
@@ -97,8 +93,8 @@ class UrgencyTracker:
         }
         return [name for name, average in self._excess.items() if average > gap]
 
-    def observe_overload(self, saturated: Mapping[str, bool], now: float, gap_max_s: float) -> None:
-        """Advance the waits of the overloaded executors, which are the keys of `saturated`.
+    def observe_hot(self, hot: Iterable[str], now: float, gap_max_s: float) -> None:
+        """Advance the waits of the hot executors.
 
         At most `gap_max_s` counts since the last call. Sets `trigger` when a wait is over.
         """
@@ -110,9 +106,8 @@ class UrgencyTracker:
         self._progress = {
             name: previous - recovered for name, previous in before.items() if previous > recovered
         }
-        for executor, is_saturated in saturated.items():
-            step = elapsed_s / (SATURATED_S if is_saturated else hot_s)
-            self._progress[executor] = before.get(executor, 0.0) + step
+        for executor in hot:
+            self._progress[executor] = before.get(executor, 0.0) + elapsed_s / hot_s
         if max(self._progress.values(), default=0.0) >= 1.0:
             self.start_levelling(now)
 

@@ -9,6 +9,7 @@ from coordinator.core.controller.balancing.relief import expects_relief
 from coordinator.core.controller.fleet import build_fleet
 from coordinator.core.model.policy import BalanceBy, BalancerMode
 from coordinator.core.queries.explain import explain
+from coordinator.core.queries.pools import executors_needed
 from coordinator.core.tracking.capacity import is_saturated
 from coordinator.core.tracking.loads.tracker import ProcessSignals
 from tests.core import command_builders as cmd
@@ -69,7 +70,7 @@ class Workers(World):
         return max(map(self.demand_on, self.namespace.executors)) <= 1.0
 
 
-@pytest.mark.parametrize(("pause_s", "wait_s"), [(0.05, 3), (3.0, 30)])
+@pytest.mark.parametrize(("pause_s", "wait_s"), [(0.05, 3), (3.0, 24)])
 def test_the_first_move_waits_as_long_as_its_pause_justifies(pause_s, wait_s):
     world = Workers(pause_s=pause_s).run_for(seconds=90).overload_e1()
     assert world.run_until(lambda w: w.moves, within_s=wait_s + 2) >= wait_s - 2
@@ -139,7 +140,7 @@ def test_a_relief_keeps_the_proportions_of_shards_whose_jobs_are_rare(rise):
     world.demand.update(dict.fromkeys(keys[::2], 0.0) | dict.fromkeys(keys[1::2], 2 * rise * usual))
     world.executors["e1"].report_process = lambda: ProcessSignals(busy_ratio=1.0, move_pause_s=9.0)
     world.run_for(seconds=4)
-    loads.adopt_sample("e1", chance=0.03)
+    loads.adopt_sample("e1", light_ratio=0.1)
     assert loads.loads_of(keys) == pytest.approx([rise * usual * CAPACITY] * len(keys), rel=0.3)
 
 
@@ -214,6 +215,56 @@ def test_a_backlog_that_no_move_clears_does_not_empty_its_executor():
     world = Workers(has_pool=True, seen=0.01)
     world.stuck.add("e1")
     assert 2 <= world.run_for(seconds=120).shard_counts["e1"] <= 4
+
+
+def test_a_backlog_that_follows_the_moves_causes_ever_fewer_of_them():
+    world = Workers(has_pool=True, seen=None)
+    world.stuck = {"e1"}
+    for _ in range(200):
+        if moves := world.run_for(seconds=1).moves:
+            world.stuck = {moves[-1].target}
+    assert 3 <= len(world.moves) <= 20
+    assert len(world.started_handoffs(world.now - 90)) <= 4
+
+
+def test_a_fleet_without_room_for_a_relief_is_levelled_a_minute_later():
+    world = Workers(shards=90).run_for(seconds=90)
+    world.demand = dict.fromkeys(world.demand, 0.91 / 30)
+    world.demand.update(dict.fromkeys(world.keys_owned_by("e1"), 0.9 / 30))
+    world.run_for(seconds=30).demand.update(dict.fromkeys(world.keys_owned_by("e1"), 1.05 / 30))
+    assert world.run_until(lambda w: w.moves, within_s=75) >= 60
+
+
+@pytest.mark.parametrize(("busy_ratio", "is_levelled"), [(None, True), (0.8, False)])
+def test_lag_causes_moves_only_if_the_executor_does_not_measure_its_time(busy_ratio, is_levelled):
+    world = Workers().run_for(seconds=90)
+    world.demand.update(dict.fromkeys(world.keys_owned_by("e1"), 0.08))
+    world.executors["e1"].report_process = lambda: ProcessSignals(
+        event_loop_lag_s=0.5, busy_ratio=busy_ratio, move_pause_s=0.05
+    )
+    assert world.run_for(seconds=55).moves == []
+    assert bool(world.run_for(seconds=20).moves) == is_levelled
+
+
+def needed(world):
+    return executors_needed(world.namespace, world.soft_state, world.fleet_totals())
+
+
+@pytest.mark.parametrize(("high_mark", "seen"), [(0.8, 1.0), (1.0, 1.0), (0.8, 0.1)])
+def test_a_fleet_that_stays_full_asks_for_more_executors_within_a_minute(high_mark, seen):
+    world = Workers(high_mark=high_mark, seen=seen).run_for(seconds=120)
+    world.demand = dict.fromkeys(world.demand, 0.1)
+    assert needed(world.run_for(seconds=20)) <= 3
+    assert needed(world.run_for(seconds=20)) == 4
+
+
+@pytest.mark.parametrize("options", [{"has_pool": True, "seen": 0.5}, {}], ids=["stuck", "giant"])
+def test_an_overload_that_more_executors_cannot_cure_asks_for_none(options):
+    world = Workers(high_mark=0.9, **options).run_for(seconds=60)
+    world.stuck.add("e1")
+    world.overload_e1(demand=5.0).run_for(seconds=45)
+    assert world.soft_state.overloads.executors["e1"].full_s > 30
+    assert needed(world) <= 3
 
 
 def test_a_new_leader_relieves_an_executor_within_seconds():

@@ -2,7 +2,7 @@
 
 Routine balancing (fine tuning) moves only a few shards per minute, and uses smoothed loads, which
 lag behind a sudden change. An urgent rebalance starts after the fleet changes, at an operator's
-request, or when an executor has been saturated (at its capacity) for `SATURATED_S` or far above the
+request, or when an executor has been saturated (at its capacity) for `WAIT_MAX_S` or far above the
 others for `HOT_S`. `urgency.trigger` is set while one is in progress. The executors here do not
 report the pause of a move. `test_relief.py` covers those that do.
 
@@ -16,7 +16,8 @@ import pytest
 from coordinator.core.model.policy import BalanceBy, BudgetScope
 from coordinator.core.tracking.capacity import is_saturated
 from coordinator.core.tracking.loads.tracker import ProcessSignals
-from coordinator.core.tracking.urgency import HOT_S, SATURATED_S
+from coordinator.core.tracking.overload import WAIT_MAX_S
+from coordinator.core.tracking.urgency import HOT_S
 from tests.core import command_builders as cmd
 from tests.core.builders import balancer_policy
 from tests.core.controller_world import World
@@ -104,7 +105,7 @@ def world_after_load_shift(capacity, **policy):
 
 
 # A load of 18 saturates a capacity of 15. With a capacity of 25, e1 is only hot.
-@pytest.mark.parametrize(("capacity", "wait_s"), [(15.0, SATURATED_S), (25.0, HOT_S)])
+@pytest.mark.parametrize(("capacity", "wait_s"), [(15.0, WAIT_MAX_S), (25.0, HOT_S)])
 def test_a_lasting_overload_is_relieved_using_recent_rather_than_smoothed_loads(capacity, wait_s):
     world, _ = world_after_load_shift(capacity)
     # Nothing has moved 10 s before the wait ends. Two shards have moved 30 s after it.
@@ -120,7 +121,7 @@ def test_short_repeated_overloads_move_nothing():
     # Four times, e1 is saturated for half of the required time, and then recovers.
     for load in [3.0, 1.0, 1.0] * 4:
         loads.update(dict.fromkeys(loads, load))
-        world.run_for(SATURATED_S / 2)
+        world.run_for(WAIT_MAX_S / 2)
     assert world.shards_moved_since(started_at) == []
 
 
@@ -141,7 +142,7 @@ def test_nothing_moves_when_every_executor_is_cordoned():
     world, _ = world_after_load_shift(capacity=15.0)
     for name in world.executors:
         world.apply_command(cmd.cordon(name))
-    world.run_for(2 * SATURATED_S)
+    world.run_for(2 * WAIT_MAX_S)
     assert world.shard_counts == {"e1": 6, "e2": 6}
 
 

@@ -27,11 +27,12 @@ def relieve(*loads, options=OPTIONS, **obstacles):
     [
         pytest.param([FULL, [0.6], [0.5]], ["a2>c"], id="the lightest that is enough"),
         pytest.param([FULL, [0.75]], ["a3>b"], id="the heaviest that fits"),
+        pytest.param([[0.16, *[0.14] * 6], []], ["a6>b", "a1>b"], id="the heaviest stays"),
         pytest.param([FULL, [0.89]], [], id="no room"),
         pytest.param([FULL], [], id="no other executor"),
         pytest.param([[1.0], []], [], id="a shard that fills any executor"),
         pytest.param([[0.96, 0.02, 0.02], []], [], id="only very light neighbours"),
-        pytest.param([[0.45, 0.44, 0.11], [0.4, 0.2], [0.65]], ["a1>b", "b1>c"], id="heavy pair"),
+        pytest.param([[0.48, 0.47, 0.05], [0.4, 0.2], [0.65]], ["a1>b", "b1>c"], id="heavy pair"),
         pytest.param([[0.45, 0.44, 0.11], [0.6]], ["a2>b"], id="inseparable pair"),
     ],
 )

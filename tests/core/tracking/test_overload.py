@@ -4,7 +4,6 @@ from dataclasses import replace
 
 import pytest
 
-from coordinator.core.tracking.loads.surge import find_changes
 from coordinator.core.tracking.overload import OverloadTracker, Usage
 
 INTERVAL_S = 2.0
@@ -31,24 +30,43 @@ class Heartbeats:
         return INTERVAL_S * next(n for n in range(1, 40) if self.send(used=1.0, **usage))
 
 
-def test_rounds_become_rarer_while_the_executor_stays_full():
+@pytest.mark.parametrize(("pause_s", "wait_s"), [(0.05, 4), (3.0, 24), (100.0, 60), (None, 60)])
+def test_the_wait_is_eight_pauses_within_its_bounds(pause_s, wait_s):
+    assert Heartbeats().seconds_until_due(pause_s=pause_s) == wait_s
+
+
+@pytest.mark.parametrize(("calm_s", "wait_s"), [(20, 48), (60, 12), (100, 4)])
+def test_each_round_doubles_the_wait_and_time_left_halves_it(calm_s, wait_s):
     heartbeats, waits_s = Heartbeats(), []
     for _ in range(5):
         waits_s.append(heartbeats.seconds_until_due())
         heartbeats.tracker.end_round("a")
-    assert waits_s == [4, 2, 2, 4, 4]
-    heartbeats.send(count=10, used=0.8)
-    assert heartbeats.seconds_until_due() == 4
+    assert waits_s == [4, 4, 6, 12, 24]
+    heartbeats.send(count=calm_s // 2)
+    assert heartbeats.seconds_until_due() == pytest.approx(wait_s, abs=INTERVAL_S)
 
 
-def test_even_very_slow_starts_delay_a_relief_by_only_a_minute():
-    assert Heartbeats().seconds_until_due(pause_s=100.0) == 60
-
-
-def test_only_a_second_reading_just_below_full_ends_an_overload():
+def test_a_target_waits_as_long_as_its_source_would():
     heartbeats = Heartbeats()
-    heartbeats.seconds_until_due()
-    assert [heartbeats.send(used=0.94), heartbeats.send(used=0.94)] == [True, False]
+    heartbeats.tracker.end_round("peer")
+    heartbeats.tracker.pass_on_backoff("peer", ["a", "not heard yet"])
+    assert heartbeats.seconds_until_due() == 12
+
+
+@pytest.mark.parametrize(("used", "is_due"), [(0.93, True), (0.7, False)])
+def test_one_reading_just_below_full_does_not_end_a_long_overload(used, is_due):
+    heartbeats = Heartbeats()
+    heartbeats.send(count=10, used=1.0)
+    assert heartbeats.send(used=used) == is_due
+
+
+@pytest.mark.parametrize("before", [{"shards": 20}, {"pause_s": None}], ids=str)
+def test_drops_after_a_move_or_an_unmeasured_heartbeat_are_not_noise(before):
+    heartbeats = Heartbeats()
+    for _ in range(30):
+        heartbeats.send(used=0.9, **before)
+        heartbeats.send(used=0.1)
+    assert heartbeats.seconds_until_due() == 4
 
 
 def test_one_long_stall_is_no_overload():
@@ -61,16 +79,9 @@ def test_an_early_heartbeat_does_not_end_an_overload():
     assert heartbeats.send(after_s=0.01, used=0.0)
 
 
-@pytest.mark.parametrize(("used", "wait_s"), [(0.6, 4), (0.75, 4), (0.9, 2)])
-def test_the_full_part_of_the_previous_heartbeat_counts(used, wait_s):
-    heartbeats = Heartbeats()
-    heartbeats.send(used=used)
-    assert heartbeats.seconds_until_due() == wait_s
-
-
 def test_a_fleet_that_is_often_full_by_chance_waits_longer():
     heartbeats = Heartbeats()
-    for used in [0.5, 1.0, 0.6] * 50:
+    for used in [0.3, 1.0, 0.3] * 50:
         heartbeats.send(used=used)
     assert heartbeats.seconds_until_due() >= 8
 
@@ -81,32 +92,6 @@ def test_old_noise_is_forgotten():
         heartbeats.send(used=used)
     heartbeats.send(count=2000)
     assert heartbeats.seconds_until_due() == 4
-
-
-def test_drops_after_a_start_or_a_move_are_not_noise():
-    heartbeats = Heartbeats()
-    for _ in range(30):
-        heartbeats.tracker.forget("a")
-        for used, shards in [(0.9, 10), (0.1, 10), (0.9, 10), (0.1, 5)]:
-            heartbeats.send(used=used, shards=shards)
-    heartbeats.send(count=10)
-    assert heartbeats.seconds_until_due() == 4
-
-
-@pytest.mark.parametrize(
-    ("loads", "means", "own", "together"),
-    [
-        ([0.97, 0.03, 0, 0], [0.5, 0.01, 0.01, 0.01], {"a": 0.97}, {}),
-        ([0.96, 0.02, 0.02, 0], [0.5, 0.01, 0.01, 0.01], {"a": 0.96}, {}),
-        ([0.5, 0.49, 0.01, 0], [0.5, 0.01, 0.01, 0.01], {"a": 0.5, "b": 0.49}, {}),
-        ([0.99, 0.01, 0, 0], [0.5, None, 0.0, 0.0], {"a": 0.99, "b": 0.01}, {}),
-        ([0.88, 0.06, 0.06, 0], [0.5, 0.01, 0.01, 0.01], {"a": 0.88}, dict.fromkeys("bcd", 0.04)),
-    ],
-    ids=["one job by chance", "a few more jobs", "surge", "unmeasured", "slower executor"],
-)
-def test_a_sample_shows_light_shards_only_as_a_group(loads, means, own, together):
-    changes = find_changes(dict(zip("abcd", loads, strict=True)), means, chance=0.03)
-    assert changes == (own, pytest.approx(together))
 
 
 @pytest.mark.parametrize(

@@ -55,7 +55,7 @@ def decide(
     measuring_s = MEASURING_INTERVALS * namespace.info.policy.heartbeat_interval_s
     may_level = not deploy and now - urgency.grown_at >= measuring_s
     urgent = [REFILL] if restart and now >= restart.refill_at and not deploy else []
-    if soft.overloads.due and allows_relief(namespace):
+    if any(map(soft.overloads.measured, soft.overloads.due)) and allows_relief(namespace):
         urgent.insert(0, SHED)
     if mode.runs_in_deploy:
         urgent.append(mode)

@@ -10,6 +10,7 @@ from coordinator.core.controller.balancing.quiet import has_own_marks
 from coordinator.core.model.policy import BalanceBy
 from coordinator.core.planner import (
     Incremental,
+    Move,
     Plan,
     PlanExecutor,
     ShardLoads,
@@ -23,6 +24,9 @@ from coordinator.core.tracking.capacity import has_known_capacity, is_saturated
 from coordinator.core.tracking.decisions import PlanInputs
 from coordinator.core.tracking.overload import FULL_RATIO, WAIT_MAX_S, Overload
 from coordinator.core.tracking.soft_state import SoftState
+
+GROUP_RATIO: Final = 0.1
+"""Shards below this part of a full executor's load are measured only as a group."""
 
 ASSUMED_USE: Final = 0.6
 """The utilisation of an executor that keeps up with its work, if its loads do not tell."""
@@ -54,7 +58,8 @@ def expects_relief(
     return {
         name
         for name in helped & overloads.full
-        if overloads.executors[name].full_s < WAIT_MAX_S
+        if overloads.measured(name)
+        and overloads.executors[name].full_s < WAIT_MAX_S
         and not _is_filled_by_one_shard(namespace, soft, name)
     }
 
@@ -81,9 +86,7 @@ def relief_inputs(
         due = _find_due(soft, pool, held)
         relief |= {name: overload.to_shed * held[name].total for name, overload in due.items()}
         # Only a backlog shows that these are full, so the loads do not tell who has room either.
-        backlogs = [
-            overload.backlog for overload in due.values() if overload.last.used < FULL_RATIO
-        ]
+        backlogs = [overload.backlog for overload in due.values() if not overload.is_out_of_time]
         backlog_max = max(backlogs, default=inf) / 2
         full_load = max((held[name].total for name in due), default=1.0)
         trusts_loads = all(_do_loads_show_overload(namespace, soft, name) for name in due)
@@ -95,7 +98,7 @@ def relief_inputs(
             elif backlogs or capacity == inf:
                 capacity = min(capacity, max(full_load, load / ASSUMED_USE))
             is_open = executor.is_open and _has_time(namespace, soft, name, backlog_max)
-            if held[name].keys and name not in soft.overloads.executors and not trusts_loads:
+            if held[name].keys and not soft.overloads.measured(name) and not trusts_loads:
                 is_open = False  # an older kit may be nearly full, and look idle
             executors.append(replace(executor, capacity=capacity, is_open=is_open))
     holdings = replace(inputs.holdings, by_executor=held)
@@ -109,13 +112,12 @@ def _find_due(
     due = {
         one.name: soft.overloads.executors[one.name]
         for one in pool
-        if one.name in soft.overloads.due
+        if one.name in soft.overloads.due and soft.overloads.measured(one.name)
     }
     return {
         name: overload
         for name, overload in due.items()
-        if held[name].total > LOAD_MIN
-        and (overload.last.used >= FULL_RATIO or len(held[name].keys) > kept)
+        if held[name].total > LOAD_MIN and (overload.is_out_of_time or len(held[name].keys) > kept)
     }
 
 
@@ -123,7 +125,7 @@ def _known_capacity(namespace: NamespaceState, soft: SoftState, executor: PlanEx
     """The load at which the executor would be full; infinite if nothing tells."""
     name = executor.name
     capacity = executor.capacity if has_known_capacity(namespace, soft, name) else inf
-    overload, recent = soft.overloads.executors.get(name), soft.loads.recent(name)
+    overload, recent = soft.overloads.measured(name), soft.loads.recent(name)
     if overload and recent and LOAD_MIN < recent.total < (overload.used - UNSEEN_RATIO) * capacity:
         return recent.total / overload.used
     return capacity
@@ -132,33 +134,35 @@ def _known_capacity(namespace: NamespaceState, soft: SoftState, executor: PlanEx
 def _has_time(
     namespace: NamespaceState, soft: SoftState, executor: str, backlog_max: float
 ) -> bool:
-    overload = soft.overloads.executors.get(executor)
+    overload = soft.overloads.measured(executor)
     if overload is None:
         return not is_saturated(namespace, soft, executor)
     return not overload.full_s and overload.used < TARGET_MAX and overload.backlog <= backlog_max
 
 
 def _fresh_loads(soft: SoftState, executor: str, held: ShardLoads) -> ShardLoads:
-    shift = soft.loads.shift(executor)
     if executor in soft.overloads.due:
-        own, together = soft.loads.changes(executor, soft.overloads.chance)
-        return ShardLoads.of(held.keys, [*map((together | own).get, held.keys, held.loads)])
-    return replace(held, total=max(0.0, held.total + shift.excess)) if held.keys else held
+        fresh = soft.loads.fresh_loads(executor, GROUP_RATIO)
+        return ShardLoads.of(held.keys, [*map(fresh.get, held.keys, held.loads)])
+    # Only a rise counts: the executor that looks idlest is often the one that was idle by chance.
+    rise = max(0.0, soft.loads.shift(executor).excess)
+    return replace(held, total=held.total + rise) if held.keys else held
 
 
 def record_relief(namespace: NamespaceState, soft: SoftState, plan: Plan, now: float) -> None:
     """Record the moves of a relief that is carried out."""
-    shed: dict[str, float] = defaultdict(float)
+    by_source: dict[str, list[Move]] = defaultdict(list)
     for move in plan.moves:
-        shed[move.source] += 1.0 - move.source_after / move.source_before
-    for name in shed.keys() & soft.overloads.due:
-        overload = soft.overloads.executors[name]
-        overload.to_shed -= shed[name]
+        by_source[move.source].append(move)
+    for name in sorted(by_source.keys() & soft.overloads.due):
+        overload, moves = soft.overloads.executors[name], by_source[name]
+        soft.overloads.pass_on_backoff(name, (move.target for move in moves))
+        overload.to_shed -= sum(1.0 - move.source_after / move.source_before for move in moves)
         if overload.to_shed <= 0.0 or plan.stop is not StopReason.BUDGET:
             soft.overloads.end_round(name)
         if not _do_loads_show_overload(namespace, soft, name):
             soft.overloads.unexplained_at[name] = now
-        soft.loads.adopt_sample(name, soft.overloads.chance)
+        soft.loads.adopt_sample(name, GROUP_RATIO)
     # No pause is longer than the time since the last, or a large fleet would never be fine-tuned.
     soft.pause_tuning(namespace, now, at_most_s=now - soft.balancer.tuning_from)
 

@@ -5,26 +5,27 @@ from typing import Final
 
 from coordinator.core.planner import PlanExecutor
 from coordinator.core.tracking.modes import OPERATOR, REFILL, Mode
+from coordinator.core.tracking.overload import Overload
 from coordinator.core.tracking.soft_state import SoftState
 
 UNEXPLAINED_S: Final = 1800.0
 """An executor that was full although its loads showed room gets no shards by those loads for this
 long. They would undo its relief."""
 
-UNEXPLAINED_RELIEF_S: Final = 30.0
-"""The same for the shards of another full executor."""
-
 
 def close_unfit_targets(
     mode: Mode, soft: SoftState, executors: tuple[PlanExecutor, ...], now: float
 ) -> tuple[PlanExecutor, ...]:
     """Close the executors that have no list of keys yet, or may be fuller than their loads say."""
-    since = now - (UNEXPLAINED_RELIEF_S if mode.sheds else UNEXPLAINED_S)
-    closed = {name for name, at in soft.overloads.unexplained_at.items() if at > since}
-    closed |= soft.key_lists.unread
+    closed = set(soft.key_lists.unread)
     if not mode.sheds:
-        overloads = soft.overloads
-        closed |= {name for name in overloads.full if overloads.executors[name].next_round_s}
+        overloads, since = soft.overloads, now - UNEXPLAINED_S
+        closed |= {name for name, at in overloads.unexplained_at.items() if at > since}
+        closed |= {name for name in overloads.full if _has_shed(overloads.measured(name))}
     if not closed or mode in (OPERATOR, REFILL):
         return executors
     return tuple(replace(one, is_open=False) if one.name in closed else one for one in executors)
+
+
+def _has_shed(overload: Overload | None) -> bool:
+    return overload is not None and overload.next_round_s > 0.0

@@ -11,6 +11,7 @@ from coordinator.core.planner import Incremental, PlanExecutor, by_pool
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.capacity import is_saturated
 from coordinator.core.tracking.loads.tracker import RECENT_S, RecentLoad
+from coordinator.core.tracking.overload import WAIT_MAX_S
 from coordinator.core.tracking.soft_state import SoftState
 from coordinator.core.tracking.urgency import UrgencyTrigger
 
@@ -44,15 +45,24 @@ def observe(
     urgency.changed_at = max(urgency.changed_at, now - abs(at_ms - joined_ms) / 1000)
     recent = {name: _recent(soft, snapshot, name) for name in by_executor}
     urgency.busy = find_busy(namespace, soft, balancer, snapshot, now)
-    overloaded = _overloaded(namespace, soft, snapshot, recent)
-    urgency.observe_overload(overloaded, now, 2.0 * balancer.interval_s)
-    # The user's marks say how far an executor sheds load, and only a levelling follows them.
-    for name in soft.overloads.due & overloaded.keys() if has_own_marks(balancer) else ():
-        soft.overloads.end_round(name)
-        urgency.start_levelling(now)
+    urgency.observe_hot(_find_hot(namespace, soft, snapshot, recent), now, 2 * balancer.interval_s)
+    if due := {name for name in soft.overloads.due if _needs_levelling(balancer, soft, name)}:
+        for name in due.intersection(find_relievable(balancer, snapshot.executors, recent)):
+            soft.overloads.end_round(name)
+            urgency.start_levelling(now)
     has_empty = any(one.is_open and not by_executor[one.name].keys for one in snapshot.executors)
     if has_empty and urgency.has_changed(now) and _has_shifted(soft, snapshot, balancer):
         urgency.wants_fresh_loads = True
+
+
+def _needs_levelling(balancer: BalancerPolicy, soft: SoftState, executor: str) -> bool:
+    """Whether a full executor's round levels the fleet, because it cannot simply shed a part."""
+    overload = soft.overloads.measured(executor)
+    if overload is None:
+        return True  # nothing tells which executors have time left
+    if has_own_marks(balancer):
+        return True  # they say how far it sheds, and only a levelling follows them
+    return overload.due_s >= WAIT_MAX_S  # no shard has fitted elsewhere
 
 
 def _has_shifted(soft: SoftState, snapshot: PlannerInput, balancer: BalancerPolicy) -> bool:
@@ -92,25 +102,20 @@ def _recent(soft: SoftState, snapshot: PlannerInput, executor: str) -> RecentLoa
     return recent or RecentLoad(shard_loads.total, shard_loads.top)
 
 
-def _overloaded(
+def _find_hot(
     namespace: NamespaceState,
     soft: SoftState,
     snapshot: PlannerInput,
     recent: dict[str, RecentLoad],
-) -> dict[str, bool]:
-    """Map each overloaded executor that moves could relieve to whether it is saturated."""
+) -> list[str]:
+    """List the executors whose recent load is far above the best possible."""
     balancer, executors = namespace.info.policy.balancer, snapshot.executors
     floors = _utilisation_floors(executors, recent)
     if not floors:
-        return {}
+        return []
     best = {pool: max(by_name.values()) for pool, by_name in floors.items()}
     # A longer horizon is a request to ignore shorter shifts, such as a daily cycle.
     follows_shifts = balancer.smoothing_horizon_s <= _DEFAULT_HORIZON_S
-    saturated = {
-        name: True
-        for name in find_relievable(balancer, executors, recent)
-        if is_saturated(namespace, soft, name)
-    }
     mark = start_mark(namespace, soft, balancer, by_count=snapshot.is_by_count) or 0.0
     excess = {
         executor.name: recent[executor.name].total / executor.capacity / best[executor.pool] - 1.0
@@ -119,8 +124,7 @@ def _overloaded(
         and best.get(executor.pool)
         and recent[executor.name].total > mark * executor.capacity
     }
-    hot = soft.balancer.urgency.find_hot(excess, balancer.start_gap)
-    return dict.fromkeys(hot, False) | saturated
+    return soft.balancer.urgency.find_hot(excess, balancer.start_gap)
 
 
 def _utilisation_floors(

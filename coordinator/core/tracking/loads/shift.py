@@ -11,9 +11,6 @@ SHIFT_RATIO: Final = 0.1
 SAMPLE_S: Final = 30.0
 """A sample is the mean of about this many seconds of reports, at most."""
 
-FULL_SAMPLE_S: Final = 3.0
-"""The same for an executor that has no time left."""
-
 
 @dataclass(slots=True)
 class LoadShift:
@@ -28,6 +25,7 @@ class LoadShift:
     """The time since the sample began; 0 without a sample."""
     sampled_s: float = 0.0
     """How much of that time the sample represents."""
+    _was_full: bool = False
     _keys: Sequence[str] = ()
     _loads: Sequence[float] = ()
 
@@ -38,11 +36,14 @@ class LoadShift:
     def add_report(
         self, keys: Sequence[str], loads: Sequence[float], window_s: float, *, is_full: bool
     ) -> None:
-        """Begin or continue the sample."""
+        """Begin or continue the sample. It begins again with an overload, to show its cause."""
+        if is_full and not self._was_full:
+            self.sampled_s = 0.0
+        self._was_full = is_full
         if keys is not self._keys:
             self._keys, self._loads = keys, [*map(self.sample().get, keys, loads)]
         self.age_s += window_s
-        self.sampled_s = min(self.sampled_s + window_s, FULL_SAMPLE_S if is_full else SAMPLE_S)
+        self.sampled_s = min(self.sampled_s + window_s, SAMPLE_S)
         weight = min(1.0, window_s / self.sampled_s)
         pairs = zip(self._loads, loads, strict=True)
         self._loads = array("d", [mean + weight * (load - mean) for mean, load in pairs])

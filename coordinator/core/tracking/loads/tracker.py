@@ -12,7 +12,6 @@ from operator import truediv
 from typing import cast
 
 from coordinator.core.tracking.loads.shift import SAMPLE_S, LoadShift
-from coordinator.core.tracking.loads.surge import Changes, find_changes
 from coordinator.core.tracking.loads.table import (
     BLOCK_MAX,
     UNMEASURED,
@@ -290,27 +289,38 @@ class LoadTracker:
         """How the executor's recent reports differ from the smoothed loads."""
         return self._shifts.get(executor) or LoadShift()
 
-    def changes(self, executor: str, chance: float) -> Changes:
-        """Apply `find_changes` to the executor's sample. A `chance` of 0 keeps every load."""
-        fresh = self.shift(executor).sample()
-        return find_changes(fresh, self.loads_of([*fresh]), chance)
+    def fresh_loads(self, executor: str, light_ratio: float) -> dict[str, float]:
+        """The loads of the executor's sample, by key.
 
-    def adopt_sample(self, executor: str, chance: float = 0.0) -> None:
-        """Restart the means of the executor's shards from their `changes`."""
-        own, together = self.changes(executor, chance)
+        Shards below `light_ratio` of the total share their load in the proportions of their means.
+        A few seconds show only which of them happened to have work, and moving those would shed a
+        fraction of what their samples promise.
+        """
+        sample = self.shift(executor).sample()
+        return sample | self._share_among_light(sample, light_ratio)
+
+    def _share_among_light(self, sample: dict[str, float], light_ratio: float) -> dict[str, float]:
+        light_max = light_ratio * sum(sample.values())
+        means = {key: self.smoothed(key) or 0.0 for key, load in sample.items() if load < light_max}
+        load, usual = sum(map(sample.__getitem__, means)), sum(means.values())
+        return {key: mean / usual * load for key, mean in means.items()} if usual else {}
+
+    def adopt_sample(self, executor: str, light_ratio: float = 0.0) -> None:
+        """Restart the means of the executor's shards from their `fresh_loads`."""
         shift = self._shifts.pop(executor, LoadShift())
+        sample = shift.sample()
+        light = self._share_among_light(sample, light_ratio)
         weight = weight_of(shift.sampled_s, self._horizon_s)
         # Their proportions are from the old means, so one report must not outweigh them.
-        group_weight = weight_of(SAMPLE_S, self._horizon_s)
-        for key, load in together.items():
-            _, known, at = self._means.get(key) or UNMEASURED
-            known = min(known, group_weight)
-            self._means.put(key, (load * known, known, at))
-        for key, load in own.items():
-            if (mean := self._means.get(key)) is not None:
-                # A short sample can miss the jobs of a light shard, which would then seem idle.
-                kept = mean[0] / mean[1] * exp(-shift.sampled_s / RECENT_S)
-                self._means.put(key, (max(load, kept) * weight, weight, mean[2]))
+        light_weight = weight_of(SAMPLE_S, self._horizon_s)
+        for key, load in (sample | light).items():
+            if (mean := self._means.get(key)) is None:
+                continue
+            total, known, at = mean
+            # A short sample can miss the work of a shard, which would then seem idle.
+            kept = total / known * exp(-shift.sampled_s / RECENT_S)
+            known = min(known, light_weight) if key in light else weight
+            self._means.put(key, (max(load, kept) * known, known, at))
         self._note_changed(executor)
         self._mean = None
 
