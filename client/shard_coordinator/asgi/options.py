@@ -25,6 +25,7 @@ class ExecutorOptions(Access, total=False):
     loads: LoadsCallback | None
     recorder: LoadRecorder | None
     backlog: BacklogCallback | None
+    move_cost_s: float
     on_lease: LeaseCallback | None
     max_concurrent_callbacks: int
     join_timeout_s: float

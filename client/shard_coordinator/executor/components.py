@@ -3,6 +3,7 @@
 import random
 from collections.abc import Callable
 from dataclasses import dataclass
+from typing import Final
 
 from shard_coordinator.activity import Activity
 from shard_coordinator.connection import Connection
@@ -25,6 +26,8 @@ from shard_coordinator.lease import LeaseState
 from shard_coordinator.load import LoadRecorder
 from shard_coordinator.protocol import Failures
 from shard_coordinator.traffic import Traffic
+
+_MOVE_COST_MAX_S: Final = 86_400
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,10 +72,17 @@ class LoadSources:
     recorder: LoadRecorder | None = None
     backlog: BacklogCallback | None = None
     cpu_limit: Callable[[], float] | None = None  # None if the process is simulated
+    move_cost_s: float = 0.0
 
     def __post_init__(self) -> None:
         if self.loads is not None and self.recorder is not None:
             raise ValueError("pass either `loads` or `recorder`, not both")
+        cost_s = self.move_cost_s
+        if not (isinstance(cost_s, int | float) and 0.0 <= cost_s <= _MOVE_COST_MAX_S):
+            raise ValueError(
+                f"move_cost_s must be a number of seconds from 0 to {_MOVE_COST_MAX_S},"
+                f" got {cost_s!r}"
+            )
 
 
 def build_components(
@@ -140,7 +150,11 @@ def build_components(
         mint=mint,
         lock=lock,
         monitor=ProcessMonitor(
-            clock, sources.backlog, recorded=recorded, paused_s=lambda: runner.pacer.paused_s
+            clock,
+            sources.backlog,
+            recorded=recorded,
+            paused_s=lambda: runner.pacer.paused_s,
+            move_cost_s=sources.move_cost_s,
         ),
         reports=ShardReports(runner, loads, None if recorded is None else recorded.take),
         other_work=other_work,

@@ -143,6 +143,9 @@ class Executor:
         max_memory: The same for the total of `Shard.set_memory`.
         loads: Returns the load of each shard, replacing `Shard.add_load` and `Shard.set_load`.
         backlog: Returns the amount of queued work. Must not block.
+        move_cost_s: What a move costs a shard beyond its stop and start, such as a cold cache, in
+            seconds. A full executor waits eight times the whole cost before it sheds load,
+            but at most 60 s.
         max_concurrent_callbacks: How many starts, and how many stops, run at a time. A shard keeps
             serving while its stop waits for a turn.
         max_concurrent_jobs: How many runs of `job` functions this executor has at a time.
@@ -211,6 +214,7 @@ class Executor:
         loads: LoadsCallback | None = None,
         recorder: LoadRecorder | None = None,
         backlog: BacklogCallback | None = None,
+        move_cost_s: float = 0.0,
         on_lease: LeaseCallback | None = None,
         max_concurrent_callbacks: int = CONCURRENT_CALLBACKS_MAX,
         max_concurrent_jobs: int = CONCURRENT_JOBS_MAX,
@@ -273,7 +277,9 @@ class Executor:
             self._profile,
             self._code,
             connection,
-            LoadSources(loads, recorder, backlog, None if self._is_simulated else cpu_limit),
+            LoadSources(
+                loads, recorder, backlog, None if self._is_simulated else cpu_limit, move_cost_s
+            ),
             clock=clock,
             rng=rng,
             mint=mint,

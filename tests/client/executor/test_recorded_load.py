@@ -234,3 +234,20 @@ async def test_the_pause_of_a_move_is_a_start_or_a_slow_first_job(fake, start_s,
         fake.flags, fake.on_heartbeat = {}, reject_new_field  # an older node leads
         await asyncio.sleep(20)
         assert len(executor.running()) == 2
+
+
+async def test_a_stated_cost_is_added_to_the_pause_of_a_move(fake):
+    async def start(_shard):
+        await asyncio.sleep(2)
+
+    fake.flags, fake.heartbeat_interval_s = {"accepts_extensions": True}, 1
+    options = {"transport": fake, "clock": fake.clock, "on_start": start, "move_cost_s": 10}
+    async with Executor("http://fake", namespace="jobs", name="a", on_stop=start, **options):
+        await asyncio.sleep(10)
+        assert fake.heartbeats[-1]["process"]["move_pause_s"] == pytest.approx(12, abs=0.01)
+
+
+@pytest.mark.parametrize("cost_s", [-1, float("nan"), float("inf"), "10s", None])
+def test_a_cost_that_no_heartbeat_could_carry_is_refused(cost_s):
+    with pytest.raises(ValueError, match="move_cost_s must be a number of seconds"):
+        Executor("http://fake", namespace="jobs", move_cost_s=cost_s)

@@ -365,7 +365,9 @@ class HeartbeatSender:
         if not self._sends_extensions:
             return replace(process, busy_ratio=UNSET)
         pause_s = self._runner.pauses.typical_s()
-        return process if pause_s is None else replace(process, move_pause_s=pause_s)
+        if pause_s is None:
+            return process
+        return replace(process, move_pause_s=pause_s + self.monitor.move_cost_s)
 
     def _job_ages(self, now: float) -> dict[str, float]:
         ages = self._runner.oldest_jobs(now)

@@ -41,7 +41,10 @@ class ProcessMonitor:
         cpu_clock: Callable[[], float] = time.process_time,
         recorded: RecordedLoad | None = None,
         paused_s: Callable[[], float] = float,
+        *,
+        move_cost_s: float = 0.0,
     ) -> None:
+        self.move_cost_s: Final = move_cost_s
         self._paused_s: Final = paused_s
         self.recorded: Final = recorded
         self._clock: Final = clock
