@@ -5,8 +5,23 @@ name: tenants
 x-node: &node
   build: { context: ../.., dockerfile: configs/container/Containerfile }
   restart: unless-stopped
-  configs:
-    - { source: node, target: /etc/shard-coordinator/node.toml }
+  # The settings are in the environment, because podman-compose ignores `configs`.
+  command: [--config, /dev/null]
+  healthcheck:
+    test: [CMD, shard-coordinator, --config, /dev/null, --ping]
+    interval: 10s
+    timeout: 6s
+    start_period: 30s
+
+x-node-environment: &node-environment
+  SHARD_COORDINATOR__NODE__PEERS__N1: n1:7071
+  SHARD_COORDINATOR__NODE__PEERS__N2: n2:7071
+  SHARD_COORDINATOR__NODE__PEERS__N3: n3:7071
+  SHARD_COORDINATOR__NODE__RAFT_BIND: 0.0.0.0:7071
+  SHARD_COORDINATOR__API__BIND: 0.0.0.0:7070
+  SHARD_COORDINATOR__STORAGE__DIR: /var/lib/shard-coordinator/journal
+  SHARD_COORDINATOR__SECURITY__INSECURE: "true"
+  SHARD_COORDINATOR__NAMESPACES__TENANTS__KIND: open
 
 x-worker: &worker
   build: { context: ../.., dockerfile: configs/worker/Containerfile }
@@ -20,7 +35,8 @@ x-worker: &worker
   # For the lock files with which each worker notices the other's crash.
   volumes: ["locks:/var/tmp"]
   healthcheck:
-    test: [CMD, python, -c, "import urllib.request as r; r.urlopen('http://127.0.0.1:8080/readyz')"]
+    # Not as a list, whose quotes podman-compose would break.
+    test: python -c "import urllib.request as r; r.urlopen('http://127.0.0.1:8080/readyz')"
     interval: 5s
     timeout: 5s
     start_period: 60s
@@ -36,18 +52,21 @@ services:
   n1:
     <<: *node
     environment:
+      <<: *node-environment
       SHARD_COORDINATOR__NODE__NAME: n1
       SHARD_COORDINATOR__API__ADVERTISED_URL: http://n1:7070
     volumes: ["n1:/var/lib/shard-coordinator"]
   n2:
     <<: *node
     environment:
+      <<: *node-environment
       SHARD_COORDINATOR__NODE__NAME: n2
       SHARD_COORDINATOR__API__ADVERTISED_URL: http://n2:7070
     volumes: ["n2:/var/lib/shard-coordinator"]
   n3:
     <<: *node
     environment:
+      <<: *node-environment
       SHARD_COORDINATOR__NODE__NAME: n3
       SHARD_COORDINATOR__API__ADVERTISED_URL: http://n3:7070
     volumes: ["n3:/var/lib/shard-coordinator"]
@@ -57,24 +76,5 @@ services:
   worker-2:
     <<: *worker
     environment: { <<: *worker-environment, WORKER_NAME: worker-2 }
-
-configs:
-  node:
-    content: |
-      [node]
-      peers = { n1 = "n1:7071", n2 = "n2:7071", n3 = "n3:7071" }
-      raft_bind = "0.0.0.0:7071"
-
-      [api]
-      bind = "0.0.0.0:7070"
-
-      [storage]
-      dir = "/var/lib/shard-coordinator/journal"
-
-      [security]
-      insecure = true
-
-      [namespaces.tenants]
-      kind = "open"
 
 volumes: { n1: {}, n2: {}, n3: {}, locks: {} }

@@ -1,1 +1,1 @@
-"""Runs the deployment guide's installations, with systemd and in a container image."""
+"""Follows the deployment guides under real systemd, Docker and Podman."""

@@ -1,28 +1,37 @@
-"""Builds and boots a minimal Debian in a directory, to test the deployment guide.
+"""Builds a minimal Debian in a directory, and boots it as a container.
 
-Needs root, debootstrap, systemd-nspawn, buildah (`apt install debootstrap systemd-container
-buildah`) and a Debian mirror. Without root or a tool, the tests are skipped with the reason.
+The container has its own mounts and cgroups, and a network with no link to the host. The engines,
+nodes and workers all run inside it. Needs root, `apt install debootstrap systemd-container`, Linux
+5.14 with cgroup v2, and for the build a Debian mirror and a package index.
 """
 
 import os
 import re
 import shutil
 import subprocess
+import tempfile
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
 
 ROOT = Path(__file__).parents[2]
-GUIDE = (ROOT / "docs" / "deployment.md").read_text()
-SUITE = "bookworm"
-PACKAGES = "systemd,systemd-sysv,dbus,python3,python3-venv,ca-certificates,curl"
-TOOLS = ("debootstrap", "systemd-nspawn", "buildah", "git")
+TOOLS = ("debootstrap", "systemd-nspawn", "git")
 # Allows for slow mirrors and package indexes.
-INSTALL_WITHIN_S = 600.0
-BOOT_WITHIN_S = 60.0
+INSTALL_WITHIN_S = 1200.0
+BOOT_WITHIN_S = 120.0
+LIFETIME_S = 3600
+"""The container ends after this time, even if the tests were killed."""
+# The two mounts, `--register=no` and `--keep-unit` let this work on a host without systemd.
+# The engines need the further system calls.
+_BOOT = """
+mount -t tmpfs tmpfs /run
+mount -t cgroup2 none /sys/fs/cgroup
+exec systemd-nspawn --quiet --boot --directory="$1" --private-network --register=no --keep-unit \\
+    --link-journal=no --resolv-conf=off --console=passive --system-call-filter='@keyring bpf'
+"""
 
 
 def missing_prerequisites() -> str:
@@ -42,26 +51,22 @@ def run(*command: str | Path, within_s: float = INSTALL_WITHIN_S, **options: obj
     return str(result.stdout)
 
 
-def build_debian(folder: Path) -> Path:
-    """Build a fresh system with a clone of this repository in /src."""
-    system = folder / "debian"
-    run("debootstrap", "--variant=minbase", f"--include={PACKAGES}", SUITE, system)
-    # Debian's installer writes this file, but debootstrap does not.
-    (system / "etc/hosts").write_text("127.0.0.1 localhost\n::1 localhost\n")
-    local_cas = Path("/usr/local/share/ca-certificates")  # the mirror may use a locally trusted CA
-    shutil.copytree(local_cas, system / local_cas.relative_to("/"), dirs_exist_ok=True)
-    run("chroot", system, "update-ca-certificates")
-    run("git", "clone", "--quiet", ROOT, system / "src")
-    return system
+def build_debian(system: Path) -> None:
+    """Build the system. Its folder exists only once it is complete."""
+    unfinished = Path(tempfile.mkdtemp(dir=system.parent))
+    unfinished.chmod(0o755)
+    script = Path(__file__).with_name("build-debian.sh")
+    run("unshare", "--mount", "bash", script, unfinished, cwd=ROOT)
+    unfinished.rename(system)
 
 
-def guide_commands(heading: str) -> str:
-    """The first block of commands under a heading of the guide."""
-    _, separator, section = GUIDE.partition(f"\n## {heading}\n")
-    assert separator, heading
-    block = re.search(r"```bash\n(.*?)```", section, re.DOTALL)
-    assert block is not None, heading
-    return block[1]
+def copy_checkout(target: Path) -> None:
+    """Copy the repository's files, with their uncommitted changes."""
+    listed = run("git", "ls-files", "-z", "--cached", "--others", "--exclude-standard", cwd=ROOT)
+    for name in listed.split("\0"):
+        if (ROOT / name).is_file():
+            (target / name).parent.mkdir(parents=True, exist_ok=True)
+            shutil.copy(ROOT / name, target / name)
 
 
 def wait_for(condition: Callable[[], bool], within_s: float = BOOT_WITHIN_S) -> None:
@@ -69,7 +74,7 @@ def wait_for(condition: Callable[[], bool], within_s: float = BOOT_WITHIN_S) -> 
     while not condition():
         if time.monotonic() >= ends_at:
             raise TimeoutError(f"not within {within_s:g} s")
-        time.sleep(0.2)
+        time.sleep(0.5)
 
 
 class BootedDebian:
@@ -78,13 +83,14 @@ class BootedDebian:
     def __init__(self, systemd_pid: int) -> None:
         self._systemd_pid = systemd_pid
 
-    def execute(self, script: str, within_s: float = BOOT_WITHIN_S) -> str:
-        return run(*self._nsenter_prefix(), "bash", "-ec", script, within_s=within_s).strip()
+    def execute(self, script: str, within_s: float = INSTALL_WITHIN_S) -> str:
+        """Run a script in the checkout, and return its output."""
+        return run(*self._shell(), input=f"{{\n{script}\n}} </dev/null", within_s=within_s).strip()
 
     def exit_status(self, script: str) -> int:
         """The exit status of a command that may fail."""
         return subprocess.run(
-            [*self._nsenter_prefix(), "bash", "-c", script],
+            self._shell(), input=script.encode(),
             capture_output=True, check=False, timeout=BOOT_WITHIN_S,
         ).returncode  # fmt: skip
 
@@ -98,49 +104,63 @@ class BootedDebian:
         """Wait until a property of the systemd unit has this value."""
         wait_for(lambda: self.unit_property(name) == value, within_s)
 
-    def _nsenter_prefix(self) -> list[str]:
-        """Return the prefix that runs a command in the container's namespaces and root folder."""
-        namespaces = ["--mount", "--net", "--pid", "--uts", "--ipc"]
-        return ["nsenter", f"--target={self._systemd_pid}", *namespaces, "--root"]
+    def _shell(self) -> list[str]:
+        """Return a shell that the container's systemd starts, so that it is in its cgroups."""
+        return [
+            "nsenter", "--all", f"--target={self._systemd_pid}", "/usr/bin/env", "-i",
+            "systemd-run", "--quiet", "--pipe", "--collect", "--property=KillMode=process",
+            "--setenv=HOME=/root", "--working-directory=/src", "bash", "-e",
+        ]  # fmt: skip
 
 
 @contextmanager
 def booted(system: Path) -> Iterator[BootedDebian]:
-    """Boot the system in a container with a private network."""
-    # `--register=no` and `--keep-unit` let this work on a host that does not run systemd itself.
-    # SIGRTMIN+3 asks the container's systemd for an orderly shutdown.
-    container = subprocess.Popen(
-        [shutil.which("systemd-nspawn") or "", "--quiet", f"--directory={system}",
-         "--private-network", "--register=no", "--keep-unit", "--kill-signal=SIGRTMIN+3", "--boot"],
-        stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL,
-    )  # fmt: skip
-    try:
-        machine = BootedDebian(_wait_for_systemd_pid(container.pid))
-        up = "systemctl is-system-running | grep --extended-regexp 'running|degraded'"
-        wait_for(lambda: machine.exit_status(up) == 0)
-        yield machine
-    finally:
-        container.terminate()
+    """Boot the system. No process, mount or cgroup of it is left afterwards."""
+    (system / "etc/resolv.conf").write_text("nameserver 127.0.0.1\n")
+    with _new_cgroup() as cgroup:
+        container = subprocess.Popen(
+            ["/bin/sh", "-ec", 'echo $$ > "$0/cgroup.procs"; exec "$@"', cgroup,
+             "timeout", "--signal=KILL", str(LIFETIME_S),
+             "unshare", "--mount", "--cgroup", "--pid", "--kill-child", "--mount-proc",
+             "sh", "-ec", _BOOT, "sh", system],
+            stdin=subprocess.DEVNULL,
+        )  # fmt: skip
         try:
-            container.wait(30.0)
-        except subprocess.TimeoutExpired:
-            container.kill()
+            wait_for(lambda: container.poll() is not None or bool(_systemd_pid(cgroup)))
+            assert container.returncode is None, "the container did not start; see stderr"
+            pid = _systemd_pid(cgroup)
+            assert not Path(f"/proc/{pid}/ns/net").samefile("/proc/self/ns/net")
+            machine = BootedDebian(pid)
+            up = "systemctl is-system-running | grep --extended-regexp 'running|degraded'"
+            wait_for(lambda: machine.exit_status(up) == 0)
+            yield machine
+        finally:
+            (cgroup / "cgroup.kill").write_text("1")
             container.wait()
 
 
-def _wait_for_systemd_pid(container: int) -> int:
-    """Wait for the container's systemd to start, and return its process ID."""
+@contextmanager
+def _new_cgroup() -> Iterator[Path]:
+    """Yield an empty cgroup below that of this process."""
+    mount = run("findmnt", "--types=cgroup2", "--noheadings", "--first-only", "--output=TARGET")
+    own = re.findall(r"(?m)^0::/(.*)", Path("/proc/self/cgroup").read_text())[0]
+    cgroup = Path(mount.strip(), own, f"shard-coordinator-tests-{os.getpid()}")
+    cgroup.mkdir()
+    try:
+        yield cgroup
+    finally:
+        wait_for(lambda: "populated 0" in (cgroup / "cgroup.events").read_text())
+        for folder, _, _ in os.walk(cgroup, topdown=False):
+            Path(folder).rmdir()
 
-    def systemd_pids() -> list[int]:
-        children = Path(f"/proc/{container}/task/{container}/children").read_text().split()
-        return [int(child) for child in children if _process_name(child) == "systemd"]
 
-    wait_for(lambda: bool(systemd_pids()))
-    return systemd_pids()[0]
-
-
-def _process_name(pid: str) -> str:
-    return Path(f"/proc/{pid}/comm").read_text().strip()
+def _systemd_pid(cgroup: Path) -> int:
+    """Return the ID that the container's process 1 has here, or 0 until it runs."""
+    with suppress(FileNotFoundError, ProcessLookupError):
+        for pid in (cgroup / "payload/init.scope/cgroup.procs").read_text().split():
+            if re.search(r"(?m)^NSpid:.*\s1$", Path(f"/proc/{pid}/status").read_text()):
+                return int(pid)
+    return 0
 
 
 needs_root_and_tools = pytest.mark.skipif(

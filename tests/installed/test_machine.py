@@ -4,17 +4,11 @@ The commands of docs/deployment.md install a node in a Debian container, which t
 file order. `machine.execute` runs a shell command there and returns its output.
 """
 
-from collections.abc import Iterator
-from pathlib import Path
-
 import pytest
 
 from tests.installed.debian import (
     BootedDebian,
-    booted,
-    guide_commands,
     needs_root_and_tools,
-    run,
     time_limit,
     wait_for,
 )
@@ -23,28 +17,7 @@ pytestmark = [pytest.mark.slow, time_limit, needs_root_and_tools]
 
 SETTINGS = "/etc/shard-coordinator/node.toml"
 STATE_DIR = "/var/lib/shard-coordinator"
-READINESS_PROBE = "curl --silent --fail --cacert /root/n1/api-ca.pem https://localhost:7070/readyz"
-
-
-@pytest.fixture(scope="module")
-def machine(debian: Path) -> Iterator[BootedDebian]:
-    """Install with the guide's commands, deferring those that need systemd until after boot."""
-    install, separator, start = guide_commands("On machines").partition("systemctl daemon-reload")
-    assert separator
-    # In the guide, the operator runs `shard-coordinator init` elsewhere and copies its files here.
-    # The test runs it in the container, just before those files are installed.
-    before, separator, after = install.partition("install -D -g")
-    assert separator
-    init = "/opt/shard-coordinator/bin/shard-coordinator init localhost --out ~/cluster"
-    install = f"{before}{init}\ncp -r ~/cluster/n1 ~\n{separator}{after}"
-    script = debian / "install.sh"
-    script.write_text(
-        f"set -e\nexport HOME=/root PIP_CERT=/etc/ssl/certs/ca-certificates.crt\ncd /src\n{install}"
-    )
-    run("chroot", debian, "bash", "/install.sh")
-    with booted(debian) as machine:
-        machine.execute(f"systemctl daemon-reload{start}")
-        yield machine
+READINESS_PROBE = "curl --silent --fail --cacert /root/n1/api-ca.pem https://n1.example:7070/readyz"
 
 
 def test_node_serves_as_a_dedicated_user(machine: BootedDebian) -> None:

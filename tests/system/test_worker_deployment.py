@@ -72,11 +72,12 @@ async def test_the_services_of_the_compose_file_share_the_tenants(tmp_path, proc
             environ.update(TMPDIR=folder, WORKER_HEALTH_ADDRESS=f"127.0.0.1:{health_ports[name]}")
             await start(processes, name, [f"{FOLDER}/worker.py"], environ)
             continue
-        settings = project["configs"]["node"]["content"].replace(volume["target"], str(folder))
+        replacements = {volume["target"]: str(folder)}
         for port in (7070, 7071):
-            settings = settings.replace(f"0.0.0.0:{port}", f"127.0.0.1:{ports[f'{name}:{port}']}")
-        (path := folder / "node.toml").write_text(settings)
-        await start(processes, name, ["-m", "coordinator", "--config", str(path)], environ)
+            replacements[f"0.0.0.0:{port}"] = f"127.0.0.1:{ports[f'{name}:{port}']}"
+        for old, new in replacements.items():
+            environ = {key: value.replace(old, new) for key, value in environ.items()}
+        await start(processes, name, ["-m", "coordinator", *service["command"]], environ)
     for port in health_ports.values():
         await wait_for(port, "/metrics", r"_shards\{.*\} [4-8]\n")
         await wait_for(port, "/readyz", "^ok")
