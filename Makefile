@@ -89,7 +89,7 @@ test-python: ## run the kit's quick tests on another Python (PYTHON=python3.14; 
 	@$(call environment,$(FOLDER)) '.[server,cli,dev]'
 	@$(FOLDER)/bin/python -m pytest -o 'testpaths=tests/client tests/asgi' -m "not slow and not long" --numprocesses auto --dist loadfile $(ARGS)
 
-test-installed: setup ## test the systemd unit and the container image (needs root, debootstrap, systemd-container and buildah)
+test-installed: setup ## run the deployments under systemd, Docker and Podman (needs root, debootstrap and systemd-container)
 	@$(PYTEST) tests/installed $(ARGS)
 
 # Chainlit needs an older mcp than the other recipes. Status 5 means that ARGS selected no test.
