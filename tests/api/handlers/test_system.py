@@ -7,9 +7,13 @@ route table, and `PROBLEMS` the table of error reasons.
 `/v1/cluster/members` adds a node, or *moves* an existing one to new addresses.
 """
 
+import asyncio
+from unittest.mock import Mock
+
 import pytest
 from openapi_spec_validator import OpenAPIV31SpecValidator
 
+from coordinator.api import app
 from coordinator.api.http.problems import PROBLEMS
 from coordinator.api.routes import ROUTES
 from tests.api.client import ApiClient
@@ -44,6 +48,16 @@ async def test_the_document_is_valid_openapi(api: ApiClient):
     served = (await api.get("/openapi.json")).body
     assert served == OPENAPI_DOCUMENT
     OpenAPIV31SpecValidator(served).validate()
+
+
+async def test_requests_share_one_build_of_the_document_and_retry_a_failed_one(monkeypatch):
+    build = Mock(side_effect=[OSError("too many open files"), b"{}"])
+    monkeypatch.setattr(app, "_document", build)
+    document = app._LazyDocument()
+    with pytest.raises(OSError, match="open files"):
+        await document.get()
+    assert await asyncio.gather(document.get(), document.get()) == [b"{}", b"{}"]
+    assert build.call_count == 2
 
 
 async def test_the_document_lists_every_route_with_a_unique_operation_id():
