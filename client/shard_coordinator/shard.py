@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Final
 
+from shard_coordinator._support.frameworks.flask_sessions import free_last_connection
 from shard_coordinator._support.green_threads import running_loop
 from shard_coordinator._support.job_gate import job_gate
 from shard_coordinator._support.store_reports import StoreReports
@@ -306,6 +307,8 @@ class Shard:
             raise RuntimeError(
                 "wait_for_stop() would block the event loop; an async task is cancelled instead"
             )
+        if timeout_s != 0:
+            free_last_connection()
         deadline = time.monotonic() + (math.inf if timeout_s is None else timeout_s)
         while not self._must_stop():
             if (left_s := deadline - time.monotonic()) <= 0:

@@ -1,7 +1,9 @@
 """A `flask` command that enters executors, with Flask-SQLAlchemy on PostgreSQL."""
 
 import asyncio
+import contextlib
 import contextvars
+import logging.handlers
 import queue
 import sqlite3
 
@@ -90,6 +92,62 @@ def more_async_runs_than_connections_can_read():
         return count
 
     assert run_async_job(read, MANY, max_concurrent_jobs=40) == dict.fromkeys(MANY, 0)
+
+
+def more_tasks_than_connections_can_read():
+    with running("task", lambda _: db.session.query(Entry).count(), keys=MANY) as results:
+        assert results == dict.fromkeys(MANY, 0)
+
+
+def a_waiting_task_keeps_a_transaction_that_it_needs():
+    def is_kept(work):
+        executor, results = new_executor(["a"]), queue.SimpleQueue()
+
+        @executor.task
+        def task(shard):
+            work()
+            shard.wait_for_stop(0.01)
+            results.put(db.session().in_transaction())
+            shard.wait_for_stop()
+
+        with executor:
+            return take(results, 1)[0]
+
+    def execute(statement):
+        return lambda: db.session.execute(db.text(statement))
+
+    assert is_kept(execute("SELECT 1"))
+    with contextlib.ExitStack() as others:
+        for _ in range(14):
+            others.enter_context(db.engine.connect())
+        assert not is_kept(execute("SELECT 1"))
+        assert is_kept(execute("INSERT INTO entry VALUES ('a', 0) RETURNING key"))
+        assert is_kept(execute("SELECT pg_advisory_xact_lock(1)"))
+        assert is_kept(execute("SET LOCAL lock_timeout = 1000"))
+        assert is_kept(lambda: db.session.query(Entry).with_for_update().all())
+        assert is_kept(lambda: list(db.session.query(Entry).yield_per(10)))
+
+
+def a_stop_can_roll_back_sql_that_returned_rows():
+    def insert(key):
+        db.session.execute(db.text("INSERT INTO entry VALUES (:k, 0) RETURNING key"), {"k": key})
+
+    with running("generator", insert, end):
+        pass
+    assert saved() == {"b": 0, "c": 0}
+
+
+def a_change_to_an_object_of_the_command_is_reported():
+    log = logging.handlers.BufferingHandler(100)
+    logging.getLogger("client.callbacks").addHandler(log)
+    db.session.add(entry := Entry(key="a"))
+    db.session.commit()
+    with running("job", lambda _: entry.count, keys=["a"]):
+        pass
+    assert not log.buffer
+    with running("job", lambda _: setattr(entry, "count", 1)):
+        pass
+    assert {one.getMessage().split()[0] for one in log.buffer} == {"flask_changes_not_saved"}
 
 
 def a_stop_saves_what_its_start_has_loaded(kind):

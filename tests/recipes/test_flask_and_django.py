@@ -53,6 +53,7 @@ def run():
         *(f"tenants_have_own_transactions {kind}" for kind in KINDS),
         *(f"a_stop_saves_what_its_start_has_loaded {kind}" for kind in WITH_STOP),
         *(f"a_stop_ends_the_transaction_of_its_start {kind}" for kind in WITH_STOP),
+        "a_stop_can_roll_back_sql_that_returned_rows",
         "more_async_runs_than_connections_can_read",
         "a_connection_in_g_is_not_shared_if_the_program_can_open_one",
         "a_failed_teardown_leaks_no_connection",
@@ -64,8 +65,17 @@ def test_flask(run, versions, check):
 
 
 @pytest.mark.parametrize("versions", [one for one in VERSIONS if one != "2021"])
-def test_async_runs_have_own_transactions_since_flask_sqlalchemy_3(run, versions):
-    assert run(versions, *FLASK, "async_runs_have_own_transactions") == 0
+@pytest.mark.parametrize(
+    "check",
+    [
+        "async_runs_have_own_transactions",
+        "more_tasks_than_connections_can_read",
+        "a_waiting_task_keeps_a_transaction_that_it_needs",
+        "a_change_to_an_object_of_the_command_is_reported",
+    ],
+)
+def test_flask_sqlalchemy_3(run, versions, check):
+    assert run(versions, *FLASK, check) == 0
 
 
 @pytest.mark.parametrize("versions", VERSIONS)

@@ -5,7 +5,11 @@ from typing import Any, Final, Generic, TypeVar
 
 from shard_coordinator._support.frameworks import django_connections, django_locals
 from shard_coordinator._support.frameworks.flask_context import OwnAppContext, current_app
-from shard_coordinator._support.frameworks.flask_sessions import ShardSession, sessions_of
+from shard_coordinator._support.frameworks.flask_sessions import (
+    ShardSession,
+    sessions_of,
+    watch_task_session,
+)
 
 T = TypeVar("T")
 
@@ -24,6 +28,16 @@ def call_with_own_state(function: Callable[[], T]) -> T:
     if app_context is not None:
         app_context.close()
     return result
+
+
+def call_task(function: Callable[[], T]) -> T:
+    """Like `call_with_own_state`, for a plain task in its own thread."""
+
+    def call() -> T:
+        watch_task_session(current_app())
+        return function()
+
+    return call_with_own_state(call)
 
 
 def _enter() -> OwnAppContext | None:

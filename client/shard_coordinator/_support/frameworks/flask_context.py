@@ -11,7 +11,12 @@ import logging
 import sys
 from typing import Any, Final
 
-from shard_coordinator._support.frameworks.flask_sessions import forget_session_with, sessions_of
+from shard_coordinator._support.frameworks.flask_sessions import (
+    existing_session,
+    forget_session_with,
+    report_unsaved_changes,
+    sessions_of,
+)
 
 _log: Final = logging.getLogger("client.callbacks")
 
@@ -35,6 +40,7 @@ class OwnAppContext:
         values = dict(getattr(outer, "__dict__", {}))
         connections = {name: value for name, value in values.items() if _has_transactions(value)}
         self._borrowed: Final = {name: values[name] for name in values if name not in connections}
+        self._outer_session: Final = existing_session(current_app())
         self._context: Final = current_app().app_context()
         self._fallbacks: Final = {
             name: value for name, value in connections.items() if not name.startswith("_")
@@ -63,6 +69,7 @@ class OwnAppContext:
             _log.exception("callback_failed callback=teardown_appcontext")
             if sessions := sessions_of(self._context.app):  # Flask skips the other functions
                 inside.run(sessions.remove)
+        report_unsaved_changes(self._outer_session)
 
 
 def _has_transactions(value: object) -> bool:

@@ -2,8 +2,11 @@
 
 import functools
 import logging
+import re
 import sys
+import threading
 import weakref
+from collections.abc import Iterator
 from typing import Any, Final
 
 from shard_coordinator._support.hints import log_hint
@@ -11,6 +14,13 @@ from shard_coordinator._support.hints import log_hint
 _log: Final = logging.getLogger("client.callbacks")
 
 _DEFAULT_MAX_OVERFLOW: Final = 10  # SQLAlchemy's
+# SQL that writes or locks although it returns rows. A false match only keeps a transaction open.
+_WRITES_OR_LOCKS: Final = re.compile(
+    r"\b(INSERT|UPDATE|DELETE|MERGE|FOR\s+(KEY\s+)?SHARE|SHARE\s+MODE|pg_(try_)?advisory_\w+)\b",
+    re.IGNORECASE,
+)
+
+_task_thread: Final = threading.local()  # has `pools` and `session` in the thread of a plain task
 
 
 def _extension(app: Any) -> Any:
@@ -42,15 +52,19 @@ def can_have_sessions_on_loop(app: Any, count: int) -> bool:
     """
     if sessions_of(app) is None:
         return True
-    if (engines := getattr(_extension(app), "engines", None)) is None:  # version 2
+    if not hasattr(_extension(app), "engines"):  # version 2
         return False
+    return all(limit > count for _, limit in _limited_pools(app))  # the outer context may hold one
+
+
+def _limited_pools(app: Any) -> Iterator[tuple[Any, int]]:
+    """Yield each pool that has a limit, with that limit. Version 2 does not list its pools."""
+    engines = getattr(_extension(app), "engines", {})
     for bind, engine in engines.items():
         if isinstance(engine.pool, sys.modules["sqlalchemy.pool"].QueuePool):
             size, overflow = engine.pool.size(), _max_overflow(app, bind)
-            is_limited = size > 0 and overflow >= 0
-            if is_limited and size + overflow <= count:  # the outer context may hold one
-                return False
-    return True
+            if size > 0 and overflow >= 0:
+                yield engine.pool, size + overflow
 
 
 def _max_overflow(app: Any, bind: str | None) -> int:
@@ -76,8 +90,57 @@ def _explain_shared_session() -> None:
     log_hint(_log, "flask_session_shared hint=%s", remedy)
 
 
+def existing_session(app: Any) -> Any:
+    """Return the current context's session, or None if it has not used one."""
+    sessions = sessions_of(app)
+    return sessions() if sessions and sessions.registry.has() else None
+
+
+def report_unsaved_changes(outer_session: Any) -> None:
+    """Say once that the session around the executor has changes, which no call's commit saves."""
+    if outer_session is not None and outer_session.identity_map.check_modified():
+        _explain_unsaved_changes()
+
+
+@functools.cache
+def _explain_unsaved_changes() -> None:
+    remedy = (
+        "an object that was loaded outside of a job or task has changes, which a commit in a job or"
+        " task does not save; load it in the call that changes it"
+    )
+    _log.warning("flask_changes_not_saved hint=%s", remedy)
+
+
+def watch_task_session(app: Any) -> None:
+    """Let `free_last_connection` act on the session of this thread, which runs only one task."""
+    if sessions := sessions_of(app):
+        _task_thread.pools, _task_thread.session = list(_limited_pools(app)), ShardSession(sessions)
+
+
+def free_last_connection() -> None:
+    """Before a plain task waits: end a transaction that has only read, if the pool is exhausted.
+
+    A task that only reads has no reason to commit, so it would keep its connection, and tenants
+    beyond the pool's limit would never run. The task that takes the last connection always finds
+    the pool exhausted, so that one stays available. Other transactions keep their snapshots.
+    """
+    pools = getattr(_task_thread, "pools", ())
+    is_exhausted = any(pool.checkedout() >= limit for pool, limit in pools)
+    if is_exhausted and _task_thread.session.end_reading():
+        _explain_exhausted_pool()
+
+
+@functools.cache
+def _explain_exhausted_pool() -> None:
+    remedy = (
+        "a waiting task's transaction had only read, and was ended to free its connection;"
+        " call `db.session.close()` before `wait_for_stop`"
+    )
+    _log.warning("flask_pool_exhausted hint=%s", remedy)
+
+
 class ShardSession:
-    """The session of a shard's start, which its stop gets too.
+    """The session of a shard's task, or of its start, which its stop gets too.
 
     The stop may change and commit objects that the start has loaded. In another session, that would
     silently save nothing. But an open transaction holds a connection, and there are more shards
@@ -88,32 +151,38 @@ class ShardSession:
         self._sessions: Final = sessions
         self._session: Final = sessions()
         self._events: Final = sys.modules["sqlalchemy.event"]
-        self._has_written = self._is_suspended = False
+        self._needs_transaction = self._is_suspended = False
         self._events.listen(self._session, "after_begin", self._watch)
         self._events.listen(self._session, "after_transaction_end", self._note_end)
 
     def _watch(self, _session: object, _transaction: object, connection: object) -> None:
         self._events.listen(connection, "after_cursor_execute", self._note_statement, named=True)
 
-    def _note_statement(self, cursor: Any, context: Any, **_: object) -> None:
-        is_change = context is None or context.isinsert or context.isupdate or context.isdelete
-        if is_change or cursor.description is None:
-            self._has_written = True
+    def _note_statement(self, cursor: Any, statement: str, context: Any, **_: object) -> None:
+        is_read = cursor.description is not None and not _WRITES_OR_LOCKS.search(statement)
+        if not is_read or context is None or context.execution_options.get("stream_results"):
+            self._needs_transaction = True
 
     def _note_end(self, _session: object, transaction: Any) -> None:
         if transaction.parent is None:
-            self._has_written = False
+            self._needs_transaction = False
+
+    def end_reading(self) -> bool:
+        """End an implicit transaction that has only read. Return whether there was one."""
+        if not self._has_only_read():
+            return False
+        session = self._session
+        expires, session.expire_on_commit = session.expire_on_commit, False
+        try:
+            session.commit()  # a rollback would expire the objects
+        finally:
+            session.expire_on_commit = expires
+        return True
 
     def suspend(self) -> None:
         """After the start: take the session out of the reach of the context's teardown."""
-        session = self._session
-        if self._has_only_read():
-            expires, session.expire_on_commit = session.expire_on_commit, False
-            try:
-                session.commit()  # a rollback would expire the objects
-            finally:
-                session.expire_on_commit = expires
-        if self._sessions() is session:  # unless the start has replaced it
+        self.end_reading()
+        if self._sessions() is self._session:  # unless the start has replaced it
             self._is_suspended = True
             self._sessions.registry.clear()
 
@@ -125,7 +194,7 @@ class ShardSession:
 
     def _has_only_read(self) -> bool:
         session = self._session
-        if self._has_written or session.new or session.dirty or session.deleted:
+        if self._needs_transaction or session.new or session.dirty or session.deleted:
             return False
         if not hasattr(session, "get_transaction"):  # SQLAlchemy 1.3
             return bool(session.is_active)

@@ -8,7 +8,7 @@ import logging
 from collections.abc import Callable, Coroutine
 from typing import Any, Final
 
-from shard_coordinator._support.frameworks.calls import call_with_own_state
+from shard_coordinator._support.frameworks.calls import call_task
 from shard_coordinator._support.frameworks.django_locals import copy_locals
 from shard_coordinator._support.frameworks.flask_context import current_app
 from shard_coordinator._support.frameworks.flask_sessions import report_shared_session
@@ -162,7 +162,7 @@ class TaskRun(Run):
         self.scope.is_in_thread = True
         try:
             with contextlib.closing(CallbackThread()) as thread:
-                return await thread.run_unpaced(lambda: context.run(call_with_own_state, call))
+                return await thread.run_unpaced(lambda: context.run(call_task, call))
         finally:
             self.scope.is_in_thread = False
 
