@@ -223,6 +223,19 @@ class Consumer:
                     await self.slots.acquire()
                 spawn(self.handle(shard, await self.pop()))
 
+    async def waits_for_slot_in_wait_for(self, shard):
+        while True:
+            await asyncio.wait_for(self.slots.acquire(), 60)
+            spawn(self.handle(shard, await self.pop()))
+
+    async def takes_in_wait_for(self, shard):
+        async with asyncio.TaskGroup() as tasks:
+            while True:
+                tasks.create_task(self.handle(shard, await asyncio.wait_for(self.take(), 60)))
+
+    async def child_takes_in_wait_for(self, shard):
+        await asyncio.gather(self.takes_in_wait_for(shard))
+
     async def wraps_each_task(self, shard):
         while True:
             spawn(asyncio.wait_for(self.handle(shard, await self.take()), 60))
@@ -256,6 +269,9 @@ class Consumer:
 
     async def forgets_its_loop(self, shard):
         await asyncio.wait([spawn(self.wait_in_helper(shard))])
+
+    async def forgets_its_loop_in_wait_for(self, shard):
+        await asyncio.wait([spawn(self.waits_for_slot_in_wait_for(shard))])
 
     async def tasks_start_successors(self, shard):
         async def handle_next():

@@ -42,9 +42,14 @@ LOSSLESS = [
 BOUNDED = [
     *((shape, limit, 0) for shape in LAYOUTS for limit in LIMITS if limit not in SEMAPHORES),
     *((shape, "anyio_semaphore", 0) for shape in VARIANTS),
+    # Python 3.11's `wait_for` goes on in a task of its own, and then drops the cancellation.
+    ("waits_for_slot_in_wait_for", "anyio_semaphore", 1),
+    ("takes_in_wait_for", "none", 1),
+    ("child_takes_in_wait_for", "anyio_semaphore", 1),
     ("wait_on_set", "none", 0),
     ("wait_on_set_in_helper", "none", 0),
     ("forgets_its_loop", "anyio_semaphore", 2),  # it may be shared, until it goes on after the run
+    ("forgets_its_loop_in_wait_for", "anyio_semaphore", 3),
     ("tasks_start_successors", "none", 2 * SLOTS - 1),  # each slot is a loop
 ]
 each_event = pytest.mark.parametrize(
@@ -194,6 +199,49 @@ async def test_a_task_may_catch_its_refusal_and_put_its_message_back(event):
     consumer = Consumer("anyio_semaphore")
     await stop(consumer.requeues_at_refusal, event)
     assert (consumer.lost, consumer.requeued) == (0, 1)
+
+
+async def test_fixed_loops_may_limit_each_block_with_wait_for():
+    async def handle_next(shard, duration_s):
+        with shard.in_use():
+            await asyncio.sleep(duration_s)
+
+    async def loop(shard, duration_s):
+        while True:
+            await asyncio.wait_for(handle_next(shard, duration_s), 60)
+
+    async def run(shard):
+        await asyncio.gather(loop(shard, 1.3), loop(shard, 2.9))
+
+    assert await stop(run, "close") <= LONGEST_S
+
+
+async def test_a_loop_may_catch_its_cancellation_and_then_save():
+    consumer, log = Consumer("anyio_semaphore"), []
+
+    async def run(shard):
+        with contextlib.suppress(asyncio.CancelledError):
+            await consumer.waits_for_slot_in_wait_for(shard)
+        log.append(await spawn(asyncio.sleep(1, "saved")))
+
+    assert await stop(run, "close") <= LONGEST_S + 1
+    assert log == ["saved"]
+
+
+async def test_a_loop_that_has_seen_the_stop_is_not_paused_by_its_earlier_tasks():
+    consumer, log = Consumer("none"), []
+
+    async def run(shard):
+        tasks = [spawn(consumer.do(shard, 14))]
+        while not shard.is_wanted_elsewhere:
+            for delay_s in (10, 1):
+                await asyncio.sleep(delay_s)
+                tasks.append(spawn(consumer.do(shard, 1)))
+        await asyncio.wait(tasks)
+        log.append("saved")
+
+    await stop(run, "close")
+    assert log == ["saved"]
 
 
 async def test_a_loop_that_has_ended_may_wait_for_its_tasks_by_taking_all_slots():

@@ -14,14 +14,19 @@ block. That happens at the earlier of two moments:
 The second can find the loop anywhere: it may hold a pool's only connection, or also read the
 responses that open blocks wait for. If the stop stands still, the loop is therefore resumed until
 its next refused task. That is repeated only if it has helped.
+
+A paused loop may also lose the run's cancellation: Python 3.11's `wait_for` drops it if the result
+has arrived meanwhile, and may drop a repeated one too. Such a loop gets the cancellation from its
+next `create_task` for the refused function. An earlier moment could cut a clean-up short.
 """
 
 import asyncio
 import itertools
 import logging
+import sys
 import weakref
 from collections.abc import Mapping
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from shard_coordinator._support.user_code.stepped import suspension
 from shard_coordinator.activity import Block
@@ -39,15 +44,24 @@ _STANDSTILL_S: Final = 1.0
 _Waits = frozenset[asyncio.Future[Any] | None]
 
 
+class _Start(NamedTuple):
+    """How a task started another during the stop."""
+
+    coroutine: str  # the name of the new task's function
+    is_repeat: bool  # an earlier task of this starter was refused already
+    had_seen_stop: bool
+
+
 class Loops:
     """The loops of one run that should end."""
 
     def __init__(self, shard: Shard, blocks: Blocks, members: Mapping[Any, Member]) -> None:
         self._shard, self._blocks, self._members = shard, blocks, members
-        self._refused: Final = weakref.WeakSet[Member]()  # those that have started a refused task
+        # Those that have started refused tasks, with the names of the functions.
+        self._refused: Final = weakref.WeakKeyDictionary[Member, set[str]]()
         # For each task that began during the stop: the tasks that led to it, up to the first that
-        # is older than the stop, and whether each was in `_refused` already.
-        self._starters: Final = weakref.WeakKeyDictionary[Member, dict[Member, bool]]()
+        # is older than the stop.
+        self._starters: Final = weakref.WeakKeyDictionary[Member, dict[Member, _Start]]()
         self._paused: Final[dict[Member, asyncio.Future[None] | None]] = {}  # with what wakes each
         self._waits: _Waits = frozenset()  # of the stop, at the last check for a standstill
         self._check_at = NEVER
@@ -104,8 +118,15 @@ class Loops:
     def note_start(self, member: Member, parent: Member) -> None:
         """Record who has started a task while the run should end."""
         earlier = self._starters.get(parent, {})
-        starters = {one: is_repeat for one, is_repeat in earlier.items() if not one.task.done()}
-        self._starters[member] = starters | {parent: parent in self._refused}
+        starters = {one: start for one, start in earlier.items() if not one.task.done()}
+        start = _Start(name_of(member.work), parent in self._refused, parent.has_seen_stop)
+        self._starters[member] = starters | {parent: start}
+
+    def goes_on_after_cancellation(self, loop: Member, work: object) -> bool:
+        """Whether the current task ignores its cancellation, and starts a refused function."""
+        # `has_lost_cancellation` would be true only from its next step on.
+        is_ignored = loop.is_cancelled and loop.was_delivered and sys.exception() is None
+        return is_ignored and name_of(work) in self._refused.get(loop, ())
 
     def forget_starts(self) -> None:
         """Undo `note_start`, because the move was withdrawn."""
@@ -122,12 +143,14 @@ class Loops:
     def note_refused_task(self, member: Member) -> None:
         """Pause the loop that has started this task."""
         workers = set(self._open_blocks().values())
-        for starter, is_repeat in self._starters.get(member, {}).items():
+        for starter, start in self._starters.get(member, {}).items():
             # These may be no loops, or about to end. They are paused if they start another one.
             may_wrap_task = self.began_during_stop(starter)
             may_end_itself = starter.has_seen_stop or starter.checks_for_stop
             may_go_on = may_wrap_task or may_end_itself or starter in workers
-            self._refused.add(starter)
+            has_seen_stop_since = starter.has_seen_stop and not start.had_seen_stop
+            is_repeat = start.is_repeat and not has_seen_stop_since
+            self._refused.setdefault(starter, set()).add(start.coroutine)
             if is_repeat or not may_go_on:
                 self._pause(starter)
 
@@ -135,11 +158,14 @@ class Loops:
         """Pause the loop behind a thread's call. The caller may first handle one `Misdirected`."""
         if caller in self._refused:
             self._pause(caller)
-        self._refused.add(caller)
+        self._refused.setdefault(caller, set())
         self.note_refused_task(caller)
 
     def _pause(self, loop: Member) -> None:
-        is_cleaning_up = loop.was_cancelled or (loop.is_cancelled and loop.is_handling_cancellation)
+        is_run_cancelled = any(one.was_cancelled for one in loop.ancestors())
+        is_cleaning_up = loop.was_cancelled or (
+            loop.is_cancelled and (is_run_cancelled or loop.is_handling_cancellation)
+        )
         if loop.is_paused or loop.serves_others or is_cleaning_up or loop.task.done():
             return
         loop.is_paused, self._paused[loop] = True, None

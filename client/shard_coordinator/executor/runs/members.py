@@ -127,3 +127,10 @@ class Member:
         """Cancel the task, also if that has happened before."""
         self.was_cancelled, self.lost_at = True, NEVER
         self.task.cancel()
+
+    def cancel_while_lost(self) -> None:
+        """Repeat a lost cancellation, now and after each further step that loses it."""
+        if self.has_lost_cancellation and not self.task.done():
+            if self.awaited is not None:  # it wakes the task before it calls this
+                self.awaited.add_done_callback(lambda _: self.cancel_while_lost())
+            self.cancel()

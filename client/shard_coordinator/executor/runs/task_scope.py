@@ -14,7 +14,7 @@ import weakref
 from collections.abc import Callable, Coroutine
 from typing import Any, Final
 
-from shard_coordinator._support.user_code.run_context import calling_task
+from shard_coordinator._support.user_code.run_context import CreateTask, calling_task
 from shard_coordinator.activity import Block, ShardTaskScope, current_task
 from shard_coordinator.errors import Misdirected
 from shard_coordinator.executor.deadlines import CLEANUP_S, NEVER, StopLimits
@@ -215,6 +215,15 @@ class TaskScope(Scope, ShardTaskScope):
     def _loops(self) -> Loops:
         return Loops(self._shard, self.blocks, self._members)
 
+    def start_task(self, work: Coroutine[Any, Any, Any], create: CreateTask) -> asyncio.Task[Any]:
+        """Create a task. Raises the cancellation in a loop that has lost it; see `loops.py`."""
+        task = super().start_task(work, create)  # even then, since it may put its message back
+        if self.ending and Ending.CLEANING_UP <= self.ending < Ending.COMPLETE:
+            loop = self._members.get(current_task())
+            if loop is not None and self._loops.goes_on_after_cancellation(loop, work):
+                raise loop.refusal()
+        return task
+
     def _hold_step(self, member: Member, error: BaseException | None) -> Any:
         return self._loops.hold_step(member, error, is_cleaning_up=self.ending > Ending.ASKED)
 
@@ -257,6 +266,8 @@ class TaskScope(Scope, ShardTaskScope):
         is_declared_shared = self._survivors is None  # by `owns_tasks=False`
         if not (is_declared_shared or loop.was_cancelled):
             loop.cancel()
+        elif loop.was_cancelled:
+            loop.cancel_while_lost()
 
     def _log_refusal(self, task: asyncio.Task[Any]) -> None:
         if not self._has_logged_refusal:
