@@ -7,10 +7,12 @@ import asyncio
 import contextlib
 import random
 from collections import Counter, defaultdict
+from dataclasses import replace
 from itertools import pairwise
 
 import pytest
 
+from coordinator.core.tracking.failures.tasks import TaskFailureTracker
 from shard_coordinator import Executor
 from shard_coordinator.testing import LocalCluster
 
@@ -108,6 +110,32 @@ async def test_a_job_that_fails_for_one_tenant_is_shown_and_moves_nothing():
         assert not fleet.moves
 
 
+async def test_an_older_leaders_order_to_give_up_waits_for_a_long_run(monkeypatch):
+    async with running() as fleet:
+        fleet.fails, fleet.long_exports = lambda _, key: key == "t001", {"t001"}
+        await fleet.watch(20)
+        order = [("t001", (await fleet.cluster.operator().shard("t", "t001")).epoch)]
+        monkeypatch.setattr(TaskFailureTracker, "to_give_up", lambda *_: order)
+        await fleet.cluster.until(lambda: fleet.moves["t001"], within_s=420)
+        await fleet.watch(20)
+
+
+async def test_no_lease_is_lost_when_a_leader_refuses_the_report_on_jobs():
+    async with running() as fleet:
+        deliver, refused = fleet.cluster.wire.request, []
+
+        async def as_older_node(method, url, headers, body, *rest):
+            if body and b'"jobs"' in body:
+                refused.append(body := body.replace(b'"jobs"', b'"unknown"'))
+            response = await deliver(method, url, headers, body, *rest)
+            return replace(response, body=response.body.replace(b"accepts_jobs", b"unknown"))
+
+        fleet.cluster.wire.request = as_older_node
+        await fleet.watch(30)
+        assert len(refused) == len(fleet.workers)
+        assert not fleet.moves
+
+
 BROKEN_HOSTS = {
     "ordinary": ({}, 0, 40),
     "every 30 s": ({"every": 30}, 0, 60),
@@ -129,7 +157,7 @@ async def test_a_worker_on_which_a_job_fails_is_left(options, fails_after_s, wit
         broken = fleet.cluster.owners("t")["t000"]
         fleet.fails, fleet.fails_after_s = lambda worker, _: worker == broken, fails_after_s
         before = fleet.on(broken)
-        await fleet.cluster.until(lambda: not before & fleet.on(broken), within_s=within_s)
+        await fleet.cluster.until(lambda: before <= fleet.moves.keys(), within_s=within_s)
         await fleet.watch(60)
         assert len(fleet.on(broken)) <= 1
 
@@ -177,6 +205,14 @@ async def test_an_outage_that_begins_and_ends_pages_and_moves_nothing(tenants, e
         assert not await fleet.watch(every + 10)
         assert "backed_off" not in fleet.holds
         assert not fleet.moves
+
+
+async def test_a_vendor_that_refuses_most_calls_at_random_gets_no_worker_blamed():
+    async with running(30) as fleet:
+        rng = random.Random(0)
+        fleet.fails = lambda *_: rng.random() < 0.7
+        await fleet.watch(400)
+        assert "backed_off" not in fleet.holds
 
 
 async def test_an_added_worker_is_filled_while_a_job_fails_everywhere():

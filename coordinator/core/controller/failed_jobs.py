@@ -33,6 +33,12 @@ from coordinator.core.tracking.soft_state import SoftState
 
 MOVES_INTERVAL_S: Final = 1.0
 
+STEADY_S: Final = 120.0
+"""A peer that was unsteady this recently may only be lucky with an unreliable vendor."""
+
+MOVE_AGAIN_S: Final = 5.0
+"""The wait after a move was withdrawn, because a run had just begun."""
+
 RECORDS_READ_S: Final = 3.0
 """A new owner reports an inherited failure only once it has read the shard's records."""
 
@@ -106,7 +112,8 @@ def _suspects(namespace: NamespaceState, soft: SoftState, job: str, now: float) 
         if (pool := namespace.pool_of(record)) not in peers_by_pool:
             peers_by_pool[pool] = _targets(namespace, soft, name, job, now)
         peers, since = peers_by_pool[pool].values(), statuses[name].failing_since
-        if any(peer.has_worked_since(since) or not peer.shards for peer in peers):
+        steady = (peer for peer in peers if now >= peer.unsteady_at + STEADY_S)
+        if any(peer.has_worked_since(since) or not peer.shards for peer in steady):
             yield name
 
 
@@ -209,7 +216,7 @@ def _can_move(soft: SoftState, shard: Shard, now: float) -> bool:
     """No run begins while a move waits, so a move must not wait for a long one."""
     if shard.state is not ShardState.OWNED or shard.pin == shard.executor:
         return False
-    return not soft.work.is_busy(shard, now) or is_about_to_fail(soft, shard)
+    return not soft.work.is_busy(shard, now, MOVE_AGAIN_S) or is_about_to_fail(soft, shard)
 
 
 def is_about_to_fail(soft: SoftState, shard: Shard) -> bool:

@@ -13,6 +13,8 @@ from typing import Final, NamedTuple
 SAME_TIME_S: Final = 1.0
 """Runs that are this close count as simultaneous, like those for one due time of a cron job."""
 
+NEW_FAILURE_S: Final = 30.0
+
 FIRST_RUNS_MIN: Final = 3
 """A release is suspected once so many shards have failed a job that has never succeeded in it."""
 
@@ -29,7 +31,7 @@ class FailedJob(NamedTuple):
     """Whether it was failing when the shard arrived."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(slots=True, kw_only=True)
 class JobStatus:
     """How one job fares on one executor."""
 
@@ -43,6 +45,9 @@ class JobStatus:
     failing_since: float = inf
     """The median over the failing shards, so that a few old failures do not age a new fault."""
     worked_at: float = -inf
+    """The last success; inf for a kit that does not report it."""
+    unsteady_at: float = -inf
+    """The last report for which `is_unsteady` held."""
     period_s: float = 0.0
     version: str = ""
     is_established: bool = False
@@ -69,6 +74,11 @@ class JobStatus:
     def works(self) -> bool:
         """Whether it has shards, and at most half of them fail."""
         return self.shards >= max(1, 2 * self.affected)
+
+    def is_unsteady(self, now: float) -> bool:
+        """Whether the job has just begun to fail for several shards, and over a quarter of them."""
+        began = (one.first_at for one in self.failures.values() if not one.is_inherited)
+        return sum(at > now - NEW_FAILURE_S for at in began) > max(1, self.shards / 4)
 
     def has_worked_since(self, at: float) -> bool:
         """Whether it works, and a run has shown that since this time."""

@@ -82,11 +82,12 @@ class WorkTracker:
             yield from report.busy
         yield from (key for key, until in self._withdrawn_until.items() if until > now)
 
-    def is_busy(self, shard: Shard, now: float) -> bool:
-        """Whether the shard is among `busy_keys`."""
+    def is_busy(self, shard: Shard, now: float, hold_s: float = WITHDRAWN_HOLD_S) -> bool:
+        """Whether the shard has long work, or a move of it was withdrawn within `hold_s`."""
         report = self._reports.get(shard.executor or "")
         is_reported = report is not None and shard.key in report.busy
-        return is_reported or self._withdrawn_until.get(shard.key, now) > now
+        held_until = self._withdrawn_until.get(shard.key, now) - (WITHDRAWN_HOLD_S - hold_s)
+        return is_reported or held_until > now
 
     def job_ages(self) -> Iterator[tuple[str, float]]:
         """Yield shard keys with the reported age of their oldest job."""

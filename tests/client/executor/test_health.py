@@ -62,6 +62,14 @@ def test_readiness(history, expected):
     assert bool(reasons[-1]) == bool(expected)
 
 
+def test_an_executor_asks_for_a_probe_until_a_shard_has_worked():
+    readiness, asks = Readiness(), []
+    for minute, facts in enumerate([{}, WORKING, WORKING]):
+        readiness.check(Facts(**CRASHED, **facts), 60 * minute)
+        asks.append(readiness.wants_probe)
+    assert asks == [True, True, False]
+
+
 def get(port, path):
     with contextlib.closing(http.client.HTTPConnection("127.0.0.1", port, timeout=20)) as client:
         client.request("GET", path)

@@ -164,8 +164,8 @@ def test_an_outage_is_not_the_fault_of_the_executor_whose_jobs_were_due_first(ol
 def test_shards_that_wait_for_their_retry_after_an_outage_stay():
     world = JobWorld()
     world.revoke(world.owners).run_for(60)
-    world.next_at |= dict.fromkeys(world.keys_owned_by("e1"), world.now + 60)
-    assert not world.revoke(()).run_without_blame(90).moves
+    world.next_at |= dict.fromkeys(world.keys_owned_by("e1"), world.now + 200)
+    assert not world.revoke(()).run_without_blame(220).moves
 
 
 def test_shards_that_move_as_a_fault_ends_do_not_count_against_their_executor():
@@ -229,6 +229,20 @@ def test_a_withdrawn_move_counts_against_nobody():
     del world.run_for(3)._follow_assignments
     assert world.run_without_blame(20).shard_counts["e1"] == 4
     assert not world.soft_state.job_failures.awaited_from("e1")
+
+
+def test_an_executor_on_which_some_runs_succeed_is_left_too():
+    world = JobWorld(shards=30)
+    failing = world.keys_owned_by("e1")[2:]
+    world.fails = lambda executor, key: executor == "e1" and key in failing
+    assert world.run_for(45).shard_counts["e1"] == 0
+
+
+def test_peers_that_have_just_failed_must_first_work_for_a_while():
+    world = JobWorld()
+    world.revoke(world.owners).run_for(30)
+    assert not world.break_executors("e1").run_for(100).moves
+    assert world.run_for(50).shard_counts["e1"] == 0
 
 
 def test_shards_stay_if_no_peer_has_room():

@@ -36,9 +36,8 @@ class JobFailureTracker:
     def record(self, namespace: NamespaceState, heartbeat: Heartbeat) -> None:
         """Replace the report of an executor that names its jobs."""
         uptime_s = _uptime_s(namespace, heartbeat)
-        self._statuses[heartbeat.executor] = {
-            job: _status(report, heartbeat, uptime_s) for job, report in heartbeat.jobs.items()
-        }
+        jobs = {job: _status(one, heartbeat, uptime_s) for job, one in heartbeat.jobs.items()}
+        self._replace(heartbeat, jobs)
 
     def record_unnamed(
         self,
@@ -74,7 +73,16 @@ class JobFailureTracker:
             version=heartbeat.profile.version,
             is_established=is_old or any(one.has_worked for one in series.values()),
         )
-        self._statuses[heartbeat.executor] = {UNNAMED: status}
+        self._replace(heartbeat, {UNNAMED: status})
+
+    def _replace(self, heartbeat: Heartbeat, jobs: dict[str, JobStatus]) -> None:
+        before = self.of_executor(heartbeat.executor)
+        for job, status in jobs.items():
+            if status.is_unsteady(heartbeat.received_at):
+                status.unsteady_at = heartbeat.received_at
+            elif job in before:
+                status.unsteady_at = before[job].unsteady_at
+        self._statuses[heartbeat.executor] = jobs
 
     def forget(self, executor: str) -> None:
         """Drop the report of an incarnation that has ended."""
