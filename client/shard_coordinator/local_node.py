@@ -1,4 +1,12 @@
-"""The transport for `local://`, which starts this user's node whenever none is running."""
+"""The transport for `local://`, which starts this user's node whenever none is running.
+
+Many clients can find no node at the same moment, and only one may start it. Checking the socket is
+not enough, because a node listens only some time after its launch. A client therefore takes the
+folder's lock first, and passes it to the node, which holds it until it exits.
+
+The node is no child of the client, so the client sees no exit status. If the lock is free again
+before the client has connected, the launch has failed, and the end of the node's log says why.
+"""
 
 import asyncio
 import contextlib
@@ -60,6 +68,24 @@ class _Lock:
             os.close(descriptor)
 
 
+class _Launch:
+    """A node that this client has started, and to which it has not connected yet."""
+
+    def __init__(self, log: BinaryIO) -> None:
+        self._log_offset: Final = log.seek(0, os.SEEK_END)  # where this node's output begins
+        self.retry_at = math.inf
+
+    def note_failure(self, now: float) -> None:
+        """Note that the node has ended. The wait for a retry begins at the first call."""
+        self.retry_at = min(self.retry_at, now + _RETRY_S)
+
+    def last_line(self, log: BinaryIO) -> str:
+        """Return the last line that the node has logged, or an empty text."""
+        log.seek(self._log_offset)
+        lines = log.read(_LOG_BYTES_MAX).strip().splitlines()
+        return lines[-1].decode(errors="replace") if lines else ""
+
+
 class _Link:
     """The connections to one run of the node. The constructor raises OSError if none listens."""
 
@@ -94,8 +120,7 @@ class LocalTransport:
             ) from None
         self._link: _Link | None = None
         self._mark: Mark | None = None
-        self._retry_at = math.inf
-        self._log_offset: int | None = None  # at the last launch, until that node listens
+        self._last_launch: _Launch | None = None
         if not _has_server() and not local_folder.is_listening(self._folder):
             raise errors.ShardCoordinatorError(f"{LOCAL} {install_advice('server')}")
 
@@ -173,7 +198,7 @@ class LocalTransport:
         except (FileNotFoundError, ConnectionRefusedError, BlockingIOError):
             return False
         self._mark = mark_client(self._folder)
-        self._log_offset = None
+        self._last_launch = None
         return True
 
     async def _launch(self) -> None:
@@ -185,17 +210,16 @@ class LocalTransport:
             if not _has_server():
                 raise OSError(f"it {install_advice('server')}")
             with path.open("a+b") as log:
-                if self._log_offset is not None:  # the last one ended before it listened
+                if (failed := self._last_launch) is not None:  # or it would still hold the lock
                     now = time.monotonic()
-                    self._retry_at = min(self._retry_at, now + _RETRY_S)
-                    if now < self._retry_at:
-                        log.seek(self._log_offset)
-                        if lines := log.read(_LOG_BYTES_MAX).strip().splitlines():
-                            raise OSError(f"{lines[-1].decode(errors='replace')} (see {path})")
+                    failed.note_failure(now)
+                    if now < failed.retry_at:
+                        if line := failed.last_line(log):
+                            raise OSError(f"{line} (see {path})")
                         return
                 if log.tell() > _LOG_BYTES_MAX:
                     log.truncate(0)
-                self._log_offset, self._retry_at = log.seek(0, os.SEEK_END), math.inf
+                self._last_launch = _Launch(log)
                 if self._mark is not None:  # it may have been a file that was deleted
                     self._mark = mark_client(self._folder)
                 parent = _spawn(self._choice, lock.descriptor, log)

@@ -2,6 +2,19 @@
 
 Visiting every shard would be most of an idle executor's work. The list is therefore kept, and a
 report visits only the shards that have changed, or whose load is measured or has a new estimate.
+
+The invariant is that a report equals the one that a visit of every shard would give. Each source of
+change must therefore tell the next report what to read again:
+
+    change                            known from                  the next report reads
+    a shard's phase or epoch          `Reconciler.take_changes`   that shard
+    a new run, or its jobs' estimate  `note_run`                  that shard's meter
+    a figure from user code           `note_figure`               every shard's meter and memory
+
+The last one is a single flag, because user code may call it from any thread. A meter that has
+measured anything is read for every report, as its mean changes with time alone.
+
+`version` answers another question: whether a heartbeat needs a new report at all.
 """
 
 from collections.abc import Iterable, Mapping
@@ -25,33 +38,34 @@ class HeldShards:
         self.has_measured_loads = False  # in any report so far
         self._reconciler: Final = reconciler
         self._runs: Final = runs
-        self._has_figures = True
+        self._must_read_all = True
+        # These two have every held shard. An entry has the load that was last read.
         self._epochs: dict[str, int] = {}
         self._entries: dict[str, HeldShard] = {}
-        self._meters: dict[str, LoadMeter] = {}  # those that the next report reads
-        self._estimates: dict[str, float] = {}
+        self._meters_to_read: dict[str, LoadMeter] = {}
+        self._estimates: dict[str, float] = {}  # each shard's part of `estimated_load`
 
     def outdate(self) -> None:
-        """Note a change of the shards or their epochs."""
+        """Have the next heartbeat include a report, because shards or epochs have changed."""
         self.version += 1
 
     def note_figure(self) -> None:
         """Note a load or an amount of memory from user code. Thread-safe."""
-        self._has_figures = True
+        self._must_read_all = True
         self.version += 1
 
     def note_run(self, run: ShardRun) -> None:
         """Have the next report read a run that is new, or whose jobs have a new estimate."""
         if run.key in self._epochs:
-            self._meters[run.key] = run.state.meter
+            self._meters_to_read[run.key] = run.state.meter
 
     def _refresh(self) -> None:
         changes = self._reconciler.take_changes()
         for key, shard in changes.items():
             self._update(key, shard)
         keys: Iterable[str] = filter(self._runs.__contains__, changes)
-        if self._has_figures:
-            self._has_figures = False  # first, so that no thread's figure is missed
+        if self._must_read_all:
+            self._must_read_all = False  # first, so that no thread's figure is missed
             keys, self.memory = self._runs, {}
         for key in keys:
             run = self._runs[key]
@@ -60,7 +74,7 @@ class HeldShards:
                 self.memory[key] = run.state.memory
 
     def _update(self, key: str, shard: LocalShard | None) -> None:
-        for table in (self.starting, self.memory, self._meters, self._estimates):
+        for table in (self.starting, self.memory, self._meters_to_read, self._estimates):
             table.pop(key, None)
         if shard is None or not shard.is_held:
             self._epochs.pop(key, None)
@@ -84,7 +98,7 @@ class HeldShards:
         """Return the shards. A recorder's amounts are added first, with zero for missing keys."""
         self._refresh()
         in_use = {}
-        for key, meter in self._meters.items():
+        for key, meter in self._meters_to_read.items():
             if recorded is not None:
                 meter.add(recorded.get(key, 0.0))
             load = measured = meter.report(now, window_min_s)
@@ -95,11 +109,11 @@ class HeldShards:
             self._entries[key] = HeldShard(epoch) if load is None else HeldShard(epoch, load)
             if meter.is_used:
                 in_use[key] = meter
-        self._meters, self.estimated_load = in_use, sum(self._estimates.values())
+        self._meters_to_read, self.estimated_load = in_use, sum(self._estimates.values())
         self.has_measured_loads |= bool(in_use)
         return self._entries.copy()
 
     def acknowledge(self) -> None:
         """Mark the last reported loads as delivered."""
-        for meter in self._meters.values():
+        for meter in self._meters_to_read.values():
             meter.acknowledge()
