@@ -7,16 +7,13 @@ workers does a job after another has started that tenant. `inf` means that a fle
 - polling: a deploy, with tenants that do a job each second
 - large: the first start, idle cost and an added worker, with ten times the tenants
 - faults: a partitioned worker, and the loss of the leader or the database's primary
-- skew: the delay of jobs on eight workers, with tenants of very unequal CPU use
 """
 
-import random
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import product
 from pathlib import Path
-from typing import Final
 
 from bench.cli import Result, add_rounds_option, create_round_folder, make_parser, run_benchmark
 from bench.samples import Samples
@@ -24,11 +21,8 @@ from bench.tenants import scenes
 from bench.tenants.fleet import empty_fleet
 from bench.tenants.scenes import QUICK, Scene, Sizes
 from bench.tenants.systems import OURS, SYSTEMS
-from bench.tenants.workers.app import HEAVY_JOB_S, Tenant
-from tests.rig.load_snapshots import read_snapshot
+from bench.tenants.workers.app import Tenant
 from tests.rig.results import print_progress
-
-SKEWED_LOADS: Final = Path(__file__).parents[1] / "data" / "mergify_like.csv"
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,12 +33,8 @@ class Part:
     replica_count: int = 0
 
 
-def build_parts(sizes: Sizes, seed: int = 0) -> dict[str, Part]:
-    """The seed decides which tenants are the heavy ones."""
+def build_parts(sizes: Sizes) -> dict[str, Part]:
     light, polling = Tenant(period_s=10.0), Tenant(period_s=1.0)
-    percents = read_snapshot(SKEWED_LOADS).loads.values()
-    skewed = [Tenant(HEAVY_JOB_S * 100 / percent, is_heavy=True) for percent in percents]
-    random.Random(seed).shuffle(skewed)
     growth = [scenes.first_placement, scenes.idle, scenes.add_worker]
     restarts = [scenes.kill, scenes.deploy, scenes.restart_all, scenes.kill_and_restart]
     faults = [scenes.partition, scenes.lose_primary]
@@ -53,7 +43,6 @@ def build_parts(sizes: Sizes, seed: int = 0) -> dict[str, Part]:
         "polling": Part([polling] * sizes.tenants, [scenes.deploy], " (a job each second)"),
         "large": Part([light] * sizes.many_tenants, growth, f" ({sizes.many_tenants:,} tenants)"),
         "faults": Part([polling] * sizes.tenants, faults, replica_count=1),
-        "skew": Part(skewed, [scenes.skew]),
     }
 
 
@@ -76,8 +65,8 @@ async def measure(
 ) -> Result:
     samples = Samples()
     wrong_jobs: Counter[str] = Counter()
-    for name, seed, system in product(names, range(rounds), systems):
-        folder, part = create_round_folder(root), build_parts(sizes, seed)[name]
+    for name, _, system in product(names, range(rounds), systems):
+        folder, part = create_round_folder(root), build_parts(sizes)[name]
         wrong_jobs[system] += await run_part(folder, part, system, sizes, samples)
     for system, count in wrong_jobs.items():
         samples.add("Jobs done by a former owner, in all", system, count)

@@ -4,7 +4,7 @@ All workers append to one file, so its lines are in the order in which things ha
 """
 
 from collections import Counter
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 
 @dataclass(slots=True)
@@ -14,7 +14,6 @@ class Figures:
     restarts: int = 0
     longest_gap_s: float = 0.0
     """The longest that a tenant was without a task."""
-    job_delays_s: list[float] = field(default_factory=list)
 
 
 class Ledger:
@@ -35,7 +34,7 @@ class Ledger:
     def read(self, text: str) -> None:
         """Apply the next part of the file."""
         *lines, self._partial_line = (self._partial_line + text).split("\n")
-        for at, pid, event, key, delay_s in map(str.split, lines):
+        for at, pid, event, key in map(str.split, lines):
             is_owner = self._owners.get(key) == int(pid)
             if event == "up":
                 self.up_at[int(pid)] = float(at)
@@ -45,7 +44,6 @@ class Ledger:
                 self._stop(key, float(at))
             elif event == "job":
                 self.former_owner_jobs += not is_owner
-                self.figures.job_delays_s.append(float(delay_s))
 
     def record_loss(self, pid: int, at: float) -> None:
         """Count the tenants of a killed or unreachable worker as down."""

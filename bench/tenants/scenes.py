@@ -13,10 +13,8 @@ from bench.tenants.systems import HOST
 from bench.tenants.workers.app import LEASE_S
 from tests.rig.cpu import tree_cpu_s
 from tests.rig.link import Link
-from tests.rig.results import percentile
 
 WORKER_COUNT: Final = 4
-SKEW_WORKER_COUNT: Final = 8
 DEPLOY_PAUSE_S: Final = 5.0
 
 
@@ -28,11 +26,10 @@ class Sizes:
     """The pause after the first placement, in which our balancer measures the new tenants."""
     even_timeout_s: float = 120.0
     window_s: float = 30.0
-    """How long CPU use and job delays are measured."""
-    skew_warm_up_s: float = 120.0
+    """How long CPU use is measured."""
 
 
-QUICK: Final = Sizes(200, 400, even_timeout_s=25.0, window_s=3.0, skew_warm_up_s=0.0)
+QUICK: Final = Sizes(200, 400, even_timeout_s=25.0, window_s=3.0)
 
 Rows = AsyncIterator[tuple[str, float, str]]
 """The label, value and unit of each figure."""
@@ -151,15 +148,3 @@ async def lose_primary(fleet: Fleet, _: Sizes) -> Rows:
     await fleet.settle()
     yield "Leader or primary lost: restarts per tenant", figures.restarts / fleet.tenant_count, ""
     yield "Leader or primary lost: longest gap", figures.longest_gap_s, "s"
-
-
-async def skew(fleet: Fleet, sizes: Sizes) -> Rows:
-    await _start_workers(fleet, SKEW_WORKER_COUNT)
-    await asyncio.sleep(sizes.skew_warm_up_s)
-    figures = fleet.begin_scene()
-    await asyncio.sleep(sizes.window_s)
-    fleet.read_records()
-    delays_s = sorted(figures.job_delays_s)
-    yield "Skewed CPU use: median job delay", percentile(delays_s, 0.5), "s"
-    yield "Skewed CPU use: p99 job delay", percentile(delays_s, 0.99), "s"
-    yield "Skewed CPU use: jobs a second", len(delays_s) / sizes.window_s, ""

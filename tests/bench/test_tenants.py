@@ -10,7 +10,7 @@ from bench.tenants.scenes import QUICK
 def ledger_of(*records):
     """Each record is a time, a worker and an event of tenant 7."""
     ledger = Ledger()
-    for character in "".join(f"{record} 7 0.0\n" for record in records):
+    for character in "".join(f"{record} 7\n" for record in records):
         ledger.read(character)  # a read may end anywhere in a line
     return ledger
 
@@ -30,7 +30,7 @@ def test_a_job_after_the_next_owners_start_is_counted():
 def test_the_gap_of_a_lost_worker_counts_from_the_loss():
     ledger = ledger_of("0 1 start")
     ledger.record_loss(pid=1, at=2.0)
-    ledger.read("9 1 stop 7 0\n12 2 start 7 0\n")
+    ledger.read("9 1 stop 7\n12 2 start 7\n")
     assert ledger.figures.longest_gap_s == 10.0
 
 

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Mapping
 from typing import Any
 
-from bench.tenants.workers.app import CORES_PER_WORKER, NAMESPACE, App
+from bench.tenants.workers.app import NAMESPACE, App
 from shard_coordinator import Executor, LoadRecorder, Shard
 from shard_coordinator.transport import AiohttpTransport, Response
 
@@ -26,8 +26,6 @@ async def main(app: App) -> None:
         return app.tenant_ids()
 
     options: dict[str, Any] = {"keys": tenants, "recorder": LoadRecorder()}
-    if app.is_heavy:
-        options["capacity"] = CORES_PER_WORKER
     if any(node != address for node, address in app.addresses.items()):
         options["transport"] = RelayedTransport(app.addresses)
     executor = Executor(list(app.addresses), namespace=NAMESPACE, name=app.name, **options)
