@@ -1,4 +1,4 @@
-"""Runs the examples of the README and docs/curl-tour.md against real nodes.
+"""Runs the examples of the README, the guides that it leads to and docs/curl-tour.md on real nodes.
 
 The tour walks through the HTTP API with curl: two executors join, a shard moves from e1 to e2, and
 the host of e2 is drained.
@@ -31,6 +31,27 @@ README = (ROOT / "README.md").read_text()
 TOUR = "\n".join(
     re.findall(r"```bash\n(.*?)```", (ROOT / "docs/curl-tour.md").read_text(), re.DOTALL)
 )
+
+
+def section_to_try(page):
+    text = (ROOT / page).read_text()
+    return re.search(r"^## Try it.*?(?=^## |\Z)", text, re.DOTALL | re.MULTILINE)[0]
+
+
+@pytest.mark.long
+@pytest.mark.timeout(300)
+async def test_the_readme_moves_a_tenant_looks_it_up_and_drains_its_host(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("r")  # curl needs a short path to the socket
+    write_examples("README.md", folder)
+    try:
+        async with open_shell(folder, TMPDIR=str(folder)) as shell:
+            for command, output in transcripts(section_to_try("README.md")):
+                await shell.run(command, output)
+            assert "Traceback" not in "".join(shell.lines())
+            assert shell.lines().count("a runs acme") == 2
+    finally:
+        for pid_file in folder.glob("*/pid"):
+            os.kill(int(pid_file.read_text()), signal.SIGINT)
 
 
 @pytest.fixture
@@ -81,10 +102,10 @@ async def test_the_http_tour_moves_a_shard_and_drains_its_owner_through_any_node
 @pytest.mark.long
 @pytest.mark.usefixtures("shard_node")
 @pytest.mark.parametrize(("signum", "status"), [(signal.SIGINT, 0), (signal.SIGKILL, -9)])
-async def test_two_terminals_share_the_first_example_and_one_takes_over(tmp_path, signum, status):
-    write_examples("README.md", tmp_path)
+async def test_two_terminals_share_the_jobs_example_and_one_takes_over(tmp_path, signum, status):
+    write_examples("docs/jobs.md", tmp_path)
     (tmp_path / ".venv").symlink_to(sys.prefix)
-    section = README.partition("## Run a job per tenant")[2]
+    section = section_to_try("docs/jobs.md")
     command = re.search(r"```bash\n(.*?)```", section, re.DOTALL)[1].split()
     processes = []
 
@@ -137,14 +158,14 @@ def test_the_web_example_keeps_a_board_in_one_worker_and_saves_it():
 async def test_the_task_and_command_examples_run_word_for_word_and_ctrl_c_frees_the_ports(tmp_path):
     """The folder has no pyproject.toml, so `make cluster` fails if it tries to install anything."""
     on_free_ports = write_node_configs(tmp_path)
-    write_examples("README.md", tmp_path)
+    write_examples("docs/tasks.md", tmp_path)
     shutil.copy(ROOT / "Makefile", tmp_path)
     script = "configs/cluster.sh"
     (tmp_path / script).write_text(on_free_ports((ROOT / script).read_text()))
     (tmp_path / ".venv/bin").mkdir(parents=True)
     for program in ("python", "shard-coordinator", "shardctl"):
         (tmp_path / ".venv/bin" / program).symlink_to(Path(sys.executable).with_name(program))
-    section = on_free_ports(README.partition("## Run a task per tenant")[2])
+    section = on_free_ports(section_to_try("docs/tasks.md") + section_to_try("docs/commands.md"))
     start_nodes = re.search(r"```bash\n(.*?)```", section, re.DOTALL)[1]
     nodes = await asyncio.create_subprocess_exec(
         *start_nodes.split(),

@@ -4,7 +4,7 @@ The counters count the requests for each key. The two tenant applications only c
 and show how evenly load is spread. Responses include the worker's PID, so that the benchmark can
 tell which process served a request.
 
-`response_model=None` keeps FastAPI from validating responses. The README's example has no type
+`response_model=None` keeps FastAPI from validating responses. The guide's example has no type
 annotations, so its responses are not validated either.
 """
 
@@ -207,7 +207,7 @@ def sharded_tenants() -> FastAPI:
 
 
 def stored_app(default: object, shard_count: int | None = SHARD_COUNT) -> FastAPI:
-    """Return an application without routes, whose state is set up as in the README."""
+    """Return an application without routes, whose state is set up as in docs/web.md."""
     app, store = FastAPI(), SqlStore(os.environ["STORE_URL"], default=default)
     app.add_middleware(
         ShardMiddleware,

@@ -1,6 +1,6 @@
 """Extracts the `ShardMiddleware` examples from the manual, and reads what they save.
 
-The tests of the README and of docs/web.md run these examples of the kit's ASGI middleware.
+The tests of docs/web.md run these examples of the kit's ASGI middleware.
 """
 
 import contextlib

@@ -28,8 +28,9 @@ VOLATILE = (
     (r"^n\d +(leader|follower) +\S+ +yes .*", r"NODE \1"),
     (r"^\w ships tea", "CONSUMER ships tea"),
     (r"(?<= )0\.\d+(?= )", "LOAD"),
-    # On a busy machine, any of the README's first four tenants may move.
+    # On a busy machine, any of the examples' tenants may move.
     (r"^(\w runs) (acme|globex|hooli|initech)", r"\1 TENANT"),
+    (r"^.*(\w stops) \w+ after \d+ ticks", r"\1 TENANT"),
     (r"\s+", " "),
 )
 

@@ -3,7 +3,7 @@
 Installs the wheel twice outside the checkout, with `[server,cli]` and without extras, and runs a
 node, an executor, a router and shardctl. Then checks the import names in a project with its own
 `client`, installed from the wheel and from a git URL of the last commit. Both installs also run
-the README's example, `dev` and `demo`. Needs a package index.
+the web guide's example, `dev` and `demo`. Needs a package index.
 """
 
 import argparse
@@ -159,7 +159,7 @@ async def check_node(full_bin: Path, base_bin: Path) -> None:
 
 
 def install_from_url(url: str, python: str) -> Path:
-    """Install from `url` as the README says, and return the environment's `bin` folder."""
+    """Install from `url` as the web guide says, and return the environment's `bin` folder."""
     venv = Path("venv").resolve()
     run(*UV, "venv", "--no-python-downloads", "--python", python, venv)
     run(*UV, "pip", "install", "--python", venv, "pytest", "httpx", *readme.install_arguments(url))

@@ -1,4 +1,4 @@
-"""Runs the README's web example and the web guide's test, with the programs in one `bin` folder.
+"""Runs the web guide's whiteboard example and its test, with the programs in one `bin` folder.
 
 The example is a whiteboard behind the ASGI middleware. Its four code blocks install the package,
 define the application, run the server and try it with two requests.
@@ -24,7 +24,7 @@ from tests.ports import free_port
 ROOT = Path(__file__).parents[2]
 WAIT_S = 90
 PLAN_SHARD = "13"  # shard_for("plan", 256)
-_EXAMPLE = (ROOT / "README.md").read_text().partition("## Shard a web service")[2]
+_EXAMPLE = (ROOT / "docs/web.md").read_text().partition("### Example: a whiteboard")[2]
 INSTALL_COMMAND, APP_SOURCE, SERVER_COMMAND, TRY_COMMANDS = re.findall(
     r"```\w+\n(.*?)```", _EXAMPLE, re.DOTALL
 )[:4]
@@ -39,7 +39,7 @@ def install_arguments(url: str) -> list[str]:
 
 
 class Terminal:
-    """Runs the README's commands in one folder, with a free port in place of 8000."""
+    """Runs the guide's commands in one folder, with a free port in place of 8000."""
 
     def __init__(self, folder: str, bin_dir: Path) -> None:
         self.folder = Path(folder)
@@ -69,7 +69,7 @@ class Terminal:
 
     @contextlib.contextmanager
     def running_server(self) -> Iterator[subprocess.Popen[bytes]]:
-        """Yield the server at once: the README's commands wait. Its log is added to any error."""
+        """Yield the server at once: the guide's commands wait. Its log is added to any error."""
         with tempfile.TemporaryFile("w+") as log:
             server = subprocess.Popen(
                 ["/usr/bin/env", *shlex.split(SERVER_COMMAND)],
