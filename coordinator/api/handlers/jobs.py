@@ -3,6 +3,7 @@
 from typing import Final
 
 from aiohttp import web
+from msgspec import convert
 from msgspec.structs import asdict
 
 from coordinator.api.dispatch.context import RequestContext
@@ -53,7 +54,8 @@ def _exchange_runs(
 ) -> list[RequestedRun]:
     now = ctx.app.clock.monotonic()
     requests.record(namespace, ctx.executor, (Run(**asdict(run)) for run in ctx.body.runs), now)
-    return [RequestedRun(**asdict(run)) for run in requests.offer(namespace, ctx.executor, now)]
+    offers = requests.offer(namespace, ctx.executor, now)
+    return convert(offers, list[RequestedRun], from_attributes=True)
 
 
 async def _store(ctx: RequestContext[JobsRequest]) -> None:

@@ -12,14 +12,11 @@ owner knows whether the run has begun, and it joins them.
 
 from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import StrEnum
 from heapq import nsmallest
 from math import inf
 from typing import Final
-
-from msgspec import Struct
-from msgspec.structs import replace
 
 from coordinator.core.commands import Refused
 from coordinator.core.model.shard import Shard
@@ -50,7 +47,8 @@ class RunState(StrEnum):
 _OPEN: Final = (RunState.WAITING, RunState.RUNNING)
 
 
-class Run(Struct, frozen=True, kw_only=True):
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Run:
     """A requested run, as the leader and the owner exchange it. Times are Unix milliseconds."""
 
     id: str

@@ -1,7 +1,8 @@
 """The leader's rules for requested runs: offers, reports, losses and limits."""
 
+from dataclasses import replace
+
 import pytest
-from msgspec.structs import replace
 
 from coordinator.core.tracking import job_runs
 from coordinator.core.tracking.job_runs import REPEAT_OFFER_S, UNCONFIRMED_S, Run, RunState
