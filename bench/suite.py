@@ -44,6 +44,7 @@ ARGUMENTS_BY_BENCHMARK: Final = {
     "tenants": Arguments(full="", quick="--rounds 1 --quick"),
     "jobs-faults": Arguments(full="faults", quick="faults --rounds 1"),
     "jobs-idle": Arguments(full="idle", quick="idle --rounds 1 --quick"),
+    "jobs-list": Arguments(full="list", quick="list --rounds 1 --quick"),
     "commands": Arguments(full="", quick="--rounds 1"),
     "fleet": Arguments(
         full="scale_out hot_shard rolling_restart half_killed database_down kills_and_pauses",
