@@ -219,10 +219,17 @@ async def test_fixed_loops_may_limit_each_block_with_wait_for():
 async def test_a_loop_may_catch_its_cancellation_and_then_save():
     consumer, log = Consumer("anyio_semaphore"), []
 
+    async def save():
+        async with anyio.create_task_group() as tasks:  # as httpx does to connect
+            tasks.start_soon(asyncio.sleep, 1)
+        log.append("saved")
+
     async def run(shard):
         with contextlib.suppress(asyncio.CancelledError):
-            await consumer.waits_for_slot_in_wait_for(shard)
-        log.append(await spawn(asyncio.sleep(1, "saved")))
+            async with anyio.create_task_group() as tasks:
+                while True:
+                    tasks.start_soon(consumer.handle, shard, await consumer.take())
+        await save()
 
     assert await stop(run, "close") <= LONGEST_S + 1
     assert log == ["saved"]

@@ -14,6 +14,7 @@ import sys
 
 import pytest
 
+from shard_coordinator import Executor
 from shard_coordinator._support.forks import new_rng, register_after_fork
 
 FORK_WHILE_OWNING_A_SHARD = """
@@ -131,6 +132,15 @@ def test_a_child_does_not_repeat_its_parents_random_numbers():
     state = rng.getstate()
     if (child := os.fork()) == 0:
         os._exit(rng.getstate() == state)
+    assert os.waitpid(child, 0)[1] == 0
+
+
+def test_a_child_with_its_parents_name_is_another_incarnation():
+    executor = Executor("127.0.0.1:1", namespace="test", name="fixed")  # never entered
+    heartbeats = executor._components.heartbeats
+    incarnation = heartbeats.incarnation
+    if (child := os.fork()) == 0:
+        os._exit(heartbeats.incarnation == incarnation)
     assert os.waitpid(child, 0)[1] == 0
 
 

@@ -47,9 +47,14 @@ _Waits = frozenset[asyncio.Future[Any] | None]
 class _Start(NamedTuple):
     """How a task started another during the stop."""
 
-    coroutine: str  # the name of the new task's function
+    origin: object
     is_repeat: bool  # an earlier task of this starter was refused already
     had_seen_stop: bool
+
+
+def _origin(member: Member) -> object:
+    """Return what the tasks of one loop have in common. All tasks of anyio have the same name."""
+    return name_of(member.work), member.started_in
 
 
 class Loops:
@@ -57,8 +62,8 @@ class Loops:
 
     def __init__(self, shard: Shard, blocks: Blocks, members: Mapping[Any, Member]) -> None:
         self._shard, self._blocks, self._members = shard, blocks, members
-        # Those that have started refused tasks, with the names of the functions.
-        self._refused: Final = weakref.WeakKeyDictionary[Member, set[str]]()
+        # Those that have started refused tasks, with the origins of those tasks.
+        self._refused: Final = weakref.WeakKeyDictionary[Member, set[object]]()
         # For each task that began during the stop: the tasks that led to it, up to the first that
         # is older than the stop.
         self._starters: Final = weakref.WeakKeyDictionary[Member, dict[Member, _Start]]()
@@ -119,14 +124,14 @@ class Loops:
         """Record who has started a task while the run should end."""
         earlier = self._starters.get(parent, {})
         starters = {one: start for one, start in earlier.items() if not one.task.done()}
-        start = _Start(name_of(member.work), parent in self._refused, parent.has_seen_stop)
+        start = _Start(_origin(member), parent in self._refused, parent.has_seen_stop)
         self._starters[member] = starters | {parent: start}
 
-    def goes_on_after_cancellation(self, loop: Member, work: object) -> bool:
+    def goes_on_after_cancellation(self, loop: Member, started: Member) -> bool:
         """Whether the current task ignores its cancellation, and starts a refused function."""
         # `has_lost_cancellation` would be true only from its next step on.
         is_ignored = loop.is_cancelled and loop.was_delivered and sys.exception() is None
-        return is_ignored and name_of(work) in self._refused.get(loop, ())
+        return is_ignored and _origin(started) in self._refused.get(loop, ())
 
     def forget_starts(self) -> None:
         """Undo `note_start`, because the move was withdrawn."""
@@ -150,7 +155,7 @@ class Loops:
             may_go_on = may_wrap_task or may_end_itself or starter in workers
             has_seen_stop_since = starter.has_seen_stop and not start.had_seen_stop
             is_repeat = start.is_repeat and not has_seen_stop_since
-            self._refused.setdefault(starter, set()).add(start.coroutine)
+            self._refused.setdefault(starter, set()).add(start.origin)
             if is_repeat or not may_go_on:
                 self._pause(starter)
 

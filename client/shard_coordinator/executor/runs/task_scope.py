@@ -220,7 +220,9 @@ class TaskScope(Scope, ShardTaskScope):
         task = super().start_task(work, create)  # even then, since it may put its message back
         if self.ending and Ending.CLEANING_UP <= self.ending < Ending.COMPLETE:
             loop = self._members.get(current_task())
-            if loop is not None and self._loops.goes_on_after_cancellation(loop, work):
+            if loop is not None and self._loops.goes_on_after_cancellation(
+                loop, self._members[task]
+            ):
                 raise loop.refusal()
         return task
 
