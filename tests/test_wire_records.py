@@ -25,7 +25,7 @@ from coordinator.api.schemas import (
     pools,
     shards,
 )
-from coordinator.core.model import policy
+from coordinator.core.model import policy, reports
 from shard_coordinator import protocol, traffic, views
 
 Record = type[msgspec.Struct]
@@ -71,12 +71,12 @@ def json_types(shape: shapes.Type) -> set[str]:
 
 REQUESTS: list[tuple[Record, Record]] = [
     # The client's record and the node's record.
-    (protocol.HeldShard, data_plane.HeldShard),
-    (protocol.ProcessSignals, data_plane.ProcessSignals),
-    (protocol.Work, data_plane.RunningWork),
-    (protocol.Failures, data_plane.TaskFailures),
-    (traffic.Traffic, data_plane.TrafficReport),
-    (protocol.KeyListReport, data_plane.KeyListRecord),
+    (protocol.HeldShard, reports.HeldShard),
+    (protocol.ProcessSignals, reports.ProcessSignals),
+    (protocol.Work, reports.RunningWork),
+    (protocol.Failures, reports.TaskFailures),
+    (traffic.Traffic, reports.TrafficReport),
+    (protocol.KeyListReport, reports.KeyListRecord),
     (protocol.Heartbeat, data_plane.HeartbeatRequest),
     (protocol.EpochRef, data_plane.ClaimRecord),
     (protocol.FailedStart, data_plane.FailedClaim),
@@ -85,8 +85,8 @@ REQUESTS: list[tuple[Record, Record]] = [
     (protocol.JobProgress, jobs.JobProgress),
     (protocol.JobsRequest, jobs.JobsRequest),
     (protocol.RequestedRun, jobs.RequestedRun),
-    (protocol.JobReport, data_plane.JobReport),
-    (protocol.JobFailure, data_plane.JobFailure),
+    (protocol.JobReport, reports.JobReport),
+    (protocol.JobFailure, reports.JobFailure),
 ]
 
 RESPONSES: list[tuple[Record, Record]] = [

@@ -18,6 +18,7 @@ from coordinator.core.controller.controller import Controller
 from coordinator.core.controller.fleet import Fleet, build_fleet
 from coordinator.core.controller.membership import close_command, join_command
 from coordinator.core.model.policy import BalancerMode, Policy
+from coordinator.core.model.reports import RunningWork
 from coordinator.core.model.types import (
     CloseCause,
     HandoffStart,
@@ -29,7 +30,7 @@ from coordinator.core.state.assignments import Assignment
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state_machine import ClusterState
 from coordinator.core.tracking.claims import chunk_claims, rejected_claims
-from coordinator.core.tracking.heartbeat import Heartbeat, RequiredAction, Work
+from coordinator.core.tracking.heartbeat import Heartbeat, RequiredAction
 from coordinator.core.tracking.intake import record_heartbeat, validate_heartbeat
 from coordinator.core.tracking.soft_state import SoftState
 from tests.core import command_builders as cmd
@@ -413,8 +414,10 @@ class World:
             runs_tasks=executor.runs_tasks,
             connected=executor.connected & running.keys(),
             busy=executor.working & running.keys() if executor.reports_busy else (),
-            waiting=dict.fromkeys(executor.waiting, Work(1, 5.0, "job", executor.work_left_s)),
-            other_work=None if executor.other_work is None else Work(executor.other_work),
+            waiting=dict.fromkeys(
+                executor.waiting, RunningWork(1, 5.0, "job", executor.work_left_s)
+            ),
+            other_work=None if executor.other_work is None else RunningWork(executor.other_work),
             traffic=executor.traffic(self.now),
             memory=self.shard_memory,
             process=executor.report_process(),

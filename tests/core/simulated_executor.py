@@ -9,17 +9,16 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from coordinator.core import commands
+from coordinator.core.model.reports import ProcessSignals, TrafficReport
 from coordinator.core.model.types import CloseCause, ExecutorProfile, ExecutorStatus
 from coordinator.core.state.assignments import Assignment
-from coordinator.core.tracking.heartbeat import Traffic
-from coordinator.core.tracking.loads.tracker import ProcessSignals
 from tests.core import command_builders as cmd
 
 CLOCK_ERROR = 0.01
 """The difference between clock rates that leases allow for."""
 UNDECLARED_CAPACITY = 1.0
 """An executor with this capacity sends heartbeats that declare none."""
-NO_TRAFFIC = Traffic(0, 0, {}, 0.0, 0, 0.0, {})
+NO_TRAFFIC = TrafficReport(0, 0, {}, 0.0, 0, 0.0, {})
 
 
 @dataclass
@@ -125,12 +124,12 @@ class SimExecutor:
         """
         return self.lease_renewed_at + self.lease_length_s * (1 - CLOCK_ERROR) / self.clock_rate
 
-    def traffic(self, now: float) -> Traffic | None:
+    def traffic(self, now: float) -> TrafficReport | None:
         """Like a web worker, it reports the executors that have not responded for 2.5 s."""
         if self.unreachable_since is None:
             return None
         ages = {name: now - at for name, at in self.unreachable_since.items() if now - at >= 2.5}
-        return NO_TRAFFIC._replace(unreachable=ages, **self.report_store(now))
+        return TrafficReport(unreachable=ages, **self.report_store(now))
 
     def has_lease(self, now: float) -> bool:
         return self.is_alive and now < self.lease_end

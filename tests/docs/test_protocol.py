@@ -19,10 +19,8 @@ from coordinator.api.schemas.data_plane import (
     HeartbeatRequest,
     HeartbeatResponse,
     RoutingResponse,
-    RunningWork,
-    TaskFailures,
-    TrafficReport,
 )
+from coordinator.core.model.reports import RunningWork, TaskFailures, TrafficReport
 from shard_coordinator import shard_for
 from tests.api.responses import OPENAPI_DOCUMENT
 from tests.docs.pages import ROOT

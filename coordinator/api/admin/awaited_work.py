@@ -7,10 +7,10 @@ from typing import Final
 from coordinator.api.schemas.data_plane import SchedulingStatus
 from coordinator.api.schemas.executors import AwaitedWork
 from coordinator.core.model.actions import targets_of
+from coordinator.core.model.reports import RunningWork
 from coordinator.core.model.shard import Shard
 from coordinator.core.model.types import Executor
 from coordinator.core.state.namespace import NamespaceState
-from coordinator.core.tracking.heartbeat import Work
 from coordinator.core.tracking.soft_state import SoftState
 
 LISTED_MAX: Final = 10
@@ -64,7 +64,7 @@ def _has_unfinished_drain(namespace: NamespaceState, executor: Executor) -> bool
     return any(drain.finished_ms is None for drain in drains)
 
 
-def _view(executor: str, key: str | None, work: Work) -> AwaitedWork:
+def _view(executor: str, key: str | None, work: RunningWork) -> AwaitedWork:
     return AwaitedWork(
         executor=executor,
         key=key,

@@ -17,7 +17,7 @@ from coordinator.api.dispatch.context import RequestContext, timestamp
 from coordinator.api.dispatch.parameters import BY_HOST, EXECUTOR, NS
 from coordinator.api.dispatch.route import LeaderForwarding, Parameter
 from coordinator.api.http.problems import ApiError
-from coordinator.api.schemas.data_plane import ProcessSignals, SchedulingStatus
+from coordinator.api.schemas.data_plane import SchedulingStatus
 from coordinator.api.schemas.executors import (
     CordonView,
     EvictRequest,
@@ -182,15 +182,6 @@ def _executor_view(
     owned = namespace.owned(executor.id)
     usage = live_limits(namespace, lambda _: executor).usage[executor.id]
     health = None if soft is None else executor_health(namespace, soft, executor.id, now)
-    signals = None
-    if stats and (process := stats.process):
-        signals = ProcessSignals(
-            process.cpu_cores,
-            process.event_loop_lag_s,
-            process.backlog,
-            process.busy_ratio,
-            process.move_pause_s,
-        )
     return ExecutorView(
         executor=executor.id,
         status=shown_status(namespace, soft, executor, now),
@@ -220,7 +211,7 @@ def _executor_view(
         releasing=sum(s.state is ShardState.RELEASING for s in namespace.outgoing(executor.id)),
         waiting=oldest(work_of_executor(namespace, soft, executor, now)),
         heartbeat_age_s=stats.heartbeat_age_s if stats else None,
-        process=signals,
+        process=stats.process if stats else None,
         joined_at=timestamp(executor.joined_at_ms),
         drain=drain.id if drain else None,
         cordon=cordon_view(namespace.cordon_of(executor)),

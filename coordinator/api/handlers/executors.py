@@ -8,7 +8,7 @@ from typing import Any, Final, cast
 
 from aiohttp import web
 from msgspec import UNSET, Raw
-from msgspec.structs import asdict, replace
+from msgspec.structs import replace
 
 from coordinator.api.auth.permissions import Caller
 from coordinator.api.dispatch.context import AppContext, BaseContext, RequestContext
@@ -25,12 +25,11 @@ from coordinator.api.schemas.data_plane import (
     CursorResponse,
     HeartbeatRequest,
     HeartbeatResponse,
-    RunningWork,
-    TrafficReport,
 )
 from coordinator.core.commands import Acknowledge, EndShards, FailedStop, RecordFailedStops, Refused
 from coordinator.core.commands.outcomes import incarnation_closed
 from coordinator.core.model.events import EVENTS_PER_KIND_MAX
+from coordinator.core.model.reports import RunningWork, TrafficReport
 from coordinator.core.model.shard import KEY_BYTES_MAX, key_error
 from coordinator.core.model.types import (
     Claim,
@@ -43,14 +42,7 @@ from coordinator.core.rules.retirement import is_kept
 from coordinator.core.state.assignments import release_cause
 from coordinator.core.state.namespace import ExecutorView, NamespaceState
 from coordinator.core.tracking.failures.last_errors import ERROR_CHARS_MAX, one_line
-from coordinator.core.tracking.heartbeat import (
-    ERROR_CAUSES,
-    Heartbeat,
-    KeyListReport,
-    Traffic,
-    Work,
-)
-from coordinator.core.tracking.loads.tracker import ProcessSignals
+from coordinator.core.tracking.heartbeat import ERROR_CAUSES, Heartbeat
 from coordinator.leader.heartbeats import ConfirmedTerm, HeartbeatResult
 from coordinator.store.watches import DELTA
 
@@ -182,9 +174,9 @@ def _authorized_heartbeat(ctx: BaseContext, body: HeartbeatRequest) -> Heartbeat
         job_ages=body.job_ages,
         child_errors=body.child_errors,
         memory=body.memory,
-        key_list=None if body.key_list is None else KeyListReport(**asdict(body.key_list)),
+        key_list=body.key_list,
         declares_capacity=body.capacity is not UNSET,
-        process=_signals(body),
+        process=body.process,
         predecessor_dead=body.predecessor_dead,
         last_held=body.last_held,
         lease_s=body.lease_ttl_s or 0.0,
@@ -193,27 +185,16 @@ def _authorized_heartbeat(ctx: BaseContext, body: HeartbeatRequest) -> Heartbeat
     )
 
 
-def _work(work: RunningWork) -> Work:
-    return Work(work.count, work.oldest_s, one_line(work.what, WORK_CHARS_MAX), work.left_s)
+def _work(work: RunningWork) -> RunningWork:
+    return replace(work, what=one_line(work.what, WORK_CHARS_MAX))
 
 
-def _traffic(report: TrafficReport) -> Traffic:
+def _traffic(report: TrafficReport) -> TrafficReport:
     errors: dict[str, int] = {}
     for given, count in report.errors.items():
         cause = given if given in ERROR_CAUSES else "other"
         errors[cause] = errors.get(cause, 0) + count
-    return Traffic(
-        local=report.local,
-        forwarded=report.forwarded,
-        errors=errors,
-        wait_s=report.wait_s,
-        keys=report.keys,
-        unsaved_s=report.unsaved_s,
-        unreachable=report.unreachable,
-        store_worked_s=report.store_worked_s,
-        store_failing_s=report.store_failing_s,
-        store_error=one_line(report.store_error, ERROR_CHARS_MAX),
-    )
+    return replace(report, errors=errors, store_error=one_line(report.store_error, ERROR_CHARS_MAX))
 
 
 def _heartbeat_response(app: AppContext, result: HeartbeatResult) -> HeartbeatResponse:
@@ -315,19 +296,6 @@ def _profile(body: HeartbeatRequest) -> ExecutorProfile:
         # This field is ignored unless the executor is leaving. Rejecting the heartbeat instead
         # would cost the lease.
         back_within_s=(body.back_within_s or 0.0) if is_leaving else 0.0,
-    )
-
-
-def _signals(body: HeartbeatRequest) -> ProcessSignals | None:
-    process = body.process
-    if process is None:
-        return None
-    return ProcessSignals(
-        process.cpu_cores,
-        process.event_loop_lag_s,
-        process.backlog,
-        process.busy_ratio,
-        process.move_pause_s,
     )
 
 

@@ -5,7 +5,8 @@ from typing import Literal
 from msgspec import UNSET, Struct, UnsetType
 
 from coordinator.api.schemas.actions import Lifetime, Reason
-from coordinator.api.schemas.data_plane import Incarnation, ProcessSignals, SchedulingStatus
+from coordinator.api.schemas.data_plane import Incarnation, SchedulingStatus
+from coordinator.core.model.reports import ProcessSignals
 
 
 class CordonRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

@@ -4,14 +4,9 @@ from typing import Annotated, Final
 
 from msgspec import Meta, Struct, structs
 
-from coordinator.api.schemas.data_plane import (
-    Incarnation,
-    JobName,
-    Measurement,
-    ShardKey,
-    ShortText,
-)
+from coordinator.api.schemas.data_plane import Incarnation, JobName
 from coordinator.core.model.jobs import JOBS_MAX, JobRecord
+from coordinator.core.model.reports import Measurement, ShardKey, ShortText
 from coordinator.core.queries.jobs import JobState
 from coordinator.core.tracking.job_runs import RunState
 

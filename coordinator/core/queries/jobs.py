@@ -6,9 +6,9 @@ from enum import StrEnum
 from typing import Final, NamedTuple
 
 from coordinator.core.model.jobs import OVERDUE_KEYS_MAX, JobRecord
+from coordinator.core.model.reports import JobReport
 from coordinator.core.model.shard import Shard, ShardState
 from coordinator.core.state.namespace import NamespaceState
-from coordinator.core.tracking.heartbeat import ReportedJob
 from coordinator.core.tracking.jobs import JobTracker
 
 LATE_S: Final = 10.0
@@ -92,7 +92,7 @@ def job_statuses(
                 yield _status(shard, record, reports.get(record.job), at_ms)
 
 
-def _status(shard: Shard, record: JobRecord, report: ReportedJob | None, at_ms: int) -> JobStatus:
+def _status(shard: Shard, record: JobRecord, report: JobReport | None, at_ms: int) -> JobStatus:
     if shard.state is ShardState.PARKED:
         return JobStatus(shard, record, JobState.PARKED)
     running_s = None if report is None else report.running.get(shard.key)
@@ -106,9 +106,7 @@ def _status(shard: Shard, record: JobRecord, report: ReportedJob | None, at_ms: 
     return JobStatus(shard, record, state, running_s)
 
 
-def _late_s(
-    shard: Shard, record: JobRecord, report: ReportedJob | None, at_ms: int
-) -> float | None:
+def _late_s(shard: Shard, record: JobRecord, report: JobReport | None, at_ms: int) -> float | None:
     """Take the owner's figure. Where it gives none, estimate one from the record."""
     if report is not None:
         is_named = shard.key in report.overdue or shard.key in report.running

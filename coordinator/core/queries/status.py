@@ -10,6 +10,7 @@ from coordinator.core.controller.balancing.planner_input import build_planner_in
 from coordinator.core.controller.fleet import build_fleet, load_distribution
 from coordinator.core.controller.health import backed_off
 from coordinator.core.health.exclusions import Fault
+from coordinator.core.model.reports import ProcessSignals
 from coordinator.core.planner import (
     FleetStats,
     HashBaseline,
@@ -22,7 +23,6 @@ from coordinator.core.planner.pools import pooled_bound
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.balancer import BalancePass, Facts
 from coordinator.core.tracking.capacity import has_known_capacity, is_saturated
-from coordinator.core.tracking.loads.tracker import ProcessSignals
 from coordinator.core.tracking.soft_state import SoftState
 
 HASHED_MAX: Final = 20_000

@@ -11,10 +11,11 @@ from coordinator.core.model.jobs import (
     with_report,
     without_abandoned,
 )
+from coordinator.core.model.reports import JobReport
 from coordinator.core.model.shard import Fate
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.failures.last_errors import ERROR_CHARS_MAX, one_line
-from coordinator.core.tracking.heartbeat import Heartbeat, ReportedJob
+from coordinator.core.tracking.heartbeat import Heartbeat
 from coordinator.core.tracking.job_runs import RunRequests
 
 LATENESS_TTL_S: Final = 30.0
@@ -27,7 +28,7 @@ class JobTracker:
     def __init__(self) -> None:
         self._unstored: dict[str, JobRecords] = {}
         self._lateness: dict[str, tuple[float, float]] = {}  # with the time of the report
-        self.reports: dict[str, Mapping[str, ReportedJob]] = {}
+        self.reports: dict[str, Mapping[str, JobReport]] = {}
         """By executor, once its jobs are known. Empty if it has none, or its kit is too old."""
         self._may_report: set[str] = set()  # the executors that have had `accepts_jobs` from us
         self.runs = RunRequests(self.obstacle)

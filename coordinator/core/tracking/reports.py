@@ -3,12 +3,13 @@
 from collections.abc import Collection, Mapping, Sequence
 from typing import Final
 
+from coordinator.core.model.reports import HeldShard
 from coordinator.core.model.shard import ShardState
 from coordinator.core.model.types import ExecutorStatus
 from coordinator.core.planner.model import UnusedShards
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.failures.tasks import TaskFailureTracker
-from coordinator.core.tracking.heartbeat import Heartbeat, ReportedShard
+from coordinator.core.tracking.heartbeat import Heartbeat
 from coordinator.core.tracking.loads.totals import ExecutorTotals
 from coordinator.core.tracking.loads.tracker import LoadTracker
 from coordinator.core.tracking.strays import StrayTracker
@@ -261,7 +262,7 @@ class ExecutorReports:
         self,
         namespace: NamespaceState,
         executor: str,
-        shards: Mapping[str, ReportedShard],
+        shards: Mapping[str, HeldShard],
         loads: list[float | None],
         at: float,
     ) -> bool:

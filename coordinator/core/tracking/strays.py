@@ -12,9 +12,9 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Final
 
+from coordinator.core.model.reports import HeldShard
 from coordinator.core.model.shard import key_error
 from coordinator.core.state.namespace import NamespaceState
-from coordinator.core.tracking.heartbeat import ReportedShard
 
 PATIENCE_INTERVALS: Final = 2.0
 """Heartbeat intervals until a repeated report counts: longer than any heartbeat attempt."""
@@ -42,7 +42,7 @@ class StrayTracker:
     def __len__(self) -> int:
         return sum(map(len, self._reports.values()))
 
-    def record_report(self, executor: str, strays: Mapping[str, ReportedShard], at: float) -> None:
+    def record_report(self, executor: str, strays: Mapping[str, HeldShard], at: float) -> None:
         """Replace the executor's suspected strays with those in its latest report.
 
         Invalid keys are ignored: no executor can own them, and they would bloat the events.

@@ -11,9 +11,10 @@ from math import inf
 from typing import Final, NamedTuple
 
 from coordinator.core.health.verdict import Evidence
+from coordinator.core.model.reports import TrafficReport
 from coordinator.core.planner.cover import Pair
 from coordinator.core.state.namespace import NamespaceState
-from coordinator.core.tracking.heartbeat import Heartbeat, Traffic
+from coordinator.core.tracking.heartbeat import Heartbeat
 
 RESPONSE_S: Final = 2.0
 """The time that a running worker gets to respond to another, which probes it every second."""
@@ -46,7 +47,7 @@ class RecentCounts(NamedTuple):
 
 class _Sample(NamedTuple):
     at: float
-    traffic: Traffic
+    traffic: TrafficReport
 
 
 @dataclass(slots=True)
@@ -147,12 +148,12 @@ class TrafficTracker:
         """Drop the report of an incarnation that has ended."""
         self._workers.pop(executor, None)
 
-    def of(self, executor: str) -> Traffic | None:
+    def of(self, executor: str) -> TrafficReport | None:
         """The executor's last report."""
         worker = self._workers.get(executor)
         return None if worker is None else worker.last.traffic
 
-    def reports(self) -> Iterator[tuple[str, Traffic]]:
+    def reports(self) -> Iterator[tuple[str, TrafficReport]]:
         """Yield each worker's name and last report."""
         return ((name, worker.last.traffic) for name, worker in self._workers.items())
 

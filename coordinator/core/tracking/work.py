@@ -2,14 +2,15 @@
 
 from collections import Counter
 from collections.abc import Iterator
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Final
 
+from coordinator.core.model.reports import RunningWork
 from coordinator.core.model.shard import Shard, ShardState
 from coordinator.core.model.types import Executor
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.failures.last_errors import ERROR_CHARS_MAX, one_line
-from coordinator.core.tracking.heartbeat import Heartbeat, Work
+from coordinator.core.tracking.heartbeat import Heartbeat
 
 WITHDRAWN_HOLD_S: Final = 60.0
 """How long balancing leaves a shard alone after its move was withdrawn."""
@@ -20,18 +21,19 @@ class _Report:
     """The work in an executor's last heartbeat."""
 
     busy: frozenset[str]
-    waiting: dict[str, Work]
-    other: Work | None
+    waiting: dict[str, RunningWork]
+    other: RunningWork | None
     job_ages: dict[str, float]
     child_errors: dict[str, str]
     at: float
     drain: str | None
     """The ID of the drain that covered the executor when the heartbeat arrived."""
 
-    def aged(self, work: Work, now: float) -> Work:
+    def aged(self, work: RunningWork, now: float) -> RunningWork:
         age_s = max(0.0, now - self.at)
         left_s = None if work.left_s is None else max(0.0, work.left_s - age_s)
-        return replace(work, oldest_s=work.oldest_s + age_s if work.count else 0.0, left_s=left_s)
+        oldest_s = work.oldest_s + age_s if work.count else 0.0
+        return RunningWork(work.count, oldest_s, work.what, left_s)
 
 
 class WorkTracker:
@@ -104,7 +106,7 @@ class WorkTracker:
         report = self._reports.get(shard.executor or "")
         return None if report is None else report.child_errors.get(shard.key)
 
-    def waiting_for(self, shard: Shard, now: float) -> Work | None:
+    def waiting_for(self, shard: Shard, now: float) -> RunningWork | None:
         """The work that the shard's move waits for, if any."""
         report = self._waiting_report(shard) if _may_wait(shard) else None
         return None if report is None else report.aged(report.waiting[shard.key], now)
@@ -135,7 +137,9 @@ class WorkTracker:
         report = self._reports.get(shard.executor or "")
         return report if report is not None and shard.key in report.waiting else None
 
-    def other_work(self, namespace: NamespaceState, executor: Executor, now: float) -> Work | None:
+    def other_work(
+        self, namespace: NamespaceState, executor: Executor, now: float
+    ) -> RunningWork | None:
         """The work outside shards that a drain of the executor waits for, if any.
 
         A report from before the drain does not show that there is none, so `count` can be 0.

@@ -8,13 +8,14 @@ from dataclasses import replace
 from itertools import permutations, product
 
 import pytest
+from msgspec import structs
 
 from coordinator.core import commands
 from coordinator.core.model.policy import Policy
 from coordinator.core.model.pools import Pool
+from coordinator.core.model.reports import ProcessSignals, TrafficReport
 from coordinator.core.model.types import ExecutorStatus, TargetKind
 from coordinator.core.rules import admin
-from coordinator.core.tracking.loads.tracker import ProcessSignals
 from coordinator.core.tracking.traffic import TrafficTracker
 from tests.core import command_builders as cmd
 from tests.core.builders import namespace_of, state_with
@@ -175,7 +176,7 @@ def test_a_report_counts_only_while_its_target_is_running(heartbeats, is_confirm
         for at, lag in [(-1, 0), *heartbeats]
     ]
     for at in (0, 2, 3.5):
-        traffic = NO_TRAFFIC._replace(unreachable={"e2": at + 2.5})
+        traffic = TrafficReport(unreachable={"e2": at + 2.5})
         beats.append(build_heartbeat("e1", received_at=at, traffic=traffic))
     for heartbeat in sorted(beats, key=lambda one: one.received_at):
         tracker.record(namespace, heartbeat)
@@ -216,7 +217,7 @@ def test_reports_that_never_settle_only_delay_the_choice(monkeypatch):
 
     def with_busy_peer(worker, now):
         report = traffic(worker, now)
-        return report._replace(unreachable={**report.unreachable, "b1": 0.1})
+        return structs.replace(report, unreachable={**report.unreachable, "b1": 0.1})
 
     monkeypatch.setattr(SimExecutor, "traffic", with_busy_peer)
     assert cut_off(world.run_for(seconds=18)) == C
@@ -341,7 +342,7 @@ def test_rates_and_old_unsaved_changes_are_shown(monkeypatch):
     def traffic(_worker, now):
         age_s = now - began_at
         counts = {"local": round(10 * age_s), "forwarded": round(30 * age_s)}
-        return NO_TRAFFIC._replace(**counts, errors={"store": round(5 * age_s)}, unsaved_s=age_s)
+        return TrafficReport(**counts, errors={"store": round(5 * age_s)}, unsaved_s=age_s)
 
     monkeypatch.setattr(SimExecutor, "traffic", traffic)
     tracker = world.run_for(seconds=50).soft_state.traffic

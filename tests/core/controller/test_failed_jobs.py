@@ -9,9 +9,9 @@ from statistics import median_high
 
 import pytest
 
-from coordinator.api.schemas.data_plane import JobFailure, JobReport, TaskFailures
 from coordinator.core.controller.health import backed_off
 from coordinator.core.health.jobs import FailedJob, JobStatus, is_outage
+from coordinator.core.model.reports import JobFailure, JobReport, TaskFailures
 from coordinator.core.queries.shard_health import Health, all_failing_keys, namespace_health
 from tests.core import command_builders as cmd
 from tests.core.controller.test_regressions import regressions

@@ -4,12 +4,13 @@ from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
+from msgspec import structs
 
 from coordinator.core.controller.balancing.obstacles import find_bans
 from coordinator.core.controller.key_lists import listed_elsewhere
 from coordinator.core.health.retries import FailedShard
+from coordinator.core.model.reports import KeyListRecord
 from coordinator.core.model.types import ExecutorStatus
-from coordinator.core.tracking.heartbeat import KeyListReport
 from tests.core.controller_world import World, fast_balancing_policy
 from tests.core.queries.world_queries import explain_shard
 
@@ -25,11 +26,11 @@ class ListWorld(World):
 
     def _next_heartbeat(self, executor):
         keys = sorted(self.lacks.get(executor.name, ()))
-        report = KeyListReport(
+        report = KeyListRecord(
             str(keys), unlisted=keys, declined=keys, is_stale=executor.name in self.stale
         )
         if executor.name in self.unread:
-            report = KeyListReport("", is_stale=True)
+            report = KeyListRecord("", is_stale=True)
         return replace(super()._next_heartbeat(executor), key_list=report)
 
     def heartbeat_of(self, name):
@@ -106,7 +107,7 @@ def test_executors_that_are_leaving_or_have_no_list_keep_no_key(world):
 def test_the_keys_of_ended_shards_are_forgotten(world):
     lists, heartbeat = world.soft_state.key_lists, world.heartbeat_of("e1")
     for key in "abcd":
-        heartbeat.key_list = heartbeat.key_list._replace(unlisted=[key])
+        heartbeat.key_list = structs.replace(heartbeat.key_list, unlisted=[key])
         lists.record(SimpleNamespace(shards={key}), heartbeat)
     assert [key for key in "abcd" if not lists.is_listed(key)] == ["d"]
 

@@ -8,10 +8,10 @@ import pytest
 from coordinator.core.controller.balancing.relief import expects_relief
 from coordinator.core.controller.fleet import build_fleet
 from coordinator.core.model.policy import BalanceBy, BalancerMode
+from coordinator.core.model.reports import ProcessSignals
 from coordinator.core.queries.explain import explain
 from coordinator.core.queries.pools import executors_needed
 from coordinator.core.tracking.capacity import is_saturated
-from coordinator.core.tracking.loads.tracker import ProcessSignals
 from tests.core import command_builders as cmd
 from tests.core.builders import balancer_policy
 from tests.core.controller_world import World

@@ -11,6 +11,7 @@ import pytest
 from coordinator.core import commands
 from coordinator.core.controller.health import backed_off
 from coordinator.core.health.verdict import Signal
+from coordinator.core.model.reports import KeyListRecord
 from coordinator.core.model.shard import ShardState
 from coordinator.core.queries.conditions.balancing import why_idle
 from coordinator.core.queries.conditions.executors import SLOW_START_S
@@ -23,7 +24,6 @@ from coordinator.core.queries.shard_health import (
 )
 from coordinator.core.tracking.failures import last_errors
 from coordinator.core.tracking.failures.last_errors import LastErrors
-from coordinator.core.tracking.heartbeat import KeyListReport
 from coordinator.core.tracking.intake import record_heartbeat
 from tests.core import command_builders as cmd
 from tests.core.controller_world import NO_BALANCING, World, fast_balancing_policy
@@ -397,7 +397,7 @@ def test_a_parked_shard_stays_blamed_through_an_election_and_a_retry_until_it_is
         assert world.soft_state.failures.is_blamed(world.namespace.shards["0"])
         world.run_for(1)
     assert len(world.leader_commands(commands.ParkPoison)) == 2
-    key_list = KeyListReport("digest", updated=("0", "1"))
+    key_list = KeyListRecord("digest", updated=("0", "1"))
     heartbeat = replace(world._next_heartbeat(world.executors["e1"]), key_list=key_list)
     record_heartbeat(world.namespace, world.soft_state, heartbeat)
     assert world.run_for(1.5).owners["0"]

@@ -14,8 +14,8 @@ against simulated executors in virtual time.
 import pytest
 
 from coordinator.core.model.policy import BalanceBy, BudgetScope
+from coordinator.core.model.reports import ProcessSignals
 from coordinator.core.tracking.capacity import is_saturated
-from coordinator.core.tracking.loads.tracker import ProcessSignals
 from coordinator.core.tracking.overload import WAIT_MAX_S
 from coordinator.core.tracking.urgency import HOT_S
 from tests.core import command_builders as cmd

@@ -2,12 +2,12 @@
 
 import pytest
 
+from coordinator.core.model.reports import TrafficReport
 from coordinator.core.model.shard import Cause, Shard, ShardState, Strike, StrikeKind, poison_note
 from coordinator.core.queries.failures import describe_errors, error_pattern, last_error, shown_note
 from coordinator.core.queries.shard_health import all_failing_keys
 from tests.core.controller_world import World
 from tests.core.queries.test_faults import send_heartbeat
-from tests.core.simulated_executor import NO_TRAFFIC
 
 
 @pytest.mark.parametrize(
@@ -55,6 +55,6 @@ def test_a_shard_that_is_parked_after_crashes_says_so():
 
 def test_the_shards_of_an_executor_without_its_store_have_the_stores_error():
     world = World(executors=2, shards=2).run_until_settled()
-    send_heartbeat(world, "e1", traffic=NO_TRAFFIC._replace(store_failing_s=3, store_error="down"))
+    send_heartbeat(world, "e1", traffic=TrafficReport(store_failing_s=3, store_error="down"))
     (key,) = all_failing_keys(world.namespace, world.soft_state)
     assert last_error(world.soft_state, world.namespace.shards[key], 9) == ("down", "e1", 9)

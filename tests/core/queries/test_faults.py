@@ -7,13 +7,14 @@ import pytest
 from coordinator.core import commands
 from coordinator.core.model.events import StopFailure
 from coordinator.core.model.policy import HandoffPolicy
+from coordinator.core.model.reports import TrafficReport
 from coordinator.core.model.types import CloseCause
 from coordinator.core.queries.conditions.model import Severity
 from coordinator.core.tracking.intake import record_heartbeat
 from tests.core import command_builders as cmd
 from tests.core.controller_world import NO_BALANCING, World
 from tests.core.queries.test_holds import holds_by_name
-from tests.core.simulated_executor import NO_TRAFFIC, SimExecutor
+from tests.core.simulated_executor import SimExecutor
 
 
 def warning(world: World, kind: str) -> str:
@@ -154,7 +155,7 @@ def test_a_handoff_is_stuck_after_two_minutes():
 )
 def test_requests_fail_if_over_one_percent_get_a_server_error(monkeypatch, cause, per_s, is_fault):
     def traffic(_worker, now):
-        return NO_TRAFFIC._replace(local=round(100 * now), errors={cause: round(per_s * now)})
+        return TrafficReport(local=round(100 * now), errors={cause: round(per_s * now)})
 
     monkeypatch.setattr(SimExecutor, "traffic", traffic)
     world = settled_world(executors=1).run_for(seconds=20)

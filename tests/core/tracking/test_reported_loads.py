@@ -18,9 +18,9 @@ import random
 
 import pytest
 
+from coordinator.core.model.reports import ProcessSignals
 from coordinator.core.model.types import NamespaceKind
 from coordinator.core.tracking.intake import record_heartbeat
-from coordinator.core.tracking.loads.tracker import ProcessSignals
 from tests.core import command_builders as cmd
 from tests.core.builders import (
     acknowledge_release,

@@ -5,7 +5,8 @@ Heartbeats carry those signals as `ProcessSignals`, and `LoadTracker.observe_pro
 
 import pytest
 
-from coordinator.core.tracking.loads.tracker import LoadTracker, ProcessSignals
+from coordinator.core.model.reports import ProcessSignals
+from coordinator.core.tracking.loads.tracker import LoadTracker
 
 
 def test_the_latest_saturation_signals_are_kept_until_the_executor_restarts() -> None:

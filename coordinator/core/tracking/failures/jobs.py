@@ -5,11 +5,12 @@ from math import inf
 from typing import Final
 
 from coordinator.core.health.jobs import FailedJob, JobStatus, MovedJob
+from coordinator.core.model.reports import JobReport
 from coordinator.core.planner.whatif import median
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.failures.crashes import PROBATION_S
 from coordinator.core.tracking.failures.tasks import FailureSeries
-from coordinator.core.tracking.heartbeat import Heartbeat, ReportedJob
+from coordinator.core.tracking.heartbeat import Heartbeat
 
 UNNAMED: Final = ""
 """Stands for all jobs of a kit of 0.7.0, which reports only the shards that have a failing job."""
@@ -127,7 +128,7 @@ def _uptime_s(namespace: NamespaceState, heartbeat: Heartbeat) -> float:
     return (heartbeat.at_ms - namespace.executors[heartbeat.executor].joined_at_ms) / 1000
 
 
-def _status(report: ReportedJob, heartbeat: Heartbeat, uptime_s: float) -> JobStatus:
+def _status(report: JobReport, heartbeat: Heartbeat, uptime_s: float) -> JobStatus:
     now = heartbeat.received_at
 
     def time_of(age_s: float | None) -> float:

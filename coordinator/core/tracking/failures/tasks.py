@@ -8,10 +8,11 @@ from typing import Final, NamedTuple
 
 from coordinator.core.health.retries import PROOF_S, FailedShards, Standing
 from coordinator.core.health.verdict import Evidence, Signal
+from coordinator.core.model.reports import TaskFailures
 from coordinator.core.model.shard import Shard
 from coordinator.core.planner.whatif import median
 from coordinator.core.state.namespace import NamespaceState
-from coordinator.core.tracking.heartbeat import Heartbeat, ReportedFailures
+from coordinator.core.tracking.heartbeat import Heartbeat
 
 FAILING_MIN_S: Final = 30.0
 """A task keeps failing once its failures span this period. That outlasts the restart of a database,
@@ -229,7 +230,7 @@ class TaskFailureTracker:
 
 
 def _updated(
-    before: FailureSeries | None, epoch: int, report: ReportedFailures, now: float
+    before: FailureSeries | None, epoch: int, report: TaskFailures, now: float
 ) -> tuple[FailureSeries, int]:
     """The series after a report, and the number of new failures."""
     first_at, last_at, new_failures = now - report.for_s, now - report.running_s, report.count
@@ -259,7 +260,7 @@ def _updated(
     return series, new_failures
 
 
-def _signal(report: ReportedFailures, *, is_unclear: bool) -> Signal | None:
+def _signal(report: TaskFailures, *, is_unclear: bool) -> Signal | None:
     """What repeated failures are evidence of, until an attempt has outlasted the last one."""
     margin = HANG_MARGIN if report.needs_job else 1.0
     if report.count == 1 or report.did_work or report.running_s >= margin * report.ran_s + PROOF_S:

@@ -11,6 +11,7 @@ from math import exp, fsum, inf
 from operator import truediv
 from typing import cast
 
+from coordinator.core.model.reports import ProcessSignals
 from coordinator.core.tracking.loads.shift import SAMPLE_S, LoadShift
 from coordinator.core.tracking.loads.table import (
     BLOCK_MAX,
@@ -46,17 +47,6 @@ STRAINED_REPORTS = 3
 
 # Marks a shard missing from a report. None means listed without a load.
 _ABSENT = -1.0
-
-
-@dataclass(slots=True)
-class ProcessSignals:
-    """Saturation signals of an executor process. Unlike load, they are not clipped at capacity."""
-
-    cpu_cores: float | None = None
-    event_loop_lag_s: float | None = None
-    backlog: float | None = None
-    busy_ratio: float | None = None
-    move_pause_s: float | None = None
 
 
 @dataclass(slots=True)

@@ -1,0 +1,131 @@
+"""The parts of a heartbeat. The API decodes and publishes them, and the core reads them."""
+
+from typing import Annotated
+
+from msgspec import Meta, Struct
+
+from coordinator.core.model.jobs import OVERDUE_KEYS_MAX
+from coordinator.core.model.types import EPOCH_MAX
+
+Measurement = Annotated[float, Meta(ge=0, le=1_000_000_000_000)]
+Epoch = Annotated[int, Meta(ge=0, le=EPOCH_MAX)]
+Count = Annotated[int, Meta(ge=0, le=EPOCH_MAX)]
+ShardKey = Annotated[str, Meta(min_length=1, max_length=256)]
+ReportedKeys = Annotated[tuple[ShardKey, ...], Meta(max_length=16_384)]
+ShortText = Annotated[str, Meta(pattern=r"^[^\x00-\x1f\x7f-\x9f]{0,256}$(?!\n)")]
+
+
+class HeldShard(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
+    """A shard that the executor holds."""
+
+    epoch: Epoch  #: The epoch from the assignment.
+    load: Measurement | None = None
+    """Mean load since the last report, in capacity units. Omit it if there is no measurement."""
+
+
+class ProcessSignals(Struct, frozen=True, gc=False, forbid_unknown_fields=True, omit_defaults=True):
+    """Signs that a process is saturated. They do not count as load."""
+
+    cpu_cores: Measurement | None = None  #: CPU use of the whole process, in cores.
+    event_loop_lag_s: Measurement | None = None  #: Event loop delay in seconds.
+    backlog: Measurement | None = None  #: Amount of queued work.
+    busy_ratio: Annotated[float, Meta(ge=0, le=1)] | None = None
+    """The share of the time since the last heartbeat in which the process computed, was blocked or
+    was throttled. At 1 it has no time left. Needs `accepts_extensions`."""
+    move_pause_s: Measurement | None = None
+    """How long a shard's stop and start usually take together. Needs `accepts_extensions`."""
+
+
+class RunningWork(Struct, frozen=True, gc=False, forbid_unknown_fields=True, omit_defaults=True):
+    """Running work, such as requests or jobs, that a move or a drain waits for."""
+
+    count: Annotated[int, Meta(ge=0, le=EPOCH_MAX)]  #: Number of requests or jobs.
+    oldest_s: Measurement = 0.0  #: How long the oldest has run.
+    what: str = ""  #: Describes the oldest for operators. The first 128 characters are kept.
+    left_s: Measurement | None = None  #: Seconds until the executor interrupts it, if it does.
+
+
+class TaskFailures(Struct, frozen=True, gc=False, forbid_unknown_fields=True, omit_defaults=True):
+    """The consecutive failures of a held shard's task, which the executor restarts."""
+
+    count: Annotated[int, Meta(ge=1, le=EPOCH_MAX)]  #: Number of failures.
+    for_s: Measurement  #: Seconds since the first of them.
+    ran_s: Measurement = 0.0  #: How long the last failed attempt ran.
+    running_s: Measurement = 0.0  #: How long the current attempt has run; 0 between attempts.
+    did_work: bool | None = None
+    """Whether work was done in or since the last failed attempt. Needs `accepts_notice`."""
+    needs_job: bool = False
+    """A job has failed, and none has succeeded since, so the shard counts as failing however long
+    it runs. This and the next two fields need `accepts_extensions`."""
+    may_have_worked: bool = False  #: The shard must not be parked for the last failed attempt.
+    worked_before: bool = False  #: A job succeeded on this executor before the first failure.
+    error: str = ""
+    """The last error. The first 256 characters are kept. If omitted, the previous one stays."""
+    fence_epoch: Epoch = 0  #: The epoch in the store, if its fence rejected a write.
+    is_scheduled: bool = False
+    """It is a scheduled job, for which no shard is given up. Needs `accepts_extensions`."""
+
+
+class JobFailure(Struct, frozen=True, gc=False, forbid_unknown_fields=True, omit_defaults=True):
+    """A shard whose last run of a scheduled job has failed."""
+
+    for_s: Measurement
+    """Seconds since its first failed run here began, or else since the shard arrived."""
+    last_s: Measurement | None = None
+    """Seconds since its last failed run here began, if there was one."""
+    ran_s: Measurement = 0.0  #: How long that run took.
+    is_inherited: bool = False  #: Whether it was failing when the shard arrived.
+
+
+class JobReport(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+    """How one scheduled job fares on an executor."""
+
+    shards: Count = 0  #: The shards for which the job is on.
+    failing: Count = 0  #: Those whose last run has failed, here or on an earlier owner.
+    regressed: Count = 0  #: Those of them that began to fail here.
+    late: Count = 0  #: The shards whose run is overdue and has not begun, except retries.
+    worked_s: Measurement | None = None  #: Seconds since a run last succeeded, if any has.
+    failing_s: Measurement = 0.0  #: The median `for_s` of all failing shards.
+    period_s: Measurement = 0.0  #: The time between the due times of a failing shard.
+    failures: Annotated[dict[str, JobFailure], Meta(max_length=100)] = {}
+    """By key, the failing shards with the lowest `for_s`."""
+    schedule: str = ""  #: A description for operators. The first 256 characters are shown.
+    running: Annotated[dict[str, Measurement], Meta(max_length=1000)] = {}
+    """By key, the ages of the oldest runs that are under way, in seconds."""
+    overdue: Annotated[dict[str, Measurement], Meta(max_length=OVERDUE_KEYS_MAX)] = {}
+    """By key, the longest waits of 10 s or more, for a slot or for the run before."""
+
+
+class TrafficReport(Struct, frozen=True, forbid_unknown_fields=True):
+    """An executor's requests. The counts and `wait_s` are totals since its process started."""
+
+    local: Count = 0  #: Keyed requests that it received and ran itself.
+    forwarded: Count = 0  #: Keyed requests that it received and passed on.
+    errors: Annotated[dict[str, Count], Meta(max_length=64)] = {}
+    """The error responses that it produced, by cause. An unknown cause counts as `other`."""
+    wait_s: Measurement = 0.0  #: The time that requests spent waiting for a shard.
+    keys: Count = 0  #: Keys in memory.
+    unsaved_s: Measurement = 0.0  #: The age of the oldest unsaved change.
+    unreachable: Annotated[dict[str, Measurement], Meta(max_length=64)] = {}
+    """By executor name, for how many seconds this executor has had no response from it."""
+    store_worked_s: Measurement | None = None
+    """Seconds since a call to its store last succeeded; null if none has. Send the `store_*` fields
+    only after a response with `accepts_store`: older nodes reject them."""
+    store_failing_s: Measurement | None = None
+    """For how many seconds it has been unable to use its store; null if it can."""
+    store_error: str = ""  #: The store's last error. The first 256 characters are kept.
+
+
+class KeyListRecord(Struct, frozen=True, forbid_unknown_fields=True):
+    """How an executor's list of keys differs from the namespace's shards."""
+
+    digest: ShortText  #: Equal for executors that list the same keys, and only for those.
+    unlisted: ReportedKeys = ()
+    """Existing shards that the list lacks. The leader adds up the reports for one digest, and keeps
+    these shards off its executors while another executor lists them."""
+    declined: ReportedKeys = ()  #: Own unlisted shards, to move to an executor that lists them.
+    updated: ReportedKeys = ()
+    """Keys whose settings have changed. Their backoff or automatic park ends."""
+    is_stale: bool = False
+    """The last read failed or is overdue, so the list attracts no shards. With an empty `digest`,
+    the first read is in progress, and other executors are preferred. Needs `accepts_extensions`."""
