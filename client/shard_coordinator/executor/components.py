@@ -123,7 +123,7 @@ def build_components(
         connection,
         incarnation=incarnation,
         accepts_failed_stops=lambda: heartbeats.reports_stops,
-        accepts_fence_epochs=lambda: heartbeats.reports_failures,
+        accepts_fence_epochs=lambda: heartbeats.features.accepts_failing,
         rng=rng,
         on_closed=on_closed,
     )

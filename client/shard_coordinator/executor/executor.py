@@ -353,7 +353,7 @@ class Executor:
     @property
     def is_cut_off(self) -> bool:
         """Whether the coordinator moves its shards away, because of a fault in its `Traffic`."""
-        return self._components.heartbeats.is_cut_off
+        return self._components.heartbeats.response.is_cut_off
 
     @property
     def continues_on_lease_loss(self) -> bool:

@@ -108,7 +108,7 @@ class GracefulShutdown:
         while (
             not runner.reconciler.is_empty
             and runner.state is LeaseState.CONNECTED
-            and heartbeats.can_hand_off
+            and heartbeats.response.can_hand_off
         ):
             now = self._clock()
             if has_warmup and (runner.live_count < remaining or runner.pending_callbacks):

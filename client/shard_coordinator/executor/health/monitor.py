@@ -113,11 +113,13 @@ class HealthMonitor:
             return _NOT_JOINED
         if not self._has_lease():
             return "the lease has expired"
-        return "the executor cannot reach its store or peers" if self._heartbeats.is_cut_off else ""
+        if self._heartbeats.response.is_cut_off:
+            return "the executor cannot reach its store or peers"
+        return ""
 
     def _update(self) -> None:
-        runner, now = self._runner, self._clock()
-        if (response := self._heartbeats.last_response) is None:
+        runner, response, now = self._runner, self._heartbeats.response, self._clock()
+        if not self._heartbeats.has_response:
             return
         started, failures = runner.started(), runner.failures.report(now)
         failing = {

@@ -178,8 +178,8 @@ class JobRecords:
         return 0.0 if has_more else response.interval_s
 
     def _runs_to_report(self) -> list[RequestedRun]:
-        leader = self._components.heartbeats.last_response
-        if leader is not None and not leader.accepts_jobs:
+        heartbeats = self._components.heartbeats
+        if heartbeats.has_response and not heartbeats.response.accepts_jobs:
             self._unreported.clear()  # a node of 0.7.0 would refuse the records with them
         return list(islice(self._unreported.values(), _RUNS_MAX))
 

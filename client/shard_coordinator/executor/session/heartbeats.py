@@ -38,6 +38,7 @@ _UNDO_BY_STATUS: Final = {"cordoned": "uncordon", "draining": "undrain", "draine
 # The API's defaults, used until the first response.
 _LEASE_TTL_S: Final = 10.0
 _INTERVAL_S: Final = 2.0
+_NO_RESPONSE: Final = HeartbeatAnswer(_LEASE_TTL_S, _INTERVAL_S, cursor="")
 # The longest lease accepted, far above any valid policy. A corrupt response must not grant an
 # endless lease.
 _LEASE_TTL_MAX_S: Final = 86_400.0
@@ -81,13 +82,10 @@ class HeartbeatSender:
     ) -> None:
         self.incarnation = mint()
         self.status = "active"  # as reported by the coordinator
-        self.is_cut_off = False  # likewise
-        self.should_report_starts = False  # likewise
         self.follows_crash = False  # likewise, when this process first joined
         self.wants_probe = False  # set by the readiness check
         self.joined: Final = asyncio.Event()  # set by the first acknowledged heartbeat
         self.leave_acknowledged: Final = asyncio.Event()
-        self.can_hand_off = True  # false once the coordinator says that nobody takes the shards
         self.reports_stops = False  # whether the last response advertised support
         self.warning: Callable[[], str] = str  # returns a problem that operators should see
         self.key_list: Callable[[], KeyListReport | None] = lambda: None
@@ -95,7 +93,9 @@ class HeartbeatSender:
         self.on_key_list_response: Callable[[KeyListReport, list[str]], None] = lambda *_: None
         self.runs_tasks = False
         self.interval_s = _INTERVAL_S
-        self.last_response: HeartbeatAnswer | None = None
+        self.response = _NO_RESPONSE  # the last one
+        # The same, without the `accepts_*` flags that a rejected heartbeat has since disproved.
+        self.features = _NO_RESPONSE
         self.last_error: errors.ShardCoordinatorError | None = None
         self._profile: Final = profile
         self._connection: Final = connection
@@ -111,14 +111,6 @@ class HeartbeatSender:
         self._on_rejoin: Final = on_rejoin
         self._lease_ttl_s = _LEASE_TTL_S
         self._sequence = 0
-        self._sends_starting = False  # whether the last response advertised support
-        self._sends_waiting = False  # likewise
-        self._sends_traffic = False  # likewise
-        self.reports_failures = False  # likewise
-        self._sends_store = False  # likewise
-        self._sends_notice = False  # likewise
-        self._sends_extensions = False  # likewise
-        self._sends_jobs = False  # likewise
         self._is_joining = True
         self._is_leaving = False
         self._back_within_s: float | UnsetType = UNSET
@@ -139,9 +131,14 @@ class HeartbeatSender:
         self._wakeup.set()
 
     @property
+    def has_response(self) -> bool:
+        """Whether `response` came from a leader. Until then it holds defaults."""
+        return self.response is not _NO_RESPONSE
+
+    @property
     def has_unreported_interruptions(self) -> bool:
         """Whether the next heartbeat would report interrupted work."""
-        return self._sends_waiting and self._runner.waits.interrupted > 0
+        return self.features.accepts_waiting and self._runner.waits.interrupted > 0
 
     def may_continue(self) -> bool:
         """Whether shards may keep running after the lease expires.
@@ -203,12 +200,12 @@ class HeartbeatSender:
         sent_at = self._clock()
         heartbeat = self._build_heartbeat(sent_at)
         key_list = self.key_list()
-        if key_list is not None and not self._sends_extensions:
+        if key_list is not None and not self.features.accepts_extensions:
             key_list = replace(key_list, is_stale=False) if key_list.digest else None
-        if key_list is not None and self._sends_notice:
+        if key_list is not None and self.features.accepts_notice:
             heartbeat = replace(heartbeat, key_list=key_list)
         heartbeat, report = self._reports.complete(
-            heartbeat, sent_at, self.interval_s, with_starting=self._sends_starting
+            heartbeat, sent_at, self.interval_s, with_starting=self.features.accepts_starting
         )
         self._reports.schedule.set_interval(0.0)  # after a failure, the next heartbeat has a report
         call = calls.heartbeat(self._profile.namespace, self._profile.name, heartbeat)
@@ -245,7 +242,9 @@ class HeartbeatSender:
         )
         self._runner.give_up(renewal.give_up)
         # An older leader knows no other lists. A newer one must first receive the report.
-        if key_list is not None and (heartbeat.key_list is key_list or not self._sends_notice):
+        if key_list is not None and (
+            heartbeat.key_list is key_list or not self.features.accepts_notice
+        ):
             self.on_key_list_response(key_list, renewal.listed_elsewhere)
         self.joined.set()
         if was_leaving:
@@ -259,27 +258,28 @@ class HeartbeatSender:
         has_time_fields = process.busy_ratio is not UNSET or process.move_pause_s is not UNSET
         has_task_fields = has_did_work or rejected.job_ages or rejected.runs_tasks
         if rejected.jobs or rejected.wants_probe:
-            self._sends_jobs = False  # a node of 0.7.0 leads now
+            self.features = replace(self.features, accepts_jobs=False)  # 0.7.0 leads now
         elif has_time_fields or rejected.child_errors or _has_recovery_fields(rejected):
-            self._sends_extensions = False  # a node of 0.6.0 leads now
+            self.features = replace(self.features, accepts_extensions=False)  # 0.6.0 leads now
         elif has_task_fields or rejected.key_list is not UNSET or rejected.notice:
-            self._sends_notice = False  # a node of 0.5.0 leads now
+            self.features = replace(self.features, accepts_notice=False)  # 0.5.0 leads now
         elif rejected.failing is not UNSET or rejected.warning:  # a node of 0.4.0 leads now
-            self.reports_failures = False
+            self.features = replace(self.features, accepts_failing=False)
         elif has_work or rejected.other_work is not UNSET or rejected.traffic is not UNSET:
             # A node of 0.3.0 leads now, and needs `stopping`.
-            self._sends_waiting = self._sends_traffic = False
+            self.features = replace(self.features, accepts_waiting=False, accepts_traffic=False)
         elif any((rejected.starting, rejected.memory, rejected.stopping, rejected.connected)):
             # An older node leads now, or the `starting` field made the body too large.
-            self._sends_starting = self.reports_stops = False
+            self.features = replace(self.features, accepts_starting=False)
+            self.reports_stops = False
         else:
             return False
         return True
 
     def _apply_settings(self, renewal: HeartbeatAnswer) -> None:
-        if self.last_response is None:
+        if not self.has_response:
             self.follows_crash = renewal.follows_crash
-        self.last_response = renewal
+        self.response = self.features = renewal
         self._lease_ttl_s = renewal.lease_ttl_s
         self.interval_s = max(0.01, renewal.heartbeat_interval_s)
         has_changed = renewal.status != self.status and not self._is_leaving  # an exit also drains
@@ -292,21 +292,11 @@ class HeartbeatSender:
                 renewal.status,
                 f"this lasts until `shardctl executor {_UNDO_BY_STATUS[renewal.status]}`",
             )
-        self.status, self.can_hand_off = renewal.status, renewal.can_hand_off
-        self._sends_starting = renewal.accepts_starting
-        self._sends_waiting = renewal.accepts_waiting
-        self._sends_traffic = renewal.accepts_traffic
-        self.reports_failures = renewal.accepts_failing
-        self._sends_store = renewal.accepts_store
-        self._sends_notice = renewal.accepts_notice
-        self._sends_extensions = renewal.accepts_extensions
-        self._sends_jobs = renewal.accepts_jobs
+        self.status = renewal.status
         if (recorded := self.monitor.recorded) is not None:
             recorded.is_cpu_only = renewal.wants_cpu_loads or not renewal.accepts_extensions
         if (slots := self.monitor.job_slots) is not None and slots.follow(renewal, self._clock()):
             self.send_now()
-        self.is_cut_off = renewal.is_cut_off
-        self.should_report_starts = renewal.report_starts
         self.reports_stops = renewal.release_timeout_s is not None
         self.continues_on_loss = renewal.on_lease_loss == "continue"
         self._runner.stops.release_timeout_s = renewal.release_timeout_s or RELEASE_TIMEOUT_S
@@ -316,7 +306,7 @@ class HeartbeatSender:
             self._runner.jobs.follow_leader(renewal)
 
     def _build_heartbeat(self, now: float) -> Heartbeat:
-        profile = self._profile
+        profile, features = self._profile, self.features
         stopping = self._runner.stopping(is_leaving=self._is_leaving)
         connected = [shard.key for shard in self._runner.in_use() if shard.activity.is_connected]
         process = self._read_process(now)  # this also updates the capacity
@@ -339,30 +329,30 @@ class HeartbeatSender:
             labels=dict(profile.labels),
             max_shards=profile.max_shards,
             max_memory=profile.max_memory,
-            runs_tasks=self.runs_tasks and self._sends_notice,
-            wants_probe=self.wants_probe and self._sends_jobs,
+            runs_tasks=self.runs_tasks and features.accepts_notice,
+            wants_probe=self.wants_probe and features.accepts_jobs,
             process=process,
             traffic=self._read_traffic(),
-            warning=self._warnings() if self.reports_failures else "",
-            notice=self._notices() if self._sends_notice else "",
+            warning=self._warnings() if features.accepts_failing else "",
+            notice=self._notices() if features.accepts_notice else "",
             child_errors=self._runner.child_errors(_CHILD_ERRORS_MAX)
-            if self._sends_extensions
+            if features.accepts_extensions
             else {},
-            job_ages=self._job_ages(now) if self._sends_notice else {},
+            job_ages=self._job_ages(now) if features.accepts_notice else {},
         )
-        if self._sends_jobs and self._runner.jobs is not None:
+        if features.accepts_jobs and self._runner.jobs is not None:
             heartbeat = replace(heartbeat, jobs=self._runner.jobs.report())
         failing = self._runner.failures.report(
-            now, with_work=self._sends_notice, with_jobs=self._sends_extensions
+            now, with_work=features.accepts_notice, with_jobs=features.accepts_extensions
         )
         # An empty report tells the leader that tasks work here. Plain callbacks cannot tell that.
-        if self.reports_failures and self._runner.failures.is_in_use:
+        if features.accepts_failing and self._runner.failures.is_in_use:
             heartbeat = replace(heartbeat, failing=failing)
-        return self._with_work(heartbeat, now) if self._sends_waiting else heartbeat
+        return self._with_work(heartbeat, now) if features.accepts_waiting else heartbeat
 
     def _read_process(self, now: float) -> ProcessSignals:
         process = self.monitor.read(now)
-        if not self._sends_extensions:
+        if not self.features.accepts_extensions:
             return replace(process, busy_ratio=UNSET)
         pause_s = self._runner.pauses.typical_s()
         if pause_s is None:
@@ -382,13 +372,13 @@ class HeartbeatSender:
         return join_texts([self.list_notice(), *self._runner.notices(), of_lock])
 
     def _read_traffic(self) -> Traffic | UnsetType:
-        if not self._sends_traffic:
+        if not self.features.accepts_traffic:
             return UNSET
         try:
             if (traffic := self._traffic()) is None:
                 return UNSET
             traffic = bounded(replace(traffic, store_error=redacted(traffic.store_error)))
-            return traffic if self._sends_store else without_store(traffic)
+            return traffic if self.features.accepts_store else without_store(traffic)
         except Exception:  # noqa: BLE001 - user code must not cost the lease
             _log.exception("callback_failed callback=traffic")
             return UNSET

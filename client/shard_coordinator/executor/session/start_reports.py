@@ -30,7 +30,7 @@ class StartReporter:
 
     def watch(self, keys: Iterable[str]) -> None:
         """Note newly assigned shards."""
-        if self._heartbeats.should_report_starts:
+        if self._heartbeats.response.report_starts:
             self._starting.update(keys)
         if self._starting:
             self._has_starts.set()
