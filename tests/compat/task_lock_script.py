@@ -7,8 +7,10 @@ import tempfile
 from pathlib import Path
 from unittest import mock
 
-from shard_coordinator.executor.session import name_lock
-from shard_coordinator.executor.session.task_lock import take_task_lock
+try:
+    from shard_coordinator.executor.crashes import name_lock, task_lock
+except ModuleNotFoundError:  # the recorder runs inside 0.7.0
+    from shard_coordinator.executor.session import name_lock, task_lock
 
 ENDPOINTS = ["http://n2:8080", "http://n1:8080"]
 
@@ -37,7 +39,7 @@ def task_lock_files():
     """Return the mode and the text of each file of a running executor, by name."""
     with (
         fixed_machine() as folder,
-        contextlib.closing(take_task_lock(ENDPOINTS, "jobs", "worker-1")) as lock,
+        contextlib.closing(task_lock.take_task_lock(ENDPOINTS, "jobs", "worker-1")) as lock,
     ):
         lock.write("incarnation-1")
         return {

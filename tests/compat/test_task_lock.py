@@ -4,7 +4,7 @@ import contextlib
 
 import pytest
 
-from shard_coordinator.executor.session.task_lock import take_task_lock
+from shard_coordinator.executor.crashes.task_lock import take_task_lock
 from tests.compat.release import read_fixture_of_each_release
 from tests.compat.task_lock_script import ENDPOINTS, fixed_machine, task_lock_files
 

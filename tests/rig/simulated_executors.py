@@ -34,13 +34,13 @@ from shard_coordinator._support.connection.endpoints import Endpoints
 from shard_coordinator._support.connection.retry import DEFAULT_LEASE_S, poll_wait_s
 from shard_coordinator.connection import error_of
 from shard_coordinator.errors import ShardCoordinatorError, TimedOut
-from shard_coordinator.executor.session.assignments import PREFER, PollTiming
-from shard_coordinator.executor.session.heartbeats import attempt_timeout_s, retry_delay_s
-from shard_coordinator.executor.session.report_schedule import (
+from shard_coordinator.executor.loads.report_schedule import (
     NEARLY_FULL_RATIO,
     Report,
     ReportSchedule,
 )
+from shard_coordinator.executor.session.assignments import PREFER, PollTiming
+from shard_coordinator.executor.session.heartbeats import attempt_timeout_s, retry_delay_s
 from shard_coordinator.protocol import AssignmentsAnswer, HeartbeatAnswer, decoded
 from shard_coordinator.transport import Response
 from tests.rig.raw_http import NO_RESPONSE, RawHttpClient

@@ -7,17 +7,17 @@ from typing import Final
 
 from shard_coordinator.activity import Activity
 from shard_coordinator.connection import Connection
+from shard_coordinator.executor.crashes.name_lock import NameLock
+from shard_coordinator.executor.loads.job_slots import JobSlots
+from shard_coordinator.executor.loads.process_monitor import BacklogCallback, ProcessMonitor
+from shard_coordinator.executor.loads.recorded_load import RecordedLoad
+from shard_coordinator.executor.loads.sampling import LoadSampler, LoadsCallback
+from shard_coordinator.executor.loads.shard_reports import ShardReports
 from shard_coordinator.executor.runs.code import ShardCode
 from shard_coordinator.executor.session.assignments import AckSender, AssignmentPoller
 from shard_coordinator.executor.session.heartbeats import HeartbeatSender
-from shard_coordinator.executor.session.job_slots import JobSlots
-from shard_coordinator.executor.session.name_lock import NameLock
-from shard_coordinator.executor.session.process_monitor import BacklogCallback, ProcessMonitor
 from shard_coordinator.executor.session.profile import ExecutorProfile
-from shard_coordinator.executor.session.recorded_load import RecordedLoad
 from shard_coordinator.executor.session.retirement import RetirementReporter
-from shard_coordinator.executor.session.sampling import LoadSampler, LoadsCallback
-from shard_coordinator.executor.session.shard_reports import ShardReports
 from shard_coordinator.executor.session.start_reports import StartReporter
 from shard_coordinator.executor.shards.failures import FailureLog
 from shard_coordinator.executor.shards.runner import ShardRunner

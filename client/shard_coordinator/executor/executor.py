@@ -37,6 +37,9 @@ from shard_coordinator._support.wrong_with import WrongWith
 from shard_coordinator.activity import Activity
 from shard_coordinator.connection import Access, Connection
 from shard_coordinator.executor.components import LoadSources, build_components
+from shard_coordinator.executor.crashes.name_lock import MachineLock, NameLock
+from shard_coordinator.executor.crashes.siblings import SiblingWatcher
+from shard_coordinator.executor.crashes.task_lock import TaskLock, take_task_lock
 from shard_coordinator.executor.health.monitor import HealthMonitor
 from shard_coordinator.executor.health.report import Health
 from shard_coordinator.executor.health.server import HealthServer, parse_address
@@ -53,18 +56,15 @@ from shard_coordinator.executor.key_lists.creation import router_access
 from shard_coordinator.executor.key_lists.follower import READ_EVERY_S
 from shard_coordinator.executor.key_lists.idle_hint import explain_idleness
 from shard_coordinator.executor.key_lists.source import KeySource
+from shard_coordinator.executor.loads.process_monitor import BacklogCallback
+from shard_coordinator.executor.loads.sampling import LoadsCallback
 from shard_coordinator.executor.runs.callbacks import ShardCallback
 from shard_coordinator.executor.runs.code import ShardCode
 from shard_coordinator.executor.runs.generators import ShardGenerator
 from shard_coordinator.executor.runs.tasks import FINISH_TIMEOUT_S, ShardTask
 from shard_coordinator.executor.session.heartbeats import START_NODES
 from shard_coordinator.executor.session.loop_watchdog import LoopWatchdog
-from shard_coordinator.executor.session.name_lock import MachineLock, NameLock
-from shard_coordinator.executor.session.process_monitor import BacklogCallback
 from shard_coordinator.executor.session.profile import ExecutorProfile, unique_name
-from shard_coordinator.executor.session.sampling import LoadsCallback
-from shard_coordinator.executor.session.siblings import SiblingWatcher
-from shard_coordinator.executor.session.task_lock import TaskLock, take_task_lock
 from shard_coordinator.executor.shutdown import GracefulShutdown, validate_back_within
 from shard_coordinator.lease import LeaseState
 from shard_coordinator.load import LoadRecorder

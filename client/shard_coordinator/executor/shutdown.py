@@ -9,7 +9,7 @@ from typing import Final
 from shard_coordinator import calls, errors
 from shard_coordinator._support.timeouts import timeout
 from shard_coordinator.executor.components import Components
-from shard_coordinator.executor.session.name_lock import MachineLock
+from shard_coordinator.executor.crashes.name_lock import MachineLock
 from shard_coordinator.executor.session.profile import ExecutorProfile
 from shard_coordinator.executor.shards.events import Leaving
 from shard_coordinator.lease import LeaseState

@@ -21,7 +21,7 @@ import zlib
 
 import pytest
 
-from shard_coordinator.executor.session.name_lock import NameLock
+from shard_coordinator.executor.crashes.name_lock import NameLock
 from tests.client.assignments import to_run
 from tests.client.fake_coordinator import FakeCoordinator, error_response
 from tests.waiting import until
@@ -30,7 +30,7 @@ from tests.waiting import until
 # With "--with-children" it first starts a forked child and a subprocess.
 LOCK_HOLDER_SCRIPT = """
 import os, subprocess, sys, time
-from shard_coordinator.executor.session.name_lock import NameLock
+from shard_coordinator.executor.crashes.name_lock import NameLock
 
 lock = NameLock(sys.argv[1], "jobs", "e1")
 assert lock.take()

@@ -16,7 +16,7 @@ from dataclasses import replace
 import pytest
 
 from shard_coordinator import LoadRecorder
-from shard_coordinator.executor.session.report_schedule import Report
+from shard_coordinator.executor.loads.report_schedule import Report
 from shard_coordinator.executor.shards.reconciler import Reconciler
 from shard_coordinator.protocol import Heartbeat, HeldShard, ProcessSignals
 from shard_coordinator.testing import LocalCluster

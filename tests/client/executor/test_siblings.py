@@ -19,8 +19,8 @@ import sys
 import pytest
 
 from shard_coordinator import Executor
-from shard_coordinator.executor.session import name_lock
-from shard_coordinator.executor.session.name_lock import MachineLock, NameLock
+from shard_coordinator.executor.crashes import name_lock
+from shard_coordinator.executor.crashes.name_lock import MachineLock, NameLock
 from shard_coordinator.transport import Response
 from tests.client.fake_coordinator import FakeCoordinator, error_response
 from tests.waiting import until
@@ -32,7 +32,7 @@ pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs the kerne
 # release it. The script then prints an empty line. It and the first child wait for stdin to close.
 LOCK_HOLDER_SCRIPT = """
 import multiprocessing, os, sys
-from shard_coordinator.executor.session.name_lock import MachineLock
+from shard_coordinator.executor.crashes.name_lock import MachineLock
 
 def child(has_started):
     has_started.set()

@@ -10,7 +10,7 @@ import tempfile
 import pytest
 
 from coordinator.core.controller.membership import REPORT_DELAY_S
-from shard_coordinator.executor.session.task_lock import TaskLock, take_task_lock
+from shard_coordinator.executor.crashes.task_lock import TaskLock, take_task_lock
 from tests.waiting import until
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs the kernel's boot ID")
@@ -18,8 +18,8 @@ pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs the kerne
 CRASHING_WORKER = """
 import asyncio, ctypes, multiprocessing, os, pathlib, subprocess, sys
 from shard_coordinator._support.user_code import child_processes
-from shard_coordinator.executor.session import descendants
-from shard_coordinator.executor.session.task_lock import TaskLock
+from shard_coordinator.executor.crashes import descendants
+from shard_coordinator.executor.crashes.task_lock import TaskLock
 
 def wait():
     os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOWAIT)
@@ -112,7 +112,7 @@ def test_the_proof_returns_once_all_descendants_have_ended(tmp_path, code):
 @pytest.mark.long
 def test_an_executor_has_a_notice_only_while_its_child_runs(tmp_path):
     script = "import ctypes, os, subprocess\n"
-    script += f"from shard_coordinator.executor.session import descendants\n{ISOLATED}"
+    script += f"from shard_coordinator.executor.crashes import descendants\n{ISOLATED}"
     script += """
 import asyncio
 from shard_coordinator import Executor, Operator

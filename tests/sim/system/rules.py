@@ -22,7 +22,7 @@ from coordinator.core.tracking.leases import LeaseTracker
 from coordinator.core.tracking.soft_state import SoftState
 from coordinator.leader import heartbeats
 from shard_coordinator import lease
-from shard_coordinator.executor.session.name_lock import MachineLock, NameLock
+from shard_coordinator.executor.crashes.name_lock import MachineLock, NameLock
 from shard_coordinator.executor.shards.reconciler import Reconciler
 from tests.sim.system import unsafe
 

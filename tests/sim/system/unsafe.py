@@ -15,7 +15,7 @@ from coordinator.core.model.shard import HANDOFF_STATES, Shard
 from coordinator.core.model.types import Claim, Executor
 from coordinator.core.state.transaction import Transaction
 from coordinator.core.tracking.soft_state import SoftState
-from shard_coordinator.executor.session.name_lock import MachineLock
+from shard_coordinator.executor.crashes.name_lock import MachineLock
 from shard_coordinator.executor.shards.events import AssignmentSet
 from shard_coordinator.executor.shards.reconciler import Reconciler
 

@@ -17,10 +17,10 @@ from shard_coordinator._support.connection.retry import full_jitter_s, spread_s
 from shard_coordinator._support.user_code.redaction import TEXT_CHARS_MAX, redacted
 from shard_coordinator.activity import Activity
 from shard_coordinator.connection import Connection, decoded_answer
-from shard_coordinator.executor.session.name_lock import NameLock
-from shard_coordinator.executor.session.process_monitor import ProcessMonitor
+from shard_coordinator.executor.crashes.name_lock import NameLock
+from shard_coordinator.executor.loads.process_monitor import ProcessMonitor
+from shard_coordinator.executor.loads.shard_reports import ShardReports
 from shard_coordinator.executor.session.profile import ExecutorProfile
-from shard_coordinator.executor.session.shard_reports import ShardReports
 from shard_coordinator.executor.shards.runner import ShardRunner
 from shard_coordinator.executor.shards.stop_queue import RELEASE_TIMEOUT_S
 from shard_coordinator.protocol import (

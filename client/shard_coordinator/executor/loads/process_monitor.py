@@ -13,8 +13,8 @@ from typing import Final, NamedTuple
 
 from msgspec import UNSET, UnsetType
 
-from shard_coordinator.executor.session.job_slots import JobSlots
-from shard_coordinator.executor.session.recorded_load import RecordedLoad
+from shard_coordinator.executor.loads.job_slots import JobSlots
+from shard_coordinator.executor.loads.recorded_load import RecordedLoad
 from shard_coordinator.protocol import ProcessSignals
 
 BacklogCallback = Callable[[], float]

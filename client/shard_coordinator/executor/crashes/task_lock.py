@@ -19,9 +19,9 @@ from typing import Final
 
 from shard_coordinator._support.private_folder import private_folder
 from shard_coordinator._support.user_code import child_processes
-from shard_coordinator.executor.session import descendants
-from shard_coordinator.executor.session.exit_pipe import ExitPipe, wait_for_close
-from shard_coordinator.executor.session.name_lock import MachineLock
+from shard_coordinator.executor.crashes import descendants
+from shard_coordinator.executor.crashes.exit_pipe import ExitPipe, wait_for_close
+from shard_coordinator.executor.crashes.name_lock import MachineLock
 
 _log: Final = logging.getLogger("client.name_lock")
 

@@ -7,12 +7,12 @@ from typing import Final
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from shard_coordinator.executor.session.report_schedule import (
+from shard_coordinator.executor.loads.report_schedule import (
     Report,
     ReportSchedule,
     is_nearly_full,
 )
-from shard_coordinator.executor.session.sampling import LoadSampler
+from shard_coordinator.executor.loads.sampling import LoadSampler
 from shard_coordinator.executor.shards.runner import ShardRunner
 from shard_coordinator.protocol import Heartbeat
 

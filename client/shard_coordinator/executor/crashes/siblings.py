@@ -10,7 +10,7 @@ from typing import Final
 
 from shard_coordinator import calls, errors
 from shard_coordinator.connection import Connection
-from shard_coordinator.executor.session.name_lock import MachineLock
+from shard_coordinator.executor.crashes.name_lock import MachineLock
 
 _log: Final = logging.getLogger("client.executor")
 
