@@ -448,7 +448,7 @@ class Worker:
             traffic=self._traffic,
             **options,
         )
-        executor._components.runner.is_kept = self._is_kept  # noqa: SLF001 - part of the kit
+        executor._components.connect_kept_keys(self._is_kept)  # noqa: SLF001 - part of the kit
         executor.shard(self.shards.run_shard)
         if header := self._settings.owner_header:
             self.shards.owner_header = header.lower().encode(), quote(self.name).encode()

@@ -1,4 +1,9 @@
-"""Creates an executor's components and connects them to each other."""
+"""Creates an executor's components and connects them to each other.
+
+The executor's parts call each other in both directions, and imports show only one of them. This
+module sets every callback in the other direction. `build_components` passes them to constructors.
+Parts that are optional, or created later, are added by the `connect_*` methods.
+"""
 
 import random
 from collections.abc import Callable
@@ -16,6 +21,7 @@ from shard_coordinator.executor.loads.shard_reports import ShardReports
 from shard_coordinator.executor.runs.code import ShardCode
 from shard_coordinator.executor.session.assignments import AckSender, AssignmentPoller
 from shard_coordinator.executor.session.heartbeats import HeartbeatSender
+from shard_coordinator.executor.session.loop_watchdog import LoopWatchdog
 from shard_coordinator.executor.session.profile import ExecutorProfile
 from shard_coordinator.executor.session.retirement import RetirementReporter
 from shard_coordinator.executor.session.start_reports import StartReporter
@@ -24,7 +30,7 @@ from shard_coordinator.executor.shards.runner import ShardRunner
 from shard_coordinator.executor.shards.shard_run import ScheduledJobs
 from shard_coordinator.lease import LeaseState
 from shard_coordinator.load import LoadRecorder
-from shard_coordinator.protocol import Failures
+from shard_coordinator.protocol import Failures, KeyListReport
 from shard_coordinator.traffic import Traffic
 
 _MOVE_COST_MAX_S: Final = 86_400
@@ -62,6 +68,31 @@ class Components:
         self.heartbeats.runs_tasks = True
         self.heartbeats.monitor.job_backlog = backlog
         self.heartbeats.monitor.job_slots = slots
+
+    def connect_key_list(
+        self,
+        *,
+        may_start: Callable[[str], bool],
+        warning: Callable[[], str],
+        notice: Callable[[], str],
+        report: Callable[[], KeyListReport | None],
+        on_response: Callable[[KeyListReport, list[str]], None],
+    ) -> None:
+        """Let the list of `Executor(keys=...)` decide which shards run, and report it."""
+        self.runner.reconciler.may_start = may_start
+        self.connect_kept_keys(lambda _key: True)
+        self.heartbeats.warning = warning
+        self.heartbeats.list_notice = notice
+        self.heartbeats.key_list = report
+        self.heartbeats.on_key_list_response = on_response
+
+    def connect_kept_keys(self, is_kept: Callable[[str], bool]) -> None:
+        """Let a list of keys or the middleware name the shards that must not end when idle."""
+        self.runner.is_kept = is_kept
+
+    def connect_watchdog(self, watchdog: LoopWatchdog) -> None:
+        """Report what the watchdog finds. It is created once the event loop runs."""
+        self.runner.loop_notice = watchdog.notice
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,8 +139,7 @@ def build_components(
     def incarnation() -> str:
         return heartbeats.incarnation
 
-    # The next heartbeat confirms that the incarnation is closed, and rejoins.
-    def on_closed() -> None:
+    def send_heartbeat() -> None:
         heartbeats.send_now()
 
     recorded = None
@@ -125,17 +155,17 @@ def build_components(
         accepts_failed_stops=lambda: heartbeats.reports_stops,
         accepts_fence_epochs=lambda: heartbeats.features.accepts_failing,
         rng=rng,
-        on_closed=on_closed,
+        on_closed=send_heartbeat,  # which confirms that the incarnation is closed, and rejoins
     )
     runner = ShardRunner(
         profile.namespace,
         code,
-        FailureLog(clock, rng),
+        FailureLog(clock, rng, report_now=send_heartbeat),
         clock=clock,
         concurrency_max=concurrency_max,
         finish_timeout_s=finish_timeout_s,
         idle_timeout_s=idle_timeout_s,
-        on_waiting=lambda: heartbeats.send_now(),  # noqa: PLW0108 - defined below
+        on_waiting=send_heartbeat,
         acknowledge=acks.add,
         may_continue=lambda: heartbeats.may_continue(),  # noqa: PLW0108 - defined below
         on_lease_state=on_lease_state,
@@ -169,7 +199,7 @@ def build_components(
         incarnation=incarnation,
         clock=clock,
         rng=rng,
-        on_closed=on_closed,
+        on_closed=send_heartbeat,
         on_assigned=starts.watch,
     )
     retirements = RetirementReporter(

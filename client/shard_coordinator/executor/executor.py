@@ -594,7 +594,7 @@ class Executor:
     def _protect_lease(self) -> None:
         runner, clock = self._components.runner, self._clock
         watchdog = LoopWatchdog(self._profile.namespace, runner, clock)
-        runner.loop_notice = watchdog.notice
+        self._components.connect_watchdog(watchdog)
         self._undo.callback(watchdog.close)
         self._undo.enter_context(
             job_gate.protecting(lambda by_s: runner.lease.is_renewal_due(clock() - by_s))

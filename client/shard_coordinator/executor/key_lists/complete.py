@@ -60,12 +60,13 @@ class CompleteList(KeyFollower):
         self._last_versions: dict[str, object] = {}  # of the own keys that have left the list
         self._compared: object = None
         self._unlisted_in_table: set[str] = set()
-        self._runner.reconciler.may_start = self._may_start
-        self._runner.is_kept = lambda _key: True
-        self._heartbeats.warning = self.problems.text
-        self._heartbeats.list_notice = lambda: self._versions.notice
-        self._heartbeats.key_list = self._reports.build
-        self._heartbeats.on_key_list_response = self._record_response
+        components.connect_key_list(
+            may_start=self._may_start,
+            warning=self.problems.text,
+            notice=lambda: self._versions.notice,
+            report=self._reports.build,
+            on_response=self._record_response,
+        )
 
     def setup_problem(self) -> str:
         """Return what suggests that this executor's settings keep it from following the list."""

@@ -87,6 +87,7 @@ class HeartbeatSender:
         self.joined: Final = asyncio.Event()  # set by the first acknowledged heartbeat
         self.leave_acknowledged: Final = asyncio.Event()
         self.reports_stops = False  # whether the last response advertised support
+        # `Components.connect_key_list` sets the next four.
         self.warning: Callable[[], str] = str  # returns a problem that operators should see
         self.key_list: Callable[[], KeyListReport | None] = lambda: None
         self.list_notice: Callable[[], str] = str
@@ -118,7 +119,6 @@ class HeartbeatSender:
         self._cluster_id = ""  # the cluster that granted the lease
         self._silent_since: float | None = None  # since when heartbeats have found no quorum
         self._wakeup: Final = asyncio.Event()
-        runner.failures.report_now = self.send_now
 
     def leave(self, back_within_s: float | None = None) -> None:
         """Report the status `leaving` from now on, starting immediately."""

@@ -103,11 +103,14 @@ class FailureLog:
     """The recent failures of one executor's shards."""
 
     def __init__(
-        self, clock: Callable[[], float] = lease_now_s, rng: random.Random | None = None
+        self,
+        clock: Callable[[], float] = lease_now_s,
+        rng: random.Random | None = None,
+        report_now: Callable[[], object] = lambda: None,
     ) -> None:
         self.clock: Final = clock
         self.is_in_use = False  # the shards run a task or a generator, whose failures are seen
-        self.report_now: Callable[[], object] = lambda: None
+        self._report_now: Final = report_now
         self._reported_early_at = -math.inf
         self.of_jobs: Callable[[], dict[str, Failures]] | None = None  # with scheduled jobs
         self._rng: Final = rng or random.Random()
@@ -147,7 +150,7 @@ class FailureLog:
         """Let the leader end the retry of a parked shard before it makes a second attempt."""
         if now >= self._reported_early_at + _EARLY_REPORT_EVERY_S:
             self._reported_early_at = now
-            self.report_now()
+            self._report_now()
 
     def record_restart(self, shard: Shard) -> None:
         """Record that the shard runs again."""
