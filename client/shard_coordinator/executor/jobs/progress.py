@@ -248,7 +248,8 @@ class ShardJob:
 
     def fail(self, due_ms: int, failure: Failure, jitter: float) -> FailedRuns:
         """Record a failed run or lookup, and plan the next. `jitter` is random, from 0 to 1."""
-        error, now_ms, retries = failure.error, failure.at_ms, self.definition.retries
+        error = record_errors.escaped(failure.error)
+        now_ms, retries = failure.at_ms, self.definition.retries
         failed = self.failed = self.failed or FailedRuns(now_ms)
         self.ready_ms = min(failed.add(failure, jitter), self.after(now_ms))
         if self.lookup is not None:

@@ -35,6 +35,11 @@ def with_error(record: JobProgress, error: str, now_ms: int) -> JobProgress:
     return replace(record, error=_shortened(error, TEXT_CHARS_MAX), error_ms=error_ms)
 
 
+def escaped(error: str) -> str:
+    """Add a full stop if the user's own text ends like an attempt's number."""
+    return f"{error}." if _ATTEMPT.search(error) else error
+
+
 def with_attempt(error: str, attempt: int, retries: int) -> str:
     """Add the attempt's number to the error of a job whose retries are limited."""
     return f"{error} (attempt {attempt} of {retries + 1})"

@@ -377,3 +377,16 @@ async def test_a_request_that_cannot_run_gets_a_clear_error(site):
     with pytest.raises(errors.Conflict, match=r"executor old .* 0\.8\.0"):
         await request(site)
     assert not site.begun
+
+
+@pytest.mark.parametrize("text", ["gave up (attempt 3 of 3)", "schedule: busy (attempt 2 of 4)"])
+async def test_an_errors_own_text_is_no_count_of_attempts(site, text):
+    def fail(*_):
+        raise OSError(text)
+
+    await prepare(site, NOON | {"retries": 2})
+    site.fails = fail
+    for _ in range(2):
+        assert text in (await run_now(site)).error
+    await site.cluster.run_jobs(4 * HOUR)
+    assert [(due.day, due.hour) for due in site.begun["0"]] == [(15, 9)] * 2 + [(15, 12)] * 3
