@@ -5,6 +5,7 @@ timeout and fresh database connections. One may be plain and the other async, so
 attempt.
 """
 
+from contextlib import suppress
 from dataclasses import replace
 from typing import Final
 
@@ -35,7 +36,8 @@ class Lookup:
 
     def add(self, value: object) -> bool:
         """Take the result of `next_call`. Return whether the schedule needs no further call."""
-        self._values[self._pending.pop(0)] = value
+        argument = self._pending.pop(0)
+        self._values[argument] = _from_text(argument, value) if isinstance(value, str) else value
         return not self._pending or self._is_off()
 
     def schedule(self) -> Schedule | None:
@@ -44,3 +46,11 @@ class Lookup:
 
     def _is_off(self) -> bool:
         return self._values["every"] is None and self._values["cron"] is None
+
+
+def _from_text(argument: str, text: str) -> str | float | None:
+    """Convert the value of a text column. Forms store a field that was left empty as ""."""
+    if argument == "every":
+        with suppress(ValueError):
+            return float(text)
+    return text.strip() or None

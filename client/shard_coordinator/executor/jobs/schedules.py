@@ -159,6 +159,8 @@ def _parse_zone(job: str, timezone: object) -> tzinfo:
         return UTC
     if isinstance(timezone, ZoneInfo):
         return timezone
+    if isinstance(timezone, tzinfo):  # pytz's own zones give wrong offsets in date arithmetic
+        timezone = getattr(timezone, "zone", None) or timezone
     if not isinstance(timezone, str):
         raise TypeError(f"job {job!r}: `timezone` must be a name or a ZoneInfo, got {timezone!r}")
     try:

@@ -6,9 +6,9 @@ import hashlib
 from collections.abc import AsyncIterator, Container, Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field
+from datetime import tzinfo
 from typing import Any, Final, TypeVar
 from uuid import UUID
-from zoneinfo import ZoneInfo
 
 import msgspec
 
@@ -113,9 +113,10 @@ def _comparable(version: object) -> object:
     """Return an immutable value that is equal in the next read, unless the version changes."""
     if version is None or isinstance(version, str | int | enum.Enum):
         return version
-    if isinstance(version, ZoneInfo):  # it has no `==`, but some ORMs return it for a column
-        return version.key
     if type(version).__eq__ is object.__eq__:
+        # Some ORMs return a ZoneInfo or a pytz zone for a column.
+        if isinstance(version, tzinfo) and (hasattr(version, "key") or hasattr(version, "zone")):
+            return str(version)
         raise TypeError(f"a version must be comparable with ==, unlike {type(version).__name__}")
     if not _is_hashable(version):  # such as a JSON column
         return msgspec.json.encode(version, order="deterministic", enc_hook=repr)

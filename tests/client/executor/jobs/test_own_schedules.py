@@ -3,7 +3,7 @@
 import asyncio
 import random
 import threading
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime, timedelta, tzinfo
 from decimal import Decimal
 from zoneinfo import ZoneInfo
 
@@ -18,6 +18,16 @@ Australia/Lord_Howe Pacific/Chatham Pacific/Kiritimati Pacific/Pago_Pago America
 America/Los_Angeles America/Phoenix America/Chicago America/New_York America/Havana
 America/St_Johns America/Sao_Paulo
 """
+
+
+class PytzZone(tzinfo):
+    """Like pytz's zones, it has a name but no `==`."""
+
+    def __init__(self, zone):
+        self.zone = zone
+
+    def __str__(self):
+        return self.zone
 
 
 class Table(dict):
@@ -49,7 +59,7 @@ def days_and_hours(dues):
 
 
 async def test_each_tenant_has_its_period_and_follows_an_edit(site):
-    table = Table(a=5, b=timedelta(minutes=1), c=Decimal("7.5"), d=None, e=DAY)
+    table = Table(a="5", b=timedelta(minutes=1), c=Decimal("7.5"), d=None, e=DAY)
     await table.start(site, "w", "every")
     await site.cluster.run_jobs(130)
     assert [set(site.gaps_s(key)) for key in "abc"] == [{5}, {60}, {7.5}]
@@ -67,6 +77,9 @@ async def test_each_tenant_has_its_period_and_follows_an_edit(site):
         ("cron", "0 9 * * *", "0 15 * * *", [(15, 9), (15, 15)]),
         ("cron", "30 13 * * *", "0 16 * * *", [(15, 16)]),
         ("cron", None, "0 9 * * *", [(16, 9)]),
+        ("cron", "", "0 9 * * *", [(16, 9)]),
+        ("timezone", "", "America/New_York ", [(15, 9), (15, 9)]),
+        ("timezone", PytzZone("UTC"), PytzZone("America/New_York"), [(15, 9), (15, 9)]),
         ("timezone", None, "America/New_York", [(15, 9), (15, 9)]),
         ("timezone", "America/New_York", ZoneInfo("Asia/Calcutta"), [(16, 9)]),
     ],
@@ -101,10 +114,11 @@ async def test_a_job_that_is_turned_on_again_makes_up_nothing(site, argument, va
 @pytest.mark.parametrize(
     ("argument", "good", "bad", "message"),
     [
+        ("every", 60, "nan", "from 0.01 s"),
         ("every", 60, 0, "from 0.01 s"),
-        ("every", 60, "60", "seconds or a timedelta"),
+        ("every", 60, "hourly", "seconds or a timedelta"),
         ("every", 60, OSError("postgres://app:hunter2@db\n" + "x " * 300), "://***@db"),
-        ("cron", "* * * * *", "", "five fields"),
+        ("cron", "* * * * *", "9:00", "five fields"),
         ("cron", "* * * * *", "0 0 31 2 *", "bad day-of-month"),
         ("timezone", "UTC", "../Paris", "unknown time zone"),
     ],
