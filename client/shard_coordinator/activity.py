@@ -38,7 +38,7 @@ def current_task() -> asyncio.Task[Any] | None:
 
 
 class Use:
-    """A request or a job in progress, and the ways in which a stop can end it."""
+    """A request or a block in progress, and the ways in which a stop can end it."""
 
     is_counted = False
     """Whether it was counted as interrupted."""
@@ -155,14 +155,14 @@ class Activity:
         "_requests",
         "_saves",
         "_used_at",
+        "block_done_at",
+        "blocks_done",
         "clock",
         "finished_at",
-        "has_job_failed",
+        "has_block_failed",
         "has_only_refused",
         "is_kept",
         "is_wanted",
-        "job_done_at",
-        "jobs_done",
         "last_worker",
         "on_begin",
         "scope",
@@ -181,9 +181,9 @@ class Activity:
         """Whether every request so far ended in a client error. None before the first."""
         self.is_wanted = False
         """Whether the shard has to stop here, now or when its work has ended."""
-        self.jobs_done, self.job_done_at = 0, -math.inf
+        self.blocks_done, self.block_done_at = 0, -math.inf
         """How many `in_use` blocks have succeeded since a run last failed, and when one did."""
-        self.has_job_failed = False
+        self.has_block_failed = False
         """Whether the last of the run's blocks to end has raised an error."""
         self.last_worker: object = None
         """Identifies the task or thread that last left a `Block`."""
@@ -256,13 +256,13 @@ class Activity:
         if self._on_change:
             self.notify()
 
-    def count_job(self, error: BaseException | None) -> None:
+    def count_block(self, error: BaseException | None) -> None:
         """Record how an `in_use` block has ended. A cancelled one proves nothing."""
         if error is None:
-            self.jobs_done += 1
-            self.job_done_at, self.has_job_failed = self.clock(), False
+            self.blocks_done += 1
+            self.block_done_at, self.has_block_failed = self.clock(), False
         elif isinstance(error, Exception):
-            self.has_job_failed = True
+            self.has_block_failed = True
 
     def set_wanted(self, *, is_wanted: bool) -> None:
         """Set `is_wanted`, and wake the tasks that wait for it."""
@@ -489,7 +489,7 @@ class Block(Use):
         self.enclosing = ()  # or blocks that each start their successor would form a chain
         self._activity.last_worker = self.worker
         if self._what != STATE_USE:
-            self._activity.count_job(error)
+            self._activity.count_block(error)
         self._activity.end(self)
         is_only_cancellation = task is not None and self._is_cancelled and not task.uncancel()
         if is_only_cancellation and isinstance(error, asyncio.CancelledError):

@@ -542,7 +542,7 @@ class Executor(_Facade[shard_coordinator.Executor]):
         return self._checked_inner.health()
 
     def count_interruption(self) -> None:
-        """Add a request or job that was cut short to the coordinator's `work_interrupted_total`."""
+        """Add an interrupted request or block to the coordinator's `work_interrupted_total`."""
         self._loop_thread.run(_call(self._inner.count_interruption))
 
     def running(self) -> dict[str, int]:

@@ -9,8 +9,8 @@ from typing import Final
 
 from shard_coordinator._support.frameworks.flask_sessions import free_last_connection
 from shard_coordinator._support.green_threads import running_loop
-from shard_coordinator._support.job_gate import job_gate
 from shard_coordinator._support.store_reports import StoreReports
+from shard_coordinator._support.thread_gate import thread_gate
 from shard_coordinator._support.wrong_with import in_use_manager
 from shard_coordinator.activity import STATE_USE, Activity, Block
 from shard_coordinator.errors import LeaseLost, Misdirected
@@ -252,10 +252,10 @@ class Shard:
             # A task's `finally` may still change its stored state, which is saved after it.
             block.is_held = self.may_save()
         with block:
-            # A pause does not apply, because a request that was admitted may be starting a job.
+            # A pause does not apply, because a request that was admitted may begin a block.
             is_open = not activity.is_stopping if scope is None else scope.admits(block)
             if block.is_in_thread and is_open and scope is not None:
-                job_gate.wait(lambda: not self._is_owned())  # admitted, so a move waits for it
+                thread_gate.wait(lambda: not self._is_owned())  # admitted, so a move waits for it
             if (is_open and self._is_owned()) or block.is_held:
                 if (notify := on_job.get()) is not None:
                     notify(self, block)
@@ -313,7 +313,7 @@ class Shard:
         while not self._must_stop():
             if (left_s := deadline - time.monotonic()) <= 0:
                 if running_loop() is None:
-                    job_gate.wait(self._must_stop)
+                    thread_gate.wait(self._must_stop)
                 return self._must_stop()
             # A blocked event loop could not wake the thread at the end of the lease.
             lease_s = min(self.lease_left_s or _LEASE_CHECK_S, threading.TIMEOUT_MAX)

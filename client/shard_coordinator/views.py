@@ -402,7 +402,7 @@ class ShardView(Struct, frozen=True):
     health: str | None = None  # starting, running or failing; None if unknown or not meant to run
     failures: int = 0  # consecutive failures of its task on the current owner
     last_error: ShardErrorView | None = None  # it stays after the shard has recovered
-    oldest_job_s: float | None = None  # the age of its oldest job, if its owner reports one
+    oldest_job_s: float | None = None  # the age of its oldest work, if its owner reports one
     child_error: str | None = None  # of a child of its task, while no code has retrieved it
     jobs: list[JobView] = []  # only in single-shard responses
 

@@ -126,7 +126,7 @@ LEADER_GAUGES: Final[Definitions] = {
         ("namespace", "health"),
     ),
     "start_oldest_seconds": ("Age of the oldest start that has not completed", _BY_NAMESPACE),
-    "job_oldest_seconds": ("Age of the oldest job that a shard is running", _BY_NAMESPACE),
+    "job_oldest_seconds": ("Age of the oldest work that a shard is running", _BY_NAMESPACE),
     "job_late_seconds": ("How long the most overdue scheduled run has waited", _BY_NAMESPACE),
     "shards_unmeasured": ("Shards with no load measurement yet", _BY_NAMESPACE),
     "shards_double_owned": ("Shards that two live executors report holding", _BY_NAMESPACE),
@@ -210,7 +210,7 @@ LEADER_COUNTERS: Final[Definitions] = {
     "handoffs": ("Finished and aborted handoffs", ("namespace", "outcome")),
     "shards_ended": ("Shards retired because they were idle or finished", ("namespace", "reason")),
     "stops_failed": ("Stops that may not have saved the shard's state", ("namespace", "reason")),
-    "work_interrupted": ("Requests and jobs cut short by a stop or a lost owner", _BY_NAMESPACE),
+    "work_interrupted": ("Requests and blocks cut by a stop or a lost owner", _BY_NAMESPACE),
     "lease_expirations": ("Executors lost to lease expiry", _BY_NAMESPACE),
     "executor_crashes": (
         "Executors that ended without leaving, including those restarted under the same name",

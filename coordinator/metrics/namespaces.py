@@ -131,14 +131,14 @@ def add_holds(families: MetricFamilies, view: LeaderView, at_ms: int) -> None:
 
 
 def add_health(families: MetricFamilies, view: LeaderView, at_ms: int) -> None:
-    """Add the shards by health, the ages of the oldest start and job, and the jobs' lateness."""
+    """Add the shards by health, the ages of the oldest start and work, and the jobs' lateness."""
     name, oldest_ms = view.namespace.info.name, view.soft.unstarted.oldest_ms()
     counts = namespace_health(view.namespace, view.soft, view.now)
     families.add_by_label("shard_health", {health.value: n for health, n in counts.items()}, name)
     age_ms = 0 if oldest_ms is None else max(0, at_ms - oldest_ms)
     families.add("start_oldest_seconds", age_ms / 1000, name)
-    job_ages = (age_s for _, age_s in view.soft.work.job_ages())
-    families.add("job_oldest_seconds", max(job_ages, default=0.0), name)
+    work_ages = (age_s for _, age_s in view.soft.work.ages())
+    families.add("job_oldest_seconds", max(work_ages, default=0.0), name)
     lateness = view.soft.jobs.lateness(view.now).values()
     families.add("job_late_seconds", max(lateness, default=0.0), name)
 

@@ -33,7 +33,7 @@ class InUse:
     """The result of `Shard.in_use`: a context manager that is also a decorator.
 
     It runs the generator itself, because the result of `contextlib.contextmanager` takes no
-    `__aenter__`, and a wrapper around that would slow down every job.
+    `__aenter__`, and a wrapper around that would slow down every block.
     """
 
     __slots__ = ("_args", "_generator", "_options", "_steps")

@@ -1,4 +1,4 @@
-"""Does the job of an init process, for an executor that is the first process of a container."""
+"""Acts as an init process, for an executor that is the first process of a container."""
 
 import os
 import signal

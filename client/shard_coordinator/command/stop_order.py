@@ -1,6 +1,6 @@
 """Asks a command's processes to stop, parents first.
 
-A parent such as a Celery worker lets its children finish their jobs, and loses those jobs if the
+A parent such as a Celery worker lets its children finish their work, and loses that work if the
 children get the signal too. Other parents wait for children that they never signal.
 """
 

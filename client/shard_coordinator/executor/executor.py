@@ -29,8 +29,8 @@ from shard_coordinator._support.frameworks.django_connections import (
     keep_repairing_async_connections,
 )
 from shard_coordinator._support.green_threads import record_loop_thread
-from shard_coordinator._support.job_gate import job_gate
 from shard_coordinator._support.parsing.keys import Key, optional_key_text
+from shard_coordinator._support.thread_gate import thread_gate
 from shard_coordinator._support.user_code.callbacks import cancel_tasks, is_async, is_cancelling
 from shard_coordinator._support.user_code.run_context import release_hooks, retain_hooks
 from shard_coordinator._support.wrong_with import WrongWith
@@ -379,7 +379,7 @@ class Executor:
         return self._health.check()
 
     def count_interruption(self) -> None:
-        """Add a request or job that was cut short to the coordinator's `work_interrupted_total`."""
+        """Add an interrupted request or block to the coordinator's `work_interrupted_total`."""
         self._components.runner.waits.interrupted += 1
 
     def running(self) -> dict[str, int]:
@@ -399,8 +399,8 @@ class Executor:
             async def run_tenant(shard):
                 while True:
                     with shard.in_use():  # a move waits for this block
-                        if job := await take_job(shard.key, timeout_s=1):
-                            await handle(job)
+                        if message := await take_message(shard.key, timeout_s=1):
+                            await handle(message)
 
         At a stop, the task is cancelled, and the shard moves once its `finally` blocks have ended.
         A plain function runs in a thread of its own, and must return when `Shard.wait_for_stop` is
@@ -597,7 +597,7 @@ class Executor:
         self._components.connect_watchdog(watchdog)
         self._undo.callback(watchdog.close)
         self._undo.enter_context(
-            job_gate.protecting(lambda by_s: runner.lease.is_renewal_due(clock() - by_s))
+            thread_gate.protecting(lambda by_s: runner.lease.is_renewal_due(clock() - by_s))
         )
 
     def _take_port_and_lock(self) -> None:

@@ -166,7 +166,7 @@ class Cache:
     def _load(self, run: OpenShard, key: str) -> Entry:
         if self.health.refuses_loads:
             raise Unavailable(f"the store is failing: {self.health.health().error}")
-        # A job may still have the dropped value, and must share it with the new uses.
+        # A block may still have the dropped value, and must share it with the new uses.
         dropped = run.dropped.get(key)
         entry = dropped or Entry(run, key)
         self.memory.add(entry)

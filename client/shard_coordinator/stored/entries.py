@@ -42,7 +42,7 @@ class Phase(enum.Enum):
     LOADING = enum.auto()  # it has no value yet
     LIVE = enum.auto()
     CHECKING = enum.auto()  # it is being compared with the store; no snapshot is taken
-    DROPPED = enum.auto()  # the cache has let go of it, but a job that still has it can revive it
+    DROPPED = enum.auto()  # the cache has let go of it, but a block that still has it can revive it
     DELETING = enum.auto()
     ENDED = enum.auto()  # `error` says why
 

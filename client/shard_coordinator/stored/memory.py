@@ -9,7 +9,7 @@ from shard_coordinator.errors import FencedOut
 from shard_coordinator.stored.backends import Backend, Limits
 from shard_coordinator.stored.entries import Entry, OpenShard, Phase
 from shard_coordinator.stored.health import HealthTracker
-from shard_coordinator.stored.jobs import KeyShard
+from shard_coordinator.stored.key_shard import KeyShard
 from shard_coordinator.stored.saver import Saver
 
 _LINGER_S: Final = 1.0  # before a shard without keys ends
@@ -34,7 +34,7 @@ class Memory:
     def __init__(self, backend: Backend, limits: Limits, health: HealthTracker) -> None:
         self.entries: Final[OrderedDict[Entry, _Slot]] = OrderedDict()  # least recently used first
         self.saver: Final = Saver(backend, limits, health, on_change=self.touch, on_end=self.end)
-        self.jobs: Final[dict[object, Entry]] = {}
+        self.blocks: Final[dict[object, Entry]] = {}
         """The key of each `in_use` block. Any thread adds to it."""
         self._limits: Final = limits
         self._loop: Final = asyncio.get_running_loop()
@@ -75,14 +75,14 @@ class Memory:
             self.entries.move_to_end(entry)
 
     def was_used_since(self, entry: Entry, since: float) -> bool:
-        """Whether an entry in memory has had a use, a job or a change since that time."""
+        """Whether an entry in memory has had a use, a block or a change since that time."""
         return bool(entry.uses) or self.entries[entry].used_at >= since
 
     def handle_of(self, entry: Entry) -> KeyShard:
-        """Return the shard handle for the jobs of a key that is in memory."""
+        """Return the shard handle for the blocks of a key that is in memory."""
         slot = self.entries[entry]
         if slot.handle is None:
-            slot.handle = KeyShard(entry, self.jobs)
+            slot.handle = KeyShard(entry, self.blocks)
         return slot.handle
 
     def end(self, entry: Entry, reason: Exception) -> None:
@@ -116,22 +116,22 @@ class Memory:
         """Save and drop what is due."""
         while self.saver.check_due(_SLICE_KEYS, _SLICE_BYTES):  # noqa: ASYNC110 - only yields
             await asyncio.sleep(0)
-        self.watch_jobs()
+        self.watch_blocks()
         self.saver.queue.tick()
         self.saver.review_unsaved()
         self._search()
         await self._drop()
 
-    def watch_jobs(self) -> None:
-        """Look for the changes of jobs, also of those that began after their key was dropped."""
-        for block, entry in self.jobs.copy().items():
+    def watch_blocks(self) -> None:
+        """Look for the changes of blocks, also of those that began after their key was dropped."""
+        for block, entry in self.blocks.copy().items():
             is_open = entry.run.shard.activity.is_open(block)
             self.revive_if_dropped(entry)
             if entry.phase is not Phase.ENDED:
                 self.saver.record_use(entry)
                 self.touch(entry)
             if entry.phase is Phase.ENDED or not is_open:
-                del self.jobs[block]
+                del self.blocks[block]
 
     def _search(self) -> None:
         """Look for changes that were made outside any use, as by a task that a request left."""
@@ -144,15 +144,15 @@ class Memory:
                 self._search_budget -= _SEARCH_BYTES_PER_KEY + entry.size
 
     async def _drop(self) -> None:
-        pacer, with_jobs = SnapshotPacer(), set(self.jobs.copy().values())
-        for entry, used_at in self._choose_drops(with_jobs):
+        pacer, with_blocks = SnapshotPacer(), set(self.blocks.copy().values())
+        for entry, used_at in self._choose_drops(with_blocks):
             slot = self.entries.get(entry)
             if slot is not None and slot.used_at == used_at and self._may_drop(entry):
                 self.drop_if_saved(entry)
             if pacer.is_due(entry):
                 await asyncio.sleep(0)
 
-    def _choose_drops(self, with_jobs: set[Entry]) -> list[tuple[Entry, float]]:
+    def _choose_drops(self, with_blocks: set[Entry]) -> list[tuple[Entry, float]]:
         limits, newest = self._limits, next(reversed(self.entries), None)
         idle_since = self._loop.time() - limits.idle_s
         key_count, byte_count = len(self.entries), self._bytes
@@ -162,7 +162,7 @@ class Memory:
             is_over_bytes = byte_count > limits.max_bytes and entry is not newest
             if key_count <= limits.max_keys and not is_over_bytes and slot.used_at > idle_since:
                 break
-            if self._may_drop(entry) and entry not in with_jobs:
+            if self._may_drop(entry) and entry not in with_blocks:
                 chosen.append((entry, slot.used_at))
                 key_count, byte_count = key_count - 1, byte_count - slot.size
         return chosen

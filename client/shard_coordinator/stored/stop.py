@@ -13,7 +13,7 @@ from shard_coordinator.stored.saver import TICK_S, Waiter, unsaved_reason
 
 STOP_S: Final = 120.0  # how long a stop retries its saves
 _LEASE_FOR_SAVES_S: Final = 1.0  # a stop does not spend the end of the lease on waiting for uses
-_PASSES_MAX: Final = 3  # a job that the stop cannot end may change a key during each save
+_PASSES_MAX: Final = 3  # a block that the stop cannot end may change a key during each save
 _POLL_S: Final = 0.01
 _KEYS_NAMED_MAX: Final = 10
 
@@ -62,12 +62,12 @@ class Stop:
             await asyncio.sleep(_POLL_S)
 
     async def _save_all(self) -> None:
-        self._memory.watch_jobs()
+        self._memory.watch_blocks()
         entries = list(self._run.entries.values())
         for _ in range(_PASSES_MAX):
             began_at = self._loop.time()
             await self._save(entries)
-            self._memory.watch_jobs()
+            self._memory.watch_blocks()
             entries = [
                 entry
                 for entry in self._run.entries.values()
@@ -75,7 +75,7 @@ class Stop:
             ]
             if not entries:
                 return
-        raise _not_saved(entries, RuntimeError("a job keeps changing the key"))
+        raise _not_saved(entries, RuntimeError("a block keeps changing the key"))
 
     async def _save(self, entries: list[Entry]) -> None:
         waiters: dict[Entry, Waiter] = {}

@@ -18,7 +18,7 @@ from shard_coordinator.stored import codecs, other_keys
 from shard_coordinator.stored.backends import Backend, Limits
 from shard_coordinator.stored.cache import Cache
 from shard_coordinator.stored.functions import Change, Functions
-from shard_coordinator.stored.jobs import KeyShard
+from shard_coordinator.stored.key_shard import KeyShard
 from shard_coordinator.stored.shared_tables import TableUser
 from shard_coordinator.stored.sql import SqlBackend
 from shard_coordinator.stored.table import schema
@@ -27,7 +27,7 @@ from shard_coordinator.stored.value_options import codec_and_default
 from shard_coordinator.stored.values import (
     ForeignValue,
     StoredValue,
-    keeping_for_jobs,
+    keeping_for_blocks,
     saving_at_end,
 )
 
@@ -210,7 +210,7 @@ class Stored(Generic[T]):
             run = cache.admitting(shard)
             if key is None or other_keys.is_own(run, name, request_key):
                 async with self.borrow(shard, name, allow_unreadable=allow_unreadable) as value:
-                    with keeping_for_jobs(cache, value):
+                    with keeping_for_blocks(cache, value):
                         yield value
                 return
             await cache.refresh(run, name)
@@ -219,7 +219,7 @@ class Stored(Generic[T]):
                     self.borrow(shard, name, allow_unreadable=allow_unreadable) as value,
                     saving_at_end(cache, value),
                 ):
-                    with keeping_for_jobs(cache, value):
+                    with keeping_for_blocks(cache, value):
                         yield value
             else:
                 async with ForeignValue[T](cache, shard, name) as value:

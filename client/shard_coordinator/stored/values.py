@@ -98,20 +98,20 @@ class StoredValue(Generic[T]):
     def _keep(self, entry: Entry) -> None:
         """Have a value watched that is reached after the end of its use."""
         if self._use.task is None:
-            self._cache.memory.jobs[entry] = entry
+            self._cache.memory.blocks[entry] = entry
 
     @contextlib.contextmanager
     def for_request(self, state: dict[str, Any]) -> Iterator[None]:
-        """For the middleware: put the value in `state`, and keep the key for the request's jobs."""
+        """For the middleware: put the value in `state`, and keep its key for `in_use` blocks."""
         state["stored"], self._use.request_state = self, state
         self._cache.fill_request_state(self._use)
         if not self._use.entry.is_readable:  # explains the 500 of a handler that needs the value
             self._failure = Unavailable(self._use.entry.value.message)
-        job_token, request_token = on_job.set(state["shard"].keep_key), _of_request.set(self)
+        block_token, request_token = on_job.set(state["shard"].keep_key), _of_request.set(self)
         try:
             yield
         finally:
-            on_job.reset(job_token)
+            on_job.reset(block_token)
             _of_request.reset(request_token)
         self._require_unassigned()
 
@@ -180,7 +180,7 @@ async def saving_at_end(cache: Cache, stored: StoredValue[Any]) -> AsyncIterator
 
 
 @contextlib.contextmanager
-def keeping_for_jobs(cache: Cache, stored: StoredValue[Any]) -> Iterator[None]:
+def keeping_for_blocks(cache: Cache, stored: StoredValue[Any]) -> Iterator[None]:
     """Keep the key for the `in_use` blocks of the tasks that are created during the block."""
     before = on_job.get()
     on_job.set(cache.memory.handle_of(stored._use.entry).keep_key)  # noqa: SLF001 - as above

@@ -224,7 +224,7 @@ def is_about_to_fail(soft: SoftState, shard: Shard) -> bool:
 
     A frequent job that waits for a timeout leaves no other moment for a move.
     """
-    if (age_s := soft.work.oldest_job_s(shard)) is None:
+    if (age_s := soft.work.oldest_s(shard)) is None:
         return False
     statuses = soft.job_failures.of_executor(shard.executor or "").values()
     failures = filter(None, (status.failures.get(shard.key) for status in statuses))

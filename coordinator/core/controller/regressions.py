@@ -18,7 +18,7 @@ def count_regressions(namespace: NamespaceState, soft: SoftState, executor: str)
     taken = soft.failures.first_failed_on.get(executor, ())
     count = min(len(taken), ceil(len(namespace.shards) / len(namespace.executors) / 2))
     for key, series in soft.tasks.of_executor(executor).items():
-        has_only_failed = series.needs_job and not series.has_worked
+        has_only_failed = series.needs_success and not series.has_worked
         if series.signal is Signal.TASK or has_only_failed:
             count += soft.failures.standing(key) is Standing.WORKS
     return count + _count_failed_jobs(soft, executor)

@@ -1,7 +1,7 @@
 """Evens out the number of shards per executor, by moving idle shards.
 
 Idle shards are not moved for their load, so thousands could collect on a few executors. A shard
-with an open connection is never idle, but a task with a running job can be. No move raises an
+with an open connection is never idle, but a task with a running block can be. No move raises an
 executor above the hottest one, unless it runs tasks and stays quiet.
 """
 
@@ -111,7 +111,7 @@ class _IdleLeveller:
         if options.is_urgent and options.is_quiet(name, state.utilisation(index)):
             unused = holdings.unused.get(name, UnusedShards())
             spare = set(owned.keys) if name in options.spreading else unused.as_set()
-        # What an executor with tasks reports as connections are jobs, and a move waits for those.
+        # What an executor with tasks reports as connections are blocks, for which a move waits.
         connected = frozenset() if name in options.spreading else holdings.connected
         by_bans: dict[frozenset[str] | None, list[tuple[bool, float, str]]] = defaultdict(list)
         for load, key in zip(owned.loads, owned.keys, strict=True):

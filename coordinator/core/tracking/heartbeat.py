@@ -58,7 +58,7 @@ class Heartbeat:
     other_work: RunningWork | None = None
     """Work that belongs to no shard; None if the executor never has any."""
     interrupted: int = 0
-    """Requests and jobs that were cut short since the last successful heartbeat."""
+    """Requests and blocks that were cut short since the last successful heartbeat."""
     traffic: TrafficReport | None = None
     """The keys of its `errors` are among `ERROR_CAUSES`."""
     warning: str = ""
@@ -66,7 +66,7 @@ class Heartbeat:
     notice: str = ""
     """Something that an operator should know, although nothing fails."""
     job_ages: Mapping[str, float] = field(default_factory=dict)
-    """By key, the seconds that the shard's oldest job has run."""
+    """By key, the seconds that the shard's oldest work has run."""
     child_errors: Mapping[str, str] = field(default_factory=dict)
     """By key, an error in background work beside which the shard keeps running."""
     memory: Mapping[str, int] | None = None

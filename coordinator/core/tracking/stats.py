@@ -58,7 +58,7 @@ class LeaderStats:
         default_factory=lambda: dict.fromkeys(StopFailure, 0)  # an alert needs the first increase
     )
     interrupted_total: int = 0
-    """Requests and jobs that executors cut short."""
+    """Requests and blocks that executors cut short."""
     expirations_total: int = 0
     crashes_total: int = 0
     """Incarnations that ended without leaving, whether or not a successor took their name."""

@@ -23,7 +23,7 @@ class _Report:
     busy: frozenset[str]
     waiting: dict[str, RunningWork]
     other: RunningWork | None
-    job_ages: dict[str, float]
+    ages: dict[str, float]
     child_errors: dict[str, str]
     at: float
     drain: str | None
@@ -56,7 +56,7 @@ class WorkTracker:
             busy=frozenset(filter(owned.__contains__, heartbeat.busy)),
             waiting={key: work for key, work in heartbeat.waiting.items() if key in owned},
             other=heartbeat.other_work,
-            job_ages={key: age_s for key, age_s in heartbeat.job_ages.items() if key in owned},
+            ages={key: age_s for key, age_s in heartbeat.job_ages.items() if key in owned},
             child_errors={
                 key: one_line(text, ERROR_CHARS_MAX)
                 for key, text in heartbeat.child_errors.items()
@@ -91,15 +91,15 @@ class WorkTracker:
         held_until = self._withdrawn_until.get(shard.key, now) - (WITHDRAWN_HOLD_S - hold_s)
         return is_reported or held_until > now
 
-    def job_ages(self) -> Iterator[tuple[str, float]]:
-        """Yield shard keys with the reported age of their oldest job."""
+    def ages(self) -> Iterator[tuple[str, float]]:
+        """Yield shard keys with the reported age of their oldest work."""
         for report in self._reports.values():
-            yield from report.job_ages.items()
+            yield from report.ages.items()
 
-    def oldest_job_s(self, shard: Shard) -> float | None:
-        """The age of the shard's oldest job, if its owner's last heartbeat had one."""
+    def oldest_s(self, shard: Shard) -> float | None:
+        """The age of the shard's oldest work, if its owner's last heartbeat had one."""
         report = self._reports.get(shard.executor or "")
-        return None if report is None else report.job_ages.get(shard.key)
+        return None if report is None else report.ages.get(shard.key)
 
     def child_error(self, shard: Shard) -> str | None:
         """The error of the shard's background work, if its owner's last heartbeat had one."""

@@ -23,7 +23,7 @@ class Task:
             self.log.record_restart(self.shard)
             for step in steps:
                 if step in (OK, BAD):
-                    self.shard.activity.count_job(OSError() if step == BAD else None)
+                    self.shard.activity.count_block(OSError() if step == BAD else None)
                 if step == BAD or isinstance(step, Exception):
                     error = OSError() if step == BAD else step
                     _, self.delay_s = self.log.record(self.shard, error, self.now - started_at)
@@ -60,10 +60,10 @@ def test_repeated_runs_are_judged_by_their_jobs(steps, did_work, may_be_parked, 
     assert (entry.did_work, entry.count) == (did_work, 1 if did_work else 5)
     assert entry.may_have_worked is not may_be_parked
     assert (task.delay_s <= 0.5) is is_prompt
-    older = task.log.report(task.now, with_jobs=False)["a"]
+    older = task.log.report(task.now, with_extensions=False)["a"]
     assert (older.did_work is False) is may_be_parked
     assert not any((older.needs_job, older.may_have_worked, older.worked_before))
-    assert task.log.report(task.now, with_work=False, with_jobs=False)["a"].did_work is None
+    assert task.log.report(task.now, with_work=False, with_extensions=False)["a"].did_work is None
 
 
 @pytest.mark.parametrize("loading", [[], [OK], [OK, OK]])

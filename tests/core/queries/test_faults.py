@@ -84,7 +84,7 @@ def test_a_long_job_is_named_while_the_shards_owner_reports_it():
     assert notice(world, "long_job/long_job") == (
         f"1 shard(s) have a job that has run for over 15 min. The oldest is in {hung}: 30 min."
     )
-    assert world.soft_state.work.oldest_job_s(world.namespace.shards[short]) == 20.0
+    assert world.soft_state.work.oldest_s(world.namespace.shards[short]) == 20.0
     errors = [
         world.soft_state.work.child_error(world.namespace.shards[key]) for key in (short, foreign)
     ]

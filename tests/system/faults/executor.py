@@ -68,8 +68,8 @@ async def run(path: Path, options: dict) -> None:
         return behaviour().loads
 
     if behaviour().hanging_work:
-        ages = ShardRunner.oldest_jobs
-        ShardRunner.oldest_jobs = lambda runner, now: ages(runner, now + 900)
+        ages = ShardRunner.work_ages
+        ShardRunner.work_ages = lambda runner, now: ages(runner, now + 900)
     if behaviour().has_job:
         executor = Executor(loads=loads, **options)
         executor.job(every=86_400, timeout_s=5)(sync)

@@ -119,7 +119,7 @@ class CallbackThread:
     def __init__(self) -> None:
         self.is_hung = False  # until the current function returns
         self._loop: Final = asyncio.get_running_loop()
-        self._jobs: Final[queue.SimpleQueue[Callable[[], None] | None]] = queue.SimpleQueue()
+        self._queue: Final[queue.SimpleQueue[Callable[[], None] | None]] = queue.SimpleQueue()
         self._thread: threading.Thread | None = None
         self._busy_since: float | None = None
         self._free_or_hung: Final = asyncio.Event()
@@ -148,8 +148,8 @@ class CallbackThread:
     def close(self, last: Callable[[], None] | None = None) -> None:
         """End the thread after its current function, and after `last`, which must not raise."""
         if last is not None:
-            self._jobs.put(last)
-        self._jobs.put(None)
+            self._queue.put(last)
+        self._queue.put(None)
 
     async def run(self, function: Callable[[], T]) -> T:
         """Return the function's result. The thread must not be busy."""
@@ -173,7 +173,7 @@ class CallbackThread:
                 outcome.set_result((result, error))
             self._set_free()
 
-        def job() -> None:
+        def work() -> None:
             result, failure = None, None
             try:
                 result = function()
@@ -185,7 +185,7 @@ class CallbackThread:
                 _log.debug("callback_outlived_loop callback=%r", function)
 
         thread.name = THREAD_NAME
-        self._jobs.put(job)
+        self._queue.put(work)
         result, failure = await outcome
         if isinstance(failure, Exception):
             raise failure
@@ -206,8 +206,8 @@ class CallbackThread:
                 return thread
 
     def _work(self) -> None:
-        while job := self._jobs.get():
-            job()
-            del job  # an idle thread must not keep a stopped shard's state alive
+        while work := self._queue.get():
+            work()
+            del work  # an idle thread must not keep a stopped shard's state alive
         if db := django_db():  # Django's pool does not reclaim an ended thread's connection
             db.connections.close_all()

@@ -11,7 +11,7 @@ from collections.abc import AsyncGenerator, Callable, Coroutine
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from typing import Any, Final, Protocol
 
-from shard_coordinator._support.job_gate import job_gate
+from shard_coordinator._support.thread_gate import thread_gate
 from shard_coordinator._support.user_code.thread_cpu import Measured, current
 
 CreateTask = Callable[[Coroutine[Any, Any, Any]], asyncio.Task[Any]]
@@ -163,7 +163,7 @@ def _run_in_executor(previous: Any, executor: Any, func: Any, *args: Any) -> Any
     call, caller = Future[None](), calling_task.get()
 
     def run_function() -> Any:
-        job_gate.wait(call.cancelled)
+        thread_gate.wait(call.cancelled)
         if not call.set_running_or_notify_cancel():
             return None
         token = calling_task.set(caller)  # only `to_thread` copies the context

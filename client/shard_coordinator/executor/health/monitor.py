@@ -130,7 +130,7 @@ class HealthMonitor:
         failed, succeeded, next_runs_s = self._scheduler.failures.results()
         if not self._scheduler.jobs and any(one.needs_job for one in failures.values()):
             failed.add(_BLOCKS)
-        if any(shard.activity.job_done_at > -math.inf for shard in started):
+        if any(shard.activity.block_done_at > -math.inf for shard in started):
             succeeded.add(_BLOCKS)
         facts = Facts(
             obstacle=self._obstacle(),
@@ -152,7 +152,7 @@ class HealthMonitor:
         self._values = {
             "shards": len(started),
             "shards_failing": len(failing),
-            "oldest_work_seconds": max(runner.oldest_jobs(now).values(), default=0.0),
+            "oldest_work_seconds": max(runner.work_ages(now).values(), default=0.0),
             "job_late_seconds": self._scheduler.late_s() if self._scheduler.jobs else 0.0,
         }
 

@@ -22,7 +22,7 @@ from shard_coordinator._support.frameworks.flask_sessions import (
     can_have_sessions_on_loop,
     report_shared_session,
 )
-from shard_coordinator._support.job_gate import job_gate
+from shard_coordinator._support.thread_gate import thread_gate
 from shard_coordinator._support.user_code.callbacks import CallbackThread
 from shard_coordinator._support.user_code.pacing import Pacer
 from shard_coordinator.activity import Use
@@ -60,7 +60,7 @@ class JobThreads:
 
 
 def _run_in_thread(function: Callable[[], object]) -> object:
-    job_gate.wait()
+    thread_gate.wait()
     refresh_connections()
     try:
         return call_with_own_state(function)

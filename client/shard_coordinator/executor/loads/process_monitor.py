@@ -21,7 +21,7 @@ BacklogCallback = Callable[[], float]
 
 _log: Final = logging.getLogger("client.signals")
 
-_BUSY_WINDOW_MIN_S: Final = 1.0  # a heartbeat that is sent early may follow a single job
+_BUSY_WINDOW_MIN_S: Final = 1.0  # a heartbeat that is sent early may follow a single block
 
 
 class _Reading(NamedTuple):

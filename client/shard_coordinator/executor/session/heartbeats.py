@@ -47,8 +47,8 @@ _TIMEOUT_RATIO: Final = 0.25
 _TIMEOUT_MIN_S: Final = 0.25
 _TIMEOUT_MAX_S: Final = 2.5
 _CHILD_ERRORS_MAX: Final = 32
-_JOB_AGES_MAX: Final = 100  # nodes accept no more
-_JOB_AGE_MIN_S: Final = 1.0  # keeps short requests out of heartbeats
+_WORK_AGES_MAX: Final = 100  # nodes accept no more
+_WORK_AGE_MIN_S: Final = 1.0  # keeps short requests out of heartbeats
 # A retry waits at most this part of the remaining lease. An election on slow disks takes most of a
 # lease, as does a proxy's detection of a frozen node, and a full backoff would miss its end.
 _RETRY_RATIO: Final = 0.125
@@ -338,12 +338,12 @@ class HeartbeatSender:
             child_errors=self._runner.child_errors(_CHILD_ERRORS_MAX)
             if features.accepts_extensions
             else {},
-            job_ages=self._job_ages(now) if features.accepts_notice else {},
+            job_ages=self._work_ages(now) if features.accepts_notice else {},
         )
         if features.accepts_jobs and self._runner.jobs is not None:
             heartbeat = replace(heartbeat, jobs=self._runner.jobs.report())
         failing = self._runner.failures.report(
-            now, with_work=features.accepts_notice, with_jobs=features.accepts_extensions
+            now, with_work=features.accepts_notice, with_extensions=features.accepts_extensions
         )
         # An empty report tells the leader that tasks work here. Plain callbacks cannot tell that.
         if features.accepts_failing and self._runner.failures.is_in_use:
@@ -359,10 +359,10 @@ class HeartbeatSender:
             return process
         return replace(process, move_pause_s=pause_s + self.monitor.move_cost_s)
 
-    def _job_ages(self, now: float) -> dict[str, float]:
-        ages = self._runner.oldest_jobs(now)
-        oldest = nlargest(_JOB_AGES_MAX, ages, key=ages.__getitem__)
-        return {key: round(ages[key], 1) for key in oldest if ages[key] >= _JOB_AGE_MIN_S}
+    def _work_ages(self, now: float) -> dict[str, float]:
+        ages = self._runner.work_ages(now)
+        oldest = nlargest(_WORK_AGES_MAX, ages, key=ages.__getitem__)
+        return {key: round(ages[key], 1) for key in oldest if ages[key] >= _WORK_AGE_MIN_S}
 
     def _warnings(self) -> str:
         return join_texts([self.warning(), self._runner.stores.warning()])

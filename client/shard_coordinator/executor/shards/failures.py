@@ -3,7 +3,7 @@
 The executor never gives up by itself. Only the leader can tell one broken shard from a database
 that fails them all, so it decides whether a shard moves.
 
-A task marks its jobs with `in_use()`, but may also load its state in such a block. Loading comes
+A task marks its work with `in_use()`, but may also load its state in such a block. Loading comes
 first and is the same in each run, so a run's first blocks count as work only if the run before did
 not get that far. Where that leaves doubt, the shard is reported as failing but is never parked.
 """
@@ -45,7 +45,7 @@ class _FailedRun:
     ran_s: float
     blocks_done: int
     did_work: bool
-    is_failure_clear: bool  # a job failed or a call timed out, unlike in a dropped connection
+    is_failure_clear: bool  # a block failed or a call timed out, unlike in a dropped connection
     error: str
     fence_epoch: int
 
@@ -66,7 +66,7 @@ class _Series:
     first: _FailedRun
     last: _FailedRun
     count: int = 1
-    has_failed_job: bool = False  # and no successful one between that and the end of `last`
+    has_failed_block: bool = False  # and no successful one between that and the end of `last`
     delay_limit_s: float = FIRST_DELAY_S
     restarted_at: float | None = None  # None until the next run has started
 
@@ -74,21 +74,21 @@ class _Series:
         return 0.0 if self.restarted_at is None else now - self.restarted_at
 
     def works_again(self, activity: Activity) -> bool:
-        """Whether the current run has certainly finished a job."""
+        """Whether the current run has certainly finished a block of work."""
         if self.restarted_at is None:
             return False
-        is_further = activity.jobs_done > self.last.blocks_done
+        is_further = activity.blocks_done > self.last.blocks_done
         return is_further or _is_past_loading(activity, self.restarted_at)
 
-    def needs_job(self, activity: Activity) -> bool:
-        """Whether a job has failed, and none has succeeded since."""
-        if self.count == 1 and activity.jobs_done:
-            return False  # nothing suggests yet that the task's first block is no job
-        return self.has_failed_job and not self.works_again(activity)
+    def needs_success(self, activity: Activity) -> bool:
+        """Whether a block has failed, and none has succeeded since."""
+        if self.count == 1 and activity.blocks_done:
+            return False  # nothing suggests yet that the task's first block only loads
+        return self.has_failed_block and not self.works_again(activity)
 
     def is_over(self, activity: Activity, now: float) -> bool:
         """Whether the current run has lasted long enough to forget these failures."""
-        if self.running_s(now) < RECOVERED_S or self.needs_job(activity):
+        if self.running_s(now) < RECOVERED_S or self.needs_success(activity):
             return False
         has_outlasted = self.running_s(now) >= min(2.0 * self.last.ran_s, _RECOVERED_MAX_S)
         return has_outlasted or self.works_again(activity)
@@ -119,16 +119,19 @@ class FailureLog:
     def record(self, shard: Shard, error: BaseException, ran_s: float) -> tuple[int, float]:
         """Record a failure. Return its number in the series, and the delay before the restart."""
         now, series, activity = self.clock(), self._series.get(shard), shard.activity
-        did_work, has_failed_job = _is_past_loading(activity, now - ran_s), activity.has_job_failed
+        did_work, has_failed_block = (
+            _is_past_loading(activity, now - ran_s),
+            activity.has_block_failed,
+        )
         if series is not None:
             did_work |= series.works_again(activity)
-            has_failed_job |= series.needs_job(activity)
+            has_failed_block |= series.needs_success(activity)
         run = _FailedRun(
             ended_at=now,
             ran_s=ran_s,
-            blocks_done=activity.jobs_done,
+            blocks_done=activity.blocks_done,
             did_work=did_work,
-            is_failure_clear=activity.has_job_failed or _was_hanging(activity, error, ran_s),
+            is_failure_clear=activity.has_block_failed or _was_hanging(activity, error, ran_s),
             error=redacted(error_text(error)),
             fence_epoch=fence_epoch(error),
         )
@@ -142,8 +145,8 @@ class FailureLog:
             series.delay_limit_s = min(2.0 * series.delay_limit_s, DELAY_MAX_S)
             if run.may_have_worked and ran_s >= _LOADING_S:
                 series.delay_limit_s = FIRST_DELAY_S
-        series.has_failed_job = has_failed_job
-        activity.jobs_done, activity.has_job_failed = 0, False
+        series.has_failed_block = has_failed_block
+        activity.blocks_done, activity.has_block_failed = 0, False
         return series.count, self._rng.uniform(series.delay_limit_s / 2, series.delay_limit_s)
 
     def _report_early(self, now: float) -> None:
@@ -167,7 +170,7 @@ class FailureLog:
         return None if series is None else (series.last.error, series.last.fence_epoch)
 
     def report(
-        self, now: float, *, with_work: bool = True, with_jobs: bool = True
+        self, now: float, *, with_work: bool = True, with_extensions: bool = True
     ) -> dict[str, Failures]:
         """Return the series by key. Older nodes refuse `did_work`, or the fields after it."""
         due = {}
@@ -175,15 +178,17 @@ class FailureLog:
             is_news = series.count > 1 or series.running_s(now) < _SINGLE_FAILURE_S
             if series.is_over(shard.activity, now):
                 self.forget(shard)
-            elif is_news or series.needs_job(shard.activity):
+            elif is_news or series.needs_success(shard.activity):
                 due[shard] = series
         latest = set(heapq.nlargest(ERRORS_MAX, due, lambda shard: due[shard].last.ended_at))
-        report = self.of_jobs() if self.of_jobs and with_jobs else {}
+        report = self.of_jobs() if self.of_jobs and with_extensions else {}
         for shard, series in due.items():
             entry = _entry(series, shard.activity, now, with_error=shard in latest)
             if self.of_jobs is not None:  # a park would stop them
                 entry = replace(entry, may_have_worked=True)
-            report[shard.key] = entry if with_jobs else _for_older_node(entry, with_work=with_work)
+            report[shard.key] = (
+                entry if with_extensions else _for_older_node(entry, with_work=with_work)
+            )
         return report
 
 
@@ -191,7 +196,7 @@ def _entry(series: _Series, activity: Activity, now: float, *, with_error: bool)
     last, did_work = series.last, None
     if last.did_work or series.works_again(activity):
         did_work = True
-    elif last.is_failure_clear or series.has_failed_job:
+    elif last.is_failure_clear or series.has_failed_block:
         did_work = False
     return Failures(
         count=series.count,
@@ -201,7 +206,7 @@ def _entry(series: _Series, activity: Activity, now: float, *, with_error: bool)
         error=last.error if with_error else "",
         fence_epoch=last.fence_epoch,
         did_work=did_work,
-        needs_job=series.needs_job(activity),
+        needs_job=series.needs_success(activity),
         may_have_worked=last.may_have_worked,
         worked_before=series.first.did_work,
     )
@@ -222,15 +227,15 @@ def _for_older_node(entry: Failures, *, with_work: bool) -> Failures:
 
 def _is_past_loading(activity: Activity, started_at: float) -> bool:
     """Whether a run has finished more blocks than loading explains."""
-    is_late = activity.job_done_at >= started_at + _LOADING_S
-    return activity.jobs_done > (1 if is_late else _LOADING_BLOCKS_MAX)
+    is_late = activity.block_done_at >= started_at + _LOADING_S
+    return activity.blocks_done > (1 if is_late else _LOADING_BLOCKS_MAX)
 
 
 def _was_hanging(activity: Activity, error: BaseException, ran_s: float) -> bool:
-    """Whether the run ended in a timeout, other than that of a long stream without jobs."""
-    marks_jobs = activity.job_done_at > -math.inf
+    """Whether the run ended in a timeout, other than that of a long stream without blocks."""
+    has_blocks = activity.block_done_at > -math.inf
     has_timed_out = any(isinstance(cause, TimeoutError) for cause in _causes(error))
-    return has_timed_out and (marks_jobs or ran_s < RECOVERED_S)
+    return has_timed_out and (has_blocks or ran_s < RECOVERED_S)
 
 
 def fence_epoch(error: BaseException | None) -> int:

@@ -15,37 +15,37 @@ class MovePauses:
     def __init__(self) -> None:
         self.starts: Final = deque[float](maxlen=_SAMPLES)
         self.stops: Final = deque[float](maxlen=_SAMPLES)
-        self._first_jobs: Final = deque[list[float]](maxlen=_SAMPLES)  # one or two of each shard
+        self._first_blocks: Final = deque[list[float]](maxlen=_SAMPLES)  # one or two of each shard
 
     def watch_warm_up(self, activity: Activity) -> None:
-        """Record how much longer a task's first job takes than its second. A task has no start."""
-        activity.watch(_WarmUp(activity, self._first_jobs))
+        """Record by how much a task's first block outlasts its second. A task has no start."""
+        activity.watch(_WarmUp(activity, self._first_blocks))
 
     def typical_s(self) -> float | None:
         """Return the sum of the medians, or None before the first start."""
         if not self.starts:
             return None
-        warm_ups = [first_s - sum(second) for first_s, *second in self._first_jobs.copy()]
+        warm_ups = [first_s - sum(second) for first_s, *second in self._first_blocks.copy()]
         parts = (self.starts, self.stops, warm_ups)
         return round(sum(max(0.0, median_low(part)) for part in parts if part), 3)
 
 
 class _WarmUp:
-    """Times two consecutive jobs. It is called in the thread of each job that begins or ends."""
+    """Times two consecutive blocks. It runs in the thread of each block that begins or ends."""
 
     def __init__(self, activity: Activity, results: deque[list[float]]) -> None:
         self._activity: Final = activity
         self._results: Final = results
-        self._job: tuple[object, float] | None = None  # and when it began
+        self._block: tuple[object, float] | None = None  # and when it began
         self._durations: Final[list[float]] = []
 
     def __call__(self) -> None:
-        activity, job = self._activity, self._job
-        if job is None:
-            self._job = next(reversed(activity.work().items()), None)
-        elif not activity.is_open(job[0]):
-            self._job = None
-            self._durations.append(activity.clock() - job[1])
+        activity, block = self._activity, self._block
+        if block is None:
+            self._block = next(reversed(activity.work().items()), None)
+        elif not activity.is_open(block[0]):
+            self._block = None
+            self._durations.append(activity.clock() - block[1])
             if len(self._durations) == 1:
                 self._results.append(self._durations)
             else:

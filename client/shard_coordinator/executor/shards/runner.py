@@ -274,7 +274,7 @@ class ShardRunner:
         """Stop a running shard as for a drain, and start it again here without a delay."""
         self.feed(RestartRequested(key))
 
-    def oldest_jobs(self, now: float) -> dict[str, float]:
+    def work_ages(self, now: float) -> dict[str, float]:
         """Return the age in seconds of the oldest running work of each shard that has any."""
         work = {shard.key: shard.activity.work() for shard in self.in_use()}
         return {key: max(0.0, now - min(began.values())) for key, began in work.items() if began}
@@ -371,7 +371,7 @@ class ShardRunner:
         ]
 
     def in_use(self) -> list[Shard]:
-        """Like `started`, but only the shards with a request or job in progress."""
+        """Like `started`, but only the shards with a request or block in progress."""
         in_use = []
         for key in sorted(self._used.copy()):
             self._used.remove(key)  # first, so that no request begins unseen

@@ -3,7 +3,7 @@
 The stop begins at a moment without work. A shard in heavy use never has such a moment, so new
 requests are paused while all running work is recent. If that work outlasts the pause, the shard
 serves again. Only the time limit of a required move or of an exit closes a shard that has work.
-`TaskScope` decides which jobs of a shard's task may still begin.
+`TaskScope` decides which blocks of a shard's task may still begin.
 """
 
 import enum
@@ -33,7 +33,7 @@ _log: Final = logging.getLogger("client.keeper")
 
 _PAUSE_S: Final = 0.25
 _PAUSE_MAX_S: Final = 5.0  # for a shard whose requests overlap and take about this long
-# Balancing gives a task time for one job of each worker, which shows their length, and the next.
+# Balancing gives a task time for one block of each worker, which shows their length, and the next.
 _BALANCE_WAIT_S: Final = 2 * SOON_S
 _WHAT_MAX: Final = 128
 
@@ -229,7 +229,7 @@ class WorkWaits:
         self.is_enabled = self._is_limit_given = limit_s is not None
         self.limits = StopLimits(finish_s=limit_s or 0.0)
         self.interrupted = 0
-        """The requests and jobs that were interrupted, and that no heartbeat has reported yet."""
+        """The requests and blocks that were interrupted, and that no heartbeat has reported yet."""
         self.on_reopen: Final = on_reopen
         """Gets the key of a shard after a pause."""
         self.on_waiting: Final = on_waiting
@@ -260,7 +260,7 @@ class WorkWaits:
         del self._waits[shard]
 
     def interrupt(self, uses: Iterable[object]) -> None:
-        """Cancel and count these requests or jobs."""
+        """Cancel and count these requests or blocks."""
         for use in uses:
             if isinstance(use, Use):
                 if use.is_work and not use.is_counted:

@@ -83,14 +83,14 @@ def restarting_shards(seen: Observation) -> Iterator[Finding]:
     if shards := list(filter(None, map(seen.namespace.shards.get, islice(keys, EXAMINED_MAX)))):
         yield Finding(
             f"{len(shards)} shard(s) have failed {RESTARTS_MIN} times or more, without a"
-            f" successful job since. {describe_errors(soft, shards)}"
+            f" successful block since. {describe_errors(soft, shards)}"
         )
 
 
 def _keeps_restarting(series: FailureSeries) -> bool:
     if series.signal is Signal.TASK or not series.is_recurring:
         return False
-    return series.count >= RESTARTS_MIN and (series.may_have_worked or series.needs_job)
+    return series.count >= RESTARTS_MIN and (series.may_have_worked or series.needs_success)
 
 
 def broken_shards(seen: Observation) -> Iterator[Finding]:

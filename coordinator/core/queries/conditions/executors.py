@@ -46,7 +46,7 @@ def slow_starts(seen: Observation) -> Iterator[Finding]:
 
 def long_jobs(seen: Observation) -> Iterator[Finding]:
     """Shards with a job's run or an `in_use()` block that has lasted long."""
-    ages = {key: age_s for key, age_s in seen.soft.work.job_ages() if age_s >= LONG_JOB_S}
+    ages = {key: age_s for key, age_s in seen.soft.work.ages() if age_s >= LONG_JOB_S}
     if ages:
         oldest = max(ages, key=ages.__getitem__)
         yield Finding(

@@ -23,7 +23,7 @@ HANG_MARGIN: Final = 1.5
 executor. Until then, it may be waiting for the same timeout."""
 
 INTERRUPTION_MAX_S: Final = 600.0
-"""A longer run without a failed job has worked, whatever ended it. Its failure is only shown."""
+"""A longer run without a failed block has worked, whatever ended it. Its error is only shown."""
 
 
 @dataclass(slots=True)
@@ -40,19 +40,19 @@ class FailureSeries:
     """False while the current attempt has run long enough to count as recovered."""
     signal: Signal | None
     """What the series is evidence of. None for a single failure, and after a recovery."""
-    needs_job: bool
-    """Whether a job has failed, and none has succeeded since. The next may be days away."""
+    needs_success: bool
+    """Whether a block has failed, and none has succeeded since. The next may be days away."""
     may_have_worked: bool
     """Whether the last attempt may have done work, which a park would stop."""
     has_worked: bool
-    """Whether a job is known to have succeeded under this epoch."""
+    """Whether a block is known to have succeeded under this epoch."""
     is_recurring: bool
-    """Whether it has failed several times, and no job has succeeded since."""
+    """Whether it has failed several times, and no block has succeeded since."""
 
     @property
     def is_down(self) -> bool:
         """Whether operators see the shard as failing. It is then no proof that anything works."""
-        return self.is_failing or self.needs_job
+        return self.is_failing or self.needs_success
 
     def keeps_failing(self, since: float = -inf) -> bool:
         """Whether the failures after this time have lasted, without work between them."""
@@ -190,7 +190,7 @@ class TaskFailureTracker:
         )
 
     def failing(self, namespace: NamespaceState, executor: str) -> dict[str, FailureSeries]:
-        """Like `down`, without the shards that only wait for their next job."""
+        """Like `down`, without the shards that only wait for their next block."""
         down = self.down(namespace, executor)
         return {key: series for key, series in down.items() if series.is_failing}
 
@@ -252,7 +252,7 @@ def _updated(
         attempt_s=attempt_s,
         is_failing=has_just_failed or signal is Signal.TASK,
         signal=signal,
-        needs_job=report.needs_job,
+        needs_success=report.needs_job,
         may_have_worked=report.may_have_worked or is_unclear,
         has_worked=report.worked_before or report.did_work is True,
         is_recurring=report.count > 1 and not report.did_work,

@@ -1,11 +1,14 @@
-"""Lets threads begin their jobs no faster than the interpreter can run them.
+"""Lets threads begin their steps no faster than the interpreter can run them.
+
+A step is what a thread does after it passes the gate: an `in_use()` block, a call in a pool, or the
+work between two calls of `wait_for_stop`.
 
 The event loop needs the GIL again after each system call, and then waits about 5 ms for each thread
 that computes. With fifty of them, a heartbeat times out. Running fewer at a time costs no
 throughput, because they would only share the GIL.
 
-Each job is expected to use as much CPU as its thread's last one, and takes that from a budget. One
-thread refills the budget each time it gets the GIL, by more the sooner it got it. So no job ever
+Each step is expected to use as much CPU as its thread's last one, and takes that from a budget. One
+thread refills the budget each time it gets the GIL, by more the sooner it got it. So no step ever
 waits for another to end, and a waiting thread that holds a lock cannot cause a deadlock.
 """
 
@@ -27,14 +30,14 @@ _SMOOTHING: Final = 0.25  # the GIL goes to a random waiter, so single waits var
 _BUDGET_S: Final = 0.1
 _LATE_BUDGET_S: Final = 0.02
 _LATE_S: Final = 0.25  # a renewal that is so late lowers the budget
-_AT_RISK_S: Final = 1.0  # and one that is so late also delays light jobs
+_AT_RISK_S: Final = 1.0  # and one that is so late also delays light steps
 _REFILL_MIN_RATIO: Final = 0.05  # other threads may keep the GIL busy for ever
-_CROWDED_S: Final = 0.25  # a wait for the GIL that shows that light jobs have become heavy
-# A job with less CPU time mostly waits for I/O. It is delayed only if the lease is at risk.
+_CROWDED_S: Final = 0.25  # a wait for the GIL that shows that light steps have become heavy
+# A step with less CPU time mostly waits for I/O. It is delayed only if the lease is at risk.
 _LIGHT_S: Final = 0.005
 _FIRST_COST_S: Final = 0.05
 _COST_MAX_S: Final = 1.0
-_SAME_JOB_S: Final = 0.001  # as from `wait_for_stop` to `in_use`
+_SAME_STEP_S: Final = 0.001  # as from `wait_for_stop` to `in_use`
 _CHECK_S: Final = 1.0
 
 
@@ -45,12 +48,12 @@ class _Waiter:
     admitted: threading.Event = field(default_factory=threading.Event, compare=False)
 
 
-class JobGate:
+class ThreadGate:
     """One per process. Threads change the budget without a lock, because it need not be exact."""
 
     def __init__(self) -> None:
         self._reset()
-        register_after_fork(self, JobGate._reset)
+        register_after_fork(self, ThreadGate._reset)
 
     def _reset(self) -> None:
         self._leases: dict[Callable[[float], bool], int] = {}  # with the thread of each one's loop
@@ -60,7 +63,7 @@ class JobGate:
         self._budget_s = _BUDGET_S
         self._probed_at: float | None = None  # since when that thread has wanted the GIL
         self._turn = 0.0
-        self._has_light_queue = False  # which new light jobs must not overtake
+        self._has_light_queue = False  # which new light steps must not overtake
 
     @contextlib.contextmanager
     def protecting(self, is_renewal_late: Callable[[float], bool]) -> Iterator[None]:
@@ -74,7 +77,7 @@ class JobGate:
                 self._arrivals.put(None)
 
     def wait(self, is_pointless: Callable[[], bool] = bool) -> None:
-        """Block this thread until its next job may begin, or until `is_pointless`."""
+        """Block this thread until its next step may begin, or until `is_pointless`."""
         if not self._leases or threading.active_count() <= _FEW_THREADS:
             return
         # The native id also excludes greenlets, which do not compete for the GIL.
@@ -82,7 +85,7 @@ class JobGate:
         if threading.get_native_id() in exempt:
             return
         local = self._local
-        if time.monotonic() < getattr(local, "passed_at", 0.0) + _SAME_JOB_S:
+        if time.monotonic() < getattr(local, "passed_at", 0.0) + _SAME_STEP_S:
             return
         cpu_s = time.thread_time()
         self._pass(cpu_s - local.cpu_s if hasattr(local, "cpu_s") else None, is_pointless)
@@ -92,11 +95,11 @@ class JobGate:
         cost_s = _FIRST_COST_S if used_s is None else min(max(used_s, _LIGHT_S), _COST_MAX_S)
         if self._probed_at is None and self._budget_s >= cost_s:
             self._budget_s -= cost_s
-        elif cost_s <= _LIGHT_S and not self._must_light_jobs_wait():
+        elif cost_s <= _LIGHT_S and not self._must_light_steps_wait():
             if self._probed_at is None:
                 self._request_refill(None)
         else:
-            # Fair queueing: each thread gets the same CPU time, so short jobs go first.
+            # Fair queueing: each thread gets the same CPU time, so short steps go first.
             waiter = _Waiter(self._turn + (_LIGHT_S if used_s is None else cost_s), cost_s)
             if self._request_refill(waiter):
                 while not waiter.admitted.wait(_CHECK_S):
@@ -106,7 +109,7 @@ class JobGate:
     def _is_renewal_late(self, by_s: float) -> bool:
         return any(is_late(by_s) for is_late in list(self._leases))
 
-    def _must_light_jobs_wait(self) -> bool:
+    def _must_light_steps_wait(self) -> bool:
         since = self._probed_at
         is_crowded = since is not None and time.monotonic() > since + _CROWDED_S
         return is_crowded or self._has_light_queue or self._is_renewal_late(_AT_RISK_S)
@@ -118,7 +121,7 @@ class JobGate:
         self._probed_at = self._probed_at or time.monotonic()
         if self._refilling.acquire(blocking=False):
             try:
-                threading.Thread(target=self._refill, name="shard-job-gate", daemon=True).start()
+                threading.Thread(target=self._refill, name="shard-thread-gate", daemon=True).start()
             except RuntimeError:  # the thread limit was reached
                 self._refilling.release()
                 return False
@@ -159,4 +162,4 @@ class JobGate:
                 waiter.admitted.set()
 
 
-job_gate: Final = JobGate()
+thread_gate: Final = ThreadGate()

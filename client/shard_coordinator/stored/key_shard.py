@@ -1,4 +1,4 @@
-"""The shard handle that a request gets, through which its jobs keep the request's key."""
+"""The shard handle that a request gets, through which its blocks keep the request's key."""
 
 import contextlib
 from collections.abc import Iterator
@@ -13,12 +13,12 @@ from shard_coordinator.stored.entries import DELETION, Entry, Phase
 class KeyShard(Shard):
     """Equal to the key's shard. Its `in_use` knows the key, in any thread and at any later time."""
 
-    __slots__ = ("_entry", "_jobs", "shard")
+    __slots__ = ("_blocks", "_entry", "shard")
 
-    def __init__(self, entry: Entry, jobs: dict[object, Entry]) -> None:
+    def __init__(self, entry: Entry, blocks: dict[object, Entry]) -> None:
         self.shard: Final = entry.run.shard
         self._entry: Final = entry
-        self._jobs: Final = jobs
+        self._blocks: Final = blocks
 
     def __getattr__(self, name: str) -> Any:
         return getattr(object.__getattribute__(self, "shard"), name)
@@ -45,7 +45,7 @@ class KeyShard(Shard):
     def keep_key(self, shard: Shard, block: object) -> None:
         """Keep the key in memory, and watch it for changes, while this `in_use` block is open."""
         if shard is self.shard:
-            self._jobs[block] = self._entry
+            self._blocks[block] = self._entry
 
     @in_use_manager
     def in_use(self, what: str = "in_use()") -> Iterator[None]:
@@ -62,7 +62,7 @@ class KeyShard(Shard):
             # A deletion during the block includes the block's changes.
             saved = before or entry.saved
             if entry.phase is Phase.ENDED and saved != DELETION and self._snapshot(saved) != saved:
-                text = f"this job's change to key {entry.key!r} is not saved: {entry.error}"
+                text = f"this block's change to key {entry.key!r} is not saved: {entry.error}"
                 raise Misdirected(text) from entry.error
 
     def _snapshot(self, previous: bytes | None = None) -> bytes | None:

@@ -1,4 +1,4 @@
-"""The gate delays jobs that compute, but never until another job has ended."""
+"""The gate delays steps that compute, but never until another step has ended."""
 
 import threading
 import time
@@ -6,24 +6,24 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from shard_coordinator._support import job_gate
+from shard_coordinator._support import thread_gate
 
 THREADS = 40
 
 
 @pytest.fixture
 def gate(monkeypatch):
-    monkeypatch.setattr(job_gate, "_FEW_THREADS", 0)
-    monkeypatch.setattr(job_gate, "_FIRST_COST_S", 0.01)
-    monkeypatch.setattr(job_gate, "_CHECK_S", 0.05)
-    return job_gate.JobGate()
+    monkeypatch.setattr(thread_gate, "_FEW_THREADS", 0)
+    monkeypatch.setattr(thread_gate, "_FIRST_COST_S", 0.01)
+    monkeypatch.setattr(thread_gate, "_CHECK_S", 0.05)
+    return thread_gate.ThreadGate()
 
 
 @pytest.mark.parametrize("is_late", [False, True])
-def test_jobs_that_hold_a_lock_or_wait_for_each_other_all_run(gate, is_late):
+def test_steps_that_hold_a_lock_or_wait_for_each_other_all_run(gate, is_late):
     barrier, lock = threading.Barrier(THREADS), threading.Lock()
 
-    def job(_number):
+    def step(_number):
         gate.wait()
         with lock:
             time.sleep(0.002)
@@ -31,14 +31,14 @@ def test_jobs_that_hold_a_lock_or_wait_for_each_other_all_run(gate, is_late):
         return barrier.wait(timeout=50)
 
     with gate.protecting(lambda _: is_late), ThreadPoolExecutor(THREADS) as pool:
-        assert sorted(pool.map(job, range(THREADS))) == list(range(THREADS))
+        assert sorted(pool.map(step, range(THREADS))) == list(range(THREADS))
     assert gate._refilling.acquire(timeout=50)  # its thread has ended
 
 
 @pytest.mark.parametrize(
     ("cpu_s", "is_late", "waits"), [(0.02, False, True), (0.001, False, False), (0.001, True, True)]
 )
-def test_without_a_budget_a_light_job_waits_only_for_a_late_lease(gate, cpu_s, is_late, waits):
+def test_without_a_budget_a_light_step_waits_only_for_a_late_lease(gate, cpu_s, is_late, waits):
     gate._budget_s, checks = -1e6, []
     with gate.protecting(lambda _: is_late):
         gate._pass(cpu_s, lambda: checks.append("the shard stops") or True)
