@@ -118,7 +118,7 @@ async def test_the_task_example_follows_its_table_and_leaves_on_a_signal():
     async def fetch(_query):
         return rows
 
-    page = run_block("task", db=types.SimpleNamespace(fetch=fetch), take_job=queue.take)
+    page = run_block("task", db=types.SimpleNamespace(fetch=fetch), take_message=queue.take)
     async with LocalCluster(namespace="jobs") as cluster:
         running = asyncio.create_task(page["run_worker"](cluster.endpoints, "a"))
         await cluster.until(lambda: len(queue.epochs) == 2)
@@ -139,7 +139,7 @@ async def test_an_exit_waits_while_the_loading_example_loads():
     async with LocalCluster(shard_count=1) as cluster:
         executor = Executor(cluster.endpoints, namespace="test", name="a")
         queue = FakeJobQueue(job_count=1)
-        run_block("loading", executor=executor, load_rules=load_rules, take_job=queue.take)
+        run_block("loading", executor=executor, load_rules=load_rules, take_message=queue.take)
         async with executor:
             await cluster.until(lambda: steps)
     assert steps == ["loading", "loaded"]
@@ -198,7 +198,7 @@ async def test_the_cursor_example_continues_on_the_next_executor():
         done.append(job_id)
         await asyncio.sleep(0.3)
 
-    async def jobs_of(_key, after):
+    async def messages_of(_key, after):
         for job_id in range(after + 1, 100):
             yield types.SimpleNamespace(id=job_id, do=functools.partial(do, job_id))
 
@@ -207,7 +207,10 @@ async def test_the_cursor_example_continues_on_the_next_executor():
             executor = Executor(cluster.endpoints, namespace="test", name=name)
             store = Stored(load=load, save=save)
             run_block(
-                "cursor", executor=executor, jobs_of=jobs_of, SqlStore=lambda *_, s=store, **_k: s
+                "cursor",
+                executor=executor,
+                messages_of=messages_of,
+                SqlStore=lambda *_, s=store, **_k: s,
             )
             async with executor:
                 await cluster.until(lambda count=job_count: len(done) >= count)
@@ -245,17 +248,17 @@ async def test_the_caller_finds_the_owner_before_and_after_a_move():
 
         # The block's `submit` calls the owner, and looks for another while `call` returns False.
         submit = run_block("router", call=call)["submit"]
-        await submit(router, "new", job=1)
+        await submit(router, "new", message=1)
         assert calls[-1] == cluster.owners()["new"] + ":80"
         await cluster.place({"acme": "a"})
-        await submit(router, "acme", job=1)
+        await submit(router, "acme", message=1)
         assert calls[-1] == "a:80"
         # Job 2 is submitted during the move, and job 3 after it.
         moving = asyncio.create_task(cluster.move("acme", "b"))
         await asyncio.sleep(0)
-        await submit(router, "acme", job=2)
+        await submit(router, "acme", message=2)
         await moving
-        await submit(router, "acme", job=3)
+        await submit(router, "acme", message=3)
         assert calls[-1] == "b:80"
 
 

@@ -44,7 +44,7 @@ pytestmark = [
 RELOADED_OR_CONNECTED = """performance.getEntriesByType("navigation")[0].type === "reload"
     ? "reloaded" : window.did_handshake"""
 # The titles of two recipes.
-JOB, YJS = "A job that is polled by id", "Yjs with pycrdt-websocket"
+JOB, YJS = "A report that is polled by id", "Yjs with pycrdt-websocket"
 
 
 async def assert_counts_to_6_through_a_scale_out(service, counters):
@@ -249,12 +249,12 @@ async def test_yjs_editors_see_only_their_own_edits_without_the_middleware(servi
 
 
 async def start_job(http, number):
-    async with http.post("/job", params={"number": number}) as response:
-        return {"job-id": response.headers["job-id"]}
+    async with http.post("/report", params={"number": number}) as response:
+        return {"report-id": response.headers["report-id"]}
 
 
 async def poll_job(http, job):
-    async with http.get("/job", headers=job, raise_for_status=True) as response:
+    async with http.get("/report", headers=job, raise_for_status=True) as response:
         return await response.json()
 
 

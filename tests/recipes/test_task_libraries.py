@@ -34,8 +34,8 @@ async def jobs_in_postgresql():
     with databases.postgresql() as login:
         url = "postgresql://{user}:{password}@{host}:{port}/fence".format(**login)
         with psycopg.connect(url) as connection:
-            connection.execute("CREATE TABLE jobs (tenant text, payload text, id serial)")
-            connection.cursor().executemany("INSERT INTO jobs VALUES (%s, %s)", JOBS)
+            connection.execute("CREATE TABLE messages (tenant text, payload text, id serial)")
+            connection.cursor().executemany("INSERT INTO messages VALUES (%s, %s)", JOBS)
             # Otherwise a frozen process keeps its job's row locked.
             connection.execute(
                 "ALTER DATABASE fence SET idle_in_transaction_session_timeout = '10s'"
@@ -50,7 +50,7 @@ async def jobs_in_redis():
         with redis.Redis.from_url(url) as client, client.pipeline() as pipeline:
             for tenant, payload in JOBS:
                 pipeline.xadd(tenant, {"payload": payload})
-                pipeline.rpush(f"jobs:{tenant}", payload)
+                pipeline.rpush(f"messages:{tenant}", payload)
             pipeline.execute()
         yield url
 

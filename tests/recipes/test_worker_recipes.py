@@ -61,7 +61,9 @@ async def test_log_lines_and_traces_name_their_tenant(kind, monkeypatch, capsys)
                 await cluster.until(lambda: len(spans) >= 4)
     lines = set(capsys.readouterr().err.splitlines())
     assert {"WARNING tenant=a query of a", "WARNING tenant=b query of b"} <= lines
-    tenants = {one.context.trace_id: one.attributes["tenant"] for one in spans if one.name == "job"}
+    tenants = {
+        one.context.trace_id: one.attributes["tenant"] for one in spans if one.name == "work"
+    }
     queries = {(one.name, tenants[one.context.trace_id]) for one in spans if one.parent}
     assert queries == {("a", "a"), ("b", "b")}
 
