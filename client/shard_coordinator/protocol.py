@@ -59,6 +59,7 @@ class ProcessSignals(Struct, frozen=True, omit_defaults=True):
     backlog: float | UnsetType = UNSET
     busy_ratio: float | UnsetType = UNSET  # 1 if the process has no time left
     move_pause_s: float | UnsetType = UNSET  # how long a stop and a start usually take
+    job_slots: int = 0  # if they are the default capacity; needs `accepts_jobs`
 
 
 class Work(Struct, frozen=True, omit_defaults=True):

@@ -34,6 +34,9 @@ class ProcessSignals(Struct, frozen=True, gc=False, forbid_unknown_fields=True, 
     was throttled. At 1 it has no time left. Needs `accepts_extensions`."""
     move_pause_s: Measurement | None = None
     """How long a shard's stop and start usually take together. Needs `accepts_extensions`."""
+    job_slots: Count = 0
+    """Its slots for scheduled jobs, unless its user has declared a capacity. A capacity that comes
+    from them is not enforced. Needs `accepts_jobs`."""
 
 
 class RunningWork(Struct, frozen=True, gc=False, forbid_unknown_fields=True, omit_defaults=True):

@@ -12,7 +12,7 @@ from typing import Final
 from coordinator.core.controller.fleet import Fleet, build_fleet
 from coordinator.core.planner import by_pool
 from coordinator.core.state.namespace import NamespaceState
-from coordinator.core.tracking.capacity import has_known_capacities
+from coordinator.core.tracking.capacity import has_default_slots, has_known_capacities
 from coordinator.core.tracking.soft_state import SoftState
 
 FULL: Final = 1.0
@@ -118,7 +118,11 @@ def _headroom(
     hottest = max(
         (fleet.loads[member.name] / member.capacity for member in fleet.executors), default=0.0
     )
-    is_absolute = hottest <= FULL and has_known_capacities(namespace, soft)
+    is_absolute = (
+        hottest <= FULL
+        and has_known_capacities(namespace, soft)
+        and not any(has_default_slots(soft, member.name) for member in fleet.executors)
+    )
     high_mark = namespace.info.policy.balancer.high_mark
     pins = namespace.pinned
     return Headroom(

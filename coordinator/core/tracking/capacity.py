@@ -41,6 +41,16 @@ def has_known_capacities(namespace: NamespaceState, soft: SoftState) -> bool:
     return len(without) < len(namespace.executors) and not any(map(soft.loads.recent, without))
 
 
+def has_default_slots(soft: SoftState, executor: str) -> bool:
+    """Whether the executor's only capacity is its number of slots for scheduled jobs.
+
+    That is good for balancing and for display. But the user has not asked for such a limit, and
+    runs beyond it only wait, so it neither refuses a drain nor fails a check.
+    """
+    process = soft.loads.process(executor)
+    return process is not None and process.job_slots > 0
+
+
 def is_saturated(namespace: NamespaceState, soft: SoftState, executor: str) -> bool:
     """Whether the executor has no time left, lags, has a lasting backlog or is at capacity."""
     overload = soft.overloads.measured(executor)

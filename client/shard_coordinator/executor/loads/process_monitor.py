@@ -74,6 +74,7 @@ class ProcessMonitor:
             event_loop_lag_s=self._lag_s,
             backlog=UNSET if backlog is None else backlog,
             busy_ratio=self._read_busy_ratio(now),
+            job_slots=0 if self.job_slots is None else self.job_slots.count,
         )
 
     def acknowledge(self) -> None:

@@ -352,6 +352,8 @@ class HeartbeatSender:
 
     def _read_process(self, now: float) -> ProcessSignals:
         process = self.monitor.read(now)
+        if process.job_slots and not self.features.accepts_jobs:
+            process = replace(process, job_slots=0, busy_ratio=UNSET)
         if not self.features.accepts_extensions:
             return replace(process, busy_ratio=UNSET)
         pause_s = self._runner.pauses.typical_s()

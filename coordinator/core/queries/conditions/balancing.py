@@ -22,7 +22,7 @@ from coordinator.core.queries.conditions.model import Finding, Observation, Seve
 from coordinator.core.queries.pools import executors_needed
 from coordinator.core.queries.traffic import list_names
 from coordinator.core.state.namespace import NamespaceState
-from coordinator.core.tracking.capacity import is_saturated
+from coordinator.core.tracking.capacity import has_default_slots, is_saturated
 from coordinator.core.tracking.loads.tracker import RecentLoad
 from coordinator.core.tracking.soft_state import SoftState
 
@@ -123,7 +123,12 @@ def saturation(seen: Observation) -> Iterator[Finding]:
         message = (
             f"Saturated executors have no time left, and moves cannot help: {list_names(names)}."
         )
-        yield Finding(message, "by_count" if by_count else "no_relief")
+        are_jobs_on_time = all(
+            has_default_slots(seen.soft, name) and not seen.soft.loads.is_saturated(name)
+            for name in names
+        )
+        severity = Severity.NOTICE if are_jobs_on_time else None
+        yield Finding(message, "by_count" if by_count else "no_relief", severity)
     else:
         message = (
             f"Saturated executors have no time left: {list_names([one.name for one in saturated])}."

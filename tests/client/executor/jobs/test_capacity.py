@@ -3,9 +3,12 @@
 import asyncio
 import random
 from collections import Counter
+from contextlib import nullcontext
+from dataclasses import replace
 
 import pytest
 
+from shard_coordinator.errors import Conflict
 from tests.client.executor.jobs.site import DAY, running_site
 
 
@@ -29,6 +32,53 @@ async def test_utilisation_is_the_share_of_slots_unless_a_capacity_is_declared(
     await site.declare(4)
     await site.cluster.advance(120)
     assert await utilisation(site) == pytest.approx(expected, rel=0.15)
+
+
+@pytest.mark.parametrize(
+    ("options", "high_mark", "is_refused"),
+    [({}, None, False), ({"capacity": 10}, None, True), ({}, 0.9, True)],
+)
+async def test_only_a_limit_that_the_user_has_set_refuses_a_drain(
+    site, options, high_mark, is_refused
+):
+    operator = site.cluster.operator()
+    await operator.change_policy("test", {"balancer": {"high_mark": high_mark}})
+    site.duration_s = lambda *_: 7
+    await site.start("a", "b", schedule={"every": 10}, **options)
+    await site.declare(20)
+    await site.cluster.advance(90)
+    assert await utilisation(site) > 0.55
+    with pytest.raises(Conflict, match="of their capacity") if is_refused else nullcontext():
+        await operator.drain_executor("test", "a", reason="reboot")
+
+
+@pytest.mark.parametrize(
+    ("options", "tenants", "severity"),
+    [({}, 10, "notice"), ({"capacity": 10}, 10, "blocking"), ({}, 30, "blocking")],
+)
+async def test_full_slots_fail_no_check_while_runs_keep_up(site, options, tenants, severity):
+    site.duration_s = lambda *_: 9.8
+    await site.start("a", schedule={"every": 10}, **options)
+    await site.declare(tenants)
+    await site.cluster.advance(126)
+    holds = await site.cluster.operator().holds()
+    assert [hold.severity for hold in holds if hold.kind == "saturated"] == [severity]
+
+
+async def test_slots_are_no_capacity_under_a_leader_that_would_enforce_them(site):
+    await site.start("a")
+    await site.cluster.advance(5)
+    deliver = site.cluster.wire.request
+
+    async def as_older_node(method, url, headers, body, *rest):
+        body = body and body.replace(b'"job_slots"', b'"unknown"')
+        response = await deliver(method, url, headers, body, *rest)
+        return replace(response, body=response.body.replace(b"accepts_jobs", b"unknown"))
+
+    for request, capacity in (as_older_node, 1), (deliver, 10):
+        site.cluster.wire.request = request
+        await site.cluster.advance(15)
+        assert capacities(site) == {"a": capacity}
 
 
 async def test_idle_tenants_do_not_fill_a_worker(site):
