@@ -245,6 +245,15 @@ def test_peers_that_have_just_failed_must_first_work_for_a_while():
     assert world.run_for(50).shard_counts["e1"] == 0
 
 
+def test_a_failing_probe_that_cannot_leave_does_not_pass():
+    world = JobWorld(policy=fast_balancing_policy()).break_executors("e1")
+    world.run_until(lambda w: not w.shard_counts["e1"], within_s=45)
+    world.run_until(lambda w: w.shard_counts["e1"], within_s=45)
+    world.run_ages = dict.fromkeys(world.keys_owned_by("e1"), 200.0)
+    for _ in range(60):
+        assert world.run_for(1).backed_off == {"e1"}
+
+
 def test_shards_stay_if_no_peer_has_room():
     world = JobWorld(policy=replace(NO_BALANCING, max_shards_per_executor=4))
     assert not world.break_executors("e1").run_without_blame(60).moves
