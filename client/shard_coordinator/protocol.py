@@ -63,7 +63,7 @@ class ProcessSignals(Struct, frozen=True, omit_defaults=True):
 
 
 class Work(Struct, frozen=True, omit_defaults=True):
-    """Running requests or jobs for which a move or a drain waits."""
+    """Running requests or blocks for which a move or a drain waits."""
 
     count: int
     oldest_s: float
@@ -81,9 +81,9 @@ class Failures(Struct, frozen=True, omit_defaults=True):
     error: str = ""  # if omitted, the leader keeps the one that it has
     fence_epoch: int = 0  # the store's epoch, if the error is a `FencedOut`
     did_work: bool | None = None  # in or since the last failed attempt; None if that is unknown
-    needs_job: bool = False  # a job has failed, and none has succeeded since
+    needs_job: bool = False  # a block or a run has failed, and none has succeeded since
     may_have_worked: bool = False  # so the shard must not be parked for this attempt
-    worked_before: bool = False  # a job succeeded on this executor before the first failure
+    worked_before: bool = False  # one succeeded on this executor before the first failure
     is_scheduled: bool = False  # a scheduled job has failed, and not a task
 
 
@@ -150,12 +150,12 @@ class Heartbeat(Struct, frozen=True, omit_defaults=True):
     busy: list[str] = []  # keys with long work, which balancing does not move
     waiting: dict[str, Work] = {}  # by key, for the stops that wait for work
     other_work: Work | UnsetType = UNSET  # work without a shard, for which a drain waits
-    interrupted: int = 0  # requests and jobs, since the last successful heartbeat
+    interrupted: int = 0  # requests and blocks, since the last successful heartbeat
     traffic: Traffic | UnsetType = UNSET
     failing: dict[str, Failures] | UnsetType = UNSET  # by key in `shards`, and sent only with it
     warning: str = ""  # for operators, in every heartbeat while it holds
     notice: str = ""  # like `warning`, but `cluster check` does not fail for it
-    job_ages: dict[str, float] = {}  # by key, the seconds that its oldest job has run
+    job_ages: dict[str, float] = {}  # by key, the seconds that its oldest work has run
     key_list: KeyListReport | UnsetType = UNSET
     runs_tasks: bool = False  # its shards are spread even under a low load
     child_errors: dict[str, str] = {}  # by key; needs `accepts_extensions`

@@ -82,7 +82,7 @@ def test_a_long_job_is_named_while_the_shards_owner_reports_it():
         child_errors={short: "two\nlines", foreign: "not its shard"},
     )
     assert notice(world, "long_job/long_job") == (
-        f"1 shard(s) have a job that has run for over 15 min. The oldest is in {hung}: 30 min."
+        f"1 shard(s) have work that has run for over 15 min. The oldest is in {hung}: 30 min."
     )
     assert world.soft_state.work.oldest_s(world.namespace.shards[short]) == 20.0
     errors = [

@@ -22,8 +22,8 @@ CRASH_LOOP_MINUTES: Final = 5
 SLOW_START_S: Final = 300
 """A start that has run this long needs attention. It is not interrupted."""
 
-LONG_JOB_S: Final = 900
-"""A job that has run this long is named. Only its author knows whether it hangs."""
+LONG_WORK_S: Final = 900
+"""Work that has run this long is named. Only its author knows whether it hangs."""
 
 LATE_JOB_S: Final = 300
 """A scheduled run that has waited this long is reported."""
@@ -44,13 +44,13 @@ def slow_starts(seen: Observation) -> Iterator[Finding]:
         )
 
 
-def long_jobs(seen: Observation) -> Iterator[Finding]:
+def long_work(seen: Observation) -> Iterator[Finding]:
     """Shards with a job's run or an `in_use()` block that has lasted long."""
-    ages = {key: age_s for key, age_s in seen.soft.work.ages() if age_s >= LONG_JOB_S}
+    ages = {key: age_s for key, age_s in seen.soft.work.ages() if age_s >= LONG_WORK_S}
     if ages:
         oldest = max(ages, key=ages.__getitem__)
         yield Finding(
-            f"{len(ages)} shard(s) have a job that has run for over {LONG_JOB_S // 60} min."
+            f"{len(ages)} shard(s) have work that has run for over {LONG_WORK_S // 60} min."
             f" The oldest is in {oldest}: {ages[oldest] / 60:.0f} min."
         )
 

@@ -60,7 +60,7 @@ CONDITIONS: Final = (
         alert=None,
         remedies={
             "task_restarts": "See `{ctl} shard show KEY`. If the task works between its failures,"
-            " mark its jobs with `in_use()`."
+            " mark its work with `in_use()`."
         },
     ),
     Condition(
@@ -75,7 +75,7 @@ CONDITIONS: Final = (
     ),
     Condition(
         "long_job",
-        executors.long_jobs,
+        executors.long_work,
         Severity.NOTICE,
         Alert("WorkRunsLong", "ticket"),
         {
