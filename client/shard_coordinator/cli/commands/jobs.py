@@ -56,13 +56,13 @@ async def run(session: Session, *, name: str, key: str, wait: bool, timeout_s: f
     With --wait, exit with 0 if the run succeeds, 1 if it fails, and 5 if it is lost.
     """
     call, subject = calls.run_job(session.namespace, name, key), f"job {name} of shard {key}"
-    if session.is_dry_run or not wait:
-        await session.change(call, "id", f"requested {subject}")
+    requester = session
+    if wait and not session.is_dry_run:
+        # Only the result goes to stdout, so that it is one JSON document.
+        requester = replace(session, settings=replace(session.settings, output="table"))
+    requested = await requester.change(call, "id", f"requested {subject}")
+    if requested is None or not wait:  # a dry run has no response
         return cli_errors.DONE
-    # Only the result goes to stdout, so that it is one JSON document.
-    quiet = replace(session, settings=replace(session.settings, output="table"))
-    requested = await quiet.change(call, "id", f"requested {subject}")
-    assert requested is not None  # noqa: S101 - only a dry run returns None
     try:
         result = await session.operator.wait_job_run(
             session.namespace, requested, timeout_s=timeout_s
