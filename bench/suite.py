@@ -33,6 +33,9 @@ class Arguments(NamedTuple):
 
 ARGUMENTS_BY_BENCHMARK: Final = {
     "load": Arguments(full="--series FILE", quick="step --seeds 0 --warm-up 30 --seconds 30"),
+    "load-generated": Arguments(
+        full="generated --seeds 2000-2099", quick="generated --seeds 3-4 --warm-up 30 --seconds 30"
+    ),
     "load-real": Arguments(
         full="--real --plot docs/job-delay.svg",
         quick="step --real --seeds 0 --workers 2 --warm-up 5 --seconds 10",

@@ -9,9 +9,9 @@ from bench.load.scenes import Scene
 TARGET_BUSY_MAX: Final = 0.85
 
 # These two were tuned for the fewest late jobs, on the same generated scenes as our own rule.
-SHED_RATIO: Final = 0.02
-"""The part of its tenants that a worker unlocks at once."""
-WAIT_STARTS: Final = 8.0
+SHED_RATIO: Final = 0.01
+"""The part of its tenants that a worker unlocks at once. It unlocks at least one."""
+WAIT_STARTS: Final = 4.0
 """After it has given or taken a tenant, a worker unlocks none for this many start times."""
 
 

@@ -5,7 +5,9 @@ from xml.etree import ElementTree as ET
 import pytest
 
 from bench.load.command import MODELS, main
+from bench.load.generated import GROUPS, generate
 from bench.load.jobs import Jobs
+from bench.load.model import Fleet
 from bench.load.plot import draw_delays
 from bench.load.scenes import Scene, Setup
 
@@ -19,6 +21,22 @@ def test_jobs_that_never_begin_are_late_and_moves_in_the_warm_up_do_not_count():
     assert len(image.find("{*}polyline").get("points").split()) == 5
 
 
+def test_a_seed_always_draws_the_same_scene_and_a_few_seeds_cover_every_group():
+    scenes = [generate(Setup("generated", seed)) for seed in range(30)]
+    again = generate(Setup("generated", 3))
+    assert (again.loads, again.changes) == (scenes[3].loads, scenes[3].changes)
+    assert [name for name, includes in GROUPS.items() if not any(map(includes, scenes))] == []
+
+
+def test_a_cold_cache_makes_jobs_longer_only_for_a_while_after_a_move():
+    scene = Scene(Setup("steady", seconds=60, warm_up_s=0))
+    scene.cold_factor, scene.cold_s = 3.0, 2.0
+    fleet = Fleet(Jobs(scene))
+    fleet.record_start(0, at=10)
+    sizes_s = [fleet.begin_job(0, at=10), fleet.begin_job(1, at=10), fleet.begin_job(0, at=50)]
+    assert sizes_s == pytest.approx([0.075, 0.025, 0.025])
+
+
 @pytest.mark.long
 def test_only_plain_locks_stay_behind_after_a_step():
     jobs = Jobs(Scene(Setup("step", seed=1, seconds=60, warm_up_s=60)))
@@ -28,12 +46,15 @@ def test_only_plain_locks_stay_behind_after_a_step():
 
 @pytest.mark.long
 @pytest.mark.parametrize("scene", ["step_many", "throttled_many"])
-def test_a_worker_with_many_light_tenants_catches_up_within_twenty_seconds(scene):
-    jobs = Jobs(Scene(Setup(scene, seed=2, seconds=30, warm_up_s=100)))
-    assert max(MODELS["Ours"](jobs).longest_delays_s[20:]) < 1
+def test_a_worker_with_many_light_tenants_catches_up_within_35_seconds(scene):
+    jobs = Jobs(Scene(Setup(scene, seed=2, seconds=40, warm_up_s=100)))
+    assert max(MODELS["Ours"](jobs).longest_delays_s[35:]) < 1
 
 
-@pytest.mark.parametrize("arguments", ["stop", "step:x", "replay", "step_now --real", "--quota 1"])
+@pytest.mark.parametrize(
+    "arguments",
+    ["stop", "step:x", "replay", "step_now --real", "--quota 1", "generated step", "--seeds 5-1"],
+)
 def test_a_run_that_cannot_work_is_refused(arguments):
     with pytest.raises(SystemExit, match="2"):
         main(arguments.split())

@@ -323,3 +323,17 @@ def test_a_relief_keeps_to_the_limit_on_moves():
         world.tick()
         assert len(world.namespace.in_flight) <= 1
         assert world.now < world.changed_at + 30
+
+
+def test_threads_may_use_more_than_a_recorders_default_capacity():
+    world = Workers(high_mark=0.9)
+    for executor in world.executors.values():
+        executor.capacity = 1.0
+    world.run_for(seconds=10)
+    assert world.soft_state.loads.latest("e1") > 1.0
+    assert not world.soft_state.overloads.full
+
+
+def test_a_full_fleet_names_no_size_if_none_would_do():
+    world = Workers(high_mark=0.01).overload_e1(demand=5.0)
+    assert needed(world.run_for(seconds=40)) is None
