@@ -106,7 +106,7 @@ async def test_what_if_uses_the_weights_of_the_tried_policy():
 
 async def test_an_even_but_saturated_fleet_is_reported_as_saturated():
     # An executor is *saturated* from 95 % of its capacity. Six shards fill each of these.
-    async with uneven_cluster(load=1.0, capacity=6.0, kept=10) as (cluster, operator):
+    async with uneven_cluster(load=1.0, capacity=6.0, kept=7) as (cluster, operator):
         await operator.balance_now(NS, wait=True)
         # Routine balancing pauses after an overload. Wait until it has made a pass again.
         await cluster.advance(610)

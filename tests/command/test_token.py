@@ -115,7 +115,7 @@ def test_the_token_commands_of_the_deployment_guide_work(tmp_path: Path):
     )  # fmt: skip
     assert result.returncode == 0, result.stderr
     # The guide creates the executor token "fleet" for the namespace "orders", on every node.
-    secret = (tmp_path / "fleet.token").read_text().strip()
+    secret = (tmp_path / "cluster/clients/fleet.token").read_text().strip()
     assert secret not in result.stdout
     for node in ("n1", "n2", "n3"):
         tokens = read_tokens(str(tmp_path / "cluster" / node / "tokens.toml"))

@@ -180,9 +180,9 @@ SCENARIOS: Final = {
     "HeldAstray": hold("stray", fires_after_minutes=2),
     "Unassigned": hold("unassigned", fires_after_minutes=1),
     "ShardsFailing": hold("failing", fires_after_minutes=1),
-    "StartSlow": hold("slow_start", fires_after_minutes=0),
     "JobsFailing": hold("jobs_failing", fires_after_minutes=5),
     "WorkRunsLong": hold("long_job", fires_after_minutes=0),
+    "StartSlow": hold("slow_start", fires_after_minutes=0),
     "JobsLate": hold("jobs_late", fires_after_minutes=5),
     "ExecutorWarning": hold("executor_warning", fires_after_minutes=5),
     "MassFailure": Scenario(

@@ -9,13 +9,12 @@ import pytest
 from shard_coordinator import Executor
 from tests.docs.pages import ROOT
 
-sentry_sdk = pytest.importorskip("sentry_sdk", reason="run `make test-recipes`")
-
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("default")]
 
 
 @pytest.fixture
 def events(monkeypatch):
+    sentry_sdk = pytest.importorskip("sentry_sdk", reason="run `make test-recipes`")
     captured = []
 
     class Transport(sentry_sdk.Transport):

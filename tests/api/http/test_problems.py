@@ -21,6 +21,8 @@ CONTRACT = {
     "drain_not_found": 404,
     "decision_not_found": 404,
     "event_not_found": 404,
+    "job_not_found": 404,
+    "job_run_not_found": 404,
     "would_overload": 409,
     "namespace_exists": 409,
     "namespace_not_empty": 409,
