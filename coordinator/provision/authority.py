@@ -110,13 +110,28 @@ def keep_out_of_git(folder: Path) -> None:
 
 def issue_for_members(folder: Path, members: Iterable[str], days: int) -> None:
     """Issue Raft certificates into one folder. Creates the CA only if no part of it exists."""
-    if not folder.is_dir():  # an existing folder may also hold files that belong in git
+    if not folder.is_dir():
         folder.mkdir(mode=0o700, parents=True)
         keep_out_of_git(folder)
     if not any(os.path.lexists(folder / name) for name in ("ca.pem", "ca.key")):
         create_ca(folder / "ca.pem", "coordinator peers")
+        _keep_key_out_of_git(folder / "ca.key")
     for member in members:
         issue(folder / "ca.pem", folder / f"{member}.pem", [member], PEER, days)
+        _keep_key_out_of_git(folder / f"{member}.key")
+
+
+def _keep_key_out_of_git(key: Path) -> None:
+    """Make git ignore only this file, because its folder may hold others that belong in git."""
+    rule = os.fsencode(f"/{key.name}")
+    with key.with_name(".gitignore").open("a+b") as file:
+        file.seek(0)
+        rules = file.read()
+        if rule in rules.splitlines():
+            return
+        if rules and not rules.endswith(b"\n"):
+            file.write(b"\n")
+        file.write(rule + b"\n")
 
 
 def _alt_name(name: str, usage: str) -> str:

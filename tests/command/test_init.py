@@ -110,6 +110,17 @@ def test_git_stages_no_secret_and_the_steps_name_the_workers(
     assert subprocess.check_output(["/bin/sh", "-c", script], text=True) == "app.py\n"
 
 
+def test_git_stages_no_key_that_was_issued_into_an_existing_folder(tmp_path):
+    (tmp_path / ".gitignore").write_text("*.bak")
+    (tmp_path / "app.py").touch()
+    for _ in range(2):
+        issue_for_members(tmp_path, ["n1"], days=1)
+    script = "git init --quiet && git add --all && git ls-files"
+    staged = subprocess.check_output(["/bin/sh", "-c", script], text=True).split()
+    assert staged == [".gitignore", "app.py", "ca.pem", "n1.pem"]
+    assert (tmp_path / ".gitignore").read_text() == "*.bak\n/ca.key\n/n1.key\n"
+
+
 def test_the_files_are_private_and_a_second_run_changes_nothing(tmp_path, capsys):
     def read_files():
         return {path: path.read_bytes() for path in tmp_path.rglob("*") if path.is_file()}
