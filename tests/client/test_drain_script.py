@@ -7,6 +7,8 @@ import os
 import pytest
 
 from shard_coordinator import Operator
+from tests.api.nodes import cluster_settings, running_nodes
+from tests.api.tokens_file import write_tokens_file
 from tests.client.callback_log import CallbackLog
 from tests.system.doc_scripts import documented_script
 from tests.waiting import until
@@ -47,12 +49,16 @@ class Site:
             raise OSError("the disk is full")
         self.saved.append(shard.key)
 
-    async def start_script(self, host, node=0):
-        return await asyncio.create_subprocess_exec(
-            *("timeout", "100", "bash", "-c", SCRIPT, "drain.sh", host),
-            env={**os.environ, "API": self.nodes.endpoints[node]},
-            stdout=asyncio.subprocess.PIPE,
-        )
+    async def start_script(self, *arguments, node=0):
+        return await start_script(*arguments, API=self.nodes.endpoints[node])
+
+
+async def start_script(*arguments, **variables):
+    return await asyncio.create_subprocess_exec(
+        *("timeout", "100", "bash", "-c", SCRIPT, "drain.sh", *arguments),
+        env={**os.environ, **variables},
+        stdout=asyncio.subprocess.PIPE,
+    )
 
 
 async def result_of(script):
@@ -81,16 +87,34 @@ async def test_it_waits_through_a_change_of_leader_until_the_host_is_empty(site)
     assert (await result_of(script))[0] == 0
     assert site.saved == ["billing-1", "orders-1"]
     for node in (1, 2):  # it can be repeated, through any node
-        assert (await result_of(await site.start_script("host-a", node)))[0] == 0
+        assert (await result_of(await site.start_script("host-a", node=node)))[0] == 0
 
 
 async def test_a_misspelt_host_is_not_reported_as_empty(site):
     assert await result_of(await site.start_script("host-z")) == (1, "host-z has no executors")
 
 
-async def test_a_failed_save_fails_the_script(site):
+async def test_a_failed_save_fails_the_script_until_the_loss_is_accepted(site):
     site.can_save = False
     status, line = await result_of(await site.start_script("host-a"))
     site.can_save = True
     assert status == 7
     assert "stop_failed" in line
+    assert (await result_of(await site.start_script("host-a")))[0] == 7
+    assert (await result_of(await site.start_script("host-a", "--accept-loss")))[0] == 0
+    assert site.saved[-1] == "orders-1"
+
+
+async def test_a_token_that_sees_only_some_namespaces_is_refused(tmp_path):
+    tokens = write_tokens_file(
+        tmp_path, all={"role": "operator"}, one={"role": "operator", "namespaces": ["billing"]}
+    )
+    namespace = '[namespaces.billing]\nkind = "open"\n'
+    (settings,) = cluster_settings(extra_toml=tokens.settings_toml + namespace)
+    async with running_nodes(settings) as (node,):
+        await until(lambda: "billing" in node.store.state.namespaces)
+        url = f"http://{settings.api.bind}/"
+        for label, reason in [("one", "covers all namespaces"), ("all", "has no executors")]:
+            status, line = await result_of(await start_script("a", API=url, TOKEN=tokens[label]))
+            assert status == 1
+            assert reason in line
