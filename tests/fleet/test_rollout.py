@@ -102,6 +102,7 @@ async def test_a_job_that_fails_everywhere_does_not_stop_a_good_release(options,
     [
         ("hanging", {}, {"jobs_late", "long_job"}),
         ("hanging", {"kind": "task"}, {"long_job"}),
+        ("hanging", {"kind": "start"}, {"slow_start"}),
         ("failing", {"cron": "*/15 * * * *"}, {"failing"}),
     ],
 )
