@@ -110,6 +110,10 @@ class ShardTaskScope(abc.ABC):
         """Record a block that was admitted, and has ended."""
 
     @abc.abstractmethod
+    def note_closed(self) -> None:
+        """Note that the time for new work is over."""
+
+    @abc.abstractmethod
     def note_other_shard(self) -> None:
         """Note that the current task works for another shard."""
 
@@ -416,6 +420,8 @@ class Activity:
     def close(self) -> None:
         """Admit no more requests."""
         self._closed_until = math.inf
+        if self.scope is not None:
+            self.scope.note_closed()
 
     def reopen(self) -> None:
         """Undo the closing."""

@@ -1,10 +1,11 @@
 """The idiom table's consumers: each kind of limit, inline and in helpers.
 
-A consumer pops messages from an endless queue, and counts those that it has taken and done.
+A consumer pops messages from a queue, and counts those that it has taken and done.
 """
 
 import asyncio
 import contextlib
+import math
 import random
 
 import anyio
@@ -14,6 +15,7 @@ from shard_coordinator.testing import LocalCluster
 from tests.client.executor.test_run_ends import forever, new_executor
 
 SLOTS = 4
+BATCH = 10
 FINISH_S = 20
 EVENTS = ["move", "drain", "exit", "close"]
 
@@ -74,7 +76,8 @@ def spawn(work):
 
 
 class Consumer:
-    def __init__(self, limit):
+    def __init__(self, limit, queue_length=math.inf):
+        self._queue_length = queue_length
         self.taken = self.begun = self.done = self.requeued = self.taken_at_refusal = 0
         self.slots, self._rng = LIMITS[limit](), random.Random(1)
 
@@ -83,6 +86,8 @@ class Consumer:
         return self.taken - self.done - self.requeued
 
     async def pop(self):
+        if self.taken >= self._queue_length:
+            await forever()
         self.taken += 1  # as with BLPOP, the queue has lost it before the response arrives
         return await asyncio.sleep(0.01, self._rng.uniform(1, 4))
 
@@ -196,6 +201,68 @@ class Consumer:
                 await self.slots.acquire()
                 await start(message)
 
+    async def acquire(self):
+        await self.slots.acquire()
+
+    async def pops_first(self, shard):
+        while message := await self.pop():
+            await self.acquire()
+            spawn(self.handle(shard, message))
+
+    async def pops_first_until_wanted(self, shard):
+        wanted = spawn(shard.wanted_elsewhere())
+        while not wanted.done():
+            message = await self.pop()
+            await self.acquire()
+            spawn(self.handle(shard, message))
+        await forever()
+
+    async def pops_batches(self, shard):
+        while True:
+            for message in [await self.pop() for _ in range(BATCH)]:
+                await self.acquire()
+                spawn(self.handle(shard, message))
+
+    async def rests_between_batches(self, shard):
+        while True:
+            async with asyncio.TaskGroup() as tasks:
+                for message in [await self.pop() for _ in range(BATCH)]:
+                    await self.acquire()
+                    tasks.create_task(self.handle(shard, message))
+            await asyncio.sleep(1)
+
+    async def pops_without_waiting(self, shard):
+        while True:
+            await self.acquire()
+            self.taken += 1
+            spawn(self.handle(shard, self._rng.uniform(1, 4)))
+
+    async def connects_and_pops_without_waiting(self, shard):
+        await asyncio.sleep(0.01)  # the kit cannot tell this from the pop of a large batch
+        await self.pops_without_waiting(shard)
+
+    async def pops_in_wait_for(self, shard):
+        while True:
+            await self.acquire()
+            spawn(self.handle(shard, await asyncio.wait_for(self.pop(), 60)))
+
+    async def flushes_for_polling_blocks(self, shard):
+        async def handle_next():
+            with shard.in_use():
+                await self.work(message := await self.pop())
+                results.append(message)
+                while message in results:  # noqa: ASYNC110
+                    await asyncio.sleep(0.1)
+
+        results, running = [], set()
+        while True:
+            running = {task for task in running if not task.done()}
+            if len(running) < SLOTS:
+                running.add(spawn(handle_next()))
+            await asyncio.sleep(0.2)
+            self.done += len(results)
+            results.clear()
+
     async def rests_after_start(self, shard):
         while spawn(self.handle(shard, await self.take())):  # noqa: ASYNC110
             await asyncio.sleep(0.02)
@@ -232,6 +299,11 @@ class Consumer:
         async with asyncio.TaskGroup() as tasks:
             while True:
                 tasks.create_task(self.handle(shard, await asyncio.wait_for(self.take(), 60)))
+
+    async def takes_in_wait_for_with_anyio(self, shard):
+        async with anyio.create_task_group() as tasks:
+            while True:
+                tasks.start_soon(self.handle, shard, await asyncio.wait_for(self.take(), 60))
 
     async def child_takes_in_wait_for(self, shard):
         await asyncio.gather(self.takes_in_wait_for(shard))

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import math
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
@@ -11,6 +12,7 @@ import pytest
 from shard_coordinator import Misdirected
 from shard_coordinator.testing import LocalCluster
 from tests.client.executor.consumers import (
+    BATCH,
     EVENTS,
     FINISH_S,
     LAYOUTS,
@@ -35,6 +37,8 @@ VARIANTS = [
 LOSSLESS = [
     *((shape, limit) for shape in LAYOUTS for limit in SEMAPHORES),
     *((shape, "semaphore") for shape in [*VARIANTS, "forgets_its_loop"]),
+    ("pops_without_waiting", "semaphore"),
+    ("pops_in_wait_for", "semaphore"),
     ("fixed_loops", "none"),
     ("group_per_batch", "none"),
 ]
@@ -45,6 +49,7 @@ BOUNDED = [
     # Python 3.11's `wait_for` goes on in a task of its own, and then drops the cancellation.
     ("waits_for_slot_in_wait_for", "anyio_semaphore", 1),
     ("takes_in_wait_for", "none", 1),
+    ("takes_in_wait_for_with_anyio", "none", 1),
     ("child_takes_in_wait_for", "anyio_semaphore", 1),
     ("wait_on_set", "none", 0),
     ("wait_on_set_in_helper", "none", 0),
@@ -116,6 +121,39 @@ async def test_a_loop_that_may_have_a_message_at_its_semaphore_is_named(caplog):
     assert consumer.lost == caplog.text.count("loop_stopped_at_semaphore") == 1
 
 
+@pytest.mark.parametrize("after_s", [0.5, 9])
+@pytest.mark.parametrize("event", ["move", "drain"])
+@pytest.mark.parametrize(
+    ("shape", "queue_length"),
+    [
+        ("pops_first", 2 * BATCH),
+        ("pops_batches", 2 * BATCH),
+        ("rests_between_batches", math.inf),
+        ("pops_first_until_wanted", 2 * BATCH),
+    ],
+)
+async def test_a_loop_that_pops_before_its_slot_may_finish(
+    shape, queue_length, event, after_s, caplog
+):
+    consumer = Consumer("semaphore", queue_length)
+    assert await stop(getattr(consumer, shape), event, after_s=after_s) < FINISH_S
+    assert consumer.taken == consumer.done > SLOTS
+    assert not errors(caplog)
+
+
+@each_event
+@pytest.mark.parametrize(
+    ("shape", "lost_max"),
+    [("pops_first", 1), ("pops_batches", BATCH), ("connects_and_pops_without_waiting", 0)],
+)
+async def test_a_loop_that_does_not_finish_ends_at_its_semaphore(shape, lost_max, event, caplog):
+    consumer = Consumer("semaphore")
+    await stop(getattr(consumer, shape), event)
+    assert consumer.lost <= lost_max
+    assert consumer.begun == consumer.done
+    assert errors(caplog) == ["loop_stopped_at_semaphore"]
+
+
 @pytest.mark.parametrize("shape", ["inline", "pops_in_block"])
 async def test_a_loop_that_never_waits_for_a_slot_ends_too(shape):
     consumer = Consumer("none")
@@ -148,6 +186,18 @@ async def test_one_slow_block_does_not_keep_the_loop_going(is_asleep, lost_max):
     await stop(consumer.inline, "exit")
     assert consumer.begun == consumer.done
     assert consumer.lost <= lost_max
+
+
+async def test_a_slow_block_that_polls_for_something_else_costs_one_turn():
+    async def work(duration_s):
+        for _ in range(1 if consumer.begun > 1 else 100):
+            await asyncio.sleep(duration_s / 6)
+
+    consumer = Consumer("anyio_semaphore")
+    consumer.work = work
+    await stop(consumer.inline, "close")
+    assert consumer.begun == consumer.done
+    assert consumer.lost <= 3  # the first refused task's, and two in the further turn
 
 
 THREAD_CALLS = {
@@ -199,6 +249,22 @@ async def test_a_task_may_catch_its_refusal_and_put_its_message_back(event):
     consumer = Consumer("anyio_semaphore")
     await stop(consumer.requeues_at_refusal, event)
     assert (consumer.lost, consumer.requeued) == (0, 1)
+
+
+async def test_tasks_that_put_messages_back_lose_only_the_pop_in_progress(caplog):
+    consumer = Consumer("none")
+    consumer.slots = asyncio.Semaphore(10_000)
+    await stop(consumer.requeues_at_refusal, "close", after_s=0.5)
+    assert consumer.lost <= consumer.requeued == 1
+    assert errors(caplog) == ["new_task_refused"]
+
+
+@each_event
+async def test_a_loop_still_flushes_the_results_that_open_blocks_poll_for(event, caplog):
+    consumer = Consumer("none")
+    await stop(consumer.flushes_for_polling_blocks, event)
+    assert consumer.taken == consumer.done > SLOTS
+    assert "work_interrupted" not in caplog.text
 
 
 async def test_fixed_loops_may_limit_each_block_with_wait_for():

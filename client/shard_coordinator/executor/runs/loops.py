@@ -8,12 +8,16 @@ Cancelling the loop would be simpler, but its task group would cancel the open b
 is therefore *paused*: it runs no further step until the run's cancellation, which follows the last
 block. That happens at the earlier of two moments:
 
-- It waits for a slot of an `asyncio.Semaphore`. It has no message then, so nothing is lost.
+- It waits for a slot of an `asyncio.Semaphore`. If it takes its message afterwards, none is lost.
 - One of its tasks is refused. It loses the messages that it has at that moment.
 
-The second can find the loop anywhere: it may hold a pool's only connection, or also read the
-responses that open blocks wait for. If the stop stands still, the loop is therefore resumed until
-its next refused task. That is repeated only if it has helped.
+A loop that needs no wait between its slot and its task may have taken the message earlier. It goes
+on while new blocks are admitted, since its batch or its queue may end. That does not apply if one
+function both waits and starts the task: released programs of that form rely on a quick stop.
+
+The second moment can find the loop anywhere: it may hold a pool's only connection, or also read the
+responses that open blocks wait for. If those stand still or poll, the loop is therefore resumed
+until its next refused task. That is repeated only if it may have helped.
 
 A paused loop may also lose the run's cancellation: Python 3.11's `wait_for` drops it if the result
 has arrived meanwhile, and may drop a repeated one too. Such a loop gets the cancellation from its
@@ -57,6 +61,16 @@ def _origin(member: Member) -> object:
     return name_of(member.work), member.started_in
 
 
+def _may_have_message(loop: Member, children: list[Member]) -> bool:
+    """Whether a loop that waits for a slot seems to have taken its next message already."""
+    if loop.waits_after_slot or not loop.has_other_waits:
+        return False
+    # A task that the loop has awaited, and that started the worker, may have taken the message.
+    own = [one for one in children if next(one.ancestors(), None) is loop and not one.task.done()]
+    has_waited_since_task = not loop.has_just_started_task
+    return any(has_waited_since_task or one.began_without_wait for one in own)
+
+
 class Loops:
     """The loops of one run that should end."""
 
@@ -71,7 +85,8 @@ class Loops:
         self._waits: _Waits = frozenset()  # of the stop, at the last check for a standstill
         self._check_at = NEVER
         self._resumed_for: _Waits = frozenset()
-        self._has_resumed_in_vain = self._have_blocks_ended = False
+        self._blocks_at_resume = 0
+        self._has_resumed_in_vain = False
 
     # At a semaphore
 
@@ -81,41 +96,42 @@ class Loops:
         A loop that was only paused would be given a slot, which other shards may need.
         """
         workers = set(self._open_blocks().values())
-        loops = {
-            parent
-            for worker in workers
-            for child, parent in itertools.pairwise(worker.lineage())
-            if not parent.serves_others
-            and workers.isdisjoint([parent, *parent.ancestors()])
-            and self._waits_for_slot(parent, child)
-        }
+        children: dict[Member, list[Member]] = {}
+        for worker in workers:
+            for child, parent in itertools.pairwise(worker.lineage()):
+                if not parent.serves_others and workers.isdisjoint([parent, *parent.ancestors()]):
+                    children.setdefault(parent, []).append(child)
+        loops = [one for one in children if self._stops_at_slot(one, children[one])]
         if not loops or not self._blocks.may_end_workers():
             return False
         withdrawn = [loop for loop in loops if loop.awaited is not None and loop.awaited.cancel()]
         for loop in withdrawn:
             loop.role, loop.is_waiting_for_end = Role.OWNED, True
-            if not loop.has_just_started_task:
-                _log.warning(
-                    "loop_stopped_at_semaphore namespace=%s shard=%r coroutine=%s hint=%s",
-                    self._shard.namespace,
-                    self._shard.key,
-                    name_of(loop.work),
-                    "a message that it took before this wait is lost; acquire the slot first",
-                )
+            level = logging.INFO if loop.has_just_started_task else logging.WARNING
+            _log.log(
+                logging.ERROR if _may_have_message(loop, children[loop]) else level,
+                "loop_stopped_at_semaphore namespace=%s shard=%r coroutine=%s hint=%s",
+                self._shard.namespace,
+                self._shard.key,
+                name_of(loop.work),
+                "if it took messages before this wait, they are lost; take each after its slot",
+            )
         return bool(withdrawn)
 
-    def _waits_for_slot(self, loop: Member, child: Member) -> bool:
-        """Whether the loop waits for a semaphore in order to start another task like `child`."""
+    def _stops_at_slot(self, loop: Member, children: list[Member]) -> bool:
+        """Whether the loop waits for a semaphore to start another such child, and should not."""
         caller = semaphore_caller(loop.work)
         if caller is None:
             return False
-        if caller is child.started_in:
+        if any(caller is child.started_in for child in children):
             return True
+        if _may_have_message(loop, children) and not self._shard.activity.is_stopping:
+            return False
         # In another function, the semaphore may limit something else, such as calls of an API.
         if loop.will_check_for_stop or loop.has_seen_stop or holds_lock(loop.work):
             return False
         keeps_slot = caller is not asyncio.Semaphore.__aenter__.__code__
-        is_task_per_block = not self._blocks.has_ended_block(child.task)
+        is_task_per_block = not all(self._blocks.has_ended_block(one.task) for one in children)
         return loop.has_just_started_task or (keeps_slot and is_task_per_block)
 
     # At a refused task
@@ -178,8 +194,8 @@ class Loops:
             if block.worker() is loop.task:
                 block.is_held = True  # or the stop would wait for the loop that it has paused
         self._shard.activity.notify()
-        if self._resumed_for:
-            self._has_resumed_in_vain = not any(one and one.done() for one in self._resumed_for)
+        if any(one and one.done() for one in self._resumed_for):
+            self._has_resumed_in_vain = False
 
     def hold_step(self, loop: Member, error: BaseException | None, *, is_cleaning_up: bool) -> Any:
         """Return what a paused loop waits for in place of its step, or None if it is cancelled.
@@ -220,19 +236,23 @@ class Loops:
         if now < self._check_at < NEVER:
             return self._check_at
         blocks = self._open_blocks()
-        if not (blocks or self._have_blocks_ended):  # the clean-up gets an attempt of its own
-            self._have_blocks_ended, self._has_resumed_in_vain = True, False
         awaited = self._awaited_tasks(set(blocks.values()))
         waits = frozenset(one.awaited for one in awaited)
-        is_unchanged = now >= self._check_at and waits == self._waits
+        sleeps = {one.awaited for one in awaited if is_sleeping(one.work)}
+        stands_still = waits == self._waits and not sleeps
+        may_poll = bool(blocks and sleeps - self._waits)
+        is_first_check = self._check_at == NEVER
         self._waits, self._check_at = waits, now + _STANDSTILL_S
-        if not is_unchanged or any(is_sleeping(one.work) for one in awaited):
+        if is_first_check or not (stands_still or may_poll):
             return self._check_at
         if not self._shard.activity.work():
             self._release_for_clean_up(withdrawn)
         is_overdue = all(not one.is_in_thread and self._blocks.is_overdue(one) for one in blocks)
-        if waits and is_overdue and not self._has_resumed_in_vain:
-            self._resumed_for = waits
+        if len(blocks) < self._blocks_at_resume and (may_poll or not blocks):
+            self._has_resumed_in_vain = False  # a poll may have succeeded, or the clean-up begins
+        if waits and is_overdue and self._paused and not self._has_resumed_in_vain:
+            self._resumed_for = waits if stands_still else frozenset()  # a sleep ends anyway
+            self._blocks_at_resume, self._has_resumed_in_vain = len(blocks), True
             self.resume_all()
         return self._check_at
 

@@ -37,8 +37,15 @@ class Member:
     is_paused = False  # a task that it started was refused a block; see `loops.py`
     is_cancellation_deferred = False  # until that pause ends
     has_just_started_task = False  # in its latest step
+    # The order of a loop's turn, which shows whether it has a message at its semaphore.
+    starts_workers = False  # a task that it started has ended a block
+    has_just_got_slot = False  # its latest step followed a wait for a semaphore
+    has_other_waits = False  # it has waited for something else, in which it may have fetched
+    waits_after_slot = False  # it has got a slot, and then waited before it started a task
+    began_without_wait = False  # in the step that gave its starter a slot, or another task
     checks_for_stop = False  # it has read `is_wanted_elsewhere`
     has_run = False
+    has_stepped = False  # later than `has_run` if its first step had to wait
     held_error: BaseException | None = None  # its refusal, raised once `awaited` is done
     has_seen_stop = False  # so it may be cleaning up
     serves_others = False  # it is shared, and it or a task of it has worked for another shard
@@ -59,6 +66,7 @@ class Member:
             self._parent, self.is_from_callback = weakref.ref(parent), parent.is_from_callback
             self._grandparent = parent._parent  # noqa: SLF001 - the same class
             self.helps_clean_up = parent.helps_clean_up or parent.is_cancelled
+            self.began_without_wait = parent.has_just_got_slot or parent.has_just_started_task
 
     def ancestors(self) -> Iterator["Member"]:
         """Yield the task that started this one, and so on."""
@@ -107,10 +115,17 @@ class Member:
         if self.has_lost_cancellation and not self.was_refused:
             self._earlier_requests = self.task.cancelling()
 
+    def note_wait_end(self, *, is_for_slot: bool, has_failed: bool) -> None:
+        """Record what the task has waited for. Call this before `note_step`."""
+        self.waits_after_slot |= self.has_just_got_slot and not self.has_just_started_task
+        self.has_other_waits |= not is_for_slot
+        self.has_just_got_slot = is_for_slot and not has_failed
+
     def note_step(self, error: BaseException | None) -> None:
         """Record that the task goes on, with this error raised in it."""
         self.awaited, self._delivered_requests = None, self.task.cancelling()
         self.has_just_started_task = self._has_just_checked = False
+        self.has_stepped = True
         if error is not None and isinstance(error, asyncio.CancelledError):
             self.is_waiting_for_end = False
             existing = (earlier for earlier in self._errors if earlier() is not None)

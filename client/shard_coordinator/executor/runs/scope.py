@@ -8,6 +8,7 @@ import asyncio
 import contextlib
 import enum
 import functools
+import inspect
 import logging
 import threading
 import weakref
@@ -24,7 +25,7 @@ from shard_coordinator._support.user_code.run_context import (
     current_run,
     install_hooks,
 )
-from shard_coordinator._support.user_code.stepped import Resume, Stepped, suspension
+from shard_coordinator._support.user_code.stepped import Resume, Stepped, suspension, unwrapped
 from shard_coordinator.activity import current_task
 from shard_coordinator.executor.deadlines import (
     NEVER,
@@ -61,6 +62,11 @@ def _continues_refused_chain(parent: Member, member: Member) -> bool:
     """
     is_second_refused = parent.was_refused and parent.helps_clean_up
     return is_second_refused and name_of(parent.work) == name_of(member.work)
+
+
+def _is_closed(work: object) -> bool:
+    inner = unwrapped(work)
+    return inspect.iscoroutine(inner) and inspect.getcoroutinestate(inner) == inspect.CORO_CLOSED
 
 
 class Scope:
@@ -206,6 +212,9 @@ class Scope:
         is_paced = pacer and (member is self._main or now > pacer.at_risk_at)
         if pacer and is_paced and (pause := pacer.pause(now, error, is_stop=bool(self.ending))):
             return pause
+        if (member.starts_workers or not member.has_other_waits) and member.has_stepped:
+            is_for_slot = semaphore_caller(member.work) is not None
+            member.note_wait_end(is_for_slot=is_for_slot, has_failed=error is not None)
         member.note_step(error)
         signals.keep_handlers(now - self._began_at)
         thread_count = threading.active_count() if self._owns_all else 0
@@ -230,6 +239,8 @@ class Scope:
             self._members[member.task] = member
         member.has_run = True
         calling_task.set(weakref.ref(member.task))
+        if self.ending and _is_closed(member.work):  # by anyio, because `start_task` has raised
+            member.held_error = asyncio.CancelledError()
 
     def _hold_step(self, member: Member, error: BaseException | None) -> Any:
         """Return what a paused task waits for in place of its step, if anything."""

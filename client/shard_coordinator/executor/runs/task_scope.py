@@ -183,6 +183,10 @@ class TaskScope(Scope, ShardTaskScope):
 
     def note_block_end(self, block: Block, duration_s: float) -> None:
         """Record a block that was admitted, and has ended."""
+        is_first_block = block.is_in_thread or not self.blocks.has_ended_block(block.worker())
+        if is_first_block and (worker := self._members.get(block.caller())) is not None:
+            for starter in worker.lineage()[1:]:
+                starter.starts_workers = True
         self.blocks.record(block, duration_s)
 
     def refuse_work(self) -> None:
@@ -299,6 +303,11 @@ class TaskScope(Scope, ShardTaskScope):
         self.was_told |= is_seen
         if (member := self._members.get(current_task())) is not None:
             member.has_seen_stop = is_seen
+
+    def note_closed(self) -> None:
+        """Note that the time for new work is over."""
+        if len(self._members) > 1:
+            self._alarm.wake()
 
     def set_move_queued(self, *, is_queued: bool) -> None:
         """Note that a stop waits for the blocks, or that it was withdrawn."""
