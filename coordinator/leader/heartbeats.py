@@ -227,8 +227,7 @@ class Heartbeats:
                     outcome = await self._join(state, soft, heartbeat)
                     soft.rollout.record_join(heartbeat.executor, outcome, self._clock.monotonic())
                 case RequiredAction.UPDATE:
-                    # The first handoffs of a leaving executor follow this commit at once.
-                    soft.reports.stopping[heartbeat.executor] = heartbeat.stopping
+                    soft.reports.announce_update(state, heartbeat)
                     outcome = await self._update(state, heartbeat)
                 case RequiredAction.INHERIT:
                     outcome = await self._inherit(state, soft, heartbeat)

@@ -131,6 +131,7 @@ async def test_no_lease_is_lost_when_a_leader_refuses_the_report_on_jobs():
             return replace(response, body=response.body.replace(b"accepts_jobs", b"unknown"))
 
         fleet.cluster.wire.request = as_older_node
+        await fleet.cluster.elect()  # an older node leads only after an election
         await fleet.watch(30)
         assert len(refused) == len(fleet.workers)
         assert not fleet.moves

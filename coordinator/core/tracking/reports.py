@@ -1,5 +1,6 @@
 """Records the contents of accepted heartbeats."""
 
+import math
 from collections.abc import Collection, Mapping, Sequence
 from typing import Final
 
@@ -64,7 +65,24 @@ class ExecutorReports:
         self._unread: set[str] = set()
         """Executors whose latest shard list was left unread."""
         self._without_busy_ratio: set[str] = set()
+        self.capacities_settle_at = -math.inf
+        """Until then, capacities may be in different units; see `announce_update`."""
         self.totals = ExecutorTotals(loads, self.steady)
+
+    def announce_update(self, namespace: NamespaceState, heartbeat: Heartbeat) -> None:
+        """Call this before a changed profile is committed, because plans follow that at once.
+
+        The default capacity of executors with jobs switches between 1 and their slots, for example
+        when the last older executor leaves. Each learns of that from its own next heartbeat. The
+        first would meanwhile look ten times as large as the others, and get most of their shards.
+        """
+        name = heartbeat.executor
+        self.stopping[name] = heartbeat.stopping
+        signals = (self._loads.process(name), heartbeat.process)
+        has_slots = any(one is not None and one.job_slots for one in signals)
+        if has_slots and heartbeat.profile.capacity != namespace.executors[name].profile.capacity:
+            interval_s = namespace.info.policy.heartbeat_interval_s
+            self.capacities_settle_at = heartbeat.received_at + 2 * interval_s
 
     def record(self, namespace: NamespaceState, heartbeat: Heartbeat) -> None:
         """Record an accepted heartbeat. The loads of a retried heartbeat count only once."""

@@ -18,8 +18,10 @@ import random
 
 import pytest
 
+from coordinator.core.controller.balancing.decide import decide
 from coordinator.core.model.reports import ProcessSignals
 from coordinator.core.model.types import NamespaceKind
+from coordinator.core.tracking.balancer import Facts
 from coordinator.core.tracking.intake import record_heartbeat
 from tests.core import command_builders as cmd
 from tests.core.builders import (
@@ -131,6 +133,23 @@ def test_loads_are_cpu_alone_while_another_executor_sends_no_busy_ratio() -> Non
     assert soft.reports.wants_cpu_loads("e1")
     soft.forget_executor("e2", "e2-1")
     assert not soft.reports.wants_cpu_loads("e1")
+
+
+@pytest.mark.parametrize(
+    ("slots", "capacity", "waits"), [(10, 10, True), (10, 1, False), (0, 10, False)]
+)
+def test_balancing_waits_briefly_when_slots_become_a_capacity(slots, capacity, waits) -> None:
+    state = state_with(executors=2, shards=1)
+    namespace, soft = namespace_of(state), new_soft_state(state)
+    heartbeat = build_heartbeat(
+        profile=cmd.executor_profile("e1", capacity=capacity),
+        process=ProcessSignals(job_slots=slots),
+    )
+    soft.reports.announce_update(namespace, heartbeat)
+    reasons = [
+        decide(namespace, soft, heartbeat.received_at + s, 0, Facts()).not_tuning for s in (3, 5)
+    ]
+    assert reasons == ["listening" if waits else "", ""]
 
 
 def test_forgetting_an_old_incarnation_keeps_the_signals_of_its_successor() -> None:

@@ -52,6 +52,8 @@ def decide(
     deploy = "restarting" if soft.rollout.is_restarting(now) else ""
     if soft.rollout.is_mixed(namespace, now):
         deploy = "mixed_versions"
+    elif now < soft.reports.capacities_settle_at:
+        deploy = deploy or LISTENING
     measuring_s = MEASURING_INTERVALS * namespace.info.policy.heartbeat_interval_s
     may_level = not deploy and now - urgency.grown_at >= measuring_s
     urgent = [REFILL] if restart and now >= restart.refill_at and not deploy else []

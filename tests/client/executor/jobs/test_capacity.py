@@ -103,6 +103,28 @@ async def test_slots_count_only_once_they_do_for_all_workers(site):
     assert capacities(site) == dict.fromkeys("abc", 10)
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("phase_s", range(5))  # relative to the balancer's passes
+async def test_no_tenant_moves_while_the_workers_adopt_their_slots_in_turn(phase_s):
+    async with running_site(policy={"balancer": {"mode": "on"}}) as site:
+        (old,) = await site.start("old", capacity=1)
+        await site.cluster.operator().drain_executor("test", "old", reason="deploy", force=True)
+        for name in "abc":
+            await asyncio.sleep(2.6)
+            await site.start(name)
+        await site.declare(12)
+        await site.cluster.advance(30)
+        for number in range(3):
+            owners = site.cluster.owners()
+            await asyncio.sleep(phase_s)
+            await old.leave()
+            await site.cluster.advance(20)
+            assert capacities(site) == dict.fromkeys("abc", 10)
+            (old,) = await site.start("old", capacity=1)  # a rollback
+            await site.cluster.advance(20)
+            assert site.cluster.owners() == owners, number
+
+
 @pytest.mark.parametrize("has_callback", [False, True])
 async def test_slots_are_no_capacity_for_loads_in_another_unit(site, has_callback):
     async def measure(shard):
