@@ -125,11 +125,14 @@ async def test_no_lease_is_lost_when_a_leader_refuses_the_report_on_jobs():
         deliver, refused = fleet.cluster.wire.request, []
 
         async def as_older_node(method, url, headers, body, *rest):
-            if body and b'"jobs"' in body:
-                refused.append(body := body.replace(b'"jobs"', b'"unknown"'))
+            body = body and body.replace(b'"jobs"', b'"unknown"')
             response = await deliver(method, url, headers, body, *rest)
+            if response.status == 422:
+                refused.append(body)
             return replace(response, body=response.body.replace(b"accepts_jobs", b"unknown"))
 
+        # Capacities return to 1 under that leader, which may then balance. That loses no lease.
+        await fleet.cluster.operator().pause_balance("t", reason="test")
         fleet.cluster.wire.request = as_older_node
         await fleet.cluster.elect()  # an older node leads only after an election
         await fleet.watch(30)
