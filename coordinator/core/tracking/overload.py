@@ -102,6 +102,7 @@ class Overload:
     to_shed: float = SHED_RATIO
     """The part of its load that it has yet to shed in this round, which may take several plans."""
     _backlog_drop: float = 1.0
+    _backlog_constant_s: float = 0.0
 
     @property
     def is_lasting(self) -> bool:
@@ -130,8 +131,15 @@ class Overload:
         return self.last.used >= FULL_RATIO or self.used >= FULL_RATIO
 
     def has_unusual_backlog(self, fleet_mean: float) -> bool:
-        """Whether its backlog shows it as full."""
-        usual = max(BACKLOG_DROPS * self._backlog_drop, BACKLOG_OVER_MEAN * fleet_mean)
+        """Whether its backlog shows it as full.
+
+        A bounded queue that stays full neither outgrows its usual drop nor shows a smaller one.
+        Earlier batches would hide it for ever, so they count only until `WAIT_MAX_S` has passed.
+        """
+        drop = self._backlog_drop
+        if self._backlog_constant_s >= WAIT_MAX_S:
+            drop = min(drop, 1.0)
+        usual = max(BACKLOG_DROPS * drop, BACKLOG_OVER_MEAN * fleet_mean)
         is_shrinking = self.last.backlog < FULL_RATIO * self.backlog
         return self.last.backlog > usual and not is_shrinking
 
@@ -141,6 +149,7 @@ class Overload:
         self.used += weight * (usage.used - self.used)
         self.backlog += weight * (usage.backlog - self.backlog)
         drop = self.last.backlog - usage.backlog
+        self._backlog_constant_s = 0.0 if drop else self._backlog_constant_s + window_s
         if drop > 0.0 and not self.next_round_s:
             self._backlog_drop += weight * (drop - self._backlog_drop)
         self.last = usage

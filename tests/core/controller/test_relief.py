@@ -98,6 +98,25 @@ def test_a_backlog_is_enough_for_a_relief_that_levelling_does_not_undo(seen):
     assert "e1" not in world.new_owners_since(world.changed_at)
 
 
+@pytest.mark.parametrize(
+    ("later", "sheds"),
+    [
+        pytest.param([50] * 35, True, id="a bounded queue stays full"),
+        pytest.param([3] * 35, False, id="a handful of items"),
+        pytest.param(([50] * 20 + [0]) * 3, False, id="slow batches"),
+        pytest.param([0] * 35 + [50] * 10, False, id="a batch after a rest"),
+        pytest.param(range(45), False, id="a batch is collected"),
+    ],
+)
+def test_earlier_batches_do_not_hide_a_backlog_that_never_changes(later, sheds):
+    world, backlogs = Workers(has_pool=True), [*[50, 0] * 10, *later]
+    world.executors["e1"].report_process = lambda: ProcessSignals(
+        backlog=backlogs.pop(0), move_pause_s=0.05
+    )
+    world.run_until(lambda _: not backlogs, within_s=200)
+    assert bool(world.moves) == sheds
+
+
 def test_an_executor_whose_backlog_varies_is_shown_as_saturated():
     world, backlogs = Workers(has_pool=True, mode=BalancerMode.OFF), cycle([100.0, 99.0])
     world.executors["e1"].report_process = lambda: ProcessSignals(
