@@ -36,9 +36,9 @@ api_key = "cluster/tls/api.key"
 api_ca = "cluster/tls/api-ca.pem"
 tokens_file = "cluster/tokens.toml"
 """
-PLACEHOLDERS = {"KEY": "0", "HOST": "web7", "FIELD=VALUE": "balancer.start_gap=0.15"}
+PLACEHOLDERS = {"KEY": "0", "JOB": "sync", "HOST": "web7", "FIELD=VALUE": "balancer.start_gap=0.15"}
 PLACEHOLDERS["--force"] = "--force --yes"  # the pod has no terminal on which to confirm
-CHANGES = re.compile(r"(un)?drain (?!list)|uncordon|pause|resume|proceed|transfer-leader")
+CHANGES = re.compile(r"(un)?drain (?!list)|uncordon|pause|resume|proceed|transfer-leader|job run")
 # Only mentioned, or in need of a mass failure or a second node. Other tests run these.
 NOT_RUN = {"executor uncordon", "mass-failure proceed --reason TEXT", "cluster transfer-leader"}
 
@@ -68,7 +68,9 @@ async def test_every_command_of_the_runbook_runs_in_a_pod(tmp_path, monkeypatch,
     async with Operator(url, **access) as operator:
         await operator.create_namespace("orders", kind="fixed", shard_count=2, policy=policy)
     options = {"namespace": "orders", "host": "web7", "on_start": noop, "on_stop": noop}
-    async with Executor(url, name="e1", **options, **access) as executor:
+    executor = Executor(url, name="e1", **options, **access)
+    executor.job(every=3600, name="sync")(noop)
+    async with executor:
         await until(executor.running)
         as_viewer = KUBECTL + documented_script("runbook.md", "In Kubernetes", containing="exec")
         as_operator = as_viewer.replace("viewer.token", "operator.token")
