@@ -301,7 +301,7 @@ class Executor:
             rng=rng,
         )
         # A bare `@executor.job` passes its function as `every`, and never uses the decorator.
-        self._unused_periods: Final[list[object]] = []
+        self._unregistered_functions: Final[list[object]] = []
         self._key_list: CompleteList | None = None
         if keys is not None:
             access = router_access(access, router_token_file, reads_environment=endpoints is None)
@@ -458,13 +458,13 @@ class Executor:
 
         """
         if callable(every):
-            self._unused_periods.append(every)
+            self._unregistered_functions.append(every)
 
         def register(function: JobT) -> JobT:
             if self._user_task is not None:
                 raise RuntimeError("register jobs before entering the executor")
-            if every in self._unused_periods:
-                self._unused_periods.remove(every)
+            if every in self._unregistered_functions:
+                self._unregistered_functions.remove(every)
             self._scheduler.register(
                 define_job(
                     function,
@@ -498,10 +498,9 @@ class Executor:
         return function
 
     def _check_code(self) -> None:
-        if self._unused_periods:
-            raise TypeError(
-                f"{self._unused_periods[0]!r} needs a schedule, as in `@executor.job(every=300)`"
-            )
+        if self._unregistered_functions:
+            function = self._unregistered_functions[0]
+            raise TypeError(f"{function!r} needs a schedule, as in `@executor.job(every=300)`")
         if self._code.is_empty and not self._scheduler.jobs:
             raise RuntimeError(
                 "no callbacks: use `@executor.job`, `@executor.task` or `@executor.shard`, or pass"

@@ -29,7 +29,7 @@ OFFERS_MAX: Final = 50
 REPEAT_OFFER_S: Final = 10.0
 """An owner forgets a waiting request when it restarts the shard, which need not change epoch."""
 UNCONFIRMED_S: Final = 600.0
-"""A request that no owner has confirmed for so long is lost. A run days later would surprise."""
+"""A request that no owner has confirmed for so long is lost, so that it cannot run days later."""
 REVIEW_S: Final = 1.0
 """Between passes over the requests. A pass at every heartbeat would cost too much."""
 

@@ -41,6 +41,7 @@ class ExecutorReports:
         self.task_runners: set[str] = set()
         """Executors whose shards are background tasks or commands."""
         self.wanting_probe: set[str] = set()
+        """Executors that ask for a shard, to prove after a crash that they can run one."""
         self.listing: set[str] = set()
         """Executors that have listed their shards. They omit the list only if it is unchanged."""
         self.keys: dict[str, tuple[str, ...]] = {}

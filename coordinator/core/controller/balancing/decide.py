@@ -48,15 +48,10 @@ def decide(
     """Decide what a pass would do now. `facts` defaults to those of the last pass."""
     facts = facts or soft.balancer.facts
     mode, urgency, restart = soft.balancer.mode, soft.balancer.urgency, soft.rollout.restart
-    # During a deploy, new executors are filled by the ones that leave: each shard moves once.
-    deploy = "restarting" if soft.rollout.is_restarting(now) else ""
-    if soft.rollout.is_mixed(namespace, now):
-        deploy = "mixed_versions"
-    elif now < soft.reports.capacities_settle_at:
-        deploy = deploy or LISTENING
+    unsettled = _why_unsettled(namespace, soft, now)
     measuring_s = MEASURING_INTERVALS * namespace.info.policy.heartbeat_interval_s
-    may_level = not deploy and now - urgency.grown_at >= measuring_s
-    urgent = [REFILL] if restart and now >= restart.refill_at and not deploy else []
+    may_level = not unsettled and now - urgency.grown_at >= measuring_s
+    urgent = [REFILL] if restart and now >= restart.refill_at and not unsettled else []
     if any(map(soft.overloads.measured, soft.overloads.due)) and allows_relief(namespace):
         urgent.insert(0, SHED)
     if mode.runs_in_deploy:
@@ -64,7 +59,17 @@ def decide(
     elif may_level and (mode is LEVEL or urgency.has_changed(now) or facts.needs_level):
         urgent.append(LEVEL)
     stopped = why_stopped(namespace, soft, now, at_ms)
-    return Choice(stopped, tuple(urgent), deploy or facts.poor_loads)
+    return Choice(stopped, tuple(urgent), unsettled or facts.poor_loads)
+
+
+def _why_unsettled(namespace: NamespaceState, soft: SoftState, now: float) -> str:
+    """Why levelling and fine tuning wait for a change of the fleet to end; empty if they do not."""
+    # During a deploy, new executors are filled by the ones that leave: each shard moves once.
+    if soft.rollout.is_mixed(namespace, now):
+        return "mixed_versions"
+    if soft.rollout.is_restarting(now):
+        return "restarting"
+    return LISTENING if now < soft.reports.capacities_settle_at else ""
 
 
 def why_stopped(namespace: NamespaceState, soft: SoftState, now: float, at_ms: int) -> str:
