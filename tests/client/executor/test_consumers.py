@@ -245,8 +245,9 @@ async def test_blocks_in_a_thread_pool_end_their_loop_too(how, limit, caplog):
 
 
 @each_event
-async def test_a_task_may_catch_its_refusal_and_put_its_message_back(event):
-    consumer = Consumer("anyio_semaphore")
+@pytest.mark.parametrize("limit", ["anyio_semaphore", "anyio_limiter", "bounded_queue"])
+async def test_a_task_may_catch_its_refusal_and_put_its_message_back(limit, event):
+    consumer = Consumer(limit)
     await stop(consumer.requeues_at_refusal, event)
     assert (consumer.lost, consumer.requeued) == (0, 1)
 

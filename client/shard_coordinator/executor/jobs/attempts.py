@@ -63,7 +63,7 @@ def _run_in_thread(function: Callable[[], object]) -> object:
     thread_gate.wait()
     refresh_connections()
     try:
-        return call_with_own_state(function)
+        return function()
     finally:
         refresh_connections()
 
@@ -108,10 +108,12 @@ class Attempt(Use):
         pacer: Pacer,
         recorder: LoadRecorder | None,
         on_failure: Callable[[BaseException], object],
+        *,
+        command_session: object,
     ) -> None:
         """Create `task`. If a stop interrupts it, it neither succeeds nor fails."""
         self._threads, self._pacer, self._recorder = threads, pacer, recorder
-        self._on_failure = on_failure
+        self._on_failure, self._command_session = on_failure, command_session
         self.task = asyncio.create_task(self._run(), name=f"{self.what} of {self.shard.key}")
 
     def interrupt(self) -> None:
@@ -206,7 +208,7 @@ class Attempt(Use):
         if (app := current_app()) is None:
             return
         if can_have_sessions_on_loop(app, self._slots):
-            self._app_context = OwnAppContext()
+            self._app_context = OwnAppContext(self._command_session)
         else:
             report_shared_session(app)
 
@@ -221,6 +223,8 @@ class Attempt(Use):
             call = partial(self._recorder.call, self.shard, call)
         self._is_in_thread = True
         try:
-            return await self._threads.run(call)
+            return await self._threads.run(
+                partial(call_with_own_state, call, self._command_session)
+            )
         finally:
             self._is_in_thread = False
