@@ -44,7 +44,9 @@ def test_a_reader_that_returns_is_told_how_many_lines_it_missed(monkeypatch, is_
         lines = output.result().splitlines()
     numbers = [int(line) for line in lines if line.isdigit()]
     assert numbers == sorted(numbers)
-    assert lines[-2:] == [f"log_lines_dropped total={2000 - len(numbers)}", r"last \udc80"]
+    # If the writer's thread runs late, the last gap ends before the numbers do.
+    others = [line for line in lines if not line.isdigit()]
+    assert others[-2:] == [f"log_lines_dropped total={2000 - len(numbers)}", r"last \udc80"]
 
 
 def test_lines_for_a_closed_pipe_count_as_dropped():
