@@ -150,40 +150,14 @@ def a_change_to_an_object_of_the_command_is_reported():
     assert {one.getMessage().split()[0] for one in log.buffer} == {"flask_changes_not_saved"}
 
 
-def runs_in_one_slot_save_the_objects_of_the_command():
-    entries = {key: Entry(key=key) for key in KEYS}
-    db.session.add_all(entries.values())
+def runs_in_one_slot_leave_the_session_of_the_command_alone():
+    db.session.add(entry := Entry(key="a"))
     db.session.commit()
-
-    def bill(key):
-        entries[key].count += 1
-        db.session.add(entries[key])
-        db.session.flush()
-        if key != "a":  # whose change no later run may save
-            db.session.commit()
-
-    async def bill_async(key):
-        bill(key)
-
-    with running("job", bill, max_concurrent_jobs=1):
+    entry.count = 1
+    with running("job", lambda _: db.session.close(), max_concurrent_jobs=1):
         pass
-    run_async_job(bill_async, max_concurrent_jobs=1)
-    assert db.engine.pool.checkedout() == 0
-    assert saved() == {"a": 0, "b": 2, "c": 2}
-
-
-def no_other_run_gets_the_session_of_the_command():
-    def sessions(slots):
-        return running("job", lambda _: db.session(), keys=["a"], max_concurrent_jobs=slots)
-
-    own = db.session()
-    with sessions(1) as without_rows:
-        assert without_rows["a"] is not own
-    own.add(entry := Entry(key="a"))
-    own.commit()
-    with sessions(2) as overlapping, sessions(1) as first, sessions(1) as second:
-        assert [one["a"] is own for one in (overlapping, first, second)] == [False, True, False]
-    assert entry in own
+    db.session.commit()
+    assert saved() == {"a": 1}
 
 
 def a_stop_saves_what_its_start_has_loaded(kind):

@@ -72,8 +72,7 @@ def test_flask(run, versions, check):
         "more_tasks_than_connections_can_read",
         "a_waiting_task_keeps_a_transaction_that_it_needs",
         "a_change_to_an_object_of_the_command_is_reported",
-        "runs_in_one_slot_save_the_objects_of_the_command",
-        "no_other_run_gets_the_session_of_the_command",
+        "runs_in_one_slot_leave_the_session_of_the_command_alone",
     ],
 )
 def test_flask_sqlalchemy_3(run, versions, check):

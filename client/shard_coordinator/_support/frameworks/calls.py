@@ -14,9 +14,9 @@ from shard_coordinator._support.frameworks.flask_sessions import (
 T = TypeVar("T")
 
 
-def call_with_own_state(function: Callable[[], T], command_session: object = None) -> T:
+def call_with_own_state(function: Callable[[], T]) -> T:
     """Return the function's result."""
-    app_context = _enter(command_session)
+    app_context = _enter()
     try:
         result = function()
     except BaseException as error:
@@ -40,10 +40,10 @@ def call_task(function: Callable[[], T]) -> T:
     return call_with_own_state(call)
 
 
-def _enter(command_session: object = None) -> OwnAppContext | None:
+def _enter() -> OwnAppContext | None:
     django_locals.copy_locals()
     django_locals.forget_inherited_caches()
-    return None if current_app() is None else OwnAppContext(command_session)
+    return None if current_app() is None else OwnAppContext()
 
 
 class StartAndStop:

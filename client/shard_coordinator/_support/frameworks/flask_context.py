@@ -5,20 +5,16 @@ variables refers to the same one. Empty variables would separate them, but would
 and whatever the program has put in `g`. The new context's `g` therefore borrows those values.
 """
 
-import contextlib
 import contextvars
 import functools
 import logging
 import sys
 from typing import Any, Final
 
-from shard_coordinator._support.frameworks.flask_command_session import (
-    keeping_rows,
-    report_unsaved_changes,
-)
 from shard_coordinator._support.frameworks.flask_sessions import (
     existing_session,
     forget_session_with,
+    report_unsaved_changes,
     sessions_of,
 )
 
@@ -39,8 +35,7 @@ class OwnAppContext:
     abandoned one in any thread, and so tear down the context of another tenant.
     """
 
-    def __init__(self, command_session: Any = None) -> None:
-        """The context gets a new `db.session`, unless that of the command is given."""
+    def __init__(self) -> None:
         outer = sys.modules["flask"].g
         values = dict(getattr(outer, "__dict__", {}))
         connections = {name: value for name, value in values.items() if _has_transactions(value)}
@@ -59,9 +54,6 @@ class OwnAppContext:
         self._variables.run(self._context.push)
         for variable, value in self._variables.items():
             variable.set(value)
-        self._command_session: Final = command_session
-        if command_session is not None:
-            sessions_of(self._context.app).registry.set(command_session)
 
     def close(self, error: BaseException | None = None) -> None:
         """Call the application's teardown functions in this thread, and log their errors."""
@@ -70,12 +62,6 @@ class OwnAppContext:
         for name, value in self._borrowed.items():
             if name in values and values[name] is value:
                 del values[name]  # other calls still need it open
-        session = self._command_session
-        with contextlib.nullcontext() if session is None else keeping_rows(session):
-            self._pop(error)
-        report_unsaved_changes(self._outer_session)
-
-    def _pop(self, error: BaseException | None) -> None:
         inside = self._variables.copy()
         try:
             self._variables.run(self._context.pop, error)
@@ -83,6 +69,7 @@ class OwnAppContext:
             _log.exception("callback_failed callback=teardown_appcontext")
             if sessions := sessions_of(self._context.app):  # Flask skips the other functions
                 inside.run(sessions.remove)
+        report_unsaved_changes(self._outer_session)
 
 
 def _has_transactions(value: object) -> bool:

@@ -35,11 +35,6 @@ def sessions_of(app: Any) -> Any:
     return sessions if hasattr(sessions, "registry") else None
 
 
-def has_session_per_context(app: Any) -> bool:
-    """Whether the application uses Flask-SQLAlchemy 3 or later."""
-    return hasattr(_extension(app), "engines")
-
-
 def forget_session_with(context: Any) -> None:
     """Drop a session that a background task opens after the teardown, when the context is freed.
 
@@ -57,7 +52,7 @@ def can_have_sessions_on_loop(app: Any, count: int) -> bool:
     """
     if sessions_of(app) is None:
         return True
-    if not has_session_per_context(app):
+    if not hasattr(_extension(app), "engines"):  # version 2
         return False
     return all(limit > count for _, limit in _limited_pools(app))  # the outer context may hold one
 
@@ -99,6 +94,21 @@ def existing_session(app: Any) -> Any:
     """Return the current context's session, or None if it has not used one."""
     sessions = sessions_of(app)
     return sessions() if sessions and sessions.registry.has() else None
+
+
+def report_unsaved_changes(outer_session: Any) -> None:
+    """Say once that the session around the executor has changes, which no call's commit saves."""
+    if outer_session is not None and outer_session.identity_map.check_modified():
+        _explain_unsaved_changes()
+
+
+@functools.cache
+def _explain_unsaved_changes() -> None:
+    remedy = (
+        "an object that was loaded outside of a job or task has changes, which a commit in a job or"
+        " task does not save; load it in the call that changes it"
+    )
+    _log.warning("flask_changes_not_saved hint=%s", remedy)
 
 
 def watch_task_session(app: Any) -> None:

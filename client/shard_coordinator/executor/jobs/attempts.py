@@ -63,7 +63,7 @@ def _run_in_thread(function: Callable[[], object]) -> object:
     thread_gate.wait()
     refresh_connections()
     try:
-        return function()
+        return call_with_own_state(function)
     finally:
         refresh_connections()
 
@@ -108,12 +108,10 @@ class Attempt(Use):
         pacer: Pacer,
         recorder: LoadRecorder | None,
         on_failure: Callable[[BaseException], object],
-        *,
-        command_session: object,
     ) -> None:
         """Create `task`. If a stop interrupts it, it neither succeeds nor fails."""
         self._threads, self._pacer, self._recorder = threads, pacer, recorder
-        self._on_failure, self._command_session = on_failure, command_session
+        self._on_failure = on_failure
         self.task = asyncio.create_task(self._run(), name=f"{self.what} of {self.shard.key}")
 
     def interrupt(self) -> None:
@@ -208,7 +206,7 @@ class Attempt(Use):
         if (app := current_app()) is None:
             return
         if can_have_sessions_on_loop(app, self._slots):
-            self._app_context = OwnAppContext(self._command_session)
+            self._app_context = OwnAppContext()
         else:
             report_shared_session(app)
 
@@ -223,8 +221,6 @@ class Attempt(Use):
             call = partial(self._recorder.call, self.shard, call)
         self._is_in_thread = True
         try:
-            return await self._threads.run(
-                partial(call_with_own_state, call, self._command_session)
-            )
+            return await self._threads.run(call)
         finally:
             self._is_in_thread = False

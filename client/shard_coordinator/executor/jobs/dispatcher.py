@@ -7,11 +7,6 @@ from functools import partial
 from typing import Final
 
 from shard_coordinator._support.alarm import Alarm
-from shard_coordinator._support.frameworks.flask_command_session import (
-    release_command_session,
-    reserve_command_session,
-)
-from shard_coordinator._support.frameworks.flask_context import current_app
 from shard_coordinator._support.user_code.callbacks import cancel_tasks
 from shard_coordinator._support.user_code.pacing import Pacer
 from shard_coordinator.executor.jobs.attempts import Attempt, JobThreads
@@ -49,17 +44,14 @@ class Dispatcher:
         self._running: Final[dict[ShardJob, Attempt]] = {}
 
     def open(self) -> None:
-        """Use the running event loop, and the current Flask context."""
+        """Use the running event loop."""
         self._alarm = Alarm(self.begin_due_runs)
-        can_overlap = self._load.slots > 1
-        self._command_session = None if can_overlap else reserve_command_session(current_app())
 
     async def close(self) -> None:
         """Undo `open`, and cancel the runs."""
         self._alarm.set(math.inf)
         await cancel_tasks(attempt.task for attempt in self._running.values())
         self._threads.close()
-        release_command_session(self._command_session)
 
     @property
     def running(self) -> Mapping[ShardJob, Attempt]:
@@ -99,13 +91,7 @@ class Dispatcher:
         self._running[job] = attempt
         self._results.record_begin(job, attempt)
         shard.activity.begin(attempt)
-        attempt.start(
-            self._threads,
-            self._pacer,
-            self._recorder,
-            partial(self._fail, job),
-            command_session=self._command_session,
-        )
+        attempt.start(self._threads, self._pacer, self._recorder, partial(self._fail, job))
         attempt.task.add_done_callback(lambda _: self._end(job))
 
     def _fail(self, job: ShardJob, error: BaseException) -> None:
