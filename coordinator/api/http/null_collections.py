@@ -5,6 +5,7 @@ cost nothing extra.
 """
 
 from functools import cache
+from itertools import islice
 from types import ModuleType
 from typing import Final
 
@@ -39,6 +40,11 @@ def _rewrite(value: Raw, expected: Type, codec: ModuleType) -> Raw:
             case CollectionType(item_type) if _has_collection_field(item_type):
                 items = codec.decode(value, type=list[Raw])
                 return Raw(codec.encode([_rewrite(item, item_type, codec) for item in items]))
+            case DictType(_, value_type) if _has_collection_field(value_type):
+                entries = codec.decode(value, type=dict[str, Raw])
+                for key in islice(entries, expected.max_length):  # a longer map is refused anyway
+                    entries[key] = _rewrite(entries[key], value_type, codec)
+                return Raw(codec.encode(entries))
     except msgspec.ValidationError:
         pass  # The value has another type. If that is wrong, the caller's decoder says where.
     return value

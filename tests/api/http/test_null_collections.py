@@ -54,6 +54,11 @@ def nulls(*names):
             {"policy": {"pools": [{"name": "p", "keys": ["k"]} | nulls("zones", "labels")]}},
             {"policy": {"pools": [{"name": "p", "keys": ["k"]}]}},
         ),
+        (
+            "executors.heartbeat",
+            HEARTBEAT | {"jobs": {"sync": nulls("failures", "running", "overdue")}},
+            HEARTBEAT | {"jobs": {"sync": {}}},
+        ),
     ],
 )
 def test_null_is_an_omitted_list_or_map(operation, with_nulls, equivalent):
