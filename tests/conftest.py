@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator, Generator, Iterator
 import pytest
 from hypothesis import settings
 
+from shard_coordinator._support.clock import override_clock
 from shard_coordinator.testing.virtual_time import VirtualTime
 from tests.skips import fail_unless_expected
 
@@ -105,7 +106,8 @@ async def virtual_time() -> AsyncIterator[VirtualTime]:
     """Run the test's event loop on virtual time. A stuck test fails after 600 virtual seconds."""
     clock = VirtualTime.shared(asyncio.get_running_loop(), limit_s=600.0)
     yield clock
-    clock.give_back()  # returns the loop to real time
+    if clock.give_back():  # returns the loop to real time
+        override_clock(None)  # a `LocalCluster` leaves the lease clock to the last user
 
 
 @pytest.fixture
