@@ -362,6 +362,7 @@ async def test_changes_outlast_a_trigger_that_refuses_every_update(db, url, keys
         db.execute("DROP TRIGGER refuse" + " ON shard_state" * (db.kind == "postgresql"))
         assert await saving == [None, None]
     assert {row[2] for row in rows(db)} == {"2"}
+    assert "changes_lost" not in caplog.text  # the second save of "a" would hide that in its row
 
 
 @on_all_databases
