@@ -44,9 +44,10 @@ def test_a_reader_that_returns_is_told_how_many_lines_it_missed(monkeypatch, is_
         lines = output.result().splitlines()
     numbers = [int(line) for line in lines if line.isdigit()]
     assert numbers == sorted(numbers)
-    # If the writer's thread runs late, the last gap ends before the numbers do.
+    # If the writer's thread runs late, numbered lines can follow the last notice.
     others = [line for line in lines if not line.isdigit()]
     assert others[-2:] == [f"log_lines_dropped total={2000 - len(numbers)}", r"last \udc80"]
+    assert lines[-1] == r"last \udc80"
 
 
 def test_lines_for_a_closed_pipe_count_as_dropped():
