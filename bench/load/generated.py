@@ -16,6 +16,8 @@ from bench.load.scenes import Event, Scene, Setup
 GENERATED: Final = "generated"
 WARM_UP_S: Final = 120
 SCORED_S: Final = 150
+HISTORY_S: Final = 240
+"""Some warm-ups are this much longer, and have bursts that leave the smoothed loads too high."""
 
 PEAK_MAX: Final = 0.95
 """In a fuller fleet no placement helps, so the changes are drawn again."""
@@ -30,6 +32,7 @@ GROUPS: Final[dict[str, Callable[[Scene], bool]]] = {
     "Starts over 0.5 s, outside it": lambda scene: _is_slow(scene) and scene.is_start_hidden,
     "Cold caches": lambda scene: scene.cold_factor > 1.0,
     "Workers report `backlog`": lambda scene: scene.reports_backlog,
+    "Earlier bursts": lambda scene: scene.warm_up_s > scene.setup.warm_up_s,
 }
 
 
@@ -56,11 +59,13 @@ def generate(setup: Setup) -> Scene:
     changes = _Changes(scene, rng)
     while changes.peak() > PEAK_MAX:
         changes = _Changes(scene, rng)
-    changes.apply()
     if rng.random() < 0.2:
         scene.cold_factor, scene.cold_s = rng.uniform(1.2, 3), log_uniform(2, 20)
     if rng.random() < 0.2:
         scene.reports_backlog, scene.is_cost_hidden = True, rng.random() < 0.5
+    if rng.random() < 0.3:
+        changes.add_history()
+    changes.apply()
     return scene
 
 
@@ -99,6 +104,17 @@ class _Changes:
             speed = sum(speeds.values())
             peak = max(peak, (usual + _added_load(rises, now)) / speed if speed else math.inf)
         return peak
+
+    def add_history(self) -> None:
+        """Add two periods of bursts, which have ended when the scored time begins."""
+        scene, rng = self._scene, self._rng
+        scene.warm_up_s += HISTORY_S
+        count = 1 + scene.workers // 8
+        room = (PEAK_MAX * scene.workers - sum(scene.loads)) / count
+        for since in (-HISTORY_S, -HISTORY_S / 2):
+            for tenant in rng.sample(range(len(scene.loads)), count):
+                load = min(room, 0.85 - scene.loads[tenant])
+                self._rises[tenant].append(_Rise(load, since, since + rng.uniform(30, 90)))
 
     def apply(self) -> None:
         scene = self._scene

@@ -108,6 +108,13 @@ def burst(scene: Scene) -> None:
     scene.raise_a_tenant(0.6, for_s=60)
 
 
+def bursts(scene: Scene) -> None:
+    """For ten minutes, another tenant has that burst every two minutes"""
+    scene.seconds = 600
+    for at in range(0, 3600, 120):
+        scene.raise_a_tenant(0.6, at=at, for_s=60)
+
+
 def giant(scene: Scene) -> None:
     """A tenant outgrows a worker; only the others are scored"""
     scene.unscored.add(scene.raise_a_tenant(1.5))
@@ -255,8 +262,8 @@ def crash(scene: Scene) -> None:
 SCENES: Final[dict[str, Callable[[Scene], None]]] = {
     scene.__name__: scene
     for scene in (
-        *(step, burst, giant, throttled, periodic, cold_start, skewed, process_pool, replay),
-        *(step_add, step_now, step_election, step_many, throttled_many),
+        *(step, burst, bursts, giant, throttled, periodic, cold_start, skewed, process_pool),
+        *(replay, step_add, step_now, step_election, step_many, throttled_many),
         *(steady, long_jobs, spikes, overfull, deploy, deploy_version, restart, crash),
     )
 }
