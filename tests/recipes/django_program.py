@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import multiprocessing
 import queue
 import sys
 
@@ -104,6 +105,22 @@ def an_async_task_that_catches_errors_reconnects():
         first = take(connected, 1)
         end_other_connections()
         assert take(connected, 1) != first
+
+
+def a_forked_child_can_query_asynchronously():
+    def fork(key):
+        child = multiprocessing.get_context("fork").Process(
+            target=lambda: asyncio.run(sync_to_async(save)(key))
+        )
+        child.start()
+        child.join(30)
+        child.kill()
+        return child.exitcode
+
+    run_async_job(lambda _: asyncio.sleep(0))  # the kit checks the connections in asgiref's thread
+    with running("job", fork, keys=["a"]) as results:
+        assert results == {"a": 0}
+    assert saved() == ["a"]
 
 
 def a_generators_stop_reconnects():

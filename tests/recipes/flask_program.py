@@ -6,6 +6,7 @@ import contextvars
 import logging.handlers
 import queue
 import sqlite3
+import threading
 
 import click
 from flask import Flask, current_app, g
@@ -92,6 +93,57 @@ def more_async_runs_than_connections_can_read():
         return count
 
     assert run_async_job(read, MANY, max_concurrent_jobs=40) == dict.fromkeys(MANY, 0)
+
+
+@contextlib.contextmanager
+def another_application(**engine_options):
+    other = Flask("other")
+    other.config["SQLALCHEMY_DATABASE_URI"] = app.config["SQLALCHEMY_DATABASE_URI"]
+    session = SQLAlchemy(other, engine_options=engine_options).session
+    with other.app_context():
+        yield lambda statement: session.execute(db.text(statement)).scalar()
+
+
+def async_runs_can_read_from_a_pool_that_the_code_limits():
+    barrier = asyncio.Barrier(len(KEYS))
+
+    async def read(_key):
+        value = query("SELECT 1")
+        await barrier.wait()
+        return value
+
+    with another_application(pool_size=2, max_overflow=0, pool_timeout=1) as query:
+        assert run_async_job(read) == dict.fromkeys(KEYS, 1)
+
+
+def the_error_of_a_held_session_names_the_remedy():
+    def first_error(executor):
+        handler = logging.handlers.QueueHandler(queue.SimpleQueue())
+        handler.setLevel(logging.ERROR)
+        logging.getLogger("client").addHandler(handler)
+        may_end.clear()
+        with executor:
+            (record,) = take(handler.queue, 1)
+            may_end.set()
+        return record.getMessage()
+
+    def hold_connection(_shard):
+        query("SELECT 1")
+        may_end.wait(60)
+
+    async def hold_lock(_shard):
+        query("SELECT pg_advisory_xact_lock(1)")
+        await asyncio.to_thread(may_end.wait, 60)
+
+    may_end, remedy = threading.Event(), "Call `db.session.commit()`"
+    with another_application(pool_size=1, max_overflow=0, pool_timeout=1) as query:
+        (executor := new_executor()).task(hold_connection)
+        assert remedy in first_error(executor)
+    with another_application(connect_args={"options": "-c lock_timeout=100"}) as query:
+        (executor := new_executor()).job(every=10**7)(hold_lock)
+        assert remedy in first_error(executor)
+        (executor := new_executor()).task(lambda _: query("SELECT 1 / 0"))
+        assert remedy not in first_error(executor)
 
 
 def more_tasks_than_connections_can_read():

@@ -69,6 +69,8 @@ def test_flask(run, versions, check):
     "check",
     [
         "async_runs_have_own_transactions",
+        "async_runs_can_read_from_a_pool_that_the_code_limits",
+        "the_error_of_a_held_session_names_the_remedy",
         "more_tasks_than_connections_can_read",
         "a_waiting_task_keeps_a_transaction_that_it_needs",
         "a_change_to_an_object_of_the_command_is_reported",
@@ -88,6 +90,7 @@ def test_flask_sqlalchemy_3(run, versions, check):
         "async_runs_have_own_zones",
         "no_async_run_gets_a_connection_that_broke_before",
         "an_async_task_that_catches_errors_reconnects",
+        "a_forked_child_can_query_asynchronously",
         "a_generators_stop_reconnects",
         "generators_in_one_thread_have_own_transactions",
         "a_stores_functions_reconnect",

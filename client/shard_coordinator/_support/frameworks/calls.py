@@ -7,6 +7,7 @@ from shard_coordinator._support.frameworks import django_connections, django_loc
 from shard_coordinator._support.frameworks.flask_context import OwnAppContext, current_app
 from shard_coordinator._support.frameworks.flask_sessions import (
     ShardSession,
+    explain_session_timeout,
     sessions_of,
     watch_task_session,
 )
@@ -21,6 +22,7 @@ def call_with_own_state(function: Callable[[], T]) -> T:
         result = function()
     except BaseException as error:
         if app_context is not None:
+            explain_session_timeout(current_app(), error)
             app_context.close(error)
         raise
     finally:

@@ -8,8 +8,10 @@ import asyncio
 import contextlib
 import logging
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Final
 
+from shard_coordinator._support.forks import register_after_fork
 from shard_coordinator._support.user_code.run_context import shared_context
 
 _log: Final = logging.getLogger("client.callbacks")
@@ -97,6 +99,16 @@ async def keep_repairing_async_connections() -> None:
 async def _repair(*, checks_idle: bool) -> None:
     try:
         if asgiref := sys.modules.get("asgiref.sync"):
+            register_after_fork(asgiref.SyncToAsync, _replace_query_thread)
             await asgiref.sync_to_async(close_broken_connections)(checks_idle=checks_idle)
     except Exception as error:  # noqa: BLE001 - the user's next query shows the problem
         _log.debug("django_connections_not_checked error=%r", error)
+
+
+def _replace_query_thread(sync_to_async: Any) -> None:
+    """Give a forked child a thread for its async queries.
+
+    The checks start asgiref's thread even in a program that never uses it. A child would inherit
+    the pool without that thread, and its first query would wait for ever.
+    """
+    sync_to_async.single_thread_executor = ThreadPoolExecutor(max_workers=1)

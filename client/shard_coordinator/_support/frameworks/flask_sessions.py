@@ -14,6 +14,10 @@ from shard_coordinator._support.hints import log_hint
 _log: Final = logging.getLogger("client.callbacks")
 
 _DEFAULT_MAX_OVERFLOW: Final = 10  # SQLAlchemy's
+_HELD_SESSION_NOTE: Final = (
+    "Another shard's `db.session` may hold the connection or the lock. Call `db.session.commit()`"
+    " or `db.session.close()` before each `await`, and before a task waits in a blocking call."
+)
 # SQL that writes or locks although it returns rows. A false match only keeps a transaction open.
 _WRITES_OR_LOCKS: Final = re.compile(
     r"\b(INSERT|UPDATE|DELETE|MERGE|FOR\s+(KEY\s+)?SHARE|SHARE\s+MODE|pg_(try_)?advisory_\w+)\b",
@@ -60,19 +64,33 @@ def can_have_sessions_on_loop(app: Any, count: int) -> bool:
 def _limited_pools(app: Any) -> Iterator[tuple[Any, int]]:
     """Yield each pool that has a limit, with that limit. Version 2 does not list its pools."""
     engines = getattr(_extension(app), "engines", {})
-    for bind, engine in engines.items():
+    for engine in engines.values():
         if isinstance(engine.pool, sys.modules["sqlalchemy.pool"].QueuePool):
-            size, overflow = engine.pool.size(), _max_overflow(app, bind)
+            size = engine.pool.size()
+            # No public name has it, and the application's settings are only one of its sources.
+            overflow = getattr(engine.pool, "_max_overflow", _DEFAULT_MAX_OVERFLOW)
             if size > 0 and overflow >= 0:
                 yield engine.pool, size + overflow
 
 
-def _max_overflow(app: Any, bind: str | None) -> int:
-    config = app.config
-    options = config["SQLALCHEMY_BINDS"].get(bind, config["SQLALCHEMY_ENGINE_OPTIONS"])
-    if not isinstance(options, dict):  # only a URL
-        return _DEFAULT_MAX_OVERFLOW
-    return int(options.get("max_overflow", _DEFAULT_MAX_OVERFLOW))
+def explain_session_timeout(app: Any, error: BaseException) -> None:
+    """Add the remedy to the traceback of a timeout for a pool's connection or a database's lock."""
+    if sessions_of(app) is None:
+        return
+    if isinstance(error, BaseExceptionGroup):
+        for one in error.exceptions:
+            explain_session_timeout(app, one)
+    errors = sys.modules["sqlalchemy.exc"]
+    is_locked = isinstance(error, errors.OperationalError) and _is_lock_timeout(error.orig)
+    if is_locked or isinstance(error, errors.TimeoutError):
+        error.add_note(_HELD_SESSION_NOTE)
+
+
+def _is_lock_timeout(driver_error: Any) -> bool:
+    is_sqlite = getattr(driver_error, "sqlite_errorname", None) == "SQLITE_BUSY"
+    is_postgresql = getattr(getattr(driver_error, "diag", None), "sqlstate", None) == "55P03"
+    is_mysql = getattr(driver_error, "args", ())[:1] == (1205,)
+    return is_sqlite or is_postgresql or is_mysql
 
 
 def report_shared_session(app: Any) -> None:

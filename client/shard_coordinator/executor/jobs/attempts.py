@@ -20,11 +20,13 @@ from shard_coordinator._support.frameworks.django_locals import copy_locals
 from shard_coordinator._support.frameworks.flask_context import OwnAppContext, current_app
 from shard_coordinator._support.frameworks.flask_sessions import (
     can_have_sessions_on_loop,
+    explain_session_timeout,
     report_shared_session,
 )
 from shard_coordinator._support.thread_gate import thread_gate
 from shard_coordinator._support.user_code.callbacks import CallbackThread
 from shard_coordinator._support.user_code.pacing import Pacer
+from shard_coordinator._support.user_code.run_context import is_in_job
 from shard_coordinator.activity import Use
 from shard_coordinator.errors import LeaseLost, Misdirected
 from shard_coordinator.executor.jobs.definitions import Job
@@ -135,6 +137,7 @@ class Attempt(Use):
         self._cancel()
 
     async def _run(self) -> None:
+        is_in_job.set(True)
         await self._pacer.enter()
         timer = None
         if self.job.timeout_s is not None:
@@ -178,6 +181,7 @@ class Attempt(Use):
         except BaseException as error:  # noqa: BLE001 - one shard must not end the process
             if self._app_context is not None:
                 self._error = error
+                explain_session_timeout(current_app(), error)
             if not self._is_caused_by_kit(error):
                 self._fail(error)
         else:

@@ -24,7 +24,10 @@ _LEASE_LEFT_RATIO: Final = 0.5
 _RESPONSE_S: Final = 1.0
 _NOTICE_S: Final = 600.0
 _FRAMES_MAX: Final = 30
-_ADVICE: Final = "move blocking calls to asyncio.to_thread, or make the task a plain function"
+_ADVICE: Final = (
+    "move blocking calls to asyncio.to_thread, or make the task a plain function;"
+    " commit a blocking database session before each `await`"
+)
 
 
 class LoopWatchdog:
