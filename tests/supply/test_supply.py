@@ -65,7 +65,7 @@ def test_every_dependency_is_imported():
         "coordinator", "shard_coordinator", include_external_packages=True, cache_dir=None
     )
     required = {requirement.name.replace("-", "_") for requirement in project_requirements()}
-    assert required - graph.modules == set()
+    assert required - graph.modules == {"tzdata"}  # which `zoneinfo` imports
 
 
 def test_lock_file_is_parsed():

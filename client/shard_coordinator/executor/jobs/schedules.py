@@ -6,11 +6,13 @@ They depend only on the schedule and the shard's key, so every owner computes th
 import functools
 import hashlib
 import re
+from collections.abc import Iterator
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta, tzinfo
 from decimal import Decimal
 from itertools import islice
 from typing import Final
-from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
+from zoneinfo import ZoneInfo, ZoneInfoNotFoundError, available_timezones
 
 from cronsim import CronSim, CronSimError
 
@@ -29,6 +31,7 @@ _NICKNAMES: Final = {
     "@annually": "0 0 1 1 *",
 }
 _SAMPLE_START: Final = datetime(2024, 1, 1, tzinfo=UTC)
+_SEARCH_YEARS: Final = 50  # as in cronsim
 _CACHED_MAX: Final = 8192  # shards share the results for equal schedules
 
 
@@ -107,11 +110,36 @@ def _mean_period_ms(expression: str) -> int:
 
 @functools.lru_cache(maxsize=_CACHED_MAX)
 def _match_after(expression: str, zone: tzinfo, minute: int) -> int:
-    for match in CronSim(expression, datetime.fromtimestamp(minute * 60, zone)):
+    start = datetime.fromtimestamp(minute * 60, zone)
+    has_fixed_times = not any(field.startswith("*") for field in expression.split()[:2])
+    matches = CronSim(expression, start) if has_fixed_times else _clock_matches(expression, start)
+    for match in matches:
         # In an hour that occurs twice, the first match may be one that has passed.
         if (at_ms := round(match.timestamp()) * 1000) > minute * MINUTE_MS:
             return at_ms
     raise CronSimError("It matches no date")
+
+
+def _clock_matches(expression: str, start: datetime) -> Iterator[datetime]:
+    """Yield in order the moments at which the zone's clock matches. Some may precede `start`.
+
+    As in Debian's cron, a minute or hour that begins with `*` follows the clock: it skips a time
+    that daylight saving skips, and repeats one that occurs twice. cronsim does that in steps of a
+    full hour, and never returns where clocks change at 3:45. It therefore gets no zone here.
+    """
+    set_back_s = start.replace(fold=1).timestamp() - start.timestamp()
+    repeats: list[datetime] = []
+    for time in CronSim(expression, start.replace(tzinfo=None) - timedelta(seconds=set_back_s)):
+        if time.year > start.year + _SEARCH_YEARS:
+            return
+        first, second = (time.replace(tzinfo=start.tzinfo, fold=fold) for fold in (0, 1))
+        while repeats and repeats[0].timestamp() < first.timestamp():
+            yield repeats.pop(0)
+        is_skipped = second.timestamp() < first.timestamp()
+        if not is_skipped:
+            yield first
+        if second.timestamp() > first.timestamp():
+            repeats.append(second)
 
 
 def parse_schedule(job: str, every: object, cron: object, timezone: object) -> Schedule:
@@ -163,10 +191,15 @@ def _parse_zone(job: str, timezone: object) -> tzinfo:
         timezone = getattr(timezone, "zone", None) or timezone
     if not isinstance(timezone, str):
         raise TypeError(f"job {job!r}: `timezone` must be a name or a ZoneInfo, got {timezone!r}")
-    try:
+    with suppress(ZoneInfoNotFoundError, ValueError, OSError):
         return ZoneInfo(timezone)
-    except (ZoneInfoNotFoundError, ValueError, OSError):
+    if (name := _zone_names().get(timezone.lower())) is None:
         raise ValueError(
-            f"job {job!r}: unknown time zone {timezone!r}; use a name like 'Europe/Paris', and"
-            " install the `tzdata` package if the system has no time zones"
-        ) from None
+            f"job {job!r}: unknown time zone {timezone!r}; use a name like 'Europe/Paris'"
+        )
+    return ZoneInfo(name)
+
+
+@functools.cache
+def _zone_names() -> dict[str, str]:
+    return {name.lower(): name for name in available_timezones()}

@@ -1,5 +1,7 @@
 """Due times, and the checks at registration."""
 
+import zoneinfo
+from bisect import bisect
 from collections import Counter
 from datetime import UTC, datetime, timedelta
 from functools import partial
@@ -92,6 +94,11 @@ def test_an_owner_continues_from_a_run_at_nine(cron, arrives_h, due_h):
         ("0 0 2 * FRI", None, "2023-05-02T00:00Z 2023-05-05T00:00Z"),  # either field
         ("0 0 */2 * FRI", None, "2023-05-05T00:00Z 2023-05-19T00:00Z"),  # both, as in Debian
         ("0 0 * * 0-4", "America/Chicago", "2021-03-14T00:00-06 2021-03-15T00:00-05"),
+        ("0 0 * * 0", "America/Santiago", "2022-09-04T00:00-04 2022-09-11T01:00-03"),
+        ("0 0 * * *", "Europe/Warsaw", "2017-03-26T00:00+01 2017-03-27T00:00+02"),
+        ("0 8 * * 1", "Europe/Amsterdam", "2017-10-23T08:00+02 2017-10-30T08:00+01"),
+        ("30 2 * * 0", "Europe/Amsterdam", "2023-03-19T02:30+01 2023-03-26T03:00+02"),
+        ("0 */1 * * *", "America/Los_Angeles", "2020-03-08T01:00-08 2020-03-08T03:00-07"),
         ("0 2 * * *", "America/New_York", "2013-03-09T02:00-05 2013-03-10T03:00-04"),
         (
             "30 * * * *",
@@ -105,6 +112,53 @@ def test_due_times_that_other_schedulers_got_wrong(cron, zone, times):
     times_ms = [round(datetime.fromisoformat(one).timestamp()) * 1000 for one in times.split()]
     for due, following in pairwise(times_ms):
         assert (schedule.latest("", following - 1), schedule.after("", due)) == (due, following)
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        "Pacific/Chatham",
+        "Australia/Lord_Howe",
+        "America/Havana",
+        "America/Nuuk",
+        "Antarctica/Troll",
+    ],
+)
+@pytest.mark.parametrize(
+    ("cron", "minutes", "hours"),
+    [
+        ("45 */3 * * *", [45], range(0, 24, 3)),
+        ("0 */2 * * *", [0], range(0, 24, 2)),
+        ("*/15 3 * * *", range(0, 60, 15), [3]),
+        ("*/30 0-2,23 * * *", [0, 30], [0, 1, 2, 23]),
+    ],
+)
+def test_a_wildcard_is_due_whenever_the_clock_matches_around_a_change(name, cron, minutes, hours):
+    schedule = job(cron=cron, timezone=name).schedule
+
+    def clock(at):
+        return datetime.fromtimestamp(at / 1000, schedule.zone)
+
+    days = range(NEW_YEAR, NEW_YEAR + 365 * DAY, DAY)
+    changes = [day for day in days if clock(day).utcoffset() != clock(day + DAY).utcoffset()]
+    assert changes
+    for day in changes:
+        times = range(day - 3 * DAY, day + 4 * DAY, HOUR // 4)
+        dues = [at for at in times if clock(at).minute in minutes and clock(at).hour in hours]
+        for at in range(day - 3 * HOUR, day + DAY + 3 * HOUR, HOUR // 4):
+            index = bisect(dues, at)
+            assert [schedule.latest("", at), schedule.after("", at)] == dues[index - 1 : index + 1]
+
+
+@pytest.mark.parametrize("name", ["Asia/Calcutta", "Europe/Kiev", "America/Port-au-Prince", "UTC"])
+def test_a_zone_is_found_in_any_letter_case_without_the_systems_zones(name):
+    zoneinfo.reset_tzpath([])
+    try:
+        for text in (name, name.lower(), name.upper()):
+            zoneinfo.ZoneInfo.clear_cache(only_keys=[name])
+            assert str(job(cron="@daily", timezone=text).schedule.zone).lower() == name.lower()
+    finally:
+        zoneinfo.reset_tzpath()
 
 
 def test_the_kit_and_the_nodes_have_the_same_limits():
