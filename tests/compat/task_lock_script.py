@@ -7,10 +7,7 @@ import tempfile
 from pathlib import Path
 from unittest import mock
 
-try:
-    from shard_coordinator.executor.crashes import name_lock, task_lock
-except ModuleNotFoundError:  # the recorder runs inside 0.7.0
-    from shard_coordinator.executor.session import name_lock, task_lock
+from shard_coordinator.executor.crashes import name_lock, task_lock
 
 ENDPOINTS = ["http://n2:8080", "http://n1:8080"]
 

@@ -26,6 +26,7 @@ from tests.compat.released_programs import (
 )
 from tests.ports import free_port
 from tests.rig.processes import Processes
+from tests.rig.releases import releases_since
 from tests.rig.web_servers import Servers
 from tests.system.cluster import NodeProcesses
 
@@ -37,7 +38,7 @@ workers, servers, own_worker_numbers = asgi.workers, asgi.servers, asgi.own_work
 http = asgi.http
 
 
-@pytest.fixture(scope="module", params=["0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0"])
+@pytest.fixture(scope="module", params=releases_since("0.2.0"))
 def release_version(request):
     """Selects the release whose source the fixture `release_dir` unpacks."""
     return request.param

@@ -26,7 +26,16 @@ from tests.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
-NEWEST_FORMAT = {"0.1.0": 1, "0.2.0": 2, "0.3.0": 3, "0.4.0": 4, "0.5.0": 4, "0.6.0": 4, "0.7.0": 5}
+NEWEST_FORMAT = {
+    "0.1.0": 1,
+    "0.2.0": 2,
+    "0.3.0": 3,
+    "0.4.0": 4,
+    "0.5.0": 4,
+    "0.6.0": 4,
+    "0.7.0": 5,
+    "0.8.0": 5,
+}
 """The highest format that each release can read."""
 CURRENT_SERVER = ("-m", "tests.system.compacting")
 """The Python arguments that run the current server, with frequent log compaction."""

@@ -16,6 +16,7 @@ from tests.asgi.sticky_sessions import BY_COOKIE, begin_session, start_sticky_wo
 from tests.asgi.workers import WebWorkers
 from tests.compat.released_programs import serving_worker, start_released_web_worker
 from tests.rig.processes import Processes
+from tests.rig.releases import releases_since
 from tests.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
@@ -24,7 +25,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 workers, own_worker_numbers = asgi.workers, asgi.own_worker_numbers
 
 
-@pytest.fixture(scope="module", params=["0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0"])
+@pytest.fixture(scope="module", params=releases_since("0.2.0"))
 def release_version(request):
     """Selects the release whose source the fixture `release_dir` unpacks."""
     return request.param
@@ -46,9 +47,7 @@ async def test_sticky_sessions_are_never_served_by_a_worker_without_them(
     assert await serving_worker(workers.http, old_url) == "old"
 
 
-@pytest.mark.parametrize(
-    "release_version", ["0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0"], indirect=True
-)
+@pytest.mark.parametrize("release_version", releases_since("0.3.0"), indirect=True)
 async def test_each_version_begins_and_continues_sessions_on_the_other(
     workers: WebWorkers, processes: Processes, release_dir
 ):
@@ -84,6 +83,8 @@ async def test_each_version_begins_and_continues_sessions_on_the_other(
         ("0.6.0", "unix"),
         ("0.7.0", "tls"),
         ("0.7.0", "unix"),
+        ("0.8.0", "tls"),
+        ("0.8.0", "unix"),
     ],
     indirect=["release_version"],
 )

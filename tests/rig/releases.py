@@ -12,12 +12,19 @@ RELEASE_COMMITS: Final = {
     "0.5.0": "50a2b94d8bd0aadfa156598128dbc1a2c9800200",
     "0.6.0": "68207eaef0e5382dbe6d6d9dfb11fce24ad14124",
     "0.7.0": "d3bf987ba88e0dd3ebaa25a1defe67e6b0af9246",
+    "0.8.0": "ab0b6d28c1a73675d81f7c9c9b400e07a0229591",
 }
 ROOT: Final = Path(__file__).parents[2]
 
 
 class ReleaseUnavailableError(Exception):
     """The source tree has no git history that contains the release."""
+
+
+def releases_since(first: str) -> list[str]:
+    """Return `first` and the versions after it."""
+    versions = [*RELEASE_COMMITS]
+    return versions[versions.index(first) :]
 
 
 def unpack_release(folder: Path, version: str = "0.1.0") -> Path:

@@ -15,6 +15,7 @@ from pathlib import Path
 import msgspec
 
 from tests.compat.format_script import formats_by_path
+from tests.compat.job_error_script import meaning_of, written_records
 from tests.compat.link_script import EXCHANGES, exchange_frames
 from tests.compat.recorder import (
     interfaces,
@@ -61,3 +62,7 @@ if __name__ == "__main__":
     write("sticky.json", asyncio.run(sticky.record_sticky()))
     write("local.msgpack.gz", asyncio.run(local.record_local()))
     write("task_lock.json", task_lock_files())
+    errors = {
+        name: {"record": r, "meaning": meaning_of(r)} for name, r in written_records().items()
+    }
+    write("job_errors.json", errors)

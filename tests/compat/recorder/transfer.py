@@ -35,7 +35,7 @@ async def _run_a_job(cluster, operator):
     executor = Executor(cluster.endpoints, namespace="scheduled", name="a", keys=["acme"])
     errors = [ValueError('the token of "zürich" has expired')]
 
-    @executor.job(every=3600)
+    @executor.job(every=3600, retries=3)
     async def sync(_):
         await asyncio.sleep(0.01)
         if errors:
