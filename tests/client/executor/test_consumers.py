@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import functools
 import math
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -103,11 +104,95 @@ async def test_loops_that_a_producer_feeds_lose_only_what_it_has_fetched_ahead(e
 
 
 @pytest.mark.parametrize("event", ["drain", "exit"])
-@pytest.mark.parametrize("shape", ["checks_for_stop", "waits_for_free_slot"])
-async def test_a_loop_may_start_the_message_that_it_has(shape, event):
+async def test_a_loop_may_start_the_message_that_it_has(event):
     consumer = Consumer("semaphore")
-    assert await stop(getattr(consumer, shape), event) <= 2 * LONGEST_S
+    assert await stop(consumer.checks_for_stop, event) <= 2 * LONGEST_S
     assert consumer.lost == 0
+
+
+@pytest.mark.parametrize("event", ["drain", "exit"])
+async def test_a_loop_that_keeps_no_slot_ends_at_its_first_refused_task(event, caplog):
+    consumer = Consumer("semaphore")
+    assert await stop(consumer.waits_for_free_slot, event) <= FINISH_S + LONGEST_S
+    assert consumer.lost <= SLOTS
+    assert errors(caplog) == ["new_task_refused"]
+
+
+async def test_a_batch_may_go_through_a_client_that_has_a_semaphore():
+    consumer = Consumer("semaphore", queue_length=2 * BATCH)
+
+    async def call_vendor(duration_s):
+        async with consumer.slots:
+            await asyncio.sleep(duration_s)
+
+    async def run(shard):
+        async with asyncio.TaskGroup() as tasks:
+            for message in [await consumer.pop() for _ in range(2 * BATCH)]:
+                await call_vendor(0.02)
+                tasks.create_task(consumer.do(shard, message))
+        await forever()
+
+    consumer.work = call_vendor
+    await stop(run, "drain", after_s=3)
+    assert consumer.done == 2 * BATCH
+
+
+async def in_asyncio(shard, *functions):
+    await asyncio.gather(*(function(shard) for function in functions))
+
+
+async def in_anyio(shard, *functions):
+    async with anyio.create_task_group() as tasks:
+        for function in functions:
+            tasks.start_soon(function, shard)
+
+
+async def under_a_decorator(shard, *functions):
+    def traced(function):
+        @functools.wraps(function)
+        async def wrapper(shard):
+            await function(shard)
+
+        return wrapper
+
+    await in_asyncio(shard, *map(traced, functions))
+
+
+each_way_to_start = pytest.mark.parametrize("start", [in_asyncio, in_anyio, under_a_decorator])
+
+
+@each_way_to_start
+async def test_fixed_loops_take_no_more_messages_beside_a_slow_one(start):
+    durations, is_late = iter([15]), []
+
+    async def loop(shard):
+        while True:
+            with shard.in_use():
+                is_late.append(shard.activity.is_wanted)
+                await asyncio.sleep(next(durations, 0.4))
+
+    await stop(lambda shard: start(shard, loop, loop, loop), "exit")
+    assert set(is_late) == {False}
+
+
+@each_way_to_start
+async def test_a_writer_finishes_the_page_of_its_producer(start):
+    consumer, rows = Consumer("none"), asyncio.Queue()
+
+    async def produce(shard):
+        while True:
+            with shard.in_use():
+                for _ in range(BATCH):
+                    rows.put_nowait(await consumer.pop())
+                await rows.join()
+
+    async def write(shard):
+        while await rows.get():
+            await consumer.do(shard, 0.6)
+            rows.task_done()
+
+    await stop(lambda shard: start(shard, produce, write), "exit")
+    assert consumer.taken == consumer.done == 2 * BATCH
 
 
 async def test_a_loop_that_may_have_a_message_at_its_semaphore_is_named(caplog):
@@ -173,7 +258,7 @@ async def test_a_lost_lease_does_not_empty_the_queue():
         await cluster.advance(5)
 
 
-@pytest.mark.parametrize(("is_asleep", "lost_max"), [(True, 1), (False, SLOTS)])
+@pytest.mark.parametrize(("is_asleep", "lost_max"), [(True, 1), (False, SLOTS + 2)])
 async def test_one_slow_block_does_not_keep_the_loop_going(is_asleep, lost_max):
     async def work(duration_s):
         if consumer.begun > 1:
@@ -188,7 +273,7 @@ async def test_one_slow_block_does_not_keep_the_loop_going(is_asleep, lost_max):
     assert consumer.lost <= lost_max
 
 
-async def test_a_slow_block_that_polls_for_something_else_costs_one_turn():
+async def test_a_slow_block_that_polls_for_something_else_costs_each_slot_once():
     async def work(duration_s):
         for _ in range(1 if consumer.begun > 1 else 100):
             await asyncio.sleep(duration_s / 6)
@@ -197,7 +282,19 @@ async def test_a_slow_block_that_polls_for_something_else_costs_one_turn():
     consumer.work = work
     await stop(consumer.inline, "close")
     assert consumer.begun == consumer.done
-    assert consumer.lost <= 3  # the first refused task's, and two in the further turn
+    assert consumer.lost <= SLOTS + 2  # also the first refused task's, and a pop in progress
+
+
+@pytest.mark.parametrize("limit", ["none", "anyio_semaphore"])
+async def test_tasks_that_have_waited_for_a_slow_block_can_put_their_messages_back(limit):
+    async def work(duration_s):
+        await asyncio.wait([asyncio.Future()], timeout=duration_s if consumer.begun > 1 else 26)
+
+    consumer = Consumer(limit)
+    consumer.work = work
+    await stop(consumer.requeues_at_refusal, "close")
+    assert consumer.requeued >= SLOTS
+    assert consumer.lost <= 1  # a pop in progress
 
 
 THREAD_CALLS = {
@@ -363,6 +460,41 @@ async def test_a_reader_still_delivers_the_responses_that_open_blocks_wait_for()
     consumer.work = work
     await stop(run, "exit")
     assert consumer.begun == consumer.done > 0
+
+
+@pytest.mark.parametrize("event", ["exit", "close"])
+async def test_a_reader_delivers_responses_that_are_behind_many_events(event):
+    consumer, frames, log = Consumer("none"), asyncio.Queue(), []
+
+    async def call(_duration_s=None):
+        response = asyncio.Future()
+        asyncio.get_running_loop().call_later(0.6, frames.put_nowait, response)
+        await response
+
+    async def push():
+        while True:
+            frames.put_nowait(await asyncio.sleep(0.1, "event"))
+
+    async def read(shard):
+        while frame := await frames.get():
+            if frame == "event":
+                spawn(consumer.do(shard, frame))
+            else:
+                frame.set_result(None)
+
+    async def run(shard):
+        connection = [spawn(read(shard)), spawn(push())]
+        try:
+            await forever()
+        finally:
+            await call()
+            log.append("closed")
+            for task in connection:
+                task.cancel()
+
+    consumer.work = call
+    assert await stop(run, event) < FINISH_S
+    assert (log, consumer.begun) == (["closed"], consumer.done)
 
 
 async def test_open_blocks_get_the_only_connection_of_a_pool_back():

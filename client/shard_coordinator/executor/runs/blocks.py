@@ -14,6 +14,7 @@ block themselves, but start a task for each.
 
 import asyncio
 import enum
+import string
 import weakref
 from collections.abc import Mapping
 from typing import Any, Final
@@ -21,10 +22,10 @@ from typing import Any, Final
 from shard_coordinator.activity import Activity, Block, ShardTaskScope, Use, current_task
 from shard_coordinator.executor.deadlines import LONG_WORK_S
 from shard_coordinator.executor.runs.members import Member
+from shard_coordinator.executor.runs.survivors import name_of
 
 SOON_S: Final = 30.0  # balancing waits for a block that should end within this time
 _SLACK_S: Final = 1.0  # short blocks vary by more than their own length
-_PEER_RATIO: Final = 3.0  # under a decorator, only the lengths tell a batch from its items
 _DECAY: Final = 0.9  # per block, so that a long one is forgotten after some dozens of short ones
 _COMPARED_BLOCKS_MAX: Final = 16  # at the end of each block; a shard can have thousands open
 
@@ -156,10 +157,9 @@ class Blocks:
         return self._history(block.worker()).may_be_helper
 
     def _is_peer(self, worker: object, other: Block) -> bool:
-        """Whether the other block's worker runs the same function, with no much longer blocks."""
-        other_s = max(self._activity.age_s(other), self._history(other.worker()).usual_s)
-        is_similar = other_s <= _PEER_RATIO * self._history(worker).usual_s
-        return is_similar and _kind(other.worker()) is _kind(worker)
+        """Whether the other block's worker runs the same function, also under a decorator."""
+        peer = other.worker()
+        return _kind(peer) is _kind(worker) and _function_name(peer) == _function_name(worker)
 
     def _history(self, key: object) -> _History:
         return self._histories[key] if key in self._histories else _History()
@@ -170,3 +170,11 @@ def _kind(worker: object) -> object:
     if isinstance(worker, asyncio.Task):
         return getattr(worker.get_coro(), "cr_code", worker)
     return worker
+
+
+def _function_name(worker: object) -> str:
+    """anyio runs all functions in one coroutine, but names each task after its own by default."""
+    name = name_of(worker)
+    if isinstance(worker, asyncio.Task) and name.startswith("TaskHandle."):
+        return worker.get_name().rstrip(string.digits)
+    return name

@@ -17,7 +17,8 @@ function both waits and starts the task: released programs of that form rely on 
 
 The second moment can find the loop anywhere: it may hold a pool's only connection, or also read the
 responses that open blocks wait for. If those stand still or poll, the loop is therefore resumed
-until its next refused task. That is repeated only if it may have helped.
+for good, and its further tasks of the refused kind wait in its place. They keep their slots.
+After the last block they are refused too, so that each can put its message back.
 
 A paused loop may also lose the run's cancellation: Python 3.11's `wait_for` drops it if the result
 has arrived meanwhile, and may drop a repeated one too. Such a loop gets the cancellation from its
@@ -84,9 +85,8 @@ class Loops:
         self._paused: Final[dict[Member, asyncio.Future[None] | None]] = {}  # with what wakes each
         self._waits: _Waits = frozenset()  # of the stop, at the last check for a standstill
         self._check_at = NEVER
-        self._resumed_for: _Waits = frozenset()
-        self._blocks_at_resume = 0
-        self._has_resumed_in_vain = False
+        self._needed: Final = weakref.WeakSet[Member]()  # loops that a standstill has resumed
+        self._has_released_tasks = False
 
     # At a semaphore
 
@@ -132,7 +132,7 @@ class Loops:
             return False
         keeps_slot = caller is not asyncio.Semaphore.__aenter__.__code__
         is_task_per_block = not all(self._blocks.has_ended_block(one.task) for one in children)
-        return loop.has_just_started_task or (keeps_slot and is_task_per_block)
+        return keeps_slot and (loop.has_just_started_task or is_task_per_block)
 
     # At a refused task
 
@@ -142,6 +142,8 @@ class Loops:
         starters = {one: start for one, start in earlier.items() if not one.task.done()}
         start = _Start(_origin(member), parent in self._refused, parent.has_seen_stop)
         self._starters[member] = starters | {parent: start}
+        if parent in self._needed and start.origin in self._refused.get(parent, ()):
+            member.is_paused, self._paused[member] = True, None
 
     def goes_on_after_cancellation(self, loop: Member, started: Member) -> bool:
         """Whether the current task ignores its cancellation, and starts a refused function."""
@@ -172,7 +174,7 @@ class Loops:
             has_seen_stop_since = starter.has_seen_stop and not start.had_seen_stop
             is_repeat = start.is_repeat and not has_seen_stop_since
             self._refused.setdefault(starter, set()).add(start.origin)
-            if is_repeat or not may_go_on:
+            if starter not in self._needed and (is_repeat or not may_go_on):
                 self._pause(starter)
 
     def note_refused_call(self, caller: Member) -> None:
@@ -194,8 +196,6 @@ class Loops:
             if block.worker() is loop.task:
                 block.is_held = True  # or the stop would wait for the loop that it has paused
         self._shard.activity.notify()
-        if any(one and one.done() for one in self._resumed_for):
-            self._has_resumed_in_vain = False
 
     def hold_step(self, loop: Member, error: BaseException | None, *, is_cleaning_up: bool) -> Any:
         """Return what a paused loop waits for in place of its step, or None if it is cancelled.
@@ -215,6 +215,17 @@ class Loops:
         """Let the paused loops go on."""
         for loop in list(self._paused):
             self._resume(loop)
+
+    def release_waiting_tasks(self) -> bool:
+        """Once, let the tasks begin that wait in place of a loop. Return whether there were any."""
+        waiting = [one for one in self._paused if not one.has_stepped]
+        if self._has_released_tasks or not waiting:
+            return False
+        self._has_released_tasks = True
+        self._needed.clear()
+        for one in waiting:
+            self._resume(one)
+        return True
 
     def _resume(self, loop: Member) -> None:
         wake_up = self._paused.pop(loop)
@@ -248,12 +259,10 @@ class Loops:
         if not self._shard.activity.work():
             self._release_for_clean_up(withdrawn)
         is_overdue = all(not one.is_in_thread and self._blocks.is_overdue(one) for one in blocks)
-        if len(blocks) < self._blocks_at_resume and (may_poll or not blocks):
-            self._has_resumed_in_vain = False  # a poll may have succeeded, or the clean-up begins
-        if waits and is_overdue and self._paused and not self._has_resumed_in_vain:
-            self._resumed_for = waits if stands_still else frozenset()  # a sleep ends anyway
-            self._blocks_at_resume, self._has_resumed_in_vain = len(blocks), True
-            self.resume_all()
+        if waits and is_overdue:
+            for loop in [one for one in self._paused if one.has_stepped]:
+                self._needed.add(loop)
+                self._resume(loop)
         return self._check_at
 
     def _release_for_clean_up(self, withdrawn: list[Member]) -> None:

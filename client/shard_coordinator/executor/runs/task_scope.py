@@ -386,6 +386,9 @@ class TaskScope(Scope, ShardTaskScope):
             is_saving = any(one.was_refused and one.is_handling_cancellation for one in running)
             if is_saving or self._has_work():
                 return NEVER
+            if self._loops.release_waiting_tasks():
+                self._alarm.wake()
+                return NEVER
             self._work_ended_at = min(self._work_ended_at, now)
             cancel_at = self._deadlines(work_ended_at=self._work_ended_at).cancel_at
             if any(one.has_seen_stop for one in running):
