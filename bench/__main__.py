@@ -24,6 +24,7 @@ COMMANDS: Final = {
     "routers": ("bench.routers", "how fast a change reaches all routers, compared with etcd"),
     "fanout": ("bench.fanout", "the cost of a new key with many routers or executors"),
     "scale": ("bench.scale", "bulk work and memory with up to a million shards"),
+    "leader": ("bench.leader.command", "an old, busy cluster, and 1,000 idle namespaces"),
     "capacity": ("bench.capacity.command", "the nodes' CPU at rest, and the largest fleet"),
     "web": ("bench.web.command", "the ASGI middleware, compared with Redis, PostgreSQL and nginx"),
     "stored": ("bench.web.stored", "`SqlStore` with ever new keys, compared with Redis"),

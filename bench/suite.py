@@ -63,6 +63,8 @@ ARGUMENTS_BY_BENCHMARK: Final = {
     "routers": Arguments(full="", quick="--rounds 1 --routers 200"),
     "fanout": Arguments(full="", quick="--rounds 1 --routers 50 --executors 50"),
     "scale": Arguments(full="", quick="--rounds 1 --shards 2000 --executors 50"),
+    "leader-busy": Arguments(full="busy", quick="busy --quick"),
+    "leader-idle": Arguments(full="idle", quick="idle --quick"),
     "capacity": Arguments(full="", quick="--quick"),
     **{
         f"web-{table}": Arguments(full=" ".join(parts), quick=" ".join([*parts, "--quick"]))

@@ -21,6 +21,7 @@ from tests.rig.processes import Processes
 REQUEST_TIMEOUT_S: Final = 120.0
 """Enough for a request about a million shards on a busy machine."""
 RETRYABLE_STATUSES: Final = {503, 504}
+SERVER: Final = ("-m", "coordinator")
 
 
 def make_certificates(folder: Path, *names: str, days: int = 365) -> Path:
@@ -45,7 +46,7 @@ class Nodes(LocalNodes):
         has_tokens: bool = False,
         has_tls: bool = False,
         extra_settings: str = "",
-        program: Sequence[str] = ("-m", "coordinator"),
+        program: Sequence[str] = SERVER,
     ) -> None:
         """Prepare `size` nodes, named n1, n2 and so on, without starting them.
 
@@ -140,11 +141,11 @@ class Nodes(LocalNodes):
 
 @contextlib.asynccontextmanager
 async def running_nodes(
-    folder: Path, size: int = 3, *, has_journal: bool = False
+    folder: Path, size: int = 3, *, has_journal: bool = False, program: Sequence[str] = SERVER
 ) -> AsyncIterator[Nodes]:
     """Run nodes with default settings until the context exits."""
     async with Processes(folder) as processes:
-        nodes = Nodes(folder, processes, size, has_journal=has_journal)
+        nodes = Nodes(folder, processes, size, has_journal=has_journal, program=program)
         try:
             await nodes.start_all()
             yield nodes

@@ -108,17 +108,17 @@ class SimulatedExecutor:
         self._group = group
         self._path = f"/v1/namespaces/{group.namespace}/executors/{self.name}"
         self._rng = random.Random(self._path)
-        make_client = functools.partial(
+        self._make_client = functools.partial(
             RawHttpClient,
             rng=self._rng,
             local_address=str(IPv4Address(group.first_address) + number),
             tls=_tls(group.ca_file),
             token=group.token,
         )
-        self._heartbeat_client = make_client(
+        self._heartbeat_client = self._make_client(
             group.heartbeat_urls or group.urls, follows_leader=not group.heartbeat_urls
         )
-        self._poll_client = make_client(group.urls)
+        self._poll_client = self._make_client(group.urls)
         self._tasks: list[asyncio.Task[None]] = []
         self._probes: set[asyncio.Task[None]] = set()
         self._endpoints = Endpoints(group.urls, self._rng)  # schedules the probes
@@ -178,14 +178,15 @@ class SimulatedExecutor:
         self._joined.set()
         return renewal
 
+    def _profile(self) -> dict[str, object]:
+        return {"host": f"host-{self.name}", "address": f"{self.name}:7933", "capacity": 1.0}
+
     def _encode_heartbeat(self, *, has_report: bool) -> bytes:
         fields: dict[str, object] = {
             "incarnation": self.name,
             "sequence": self._sequence,
             "joining": not self._joined.is_set(),
-            "host": f"host-{self.name}",
-            "address": f"{self.name}:7933",
-            "capacity": 1.0,
+            **self._profile(),
             "process": {"cpu_cores": 0.5, "event_loop_lag_s": 0.001},
         }
         if self._joined.is_set():
