@@ -16,6 +16,7 @@ from shard_coordinator.executor.jobs.records import JobRecords
 from shard_coordinator.executor.jobs.results import Results
 from shard_coordinator.executor.jobs.run_queue import RunQueue
 from shard_coordinator.executor.jobs.tenants import Tenant
+from shard_coordinator.executor.shards.shard_run import ShardRun
 from shard_coordinator.load import LoadRecorder
 from shard_coordinator.shard import Shard
 
@@ -64,6 +65,8 @@ class Dispatcher:
         self._alarm.wake()
 
     def _enqueue(self, job: ShardJob) -> None:
+        if job.has_new_version:
+            self._results.record_version(job)
         job.advance_if_requested(self._records.now_ms())
         self._queue.put(job)
 
@@ -76,13 +79,19 @@ class Dispatcher:
         now_ms = self._records.now_ms()
         while (job := self._queue.next_beside(self._running, now_ms)) and job.ready_ms <= now_ms:
             run = self._tenants[job.record.key].run
-            if run.admits_jobs and not self._records.awaits_first(job.record):
+            if self._may_begin(job, run):
                 self._queue.discard(job)
                 self._begin(job, run.handle, now_ms)
             else:
                 job.postpone(now_ms + _POSTPONE_MS)
                 self._queue.put(job)
         self._alarm.set(math.inf if job is None else (job.ready_ms - now_ms) / 1000)
+
+    def _may_begin(self, job: ShardJob, run: ShardRun) -> bool:
+        if job.reads_new_version:
+            # Also while a stop waits for work: the next owner learns of due times from the record.
+            return run.is_serving and run.handle.may_act() and not run.handle.activity.is_stopping
+        return run.admits_jobs and not self._records.awaits_first(job.record)
 
     def _begin(self, job: ShardJob, shard: Shard, now_ms: int) -> None:
         definition = job.definition if job.lookup is None else job.lookup.next_call()

@@ -1,4 +1,10 @@
-"""Tells the leader and the readiness check which jobs fail, and which work."""
+"""Tells the leader and the readiness check which jobs fail, and which work.
+
+A job that has failed a few times and never succeeded counts against a release, because the other
+shards may only not have been due. That holds for scheduled runs alone. All shards look up their
+schedules, so lookups are compared with lookups. And people request runs for just those tenants
+that have a problem, so such failures count only if the job fails for most shards.
+"""
 
 import heapq
 import math
@@ -27,6 +33,7 @@ class _FailingHere:
     is_inherited: bool
     last_ms: int | None = None
     duration_ms: int = 0
+    has_failed_on_schedule: bool = False  # not just in a lookup or an extra run
 
     def describe(self, now_ms: int) -> JobFailure:
         return JobFailure(
@@ -47,23 +54,37 @@ class FailureReports:
         self._failing: Final[dict[ShardJob, _FailingHere]] = {}  # ordered by last failure
         self._on: Final = defaultdict[str, set[ShardJob]](set)
         self._worked_ms: Final[dict[str, int]] = {}
+        self._looked_up: Final[set[str]] = set()  # the jobs for which a lookup has worked here
 
-    def update(self, job: ShardJob) -> None:
-        """Take note of a job that has arrived, got its schedule, failed or succeeded."""
-        name, now_ms, seen = job.definition.name, self._now_ms(), self._failing.pop(job, None)
+    def record_plan(self, job: ShardJob) -> None:
+        """Take note of a job that has arrived, or whose lookup has advanced."""
+        name = job.definition.name
+        if job.definition.is_per_shard and job.lookup is None:
+            self._looked_up.add(name)
         if job.is_off:
             self.forget(job)
             return
         self._on[name].add(job)
-        if (failed := job.failed) is not None:
-            seen = self._failing[job] = seen or _FailingHere(now_ms, not failed.is_here)
-            if failed.is_here:
-                began_ms = now_ms - failed.duration_ms
-                if seen.last_ms is None:
-                    seen.first_ms = began_ms
-                seen.last_ms, seen.duration_ms = began_ms, failed.duration_ms
-        elif job.has_succeeded:
-            self._worked_ms[name] = now_ms
+        if job.failed is None:
+            self._failing.pop(job, None)
+        elif job not in self._failing:
+            self._failing[job] = _FailingHere(self._now_ms(), is_inherited=True)
+
+    def record_failure(self, job: ShardJob, duration_ms: int) -> None:
+        """Take note of a run or a lookup that has just failed."""
+        began_ms = self._now_ms() - duration_ms
+        self._on[job.definition.name].add(job)
+        seen = self._failing.pop(job, None) or _FailingHere(began_ms, is_inherited=False)
+        self._failing[job] = seen
+        if seen.last_ms is None:
+            seen.first_ms = began_ms
+        seen.last_ms, seen.duration_ms = began_ms, duration_ms
+        seen.has_failed_on_schedule |= job.lookup is None and not job.is_extra_run
+
+    def record_success(self, job: ShardJob) -> None:
+        """Take note of a run that has just succeeded."""
+        self._failing.pop(job, None)
+        self._worked_ms[job.definition.name] = self._now_ms()
 
     def forget(self, job: ShardJob) -> None:
         """Drop a job that no longer runs here."""
@@ -93,18 +114,29 @@ class FailureReports:
         return replace(
             report,
             failing=len(failing),
-            regressed=sum(not seen.is_inherited for seen in failing.values()),
+            regressed=self._count_regressed(name, failing),
             failing_s=_age_s(since_ms, now_ms),
             period_s=0.0 if schedule is None else schedule.period_ms / 1000,
             failures={job.record.key: failing[job].describe(now_ms) for job in newest},
         )
+
+    def _count_regressed(self, name: str, failing: Mapping[ShardJob, _FailingHere]) -> int:
+        new = [seen for seen in failing.values() if not seen.is_inherited]
+        fails_for_most = 2 * len(failing) > len(self._on[name])
+        lookups_never_work = name not in self._looked_up and any(job.lookup for job in failing)
+        if fails_for_most or lookups_never_work:
+            return len(new)
+        return sum(seen.has_failed_on_schedule for seen in new)
 
     def regressed_keys(self) -> set[str]:
         """Return the shards with a job that began to fail here."""
         return {job.record.key for job, seen in self._failing.items() if not seen.is_inherited}
 
     def results(self) -> tuple[set[str], set[str], dict[str, float]]:
-        """Name the jobs that began to fail here and that succeeded, and time each first run."""
+        """Name the jobs that began to fail here and that succeeded, and time each first run.
+
+        The lookups of a job's schedules count as a job of their own.
+        """
         failed, succeeded, now_ms = set(), set(), self._now_ms()
         first_runs_s: dict[str, float] = {}
         for job in all_jobs(self._tenants):
@@ -112,14 +144,18 @@ class FailureReports:
             if job.has_succeeded:
                 succeeded.add(name)
             elif (seen := self._failing.get(job)) is not None:
-                if not seen.is_inherited:
+                if seen.is_inherited:
+                    continue
+                if seen.has_failed_on_schedule:
                     failed.add(name)
+                elif job.lookup is not None:
+                    failed.add(_lookups_of(name))
             else:
                 due_in_s = (job.ready_ms - now_ms) / 1000
                 first_runs_s[name] = min(due_in_s, first_runs_s.get(name, math.inf))
             if len(succeeded) == len(self._names):
                 break  # the rest would not change the executor's readiness
-        return failed, succeeded, first_runs_s
+        return failed, succeeded | set(map(_lookups_of, self._looked_up)), first_runs_s
 
     def last_error(self, key: str) -> tuple[str, int] | None:
         """Return the text and the fence's epoch of a failing job of the shard, if it has one."""
@@ -137,6 +173,10 @@ class FailureReports:
             if entry is not None and entry.for_s >= report.get(job.record.key, entry).for_s:
                 report[job.record.key] = entry
         return report
+
+
+def _lookups_of(job: str) -> str:
+    return f"{job}\nschedule"  # no job has such a name
 
 
 def _age_s(at_ms: int, now_ms: int) -> float:

@@ -1,60 +1,31 @@
 """Decides when one job of one shard runs next, and for which due time. It does no I/O.
 
-A due time is done when a run succeeds, or when its retries are used up. A run that is cut short
-changes nothing, and is therefore repeated. Times are Unix milliseconds on the leader's clock.
+A run is *owed* once the record's `next_ms` has passed. It stays owed until it succeeds, its retries
+are used up, a later due time replaces it, or the job is turned off. So a run that is cut short is
+repeated, and a new schedule keeps an owed time even if it has no such due time itself. Times are
+Unix milliseconds on the leader's clock.
 """
 
-from dataclasses import dataclass
-from typing import Final, NamedTuple
+from typing import Final
 
 from msgspec.structs import replace
 
 from shard_coordinator.executor.jobs import record_errors
 from shard_coordinator.executor.jobs.definitions import Job
+from shard_coordinator.executor.jobs.edits import Edit
 from shard_coordinator.executor.jobs.lookups import Lookup
+from shard_coordinator.executor.jobs.retries import (
+    FailedRuns,
+    Failure,
+    limited_wait_ms,
+    with_jitter,
+)
 from shard_coordinator.executor.jobs.schedules import MINUTE_MS, Schedule
 from shard_coordinator.protocol import JobProgress
 
 CLOCK_SKEW_MS: Final = 60_000  # nodes let an owner replace a due time that is further ahead
 OFF_MS: Final = 253_402_300_799_000
 """The next due time of a job that is off. It is the latest time that nodes accept."""
-
-_FIRST_RETRY_MS: Final = 1_000  # each further wait is twice as long
-_RETRY_MAX_MS: Final = 300_000
-_JITTER_RATIO: Final = 0.25  # the most by which a wait is shortened, to spread an outage's retries
-
-
-class Failure(NamedTuple):
-    """What is known of one failed call."""
-
-    error: str
-    at_ms: int
-    duration_ms: int = 0
-    fence_epoch: int = 0
-
-
-@dataclass(slots=True)
-class FailedRuns:
-    """The failures of a job since it last succeeded. Those on earlier owners count as one."""
-
-    first_ms: int
-    count: int = 0
-    wait_ms: int = 0  # before the latest retry
-    error: str = ""  # of the last on this executor, like the next two fields
-    duration_ms: int = 0
-    fence_epoch: int = 0
-
-    @property
-    def is_here(self) -> bool:
-        """Whether any of them happened on this executor."""
-        return bool(self.error)
-
-    def add(self, failure: Failure, jitter: float) -> int:
-        """Count a failure, and return the time for its retry."""
-        self.count += 1
-        self.error, at_ms, self.duration_ms, self.fence_epoch = failure
-        self.wait_ms = min(max(2 * self.wait_ms, _FIRST_RETRY_MS), _RETRY_MAX_MS)
-        return at_ms + round(self.wait_ms * (1 - _JITTER_RATIO * jitter))
 
 
 class ShardJob:
@@ -67,8 +38,11 @@ class ShardJob:
     """
 
     __slots__ = (
+        "_awaits_restart",
         "definition",
+        "edit",
         "failed",
+        "has_new_version",
         "has_succeeded",
         "is_extra_run",
         "lookup",
@@ -80,12 +54,14 @@ class ShardJob:
         "usual_ms",
     )
 
-    def __init__(self, job: Job, key: str, record: JobProgress | None, now_ms: int) -> None:
+    def __init__(
+        self, job: Job, key: str, record: JobProgress | None, now_ms: int, edit: Edit | None = None
+    ) -> None:
         """Continue from the previous owner's record, if there is one."""
         self.definition: Final = job
         self.started_ms: Final = now_ms  # when the shard started here
         self.has_succeeded = False  # on this executor
-        self.record = record or JobProgress(key, job.name, now_ms + 1)
+        self.record = record or _unplanned_record(key, job.name, now_ms)
         self.usual_ms = self.record.duration_ms
         self.ready_ms = now_ms  # from when the next attempt may begin
         self.failed: FailedRuns | None = None
@@ -93,12 +69,14 @@ class ShardJob:
         self.lookup: Lookup | None = None
         self.requested_ms: int | None = None  # of the first request that waits for a run
         self.is_extra_run = False  # the latest run was requested outside the schedule
+        self.edit = edit  # until the schedule has been read for good
+        self.has_new_version = False  # between `note_version` and `follow_version`
+        self._awaits_restart = False  # after which the schedule is read once more
+        is_new = record is None or _is_unplanned(record, now_ms)
         if isinstance(job.schedule, Schedule):
-            self._adopt(job.schedule, now_ms, is_new=record is None)
+            self._adopt(job.schedule, now_ms, is_new=is_new)
         else:
-            self.lookup = Lookup(job, job.schedule, is_new=record is None)
-            if record_errors.is_failing(self.record):
-                self.failed = FailedRuns(now_ms, count=1)
+            self._look_up(Lookup(job, job.schedule, is_new=is_new), now_ms)
 
     # The schedule
 
@@ -119,16 +97,49 @@ class ShardJob:
             return self.schedule.period_ms < MINUTE_MS
         return not self.definition.is_stored
 
+    def note_version(self, now_ms: int, *, restarts: bool) -> None:
+        """Take note of a new version of the key, also during an attempt."""
+        self.has_new_version, self._awaits_restart = True, restarts
+        if self.edit is not None:
+            self.edit = Edit(self.edit.first_ms, now_ms)
+        elif self.lookup is not None:
+            self.edit = Edit(self.started_ms, now_ms)
+        elif self.definition.is_per_shard:
+            self.edit = Edit(now_ms, now_ms)
+
+    def follow_version(self, now_ms: int) -> None:
+        """Between attempts, bring a retry forward, and begin to read the schedule again."""
+        self.has_new_version, job = False, self.definition
+        if self.edit is None or isinstance(job.schedule, Schedule):
+            self.ready_ms = min(self.ready_ms, max(now_ms, self.record.next_ms))
+            return
+        self._replace_missed(min(self.edit.last_ms, now_ms))
+        is_new = self.lookup is not None and self.lookup.is_new
+        self._look_up(Lookup(job, job.schedule, is_new=is_new), now_ms)
+
+    @property
+    def reads_new_version(self) -> bool:
+        """Whether the next attempt belongs to the first lookup after an edit."""
+        has_failed = self.failed is not None and self.failed.is_here
+        return self.lookup is not None and self.edit is not None and not has_failed
+
+    def _look_up(self, lookup: Lookup, now_ms: int) -> None:
+        self.schedule, self.lookup, self.ready_ms = None, lookup, min(self.ready_ms, now_ms)
+        if record_errors.is_failing(self.record):
+            self.failed = FailedRuns(now_ms, count=1)
+
     def take_lookup_result(self, value: object, now_ms: int) -> None:
         """Take what a schedule's function has returned. Raises if the schedule is invalid."""
-        if (lookup := self.lookup) is not None and lookup.add(value):
-            # A due time that has passed during the lookup is not skipped.
-            self._adopt(lookup.schedule(), min(self.started_ms, now_ms), is_new=lookup.is_new)
+        if (lookup := self.lookup) is None or not lookup.add(value):
+            return
+        # A due time that has passed during the lookup is not skipped. An edit has its own times.
+        at_ms = min(self.started_ms, now_ms) if self.edit is None else now_ms
+        self._adopt(lookup.schedule(), at_ms, is_new=lookup.is_new)
+        if not (self.has_new_version or self._awaits_restart):
+            self.edit = None
 
     def _adopt(self, schedule: Schedule | None, now_ms: int, *, is_new: bool) -> None:
         record = record_errors.without_schedule_error(self.record)
-        if record_errors.has_schedule_error(self.record) and not (record.due_ms or record.error):
-            is_new |= record.next_ms <= now_ms  # which is then the time of the shard's first start
         if schedule is None:
             # No run could end the failure of a job that is off.
             record = replace(record, next_ms=OFF_MS, error="", error_ms=0)
@@ -139,8 +150,6 @@ class ShardJob:
             # One retry comes at once, because a new owner, release or version may be the repair.
             # Waits that double add up to twice the last, so the record tells where they continue.
             wait_ms = (record.error_ms - record.next_ms) // 2
-            if self.definition.retries is not None:
-                wait_ms = _FIRST_RETRY_MS * 2 ** record_errors.failed_attempts(record) // 2
             self.failed = FailedRuns(now_ms, count=1, wait_ms=wait_ms)
         self.plan(now_ms)
 
@@ -153,15 +162,29 @@ class ShardJob:
         due_ms, credible_ms = record.due_ms, now_ms + 2 * schedule.period_ms + CLOCK_SKEW_MS
         if due_ms > credible_ms:
             due_ms = schedule.latest(key, now_ms)  # it ran under a clock that was far ahead
+        edit = self.edit or Edit(now_ms, now_ms)
+        since_ms = min(edit.first_ms, now_ms)
         # A clock that is set back must not repeat a due time whose retries were used up.
-        reached_ms = record.error_ms if now_ms < record.error_ms <= credible_ms else now_ms
-        # A new schedule makes up only for the time since the old one was due.
-        next_ms = schedule.after(key, max(due_ms, min(reached_ms, record.next_ms - 1)))
-        if next_ms != record.next_ms:
-            record = replace(record, error=record_errors.without_attempt(record.error))
-        self.record = replace(record, due_ms=due_ms, next_ms=next_ms)
-        # A first run is not late for the time before its shard arrived.
-        self.ready_ms = next_ms if due_ms else max(next_ms, now_ms)
+        if now_ms < record.error_ms <= credible_ms:
+            since_ms = record.error_ms
+        is_owed = due_ms < record.next_ms <= min(edit.last_ms, now_ms)
+        self.record = replace(record, due_ms=due_ms)
+        if not is_owed:
+            self._set_next(schedule.after(key, max(due_ms, min(since_ms, record.next_ms - 1))))
+        self.ready_ms = self.record.next_ms
+        if not due_ms:  # a first run is not late for the time before its shard arrived
+            self.ready_ms = max(self.ready_ms, min(self.started_ms, now_ms))
+
+    def _set_next(self, next_ms: int) -> None:
+        """Another due time has its own attempts."""
+        if next_ms != self.record.next_ms:
+            error = record_errors.without_attempt(self.record.error)
+            self.record = replace(self.record, next_ms=next_ms, error=error)
+
+    def _replace_missed(self, at_ms: int) -> int:
+        """Owe only the latest due time up to `at_ms`, which a later schedule could not compute."""
+        self._set_next(self.due_ms(at_ms))
+        return self.record.next_ms
 
     def due_ms(self, now_ms: int) -> int:
         """Return the due time of a run that begins now. It makes up for all earlier ones."""
@@ -176,11 +199,15 @@ class ShardJob:
             return None
         if not record_errors.has_given_up(self.record):
             return None
-        return self.schedule.latest(self.record.key, self.record.next_ms - 1)
+        due_ms = self.schedule.latest(self.record.key, self.record.next_ms - 1)
+        return due_ms if due_ms > self.record.due_ms else None  # or the schedule has changed
 
     def after(self, at_ms: int) -> int:
         """Return the first due time after this time."""
         return OFF_MS if self.schedule is None else self.schedule.after(self.record.key, at_ms)
+
+    def _is_due_time(self, at_ms: int) -> bool:
+        return self.after(at_ms - 1) == at_ms
 
     def postpone(self, until_ms: int) -> None:
         """Let the next attempt wait, because its shard cannot begin one now."""
@@ -216,16 +243,16 @@ class ShardJob:
         due time it would do nothing, and with the next it would cancel that run's effect.
         """
         requested_ms, self.is_extra_run = self.requested_ms, False
-        if requested_ms is None or self.lookup is not None:
-            return self.due_ms(now_ms)
-        self.requested_ms = None
-        if self.record.next_ms <= now_ms:
-            return self.due_ms(now_ms)
+        if self.lookup is not None:
+            return self.record.next_ms
+        # A restart that is still to come must not plan this run again.
+        self.requested_ms = self.edit = None
+        if requested_ms is None or self.record.next_ms <= now_ms:
+            return self._replace_missed(now_ms)
         if (abandoned_ms := self.abandoned_due_ms) is not None:
             return abandoned_ms
         self.is_extra_run = True
-        is_scheduled_time = self.after(requested_ms - 1) == requested_ms
-        return requested_ms + 1 if is_scheduled_time else requested_ms
+        return requested_ms + 1 if self._is_due_time(requested_ms) else requested_ms
 
     # Results
 
@@ -251,26 +278,51 @@ class ShardJob:
         error = record_errors.escaped(failure.error)
         now_ms, retries = failure.at_ms, self.definition.retries
         failed = self.failed = self.failed or FailedRuns(now_ms)
-        self.ready_ms = min(failed.add(failure, jitter), self.after(now_ms))
+        failed.add(failure)
         if self.lookup is not None:
             self.lookup.restart()
+            self.ready_ms = now_ms + with_jitter(failed.wait_ms, jitter)
             self.record = record_errors.with_schedule_error(self.record, error, now_ms)
             return failed
-        if self.is_extra_run:  # it is not retried
-            self.ready_ms, failed.wait_ms = self.record.next_ms, 0
-        elif retries is not None:
+        is_retried = not self.is_extra_run
+        if is_retried and retries is not None and self.schedule is not None:
             attempt = self._attempt_number(due_ms, retries)
-            error, next_ms = record_errors.with_attempt(error, attempt, retries), due_ms
-            if attempt > retries:
-                next_ms = self.ready_ms = self.after(due_ms)
-                failed.wait_ms = 0
-            self.record = replace(self.record, next_ms=next_ms)
+            is_retried = attempt <= retries
+            if is_retried:
+                wait_ms = limited_wait_ms(attempt, retries, self.schedule.period_ms)
+                is_replaced = self.after(due_ms) <= now_ms  # the next run is then no retry
+                failed.wait_ms = 0 if is_replaced else wait_ms
+            else:
+                self._set_next(self.after(due_ms))
+            # After the last attempt, the count tells `abandoned_due_ms` to consult the schedule.
+            if is_retried or self._is_due_time(due_ms):
+                error = record_errors.with_attempt(error, attempt, retries)
+        if is_retried:
+            self.ready_ms = min(now_ms + with_jitter(failed.wait_ms, jitter), self.after(now_ms))
+        else:
+            self.ready_ms, failed.wait_ms = self.record.next_ms, 0
         self.record = record_errors.with_error(self.record, error, now_ms)
         return failed
 
     def _attempt_number(self, due_ms: int, retries: int) -> int:
-        if due_ms > self.record.next_ms:
-            return 1
         if due_ms < self.record.next_ms:  # its retries were used up before
             return retries + 1
         return min(record_errors.failed_attempts(self.record), retries) + 1
+
+
+def _unplanned_record(key: str, job: str, started_ms: int) -> JobProgress:
+    """Return a new shard's record. Until its schedule is known, `next_ms` marks its first start.
+
+    The record is stored if the lookup fails. Its time is never a full minute, so that the next
+    owner can tell it from a cron job's first due time, which may be owed. An `every` job needs no
+    such distinction, because it runs at once in both cases.
+    """
+    next_ms = started_ms + 1
+    return JobProgress(key, job, next_ms if next_ms % MINUTE_MS else started_ms)
+
+
+def _is_unplanned(record: JobProgress, now_ms: int) -> bool:
+    has_run = record.due_ms or record_errors.without_schedule_error(record).error
+    if has_run or not record_errors.has_schedule_error(record):
+        return False
+    return record.next_ms <= now_ms and record.next_ms % MINUTE_MS != 0

@@ -10,9 +10,10 @@ from shard_coordinator._support.user_code.redaction import redacted
 from shard_coordinator.executor.jobs.attempts import Attempt
 from shard_coordinator.executor.jobs.failure_reports import FailureReports
 from shard_coordinator.executor.jobs.metrics import RunCounts
-from shard_coordinator.executor.jobs.progress import CLOCK_SKEW_MS, Failure, ShardJob
+from shard_coordinator.executor.jobs.progress import CLOCK_SKEW_MS, ShardJob
 from shard_coordinator.executor.jobs.records import JobRecords
 from shard_coordinator.executor.jobs.requested_runs import RequestedRuns
+from shard_coordinator.executor.jobs.retries import Failure
 from shard_coordinator.executor.jobs.schedules import MINUTE_MS
 from shard_coordinator.executor.shards.failures import fence_epoch
 from shard_coordinator.protocol import JobProgress
@@ -36,13 +37,22 @@ class Results:
 
     def record_plan(self, job: ShardJob, before: JobProgress | None) -> None:
         """Follow a job that has arrived with this record, or whose lookup has advanced."""
-        self._failures.update(job)
+        self._failures.record_plan(job)
         if job.lookup is not None or job.record == before:
             return
         # Without the record, an owner that starts after this due time would wait for the next.
         if job.record.next_ms > job.started_ms:
             self._records.write_first(job.record)
         else:
+            self._records.write(job.record)
+
+    def record_version(self, job: ShardJob) -> None:
+        """Let a job that is not running follow a new version of its key."""
+        now_ms, was_frequent = self._records.now_ms(), job.is_frequent
+        job.follow_version(now_ms)
+        # The stored record may lack the latest run or the owed time, of a schedule that now ends.
+        may_be_behind = was_frequent or job.record.next_ms <= now_ms
+        if job.lookup is not None and job.has_record and may_be_behind:
             self._records.write(job.record)
 
     def record_begin(self, job: ShardJob, attempt: Attempt) -> None:
@@ -63,7 +73,7 @@ class Results:
             )
             was_failing_here = failed is not None and failed.is_here
             failed = job.fail(attempt.due_ms, failure, self._rng.random())
-            self._failures.update(job)
+            self._failures.record_failure(job, failure.duration_ms)
             if job.lookup is None:
                 self.counts[job.record.job] = self.counts[job.record.job].with_failure()
             counts_attempts = job.definition.retries is not None and not job.is_frequent
@@ -104,7 +114,7 @@ class Results:
         if not attempt.has_succeeded:
             return
         job.succeed(attempt.due_ms, attempt.began_ms, attempt.duration_ms)
-        self._failures.update(job)
+        self._failures.record_success(job)
         if was_failing or not job.is_frequent or _is_another_minute(before.due_ms, attempt.due_ms):
             self._records.write(job.record)
 

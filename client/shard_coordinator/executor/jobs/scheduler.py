@@ -15,6 +15,7 @@ from shard_coordinator.executor.components import Components
 from shard_coordinator.executor.jobs.activity_reports import with_activity
 from shard_coordinator.executor.jobs.definitions import Job
 from shard_coordinator.executor.jobs.dispatcher import Dispatcher
+from shard_coordinator.executor.jobs.edits import RestartEdits
 from shard_coordinator.executor.jobs.failure_reports import FailureReports
 from shard_coordinator.executor.jobs.load import JobLoad
 from shard_coordinator.executor.jobs.metrics import RunCounts
@@ -79,6 +80,7 @@ class Scheduler:
             pacer=components.runner.pacer,
             recorder=recorder,
         )
+        self._edits: Final = RestartEdits()
         self._cluster_id = ""
         self._leader = ("", 0)  # its cluster and term
 
@@ -128,13 +130,22 @@ class Scheduler:
 
     def resume(self, shard: Shard, records: dict[str, JobProgress], started_ms: int) -> None:
         """Plan a shard's jobs, given their records by name."""
-        tenant = self._tenants[shard.key]
+        tenant, edits = self._tenants[shard.key], self._edits.take(shard.key, shard.epoch)
         for name, definition in self.jobs.items():
-            job = ShardJob(definition, shard.key, records.get(name), started_ms)
+            job = ShardJob(definition, shard.key, records.get(name), started_ms, edits.get(name))
             tenant.jobs.append(job)
             self._dispatcher.add(job)
             self._results.record_plan(job, records.get(name))
         self._load.estimate(tenant)
+
+    def follow_version(self, key: str, *, restarts: bool) -> None:
+        """Read a shard's schedules again, and bring its retries forward. No run is cut."""
+        now_ms = self._records.now_ms()
+        self._edits.extend(key, now_ms)
+        for job in self._tenants[key].jobs if key in self._tenants else ():
+            job.note_version(now_ms, restarts=restarts)
+            if job not in self._dispatcher.running:
+                self._dispatcher.add(job)
 
     async def stop(self, shard: Shard) -> None:
         """Wait for a stopping shard's runs to end, and then for their records while it has time."""
@@ -146,6 +157,8 @@ class Scheduler:
             await asyncio.wait(tasks)
         self._follow_cluster()
         self._forget(shard.key)
+        edits = {job.definition.name: job.edit for job in tenant.jobs if job.edit is not None}
+        self._edits.keep(shard.key, shard.epoch, edits)
         for job in tenant.jobs:
             if job.is_frequent:
                 self._records.write(job.record)
@@ -236,6 +249,7 @@ class Scheduler:
     def _on_heartbeat(self) -> int:
         """Make the periodic checks, and return the number of runs that count as backlog."""
         self._follow_cluster()
+        self._edits.prune(self._components.runner.reconciler.is_assigned)
         self._load.follow_capacity(self._tenants.values())
         if self.late_s() < 1.0:
             return 0

@@ -271,8 +271,15 @@ class ShardRunner:
                 self.feed(GivenUp(ref.key, ref.epoch, error, epoch))
 
     def restart(self, key: str) -> None:
-        """Stop a running shard as for a drain, and start it again here without a delay."""
-        self.feed(RestartRequested(key))
+        """Follow a new version: stop the shard as for a drain, and start it again here at once.
+
+        A shard that has only jobs keeps running, because it has no start that could load anything.
+        """
+        has_code = not self._code.is_empty
+        if self.jobs is not None:
+            self.jobs.follow_version(key, restarts=has_code)
+        if has_code:
+            self.feed(RestartRequested(key))
 
     def work_ages(self, now: float) -> dict[str, float]:
         """Return the age in seconds of the oldest running work of each shard that has any."""

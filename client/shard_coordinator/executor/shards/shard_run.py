@@ -42,6 +42,9 @@ class ScheduledJobs(Protocol):
     def start(self, run: "ShardRun") -> None:
         """Schedule the jobs of a shard that has started."""
 
+    def follow_version(self, key: str, *, restarts: bool) -> None:
+        """Read the schedules of a shard whose key has a new version."""
+
     async def stop(self, shard: Shard) -> None:
         """Return once the shard may be released. Its other code has stopped."""
 

@@ -153,7 +153,7 @@ async def test_an_extra_run_that_fails_is_shown_and_uses_up_no_retries(site, ret
     assert (len(set(site.begun["0"])), len(site.begun["0"])) == (8, 8)
     assert await state_of(site) == "failing"
     site.begun.clear()
-    await site.cluster.run_jobs(HOUR)
+    await site.cluster.run_jobs(HOUR + 300)
     assert {due.hour for due in site.begun["0"]} == {12}
     attempts = len(site.begun["0"])
     assert attempts >= 4 if retries is None else attempts == retries + 1

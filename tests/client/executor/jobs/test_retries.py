@@ -89,7 +89,7 @@ async def test_a_timeout_and_the_error_that_follows_are_one_attempt(site, retrie
 
     await site.enter(worker)
     await site.declare(1)
-    await site.cluster.advance(60)
+    await site.cluster.run_jobs(400)
     assert len(calls) == retries + 1
     values = {
         (

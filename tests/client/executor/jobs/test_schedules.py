@@ -15,7 +15,8 @@ from coordinator.core.model import jobs as model
 from shard_coordinator import Executor
 from shard_coordinator.executor.jobs import definitions, records, scheduler
 from shard_coordinator.executor.jobs.definitions import define_job
-from shard_coordinator.executor.jobs.progress import CLOCK_SKEW_MS, OFF_MS, Failure, ShardJob
+from shard_coordinator.executor.jobs.progress import CLOCK_SKEW_MS, OFF_MS, ShardJob
+from shard_coordinator.executor.jobs.retries import Failure
 from shard_coordinator.executor.jobs.schedules import parse_schedule
 
 HOUR, DAY = 3_600_000, 86_400_000
