@@ -20,9 +20,10 @@ from coordinator.api.dispatch.router import PathHandler
 from coordinator.api.dispatch.shared import SharedHandler
 from coordinator.api.http.body_limits import RequestBudget
 from coordinator.api.http.cors import cors_headers, preflight
+from coordinator.api.http.dry_run_body import asks_for_dry_run
 from coordinator.api.http.forward import HOP_HEADER
-from coordinator.api.http.problems import PROBLEM_TYPE, ApiError, FieldError
-from coordinator.api.http.query import idempotency_key, wait_s
+from coordinator.api.http.problems import PROBLEM_TYPE, ApiError, FieldError, invalid
+from coordinator.api.http.query import boolean, idempotency_key, wait_s
 from coordinator.api.http.request_ids import HEADER as ID_HEADER
 from coordinator.api.http.request_ids import RequestIds
 from coordinator.api.http.reserve import IN_RESERVE, lend_reserve
@@ -120,6 +121,7 @@ class Pipeline:
             payload = b""
             if request.body_exists:
                 payload = await self._read_body(request, route)
+                _check_ignored_body(route, query, payload)
             if is_linearizable and is_shared and await self._is_current_follower():
                 needs_leader = is_linearizable = False
             needs_leader |= reads_state and comparison.is_outvoted
@@ -371,6 +373,15 @@ def _check_query(request: web.Request, known: Mapping[str, Parameter]) -> None:
         errors = [FieldError("query", "contains the same parameter twice")]
     if errors:
         raise ApiError("invalid", f"{errors[0].path}: {errors[0].message}", errors=tuple(errors))
+
+
+def _check_ignored_body(route: Route, query: Mapping[str, str], payload: bytes) -> None:
+    """Reject a write that would ignore a dry run in its body. A schema rejects that by itself."""
+    if route.body is not None or route.method == "GET" or boolean(query, "dry_run"):
+        return
+    if asks_for_dry_run(payload):
+        advice = "add ?dry_run=true to the URL" if route.is_action else "this route has no dry run"
+        raise invalid("dry_run", f"is not accepted in the body, and nothing was changed; {advice}")
 
 
 def _decorate_handler(route: Route, access: AccessControl) -> Handler:

@@ -264,15 +264,22 @@ class ApiError(Exception):
                 type=f"/problems/{self.reason}",
                 title=self.kind.title,
                 status=self.kind.status,
-                detail=self.detail,
+                detail=_as_utf8(self.detail),
                 instance=request_id,
                 reason=self.reason,
                 cause=self.cause or UNSET,
                 leader=leader or UNSET,
                 retry_after_s=UNSET if self.retry_after_s is None else self.retry_after_s,
-                errors=self.errors,
+                errors=tuple(
+                    FieldError(_as_utf8(e.path), _as_utf8(e.message)) for e in self.errors
+                ),
             )
         )
+
+
+def _as_utf8(text: str) -> str:
+    """Escape the surrogates that stand for invalid bytes in a quoted header or URL."""
+    return text.encode(errors="backslashreplace").decode()
 
 
 def invalid(path: str, message: str) -> ApiError:
