@@ -47,7 +47,7 @@ from coordinator.consensus.raft.member import RaftMember
 from coordinator.consensus.raft.read_index import PendingRead, ReadIndex
 from coordinator.consensus.raft.step_timer import StepTimer
 from coordinator.consensus.raft.transfer import LeadershipTransfer
-from coordinator.consensus.transport.pool import LinkPool
+from coordinator.consensus.transport.pool import LinkPool, NodeCallbacks
 from coordinator.consensus.transport.streams import Multiplexer
 from coordinator.runtime.expiry import Expiry
 
@@ -140,22 +140,24 @@ class ConsensusNode:
             self._raft.link_policy,
             rng=self._rng,
             stored_moves=self._raft.engine.log.notes.get("moved"),
-            on_opened=self._link_opened,
-            on_closed=self._link_closed,
-            on_message=self._raft.receive,
-            after_read=self._step,
-            on_moved=self._raft.members_moved,
+            node=NodeCallbacks(
+                on_opened=self._link_opened,
+                on_closed=self._link_closed,
+                on_message=self._raft.receive,
+                needs_step=self._raft.needs_step,
+                step=self._step,
+                on_moved=self._raft.members_moved,
+                on_refusal=self._raft.link_refused,
+                on_foreign_majority=self._on_foreign_majority,
+                is_restarting=self.is_restarting,
+            ),
         )
-        links.is_restarting = self.is_restarting
         links.peers.cluster_id = self._cluster_id and _origin(self._cluster_id)
         links.set_format(self._format_in_force)
         self._link_members(links)
-        self._raft.is_upgraded = lambda peer: links.supports(peer, 2)
+        self._raft.is_upgraded = links.reads_extended_messages
         self._raft.is_congested, self._raft.send_early = links.is_congested, links.send
         self._raft.engine.call_soon = self._raft.snapshots.call_soon = self._loop.call_soon
-        links.needs_step = self._raft.needs_step
-        links.on_refusal = self._raft.link_refused
-        links.on_foreign_majority = self._on_foreign_majority
         links.services = self.services
         self._reads = ReadIndex(self._raft, links, self._confirmations)
         await links.start()

@@ -32,7 +32,7 @@ class HeldMessages:
     def __init__(self, node, kind):
         self.held = []
         self._node, self._kind = node, kind
-        self._handler = node._links.handlers.get(kind, node._links._on_message)
+        self._handler = node._links.handlers.get(kind, node._links._node.on_message)
         node._links.handlers[kind] = lambda *message: self.held.append(message)
 
     def deliver(self):

@@ -74,7 +74,11 @@ class ReadIndex:
 
     def _leader(self) -> str | None:
         leader = self._raft.leader
-        if leader is None or self._raft.is_quarantined or not self._links.supports(leader, 2):
+        if (
+            leader is None
+            or self._raft.is_quarantined
+            or not self._links.reads_extended_messages(leader)
+        ):
             return None
         return leader
 

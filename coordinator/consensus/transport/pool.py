@@ -1,12 +1,20 @@
 """Maintain one TCP link to each peer: listen, ping, and pass messages on.
 
 `peers` decides which nodes get a link, and `dialler` opens the outgoing ones.
+
+A new link is *unidentified* until the peer's hello has passed `check`. It is then *up*, and only
+then are its messages delivered. A hello that was valid can become invalid when the members, their
+addresses, the cluster id or the format change, so each such change checks all links again.
+
+The pool knows nothing of Raft. It reaches its node through `NodeCallbacks`, and each `Link` reaches
+the pool through the `LinkOwner` interface.
 """
 
 import asyncio
 import logging
 import random
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from typing import Final
 
 from coordinator.consensus.base.adapter import logger
@@ -32,9 +40,36 @@ PING: Final = pack({"type": "ping"})
 REMOVAL_LINGER_S: Final = 1.0
 """Time for a removed member to read the message that tells it so."""
 
+_EXTENDED_MESSAGES: Final = 2
+"""The `Hello.messages` from which a peer reads streams, read-index requests and member lists."""
+
+
+@dataclass(slots=True, kw_only=True)
+class NodeCallbacks:
+    """What the pool tells its node, and asks it."""
+
+    on_opened: Callable[[str], None]
+    """The link to this peer is up."""
+    on_closed: Callable[[str], None]
+    """The link to this peer was up, and has closed."""
+    on_message: Callable[[str, Message], None]
+    """This peer has sent a message for which `LinkPool.handlers` has no entry."""
+    needs_step: Callable[[str, Message], bool]
+    """Whether a message that is about to be delivered must be followed by `step`."""
+    step: Callable[[], None]
+    """Called once after all the messages of a read, if any of them needs it."""
+    on_moved: Callable[[str, list[str]], None]
+    """Members have new addresses. Gets the next start's `stored_moves`, and their names."""
+    on_refusal: Callable[[], None]
+    """A member is running, but one side refuses the link."""
+    on_foreign_majority: Callable[[], None]
+    """A majority of the members is in another cluster."""
+    is_restarting: Callable[[], bool]
+    """The value of `Hello.is_restarting`."""
+
 
 class LinkPool:
-    """All links of one node. Link and message callbacks fire only for identified peers."""
+    """All links of one node."""
 
     def __init__(
         self,
@@ -43,18 +78,13 @@ class LinkPool:
         *,
         rng: random.Random,
         stored_moves: str | None,
-        on_opened: Callable[[str], None],
-        on_closed: Callable[[str], None],
-        on_message: Callable[[str, Message], None],
-        after_read: Callable[[], None],
-        on_moved: Callable[[str, list[str]], None],
+        node: NodeCallbacks,
     ) -> None:
         self.config = config
         self.peers = KnownPeers(config, policy, stored_moves)
         self.addresses = self.peers.addresses
         self.policy = policy
         self.loop = asyncio.get_running_loop()
-        self.is_restarting: Callable[[], bool] = bool
         self.api_urls: dict[str, str] = {}
         self.up: dict[str, Link] = {}
         self.streams: dict[str, Multiplexer] = {}
@@ -62,18 +92,8 @@ class LinkPool:
         self.services: Services = {}
         self.handlers: dict[str, Callable[[str, Message], None]] = {"streams": self._on_streams}
         """By type, the handlers of messages that do not go to `on_message`."""
-        self.on_foreign_majority: Callable[[], None] = lambda: None
-        """Called when a majority of the members is in another cluster."""
-        self.on_refusal: Callable[[], None] = lambda: None
-        """Called when a member is running, but one side refuses the link."""
-        self.needs_step: Callable[[str, Message], bool] = lambda _peer, _message: True
-        """Whether a message that is about to be delivered must be followed by `after_read`."""
+        self._node = node
         self._rng = rng
-        self._on_opened = on_opened
-        self._on_closed = on_closed
-        self._on_message = on_message
-        self._on_moved = on_moved
-        self._after_read = after_read
         self._is_step_needed = False
         self._checked_at_s = self._excused_until_s = self._next_reload_s = self.loop.time()
         self._certificates: Certificates | None = None
@@ -142,7 +162,7 @@ class LinkPool:
         """Send the peers this node's links and, if they ever changed, its members."""
         members = {"members": self.peers.members} if self.peers.members.revision else {}
         ping = pack({"type": "ping", "links": list(self.up), **members})
-        self.send({peer: [ping] for peer in self.up if self.supports(peer, 2)})
+        self.send({peer: [ping] for peer in self.up if self.reads_extended_messages(peer)})
 
     def _learn_members(self, peer: str, members: MemberList | None) -> None:
         self.peers.note_announced(peer, members)
@@ -181,7 +201,7 @@ class LinkPool:
             address=config.peers[config.name],
             moved=self.addresses.moved,
             formats=config.formats,
-            is_restarting=self.is_restarting(),
+            is_restarting=self._node.is_restarting(),
             members=self.peers.members if self.peers.members.revision else None,
         )
 
@@ -212,26 +232,35 @@ class LinkPool:
         rejection = self.peers.check_membership(hello)
         if rejection is not None:
             if self.peers.note_claim(hello):
-                self.on_foreign_majority()
+                self._node.on_foreign_majority()
             return rejection
         self.learn_moves(hello.moved)  # learn moves first: the peer may report its own
         return self.peers.check_address_and_version(hello)
 
     def is_redundant(self, link: Link, peer: str) -> bool:
-        """Return whether the lower name dialled `link`, and the higher one the established link."""
-        established, is_higher = self.up.get(peer), self.config.name > peer
-        return established is not None and established.is_outbound == is_higher != link.is_outbound
+        """Return whether `link` must be closed, instead of replacing the established one.
+
+        If both nodes dial at once and each kept its newest link, each could close the one that the
+        other has kept. So both prefer the link that the node with the higher name has dialled.
+        """
+        established = self.up.get(peer)
+        if established is None:
+            return False
+        return self._is_preferred(established, peer) and not self._is_preferred(link, peer)
+
+    def _is_preferred(self, link: Link, peer: str) -> bool:
+        return link.is_outbound if self.config.name > peer else not link.is_outbound
 
     def on_rejected(self, peer: str, rejection: Rejection) -> None:
         """Log the rejection, learn of a removal, and track which peers are in another cluster."""
         self.warn("link_refused", peer, rejection.reason)
         if peer not in self.peers.members.addresses:
             return
-        self.on_refusal()
+        self._node.on_refusal()
         if rejection.members is not None:
-            self._on_message(peer, {"type": "members", "members": rejection.members})
+            self._node.on_message(peer, {"type": "members", "members": rejection.members})
         if rejection.is_foreign and peer not in self.up and self.peers.note_foreign(peer):
-            self.on_foreign_majority()
+            self._node.on_foreign_majority()
 
     def add_unidentified(self, link: Link) -> None:
         """Register an inbound connection, closing the oldest unidentified one at the limit."""
@@ -251,9 +280,9 @@ class LinkPool:
         self.peers.foreign.discard(peer)
         self.api_urls[peer] = hello.api_url
         logger.info("link_up node=%s peer=%s", self.config.name, peer)
-        if self.supports(peer, 2):
+        if self.reads_extended_messages(peer):
             self.streams[peer] = Multiplexer(link, self.services)
-        self._on_opened(peer)
+        self._node.on_opened(peer)
         self._learn_members(peer, hello.members)
         self._announce()
 
@@ -268,7 +297,7 @@ class LinkPool:
             logger.info("link_down node=%s peer=%s", self.config.name, peer)
             if peer in self.streams:
                 self.streams.pop(peer).close()
-            self._on_closed(peer)
+            self._node.on_closed(peer)
             self._announce()
 
     def deliver(self, link: Link, message: Message) -> None:
@@ -282,10 +311,10 @@ class LinkPool:
             if "moved" in message:
                 self.learn_moves(decode_moved(message["moved"]))
             return
-        if self.needs_step(link.hello.name, message):
+        if self._node.needs_step(link.hello.name, message):
             self._is_step_needed = True
         try:
-            self.handlers.get(message["type"], self._on_message)(link.hello.name, message)
+            self.handlers.get(message["type"], self._node.on_message)(link.hello.name, message)
         except Malformed:
             raise
         except Exception:  # noqa: BLE001 - a bad message closes only its link
@@ -296,7 +325,7 @@ class LinkPool:
         """Let the node take a step, if one of the delivered messages needs it."""
         if self._is_step_needed:
             self._is_step_needed = False
-            self._after_read()
+            self._node.step()
 
     def _on_streams(self, peer: str, message: Message) -> None:
         if peer not in self.streams:
@@ -367,7 +396,7 @@ class LinkPool:
         changed = self.addresses.learn(moved)
         if self.addresses.moved == before:
             return
-        self._on_moved(self.addresses.to_json(), changed)
+        self._node.on_moved(self.addresses.to_json(), changed)
         self._recheck_links()
         ping = pack({"type": "ping", "moved": dict(self.addresses.moved)})
         for link in list(self.up.values()):
@@ -383,10 +412,10 @@ class LinkPool:
         link = self.up.get(peer)
         return None if link is None else link.hello
 
-    def supports(self, peer: str, messages: int) -> bool:
-        """Return whether `peer` is connected and reads this message set."""
+    def reads_extended_messages(self, peer: str) -> bool:
+        """Return whether `peer` is connected, and new enough for `_EXTENDED_MESSAGES`."""
         hello = self.hello_of(peer)
-        return hello is not None and hello.messages >= messages
+        return hello is not None and hello.messages >= _EXTENDED_MESSAGES
 
     def last_heard_age_s(self, peer: str) -> float | None:
         """Return the time since any data arrived from `peer`."""

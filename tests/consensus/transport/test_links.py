@@ -147,7 +147,7 @@ async def test_the_log_level_of_an_unreachable_peer(monkeypatch, caplog, warn_af
 
 
 async def test_a_message_whose_handler_raises_closes_only_its_link(n1: LoneMember, caplog):
-    n1.node._links._on_message = Mock(side_effect=ZeroDivisionError)
+    n1.node._links._node.on_message = Mock(side_effect=ZeroDivisionError)
     n2 = await n1.connect_as_member("n2")
     await n1.connect_as_member("n3")
     n2.send_message({"type": "admitted"})  # any well-formed message

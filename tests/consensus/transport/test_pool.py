@@ -2,8 +2,7 @@
 
 A `LinkPool` keeps one connection (link) to each other Raft member, and `pool.up` holds the open
 ones by peer. Members have one-letter names, so `members="ab"` lists a and b. Of two member lists,
-the one with the higher `revision` wins. `pool.supports(peer, messages)` says whether the peer is
-connected and reads that version of the set of Raft messages.
+the one with the higher `revision` wins.
 """
 
 import asyncio
@@ -19,14 +18,10 @@ from coordinator.consensus import ConsensusConfig
 from coordinator.consensus.base.codec import pack
 from coordinator.consensus.transport.connection import LinkPolicy
 from coordinator.consensus.transport.dialler import Dialler
-from coordinator.consensus.transport.handshake import MESSAGES
-from coordinator.consensus.transport.pool import LinkPool
+from coordinator.consensus.transport.pool import LinkPool, NodeCallbacks
 from tests.dns import StubDns
 from tests.ports import free_ports
 from tests.waiting import until
-
-OLDEST_MESSAGE_SET = 1
-"""Every connected peer reads this set. `MESSAGES` is the newest one."""
 
 
 class Pools:
@@ -64,11 +59,17 @@ class Pools:
             ),
             rng=random.Random(name),
             stored_moves=None,  # no member has changed its address
-            on_opened=ignore,
-            on_closed=ignore,
-            on_message=ignore,
-            after_read=ignore,
-            on_moved=ignore,
+            node=NodeCallbacks(
+                on_opened=ignore,
+                on_closed=ignore,
+                on_message=ignore,
+                needs_step=lambda *_: True,
+                step=ignore,
+                on_moved=ignore,
+                on_refusal=ignore,
+                on_foreign_majority=ignore,
+                is_restarting=lambda: False,
+            ),
         )
         self.started.append(pool)
         await pool.start()
@@ -88,10 +89,10 @@ async def test_a_node_is_accepted_only_while_it_is_a_member(pools: Pools, caplog
     a, b = await pools.start("a", members="a"), await pools.start("b", members="ab")
     # a refuses b, which is not on its list.
     await until(lambda: "b is not a configured peer of a" in caplog.text)
-    assert not a.supports("b", messages=OLDEST_MESSAGE_SET)
+    assert a.hello_of("b") is None
     # Adding b opens the link, and removing it closes the link again.
     a.set_members(pools.peer_table("ab"), revision=5)
-    await until(lambda: a.supports("b", messages=MESSAGES) and b.supports("a", messages=MESSAGES))
+    await until(lambda: a.reads_extended_messages("b") and b.reads_extended_messages("a"))
     b.set_members(pools.peer_table("ab"), revision=5)
     a.set_members(pools.peer_table("a"), revision=6)
     await asyncio.sleep(0.2)  # time for the link to close, and for b to dial again
