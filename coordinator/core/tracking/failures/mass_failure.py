@@ -1,4 +1,18 @@
-"""Decides how many unresponsive executors make a mass failure, and tracks the recovery."""
+"""Decides how many silent executors make a mass failure, and tracks the recovery.
+
+In a mass failure, a *hold* keeps the shards of silent executors from being reassigned. An executor
+can lose that protection in two ways:
+
+- It is *released* by the leader, once a replacement has joined, or once the hold's time is over and
+  the others have room for its load. The hold continues for the rest. This is not replicated, so a
+  new leader decides again.
+- It is *given up* by `ProceedMassFailure`, which ends the hold. An operator sends that command, or
+  the leader when it has released every silent executor. It sets the replicated `Executor.given_up`.
+
+That flag alone would not do, because it stays set until the alarm ends. An executor that returned
+meanwhile would have no protection in a second outage. So the leader also notes the executor's
+heartbeat sequence, and treats it as given up only while that is unchanged.
+"""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -19,16 +33,18 @@ def is_mass_failure(silent: int, total: int, ratio: float, at_least: int = 3) ->
 
 @dataclass(slots=True)
 class FailoverHold:
-    """The state of a failover pause that can end without an operator."""
+    """The progress of a hold that can end without an operator."""
 
     since: float
     released: set[str] = field(default_factory=set)
-    """Unresponsive executors that the hold no longer protects."""
+    """The released executors that are still silent."""
     released_capacity: float = 0.0
     """Total capacity of the executors released because replacements joined."""
     seen_live: set[str] = field(default_factory=set)
+    """The open executors that have responded during the hold."""
     returned_at: float = -inf
-    """When an executor was last added to `seen_live`."""
+    """When an executor was last added to `seen_live`. The hold's time is not over until a lease
+    later, or the first to return from a partition would get the shards of all others."""
     lacks_room: bool = False
     """The time limit is over, but the live executors cannot take the remaining load."""
 
@@ -43,27 +59,29 @@ class MassFailureTracker:
     hold: FailoverHold | None = None
     recovered_since: float | None = None
     """When enough executors were responsive again."""
-    given_up: dict[tuple[str, str], int | None] = field(default_factory=dict)
-    """The heartbeat sequence of each incarnation when it was exempted from the hold."""
+    sequence_when_given_up: dict[tuple[str, str], int | None] = field(default_factory=dict)
+    """By (executor, incarnation). None if it had sent this leader no heartbeat."""
     known_live: set[str] = field(default_factory=set)
-    """The executors that responded to earlier leaders, if those marked the others as silent."""
+    """The executors that responded to earlier leaders, if those marked the others as silent.
+    The next hold starts with them as `seen_live`, so that an election does not prolong it."""
     known_live_since: float = -inf
+    """The first `returned_at` of that hold."""
 
     def record_given_up(self, namespace: NamespaceState) -> None:
-        """Note the last heartbeat of each executor cleared for failover, to detect its return."""
+        """Note the last heartbeat of each given-up executor, to detect its return."""
         if namespace.info.mass_failure is None:
-            self.given_up.clear()
+            self.sequence_when_given_up.clear()
             return
         for record in self.roster.refreshed(namespace).given_up:
             name = (record.id, record.incarnation)
-            self.given_up.setdefault(name, self.sequences.get(name))
+            self.sequence_when_given_up.setdefault(name, self.sequences.get(name))
 
     def is_given_up(self, record: Executor) -> bool:
-        """Whether the executor was cleared for failover and has sent no heartbeat since."""
+        """Whether the executor was given up and has sent no heartbeat since."""
         if not record.given_up:  # the common case
             return False
         name = (record.id, record.incarnation)
-        return self.given_up.get(name) == self.sequences.get(name)
+        return self.sequence_when_given_up.get(name) == self.sequences.get(name)
 
     def add_pause(self, gap_s: float) -> None:
         """Exclude a leader stall from the recovery time."""
