@@ -13,7 +13,7 @@ environment = { test -x $(1)/bin/uv || { $(PYTHON) -m venv $(1) && $(1)/bin/pyth
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help setup setup-extras demo cluster test test-long test-slow test-all test-compat test-wheel test-python test-installed test-recipes lint types format browser docs bench fuzz lock audit cover rewrite
+.PHONY: help setup setup-extras demo cluster smoke test test-long test-slow test-all test-compat test-wheel test-python test-installed test-recipes lint types format browser docs bench fuzz lock audit cover rewrite
 
 help: ## show this help
 	@awk -F ':.*## ' '/^[a-z%-]+:.*## /{printf "  make %-14s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -41,6 +41,9 @@ demo: $(BIN)/shard-coordinator ## run three nodes and eight executors through ba
 
 cluster: $(BIN)/shard-coordinator ## run three nodes on 127.0.0.1:7070, :7170 and :7270 until Ctrl-C
 	@PATH="$(CURDIR)/$(BIN):$$PATH" exec sh configs/cluster.sh
+
+smoke: setup ## in about a minute, run the scenarios and the quick tests of the safety rules
+	@$(BIN)/python -m tests.smoke $(ARGS)
 
 test: setup ## run the quick tests (ARGS="tests/core -k name" selects tests, ARGS="-n 0" uses one process)
 	@$(PYTEST) -m "not slow and not long" --numprocesses auto --dist loadfile $(ARGS)

@@ -7,6 +7,7 @@ data that no version can read, as opposed to data from a newer version.
 """
 
 import random
+import re
 from contextlib import suppress
 
 import msgspec
@@ -27,6 +28,7 @@ from coordinator.store.codec import (
 from tests.core import command_builders as cmd
 from tests.core.any_commands import CLUSTER_KINDS, NAMESPACE_KINDS, any_command
 from tests.core.command_builders import NS
+from tests.rig.releases import ROOT
 from tests.store.encoding import DEEPLY_NESTED, decode_entry, encode_entry
 
 pack = msgspec.msgpack.encode
@@ -90,8 +92,10 @@ def test_a_version_reads_from_its_oldest_format_to_its_newest() -> None:
     assert (NEW_CODEC.oldest, NEW_CODEC.newest) == (FORMAT, FORMAT + 1)
 
 
-def test_this_version_reads_up_to_format_5() -> None:
-    assert FORMATS.newest == 5
+def test_this_version_reads_the_formats_in_the_upgrade_guide() -> None:
+    """A new format ends rollback, so none may be added by accident."""
+    listed = re.findall(r"^\| (\d+) \|", (ROOT / "docs/upgrade.md").read_text(), re.MULTILINE)
+    assert sorted(map(int, listed)) == [*range(FORMAT + 1, FORMATS.newest + 1)]
 
 
 def test_a_command_is_written_in_the_format_that_introduced_it() -> None:

@@ -16,6 +16,7 @@ from openapi_spec_validator import OpenAPIV31SpecValidator
 from coordinator.api import app
 from coordinator.api.http.problems import PROBLEMS
 from coordinator.api.routes import ROUTES
+from coordinator.store.codec import FORMATS
 from tests.api.client import ApiClient
 from tests.api.responses import OPENAPI_DOCUMENT
 
@@ -135,8 +136,8 @@ async def test_a_running_member_is_not_moved(api: ApiClient, refusing_address: s
 
 async def test_cluster_status_shows_the_log_formats(api: ApiClient):
     body = (await api.get("/v1/cluster")).body
-    assert body["format"] == 5  # a new cluster uses the newest
-    assert body["nodes"][0]["formats"] == [1, 5]  # the oldest and newest log format that it reads
+    assert body["format"] == FORMATS.newest  # a new cluster uses the newest
+    assert body["nodes"][0]["formats"] == [1, FORMATS.newest]  # the oldest and newest that it reads
 
 
 async def test_single_node_cannot_transfer_leadership(api: ApiClient):
