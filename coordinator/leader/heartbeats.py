@@ -7,7 +7,9 @@ confirmation must start after the request arrived. A deposed leader thus cannot 
 import logging
 from dataclasses import replace
 from itertools import islice
-from typing import NamedTuple, assert_never
+from typing import assert_never
+
+from msgspec import Struct
 
 from coordinator.consensus import NotLeader
 from coordinator.core.commands import (
@@ -20,15 +22,10 @@ from coordinator.core.commands import (
     UpdateExecutor,
 )
 from coordinator.core.controller.controller import Controller
-from coordinator.core.controller.key_lists import listed_elsewhere
 from coordinator.core.controller.membership import arrival_floor, join_command
-from coordinator.core.controller.regressions import backoff_cause, count_regressions
-from coordinator.core.model.policy import LeaseLoss
-from coordinator.core.model.types import ExecutorStatus
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.claims import chunk_claims, rejected_claims, stray_keys
 from coordinator.core.tracking.heartbeat import Heartbeat, RequiredAction
-from coordinator.core.tracking.in_flight import wants_start_reports
 from coordinator.core.tracking.intake import (
     can_list_wait,
     is_very_large,
@@ -61,33 +58,16 @@ ADDRESSES_COMPARED = 256
 port start together, and comparing all would take most of a join's time in a large fleet."""
 
 
-class HeartbeatResult(NamedTuple):
-    """The content of a successful heartbeat response."""
+class HeartbeatResult(Struct, frozen=True):
+    """A renewed lease, and the state from which the rest of the response is read."""
 
-    lease_ttl_s: float
-    heartbeat_interval_s: float
-    status: str
-    revision: int
+    state: NamespaceState
+    soft: SoftState
     term: int
-    on_lease_loss: LeaseLoss
     not_renewed: tuple[str, ...]
-    idle_shard_ttl_s: float | None
-    report_interval_s: float
-    release_timeout_s: float
-    can_hand_off: bool
-    listed_elsewhere: list[str]
-    wants_cpu_loads: bool
-    report_starts: bool
-    is_cut_off: bool
-    give_up: list[tuple[str, int]]
-    follows_crash: bool
-    has_job_runs: bool
-    regressions: int
-    backoff: str | None
-    is_outage: bool
 
 
-class ConfirmedTerm(NamedTuple):
+class ConfirmedTerm(Struct, frozen=True):
     """A term that a quorum confirmed. It may have ended since."""
 
     controller: Controller
@@ -191,7 +171,7 @@ class Heartbeats:
             self._loop.wake()
         is_held = self._loop.restart.holds(state.info.name, heartbeat.received_at)
         strays = stray_keys(state, heartbeat) if is_held else rejected_claims(state, heartbeat)
-        return _heartbeat_result(state, soft, heartbeat, term, strays)
+        return HeartbeatResult(state, soft, term, (*state.overdue_of(heartbeat.executor), *strays))
 
     def _count(self, outcome: str) -> None:
         self._loop.admission.heartbeats += 1
@@ -335,35 +315,4 @@ def _warn_of_shared_address(state: NamespaceState, heartbeat: Heartbeat) -> None
 def _retry_later(heartbeat: Heartbeat) -> Refused:
     return Refused(
         Reason.RECOVERING, f"a change to executor {heartbeat.executor!r} is being committed; retry"
-    )
-
-
-def _heartbeat_result(
-    state: NamespaceState, soft: SoftState, heartbeat: Heartbeat, term: int, strays: list[str]
-) -> HeartbeatResult:
-    policy = state.info.policy
-    return HeartbeatResult(
-        lease_ttl_s=policy.lease_ttl_s,
-        heartbeat_interval_s=policy.heartbeat_interval_s,
-        status=state.status_of(state.executors[heartbeat.executor]),
-        revision=state.revision,
-        term=term,
-        on_lease_loss=policy.on_lease_loss,
-        not_renewed=(*state.overdue_of(heartbeat.executor), *strays),
-        idle_shard_ttl_s=policy.idle_shard_ttl_s,
-        report_interval_s=soft.reports.interval_s(state, heartbeat.executor),
-        listed_elsewhere=listed_elsewhere(state, soft, heartbeat),
-        release_timeout_s=policy.handoff.release_timeout_s,
-        can_hand_off=heartbeat.profile.status is not ExecutorStatus.LEAVING
-        or any(map(state.accepts, state.executors.values())),
-        wants_cpu_loads=soft.reports.wants_cpu_loads(heartbeat.executor),
-        report_starts=wants_start_reports(state, soft, heartbeat),
-        is_cut_off=heartbeat.executor in soft.cut_off,
-        give_up=soft.tasks.to_give_up(heartbeat.executor),
-        follows_crash=heartbeat.joining
-        and soft.crashes.has_crashed_early(state, heartbeat.executor),
-        has_job_runs=soft.jobs.runs.has_offers(state, heartbeat.executor, heartbeat.received_at),
-        regressions=count_regressions(state, soft, heartbeat.executor),
-        backoff=backoff_cause(soft, heartbeat.executor),
-        is_outage=bool(soft.verdicts.outages),
     )

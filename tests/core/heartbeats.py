@@ -6,7 +6,7 @@ Tests of the controller use them to supply single heartbeats, without simulating
 `AT_MS` is an arbitrary small number, and differs from the realistic one in `command_builders`.
 """
 
-from dataclasses import replace
+from msgspec import structs
 
 from coordinator.core import commands
 from coordinator.core.state_machine import ClusterState
@@ -40,7 +40,7 @@ def build_heartbeat(executor: str = "e1", sequence: int = 1, **changes: object) 
         received_at=NOW,
         at_ms=AT_MS,
     )
-    return replace(first, **changes)  # type: ignore[arg-type]
+    return structs.replace(first, **changes)
 
 
 def force_recovery(state: ClusterState) -> ClusterState:

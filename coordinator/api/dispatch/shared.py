@@ -10,13 +10,14 @@ from functools import update_wrapper
 from typing import Any, NamedTuple
 
 from aiohttp import web
+from msgspec import Struct
 
 from coordinator.api.dispatch.context import BaseContext, RequestContext
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.store.watches import Topic
 
 
-class Reply(NamedTuple):
+class Reply(Struct, frozen=True):
     """Respond 200 with a record."""
 
     record: object

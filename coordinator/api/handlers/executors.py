@@ -2,9 +2,11 @@
 
 import asyncio
 from collections.abc import Collection, Iterator, Mapping
+from dataclasses import fields
 from functools import partial
 from itertools import chain, islice, starmap
-from typing import Any, Final, cast
+from operator import attrgetter
+from typing import Any, Final
 
 from aiohttp import web
 from msgspec import UNSET, Raw
@@ -13,10 +15,11 @@ from msgspec.structs import replace
 from coordinator.api.auth.permissions import Caller
 from coordinator.api.dispatch.context import AppContext, BaseContext, RequestContext
 from coordinator.api.dispatch.shared import Defer, Reply, Result, SharedHandler, Wait
+from coordinator.api.handlers.heartbeat_response import heartbeat_response
 from coordinator.api.handlers.routing import catch_up
 from coordinator.api.http.encoding import make_decoder
 from coordinator.api.http.problems import ApiError, invalid, refused
-from coordinator.api.http.query import boolean
+from coordinator.api.http.query import boolean, executor_id
 from coordinator.api.schemas.data_plane import (
     AcksRequest,
     AssignmentRecord,
@@ -40,10 +43,10 @@ from coordinator.core.model.types import (
 )
 from coordinator.core.rules.retirement import is_kept
 from coordinator.core.state.assignments import release_cause
-from coordinator.core.state.namespace import ExecutorView, NamespaceState
+from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.failures.last_errors import ERROR_CHARS_MAX, one_line
 from coordinator.core.tracking.heartbeat import ERROR_CAUSES, Heartbeat
-from coordinator.leader.heartbeats import ConfirmedTerm, HeartbeatResult
+from coordinator.leader.heartbeats import ConfirmedTerm
 from coordinator.store.watches import DELTA
 
 _WRONG_HOST: Final = "the token is limited to executors on other hosts"
@@ -81,19 +84,23 @@ def heartbeat(ctx: BaseContext) -> Result:
     app, name, confirmed = ctx.app, ctx.namespace_name, ctx.confirmed
     if confirmed is None:
         raise TypeError("the heartbeat route must require the leader")
-    if app.leader.heartbeats.can_skip_list(name, ctx.path["executor"], ctx.received_at, confirmed):
-        result = _renew_without_list(ctx, confirmed)
-        if result is not None:
-            return Reply(_heartbeat_response(app, result))
+    heartbeats = app.leader.heartbeats
+    may_have_list = b"shards" in ctx.payload  # both JSON and MessagePack spell out field names
+    if may_have_list and heartbeats.can_skip_list(
+        name, ctx.path["executor"], ctx.received_at, confirmed
+    ):
+        response = _renew_without_list(ctx, confirmed)
+        if response is not None:
+            return Reply(response)
     body: HeartbeatRequest = ctx.decode_body()
     report = _authorized_heartbeat(ctx, body)
     if body.failing:
         fences = ((key, f.fence_epoch, "") for key, f in body.failing.items() if f.fence_epoch)
         app.leader.shard_reports.record_fences(name, fences)
-    result = app.leader.heartbeats.try_heartbeat(name, report, confirmed)
+    result = heartbeats.try_heartbeat(name, report, confirmed)
     if result is None:
         return Defer(partial(_commit_heartbeat, report, confirmed))
-    return Reply(_heartbeat_response(app, result))
+    return Reply(heartbeat_response(app.cluster_id, report, result))
 
 
 class _UndecodedShards(HeartbeatRequest, frozen=True, kw_only=True):
@@ -107,14 +114,15 @@ _decode_without_list: Final = make_decoder(
 )
 
 
-def _renew_without_list(ctx: BaseContext, confirmed: ConfirmedTerm) -> HeartbeatResult | None:
+def _renew_without_list(ctx: BaseContext, confirmed: ConfirmedTerm) -> HeartbeatResponse | None:
     """Renew a lease cheaply. Return None if the heartbeat needs the usual handling."""
     body: HeartbeatRequest = _decode_without_list(ctx.headers, ctx.payload)
     if not body.shards or body.joining:
         return None
     report = _authorized_heartbeat(ctx, replace(body, shards=None))
     report.is_list_unread = True
-    return ctx.app.leader.heartbeats.try_heartbeat(ctx.namespace_name, report, confirmed)
+    result = ctx.app.leader.heartbeats.try_heartbeat(ctx.namespace_name, report, confirmed)
+    return None if result is None else heartbeat_response(ctx.app.cluster_id, report, result)
 
 
 async def _commit_heartbeat(
@@ -124,7 +132,7 @@ async def _commit_heartbeat(
     result = await ctx.app.leader.heartbeats.heartbeat(ctx.namespace_name, report, confirmed)
     if isinstance(result, Refused):
         raise refused(result)
-    return ctx.respond(_heartbeat_response(ctx.app, result))
+    return ctx.respond(heartbeat_response(ctx.app.cluster_id, report, result))
 
 
 def batch_delay_s(app: AppContext, path: Mapping[str, str]) -> float | None:
@@ -144,45 +152,68 @@ def batch_delay_s(app: AppContext, path: Mapping[str, str]) -> float | None:
 
 def _authorized_heartbeat(ctx: BaseContext, body: HeartbeatRequest) -> Heartbeat:
     """Check a body against the caller's token, and convert it."""
-    app, executor = ctx.app, ctx.executor
-    _check_token_limits(app, ctx.caller, ctx.namespace_name, executor, body)
+    app, caller, executor = ctx.app, ctx.caller, ctx.path["executor"]
+    state = app.store.state.namespaces.get(ctx.path["namespace"])
+    record = None if state is None else state.executors.get(executor)
+    if record is None:
+        executor_id(executor)
+    capacity = 1.0 if body.capacity is UNSET else body.capacity
+    if capacity > caller.capacity_max:
+        raise ApiError(
+            "forbidden", f"the token is limited to a capacity of {caller.capacity_max:g}"
+        )
+    if caller.hosts:
+        _check_token_hosts(caller, state, executor, body.host)
     if body.shards:
         _check_keys("shards", body.shards)
     if body.last_held:
         _check_keys("last_held", body.last_held)
-    return Heartbeat(
+    # CPython passes more than 15 keywords through a dict, which takes twice as long as this.
+    report = Heartbeat(
         executor=executor,
         incarnation=body.incarnation,
         sequence=body.sequence,
         joining=body.joining,
-        profile=_profile(body),
+        profile=_profile(body, capacity, None if record is None else record.profile),
         shards=body.shards,
-        starting=body.shards.keys() & body.starting if body.starting and body.shards else (),
-        failing=body.failing,
-        stopping=body.stopping,
-        connected=body.shards.keys() & body.connected if body.connected and body.shards else (),
-        busy=body.busy,
-        waiting={key: _work(work) for key, work in body.waiting.items()},
-        other_work=None if body.other_work is None else _work(body.other_work),
-        interrupted=body.interrupted,
-        traffic=None if body.traffic is None else _traffic(body.traffic),
-        warning=body.warning and one_line(body.warning, ERROR_CHARS_MAX),
-        notice=body.notice and one_line(body.notice, ERROR_CHARS_MAX),
-        runs_tasks=body.runs_tasks,
-        jobs=body.jobs,
-        wants_probe=body.wants_probe,
-        job_ages=body.job_ages,
-        child_errors=body.child_errors,
-        memory=body.memory,
-        key_list=body.key_list,
-        declares_capacity=body.capacity is not UNSET,
-        process=body.process,
-        predecessor_dead=body.predecessor_dead,
-        last_held=body.last_held,
-        lease_s=body.lease_ttl_s or 0.0,
         received_at=ctx.received_at,
         at_ms=app.clock.wall_ms(),
     )
+    _copy_optional_fields(body, report)
+    return report
+
+
+def _copy_optional_fields(body: HeartbeatRequest, report: Heartbeat) -> None:
+    report.failing = body.failing
+    report.stopping = body.stopping
+    report.busy = body.busy
+    report.interrupted = body.interrupted
+    report.runs_tasks = body.runs_tasks
+    report.jobs = body.jobs
+    report.wants_probe = body.wants_probe
+    report.job_ages = body.job_ages
+    report.child_errors = body.child_errors
+    report.memory = body.memory
+    report.key_list = body.key_list
+    report.declares_capacity = body.capacity is not UNSET
+    report.process = body.process
+    report.predecessor_dead = body.predecessor_dead
+    report.last_held = body.last_held
+    report.lease_s = body.lease_ttl_s or 0.0
+    if body.starting and body.shards:
+        report.starting = body.shards.keys() & body.starting
+    if body.connected and body.shards:
+        report.connected = body.shards.keys() & body.connected
+    if body.waiting:
+        report.waiting = {key: _work(work) for key, work in body.waiting.items()}
+    if body.other_work is not None:
+        report.other_work = _work(body.other_work)
+    if body.traffic is not None:
+        report.traffic = _traffic(body.traffic)
+    if body.warning:
+        report.warning = one_line(body.warning, ERROR_CHARS_MAX)
+    if body.notice:
+        report.notice = one_line(body.notice, ERROR_CHARS_MAX)
 
 
 def _work(work: RunningWork) -> RunningWork:
@@ -197,55 +228,13 @@ def _traffic(report: TrafficReport) -> TrafficReport:
     return replace(report, errors=errors, store_error=one_line(report.store_error, ERROR_CHARS_MAX))
 
 
-def _heartbeat_response(app: AppContext, result: HeartbeatResult) -> HeartbeatResponse:
-    return HeartbeatResponse(
-        lease_ttl_s=result.lease_ttl_s,
-        heartbeat_interval_s=result.heartbeat_interval_s,
-        status=cast("ExecutorView", result.status),
-        cursor=f"{app.cluster_id}:{result.revision}",
-        term=result.term,
-        on_lease_loss=result.on_lease_loss,
-        not_renewed=result.not_renewed,
-        accepts_starting=True,
-        accepts_waiting=True,
-        accepts_traffic=True,
-        accepts_failing=True,
-        accepts_store=True,
-        accepts_notice=True,
-        accepts_extensions=True,
-        accepts_jobs=True,
-        wants_cpu_loads=result.wants_cpu_loads or UNSET,
-        idle_shard_ttl_s=result.idle_shard_ttl_s or UNSET,
-        report_interval_s=result.report_interval_s,
-        release_timeout_s=result.release_timeout_s,
-        can_hand_off=UNSET if result.can_hand_off else False,
-        listed_elsewhere=result.listed_elsewhere or UNSET,
-        report_starts=result.report_starts or UNSET,
-        is_cut_off=result.is_cut_off or UNSET,
-        give_up=[*starmap(ClaimRecord, result.give_up)] if result.give_up else UNSET,
-        has_job_runs=result.has_job_runs or UNSET,
-        follows_crash=result.follows_crash or UNSET,
-        regressions=result.regressions or UNSET,
-        backoff=result.backoff or UNSET,
-        is_outage=result.is_outage or UNSET,
-    )
-
-
-def _check_token_limits(
-    app: AppContext, caller: Caller, namespace: str, executor: str, body: HeartbeatRequest
+def _check_token_hosts(
+    caller: Caller, state: NamespaceState | None, executor: str, host: str
 ) -> None:
-    """Enforce the token's capacity and host limits.
-
-    The host limit covers both the reported host and the one that the executor is registered on.
-    """
-    hosts, capacity_max = caller.hosts, caller.capacity_max
-    if _capacity(body) > capacity_max:
-        raise ApiError("forbidden", f"the token is limited to a capacity of {capacity_max:g}")
-    if not hosts:
-        return
-    state = app.store.state.namespaces.get(namespace)
+    """The limit covers both the reported host and the one that the executor is registered on."""
+    hosts = caller.hosts
     old_host = None if state is None else _host_of(state, executor)
-    if not hosts.admits(body.host) or (old_host is not None and not hosts.admits(old_host)):
+    if not hosts.admits(host) or (old_host is not None and not hosts.admits(old_host)):
         raise ApiError("forbidden", _WRONG_HOST)
 
 
@@ -272,31 +261,39 @@ def check_host_scope(
         raise ApiError("forbidden", _WRONG_HOST)
 
 
-def _capacity(body: HeartbeatRequest) -> float:
-    return 1.0 if body.capacity is UNSET else body.capacity
+_PROFILE_FIELDS: Final = [field.name for field in fields(ExecutorProfile)]
+_profile_values: Final = attrgetter(*_PROFILE_FIELDS)
 
 
-def _profile(body: HeartbeatRequest) -> ExecutorProfile:
-    is_leaving = body.status is ExecutorStatus.LEAVING
+def _profile(
+    body: HeartbeatRequest, capacity: float, registered: ExecutorProfile | None
+) -> ExecutorProfile:
+    """Return the body's profile. It rarely changes, and is faster to compare than to create."""
+    # This field is ignored unless the executor is leaving. Rejecting the heartbeat instead would
+    # cost the lease.
+    back_within_s = 0.0
+    if body.back_within_s and body.status is ExecutorStatus.LEAVING:
+        back_within_s = body.back_within_s
+    values: tuple[Any, ...] = (  # in the order of `_PROFILE_FIELDS`
+        body.host,
+        body.address,
+        body.zone,
+        max(capacity, CAPACITY_MIN),
+        body.version,
+        tuple(sorted(body.labels.items())) if body.labels else (),
+        body.status,
+        back_within_s,
+        body.max_shards,
+        body.max_memory,
+    )
+    if registered is not None and values == _profile_values(registered):
+        return registered
     for name, value in body.labels.items():
         if len(name.encode()) > LABEL_NAME_BYTES_MAX:
             raise invalid("labels", f"a name has more than {LABEL_NAME_BYTES_MAX} bytes")
         if len(value.encode()) > LABEL_VALUE_BYTES_MAX:
             raise invalid(f"labels.{name}", f"has more than {LABEL_VALUE_BYTES_MAX} bytes")
-    return ExecutorProfile(
-        host=body.host,
-        address=body.address,
-        zone=body.zone,
-        capacity=max(_capacity(body), CAPACITY_MIN),
-        version=body.version,
-        labels=tuple(sorted(body.labels.items())) if body.labels else (),
-        status=body.status,
-        max_shards=body.max_shards,
-        max_memory=body.max_memory,
-        # This field is ignored unless the executor is leaving. Rejecting the heartbeat instead
-        # would cost the lease.
-        back_within_s=(body.back_within_s or 0.0) if is_leaving else 0.0,
-    )
+    return ExecutorProfile(**dict(zip(_PROFILE_FIELDS, values, strict=True)))
 
 
 def _check_keys(field: str, keys: Collection[str]) -> None:

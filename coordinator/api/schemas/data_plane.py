@@ -123,7 +123,7 @@ class ClaimRecord(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
     epoch: Epoch  #: The epoch from the assignment.
 
 
-class HeartbeatResponse(Struct, frozen=True, kw_only=True):
+class HeartbeatResponse(Struct, kw_only=True):
     """A renewed lease. A majority confirmed the leader after the heartbeat arrived."""
 
     lease_ttl_s: float  #: Length of the lease in seconds, counted from sending the heartbeat.

@@ -10,7 +10,6 @@ import logging
 import re
 import time
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
 from email.utils import formatdate
 from functools import lru_cache
 from http import HTTPStatus
@@ -18,6 +17,7 @@ from typing import Final, Protocol
 
 from aiohttp import EMPTY_PAYLOAD, HttpVersion11, hdrs
 from aiohttp.http import SERVER_SOFTWARE, RawRequestMessage
+from msgspec import Struct
 
 from coordinator.api.dispatch.context import NO_QUERY, AppContext, BaseContext
 from coordinator.api.dispatch.parameters import wants_linearizable
@@ -71,8 +71,7 @@ class Subscription(Protocol):
         """Cancel the callback."""
 
 
-@dataclass(slots=True)
-class PendingRequest:
+class PendingRequest(Struct):
     """A request that is waiting for a leadership confirmation, the leader or a change.
 
     The callback must not refer to this object: a reference cycle would keep the body in memory

@@ -10,6 +10,7 @@ from typing import Final, Self
 
 from aiohttp import StreamReader
 from aiohttp.http import RawRequestMessage
+from msgspec import Struct
 
 HEADER_BYTES_MAX: Final = 2 << 10
 """The largest header cached per connection. The kit's are about 300 bytes."""
@@ -18,8 +19,7 @@ READ_BYTES_MAX: Final = 64 << 10
 _LENGTH: Final = b"\r\ncontent-length: "
 
 
-@dataclass(slots=True)
-class RepeatedRequest:
+class RepeatedRequest(Struct, frozen=True, gc=False):
     """A request that skipped the parser. It stands in for the body's `StreamReader`."""
 
     data: bytes

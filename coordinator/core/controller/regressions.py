@@ -15,8 +15,9 @@ def count_regressions(namespace: NamespaceState, soft: SoftState, executor: str)
     Those that were taken from it count as at most half of an average executor's shards. After a
     repair it gets other shards, which must be able to outnumber them.
     """
-    taken = soft.failures.first_failed_on.get(executor, ())
-    count = min(len(taken), ceil(len(namespace.shards) / len(namespace.executors) / 2))
+    count = 0
+    if taken := soft.failures.first_failed_on.get(executor):
+        count = min(len(taken), ceil(len(namespace.shards) / len(namespace.executors) / 2))
     for key, series in soft.tasks.of_executor(executor).items():
         has_only_failed = series.needs_success and not series.has_worked
         if series.signal is Signal.TASK or has_only_failed:
@@ -26,14 +27,13 @@ def count_regressions(namespace: NamespaceState, soft: SoftState, executor: str)
 
 def _count_failed_jobs(soft: SoftState, executor: str) -> int:
     """A job counts only if the executor may be at fault: not for a few shards, or in an outage."""
-    tracker = soft.job_failures
-    counts = (
-        status.regressed
-        for job, status in tracker.of_executor(executor).items()
-        if status.has_regressed and job not in tracker.outages
-    )
-    moved = sum(one.is_regression for one in tracker.awaited_from(executor))
-    return max(counts, default=0) + moved
+    tracker, count = soft.job_failures, 0
+    for job, status in tracker.of_executor(executor).items():
+        if status.regressed > count and status.has_regressed and job not in tracker.outages:
+            count = status.regressed
+    if tracker.moved:
+        count += sum(one.is_regression for one in tracker.awaited_from(executor))
+    return count
 
 
 def backoff_cause(soft: SoftState, executor: str) -> Fault | None:

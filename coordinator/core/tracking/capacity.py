@@ -66,16 +66,20 @@ def _seems_full(
     if soft.loads.is_saturated(executor):
         return True
     recent = soft.loads.recent(executor)
-    if recent is None or not namespace.owned(executor):
+    if recent is None:
         return False
-    full_load = _full_load(namespace, namespace.executors[executor].profile.capacity)
-    is_at_capacity = max(recent.total, latest) >= FULL_RATIO * full_load
-    return is_at_capacity and has_known_capacity(namespace, soft, executor)
+    capacity, load = namespace.executors[executor].profile.capacity, max(recent.total, latest)
+    return (
+        load >= FULL_RATIO * _full_load(namespace, capacity)
+        and bool(namespace.owned(executor))
+        and has_known_capacity(namespace, soft, executor)
+    )
 
 
 def _full_load(namespace: NamespaceState, capacity: float) -> float:
     """A high mark above 1 says that executors can take more than their capacity."""
-    return capacity * max(1.0, namespace.info.policy.balancer.high_mark or 0.0)
+    high_mark = namespace.info.policy.balancer.high_mark
+    return capacity if high_mark is None else capacity * max(1.0, high_mark)
 
 
 def record_utilisation(namespace: NamespaceState, soft: SoftState, heartbeat: Heartbeat) -> None:
@@ -84,7 +88,7 @@ def record_utilisation(namespace: NamespaceState, soft: SoftState, heartbeat: He
     usage = _measured_usage(namespace, soft, heartbeat)
     if usage is None:
         used = 1.0 if _seems_full(namespace, soft, name, soft.loads.latest(name)) else 0.0
-        usage = Usage(used, backlog=0.0, pause_s=None, shards=len(namespace.owned(name)))
+        usage = Usage(used, 0.0, None, len(namespace.owned(name)))
     interval_s = namespace.info.policy.heartbeat_interval_s
     soft.overloads.observe(name, usage, heartbeat.received_at, interval_s)
 

@@ -1,9 +1,10 @@
 """A heartbeat as the core sees it, and the results of validating one."""
 
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Final
+
+from msgspec import Struct
 
 from coordinator.core.commands import Refused
 from coordinator.core.model.reports import (
@@ -33,8 +34,7 @@ ERROR_CAUSES: Final = (
 )
 
 
-@dataclass(slots=True, kw_only=True)  # frozen is four times slower to create
-class Heartbeat:
+class Heartbeat(Struct, kw_only=True):
     """One heartbeat. `shards` maps the keys held to epoch and load."""
 
     executor: str
@@ -53,7 +53,7 @@ class Heartbeat:
     """Keys in `shards` that have open connections. Older kits report none."""
     busy: Collection[str] = ()
     """Keys that have long-running work. Balancing does not move them."""
-    waiting: Mapping[str, RunningWork] = field(default_factory=dict)
+    waiting: Mapping[str, RunningWork] = {}
     """The work that each shard's stop waits for."""
     other_work: RunningWork | None = None
     """Work that belongs to no shard; None if the executor never has any."""
@@ -65,14 +65,14 @@ class Heartbeat:
     """A problem of the executor that needs an operator."""
     notice: str = ""
     """Something that an operator should know, although nothing fails."""
-    job_ages: Mapping[str, float] = field(default_factory=dict)
+    job_ages: Mapping[str, float] = {}
     """By key, the seconds that the shard's oldest work has run."""
-    child_errors: Mapping[str, str] = field(default_factory=dict)
+    child_errors: Mapping[str, str] = {}
     """By key, an error in background work beside which the shard keeps running."""
     memory: Mapping[str, int] | None = None
     """The memory of the shards that report it, by key."""
     key_list: KeyListRecord | None = None
-    jobs: Mapping[str, JobReport] = field(default_factory=dict)
+    jobs: Mapping[str, JobReport] = {}
     """Every scheduled job of the executor, by name. Kits before 0.8.0 report none."""
     wants_probe: bool = False
     """Whether its readiness check needs a shard, because the process before it has crashed."""
@@ -81,7 +81,7 @@ class Heartbeat:
     """Whether the heartbeat named `capacity`; otherwise the profile holds the default."""
     process: ProcessSignals | None = None
     predecessor_dead: str = ""
-    last_held: Mapping[str, int] = field(default_factory=dict)
+    last_held: Mapping[str, int] = {}
     """Epochs of the shards stopped after a lost lease. They are claims during a claim window."""
     lease_s: float = 0.0
     """The length of the executor's last lease; 0 if it never had one."""

@@ -32,7 +32,8 @@ def can_list_wait(namespace: NamespaceState, soft: SoftState, executor: str, now
 def validate_heartbeat(namespace: NamespaceState, soft: SoftState, heartbeat: Heartbeat) -> Verdict:
     """Whether a heartbeat can be acknowledged, and if not, what must happen first."""
     record = namespace.executors.get(heartbeat.executor)
-    over = namespace.closed.get((heartbeat.executor, heartbeat.incarnation))
+    name = (heartbeat.executor, heartbeat.incarnation)
+    over = namespace.closed.get(name)
     if over is not None:
         return incarnation_closed(heartbeat.executor, heartbeat.incarnation, over)
     error = epoch_error(namespace, heartbeat)
@@ -44,20 +45,19 @@ def validate_heartbeat(namespace: NamespaceState, soft: SoftState, heartbeat: He
         return incarnation_closed(heartbeat.executor, heartbeat.incarnation, CloseCause.EVICTED)
     if soft.leases.is_closing(heartbeat.executor, heartbeat.incarnation):
         return RequiredAction.WAIT
-    seen = soft.reports.sequences.get((heartbeat.executor, heartbeat.incarnation))
+    seen = soft.reports.sequences.get(name)
     if seen is not None and heartbeat.sequence < seen:
         return Refused(
             Reason.STALE_SEQUENCE, f"sequence {heartbeat.sequence} after {seen} was seen"
         )
-    window, omits_list = (
-        namespace.info.window,
-        heartbeat.shards is None and not heartbeat.joining,
-    )
+    window = namespace.info.window
+    omits_list = heartbeat.shards is None and not heartbeat.joining
     if window and omits_list and (window.needs_seal or soft.reports.lacks_shard_list(heartbeat)):
         return Refused(
             Reason.RECOVERING, "namespace is recovering; include `shards` in the heartbeat"
         )
-    if record.profile != heartbeat.profile or record.silence is not None:
+    has_changed = record.profile is not heartbeat.profile and record.profile != heartbeat.profile
+    if has_changed or record.silence is not None:
         return RequiredAction.UPDATE
     return soft.claims.required_action(namespace, heartbeat)
 
@@ -81,16 +81,17 @@ def _validate_unknown(namespace: NamespaceState, soft: SoftState, heartbeat: Hea
 
 def record_heartbeat(namespace: NamespaceState, soft: SoftState, heartbeat: Heartbeat) -> bool:
     """Renew the lease and record the report. Return False if renewal is blocked."""
-    name = (heartbeat.executor, heartbeat.incarnation)
-    ttl_s = namespace.info.policy.lease_ttl_s
-    if not soft.leases.renew(*name, ttl_s, heartbeat.received_at):
+    name, ttl_s = heartbeat.executor, namespace.info.policy.lease_ttl_s
+    if not soft.leases.renew(name, heartbeat.incarnation, ttl_s, heartbeat.received_at):
         return False
     soft.arrival.observe(namespace, heartbeat.received_at)
     if namespace.info.window is not None:
         soft.claims.record_report(namespace, heartbeat)
-    if not heartbeat.is_list_unread:
+    if heartbeat.shards is not None:
         _record_starts(namespace, soft, heartbeat)
         _record_tasks(namespace, soft, heartbeat)
+    elif name not in soft.reports.listing and not heartbeat.is_list_unread:
+        _record_starts(namespace, soft, heartbeat)  # no list will ever confirm them
     if heartbeat.jobs:
         soft.job_failures.record(namespace, heartbeat)
     soft.jobs.record_reports(heartbeat)
@@ -103,7 +104,7 @@ def record_heartbeat(namespace: NamespaceState, soft: SoftState, heartbeat: Hear
         soft.forgive(key, heartbeat.received_at)
     soft.stats.interrupted_total += heartbeat.interrupted
     if heartbeat.memory:
-        soft.limits.record_memory(namespace, heartbeat.executor, heartbeat.memory)
+        soft.limits.record_memory(namespace, name, heartbeat.memory)
     return True
 
 
@@ -111,22 +112,23 @@ def _record_starts(namespace: NamespaceState, soft: SoftState, heartbeat: Heartb
     soft.unstarted.record(namespace, heartbeat)
     if heartbeat.executor not in soft.reports.keys:
         soft.starts.adopt(namespace, heartbeat)
-    if heartbeat.shards is not None or heartbeat.executor not in soft.reports.listing:
-        started = soft.starts.confirm(heartbeat)
-        if soft.balancer.pace is not None:
-            soft.balancer.pace.record_heartbeat(heartbeat, started)
+    started = soft.starts.confirm(heartbeat)
+    if soft.balancer.pace is not None:
+        soft.balancer.pace.record_heartbeat(heartbeat, started)
     soft.failures.record_started(soft.unstarted.started_epoch(heartbeat.executor))
 
 
 def _record_tasks(namespace: NamespaceState, soft: SoftState, heartbeat: Heartbeat) -> None:
     name = heartbeat.executor
-    if heartbeat.failing is None or heartbeat.shards is None or name not in soft.unstarted:
+    if heartbeat.failing is None or name not in soft.unstarted:
         return
     started = len(namespace.owned(name)) - soft.unstarted.count(namespace, name)
     soft.tasks.record(namespace, heartbeat, started)
     scheduled = soft.tasks.scheduled.get(name, {})
     if heartbeat.runs_tasks and not heartbeat.jobs:
         soft.job_failures.record_unnamed(namespace, heartbeat, scheduled, started)
+    if not heartbeat.failing:
+        return
     for key, series in (soft.tasks.down(namespace, name) | scheduled).items():
         at_ms = heartbeat.at_ms - round(1000 * (heartbeat.received_at - series.last_at))
         soft.errors.record(key, heartbeat.executor, heartbeat.failing[key].error, max(0, at_ms))

@@ -328,9 +328,9 @@ async def test_reads_at_different_times_move_nothing(offset_s):
 @pytest.mark.parametrize("rows", [set("abcde"), set("a")], ids=["alone", "beside a hold"])
 async def test_a_lookup_does_not_run_a_removed_key(monkeypatch, rows, is_node_old):
     if is_node_old:
-        respond = handlers._heartbeat_response
+        respond = handlers.heartbeat_response
         monkeypatch.setattr(
-            handlers, "_heartbeat_response", lambda *a: replace(respond(*a), accepts_notice=False)
+            handlers, "heartbeat_response", lambda *a: replace(respond(*a), accepts_notice=False)
         )
     table = Table(SIX)
     async with LocalCluster() as cluster, cluster.router() as router:

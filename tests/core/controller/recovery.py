@@ -4,7 +4,7 @@
 every shard runs and no handoff is open.
 """
 
-from dataclasses import replace
+from msgspec import structs
 
 from coordinator.core.model.types import NamespaceKind
 from coordinator.core.tracking.heartbeat import Heartbeat
@@ -39,4 +39,4 @@ def heartbeat_with_report(executor: str = "e1", **changes: object) -> Heartbeat:
     Its wall time is a realistic one, because that limits the epochs that it may claim.
     """
     fields = {"shards": {}, "at_ms": AT_MS} | changes
-    return replace(build_heartbeat(executor), **fields)  # type: ignore[arg-type]
+    return structs.replace(build_heartbeat(executor), **fields)

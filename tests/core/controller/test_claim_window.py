@@ -17,6 +17,7 @@ Heartbeats are by default from e1-1, the first incarnation of e1. They are not f
 from dataclasses import replace
 
 import pytest
+from msgspec import structs
 
 from coordinator.core import commands
 from coordinator.core.commands import Reason
@@ -133,7 +134,7 @@ def test_a_longer_previous_lease_is_committed_before_the_response() -> None:
     assert window_ends_at(namespace, soft, NOW) == pytest.approx(NOW + 60.6)  # plus 1 %
     # After the window, reported leases no longer matter.
     close_claim_window(state)
-    assert validate_heartbeat(namespace, soft, replace(heartbeat, lease_s=90.0)) is None
+    assert validate_heartbeat(namespace, soft, structs.replace(heartbeat, lease_s=90.0)) is None
 
 
 @pytest.mark.parametrize(

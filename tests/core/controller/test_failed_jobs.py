@@ -8,6 +8,7 @@ from dataclasses import replace
 from statistics import median_high
 
 import pytest
+from msgspec import structs
 
 from coordinator.core.controller.health import backed_off
 from coordinator.core.health.jobs import FailedJob, JobStatus, is_outage
@@ -80,7 +81,7 @@ class JobWorld(World):
         )
         jobs = dict.fromkeys(self.job_names(name), report)
         jobs["poll"] = JobReport(shards=report.shards, worked_s=0.0)
-        return replace(
+        return structs.replace(
             super()._next_heartbeat(executor),
             failing=failing,
             runs_tasks=True,

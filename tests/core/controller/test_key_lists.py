@@ -31,7 +31,7 @@ class ListWorld(World):
         )
         if executor.name in self.unread:
             report = KeyListRecord("", is_stale=True)
-        return replace(super()._next_heartbeat(executor), key_list=report)
+        return structs.replace(super()._next_heartbeat(executor), key_list=report)
 
     def heartbeat_of(self, name):
         return self._next_heartbeat(self.executors[name])

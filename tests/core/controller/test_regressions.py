@@ -1,8 +1,7 @@
 """Which failures the leader counts against an executor's readiness."""
 
-from dataclasses import replace
-
 import pytest
+from msgspec import structs
 
 from coordinator.core.controller.regressions import backoff_cause, count_regressions
 from coordinator.core.health.exclusions import Fault
@@ -90,7 +89,9 @@ def test_standbys_that_ask_for_a_probe_get_the_only_shard_in_turn():
         sorted(world.executors.keys() - world.owners.values()),
         world._next_heartbeat,
     )
-    world._next_heartbeat = lambda one: replace(heartbeat(one), wants_probe=one.name in asking)
+    world._next_heartbeat = lambda one: structs.replace(
+        heartbeat(one), wants_probe=one.name in asking
+    )
     while asking:
         since = world.now
         assert [move.target for move in world.run_for(60).started_handoffs(since)] == [

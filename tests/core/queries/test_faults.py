@@ -3,6 +3,7 @@
 from dataclasses import replace
 
 import pytest
+from msgspec import structs
 
 from coordinator.core import commands
 from coordinator.core.model.events import StopFailure
@@ -30,7 +31,7 @@ def notice(world: World, name: str) -> str:
 
 
 def send_heartbeat(world: World, executor: str, **fields) -> None:
-    heartbeat = replace(world._next_heartbeat(world.executors[executor]), **fields)
+    heartbeat = structs.replace(world._next_heartbeat(world.executors[executor]), **fields)
     record_heartbeat(world.namespace, world.soft_state, heartbeat)
 
 

@@ -15,6 +15,7 @@ of e1 are e1-1, e1-2 and so on.
 from dataclasses import replace
 
 import pytest
+from msgspec import structs
 
 from coordinator.core import commands
 from coordinator.core.controller.controller import Controller
@@ -74,7 +75,7 @@ def heartbeat_of_e1(state, **changes):
         received_at=1.0,
         at_ms=WALL_MS,
     )
-    return replace(usual, **changes)
+    return structs.replace(usual, **changes)
 
 
 def test_a_node_holds_without_a_time_limit_until_it_knows_whether_its_peers_restarted_too():
@@ -217,7 +218,7 @@ def test_an_epoch_above_the_owners_is_evidence_on_a_node_that_caught_up_late():
     apply_ok(state, cmd.join("e1", incarnation="e1-2", predecessor_dead="e1-1"))
     guard.begin(state, now=0.0)
     assert not guard.check_heartbeat(
-        namespace_of(state), replace(lost_epoch_report, incarnation="e1-2")
+        namespace_of(state), structs.replace(lost_epoch_report, incarnation="e1-2")
     )
 
 

@@ -91,8 +91,8 @@ RULES: Final[Mapping[str, Rule]] = {
     ),
     "not-renewed": Rule(
         "heartbeat responses name the shards whose lease is no longer renewed",
-        owner=heartbeats,
-        attribute="_heartbeat_result",
+        owner=heartbeats.Heartbeats,
+        attribute="_result",
         build_unsafe=unsafe.renew_every_shard,
     ),
     "closing-unanswered": Rule(

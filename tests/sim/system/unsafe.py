@@ -8,6 +8,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from msgspec import structs
+
 from coordinator.consensus import ConsensusNode
 from coordinator.consensus.raft.confirmations import Confirmation, ConfirmationCallback
 from coordinator.core.commands import JoinExecutor
@@ -75,7 +77,7 @@ def treat_overdue_stops_as_finished(original: Any) -> Any:
 
 def renew_every_shard(original: Any) -> Any:
     """Empty the list in heartbeat responses of the shards whose lease is not extended."""
-    return lambda *args: original(*args)._replace(not_renewed=())
+    return lambda *args: structs.replace(original(*args), not_renewed=())
 
 
 def keep_renewing_while_closing(_original: Any) -> Any:

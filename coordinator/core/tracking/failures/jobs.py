@@ -79,7 +79,7 @@ class JobFailureTracker:
     def _replace(self, heartbeat: Heartbeat, jobs: dict[str, JobStatus]) -> None:
         before = self.of_executor(heartbeat.executor)
         for job, status in jobs.items():
-            if status.is_unsteady(heartbeat.received_at):
+            if status.failures and status.is_unsteady(heartbeat.received_at):
                 status.unsteady_at = heartbeat.received_at
             elif job in before:
                 status.unsteady_at = before[job].unsteady_at

@@ -140,9 +140,12 @@ class TaskFailureTracker:
             (Signal.TASK, down, working, running - working),
             (Signal.INTERRUPTION, repeated, started - len(reported), 0),
         ):
-            seen = Evidence(len(failing), max(0, working_count), unproven=unproven)
-            if seen.works:
-                seen = seen._replace(works_since=min(now, evidence.get(signal, seen).works_since))
+            works_since = min(now, evidence[signal].works_since) if signal in evidence else now
+            seen = Evidence(
+                len(failing), max(0, working_count), works_since=works_since, unproven=unproven
+            )
+            if not seen.works:
+                seen = seen._replace(works_since=inf)
             if failing:
                 # A few older failures must not make a new fault look old, even while the other
                 # tasks have failed only once.

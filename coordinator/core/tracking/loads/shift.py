@@ -3,6 +3,7 @@
 from array import array
 from collections.abc import Sequence
 from dataclasses import dataclass
+from struct import pack
 from typing import Final
 
 SHIFT_RATIO: Final = 0.1
@@ -46,7 +47,8 @@ class LoadShift:
         self.sampled_s = min(self.sampled_s + window_s, SAMPLE_S)
         weight = min(1.0, window_s / self.sampled_s)
         pairs = zip(self._loads, loads, strict=True)
-        self._loads = array("d", [mean + weight * (load - mean) for mean, load in pairs])
+        means = [mean + weight * (load - mean) for mean, load in pairs]
+        self._loads = array("d", pack(f"{len(means)}d", *means))  # faster than from the list
 
     def sample(self) -> dict[str, float]:
         """The fresh loads by key; empty if the smoothed loads are current."""

@@ -1,0 +1,73 @@
+"""Builds the response to an acknowledged heartbeat."""
+
+from itertools import starmap
+from typing import Final
+
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from coordinator.api.schemas.data_plane import ClaimRecord, HeartbeatResponse
+from coordinator.core.controller.key_lists import listed_elsewhere
+from coordinator.core.controller.regressions import backoff_cause, count_regressions
+from coordinator.core.model.types import ExecutorStatus
+from coordinator.core.tracking.heartbeat import Heartbeat
+from coordinator.core.tracking.in_flight import wants_start_reports
+from coordinator.leader.heartbeats import HeartbeatResult
+
+_FEATURES: Final = HeartbeatResponse(
+    lease_ttl_s=0.0,
+    heartbeat_interval_s=0.0,
+    status="active",
+    cursor="",
+    term=0,
+    accepts_starting=True,
+    accepts_waiting=True,
+    accepts_traffic=True,
+    accepts_failing=True,
+    accepts_store=True,
+    accepts_notice=True,
+    accepts_extensions=True,
+    accepts_jobs=True,
+)
+"""The heartbeat fields that this release accepts. Each response replaces the other values."""
+
+
+def heartbeat_response(
+    cluster_id: str, heartbeat: Heartbeat, result: HeartbeatResult
+) -> HeartbeatResponse:
+    """Build the response. Call it before the next `await`, which may change the result's state."""
+    state, soft = result.state, result.soft
+    name, policy = heartbeat.executor, state.info.policy
+    response = replace(
+        _FEATURES,
+        lease_ttl_s=policy.lease_ttl_s,
+        heartbeat_interval_s=policy.heartbeat_interval_s,
+        status=state.status_of(state.executors[name]),
+        cursor=f"{cluster_id}:{state.revision}",
+        term=result.term,
+        on_lease_loss=policy.on_lease_loss,
+        not_renewed=result.not_renewed,
+        wants_cpu_loads=soft.reports.wants_cpu_loads(name) or UNSET,
+        report_starts=wants_start_reports(state, soft, heartbeat) or UNSET,
+        idle_shard_ttl_s=policy.idle_shard_ttl_s or UNSET,
+        report_interval_s=soft.reports.interval_s(state, name),
+        release_timeout_s=policy.handoff.release_timeout_s,
+        regressions=count_regressions(state, soft, name) or UNSET,
+    )
+    if heartbeat.joining:
+        response.follows_crash = soft.crashes.has_crashed_early(state, name) or UNSET
+    is_leaving = heartbeat.profile.status is ExecutorStatus.LEAVING
+    if is_leaving and not any(map(state.accepts, state.executors.values())):
+        response.can_hand_off = False
+    if heartbeat.key_list is not None:
+        response.listed_elsewhere = listed_elsewhere(state, soft, heartbeat) or UNSET
+    if soft.jobs.runs.has_offers(state, name, heartbeat.received_at):
+        response.has_job_runs = True
+    if give_up := soft.tasks.to_give_up(name):
+        response.give_up = [*starmap(ClaimRecord, give_up)]
+    if any(soft.exclusions.rows.values()):
+        response.is_cut_off = name in soft.cut_off or UNSET
+        response.backoff = backoff_cause(soft, name) or UNSET
+    if soft.verdicts.outages:
+        response.is_outage = True
+    return response
