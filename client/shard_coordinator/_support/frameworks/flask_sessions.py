@@ -1,4 +1,21 @@
-"""Flask-SQLAlchemy's sessions: one per application context, or before version 3, per thread."""
+"""Shares a small pool of connections among the Flask-SQLAlchemy sessions of many shards.
+
+There is one session per application context, or before version 3, per thread. Its first query takes
+a connection, which it keeps until its transaction ends. Code that only reads has no reason to
+commit, so a few shards would hold the whole pool, and the others would never run.
+
+This module therefore *commits the user's session* at two moments: after a shard's start, and before
+a plain task waits while the pool is exhausted. Closing it or rolling it back would detach or expire
+the objects that it has loaded. It commits only if the user did not begin the transaction
+explicitly, no object has unsaved changes, and every statement was a read.
+
+SQLAlchemy does not tell whether a statement has written, so `ShardSession` classifies the SQL. A
+statement is a read if it returns rows, does not stream them, and does not match `_WRITES_OR_LOCKS`.
+A `SELECT` that calls a function which writes is thus taken for a read, and is committed.
+
+The other functions find the application's sessions and pools, and explain their misuse in the log.
+Flask and SQLAlchemy are optional, so they are looked up in `sys.modules` and never imported.
+"""
 
 import functools
 import logging
@@ -136,7 +153,7 @@ def watch_task_session(app: Any) -> None:
 
 
 def free_last_connection() -> None:
-    """Before a plain task waits: end a transaction that has only read, if the pool is exhausted.
+    """Before a plain task waits: commit a transaction that has only read, if the pool is exhausted.
 
     A task that only reads has no reason to commit, so it would keep its connection, and tenants
     beyond the pool's limit would never run. The task that takes the last connection always finds
@@ -169,7 +186,8 @@ class ShardSession:
         self._sessions: Final = sessions
         self._session: Final = sessions()
         self._events: Final = sys.modules["sqlalchemy.event"]
-        self._needs_transaction = self._is_suspended = False
+        self._needs_transaction = False  # whether it has run a statement that is not a read
+        self._is_suspended = False
         self._events.listen(self._session, "after_begin", self._watch)
         self._events.listen(self._session, "after_transaction_end", self._note_end)
 
@@ -186,7 +204,7 @@ class ShardSession:
             self._needs_transaction = False
 
     def end_reading(self) -> bool:
-        """End an implicit transaction that has only read. Return whether there was one."""
+        """Commit an implicit transaction that has only read. Return whether there was one."""
         if not self._has_only_read():
             return False
         session = self._session
