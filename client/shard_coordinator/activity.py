@@ -10,7 +10,7 @@ import threading
 import weakref
 from collections.abc import Callable, Iterable
 from functools import partial
-from typing import Any, Final, cast
+from typing import Any, Final
 
 from shard_coordinator._support.alarm import Alarm
 from shard_coordinator._support.green_threads import running_loop
@@ -42,6 +42,8 @@ class Use:
 
     is_counted = False
     """Whether it was counted as interrupted."""
+    scope: "ShardTaskScope | None" = None
+    """The run of the shard's task that it belongs to."""
     needs_task = False
     """Whether it may use the state of the shard's task, which a move then lets go on."""
 
@@ -86,6 +88,24 @@ class ShardTaskScope(abc.ABC):
     def is_ending(self) -> bool:
         """Whether the run was asked to end, or has ended."""
 
+    def of_caller(self) -> "ShardTaskScope | None":
+        """Return this run or an earlier one of its shard, if the running code belongs to it."""
+        if self.is_in_thread:  # the threads that it starts do not inherit its context
+            return self if current_task() is None else None
+        run: object = current_run.get()
+        if not isinstance(run, ShardTaskScope) or run.activity is not self.activity:
+            return None
+        # A pooled connection calls the next run's listeners in the context of the run before.
+        return run if run is self or run.owns_caller() else self
+
+    def must_return(self) -> bool:
+        """Whether the run's code sees `is_wanted_elsewhere`, even without `Activity.is_wanted`."""
+        return False
+
+    @abc.abstractmethod
+    def is_long(self, use: Use, age_s: float) -> bool:
+        """Whether balancing should not wait for this work of the run."""
+
     @abc.abstractmethod
     def admits(self, block: "Block") -> bool:
         """Whether a new block may begin, if the shard is owned."""
@@ -96,22 +116,6 @@ class ShardTaskScope(abc.ABC):
 
         Returns in a thread, and in the clean-up that follows the cancellation.
         """
-
-    @abc.abstractmethod
-    def note_refused_thread(self, block: "Block") -> None:
-        """Note that a thread is refused this block, even one without the run's context."""
-
-    @abc.abstractmethod
-    def note_stop_check(self) -> None:
-        """Note that the current task has read `is_wanted_elsewhere`."""
-
-    @abc.abstractmethod
-    def note_block_end(self, block: "Block", duration_s: float) -> None:
-        """Record a block that was admitted, and has ended."""
-
-    @abc.abstractmethod
-    def note_closed(self) -> None:
-        """Note that the time for new work is over."""
 
     @abc.abstractmethod
     def note_other_shard(self) -> None:
@@ -129,8 +133,21 @@ class ShardTaskScope(abc.ABC):
     def is_cleaning_up(self) -> bool:
         """Whether the current task was cancelled, or knows of the stop."""
 
-    @abc.abstractmethod
-    def set_stop_seen(self, *, is_seen: bool) -> None:
+    # Only a run that infers what its task means needs these.
+
+    def note_refused_thread(self, block: "Block") -> None:  # noqa: B027
+        """Note that a thread is refused this block, even one without the run's context."""
+
+    def note_stop_check(self) -> None:  # noqa: B027
+        """Note that the current task has read `is_wanted_elsewhere`."""
+
+    def note_block_end(self, block: "Block", duration_s: float) -> None:  # noqa: B027
+        """Record a block that was admitted, and has ended."""
+
+    def note_closed(self) -> None:  # noqa: B027
+        """Note that the time for new work is over."""
+
+    def set_stop_seen(self, *, is_seen: bool) -> None:  # noqa: B027
         """Note whether the current task knows of the stop."""
 
 
@@ -217,15 +234,7 @@ class Activity:
 
     def own_scope(self) -> ShardTaskScope | None:
         """Return the scope of the running code if it belongs to this shard's task."""
-        if self.scope is None:
-            return None
-        if self.scope.is_in_thread:  # the threads that it starts do not inherit its context
-            return self.scope if current_task() is None else None
-        run: object = current_run.get()
-        if not isinstance(run, ShardTaskScope) or run.activity is not self:
-            return None
-        # A pooled connection calls the next run's listeners in the context of the run before.
-        return run if run is self.scope or run.owns_caller() else self.scope
+        return None if self.scope is None else self.scope.of_caller()
 
     def note_stop_seen(self) -> None:
         """Tell the shard's task, if that is the running code, that it has learned of a stop."""
@@ -292,10 +301,6 @@ class Activity:
         finally:
             self.unwatch(alarm.wake)
             alarm.set(math.inf)
-
-    async def wait_until_wanted(self) -> None:
-        """Wait until `is_wanted` is true."""
-        await self.wait_until(lambda: self.is_wanted)
 
     def block_until(self, is_met: Callable[[], bool], timeout_s: float) -> None:
         """Block this thread until `is_met`, any change or the timeout."""
@@ -441,7 +446,7 @@ class Block(Use):
         self._what: Final = what
         self._is_cancelled = False
         self.is_held = False  # by a generator across its `yield`, a clean-up or a paused loop
-        self.scope: Final = activity.own_scope()
+        self.scope = activity.own_scope()
         self._task = current_task()
         self.is_in_thread: Final = self._task is None
         self.worker: Final[weakref.ref[Any]] = weakref.ref(self._task or threading.current_thread())
@@ -452,7 +457,8 @@ class Block(Use):
         if self.scope is not None:
             self.enclosing = tuple(filter(activity.is_open, _open_blocks.get()))
             _open_blocks.set((*self.enclosing, self))
-        elif isinstance(run := cast(object, current_run.get()), ShardTaskScope):
+        run: object = current_run.get()
+        if isinstance(run, ShardTaskScope) and run.activity is not activity:
             run.note_other_shard()
 
     @property

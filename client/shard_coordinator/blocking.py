@@ -456,17 +456,27 @@ class Executor(_Facade[shard_coordinator.Executor]):
         return received[0] if received else None
 
     @overload
-    def task(self, function: TaskT, *, owns_tasks: bool | None = None) -> TaskT: ...
+    def task(
+        self, function: TaskT, *, owns_tasks: bool | None = None, stops_itself: bool = False
+    ) -> TaskT: ...
 
     @overload
-    def task(self, *, owns_tasks: bool | None = None) -> Callable[[TaskT], TaskT]: ...
+    def task(
+        self, *, owns_tasks: bool | None = None, stops_itself: bool = False
+    ) -> Callable[[TaskT], TaskT]: ...
 
-    def task(self, function: ShardTask | None = None, *, owns_tasks: bool | None = None) -> object:
+    def task(
+        self,
+        function: ShardTask | None = None,
+        *,
+        owns_tasks: bool | None = None,
+        stops_itself: bool = False,
+    ) -> object:
         """Keep a function running in a thread for each shard, until `Shard.wait_for_stop` is true.
 
         See `shard_coordinator.Executor.task`.
         """
-        register = self._inner.task(owns_tasks=owns_tasks)
+        register = self._inner.task(owns_tasks=owns_tasks, stops_itself=stops_itself)
         return register if function is None else register(function)
 
     def job(

@@ -12,7 +12,7 @@ from shard_coordinator._support.green_threads import running_loop
 from shard_coordinator._support.store_reports import StoreReports
 from shard_coordinator._support.thread_gate import thread_gate
 from shard_coordinator._support.wrong_with import in_use_manager
-from shard_coordinator.activity import STATE_USE, Activity, Block
+from shard_coordinator.activity import STATE_USE, Activity, Block, ShardTaskScope
 from shard_coordinator.errors import LeaseLost, Misdirected
 from shard_coordinator.lease import Lease
 
@@ -239,7 +239,8 @@ class Shard:
         `LeaseLost`. A thread cannot be cancelled, so it should check `may_act`.
 
         Raises `Misdirected` if the shard is stopping or about to be retired. An async
-        `Executor.task` gets its cancellation in place of either error.
+        `Executor.task` gets its cancellation in place of either error. A task that stops itself can
+        begin blocks until it returns, or its time or lease is over.
         """
         activity = self.activity
         block = Block(activity, what)
@@ -277,12 +278,18 @@ class Shard:
 
         Long work should then save its progress and end, and no more should begin. Balancing sets
         this only once the shard has no work. It is false again if the move is withdrawn.
+
+        In a task with `stops_itself=True`, it means that the function must return. Balancing then
+        sets it too, and it stays true for that call.
         """
-        if is_wanted := self.activity.is_wanted:
+        if is_wanted := self._is_wanted(self.activity.own_scope()):
             self.activity.note_stop_seen()
         if self.activity.scope is not None:
             self.activity.scope.note_stop_check()
         return is_wanted
+
+    def _is_wanted(self, scope: ShardTaskScope | None) -> bool:
+        return self.activity.is_wanted or (scope is not None and scope.must_return())
 
     async def wanted_elsewhere(self) -> None:
         """Wait until `is_wanted_elsewhere` is true."""
@@ -290,7 +297,7 @@ class Shard:
         scope = self.activity.own_scope()
         self.activity.note_stop_seen()
         try:
-            await self.activity.wait_until_wanted()
+            await self.activity.wait_until(lambda: self._is_wanted(scope))
         finally:
             if scope is not None and not self.activity.is_wanted:
                 scope.set_stop_seen(is_seen=False)

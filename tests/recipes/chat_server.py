@@ -1,4 +1,4 @@
-"""A local stand-in for Telegram's and Slack's servers, with endless numbered messages."""
+"""A local stand-in for Telegram, Slack and a WebSocket service, with endless numbered messages."""
 
 import asyncio
 import contextlib
@@ -24,6 +24,7 @@ class ChatServer:
         app.router.add_post("/bot{tenant}:test/getUpdates", self._get_updates)
         app.router.add_post("/slack/{method}", self._call_slack)
         app.router.add_get("/socket/{tenant}", self._serve_socket)
+        app.router.add_get("/events/{tenant}", self._serve_events_and_replies)
         async with TestServer(app) as server:
             yield str(server.make_url(""))
 
@@ -51,7 +52,7 @@ class ChatServer:
         socket = web.WebSocketResponse()
         await socket.prepare(request)
         acknowledged = self._acknowledged[request.match_info["tenant"]]
-        sender = asyncio.create_task(self._send_events(socket, acknowledged))
+        sender = asyncio.create_task(self._send_events(socket, acknowledged, _slack_envelope))
         try:
             async for message in socket:
                 acknowledged.add(message.json()["envelope_id"])
@@ -59,12 +60,29 @@ class ChatServer:
             sender.cancel()
         return socket
 
-    async def _send_events(self, socket, acknowledged):
+    async def _serve_events_and_replies(self, request):
+        socket = web.WebSocketResponse()
+        await socket.prepare(request)
+        acknowledged = self._acknowledged[request.match_info["tenant"]]
+        events = self._send_events(socket, acknowledged, lambda number: {"event": number})
+        sender = asyncio.create_task(events)
+        try:
+            async for message in socket:
+                acknowledged.add(number := message.json()["confirm"])
+                await socket.send_json({"reply": number})
+        finally:
+            sender.cancel()
+        return socket
+
+    async def _send_events(self, socket, acknowledged, to_frame):
         with contextlib.suppress(ConnectionError):
             for number in map(str, itertools.count()):
                 if number not in acknowledged:
-                    event = {"type": "message", "text": number, "user": "U", "channel": "C"}
-                    payload = {"type": "event_callback", "team_id": "T", "event": event}
-                    envelope = {"type": "events_api", "envelope_id": number, "payload": payload}
-                    await socket.send_json(envelope)
+                    await socket.send_json(to_frame(number))
                     await asyncio.sleep(INTERVAL_S)
+
+
+def _slack_envelope(number):
+    event = {"type": "message", "text": number, "user": "U", "channel": "C"}
+    payload = {"type": "event_callback", "team_id": "T", "event": event}
+    return {"type": "events_api", "envelope_id": number, "payload": payload}

@@ -6,6 +6,7 @@ import sys
 from pathlib import Path
 
 from shard_coordinator import Executor
+from tests.client.executor.inference import switch_off_inference
 
 PAGE = Path(__file__).parents[2] / "docs/task-libraries.md"
 TENANTS = ("1", "2")
@@ -36,7 +37,8 @@ async def main(title, name, endpoints, url, journal):
         return AsyncApp(client=client, process_before_response=True, signing_secret="test")
 
     names = {"handle": handle, "new_bot": new_bot, "new_app": new_app, "app_token_of": str}
-    names |= {"DATABASE_URL": url, "REDIS_URL": url}
+    names |= {"DATABASE_URL": url, "REDIS_URL": url, "AMQP_URL": url}
+    names["EVENTS_URL"] = f"{url.replace('http', 'ws')}/events"
     section = PAGE.read_text().partition(f"\n## {title}\n")[2]
     source = re.search(r"```python\n(.*?)```", section, re.DOTALL)[1]
     exec(source, names)  # noqa: S102 - our own page
@@ -44,4 +46,7 @@ async def main(title, name, endpoints, url, journal):
 
 
 if __name__ == "__main__":
-    asyncio.run(main(*sys.argv[1:]))
+    *arguments, inference = sys.argv[1:]
+    if inference == "off":
+        switch_off_inference()
+    asyncio.run(main(*arguments))

@@ -13,12 +13,13 @@ import redis
 
 from shard_coordinator import Operator
 from tests.client.fencing import servers as databases
-from tests.recipes import task_worker
+from tests.recipes import shared_clients, task_worker
 from tests.recipes.chat_server import ChatServer
 from tests.recipes.task_worker import TENANTS
 from tests.waiting import until
 
-MISSING = [name for name in ("aiogram", "slack_bolt") if importlib.util.find_spec(name) is None]
+LIBRARIES = ("aio_pika", "aiogram", "slack_bolt", "websockets")
+MISSING = [name for name in LIBRARIES if importlib.util.find_spec(name) is None]
 
 pytestmark = [
     pytest.mark.slow,
@@ -55,7 +56,23 @@ async def jobs_in_redis():
         yield url
 
 
-SOURCES = {
+@contextlib.asynccontextmanager
+async def jobs_in_rabbitmq():
+    import aio_pika
+
+    with shared_clients.rabbitmq_server() as url:
+        async with await aio_pika.connect(url) as connection:
+            channel = await connection.channel(publisher_confirms=False)
+            for tenant in TENANTS:
+                await channel.declare_queue(tenant, durable=True)
+                for number in range(3200):  # it handles four at a time
+                    await channel.default_exchange.publish(aio_pika.Message(b"%d" % number), tenant)
+            await channel.close()
+        yield url
+
+
+STOP_THEMSELVES = {"aio-pika": jobs_in_rabbitmq, "websockets": lambda: ChatServer().listening()}
+SOURCES = STOP_THEMSELVES | {
     "psycopg": jobs_in_postgresql,
     "redis-py": jobs_in_redis,
     "Redis lists": jobs_in_redis,
@@ -64,8 +81,14 @@ SOURCES = {
 }
 
 
-@pytest.mark.parametrize("title", SOURCES)
-async def test_tenants_move_at_a_drain_a_freeze_and_an_exit(title, servers):
+@pytest.mark.parametrize(
+    ("title", "inference"),
+    [
+        *((title, "on") for title in SOURCES),
+        *((title, "off") for title in SOURCES if title not in STOP_THEMSELVES),
+    ],
+)
+async def test_tenants_move_at_a_drain_a_freeze_and_an_exit(title, inference, servers):
     journal, processes = servers.folder / "journal", servers.processes
     journal.touch()
 
@@ -84,7 +107,7 @@ async def test_tenants_move_at_a_drain_a_freeze_and_an_exit(title, servers):
     async def start(name):
         arguments = [task_worker.__file__, title, name, servers.endpoints, url, str(journal)]
         proxies = [variable for variable in os.environ if variable.lower().endswith("_proxy")]
-        await processes.start(name, [sys.executable, *arguments], without=proxies)
+        await processes.start(name, [sys.executable, *arguments, inference], without=proxies)
 
     async def leave(name):
         processes.send_signal(name, signal.SIGTERM)
@@ -108,6 +131,9 @@ async def test_tenants_move_at_a_drain_a_freeze_and_an_exit(title, servers):
         for tenant in TENANTS:  # no job was skipped
             numbers = {number for _, number in jobs("began", tenant)}
             assert numbers == set(range(len(numbers)))
+            if title in STOP_THEMSELVES:  # and none was repeated
+                done = [number for _, number in jobs("done", tenant)]
+                assert len(done) == len(set(done))
         await operator.undrain_executor("tenants", "a")
 
         processes.send_signal("b", signal.SIGSTOP)
@@ -125,3 +151,4 @@ async def test_tenants_move_at_a_drain_a_freeze_and_an_exit(title, servers):
         assert [name for name, _ in itertools.groupby(by for by, _ in began)] == list("abab")
         assert {job for job in began if job[0] == "a"} <= set(jobs("done", tenant))
     assert "Traceback" not in servers.read_log("a")
+    assert "work_interrupted" not in servers.read_log("a")

@@ -10,6 +10,7 @@ from typing import Final, NamedTuple
 
 NEVER: Final = math.inf
 LONG_WORK_S: Final = 1.0  # heartbeats report a request that has run for this long
+SOON_S: Final = 30.0  # balancing waits for a task's block that should end within this time
 CLEANUP_S: Final = 1.0  # for code to notice an interruption or a closed connection
 EXIT_SHARE: Final = 0.8  # of the time limit for leaving; the rest is for the stop code
 OWN_END_S: Final = 5.0  # how long a task that has seen the stop may take to end by itself

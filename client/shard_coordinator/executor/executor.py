@@ -387,12 +387,22 @@ class Executor:
         return self._components.runner.reconciler.running()
 
     @overload
-    def task(self, function: TaskT, *, owns_tasks: bool | None = None) -> TaskT: ...
+    def task(
+        self, function: TaskT, *, owns_tasks: bool | None = None, stops_itself: bool = False
+    ) -> TaskT: ...
 
     @overload
-    def task(self, *, owns_tasks: bool | None = None) -> Callable[[TaskT], TaskT]: ...
+    def task(
+        self, *, owns_tasks: bool | None = None, stops_itself: bool = False
+    ) -> Callable[[TaskT], TaskT]: ...
 
-    def task(self, function: ShardTask | None = None, *, owns_tasks: bool | None = None) -> object:
+    def task(
+        self,
+        function: ShardTask | None = None,
+        *,
+        owns_tasks: bool | None = None,
+        stops_itself: bool = False,
+    ) -> object:
         """Register a function that does a shard's work, and keep it running for each shard.
 
             @executor.task
@@ -407,14 +417,25 @@ class Executor:
         true. If the function ends earlier without `Shard.finish`, that is logged and reported, and
         it is called again with backoff. A `recorder` measures its CPU.
 
+        With `stops_itself=True`, a stop only sets `Shard.is_wanted_elsewhere`, and waits for the
+        function to finish its messages and return. It is cancelled only at the time limit for
+        running work, or if the lease is lost. Use this for batches, callbacks or a task per
+        message.
+
         Start other tasks in an `asyncio.TaskGroup`. Those that libraries start keep running,
         because shards may share them, and are reported unless `owns_tasks` is False. With True they
         end too, and `asyncio.to_thread` calls are awaited. Use that only if every library that
         starts tasks belongs to one shard, as its bot does.
         """
         if function is None:
-            return partial(self.task, owns_tasks=owns_tasks)
-        self._code.register_task(function, self._recorder, owns_tasks=owns_tasks)
+            return partial(self.task, owns_tasks=owns_tasks, stops_itself=stops_itself)
+        self._code.register_task(
+            function,
+            self._recorder,
+            self.count_interruption,
+            owns_tasks=owns_tasks,
+            stops_itself=stops_itself,
+        )
         self._components.runner.waits.enable(FINISH_TIMEOUT_S)
         self._components.heartbeats.runs_tasks = True
         return function

@@ -226,7 +226,7 @@ async def test_the_age_of_a_shards_oldest_job_is_shown(shardctl, cluster, operat
 async def test_a_childs_error_is_shown_until_it_is_retrieved(
     shardctl, cluster, namespace, monkeypatch
 ):
-    monkeypatch.setattr("shard_coordinator.executor.runs.child_errors._CHECK_S", 0.05)
+    monkeypatch.setattr("shard_coordinator.executor.runs.inference.child_errors._CHECK_S", 0.05)
     executor = Executor(cluster.endpoints, namespace=namespace, name="e1")
     may_end = asyncio.Event()
 

@@ -98,7 +98,9 @@ async def check(program, kind):
         assert await results_as_a_task(program, kind, event) == [expected], event
 
 
-@pytest.mark.parametrize("kind", ["task", "owner"])
+@pytest.mark.parametrize(
+    "kind", ["task", "owner", pytest.param("stops_itself", marks=pytest.mark.long)]
+)
 @pytest.mark.parametrize("program", IDIOMS)
 async def test_an_idiom_has_the_same_result_as_without_the_kit(program, kind):
     await check(program, kind)

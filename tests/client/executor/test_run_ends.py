@@ -37,6 +37,8 @@ def new_executor(cluster, name, run, kind="owner", **options):
     executor = Executor(cluster.endpoints, namespace="test", name=name, **options)
     if kind == "generator":
         executor.shard(generate)
+    elif kind.startswith("stops_itself"):
+        executor.task(run, stops_itself=True, owns_tasks=kind.endswith("owner") or None)
     elif kind != "callbacks":
         executor.task(owns_tasks={"owner": True, "task": None, "sharer": False}[kind])(run)
     return executor

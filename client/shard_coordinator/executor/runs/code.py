@@ -7,9 +7,11 @@ from typing import Any, Final
 
 from shard_coordinator._support.user_code.callbacks import is_async
 from shard_coordinator.executor.runs.callbacks import CallbackRun, ShardCallback
-from shard_coordinator.executor.runs.child_errors import ChildError
 from shard_coordinator.executor.runs.generators import GeneratorRun, ShardGenerator
+from shard_coordinator.executor.runs.inference.child_errors import ChildError
+from shard_coordinator.executor.runs.inference.scope import InferringScope
 from shard_coordinator.executor.runs.run import Run
+from shard_coordinator.executor.runs.self_stopping import SelfStoppingScope
 from shard_coordinator.executor.runs.survivors import Survivors
 from shard_coordinator.executor.runs.task_scope import TaskScope
 from shard_coordinator.executor.runs.tasks import ShardTask, TaskRun, require_task_function
@@ -60,7 +62,13 @@ class ShardCode:
         self._new_run = lambda shard: GeneratorRun(generate(shard), self.survivors, shard)
 
     def register_task(
-        self, function: ShardTask, recorder: LoadRecorder | None, *, owns_tasks: bool | None
+        self,
+        function: ShardTask,
+        recorder: LoadRecorder | None,
+        count_interruption: Callable[[], object],
+        *,
+        owns_tasks: bool | None,
+        stops_itself: bool,
     ) -> None:
         """Set the function to keep running for each shard."""
         if self._new_run is not None:
@@ -69,7 +77,15 @@ class ShardCode:
                 " `on_start`; use an `asyncio.TaskGroup` to run several things for one shard"
             )
         require_task_function(function)
-        new_scope = partial(TaskScope, self.survivors, self.child_errors, owns_tasks=owns_tasks)
+
+        def new_scope(shard: Shard, on_error: Callable[[Exception], object]) -> TaskScope[Any]:
+            survivors, errors = self.survivors, self.child_errors
+            if stops_itself:
+                return SelfStoppingScope(
+                    survivors, shard, count_interruption, owns_tasks=owns_tasks
+                )
+            return InferringScope(survivors, errors, shard, on_error, owns_tasks=owns_tasks)
+
         self._new_run = partial(TaskRun, function, recorder, new_scope)
         self.has_task = True
 

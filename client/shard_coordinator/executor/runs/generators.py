@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from shard_coordinator._support.store_reports import VALUE_LOST
 from shard_coordinator._support.user_code.pacing import paced
-from shard_coordinator.executor.runs.frame_rules import held_tasks
+from shard_coordinator.executor.runs.inference.frame_rules import held_tasks
 from shard_coordinator.executor.runs.run import Run
 from shard_coordinator.executor.runs.scope import Scope
 from shard_coordinator.executor.runs.survivors import Survivors

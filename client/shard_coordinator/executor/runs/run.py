@@ -3,6 +3,7 @@
 import abc
 import asyncio
 from collections.abc import Callable
+from typing import Any
 
 from shard_coordinator.executor.runs.scope import Scope
 
@@ -10,7 +11,7 @@ from shard_coordinator.executor.runs.scope import Scope
 class Run(abc.ABC):
     """One call of the user's code for a shard, from its start until all that it began has ended."""
 
-    scope: Scope
+    scope: Scope[Any]
     is_serving = True
     """False once the state that requests need is gone."""
     may_lose_state = False

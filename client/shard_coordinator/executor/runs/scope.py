@@ -8,13 +8,12 @@ import asyncio
 import contextlib
 import enum
 import functools
-import inspect
 import logging
 import threading
 import weakref
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterator
 from concurrent.futures import Future
-from typing import Any, Final, cast
+from typing import Any, Final, Generic, TypeVar, cast
 
 from shard_coordinator._support import signals
 from shard_coordinator._support.alarm import Alarm
@@ -25,7 +24,7 @@ from shard_coordinator._support.user_code.run_context import (
     current_run,
     install_hooks,
 )
-from shard_coordinator._support.user_code.stepped import Resume, Stepped, suspension, unwrapped
+from shard_coordinator._support.user_code.stepped import Resume, Stepped, suspension
 from shard_coordinator.activity import current_task
 from shard_coordinator.executor.deadlines import (
     NEVER,
@@ -34,10 +33,11 @@ from shard_coordinator.executor.deadlines import (
     stop_deadlines,
     thread_deadline,
 )
-from shard_coordinator.executor.runs.frame_rules import semaphore_caller
 from shard_coordinator.executor.runs.members import Member, Role
 from shard_coordinator.executor.runs.survivors import Survivors, is_unfinished, name_of
 from shard_coordinator.shard import Shard, lease_ends_at
+
+M = TypeVar("M", bound=Member)
 
 _log: Final = logging.getLogger("client.bodies")
 
@@ -55,26 +55,13 @@ class Ending(enum.IntEnum):
     COMPLETE = enum.auto()
 
 
-def _continues_refused_chain(parent: Member, member: Member) -> bool:
-    """Whether refused tasks keep starting their successors, which would empty their queue.
-
-    The first task that a refused one starts may only be putting its message back.
-    """
-    is_second_refused = parent.was_refused and parent.helps_clean_up
-    return is_second_refused and name_of(parent.work) == name_of(member.work)
-
-
-def _is_closed(work: object) -> bool:
-    inner = unwrapped(work)
-    return inspect.iscoroutine(inner) and inspect.getcoroutinestate(inner) == inspect.CORO_CLOSED
-
-
-class Scope:
+class Scope(Generic[M]):
     """What one run has started. `TaskScope` adds the rules for `@executor.task`."""
 
     _limits = StopLimits()
-    _main: Member | None = None  # of a task function
-    _owns_all = _is_move_queued = False
+    _member_class: type[Any] = Member
+    _main: M | None = None  # of a task function
+    _owns_all = False
 
     def __init__(self, shard: Shard, survivors: Survivors | None) -> None:
         self.ending = Ending.NOT_ASKED
@@ -83,7 +70,7 @@ class Scope:
         self._shard: Final = shard
         self._clock: Final = shard.activity.clock
         self._survivors: Final = survivors
-        self._members: Final[dict[asyncio.Task[Any] | None, Member]] = {}
+        self._members: Final[dict[asyncio.Task[Any] | None, M]] = {}
         self._generators: weakref.WeakKeyDictionary[Any, None] | None = None  # oldest first
         # Each call's name, and since when no task has awaited it.
         self._thread_calls: Final[dict[Future[None], tuple[str, float]]] = {}
@@ -116,7 +103,7 @@ class Scope:
             self._note_late_task(task)
             return task
         parent = self._members.get(current_task())
-        member = Member(parent, work)
+        member: M = self._member_class(parent, work)
         if type(work).__name__ == _CLOSER_TYPE:
             member.role, member.helps_clean_up = Role.CLOSER, True
         else:
@@ -126,8 +113,6 @@ class Scope:
         task.add_done_callback(self._forget)
         if self.ending:
             self._alarm.wake()
-            if parent is not None and _continues_refused_chain(parent, member):
-                task.cancel()
         return task
 
     def _note_late_task(self, task: asyncio.Task[Any]) -> None:
@@ -137,7 +122,7 @@ class Scope:
         if self._survivors is not None and current_task() is None:  # a survivor is named already
             self._survivors.add_late(self._shard, work, name, self._cancelled_at)
 
-    def _classify(self, member: Member, parent: Member | None) -> None:
+    def _classify(self, member: M, parent: M | None) -> None:
         """Decide whether a new task is a child."""
 
     def has_task(self, task: asyncio.Task[Any]) -> bool:
@@ -194,7 +179,7 @@ class Scope:
 
     # The steps of its tasks
 
-    def _followed(self, member: Member, work: Coroutine[Any, Any, Any]) -> Stepped[Any]:
+    def _followed(self, member: M, work: Coroutine[Any, Any, Any]) -> Stepped[Any]:
         # A cycle would keep an ended task alive, and asyncio logs its error only when it is freed.
         return Stepped(work, functools.partial(self._step, weakref.ref(member)))
 
@@ -203,18 +188,11 @@ class Scope:
         member, now, pacer = reference(), self._clock(), pacing.current.get()
         if not member.has_run:
             self._begin(member)
-        if member.held_error is not None:
-            raise member.held_error
-        if member.is_waiting_for_end and member.was_delivered:
-            return suspension()  # until the task itself is cancelled
-        if member.is_paused and (wake_up := self._hold_step(member, error)):
+        if wake_up := self._hold_step(member, error):
             return wake_up
         is_paced = pacer and (member is self._main or now > pacer.at_risk_at)
         if pacer and is_paced and (pause := pacer.pause(now, error, is_stop=bool(self.ending))):
             return pause
-        if (member.starts_workers or not member.has_other_waits) and member.has_stepped:
-            is_for_slot = semaphore_caller(member.work) is not None
-            member.note_wait_end(is_for_slot=is_for_slot, has_failed=error is not None)
         member.note_step(error)
         signals.keep_handlers(now - self._began_at)
         thread_count = threading.active_count() if self._owns_all else 0
@@ -224,26 +202,28 @@ class Scope:
             if type(raised) is StopIteration or not self._note_error(member, raised):
                 del member  # or the task's error would keep it alive through this frame
                 raise
-            member.held_error, member.awaited = raised, suspension()
+            member.awaited = suspension()
         finally:
             del error
             if thread_count and threading.active_count() > thread_count:
                 self._note_threads(threading.enumerate()[thread_count:])
-        if self._is_end_wanted and (member.is_cancelled or semaphore_caller(member.work)):
+        if self._needs_review(member):
             self._alarm.wake()
         return member.awaited
 
-    def _begin(self, member: Member) -> None:
+    def _begin(self, member: M) -> None:
         if not hasattr(member, "task"):  # an eager one runs before it is known
             member.task = cast("asyncio.Task[Any]", asyncio.current_task())
             self._members[member.task] = member
         member.has_run = True
         calling_task.set(weakref.ref(member.task))
-        if self.ending and _is_closed(member.work):  # by anyio, because `start_task` has raised
-            member.held_error = asyncio.CancelledError()
 
-    def _hold_step(self, member: Member, error: BaseException | None) -> Any:
-        """Return what a paused task waits for in place of its step, if anything."""
+    def _hold_step(self, member: M, error: BaseException | None) -> Any:
+        """Return what the task waits for in place of its step, if anything."""
+
+    def _needs_review(self, member: M) -> bool:
+        """Whether the task's latest step may have made a step of the run's end due."""
+        return bool(self.ending) and member.is_cancelled
 
     def _note_threads(self, started: list[threading.Thread]) -> None:
         self._threads = [thread for thread in self._threads + started if thread.is_alive()]
@@ -253,11 +233,7 @@ class Scope:
         """Whether the run was asked to end, or has ended."""
         return bool(self.ending)
 
-    @property
-    def _is_end_wanted(self) -> bool:
-        return self._is_move_queued or bool(self.ending)
-
-    def _note_error(self, member: Member, error: BaseException) -> bool:
+    def _note_error(self, member: M, error: BaseException) -> bool:
         """Record the error that ends a task. Return whether to hold that end back for now."""
         if isinstance(error, TimeoutError):
             self._timed_out_at = self._clock()
@@ -336,7 +312,7 @@ class Scope:
             self.review()
             await self._all_ended.wait()
 
-    def _awaited(self) -> list[Member]:
+    def _awaited(self) -> list[M]:
         members = self._members.values()
         return [one for one in members if one.role is not Role.SHARED or one.is_cancelled]
 
@@ -368,7 +344,7 @@ class Scope:
         lost = [member for member in awaited if member.has_lost_cancellation]
         return [cut_at, threads_until, *(self._repeat_cancellation(one, now) for one in lost)]
 
-    def _repeat_cancellation(self, member: Member, now: float) -> float:
+    def _repeat_cancellation(self, member: M, now: float) -> float:
         """Cancel the task again if that is due, and return when it is."""
         member.lost_at = min(member.lost_at, now)
         deadlines = self._deadlines(cancellation_lost_at=member.lost_at)

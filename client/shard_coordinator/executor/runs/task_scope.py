@@ -1,63 +1,33 @@
-"""Ends a run of `@executor.task` between its blocks, at a moment that cuts no clean-up short.
+"""What all runs of `@executor.task` share, whether the task stops itself or the kit stops it."""
 
-Once the shard must move, each worker is refused its next block. The task is cancelled when no block
-is left, and its remaining children when it has returned.
-"""
-
+import abc
 import asyncio
-import contextlib
-import functools
-import logging
-import sys
 import threading
-import weakref
-from collections.abc import Callable, Coroutine
-from typing import Any, Final
+from collections.abc import Coroutine
+from typing import Any
 
-from shard_coordinator._support.user_code.run_context import CreateTask, calling_task
-from shard_coordinator.activity import Block, ShardTaskScope, current_task
-from shard_coordinator.errors import Misdirected
-from shard_coordinator.executor.deadlines import CLEANUP_S, NEVER, StopLimits
-from shard_coordinator.executor.runs.blocks import Blocks
-from shard_coordinator.executor.runs.child_errors import ChildError, ChildErrors
-from shard_coordinator.executor.runs.deadlock import is_deadlocked
-from shard_coordinator.executor.runs.frame_rules import read_task_creation
-from shard_coordinator.executor.runs.loops import Loops
-from shard_coordinator.executor.runs.members import Member, Role
-from shard_coordinator.executor.runs.scope import Ending, Scope
+from shard_coordinator.activity import ShardTaskScope, current_task
+from shard_coordinator.executor.deadlines import CLEANUP_S, StopLimits
+from shard_coordinator.executor.runs.members import Role
+from shard_coordinator.executor.runs.scope import Ending, M, Scope
 from shard_coordinator.executor.runs.survivors import Survivors, name_of
 from shard_coordinator.shard import Shard
 
-_log: Final = logging.getLogger("client.bodies")
 
-_OWNER_LIMITS: Final = StopLimits(repeat_s=CLEANUP_S, clean_up_min_s=CLEANUP_S)
+class TaskScope(Scope[M], ShardTaskScope):
+    """One run of a task function, with its children. A subclass decides when each is cancelled."""
 
+    _limits = StopLimits(repeat_s=CLEANUP_S, clean_up_min_s=CLEANUP_S)
 
-class TaskScope(Scope, ShardTaskScope):
-    """One run of a task function, with its blocks and children."""
-
-    def __init__(
-        self,
-        survivors: Survivors,
-        child_errors: dict[ChildError, str],
-        shard: Shard,
-        on_child_error: Callable[[Exception], object],
-        *,
-        owns_tasks: bool | None,
-    ) -> None:
+    def __init__(self, survivors: Survivors, shard: Shard, *, owns_tasks: bool | None) -> None:
         super().__init__(shard, None if owns_tasks is False else survivors)
         self.activity = shard.activity
         self._owns_all = bool(owns_tasks)
-        self._limits = _OWNER_LIMITS if owns_tasks else StopLimits()
-        self._shown_errors, self._on_child_error = child_errors, on_child_error
         self._loop, self._thread = asyncio.get_running_loop(), threading.get_ident()
-        self._main: Member = Member()
+        self._main: M = self._member_class()
         self._main.role = Role.OWNED
         self._main.is_from_library = self._main.is_from_callback = False
-        self.blocks: Final = Blocks(self, self._main, self._members)
-        self._work_ended_at = NEVER
         self._waits_for_blocks = True
-        self._has_logged_refusal = False
         self.was_told = False
         """Whether any of the run's code was cancelled or refused a block, or has seen the stop."""
         self.has_held_refusal = False
@@ -81,326 +51,35 @@ class TaskScope(Scope, ShardTaskScope):
             await self.close()
         finally:
             self.activity.unwatch(self._alarm.wake)
-            self._release_held()
-            if self._members:
-                self._loops.resume_all()  # they are no children, so other shards may need them
-        for block in self.blocks.open():
-            block.cancel_task()  # a task that is no child, but works on the shard
 
-    # Children
-
-    def _classify(self, member: Member, parent: Member | None) -> None:
-        bodies = (self._main.work, parent and parent.task.get_coro())
-        is_child, member.started_in = read_task_creation(*bodies)
-        if parent is not None and parent.role is Role.OWNED and not parent.is_from_library:
-            member.is_from_library = not is_child
-        is_owned = self._owns_all and (parent is None or parent.role is not Role.SHARED)
-        if is_owned or not member.is_from_library:
+    def _classify(self, member: M, parent: M | None) -> None:
+        if self._owns_all and (parent is None or parent.role is not Role.SHARED):
             member.role = Role.OWNED
-        if parent is not None:
-            parent.has_just_started_task = True
-            if self._is_end_wanted or self.activity.is_stopping:
-                self._loops.note_start(member, parent)
-
-    def _note_late_task(self, task: asyncio.Task[Any]) -> None:
-        super()._note_late_task(task)
-        if (survivor := self._member_behind(current_task())) is not None:
-            self._late_starters[task] = survivor
-
-    @functools.cached_property
-    def _late_starters(self) -> weakref.WeakKeyDictionary[asyncio.Task[Any], Member]:
-        return weakref.WeakKeyDictionary()
-
-    def _member_behind(self, task: asyncio.Task[Any] | None) -> Member | None:
-        """Return the task's member, or the member that has started it after the run."""
-        return None if task is None else self._members.get(task) or self._late_starters.get(task)
-
-    def note_other_shard(self) -> None:
-        """Note that the current task works for another shard."""
-        if (member := self._member_behind(task := current_task())) is None:
-            if task is not None and self._survivors is not None:
-                self._survivors.note_shared(self._shard, name_of(task))
-            return
-        if member.is_from_callback:
-            member.role = Role.SHARED
-        for one in (member, *member.ancestors()):
-            one.serves_others = one.role is Role.SHARED
 
     def owns_caller(self) -> bool:
         """Whether the running code belongs to this run, and does not just have its context."""
         is_in_thread = threading.get_ident() != self._thread
         return self._owns_all or is_in_thread or current_task() in self._members
 
-    def _note_error(self, member: Member, error: BaseException) -> bool:
-        super()._note_error(member, error)
-        if member is self._main:
-            return False
-        if member.returns_if_cancelled and isinstance(error, asyncio.CancelledError):
-            raise StopIteration  # which is how a step returns
-        if isinstance(error, Misdirected) and self.activity.is_stopping and self._is_end_wanted:
-            self._note_refused_task(member)  # in a thread whose caller may not be known
-        if self.ending is Ending.ASKED and (member.was_refused or isinstance(error, Misdirected)):
-            # Its end would reach `gather` or a task group, while the other workers have blocks.
-            self.has_held_refusal |= isinstance(error, Misdirected)
-            self._alarm.wake()
-            return True
-        if isinstance(error, Exception) and member.role is Role.OWNED and error is not self.error:
-            is_needed = self._owns_all or self.blocks.has_ended_block(member.task)
-            may_restart = is_needed and not member.is_from_callback
-            self._errors.add(ChildError(member.task, error, may_restart=may_restart))
-        return False
-
-    @functools.cached_property
-    def _errors(self) -> ChildErrors:
-        return ChildErrors(self._shard, self._shown_errors, self._fail_if_deadlocked)
-
-    def _release_held(self) -> None:
-        for member in self._members.values():
-            if member.held_error is not None and member.awaited is not None:
-                member.awaited.cancel()
-
-    def _fail_if_deadlocked(self, failed: ChildError) -> bool:
-        """Fail the run if nothing else of it can run again. Return whether it is ending."""
-        has_other_work = self._thread_calls or self.activity.was_requested
-        is_stopping = self._is_end_wanted or self.activity.is_stopping
-        may_restart = failed.may_restart and not (has_other_work or is_stopping)
-        if may_restart and is_deadlocked(self._shard, self._members.values(), self._errors.alive):
-            self._on_child_error(failed.error)
-            self._end_blocks()
-        return self.is_ending
-
-    # Blocks
-
-    def admits(self, block: Block) -> bool:
-        """Whether a new block may begin, if the shard is owned."""
-        if not (self._is_end_wanted or self.activity.is_stopping):
-            return True
-        if self.ending is Ending.COMPLETE or not self._waits_for_blocks:
-            return False
-        self._alarm.wake()  # the loop that has started this block may be waiting for its next slot
-        is_closed = self.activity.is_stopping or self.ending > Ending.ASKED
-        return self.blocks.admits(block, is_closed=is_closed)
-
-    def note_block_end(self, block: Block, duration_s: float) -> None:
-        """Record a block that was admitted, and has ended."""
-        is_first_block = block.is_in_thread or not self.blocks.has_ended_block(block.worker())
-        if is_first_block and (worker := self._members.get(block.caller())) is not None:
-            for starter in worker.lineage()[1:]:
-                starter.starts_workers = True
-        self.blocks.record(block, duration_s)
-
-    def refuse_work(self) -> None:
-        """End the run, because its code has asked for a block that it may not begin."""
-        self.was_told = True
-        task = current_task()
-        if task is None or task.get_loop() is not self._loop:
-            with contextlib.suppress(RuntimeError):  # the event loop has closed
-                self._loop.call_soon_threadsafe(self.end)
-            return
-        member = self._members.get(task)
-        if member is None:
-            if self.ending is Ending.COMPLETE:
-                self._end_surviving_loop(task)
-            raise asyncio.CancelledError
-        if member is self._main:
-            # Without an error in progress, a library has swallowed the cancellation.
-            if self.ending >= Ending.CLEANING_UP and sys.exception() is not None:
-                return
-            self.begin_clean_up()
-        else:
-            self._note_refused_task(member)
-        self._ask_to_end()
-        self._alarm.wake()
-        raise member.refusal()
-
-    # Loops that start a task for each block
-
-    @functools.cached_property
-    def _loops(self) -> Loops:
-        return Loops(self._shard, self.blocks, self._members)
-
-    def start_task(self, work: Coroutine[Any, Any, Any], create: CreateTask) -> asyncio.Task[Any]:
-        """Create a task. Raises the cancellation in a loop that has lost it; see `loops.py`."""
-        task = super().start_task(work, create)  # even then, since it may put its message back
-        if self.ending and Ending.CLEANING_UP <= self.ending < Ending.COMPLETE:
-            loop = self._members.get(current_task())
-            if loop is not None and self._loops.goes_on_after_cancellation(
-                loop, self._members[task]
-            ):
-                raise loop.refusal()
-        return task
-
-    def _hold_step(self, member: Member, error: BaseException | None) -> Any:
-        return self._loops.hold_step(member, error, is_cleaning_up=self.ending > Ending.ASKED)
-
-    def note_stop_check(self) -> None:
-        """Note that the current task has read `is_wanted_elsewhere`."""
-        if (member := self._members.get(current_task())) is not None:
-            member.note_stop_check()
-
-    def note_refused_thread(self, block: Block) -> None:
-        """Note that a thread is refused this block, even one without the run's context."""
-        if (caller := self._members.get(block.caller())) is not None:
-            with contextlib.suppress(RuntimeError):  # the event loop has closed
-                self._loop.call_soon_threadsafe(self._note_refused_call, caller)
-
-    def _note_refused_call(self, caller: Member) -> None:
-        if self._is_end_wanted and self.ending is not Ending.COMPLETE:
-            self._ask_to_end()
-            self._loops.note_refused_call(caller)
-            if caller.is_paused or self._loops.began_during_stop(caller):
-                self._log_refusal(caller.task)
-
-    def _note_refused_task(self, member: Member) -> None:
-        is_first_block = not self.blocks.has_ended_block(member.task)
-        if self._loops.began_during_stop(member) or (is_first_block and self._has_work()):
-            self._log_refusal(member.task)
-        if self.ending is not Ending.COMPLETE:
-            self._ask_to_end()
-            self._loops.note_refused_task(member)
-
-    def _end_surviving_loop(self, refused: asyncio.Task[Any]) -> None:
-        """Cancel a survivor that starts tasks only for this shard, as its own block would."""
-        loop = self._late_starters.get(refused)
-        # After an exit no hook sees new tasks, but they inherit their starter's context.
-        caller = self._members.get(calling_task.get()())
-        if caller is not None and self._loops.has_started_refused_task(caller):
-            loop = caller
-        if loop is None or loop.serves_others:
-            return
-        self._log_refusal(refused)
-        is_declared_shared = self._survivors is None  # by `owns_tasks=False`
-        if not (is_declared_shared or loop.was_cancelled):
-            loop.cancel()
-        elif loop.was_cancelled:
-            loop.cancel_while_lost()
-
-    def _log_refusal(self, task: asyncio.Task[Any]) -> None:
-        if not self._has_logged_refusal:
-            self._has_logged_refusal = True
-            _log.error(
-                "new_task_refused namespace=%s shard=%r coroutine=%s hint=%s",
-                self._shard.namespace,
-                self._shard.key,
-                name_of(task),
-                "a message that it was given may be lost; take each message inside `in_use()`",
-            )
-
     # The stop
 
-    def is_cleaning_up(self) -> bool:
-        """Whether the current task was cancelled, or knows of the stop."""
-        if self.ending >= Ending.CLEANING_UP:
-            return self.ending is not Ending.COMPLETE
-        member = self._members.get(current_task())
-        if member is None:
-            return False
-        is_helping = self.is_ending and member.helps_clean_up
-        return is_helping or member.was_refused or member.has_seen_stop
-
-    def set_stop_seen(self, *, is_seen: bool) -> None:
-        """Note whether the current task knows of the stop, and so may be cleaning up."""
-        self.was_told |= is_seen
-        if (member := self._members.get(current_task())) is not None:
-            member.has_seen_stop = is_seen
-
-    def note_closed(self) -> None:
-        """Note that the time for new work is over."""
-        if len(self._members) > 1:
-            self._alarm.wake()
-
+    @abc.abstractmethod
     def set_move_queued(self, *, is_queued: bool) -> None:
-        """Note that a stop waits for the blocks, or that it was withdrawn."""
-        self._is_move_queued = is_queued
-        if is_queued:
-            self._alarm.wake()
-        elif self.ending is Ending.ASKED:
-            _log.warning(
-                "task_restarts_after_jobs shard=%r hint=%s",
-                self._shard.key,
-                "its move was withdrawn after some of its workers had ended",
-            )
-        elif not self.is_ending:
-            self._loops.forget_starts()
-            for member in self._members.values():
-                member.has_seen_stop = False
+        """Note that a stop waits for the shard's work, or that it was withdrawn."""
 
+    def awaited_work(self) -> dict[object, float]:
+        """Return the work for which a queued stop waits. A run may add its own end to that."""
+        return self.activity.work()
+
+    @abc.abstractmethod
     def end(self) -> None:
-        """Cancel the task as soon as it has no block, unless it ends by itself."""
-        self._ask_to_end()
-        is_alone = self._main.work is not None and len(self._members) == 1
-        is_idle = is_alone and not (self._main.has_seen_stop or self._has_work())
-        if self.ending is Ending.ASKED and is_idle:
-            self._cancel_main()  # an idle task ends before it needs any deadline
-        else:
-            self.review()
-
-    def interrupt(self, block: Block) -> None:
-        """Cancel the task during this block. It passes that on to the tasks that it awaits."""
-        member = self._members.get(block.worker())
-        is_child = member is not None and member.role is Role.OWNED
-        if self.ending >= Ending.RETURNED and not is_child:
-            block.cancel_task()
-        elif self._waits_for_blocks:
-            _log.warning("work_interrupted_by_shard_stop what=%r", block.what)
-        self._end_blocks()
-
-    def _end_blocks(self) -> None:
-        self._waits_for_blocks = False
-        self.end()
+        """Begin to end the run, because the shard may no longer act."""
 
     def _ask_to_end(self) -> None:
         if not self.is_ending:
             self.ending = Ending.ASKED
             self.activity.notify()  # wakes the threads in `wait_for_stop`
             self.activity.watch(self._alarm.wake)
-
-    def _take_due_steps(self, now: float) -> list[float]:
-        has_children = any(member is not self._main for member in self._members.values())
-        may_start_tasks = has_children and self.ending <= Ending.ASKED
-        if self._is_end_wanted and may_start_tasks and self._loops.withdraw_slot_waits():
-            self._ask_to_end()
-        if not self.is_ending:
-            return []
-        cancel_all_at = self._deadlines().cancel_all_at
-        deadlines = [cancel_all_at, now + self.activity.work_changes_in_s()]
-        if has_children or self._main.is_paused:
-            deadlines.append(self._loops.resolve_standstill(now))
-        is_late = now >= cancel_all_at
-        if self.ending is Ending.ASKED and self._main.work is not None:
-            deadlines.append(self._cancel_main_if_due(now, is_late=is_late))
-        if is_late or (self.ending is Ending.RETURNED and not self._has_work()):
-            self._cancel_children(is_late=is_late)
-        if self._work_ended_at < NEVER or self.ending > Ending.ASKED:
-            self._release_held()
-        return deadlines + super()._take_due_steps(now)
-
-    def _has_work(self) -> bool:
-        # A store that is saving belongs to a task that is ending already, as after an error.
-        return self._waits_for_blocks and bool(self.activity.saves or self.activity.work())
-
-    def _cancel_main_if_due(self, now: float, *, is_late: bool) -> float:
-        """Return when to decide again, unless an event comes first."""
-        if self._waits_for_blocks and not is_late:
-            running = [one for one in self._members.values() if one.held_error is None]
-            is_saving = any(one.was_refused and one.is_handling_cancellation for one in running)
-            if is_saving or self._has_work():
-                return NEVER
-            if self._loops.release_waiting_tasks():
-                self._alarm.wake()
-                return NEVER
-            self._work_ended_at = min(self._work_ended_at, now)
-            cancel_at = self._deadlines(work_ended_at=self._work_ended_at).cancel_at
-            if any(one.has_seen_stop for one in running):
-                if now < cancel_at:
-                    return cancel_at
-                _log.warning(
-                    "task_cancelled_late shard=%r hint=%s",
-                    self._shard.key,
-                    "it saw the stop but did not end in time, so its clean-up may be incomplete",
-                )
-        self._cancel_main()
-        return NEVER
 
     def _cancel_main(self) -> None:
         self.begin_clean_up()
@@ -413,8 +92,7 @@ class TaskScope(Scope, ShardTaskScope):
         is_closing = any(member.role is Role.CLOSER for member in self._members.values())
         is_due = self.ending is Ending.RETURNED and not is_closing
         for member in list(self._members.values()):
-            is_ending = member.is_cancelled and not member.is_cancellation_deferred
-            if member.role is not Role.OWNED or member.was_cancelled or is_ending:
+            if member.role is not Role.OWNED or member.was_cancelled or member.is_ending:
                 continue
             has_parent = any(parent.task in self._members for parent in member.ancestors())
             if (is_due and not has_parent) or (is_late and not member.helps_clean_up):

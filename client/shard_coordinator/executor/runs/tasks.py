@@ -45,13 +45,13 @@ def require_task_function(function: ShardTask) -> None:
 class TaskRun(Run):
     """One call of the task function."""
 
-    scope: TaskScope
+    scope: TaskScope[Any]
 
     def __init__(
         self,
         function: ShardTask,
         recorder: LoadRecorder | None,
-        new_scope: Callable[..., TaskScope],
+        new_scope: Callable[..., TaskScope[Any]],
         shard: Shard,
     ) -> None:
         self._function: Final = function
@@ -67,7 +67,7 @@ class TaskRun(Run):
         self._task = asyncio.create_task(self._run(), name=f"shard {self._shard.key}")
 
     async def stop(self) -> None:
-        """Cancel the call and wait for it. Raises what it raised while the shard was stopping."""
+        """End the call and wait for it. Raises what it raised while the shard was stopping."""
         self.scope.end()
         if self.scope.is_in_thread:
             await asyncio.wait({self._task}, timeout=THREAD_HINT_S)

@@ -3,7 +3,7 @@
 The stop begins at a moment without work. A shard in heavy use never has such a moment, so new
 requests are paused while all running work is recent. If that work outlasts the pause, the shard
 serves again. Only the time limit of a required move or of an exit closes a shard that has work.
-`TaskScope` decides which blocks of a shard's task may still begin.
+`TaskScope` decides how a shard's task ends.
 """
 
 import enum
@@ -15,16 +15,16 @@ from typing import Final
 from msgspec import UNSET
 
 from shard_coordinator._support.user_code.redaction import redacted
-from shard_coordinator.activity import Activity, Block, Use
+from shard_coordinator.activity import Activity, Use
 from shard_coordinator.executor.deadlines import (
     CLEANUP_S,
     LONG_WORK_S,
     NEVER,
+    SOON_S,
     Deadlines,
     StopLimits,
     stop_deadlines,
 )
-from shard_coordinator.executor.runs.blocks import SOON_S
 from shard_coordinator.executor.runs.task_scope import TaskScope
 from shard_coordinator.protocol import Work
 from shard_coordinator.shard import Shard, lease_ends_at
@@ -80,6 +80,9 @@ class WorkWait:
             self._task.set_move_queued(is_queued=False)
         self._end_pause()
 
+    def _work(self) -> Mapping[object, float]:
+        return self._activity.work() if self._task is None else self._task.awaited_work()
+
     def _deadlines(self, **events: float) -> Deadlines:
         if not self._shard.may_act():  # until then, renewals are expected
             events["lease_ends_at"] = lease_ends_at(self._shard)
@@ -96,7 +99,7 @@ class WorkWait:
 
     def review(self, now: float, *, has_turn: bool) -> Step:
         """Return the next step of the stop, and pause or close its shard for that step."""
-        activity, work = self._activity, self._activity.work()
+        activity, work = self._activity, self._work()
         if not self._shard.may_act():
             if self._task is not None:
                 self._task.end()  # a task does not check `may_act`, so it cannot await its turn
@@ -185,6 +188,7 @@ class WorkWait:
         coordinator has stopped renewing the lease because of this stop. Returns whether all ended.
         """
         self._waits.forget(self._shard)
+        self._work()  # an overdue stop begins without a `review`, and must ask the task too
         activity = self._activity
         began_at, interrupted_at = activity.clock(), NEVER
         self._required_at = min(self._required_at, began_at)
@@ -293,8 +297,8 @@ def _has_long_work(shard: Shard, now: float) -> bool:
 
 
 def _is_long(use: object, age_s: float) -> bool:
-    if isinstance(use, Block) and isinstance(use.scope, TaskScope):
-        return use.scope.blocks.is_long(use, age_s)
+    if isinstance(use, Use) and use.scope is not None:
+        return use.scope.is_long(use, age_s)
     return age_s >= LONG_WORK_S
 
 

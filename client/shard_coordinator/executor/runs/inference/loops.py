@@ -36,9 +36,14 @@ from typing import Any, Final, NamedTuple
 from shard_coordinator._support.user_code.stepped import suspension
 from shard_coordinator.activity import Block
 from shard_coordinator.executor.deadlines import NEVER
-from shard_coordinator.executor.runs.blocks import Blocks
-from shard_coordinator.executor.runs.frame_rules import holds_lock, is_sleeping, semaphore_caller
-from shard_coordinator.executor.runs.members import Member, Role
+from shard_coordinator.executor.runs.inference.blocks import Blocks
+from shard_coordinator.executor.runs.inference.frame_rules import (
+    holds_lock,
+    is_sleeping,
+    semaphore_caller,
+)
+from shard_coordinator.executor.runs.inference.members import WatchedMember
+from shard_coordinator.executor.runs.members import Role
 from shard_coordinator.executor.runs.survivors import name_of
 from shard_coordinator.shard import Shard
 
@@ -57,12 +62,12 @@ class _Start(NamedTuple):
     had_seen_stop: bool
 
 
-def _origin(member: Member) -> object:
+def _origin(member: WatchedMember) -> object:
     """Return what the tasks of one loop have in common. All tasks of anyio have the same name."""
     return name_of(member.work), member.started_in
 
 
-def _may_have_message(loop: Member, children: list[Member]) -> bool:
+def _may_have_message(loop: WatchedMember, children: list[WatchedMember]) -> bool:
     """Whether a loop that waits for a slot seems to have taken its next message already."""
     if loop.waits_after_slot or not loop.has_other_waits:
         return False
@@ -75,17 +80,23 @@ def _may_have_message(loop: Member, children: list[Member]) -> bool:
 class Loops:
     """The loops of one run that should end."""
 
-    def __init__(self, shard: Shard, blocks: Blocks, members: Mapping[Any, Member]) -> None:
+    def __init__(self, shard: Shard, blocks: Blocks, members: Mapping[Any, WatchedMember]) -> None:
         self._shard, self._blocks, self._members = shard, blocks, members
         # Those that have started refused tasks, with the origins of those tasks.
-        self._refused: Final = weakref.WeakKeyDictionary[Member, set[object]]()
+        self._refused: Final = weakref.WeakKeyDictionary[WatchedMember, set[object]]()
         # For each task that began during the stop: the tasks that led to it, up to the first that
         # is older than the stop.
-        self._starters: Final = weakref.WeakKeyDictionary[Member, dict[Member, _Start]]()
-        self._paused: Final[dict[Member, asyncio.Future[None] | None]] = {}  # with what wakes each
+        self._starters: Final = weakref.WeakKeyDictionary[
+            WatchedMember, dict[WatchedMember, _Start]
+        ]()
+        self._paused: Final[
+            dict[WatchedMember, asyncio.Future[None] | None]
+        ] = {}  # with what wakes each
         self._waits: _Waits = frozenset()  # of the stop, at the last check for a standstill
         self._check_at = NEVER
-        self._needed: Final = weakref.WeakSet[Member]()  # loops that a standstill has resumed
+        self._needed: Final = weakref.WeakSet[
+            WatchedMember
+        ]()  # loops that a standstill has resumed
         self._has_released_tasks = False
 
     # At a semaphore
@@ -96,7 +107,7 @@ class Loops:
         A loop that was only paused would be given a slot, which other shards may need.
         """
         workers = set(self._open_blocks().values())
-        children: dict[Member, list[Member]] = {}
+        children: dict[WatchedMember, list[WatchedMember]] = {}
         for worker in workers:
             for child, parent in itertools.pairwise(worker.lineage()):
                 if not parent.serves_others and workers.isdisjoint([parent, *parent.ancestors()]):
@@ -114,11 +125,11 @@ class Loops:
                 self._shard.namespace,
                 self._shard.key,
                 name_of(loop.work),
-                "if it took messages before this wait, they are lost; take each after its slot",
+                "if it took messages before this wait, they are lost; use `stops_itself=True`",
             )
         return bool(withdrawn)
 
-    def _stops_at_slot(self, loop: Member, children: list[Member]) -> bool:
+    def _stops_at_slot(self, loop: WatchedMember, children: list[WatchedMember]) -> bool:
         """Whether the loop waits for a semaphore to start another such child, and should not."""
         caller = semaphore_caller(loop.work)
         if caller is None:
@@ -136,7 +147,7 @@ class Loops:
 
     # At a refused task
 
-    def note_start(self, member: Member, parent: Member) -> None:
+    def note_start(self, member: WatchedMember, parent: WatchedMember) -> None:
         """Record who has started a task while the run should end."""
         earlier = self._starters.get(parent, {})
         starters = {one: start for one, start in earlier.items() if not one.task.done()}
@@ -145,7 +156,7 @@ class Loops:
         if parent in self._needed and start.origin in self._refused.get(parent, ()):
             member.is_paused, self._paused[member] = True, None
 
-    def goes_on_after_cancellation(self, loop: Member, started: Member) -> bool:
+    def goes_on_after_cancellation(self, loop: WatchedMember, started: WatchedMember) -> bool:
         """Whether the current task ignores its cancellation, and starts a refused function."""
         # `has_lost_cancellation` would be true only from its next step on.
         is_ignored = loop.is_cancelled and loop.was_delivered and sys.exception() is None
@@ -155,15 +166,15 @@ class Loops:
         """Undo `note_start`, because the move was withdrawn."""
         self._starters.clear()
 
-    def began_during_stop(self, member: Member) -> bool:
+    def began_during_stop(self, member: WatchedMember) -> bool:
         """Whether another task has started this one while the run should end."""
         return member in self._starters
 
-    def has_started_refused_task(self, member: Member) -> bool:
+    def has_started_refused_task(self, member: WatchedMember) -> bool:
         """Whether a task that it started during the stop was refused."""
         return member in self._refused
 
-    def note_refused_task(self, member: Member) -> None:
+    def note_refused_task(self, member: WatchedMember) -> None:
         """Pause the loop that has started this task."""
         workers = set(self._open_blocks().values())
         for starter, start in self._starters.get(member, {}).items():
@@ -177,14 +188,14 @@ class Loops:
             if starter not in self._needed and (is_repeat or not may_go_on):
                 self._pause(starter)
 
-    def note_refused_call(self, caller: Member) -> None:
+    def note_refused_call(self, caller: WatchedMember) -> None:
         """Pause the loop behind a thread's call. The caller may first handle one `Misdirected`."""
         if caller in self._refused:
             self._pause(caller)
         self._refused.setdefault(caller, set())
         self.note_refused_task(caller)
 
-    def _pause(self, loop: Member) -> None:
+    def _pause(self, loop: WatchedMember) -> None:
         is_run_cancelled = any(one.was_cancelled for one in loop.ancestors())
         is_cleaning_up = loop.was_cancelled or (
             loop.is_cancelled and (is_run_cancelled or loop.is_handling_cancellation)
@@ -197,7 +208,9 @@ class Loops:
                 block.is_held = True  # or the stop would wait for the loop that it has paused
         self._shard.activity.notify()
 
-    def hold_step(self, loop: Member, error: BaseException | None, *, is_cleaning_up: bool) -> Any:
+    def hold_step(
+        self, loop: WatchedMember, error: BaseException | None, *, is_cleaning_up: bool
+    ) -> Any:
         """Return what a paused loop waits for in place of its step, or None if it is cancelled.
 
         Before the clean-up, one cancellation is deferred. It is usually a timeout that the pause
@@ -227,7 +240,7 @@ class Loops:
             self._resume(one)
         return True
 
-    def _resume(self, loop: Member) -> None:
+    def _resume(self, loop: WatchedMember) -> None:
         wake_up = self._paused.pop(loop)
         if wake_up is not None and not wake_up.done():
             if loop.is_cancellation_deferred:
@@ -265,7 +278,7 @@ class Loops:
                 self._resume(loop)
         return self._check_at
 
-    def _release_for_clean_up(self, withdrawn: list[Member]) -> None:
+    def _release_for_clean_up(self, withdrawn: list[WatchedMember]) -> None:
         """End the loops that a `finally` may await without cancelling them."""
         for loop in withdrawn:
             if any(one.was_cancelled for one in loop.ancestors()):
@@ -274,7 +287,7 @@ class Loops:
         for loop in [one for one in self._paused if one.is_cancellation_deferred]:
             self._resume(loop)
 
-    def _awaited_tasks(self, workers: set[Member]) -> list[Member]:
+    def _awaited_tasks(self, workers: set[WatchedMember]) -> list[WatchedMember]:
         """Return the tasks of the open blocks, or else those that are cleaning up."""
         members = self._members.values()
         running = [one for one in members if one.held_error is None and not one.is_paused]
@@ -282,7 +295,7 @@ class Loops:
             return [one for one in running if not workers.isdisjoint([one, *one.ancestors()])]
         return [one for one in running if one.is_cancelled or one.has_seen_stop]
 
-    def _open_blocks(self) -> dict[Block, Member]:
+    def _open_blocks(self) -> dict[Block, WatchedMember]:
         """Return the blocks that a move waits for, each with its task or its thread's caller."""
         blocks = [use for use in self._shard.activity.work() if isinstance(use, Block)]
         tasks = {block: block.caller() for block in blocks}

@@ -20,11 +20,10 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from shard_coordinator.activity import Activity, Block, ShardTaskScope, Use, current_task
-from shard_coordinator.executor.deadlines import LONG_WORK_S
-from shard_coordinator.executor.runs.members import Member
+from shard_coordinator.executor.deadlines import LONG_WORK_S, SOON_S
+from shard_coordinator.executor.runs.inference.members import WatchedMember
 from shard_coordinator.executor.runs.survivors import name_of
 
-SOON_S: Final = 30.0  # balancing waits for a block that should end within this time
 _SLACK_S: Final = 1.0  # short blocks vary by more than their own length
 _DECAY: Final = 0.9  # per block, so that a long one is forgotten after some dozens of short ones
 _COMPARED_BLOCKS_MAX: Final = 16  # at the end of each block; a shard can have thousands open
@@ -51,7 +50,9 @@ class _History:
 class Blocks:
     """The `in_use` blocks of one run."""
 
-    def __init__(self, scope: ShardTaskScope, main: Member, members: Mapping[Any, Member]) -> None:
+    def __init__(
+        self, scope: ShardTaskScope, main: WatchedMember, members: Mapping[Any, WatchedMember]
+    ) -> None:
         self._scope, self._main, self._members = scope, main, members
         self._activity: Final[Activity] = scope.activity
         # By worker, and by coroutine function for the tasks that are in their first block.
@@ -173,7 +174,7 @@ def _kind(worker: object) -> object:
 
 
 def _function_name(worker: object) -> str:
-    """anyio runs all functions in one coroutine, but names each task after its own by default."""
+    """All tasks of anyio run one coroutine, but by default each is named after its function."""
     name = name_of(worker)
     if isinstance(worker, asyncio.Task) and name.startswith("TaskHandle."):
         return worker.get_name().rstrip(string.digits)

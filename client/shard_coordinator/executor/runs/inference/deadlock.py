@@ -15,14 +15,16 @@ from collections.abc import Collection, Iterable
 from typing import Final
 
 from shard_coordinator._support.user_code.stepped import Stepped
-from shard_coordinator.executor.runs.child_errors import ChildError
-from shard_coordinator.executor.runs.members import Member
+from shard_coordinator.executor.runs.inference.child_errors import ChildError
+from shard_coordinator.executor.runs.inference.members import WatchedMember
 
 _OBJECTS_MAX: Final = 2000  # a few milliseconds
 _GLOBAL: Final = (type, types.ModuleType, asyncio.AbstractEventLoop, contextvars.Context)
 
 
-def is_deadlocked(shard: object, members: Collection[Member], errors: Iterable[ChildError]) -> bool:
+def is_deadlocked(
+    shard: object, members: Collection[WatchedMember], errors: Iterable[ChildError]
+) -> bool:
     """Whether no other code can wake one of a run's tasks, or was given its shard to work on."""
     if any(one.awaited is None or one.awaited.done() for one in members):
         return False
@@ -70,5 +72,5 @@ def _search(own: list[object]) -> tuple[dict[int, object], dict[int, list[int]]]
 
 def _is_examined(kind: type) -> bool:
     if str(kind.__module__).startswith("shard_coordinator."):  # the kit refers to every run
-        return issubclass(kind, Stepped | Member | ChildError)
+        return issubclass(kind, Stepped | WatchedMember | ChildError)
     return not issubclass(kind, _GLOBAL)
