@@ -105,6 +105,7 @@ nav:
       - docs/metrics.md
       - docs/reference/limits.md
       - docs/reference/kit.md
+      - docs/reference/inferred-stops.md
       - docs/reference/hooks.md
       - docs/reference/middleware.md
       - docs/reference/stored.md
