@@ -94,9 +94,8 @@ class Heartbeats:
 
         Lists are always read during a recovery, in which they decide who owns each shard.
         """
-        cluster, guard = self._store.state, self._loop.restart
-        state = cluster.namespaces.get(namespace)
-        if state is None or state.info.window is not None:
+        state = self._store.state.namespaces.get(namespace)
+        if state is None:
             return False
         if self._wait_s(received_at) < OVERLOADED_S:
             if not self._loop.is_current(confirmed.controller):
@@ -106,7 +105,15 @@ class Heartbeats:
                 return False
             if not can_list_wait(state, soft, executor, received_at):
                 return False
-        return not (guard.holds_any(received_at) or guard.is_checking(cluster, received_at))
+        return not self.is_recovering(namespace, received_at)
+
+    def is_recovering(self, namespace: str, received_at: float) -> bool:
+        """Whether the shard lists of heartbeats decide who owns the namespace's shards."""
+        cluster, guard = self._store.state, self._loop.restart
+        state = cluster.namespaces.get(namespace)
+        if state is not None and state.info.window is not None:
+            return True
+        return guard.holds_any(received_at) or guard.is_checking(cluster, received_at)
 
     def _wait_s(self, received_at: float) -> float:
         """How long heartbeats wait. An overloaded leader serves the newest ones first."""

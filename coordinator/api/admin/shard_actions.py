@@ -9,15 +9,21 @@ from typing import Any, Final
 from aiohttp import web
 
 from coordinator.api.admin.action_warnings import unreported_stops
+from coordinator.api.admin.declarations import batches_of, checked_keys, commit_batches
 from coordinator.api.admin.leader_state import leader_view
 from coordinator.api.admin.previews import preview_move, preview_park
 from coordinator.api.admin.route_table import RouteTable
 from coordinator.api.admin.shards import NO_SHARD, find_shard, respond_shard
-from coordinator.api.admin.submit import action_fields, expiry_ms, origin_fields, submit_command
+from coordinator.api.admin.submit import (
+    PredictedEffect,
+    action_fields,
+    expiry_ms,
+    origin_fields,
+    submit_command,
+)
 from coordinator.api.dispatch.context import RequestContext
 from coordinator.api.dispatch.parameters import NS, SHARD
 from coordinator.api.dispatch.route import LIST_BYTES
-from coordinator.api.http.query import shard_key
 from coordinator.api.schemas.actions import ReasonRequest
 from coordinator.api.schemas.shards import (
     DeclareRequest,
@@ -28,7 +34,6 @@ from coordinator.api.schemas.shards import (
 )
 from coordinator.core.commands import (
     Applied,
-    DeclareShards,
     Entry,
     MoveShard,
     Outcome,
@@ -57,19 +62,30 @@ _NOT_FOUND: Final = ("shard_not_found", "executor_not_found")
 )
 async def declare(ctx: RequestContext[DeclareRequest]) -> web.Response:
     """Create shards in an open namespace."""
+    keys = await checked_keys(ctx.body.keys)
     namespace = ctx.namespace
-    keys = tuple(dict.fromkeys(shard_key(key, f"keys[{i}]") for i, key in enumerate(ctx.body.keys)))
 
     def respond(applied: Applied) -> web.Response:
         existing, cursor = len(keys) - applied.count, ctx.app.cursor_of(ctx.namespace)
         response = DeclareResponse(created=applied.count, existing=existing, cursor=cursor)
         return ctx.respond(response, 201 if applied.created else 200)
 
-    command = DeclareShards(namespace=namespace.info.name, keys=keys)
+    async def preview() -> PredictedEffect:
+        return {"shards": new, "creates": new > 0}
+
     new = sum(key not in namespace.shards for key in keys)
+    first, *later = batches_of(namespace, keys, new)
     would = f"declare the new keys among {len(keys)}"
     warnings = being_deleted(namespace, keys)
-    return await submit_command(ctx, command, respond, would=would, shards=new, warnings=warnings)
+    return await submit_command(
+        ctx,
+        first,
+        respond,
+        would=would,
+        preview=preview,
+        warnings=warnings,
+        execute=partial(commit_batches, ctx.app.store, later=later),
+    )
 
 
 @_shard_action(f"{SHARD}/move", "shard_orders.move", errors=(*_NOT_FOUND, "shard_parked"))

@@ -2,7 +2,7 @@
 
 import hashlib
 from collections.abc import Awaitable, Callable, Iterable
-from typing import Any, TypedDict
+from typing import Any, Final, TypedDict
 from urllib.parse import quote
 
 import msgspec
@@ -12,7 +12,26 @@ from coordinator.api.dispatch.context import RequestContext
 from coordinator.api.http.problems import refused
 from coordinator.api.http.query import boolean, idempotency_key
 from coordinator.api.schemas.actions import DryRunResponse, HeadroomView
-from coordinator.core.commands import Applied, Command, Entry, Once, Outcome, Refused
+from coordinator.core.commands import (
+    Applied,
+    Command,
+    Entry,
+    Once,
+    Outcome,
+    Reason,
+    Refused,
+    StartCordon,
+    StartDrain,
+)
+
+_QUOTA_ADVICE: Final[dict[type, str]] = {
+    StartDrain: "finished ones count too: find them with `shardctl drain list`, end each with"
+    " `shardctl executor undrain` (POST .../undrain), and give the drain of a machine that will be"
+    " deleted an expiry with `--expires-in` (expires_in_s)",
+    StartCordon: "end those of deleted machines with `shardctl executor uncordon`"
+    " (POST .../uncordon), and give new ones an expiry with `--expires-in` (expires_in_s)",
+}
+"""Added to a rule's refusal, whose own text cannot change: old entries must replay as they did."""
 
 
 class OriginFields(TypedDict):
@@ -32,6 +51,7 @@ class ActionFields(OriginFields):
 class PredictedEffect(TypedDict, total=False):
     """The predicted effect of an action, as fields of `DryRunResponse`."""
 
+    creates: bool
     shards: int
     moved_load: float
     room: HeadroomView
@@ -77,7 +97,7 @@ async def submit_command(
     is_retry = key is not None and ctx.app.store.state.remembers(key)
     texts = [] if is_retry else [*filter(None, warnings)]  # A retry sees its own effect.
     if boolean(ctx.query, "dry_run"):
-        applied = _require_applied(ctx.app.store.check(entry))
+        applied = _require_applied(command, ctx.app.store.check(entry))
         result = DryRunResponse(
             dry_run=True,
             would=would,
@@ -89,7 +109,8 @@ async def submit_command(
             msgspec.structs.replace(result, **await preview()) if preview else result
         )
     else:
-        pending = respond(_require_applied(await (execute or ctx.app.store.execute)(entry)))
+        outcome = await (execute or ctx.app.store.execute)(entry)
+        pending = respond(_require_applied(command, outcome))
         response = pending if isinstance(pending, web.Response) else await pending
     if texts:
         response.headers["X-Warnings"] = ",".join(quote(text, safe=" '():;") for text in texts)
@@ -103,10 +124,13 @@ def respond_dry_run(ctx: RequestContext[Any], would: str, resource: str) -> web.
     )
 
 
-def _require_applied(outcome: Outcome) -> Applied:
-    if isinstance(outcome, Refused):
-        raise refused(outcome)
-    return outcome
+def _require_applied(command: Command, outcome: Outcome) -> Applied:
+    if not isinstance(outcome, Refused):
+        return outcome
+    error = refused(outcome)
+    if outcome.reason is Reason.QUOTA_EXCEEDED and type(command) in _QUOTA_ADVICE:
+        error.detail += f"; {_QUOTA_ADVICE[type(command)]}"
+    raise error
 
 
 def _request_digest(ctx: RequestContext[Any]) -> str:

@@ -16,10 +16,12 @@ from coordinator.api.auth.permissions import Caller
 from coordinator.api.dispatch.context import AppContext, BaseContext, RequestContext
 from coordinator.api.dispatch.shared import Defer, Reply, Result, SharedHandler, Wait
 from coordinator.api.handlers.heartbeat_response import heartbeat_response
+from coordinator.api.handlers.large_heartbeats import LargeHeartbeatReader
 from coordinator.api.handlers.routing import catch_up
 from coordinator.api.http.encoding import make_decoder
 from coordinator.api.http.problems import ApiError, invalid, refused
-from coordinator.api.http.query import boolean, executor_id
+from coordinator.api.http.query import boolean, check_keys, executor_id
+from coordinator.api.http.sliced_decoding import SLICE_BYTES
 from coordinator.api.schemas.data_plane import (
     AcksRequest,
     AssignmentRecord,
@@ -33,7 +35,6 @@ from coordinator.core.commands import Acknowledge, EndShards, FailedStop, Record
 from coordinator.core.commands.outcomes import incarnation_closed
 from coordinator.core.model.events import EVENTS_PER_KIND_MAX
 from coordinator.core.model.reports import RunningWork, TrafficReport
-from coordinator.core.model.shard import KEY_BYTES_MAX, key_error
 from coordinator.core.model.types import (
     Claim,
     CloseCause,
@@ -66,6 +67,8 @@ that path is built twice."""
 REJECTED_POLLS_PER_S: Final = 250
 """The intended rate of all polls while assignments are withheld. Each takes the ordinary path and
 ends at the leader, so a large fleet that retried every second would delay its own heartbeats."""
+ACKS_PER_ENTRY: Final = 1_000
+"""The most claims of each kind in one log entry. A request has room for 40,000."""
 WORK_CHARS_MAX: Final = 128
 LABEL_NAME_BYTES_MAX = 128
 LABEL_VALUE_BYTES_MAX = 1024
@@ -84,20 +87,42 @@ def heartbeat(ctx: BaseContext) -> Result:
     app, name, confirmed = ctx.app, ctx.namespace_name, ctx.confirmed
     if confirmed is None:
         raise TypeError("the heartbeat route must require the leader")
+    if len(ctx.payload) > SLICE_BYTES:
+        return Defer(partial(_large_heartbeat, confirmed))
     heartbeats = app.leader.heartbeats
     may_have_list = b"shards" in ctx.payload  # both JSON and MessagePack spell out field names
     if may_have_list and heartbeats.can_skip_list(
         name, ctx.path["executor"], ctx.received_at, confirmed
     ):
-        response = _renew_without_list(ctx, confirmed)
+        response = _renew_without_list(
+            ctx, _decode_without_list(ctx.headers, ctx.payload), confirmed
+        )
         if response is not None:
             return Reply(response)
-    body: HeartbeatRequest = ctx.decode_body()
+    return _renew(ctx, ctx.decode_body(), confirmed)
+
+
+async def _large_heartbeat(
+    confirmed: ConfirmedTerm, ctx: RequestContext[Any]
+) -> web.Response | None:
+    """Like `heartbeat`, but other work runs while the body is decoded."""
+    heartbeats, name = ctx.app.leader.heartbeats, ctx.namespace_name
+    if heartbeats.can_skip_list(name, ctx.executor, ctx.received_at, confirmed):
+        body = await LargeHeartbeatReader(ctx).read(_UndecodedShards)
+        can_still_skip = not heartbeats.is_recovering(name, ctx.received_at)
+        if can_still_skip and (response := _renew_without_list(ctx, body, confirmed)):
+            return ctx.respond(response)
+    result = _renew(ctx, await LargeHeartbeatReader(ctx).read(HeartbeatRequest), confirmed)
+    return ctx.respond(result.record) if isinstance(result, Reply) else await result.run(ctx)
+
+
+def _renew(ctx: BaseContext, body: HeartbeatRequest, confirmed: ConfirmedTerm) -> Reply | Defer:
+    app, name = ctx.app, ctx.path["namespace"]
     report = _authorized_heartbeat(ctx, body)
     if body.failing:
         fences = ((key, f.fence_epoch, "") for key, f in body.failing.items() if f.fence_epoch)
         app.leader.shard_reports.record_fences(name, fences)
-    result = heartbeats.try_heartbeat(name, report, confirmed)
+    result = app.leader.heartbeats.try_heartbeat(name, report, confirmed)
     if result is None:
         return Defer(partial(_commit_heartbeat, report, confirmed))
     return Reply(heartbeat_response(app.cluster_id, report, result))
@@ -114,9 +139,10 @@ _decode_without_list: Final = make_decoder(
 )
 
 
-def _renew_without_list(ctx: BaseContext, confirmed: ConfirmedTerm) -> HeartbeatResponse | None:
+def _renew_without_list(
+    ctx: BaseContext, body: HeartbeatRequest, confirmed: ConfirmedTerm
+) -> HeartbeatResponse | None:
     """Renew a lease cheaply. Return None if the heartbeat needs the usual handling."""
-    body: HeartbeatRequest = _decode_without_list(ctx.headers, ctx.payload)
     if not body.shards or body.joining:
         return None
     report = _authorized_heartbeat(ctx, replace(body, shards=None))
@@ -165,9 +191,9 @@ def _authorized_heartbeat(ctx: BaseContext, body: HeartbeatRequest) -> Heartbeat
     if caller.hosts:
         _check_token_hosts(caller, state, executor, body.host)
     if body.shards:
-        _check_keys("shards", body.shards)
+        check_keys("shards", body.shards)
     if body.last_held:
-        _check_keys("last_held", body.last_held)
+        check_keys("last_held", body.last_held)
     # CPython passes more than 15 keywords through a dict, which takes twice as long as this.
     report = Heartbeat(
         executor=executor,
@@ -296,21 +322,6 @@ def _profile(
     return ExecutorProfile(**dict(zip(_PROFILE_FIELDS, values, strict=True)))
 
 
-def _check_keys(field: str, keys: Collection[str]) -> None:
-    """Raise an error that names the first invalid shard key, if any.
-
-    ASCII keys are checked in bulk. Checking each one would cost as much as decoding the body.
-    """
-    joined = "".join(keys)
-    is_plain = joined.isascii() and joined.isprintable() and "" not in keys
-    if is_plain and max(map(len, keys), default=0) <= KEY_BYTES_MAX:
-        return
-    for key in keys:
-        error = key_error(key)
-        if error:
-            raise invalid(field, f"the key {key[:64]!r} {error}")
-
-
 @SharedHandler
 def assignments(ctx: BaseContext) -> Result:
     """Return an incarnation's assignments. Given a cursor, wait until they change."""
@@ -428,36 +439,25 @@ async def acks(ctx: RequestContext[AcksRequest]) -> web.Response:
     """Commit the shards that an executor has released, prepared, failed to start or given up."""
     body, namespace = ctx.body, ctx.namespace
     check_host_scope(ctx.caller, namespace, ctx.executor, body.incarnation)
-    _check_keys("released", [claim.key for claim in body.released])
-    _check_keys("prepared", [claim.key for claim in body.prepared])
-    _check_keys("failed", [claim.key for claim in body.failed])
-    _check_keys("idle", [claim.key for claim in body.idle])
-    _check_keys("finished", [claim.key for claim in body.finished])
-    _check_keys("failed_stops", [stop.key for stop in body.failed_stops])
+    check_keys("released", [claim.key for claim in body.released])
+    check_keys("prepared", [claim.key for claim in body.prepared])
+    check_keys("failed", [claim.key for claim in body.failed])
+    check_keys("idle", [claim.key for claim in body.idle])
+    check_keys("finished", [claim.key for claim in body.finished])
+    check_keys("failed_stops", [stop.key for stop in body.failed_stops])
     reports, name = ctx.app.leader.shard_reports, ctx.namespace_name
     for failures in (body.failed, body.failed_stops):
         reports.record_fences(name, ((f.key, f.fence_epoch, f.error) for f in failures))
-    if body.failed:
-        errors = ((f.key, f.epoch, f.error) for f in body.failed)
-        reports.record_start_errors(name, ctx.executor, errors)
     # First, so that whoever sees a release also sees its failure.
     are_recorded = await _record_failed_stops(ctx)
-    command = Acknowledge(
-        namespace=namespace.info.name,
-        executor=ctx.executor,
-        incarnation=body.incarnation,
-        released=tuple(Claim(claim.key, claim.epoch) for claim in body.released),
-        prepared=tuple(Claim(claim.key, claim.epoch) for claim in body.prepared),
-        failed=tuple(Claim(claim.key, claim.epoch) for claim in body.failed),
-        at_ms=ctx.app.clock.wall_ms(),
-    )
     ends_shards = bool(body.idle or body.finished)
     if body.released or body.prepared or body.failed or not (ends_shards or body.failed_stops):
-        outcome = await ctx.app.store.execute(command)
-        if isinstance(outcome, Refused):
-            raise refused(outcome)
-    kept = await _end_shards(ctx, body.finished, is_idle=False)
-    kept += await _end_idle_shards(ctx)
+        for batch in _batches(body.released, body.prepared, body.failed):
+            await _acknowledge(ctx, batch)
+    kept: list[str] = []
+    for batch in _batches(body.finished, body.idle):
+        kept += await _end_shards(ctx, body.finished[batch], is_idle=False)
+        kept += await _end_idle_shards(ctx, body.idle[batch])
     cursor = ctx.cursor_of(ctx.namespace)
     return ctx.respond(
         CursorResponse(
@@ -466,6 +466,31 @@ async def acks(ctx: RequestContext[AcksRequest]) -> web.Response:
             repeat_failed_stops=UNSET if are_recorded else True,
         )
     )
+
+
+def _batches(*lists: Collection[object]) -> Iterator[slice]:
+    """Yield the slices that cover the longest list, and at least one."""
+    for start in range(0, max(1, *map(len, lists)), ACKS_PER_ENTRY):
+        yield slice(start, start + ACKS_PER_ENTRY)
+
+
+async def _acknowledge(ctx: RequestContext[AcksRequest], batch: slice) -> None:
+    body, name = ctx.body, ctx.namespace_name
+    if failed := body.failed[batch]:
+        errors = ((f.key, f.epoch, f.error) for f in failed)
+        ctx.app.leader.shard_reports.record_start_errors(name, ctx.executor, errors)
+    command = Acknowledge(
+        namespace=name,
+        executor=ctx.executor,
+        incarnation=body.incarnation,
+        released=tuple(Claim(claim.key, claim.epoch) for claim in body.released[batch]),
+        prepared=tuple(Claim(claim.key, claim.epoch) for claim in body.prepared[batch]),
+        failed=tuple(Claim(claim.key, claim.epoch) for claim in failed),
+        at_ms=ctx.app.clock.wall_ms(),
+    )
+    outcome = await ctx.app.store.execute(command)
+    if isinstance(outcome, Refused):
+        raise refused(outcome)
 
 
 async def _record_failed_stops(ctx: RequestContext[AcksRequest]) -> bool:
@@ -484,8 +509,10 @@ async def _record_failed_stops(ctx: RequestContext[AcksRequest]) -> bool:
     return are_recorded
 
 
-async def _end_idle_shards(ctx: RequestContext[AcksRequest]) -> list[str]:
-    namespace, claims = ctx.namespace, ctx.body.idle
+async def _end_idle_shards(
+    ctx: RequestContext[AcksRequest], claims: list[ClaimRecord]
+) -> list[str]:
+    namespace = ctx.namespace
     if namespace.info.policy.idle_shard_ttl_s is not None:
         return await _end_shards(ctx, claims, is_idle=True)
     # The executor has its own timeout. The rule for idle shards needs the policy's, so the

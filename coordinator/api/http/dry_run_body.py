@@ -27,6 +27,8 @@ _OFF: Final = frozenset({"", "false", "0", "no", "off", "none", "null"})
 
 def asks_for_dry_run(payload: bytes) -> bool:
     """Return whether the body has a field like `dry_run`, at any depth, that is not turned off."""
+    if b"dry" not in payload.replace(b"\0", b"").lower():  # UTF-16 has zeros between letters
+        return False
     text = payload.decode(json.detect_encoding(payload), errors="replace")
     fields = _structured_fields(payload, text)
     if fields is None:

@@ -3,6 +3,7 @@
 import json  # noqa: TID251 - orjson and msgspec cannot report duplicate keys
 import re
 import zlib
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import chain
 from types import ModuleType
@@ -70,10 +71,10 @@ def _map_header(count: int) -> bytes:
     return header
 
 
-_ERROR_LOCATION: Final = re.compile(r"(.*?)(?: - at (?:key in )?`\$\.?(.*)`)?", re.DOTALL)
-_GOT_NULL: Final = re.compile(r"got `(null|None)`")  # in JSON and in msgpack
-_FromJson = msgspec.json.Decoder[Any]
-_FromMsgpack = msgspec.msgpack.Decoder[Any]
+_ERROR_LOCATION: Final = re.compile(r"(.*?)(?: - at (?:`key` in )?`\$(.*)`)?", re.DOTALL)
+_GOT_NULL: Final = re.compile(r"Expected `[^`]*`, got `(null|None)`")  # in JSON and in msgpack
+_ERROR_CHARS_MAX: Final = 400
+DECODE_ERRORS: Final = (msgspec.DecodeError, RecursionError, ValueError)
 
 Decode = Callable[[Mapping[str, str], bytes], Any]
 """Decodes a body, given the request headers. Raises `ApiError` if it is invalid."""
@@ -83,53 +84,73 @@ def make_decoder(
     record: type, *, has_msgpack: bool, is_optional: bool, unique_keys: bool
 ) -> Decode:
     """Build a decoder for a record type. An optional body that is empty decodes like `{}`."""
-    from_json: _FromJson = msgspec.json.Decoder(record)
-    from_msgpack: _FromMsgpack | None = msgspec.msgpack.Decoder(record) if has_msgpack else None
+    decoders: dict[ModuleType, Any] = {msgspec.json: msgspec.json.Decoder(record)}
+    if has_msgpack:
+        decoders[msgspec.msgpack] = msgspec.msgpack.Decoder(record)
 
     def decode(headers: Mapping[str, str], payload: bytes) -> Any:
         if not payload and is_optional:
             payload, media = b"{}", JSON
         else:
             media = headers.get(hdrs.CONTENT_TYPE, "")
+        codec = msgspec.json if media == JSON else codec_for(media, has_msgpack=has_msgpack)
         try:
-            if media == JSON or _is_json(media):
-                try:
-                    body = from_json.decode(payload)
-                except msgspec.ValidationError as error:
-                    body = _decode_with_nulls(payload, record, msgspec.json, error)
-                if unique_keys and payload.count(b":") > 1:  # a single key has no duplicate
-                    json.loads(payload, object_pairs_hook=_reject_duplicate_keys)
-                return body
-            if from_msgpack is not None and media == MSGPACK:
-                try:
-                    return from_msgpack.decode(payload)
-                except msgspec.ValidationError as error:
-                    return _decode_with_nulls(payload, record, msgspec.msgpack, error)
-        except msgspec.ValidationError as error:
-            raise _field_error(record, str(error)) from None
-        except (msgspec.DecodeError, RecursionError, ValueError) as error:
-            raise invalid("body", str(error) or type(error).__name__) from None
-        raise ApiError(
-            "unsupported_media",
-            f"unsupported Content-Type {media[:100] or '(missing)'}; send {JSON}"
-            + (f" or {MSGPACK}" if from_msgpack is not None else ""),
-        )
+            try:
+                body = decoders[codec].decode(payload)
+            except msgspec.ValidationError as error:
+                body = _decode_with_nulls(payload, record, codec, error)
+            # A single key has no duplicate.
+            if unique_keys and codec is msgspec.json and payload.count(b":") > 1:
+                json.loads(payload, object_pairs_hook=_reject_duplicate_keys)
+        except DECODE_ERRORS as error:
+            raise body_error(record, error) from None
+        return body
 
     return decode
+
+
+def codec_for(media: str, *, has_msgpack: bool) -> ModuleType:
+    """Return `msgspec.json` or `msgspec.msgpack` for a `Content-Type`, or raise `ApiError`."""
+    if has_msgpack and media == MSGPACK:
+        return msgspec.msgpack
+    if _is_json(media):
+        return msgspec.json
+    raise ApiError(
+        "unsupported_media",
+        f"unsupported Content-Type {media[:100] or '(missing)'}; send {JSON}"
+        + (f" or {MSGPACK}" if has_msgpack else ""),
+    )
+
+
+def decode_value(value: msgspec.Raw, expected: Any, codec: ModuleType) -> Any:
+    """Decode a part of a body. Raises one of `DECODE_ERRORS` if it is invalid."""
+    try:
+        return codec.decode(value, type=expected)
+    except msgspec.ValidationError as error:
+        return _decode_with_nulls(bytes(value), expected, codec, error)
 
 
 def _decode_with_nulls(
     payload: bytes, record: type, codec: ModuleType, error: msgspec.ValidationError
 ) -> Any:
     """Decode a body again if `error` is about a null. Otherwise raise `error`."""
-    if not _GOT_NULL.search(str(error)):
+    if not _GOT_NULL.match(str(error)):
         raise error
     return codec.decode(without_null_collections(payload, record, codec), type=record)
 
 
-def _field_error(record: type, text: str) -> ApiError:
+def body_error(record: type, error: Exception, within: str = "") -> ApiError:
+    """Describe one of `DECODE_ERRORS`. `within` is the path of the part that was decoded."""
+    text = str(error) or type(error).__name__
+    if len(text) > _ERROR_CHARS_MAX:  # it quotes a value, and ends with the location
+        text = f"{text[: _ERROR_CHARS_MAX // 2]}...{text[-_ERROR_CHARS_MAX // 2 :]}"
     match = _ERROR_LOCATION.fullmatch(text)
-    path, message = (match[2] or "body", match[1]) if match else ("body", text)
+    if match is None or not isinstance(error, msgspec.ValidationError):
+        return invalid("body", text)
+    message, location = match[1], match[2] or ""
+    if within:  # an index would count from the start of the part
+        location = re.sub(r"^\[\d+\]", "[...]", location)
+    path = (within + location).removeprefix(".") or "body"
     value = message.removeprefix("Invalid enum value ")
     if value != message and (choices := describe_choices(record, *path.split("."))):
         message = f"must be {choices}, not {value[:100]}"
@@ -147,7 +168,6 @@ def _is_json(media: str) -> bool:
 def _reject_duplicate_keys(pairs: Sequence[tuple[str, Any]]) -> dict[str, Any]:
     table = dict(pairs)
     if len(table) != len(pairs):
-        names = [name for name, _ in pairs]
-        duplicate = next(name for name in names if names.count(name) > 1)
+        ((duplicate, _),) = Counter(name for name, _ in pairs).most_common(1)
         raise ValueError(f"the key {duplicate[:100]!r} appears twice in one object")
     return table

@@ -2,7 +2,7 @@
 
 import math
 import re
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from datetime import UTC, datetime, timedelta
 from functools import lru_cache
 from typing import Final
@@ -10,7 +10,7 @@ from urllib.parse import unquote_to_bytes
 
 from coordinator.api.http.problems import invalid
 from coordinator.config.settings import NAMESPACE_NAME
-from coordinator.core.model.shard import key_error
+from coordinator.core.model.shard import KEY_BYTES_MAX, key_error
 
 EXECUTOR_ID: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:@-]{0,127}")
 """Executor and host names. Excludes characters that could break a log line or a header."""
@@ -53,6 +53,21 @@ def shard_key(text: str, path: str = "key") -> str:
     if error:
         raise invalid(path, error)
     return text
+
+
+def check_keys(field: str, keys: Collection[str]) -> None:
+    """Raise an error that names the first invalid shard key, if any.
+
+    ASCII keys are checked in bulk. Checking each one would cost as much as decoding the body.
+    """
+    joined = "".join(keys)
+    is_plain = joined.isascii() and joined.isprintable() and "" not in keys
+    if is_plain and max(map(len, keys), default=0) <= KEY_BYTES_MAX:
+        return
+    for key in keys:
+        error = key_error(key)
+        if error:
+            raise invalid(field, f"the key {key[:64]!r} {error}")
 
 
 def raw_segment(raw_path: str, position: int) -> str:

@@ -66,6 +66,16 @@ async def test_drain_reports_progress_until_drained(api: ApiClient):
     assert (await api.look_up_owner(ns_path, "new"))["executor"] == "e2"
 
 
+@pytest.mark.parametrize("verb", ["drain", "cordon"])
+async def test_the_refusal_at_the_limit_says_how_to_make_room(api: ApiClient, monkeypatch, verb):
+    monkeypatch.setattr("coordinator.core.rules.admin.TARGETS_MAX", 1)
+    hosts = f"{await api.create_namespace()}/hosts"
+    await api.post(f"{hosts}/deleted/{verb}")
+    assert f"shardctl executor un{verb}" in (await api.post(f"{hosts}/h1/{verb}")).body["detail"]
+    await api.post(f"{hosts}/deleted/un{verb}")
+    assert (await api.post(f"{hosts}/h1/{verb}")).status == 200
+
+
 async def test_an_undrained_executor_is_used_again(api: ApiClient):
     ns_path = await create_namespace_with_e1_and_e2(api)
     drain = (await api.post(f"{ns_path}/executors/e1/drain")).body

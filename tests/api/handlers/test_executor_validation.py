@@ -66,7 +66,7 @@ async def test_msgpack_load_must_be_a_number_within_range(api: ApiClient, load: 
         ({"process": {"cpu_cores": -1}}, "process.cpu_cores"),
         ({"joining": 1}, "joining"),
         ({"last_held": {"a": 2**53}}, "last_held[...]"),
-        ({"last_held": {"a" * 257: 1}}, "body"),
+        ({"last_held": {"a" * 257: 1}}, "last_held"),
         ({"lasst_held": {}}, "body"),
     ],
 )
