@@ -2,7 +2,7 @@
 
 import pytest
 
-from coordinator.core.model.policy import BalancerMode
+from coordinator.core.model.policy import BalancerMode, Policy
 from tests.core import command_builders as cmd
 from tests.core.builders import balancer_policy
 from tests.core.controller_world import World
@@ -62,3 +62,16 @@ def test_balance_now_does_not_move_idle_shards_for_a_small_difference_in_counts(
     world.soft_state.balancer.request_rebalance(requested_at)
     assert world.run_for(seconds=10).shard_count_gap == 6
     assert world.shards_moved_since(requested_at) == []
+
+
+@pytest.mark.parametrize(
+    ("load", "capacity", "waits"), [(None, 1.0, False), (1.0, 1.0, True), (None, 8.0, True)]
+)
+def test_the_second_executor_of_a_new_namespace_waits_only_for_expected_loads(
+    load, capacity, waits
+):
+    world = World(executors=1, shards=8, policy=Policy(initial_hold_s=0), load_of=lambda _: load)
+    world.executors["e1"].capacity = capacity
+    world.run_for(seconds=3).add_executor("e2").capacity = capacity
+    assert world.run_for(seconds=1).shard_counts["e2"] == (0 if waits else 4)
+    assert (world.run_for(seconds=15).shard_counts["e2"] < 4) == waits

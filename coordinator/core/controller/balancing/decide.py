@@ -9,6 +9,7 @@ from typing import Final, NamedTuple
 
 from coordinator.core.controller.balancing.planner_input import PlannerInput
 from coordinator.core.controller.balancing.relief import allows_relief
+from coordinator.core.controller.fleet import is_by_count
 from coordinator.core.health.verdict import Signal
 from coordinator.core.model.policy import BalancerMode
 from coordinator.core.planner import PlanExecutor, by_pool
@@ -50,7 +51,8 @@ def decide(
     mode, urgency, restart = soft.balancer.mode, soft.balancer.urgency, soft.rollout.restart
     unsettled = _why_unsettled(namespace, soft, now)
     measuring_s = MEASURING_INTERVALS * namespace.info.policy.heartbeat_interval_s
-    may_level = not unsettled and now - urgency.grown_at >= measuring_s
+    is_measuring = now - urgency.grown_at < measuring_s and expects_loads(namespace, soft)
+    may_level = not unsettled and not is_measuring
     urgent = [REFILL] if restart and now >= restart.refill_at and not unsettled else []
     if any(map(soft.overloads.measured, soft.overloads.due)) and allows_relief(namespace):
         urgent.insert(0, SHED)
@@ -60,6 +62,12 @@ def decide(
         urgent.append(LEVEL)
     stopped = why_stopped(namespace, soft, now, at_ms)
     return Choice(stopped, tuple(urgent), unsettled or facts.poor_loads)
+
+
+def expects_loads(namespace: NamespaceState, soft: SoftState) -> bool:
+    """Whether new shards will be weighed by load. A capacity shows that before any load does."""
+    has_load = bool(soft.reports.declared_capacity) or len(soft.loads) > 0
+    return not is_by_count(namespace.info.policy, has_load=has_load)
 
 
 def _why_unsettled(namespace: NamespaceState, soft: SoftState, now: float) -> str:

@@ -16,6 +16,7 @@ from coordinator.core.controller.balancing.decide import (
     STARTS_FAILING,
     Choice,
     decide,
+    expects_loads,
     read_facts,
     why_stopped,
 )
@@ -96,10 +97,16 @@ def plan_balance(
 
 
 def _schedule_fill(namespace: NamespaceState, soft: SoftState, now: float) -> None:
-    """Bring the next pass forward for a new executor. A term's first pass waits for all reports."""
+    """Bring the next pass forward for a new executor.
+
+    A term's first pass waits for all reports, unless they could add nothing: this leader has placed
+    every shard itself, and expects no loads.
+    """
     if soft.rollout.has_newcomer and now >= soft.rollout.settled_at and not soft.key_lists.unread:
         soft.rollout.has_newcomer = False
-        if soft.balancer.last_pass is not None:
+        began_empty = soft.balancer.urgency.shards == 0
+        needs_reports = not began_empty or expects_loads(namespace, soft)
+        if soft.balancer.last_pass is not None or not needs_reports:
             soft.balancer.schedule_early_pass(namespace, now)
 
 
