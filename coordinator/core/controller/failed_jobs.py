@@ -158,8 +158,9 @@ def _blame_earlier_owners(soft: SoftState, key: str, moved: MovedJob, now: float
         status = soft.job_failures.comparable(executor, moved.job)
         if status is None or status.has_worked_since(moved.moved_at):
             continue  # it has left, or its fault has ended
-        blame_executor(soft, executor, f"{key} {epoch}", moved.proof_s, now).job = moved.job
-        soft.failures.first_failed_on.setdefault(executor, set()).add(key)
+        if not soft.exclusions.has_restarted_in_backoff(executor, moved.moved_at):
+            blame_executor(soft, executor, f"{key} {epoch}", moved.proof_s, now).job = moved.job
+            soft.failures.first_failed_on.setdefault(executor, set()).add(key)
 
 
 def plan_job_moves(

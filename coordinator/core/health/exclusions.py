@@ -25,6 +25,10 @@ class Delays(NamedTuple):
     max_s: float
     memory_s: float
 
+    def after(self, delay_s: float) -> float:
+        """The delay that follows this one, or the first after 0."""
+        return min(2.0 * delay_s or self.first_s, self.max_s)
+
 
 DELAYS: Final = {
     # Each probe interrupts a healthy shard. After crashes, uptime alone shows recovery.
@@ -60,6 +64,13 @@ class Exclusion:
     """The scheduled job that fails on the executor, if that is the cause."""
     is_for_store: bool = False
     """Whether the worker was last cut off for its store, and not for a broken pair."""
+    restarted_at: float = -inf
+    version: str | None = None
+    """The version with which it last restarted; None if it has not."""
+    early_probe_at: float = -inf
+    """When the probe after its last restart is due, or was."""
+    early_delay_s: float = 0.0
+    """The least time from then until the next such probe."""
 
 
 class Exclusions:
@@ -74,8 +85,8 @@ class Exclusions:
 
     def exclude(self, fault: Fault, name: str, now: float, scale: float = 1.0) -> Exclusion:
         """Begin the next delay, which lasts `scale` times its nominal length."""
-        row, delays = self.rows[fault].setdefault(name, Exclusion(now)), DELAYS[fault]
-        row.delay_s = min(2.0 * row.delay_s or delays.first_s, delays.max_s)
+        row = self.rows[fault].setdefault(name, Exclusion(now))
+        row.delay_s = DELAYS[fault].after(row.delay_s)
         row.until = now + scale * row.delay_s
         row.is_active, row.tested_at, row.works_since = True, None, inf
         return row
@@ -97,6 +108,32 @@ class Exclusions:
         """End an exclusion."""
         row = self.rows[fault][name]
         row.is_active, row.until, row.job = False, min(row.until, now), None
+
+    def record_restart(self, executor: str, version: str, now: float) -> None:
+        """Bring the probe of a backed-off executor forward: its new process may have the repair.
+
+        Each probe interrupts a healthy shard, and a supervisor may restart a broken executor every
+        few seconds. These early probes therefore have doubling delays of their own. After crashes,
+        a restart is part of the fault, and brings none. Another version is always probed at once.
+        """
+        for fault in BACKOFFS:
+            if (row := self.rows[fault].get(executor)) is None:
+                continue
+            is_other_version = row.version not in (None, version)
+            row.version, row.restarted_at = version, now
+            if row.is_active and is_other_version:
+                row.until, row.tested_at, row.early_probe_at = now, None, now
+            elif row.is_active and fault is Fault.FAILURES and row.early_probe_at <= now:
+                at = row.early_probe_at + row.early_delay_s
+                if row.tested_at is None:
+                    at = min(at, row.until)
+                row.until = row.early_probe_at = max(at, now)
+                row.tested_at, row.early_delay_s = None, DELAYS[fault].after(row.early_delay_s)
+
+    def has_restarted_in_backoff(self, executor: str, since: float) -> bool:
+        """Whether a failure at that time was an earlier process's, and has had its effect."""
+        row = self.rows[Fault.FAILURES].get(executor)
+        return row is not None and row.is_active and row.restarted_at > since
 
     def probe_at(self, executor: str) -> float | None:
         """When a backed-off executor is due for its probe; None while the probe runs."""

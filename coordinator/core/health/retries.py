@@ -71,6 +71,17 @@ class FailedShard:
     """Since when it has run without a failure."""
     first_executor: str = ""
 
+    def is_only_tried(self, *, is_first_executor_at_fault: bool) -> bool:
+        """Whether the shard is likely to fail on its owner too, and to leave again."""
+        if self.standing in (Standing.WORKS, Standing.PARKED):
+            return self.standing is Standing.PARKED
+        if self.standing is Standing.UNDECIDED and is_first_executor_at_fault:
+            return False
+        if self.starts is not None:
+            return self.works_since == inf
+        # A task that may work between its failures stays on the last executor that it is tried on.
+        return self.futile_runs > 0 or not self.failed_everywhere
+
 
 class FailedShards(dict[str, FailedShard]):
     """The recent failures of one namespace, by shard key."""

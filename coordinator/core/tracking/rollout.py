@@ -5,6 +5,7 @@ from math import inf
 from typing import Final, NamedTuple
 
 from coordinator.core.commands import Outcome, Reason, Refused
+from coordinator.core.health.exclusions import Exclusions
 from coordinator.core.model.types import CloseCause
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.fleet_restart import (
@@ -32,6 +33,7 @@ class RolloutTracker:
     """When this leader first saw each executor, version and reservation of one namespace."""
 
     roster: Roster
+    exclusions: Exclusions
     first_join_at: float
     """When the first executor joined, or the start of the term if that is later."""
     last_join_at: float
@@ -83,6 +85,8 @@ class RolloutTracker:
                 self.last_join_at = now
                 self.arrivals[name] = now if may_be_new and not namespace.owned(name[0]) else None
                 self.has_newcomer |= self.arrivals[name] is not None
+                version = namespace.executors[name[0]].profile.version
+                self.exclusions.record_restart(name[0], version, now)
         for name in known.keys() - self.arrivals.keys():
             self._record_departure(namespace.closed.get(name), len(known), now)
 

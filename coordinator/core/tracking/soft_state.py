@@ -77,7 +77,6 @@ class SoftState:
         self.claims = ClaimTracker(namespace.info.window, now)
         self.arrival = FirstArrival(namespace)
         self.strays = StrayTracker()
-        self.rollout = RolloutTracker(self.roster, first_join_at=now, last_join_at=now)
 
         self.failures = FailedShards()
         self.parks = Parks()
@@ -94,6 +93,9 @@ class SoftState:
         self.checkpoint = LoadCheckpointer.begin(namespace, now)
 
         self.exclusions = _inherited_exclusions(namespace, now)
+        self.rollout = RolloutTracker(
+            self.roster, self.exclusions, first_join_at=now, last_join_at=now
+        )
         self.verdicts = Verdicts(last_outage_at=now)
         self.crashes = CrashTracker()
         self.mass_failure = MassFailureTracker(self.roster, self.reports.sequences)

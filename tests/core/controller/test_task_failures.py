@@ -10,10 +10,12 @@ import pytest
 from msgspec import structs
 
 from coordinator.core import commands
+from coordinator.core.controller.balancing.planner_input import build_planner_input
 from coordinator.core.controller.health import backed_off
 from coordinator.core.health.verdict import Signal
 from coordinator.core.model.reports import KeyListRecord
 from coordinator.core.model.shard import ShardState
+from coordinator.core.planner import run_to_completion
 from coordinator.core.queries.conditions.balancing import why_idle
 from coordinator.core.queries.conditions.executors import SLOW_START_S
 from coordinator.core.queries.explain import explain
@@ -222,16 +224,19 @@ def test_an_outage_of_every_task_moves_only_a_few_as_tests(executors, shards, sp
     since, order = world.now, sorted(world.owners, key=world.owners.get)
     delay_s = {key: spread_s * turn / (shards - 1) for turn, key in enumerate(order)}
     world.fails = lambda _executor, key: 0 < world.now - since - delay_s[key] < 150
-    world.run_for(145)
+    world.run_for(130)
     assert world.counts == {Health.FAILING: shards}
     assert world.warning.startswith(f"{shards} of {shards} shard(s) keep failing")
     assert "too few other shards run" in world.why_no_move("0")
     assert world.soft_state.loads.smoothed("0") == pytest.approx(1.0)
     assert why_idle(world.namespace, world.soft_state, world.now, world.wall_ms) == "tasks_failing"
-    world.run_for(105)
+    world.run_for(120)
     assert world.counts == {Health.RUNNING: shards}
     assert world.warning == ""
-    assert len(world.shards_moved_since(since)) <= (2 if spread_s else 0)
+    moves = sum(change.at > since and change.owner is not None for change in world.owner_changes)
+    # An executor whose only task has left is then tested like a standby.
+    moves_max = 4 if executors == shards else 2
+    assert moves <= (moves_max if spread_s else 0)
     assert not world.leader_commands(commands.ParkPoison)
 
 
@@ -566,3 +571,34 @@ def test_errors_are_short_single_lines_and_their_number_is_limited(monkeypatch):
         if key == "a":
             assert errors.get("a").text == "one two" + "x" * 249
     assert [key for key in "abc" if errors.get(key)] == ["b", "c"]
+
+
+@pytest.mark.parametrize("load", [None, 1.0])
+@pytest.mark.parametrize(("executors", "shards"), [(2, 2), (2, 4), (3, 9)])
+def test_the_trials_of_a_broken_task_displace_no_healthy_one(executors, shards, load):
+    world = TaskWorld(executors=executors, shards=shards, policy=None, load_of=lambda _: load)
+    since, world.revoked = world.now, {"0"}
+    assert set(world.run_for(200).shards_moved_since(since)) == {"0"}
+
+
+def test_tasks_from_a_broken_executor_count_at_once_on_their_new_owner():
+    world = TaskWorld(policy=None)
+    world.fails = lambda executor, _key: executor == "e1"
+    world.run_until(lambda w: w.shard_counts == {"e1": 0, "e2": 6, "e3": 6}, within_s=60)
+    snapshot = run_to_completion(build_planner_input(world.namespace, world.soft_state, world.now))
+    assert len(snapshot.holdings.by_executor["e2"].keys) == 6
+
+
+@pytest.mark.parametrize("wait_s", [0, 30], ids=["just after a failed probe", "later"])
+def test_a_repaired_executor_is_probed_when_it_restarts(wait_s):
+    world = TaskWorld(policy=None)
+    world.fails = lambda executor, _key: executor == "e1"
+    world.run_for(120).run_until(lambda w: w.shard_counts["e1"], within_s=200)
+    world.run_until(lambda w: not w.shard_counts["e1"], within_s=60)
+    assert ERROR in str(current_holds(world.run_for(wait_s)))
+    world.stop_and_leave("e1")
+    world.fails = lambda _executor, _key: False
+    world.add_executor("e1").incarnation_number = 2
+    (hold,) = (hold for hold in current_holds(world.run_for(1)) if hold.kind == "backed_off")
+    assert ERROR not in hold.message
+    world.run_until(lambda w: w.shard_counts["e1"] == 4, within_s=30)

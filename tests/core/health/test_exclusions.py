@@ -61,3 +61,39 @@ def test_a_backoff_ends_a_minute_after_a_probe_was_due():
     world = world_with_incidents(Fault.FAILURES, 1)
     assert count_backed_off(world.run_for(DELAYS[Fault.FAILURES].first_s + 58)) == 1
     assert count_backed_off(world.run_for(4)) == 0
+
+
+def count_failed_probes(restart_every_s):
+    """In one hour. Each fails at once."""
+    table, probes = Exclusions(), 0
+    table.exclude(Fault.FAILURES, "a", now=0.0)
+    for now in range(1, 3600):
+        if now % restart_every_s == 0:
+            table.record_restart("a", "v1", now)
+        if table.probe_at("a") <= now:
+            probes += 1
+            table.exclude(Fault.FAILURES, "a", now)
+    return probes
+
+
+@pytest.mark.parametrize(("every_s", "more"), [(1, 2), (10, 2), (45, 2), (300, 5), (700, 5)])
+def test_an_executor_that_keeps_restarting_gets_few_more_probes(every_s, more):
+    assert count_failed_probes(every_s) <= count_failed_probes(inf) + more
+
+
+@pytest.mark.parametrize("fault", BACKOFFS)
+def test_a_rollback_is_probed_at_once_even_after_a_restart_loop(fault):
+    table = Exclusions()
+    for now in range(10):
+        table.exclude(fault, "a", now)
+        table.record_restart("a", "bad", now)
+    assert table.probe_at("a") > 100
+    table.record_restart("a", "good", now=10)
+    assert table.probe_at("a") == 10
+
+
+def test_a_restart_during_a_probe_brings_another():
+    table = Exclusions()
+    table.exclude(Fault.FAILURES, "a", now=0).tested_at = 20
+    table.record_restart("a", "", now=25)
+    assert table.probe_at("a") == 25

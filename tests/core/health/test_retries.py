@@ -1,6 +1,8 @@
 """Where and when a shard that failed is tried again. `open_names` may be given shards."""
 
-from coordinator.core.health.retries import FailedShards
+import pytest
+
+from coordinator.core.health.retries import FailedShard, FailedShards, FailedStarts, Standing
 from coordinator.core.model.shard import Cause, Shard
 from tests.core.heartbeats import NOW
 
@@ -49,3 +51,19 @@ def test_shards_without_a_recorded_failure_have_no_retry_delay() -> None:
     vacant = [Shard(key="0"), Shard(key="1", cause=Cause.FAILED)]
     assert tracker.ready(vacant, NOW) == vacant
     assert len(tracker) == 0
+
+
+@pytest.mark.parametrize(
+    ("standing", "fields", "expected"),
+    [
+        (Standing.WORKS, {}, False),
+        (Standing.PARKED, {}, True),
+        (Standing.UNDECIDED, {"starts": FailedStarts(1)}, True),
+        (Standing.UNDECIDED, {"starts": FailedStarts(1), "works_since": NOW}, False),
+        (Standing.SUSPECT, {"failed_everywhere": True, "futile_runs": 2}, True),
+        (Standing.SUSPECT, {"failed_everywhere": True}, False),
+    ],
+)
+def test_a_shard_that_is_likely_to_stay_is_not_only_tried(standing, fields, expected) -> None:
+    known = FailedShard(NOW, NOW, standing, **fields)
+    assert known.is_only_tried(is_first_executor_at_fault=False) == expected

@@ -2,18 +2,22 @@
 
 Collection runs in slices while the state changes. The last slice rereads each executor whose
 assignments changed, so that every shard appears exactly once.
+
+A failed shard that is only being tried is left out. It visits one executor after another, and each
+of them would otherwise give a healthy shard away to make up for it.
 """
 
 from array import array
 from collections.abc import Collection
 from dataclasses import dataclass, replace
-from itertools import chain
+from itertools import chain, filterfalse
 from math import fsum
 from typing import Final
 
 from coordinator.core.controller.balancing.obstacles import find_bans, held_shards
 from coordinator.core.controller.fleet import is_by_count
 from coordinator.core.controller.health import backed_off
+from coordinator.core.health.retries import FailedShard
 from coordinator.core.planner import (
     Holdings,
     Incremental,
@@ -99,6 +103,12 @@ class _InputBuilder:
         self._waiting = soft.work.waiting_by_executor(namespace)
         self._revisions: dict[str, int] = {}
         self._leaving = (namespace.revision, moving_out(namespace))
+        self._tried = {key for key, known in soft.failures.items() if self._is_only_tried(known)}
+
+    def _is_only_tried(self, known: FailedShard) -> bool:
+        first = known.first_executor
+        is_at_fault = first in self._backed_off or first not in self._namespace.executors
+        return known.is_only_tried(is_first_executor_at_fault=is_at_fault)
 
     def add(self, executor: str) -> Incremental[None]:
         """Read one executor and its shards."""
@@ -110,7 +120,7 @@ class _InputBuilder:
             self._leaving = (namespace.revision, moving_out(namespace))
             self._waiting = self._soft.work.waiting_by_executor(namespace)
         report = self._soft.totals.complete_report(namespace, executor, self._leaving[1])
-        if report is not None:
+        if report is not None and (not self._tried or self._tried.isdisjoint(report.keys)):
             self._unmeasured[executor] = ()
             self._shard_loads[executor] = ShardLoads.of(report.keys, report.means)
             self._fresh[executor] = (
@@ -137,6 +147,8 @@ class _InputBuilder:
     def _look_up_shards(self, executor: str) -> Incremental[None]:
         """Look up each shard's load, when the last report cannot be used as a whole."""
         keys = held_keys(self._namespace, executor, self._leaving[1])
+        if self._tried:
+            keys = [*filterfalse(self._tried.__contains__, keys)]
         result: list[float] = []
         unmeasured: list[str] = []
         fresh = 0

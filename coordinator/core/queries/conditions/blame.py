@@ -150,7 +150,8 @@ def backed_off_executors(seen: Observation) -> Iterator[Finding]:
             )
             cause = "failed tasks or starts" if reason is Fault.FAILURES else "crashes"
             message = f"Executors that get no shards after {cause}: {list_names(names)}. {probe}"
-            error = seen.soft.errors.newest_on(set(names))
+            joined_ms = {name: seen.namespace.executors[name].joined_at_ms for name in names}
+            error = seen.soft.errors.newest_on(joined_ms)
             if error is not None and reason is Fault.FAILURES:
                 message += f" Last error there: {error.text.rstrip('.')}."
             yield Finding(message, reason.value, retry_in_s=left_s)

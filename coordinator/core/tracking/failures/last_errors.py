@@ -2,6 +2,8 @@
 
 import re
 from collections import OrderedDict
+from collections.abc import Mapping
+from math import inf
 from typing import Final, NamedTuple
 
 from coordinator.core.health.retries import MEMORY_S
@@ -63,10 +65,10 @@ class LastErrors:
         if len(self._errors) > ERRORS_MAX:
             self._errors.popitem(last=False)
 
-    def newest_on(self, executors: set[str]) -> ShardError | None:
-        """The newest error that any shard had on one of these executors."""
+    def newest_on(self, since_ms: Mapping[str, int]) -> ShardError | None:
+        """The newest error that any shard had on one of these executors, since its given time."""
         errors = reversed(self._errors.values())
-        return next((error for error in errors if error.executor in executors), None)
+        return next((one for one in errors if one.at_ms >= since_ms.get(one.executor, inf)), None)
 
     def get(self, key: str) -> ShardError | None:
         """The shard's last error, if this leader has seen one."""
