@@ -154,7 +154,10 @@ LEADER_GAUGES: Final[Definitions] = {
         _BY_NAMESPACE,
     ),
     "fleet_spread_gap_ratio": (
-        "Spread minus its lower bound; 0 if the quiet mark or the water marks explain it",
+        (
+            "Spread minus its lower bound; 0 if the quiet mark or the water marks explain it,"
+            " or if no move would help and no executor is nearly full"
+        ),
         _BY_NAMESPACE,
     ),
     "fleet_static_hash_spread_ratio": (
@@ -166,7 +169,10 @@ LEADER_GAUGES: Final[Definitions] = {
         ("namespace", "kind"),
     ),
     "balance_blocked": (
-        "1 while no move can relieve the hottest executor",
+        (
+            "1 while no move can relieve the hottest executor; for `floor` and `capacity`,"
+            " only if it is nearly full"
+        ),
         ("namespace", "reason"),
     ),
     "executor_load": (

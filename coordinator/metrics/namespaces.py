@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from math import inf
 from typing import Final
 
-from coordinator.core.controller.balancing.quiet import is_quiet
+from coordinator.core.controller.balancing.quiet import is_even_enough
 from coordinator.core.controller.fleet import Fleet, build_fleet, load_distribution
 from coordinator.core.controller.poison import count_suspected
 from coordinator.core.controller.strays import find_strays
@@ -183,7 +183,8 @@ def _add_balance(
     if plan is not None and not by_count:  # otherwise its bound is a number of shards
         families.add("fleet_load_floor", plan.bound.max, name)
         families.add("fleet_best_possible_spread_ratio", plan.bound.spread, name)
-        gap = 0.0 if is_quiet(namespace, soft, fleet) else figures.spread - plan.bound.spread
+        is_even = is_even_enough(namespace, soft, fleet, plan)
+        gap = 0.0 if is_even else figures.spread - plan.bound.spread
         families.add("fleet_spread_gap_ratio", max(0.0, gap), name)
     if plan is not None:
         blocked = None if plan.blocked is None else plan.blocked.reason

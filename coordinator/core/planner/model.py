@@ -320,6 +320,8 @@ class PlanOptions:
     """How many of the coldest executors are tried as targets for each source."""
     quiet_mark: float | None = None
     """Executors at or below this utilisation keep their shards."""
+    full_mark: float = 0.0
+    """Up to this utilisation, an executor is not blocked just because its shards fit nowhere."""
     busy: frozenset[str] = frozenset()
     """Executors for which an urgent plan ignores the quiet mark."""
     marks: WaterMarks | None = None

@@ -230,6 +230,16 @@ def test_the_status_expects_no_relief_if_one_shard_fills_the_executor():
     assert "e1" not in expects_relief(world.namespace, world.soft_state, fleet.executors)
 
 
+@pytest.mark.parametrize("shards", [6, 30, 90])
+def test_more_executors_are_never_advised_for_one_oversized_shard(shards):
+    world = Workers(shards=shards)
+    world.demand = dict.fromkeys(world.demand, 1.0 / shards)
+    world.run_for(seconds=200).overload_e1(demand=2.0)
+    seen = {name for _ in range(120) for name in holds_by_name(world.run_for(seconds=1))}
+    assert "saturated/floor" in seen
+    assert not seen & {"saturated/no_relief", "blocked/capacity"}
+
+
 def test_a_backlog_that_no_move_clears_does_not_empty_its_executor():
     world = Workers(has_pool=True, seen=0.01)
     world.stuck.add("e1")

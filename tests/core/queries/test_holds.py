@@ -23,6 +23,7 @@ import pytest
 
 from coordinator.core import commands
 from coordinator.core.controller import messages
+from coordinator.core.controller.balancing.quiet import is_even_enough
 from coordinator.core.health.retries import MEMORY_S
 from coordinator.core.model.policy import BalanceBy, BalancerMode, LeaseLoss, Policy
 from coordinator.core.queries.conditions.assignment import REFUSED_JOIN_S
@@ -99,8 +100,10 @@ def test_a_balancer_that_an_operator_turned_off_or_to_dry_run_needs_no_attention
     assert rebalance_obstacle(world) == mode
 
 
-@pytest.mark.parametrize(("load_of_e1s_shards", "needs_attention"), [(1.0, False), (2.0, True)])
-def test_listening_needs_attention_only_on_an_uneven_fleet(load_of_e1s_shards, needs_attention):
+@pytest.mark.parametrize(
+    ("load_of_e1s_shards", "needs_attention"), [(1.0, False), (2.0, False), (4.7, True)]
+)
+def test_listening_needs_attention_only_if_an_executor_suffers(load_of_e1s_shards, needs_attention):
     # Run until the executors' joins no longer count as a recent change of the fleet.
     world = running_world(capacity=20.0).run_for(CHANGE_WINDOW_S)
     keys = set(world.namespace.owned("e1"))
@@ -110,6 +113,44 @@ def test_listening_needs_attention_only_on_an_uneven_fleet(load_of_e1s_shards, n
     # A skipped pass can need attention only after a minute.
     world.run_for(seconds=70)
     assert holds_by_name(world)["skipped/listening"].needs_attention == needs_attention
+
+
+@pytest.mark.parametrize(
+    ("capacity", "needs_attention"), [(UNDECLARED_CAPACITY, False), (10.0, False), (4.3, True)]
+)
+def test_a_slow_deploy_needs_attention_only_if_an_executor_suffers(capacity, needs_attention):
+    world = running_world(capacity=capacity)
+    world.add_executor("new").capacity = capacity
+    for name, executor in world.executors.items():
+        executor.version = "2" if name == "new" else "1"
+        executor.next_heartbeat_at = world.now
+    hold = holds_by_name(world.run_for(seconds=70))["skipped/mixed_versions"]
+    assert hold.needs_attention == needs_attention
+
+
+@pytest.mark.parametrize(
+    ("executors", "shards", "load", "capacity", "expected"),
+    [
+        (2, 1, None, UNDECLARED_CAPACITY, []),
+        (3, 5, None, 2.0, []),
+        (2, 1, 50.0, UNDECLARED_CAPACITY, ["skipped/nothing_worth_it"]),
+        (2, 3, 50.0, UNDECLARED_CAPACITY, ["skipped/nothing_worth_it"]),
+        (2, 3, 30.0, 100.0, ["skipped/nothing_worth_it"]),
+        (2, 3, 46.0, 100.0, ["blocked/capacity"]),
+        (2, 1, 92.0, 100.0, ["blocked/floor"]),
+    ],
+)
+def test_unevenness_that_no_move_improves_matters_only_on_a_nearly_full_executor(
+    executors, shards, load, capacity, expected
+):
+    world = running_world(
+        executors=executors, shards=shards, capacity=capacity, load_of=lambda _: load
+    )
+    holds, soft = holds_by_name(world), world.soft_state
+    assert list(holds) == expected
+    assert not any(hold.needs_attention for hold in holds.values())
+    is_even = is_even_enough(world.namespace, soft, world.fleet_totals(), soft.stats.plan)
+    assert is_even == ("blocked/capacity" not in holds)
 
 
 def test_stale_loads_need_attention_after_a_minute():
@@ -142,9 +183,10 @@ def test_pins_block_a_pass():
 
 
 @pytest.mark.parametrize(
-    ("capacity", "expected_hold"), [(20.0, "blocked/floor"), (1000.0, "skipped/quiet")]
+    ("capacity", "expected_hold"),
+    [(11.0, "blocked/floor"), (20.0, "skipped/nothing_worth_it"), (1000.0, "skipped/quiet")],
 )
-def test_a_very_heavy_shard_blocks_balancing_unless_its_executor_is_almost_idle(
+def test_a_very_heavy_shard_blocks_balancing_only_if_its_executor_is_nearly_full(
     capacity, expected_hold
 ):
     world = running_world(policy=fast_balancing_policy(), capacity=capacity)

@@ -8,7 +8,12 @@ from math import fsum
 
 from coordinator.core.controller.balancing.obstacles import applies
 from coordinator.core.controller.balancing.planner_input import PlannerInput
-from coordinator.core.controller.balancing.quiet import find_busy, quiet_mark, water_marks
+from coordinator.core.controller.balancing.quiet import (
+    find_busy,
+    full_mark,
+    quiet_mark,
+    water_marks,
+)
 from coordinator.core.controller.balancing.relief import relief_inputs
 from coordinator.core.controller.balancing.targets import close_unfit_targets
 from coordinator.core.controller.ramp_up import FairShare, FillLimit, fill_limits
@@ -57,6 +62,7 @@ def options_for(
         per_executor=per_executor,
         load_cost=policy.load_cost,
         quiet_mark=quiet_mark(namespace, soft, policy, by_count=by_count),
+        full_mark=full_mark(namespace, soft, policy, by_count=by_count),
         marks=water_marks(soft, policy),
         spreading=spreading,
         busy=state.urgency.busy if state.mode.is_urgent else frozenset(),

@@ -1,11 +1,13 @@
-"""Decides which executors have so little load that levelling it is not worth a move."""
+"""Decides from which utilisation an uneven load is worth a move, and from which an alarm."""
 
+from math import inf
 from typing import Final
 
 from coordinator.core.controller.balancing.planner_input import PlannerInput
 from coordinator.core.controller.fleet import Fleet, counts_shards
 from coordinator.core.model.policy import BalancerPolicy
-from coordinator.core.planner import WaterMarks
+from coordinator.core.planner import Plan, WaterMarks
+from coordinator.core.planner.relief import TARGET_MAX
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.capacity import has_known_capacities, is_saturated
 from coordinator.core.tracking.soft_state import SoftState
@@ -44,6 +46,25 @@ def quiet_mark(
     if by_count or not uses_default or not has_known_capacities(namespace, soft):
         return None
     return DEFAULT_QUIET_RATIO * min(1.0, balancer.high_mark or 1.0)
+
+
+def full_mark(
+    namespace: NamespaceState, soft: SoftState, balancer: BalancerPolicy, *, by_count: bool
+) -> float:
+    """The utilisation above which an executor is nearly full; infinite if nothing tells."""
+    if by_count or not has_known_capacities(namespace, soft):
+        return inf
+    return balancer.high_mark or TARGET_MAX
+
+
+def has_nearly_full(namespace: NamespaceState, soft: SoftState, fleet: Fleet) -> bool:
+    """Whether any executor's smoothed or recent load is above the `full_mark`."""
+    mark = full_mark(namespace, soft, namespace.info.policy.balancer, by_count=fleet.is_by_count)
+    for executor in fleet.executors:
+        rise = max(0.0, soft.loads.shift(executor.name).excess)
+        if fleet.loads[executor.name] + rise > mark * executor.capacity:
+            return True
+    return False
 
 
 def find_busy(
@@ -91,3 +112,14 @@ def is_quiet(namespace: NamespaceState, soft: SoftState, fleet: Fleet) -> bool:
         and len(above) <= len(plan.bound.dominant)
         and max(above) <= plan.bound.max * (1.0 + policy.balancer.stop_gap)
     )
+
+
+def is_even_enough(namespace: NamespaceState, soft: SoftState, fleet: Fleet, plan: Plan) -> bool:
+    """Whether the fleet is quiet, or no move would improve it and no executor is nearly full.
+
+    The plan's bound cannot tell: it would split one of three equal shards between two executors.
+    """
+    could_improve = plan.has_work or plan.held_back or plan.blocked
+    if could_improve or has_nearly_full(namespace, soft, fleet):
+        return is_quiet(namespace, soft, fleet)
+    return True

@@ -22,7 +22,7 @@ from coordinator.core.planner.relief import TARGET_MAX
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.capacity import has_known_capacity, is_saturated
 from coordinator.core.tracking.decisions import PlanInputs
-from coordinator.core.tracking.overload import FULL_RATIO, WAIT_MAX_S, Overload
+from coordinator.core.tracking.overload import WAIT_MAX_S, Overload
 from coordinator.core.tracking.soft_state import SoftState
 
 GROUP_RATIO: Final = 0.1
@@ -60,14 +60,15 @@ def expects_relief(
         for name in helped & overloads.full
         if overloads.measured(name)
         and overloads.executors[name].full_s < WAIT_MAX_S
-        and not _is_filled_by_one_shard(namespace, soft, name)
+        and not is_filled_by_one_shard(namespace, soft, name)
     }
 
 
-def _is_filled_by_one_shard(namespace: NamespaceState, soft: SoftState, executor: str) -> bool:
+def is_filled_by_one_shard(namespace: NamespaceState, soft: SoftState, executor: str) -> bool:
+    """Whether the executor's heaviest shard would not even fit on an empty one of the same size."""
     recent, capacity = soft.loads.recent(executor), namespace.executors[executor].profile.capacity
     is_known = has_known_capacity(namespace, soft, executor)
-    return is_known and recent is not None and recent.top >= FULL_RATIO * capacity
+    return is_known and recent is not None and recent.top > TARGET_MAX * capacity
 
 
 def relief_inputs(

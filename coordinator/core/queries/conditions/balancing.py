@@ -11,8 +11,8 @@ from coordinator.core.controller.balancing.decide import (
     decide,
     why_stopped,
 )
-from coordinator.core.controller.balancing.quiet import is_quiet
-from coordinator.core.controller.balancing.relief import expects_relief
+from coordinator.core.controller.balancing.quiet import has_nearly_full
+from coordinator.core.controller.balancing.relief import expects_relief, is_filled_by_one_shard
 from coordinator.core.controller.balancing.urgent import find_relievable
 from coordinator.core.controller.fleet import Fleet, build_fleet, counts_shards, load_distribution
 from coordinator.core.model.policy import BalancerMode
@@ -30,7 +30,7 @@ BRIEF_MS: Final = 60_000
 """How long passes must be skipped before that needs attention. Shorter periods are routine after a
 join, a loss or an election."""
 
-_LEFT_UNEVEN: Final = (StopReason.QUIET, StopReason.BELOW_HIGH_MARK)
+_LEFT_UNEVEN: Final = (StopReason.QUIET, StopReason.BELOW_HIGH_MARK, StopReason.NOTHING_WORTH_IT)
 
 LASTING_BLOCKS: Final = (
     BlockedReason.PINNED,
@@ -70,7 +70,7 @@ def skipped(seen: Observation) -> Iterator[Finding]:
         yield Finding(message, reason, None if is_fault else Severity.INFO)
         return
     plan = _last_plan(soft)
-    if plan is None or plan.blocked is not None:
+    if plan is None or plan.moves or plan.blocked is not None:
         return
     if plan.stop in _LEFT_UNEVEN and _is_uneven(namespace, seen.fleet):
         message = f"Load is left uneven: {messages.STOPS[plan.stop]}."
@@ -128,7 +128,11 @@ def saturation(seen: Observation) -> Iterator[Finding]:
             for name in names
         )
         severity = Severity.NOTICE if are_jobs_on_time else None
-        yield Finding(message, "by_count" if by_count else "no_relief", severity)
+        reason = "by_count" if by_count else "no_relief"
+        if all(is_filled_by_one_shard(seen.namespace, seen.soft, name) for name in names):
+            message += " One shard fills each of them, so more executors would not help either."
+            reason = BlockedReason.FLOOR.value
+        yield Finding(message, reason, severity)
     else:
         message = (
             f"Saturated executors have no time left: {list_names([one.name for one in saturated])}."
@@ -152,5 +156,5 @@ def _is_uneven(namespace: NamespaceState, fleet: Fleet) -> bool:
 
 def _is_harmful(namespace: NamespaceState, soft: SoftState, fleet: Fleet, reason: str) -> bool:
     if reason in (LISTENING, "mixed_versions"):
-        return _is_uneven(namespace, fleet) and not is_quiet(namespace, soft, fleet)
+        return _is_uneven(namespace, fleet) and has_nearly_full(namespace, soft, fleet)
     return reason in (STALE_DATA, "suspect_executor")

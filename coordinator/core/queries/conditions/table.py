@@ -260,6 +260,7 @@ CONDITIONS: Final = (
             "listening": "It ends by itself. To balance at once, run `{ctl} balance now`.",
             "quiet": "No action is needed: moves start when load rises. To level it anyway, run"
             " `{set} balancer.quiet_mark=0.001`.",
+            "nothing_worth_it": "No action is needed while the executors keep up with their work.",
             "below_high_mark": "No action is needed: moves start when an executor passes"
             " balancer.high_mark. To level the load once, run `{ctl} balance now`.",
         },
@@ -308,7 +309,7 @@ CONDITIONS: Final = (
         Alert("ExecutorBackedOff", "ticket", for_minutes=10),
         {
             "failed_starts": "Fix the error in the executor's log. A successful probe ends the"
-            " hold.",
+            " hold. Restart the executor to get that probe sooner.",
             "crashes": "Fix the crash in the executor's log. A successful probe ends the hold.",
         },
     ),
