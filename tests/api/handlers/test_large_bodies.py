@@ -54,11 +54,13 @@ async def test_a_heartbeat_keeps_all_known_keys_and_a_few_others(node, api, spy)
     assert (await api.heartbeat(ns_path, "e2", shards=HELD | {"\n": {"epoch": 1}})).status == 422
 
 
-async def test_a_list_that_may_be_skipped_is_not_decoded(node, api, monkeypatch):
+async def test_a_list_is_skipped_unless_a_recovery_has_begun(node, api, monkeypatch):
     ns_path = await api.create_namespace()
     await api.join(ns_path, "e1")
     monkeypatch.setattr(node.app[APP_CONTEXT].leader.heartbeats, "can_skip_list", lambda *_: True)
     assert (await api.heartbeat(ns_path, "e1", 2, shards=HELD | {"a": "invalid"})).status == 200
+    monkeypatch.setattr(node.app[APP_CONTEXT].leader.heartbeats, "is_recovering", lambda *_: True)
+    assert (await api.heartbeat(ns_path, "e1", 3, shards=HELD | {"a": "invalid"})).status == 422
 
 
 async def test_a_map_is_refused_as_soon_as_it_is_too_long(api, spy):
