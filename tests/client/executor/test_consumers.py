@@ -462,8 +462,7 @@ async def test_a_reader_still_delivers_the_responses_that_open_blocks_wait_for()
     assert consumer.begun == consumer.done > 0
 
 
-@pytest.mark.parametrize("event", ["exit", "close"])
-async def test_a_reader_delivers_responses_that_are_behind_many_events(event):
+async def check_reader(event, *, has_task_per_frame):
     consumer, frames, log = Consumer("none"), asyncio.Queue(), []
 
     async def call(_duration_s=None):
@@ -475,12 +474,18 @@ async def test_a_reader_delivers_responses_that_are_behind_many_events(event):
         while True:
             frames.put_nowait(await asyncio.sleep(0.1, "event"))
 
+    async def dispatch(shard, frame):
+        if frame == "event":
+            await consumer.do(shard, frame)
+        elif not frame.cancelled():
+            frame.set_result(None)
+
     async def read(shard):
         while frame := await frames.get():
-            if frame == "event":
-                spawn(consumer.do(shard, frame))
+            if frame == "event" or has_task_per_frame:
+                spawn(dispatch(shard, frame))
             else:
-                frame.set_result(None)
+                await dispatch(shard, frame)
 
     async def run(shard):
         connection = [spawn(read(shard)), spawn(push())]
@@ -495,6 +500,16 @@ async def test_a_reader_delivers_responses_that_are_behind_many_events(event):
     consumer.work = call
     assert await stop(run, event) < FINISH_S
     assert (log, consumer.begun) == (["closed"], consumer.done)
+
+
+@pytest.mark.parametrize("event", ["exit", "close"])
+async def test_a_reader_delivers_responses_that_are_behind_many_events(event):
+    await check_reader(event, has_task_per_frame=False)
+
+
+@pytest.mark.parametrize("event", ["exit", "close"])
+async def test_a_reader_may_start_the_same_function_for_events_and_responses(event):
+    await check_reader(event, has_task_per_frame=True)
 
 
 async def test_open_blocks_get_the_only_connection_of_a_pool_back():

@@ -62,6 +62,9 @@ async def results_as_a_task(program, kind, event):
     if kind == "owner":
         shared.start_reader()  # the option says that a tenant starts no shared task
 
+    def rest(shard):  # waiting for ever beside a failed child would be a deadlock
+        return shard.wanted_elsewhere() if kind == "stops_itself" else asyncio.sleep(3600)
+
     async def run(shard):
         if shard.key == "tenant":
             results.append(None)
@@ -70,8 +73,8 @@ async def results_as_a_task(program, kind, event):
             neighbours.append(shard)
             async with asyncio.timeout(5.05 if event == "fails" else None):
                 await program(shard.in_use, shared)
-                await asyncio.sleep(3600)
-        await asyncio.sleep(3600)  # waiting for ever beside a failed child would be a deadlock
+                await rest(shard)
+        await rest(shard)
 
     with contextlib.closing(shared):
         async with (

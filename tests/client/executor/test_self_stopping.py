@@ -121,6 +121,43 @@ async def test_after_a_withdrawn_move_the_run_stays_asked_and_restarts_in_place(
     assert "shard_body_failed" not in caplog.text
 
 
+async def test_repeated_withdrawals_leave_one_run_that_is_not_asked(caplog):
+    log = []
+
+    async def run(shard):
+        log.append("began")
+        await shard.wanted_elsewhere()
+        await work(shard, log, 12)
+
+    async with running(run) as (cluster, _):
+        for _ in range(3):
+            await withdraw_a_drain(cluster)
+            await withdraw_a_drain(cluster)
+            await cluster.advance(2.25)  # the next drain meets the restart
+        await cluster.advance(30)
+        assert log == [*3 * ["began", "done"], "began"]
+    assert "shard_body_failed" not in caplog.text
+
+
+async def test_a_key_that_leaves_its_list_finishes_its_work_and_can_come_back():
+    log, keys = [], ["acme", "other"]
+
+    async def read_keys():
+        return list(keys)
+
+    async def run(shard):
+        if shard.key == "acme":
+            log.append("began")
+        await shard.wanted_elsewhere()
+        keys.append(shard.key)
+        await work(shard, log, 15)
+
+    async with LocalCluster() as cluster, new_executor(cluster, "a", run, KIND, keys=read_keys):
+        await cluster.until(lambda: log)
+        keys.remove("acme")
+        await cluster.until(lambda: log == ["began", "done", "began"], within_s=120)
+
+
 @pytest.mark.parametrize(("event", "limit_s"), [("drain", 30), ("exit", 20)])
 @pytest.mark.parametrize("has_block", [True, False])
 async def test_a_task_is_cancelled_once_at_the_limit(event, limit_s, has_block, caplog):

@@ -18,7 +18,9 @@ function both waits and starts the task: released programs of that form rely on 
 The second moment can find the loop anywhere: it may hold a pool's only connection, or also read the
 responses that open blocks wait for. If those stand still or poll, the loop is therefore resumed
 for good, and its further tasks of the refused kind wait in its place. They keep their slots.
-After the last block they are refused too, so that each can put its message back.
+After the last block they are refused too, so that each can put its message back. If such tasks
+have also ended without a block, they wait only for a second: Socket.IO's reader starts the same
+function for an event and for a response.
 
 A paused loop may also lose the run's cancellation: Python 3.11's `wait_for` drops it if the result
 has arrived meanwhile, and may drop a repeated one too. Such a loop gets the cancellation from its
@@ -65,6 +67,19 @@ class _Start(NamedTuple):
 def _origin(member: WatchedMember) -> object:
     """Return what the tasks of one loop have in common. All tasks of anyio have the same name."""
     return name_of(member.work), member.started_in
+
+
+def note_task_end(member: WatchedMember) -> None:
+    """Record at its starter if a task has ended without a block."""
+    if not (member.has_worked or member.starts_workers):
+        starter, origin = next(member.ancestors(), None), _origin(member)
+        if starter is not None and origin not in starter.blockless_origins:
+            starter.blockless_origins |= {origin}
+
+
+def _may_deliver_response(member: WatchedMember) -> bool:
+    starter = next(member.ancestors(), None)
+    return starter is not None and _origin(member) in starter.blockless_origins
 
 
 def _may_have_message(loop: WatchedMember, children: list[WatchedMember]) -> bool:
@@ -254,11 +269,14 @@ class Loops:
     def resolve_standstill(self, now: float) -> float:
         """Release the loops if the stop may be waiting for them. Return when to check again."""
         withdrawn = [one for one in self._members.values() if one.is_waiting_for_end]
-        if not (self._paused or withdrawn):
+        if not (self._paused or self._needed or withdrawn):
             self._check_at = NEVER
             return NEVER
         if now < self._check_at < NEVER:
             return self._check_at
+        for one in list(self._paused):
+            if not one.has_stepped and _may_deliver_response(one):
+                self._resume(one)
         blocks = self._open_blocks()
         awaited = self._awaited_tasks(set(blocks.values()))
         waits = frozenset(one.awaited for one in awaited)

@@ -18,6 +18,8 @@ class WatchedMember(Member):
     has_just_started_task = False  # in its latest step
     # The order of a loop's turn, which shows whether it has a message at its semaphore.
     starts_workers = False  # a task that it started has ended a block
+    has_worked = False  # it, or a thread that it called, has ended a block
+    blockless_origins: frozenset[object] = frozenset()  # of its tasks that ended without a block
     has_just_got_slot = False  # its latest step followed a wait for a semaphore
     has_other_waits = False  # it has waited for something else, in which it may have fetched
     waits_after_slot = False  # it has got a slot, and then waited before it started a task

@@ -26,7 +26,7 @@ from shard_coordinator.executor.runs.inference.frame_rules import (
     read_task_creation,
     semaphore_caller,
 )
-from shard_coordinator.executor.runs.inference.loops import Loops
+from shard_coordinator.executor.runs.inference.loops import Loops, note_task_end
 from shard_coordinator.executor.runs.inference.members import WatchedMember
 from shard_coordinator.executor.runs.members import Role
 from shard_coordinator.executor.runs.scope import Ending
@@ -182,6 +182,7 @@ class InferringScope(TaskScope[WatchedMember]):
         """Record a block that was admitted, and has ended."""
         is_first_block = block.is_in_thread or not self.blocks.has_ended_block(block.worker())
         if is_first_block and (worker := self._members.get(block.caller())) is not None:
+            worker.has_worked = True
             for starter in worker.lineage()[1:]:
                 starter.starts_workers = True
         self.blocks.record(block, duration_s)
@@ -234,6 +235,11 @@ class InferringScope(TaskScope[WatchedMember]):
         super()._begin(member)
         if self.ending and _is_closed(member.work):  # by anyio, because `start_task` has raised
             member.held_error = asyncio.CancelledError()
+
+    def _forget(self, task: asyncio.Task[Any]) -> None:
+        if not self.ending and (member := self._members.get(task)) is not None:
+            note_task_end(member)
+        super()._forget(task)
 
     def _hold_step(self, member: WatchedMember, error: BaseException | None) -> Any:
         if member.held_error is not None:
