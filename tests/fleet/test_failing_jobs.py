@@ -147,6 +147,7 @@ BROKEN_HOSTS = {
     "one tenant each": ({"tenants": 3}, 0, 40),
     "one tenant and standbys": ({"tenants": 1}, 0, 40),
     "nightly": (NIGHTLY, 0, 50),
+    "nightly with three retries": (NIGHTLY | {"retries": 3}, 0, 50),
     "no retries": ({"every": 10, "retries": 0}, 0, 50),
     "timeouts": ({}, 30, 180),
     "timeouts in all slots": ({"tenants": 90}, 30, 180),

@@ -273,6 +273,15 @@ class ShardJob:
             error_ms=min(self.record.error_ms, began_ms + duration_ms),  # whatever the clock did
         )
 
+    def cut_short(self, due_ms: int) -> None:
+        """Record a run that a stop has interrupted.
+
+        A requested run is not owed as a rule. But if it has kept the job from reading an edit, only
+        an owed run lets the next owner make up for the new schedule's due times since then.
+        """
+        if self.edit is not None:
+            self._set_next(min(due_ms, self.record.next_ms))
+
     def fail(self, due_ms: int, failure: Failure, jitter: float) -> FailedRuns:
         """Record a failed run or lookup, and plan the next. `jitter` is random, from 0 to 1."""
         error = record_errors.escaped(failure.error)

@@ -112,6 +112,8 @@ class Results:
         before, was_failing = job.record, job.failed is not None
         self.counts[before.job] = self.counts[before.job].with_duration(attempt.duration_ms / 1000)
         if not attempt.has_succeeded:
+            if not attempt.error_count:
+                job.cut_short(attempt.due_ms)
             return
         job.succeed(attempt.due_ms, attempt.began_ms, attempt.duration_ms)
         self._failures.record_success(job)

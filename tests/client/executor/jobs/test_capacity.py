@@ -170,3 +170,22 @@ async def test_idle_jobs_reserve_one_slot_between_them(site):
     await site.declare(20)
     await site.cluster.advance(5)
     assert site.most_active == 9
+
+
+@pytest.mark.parametrize("hours", ["*", "8"], ids=["hourly", "daily"])
+@pytest.mark.parametrize("every", [30, lambda _: 30], ids=["constant", "own"])
+async def test_jobs_that_hang_in_turn_leave_a_frequent_job_its_slot(site, every, hours):
+    begun = set()
+
+    async def hang(_shard, due):
+        begun.add(due.minute)
+        await asyncio.sleep(999)
+
+    worker = site.worker("a", {"every": every})
+    for minute in "123":
+        worker.job(cron=f"{minute} {hours} * * *", name=minute)(hang)
+    await site.enter(worker)
+    await site.declare(12)
+    await site.cluster.advance(250)
+    assert min(map(len, site.done.values())) >= 9
+    assert begun == ({1, 2, 3} if hours == "*" else {1, 2})

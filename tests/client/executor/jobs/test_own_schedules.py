@@ -180,6 +180,116 @@ async def test_an_edit_whose_lookup_is_slow_skips_no_due_time(site):
     assert days_and_hours(site.done["a"]) == [(15, 8)]
 
 
+YEARLY, SOON = "0 0 1 1 *", "2 8 15 1 *"  # it is 8:00 on 15 January
+
+
+@pytest.mark.parametrize("values", [[YEARLY], ["invalid", YEARLY], [OSError("down"), YEARLY]])
+@pytest.mark.parametrize("state", ["running", "failing"])
+async def test_an_owed_run_outlasts_edits_with_a_deploy_after_each(site, state, values):
+    table = Table(a=SOON)
+    site.duration_s = lambda worker, _: 999 if (worker, state) == ("w", "running") else 0
+    site.fails = lambda worker, _: worker == "w"
+    worker = await table.start(site, "w", "cron")
+    await site.cluster.run_jobs(120)
+    for value in values:
+        await table.edit(site, a=value)
+        await worker.leave()
+        worker = await table.start(site, f"{worker.name}x", "cron")
+    assert site.done["a"] == [START + timedelta(minutes=2)]
+
+
+async def test_a_new_period_keeps_the_latest_due_time_and_its_attempts(site):
+    table = Table(a=HOUR)
+    site.fails = lambda *_: True
+    await table.start(site, "w", "every", retries=4)
+    await table.edit(site, a=300 * DAY)
+    await site.cluster.run_jobs(HOUR)
+    assert site.begun["a"] == 5 * site.begun["a"][:1]
+    await site.cluster.operator().run_job("test", "sync", "a")
+    await site.cluster.advance(3)
+    assert site.begun["a"][5] > START  # and not a time of the new period that was never due
+
+
+@pytest.mark.parametrize("then", ["stay", "deploy"])
+@pytest.mark.parametrize(
+    "values", [(YEARLY, SOON, f"{SOON} "), (SOON, f"{SOON} ", YEARLY)], ids=["first", "last"]
+)
+async def test_either_of_two_edits_during_a_requested_run_may_be_the_change(site, values, then):
+    table = Table(a=values[0])
+    site.duration_s = lambda *_: 200 if len(site.begun["a"]) == 1 else 0
+    worker = await table.start(site, "w", "cron")
+    await site.cluster.operator().run_job("test", "sync", "a")
+    await site.cluster.until(lambda: site.begun)
+    await table.edit(site, a=values[1])
+    await site.cluster.advance(120)
+    await table.edit(site, a=values[2])
+    if then == "deploy":
+        await worker.leave()
+        await table.start(site, "new", "cron")
+    await site.cluster.advance(80)
+    assert site.begun["a"][1:] == [START + timedelta(minutes=2)]
+
+
+@pytest.mark.parametrize(("before", "after", "runs"), [(YEARLY, SOON, 1), (SOON, YEARLY, 0)])
+@pytest.mark.parametrize("then", ["restart", "move"])
+async def test_an_edit_applies_while_its_restart_waits(site, then, before, after, runs):
+    table, loaded = Table(a=before), {}
+
+    async def load(shard):
+        loaded[shard.key] = table[shard.key]
+        yield
+
+    async def cron(shard):
+        return (loaded if then == "restart" else table)[shard.key]
+
+    async def export(_shard):
+        await asyncio.sleep(150)
+
+    for name in "vw":
+        worker = site.worker(name, {"cron": cron}, keys=table.versions)
+        worker.shard(load)
+        worker.job(every=300 * DAY)(export)
+        await site.enter(worker)
+        await site.cluster.advance(5)
+    await table.edit(site, a=after)
+    if then == "move":
+        await site.cluster.operator().move_shard("test", "a", "w", reason="test")
+    await site.cluster.advance(150)
+    assert site.done["a"] == runs * [START + timedelta(minutes=2)]
+
+
+async def test_a_new_version_brings_the_retry_of_a_constant_schedule_forward(site):
+    table = Table(a="revoked")
+    site.fails = lambda *_: table["a"] == "revoked"
+    await site.start("w", schedule={"every": 300 * DAY, "retries": 1}, keys=table.versions)
+    await site.cluster.advance(10)
+    await table.edit(site, a="valid")
+    assert site.begun["a"] == 2 * site.done["a"] != []
+
+
+@pytest.mark.parametrize(
+    ("fault", "count", "is_ready"),
+    [("zone", 4, True), ("zone", 24, False), ("request", 4, True), ("hang", 30, False)],
+)
+async def test_a_few_bad_tenants_leave_a_new_worker_ready(site, fault, count, is_ready):
+    async def zone(shard):
+        await asyncio.sleep(999 if fault == "hang" else 1)
+        return "UTC+2" if fault == "zone" and int(shard.key) < count else "UTC"
+
+    site.fails = lambda *_: True
+    schedule = {"cron": "@monthly", "timezone": zone, "timeout_s": 200}
+    (worker,) = await site.start("w", schedule=schedule, max_concurrent_jobs=4)
+    for declared in (4, 30):  # the bad tenants come first
+        await site.declare(declared)
+        await site.cluster.advance(15)
+        worker.health()
+    for key in range(count) if fault == "request" else ():
+        await site.cluster.operator().run_job("test", "sync", key)
+    await site.cluster.advance(310 if fault == "hang" else 10)
+    assert worker.health().is_ready == is_ready
+    assert (worker._scheduler.report()["sync"].regressed == 0) == is_ready
+
+
 async def test_lookups_have_the_limits_of_runs(site):
     active, counts, threads = set(), [], set()
 

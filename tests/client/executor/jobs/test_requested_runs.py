@@ -106,6 +106,31 @@ async def test_a_request_at_the_very_due_time_gets_another_due(site, monkeypatch
     assert site.done["0"] == [noon, noon + timedelta(milliseconds=1)]
 
 
+@pytest.mark.parametrize("slots", [1, 10])
+async def test_a_request_goes_before_a_burst(site, slots):
+    site.duration_s = lambda *_: 5
+    await prepare(site, {"every": DAY}, shards=60, max_concurrent_jobs=slots)
+    for key in ("59", "0"):  # one waits, and the other has run
+        assert (await result_of(site, await request(site, key), timeout_s=14)).state == "succeeded"
+
+
+async def test_requests_for_all_tenants_make_a_frequent_job_skip_no_run(site):
+    site.duration_s = lambda *_: 1
+    worker = site.worker("a", {"every": 20})
+
+    @worker.job(**NOON)
+    async def export(_shard):
+        await asyncio.sleep(9)
+
+    await site.enter(worker)
+    await site.declare(60)
+    await site.cluster.advance(20)
+    for key in range(60):
+        await site.cluster.operator().run_job("test", "export", key)
+    await site.cluster.advance(90)
+    assert {gap for key in site.done for gap in site.gaps_s(key)} == {20}
+
+
 async def test_with_full_slots_a_request_joins_the_late_run(site):
     site.duration_s = lambda *_: 40
     await prepare(site, {"every": DAY}, shards=2, max_concurrent_jobs=1)

@@ -53,6 +53,15 @@ async def test_retries_are_limited_for_each_due_time_across_owners(site, retries
     assert [due.day for due in site.done["0"]] == [17]
 
 
+@pytest.mark.parametrize("retries", [1, 3])
+async def test_limited_retries_outlast_an_outage_of_three_minutes(site, retries):
+    await start_failing(site, DAILY | {"retries": retries})
+    await site.cluster.run_jobs(180)
+    site.fails = lambda *_: False
+    await site.cluster.run_jobs(180)
+    assert [due.day for due in site.done["0"]] == [15]
+
+
 async def test_a_crash_grants_no_further_attempt(site):
     schedule = DAILY | {"retries": 2}
     await start_failing(site, schedule)
@@ -60,6 +69,7 @@ async def test_a_crash_grants_no_further_attempt(site):
     site.cluster.cut("first")
     await site.start("b", schedule=schedule)
     await site.cluster.advance(60)
+    await site.cluster.run_jobs(HOUR)
     assert (site.cluster.owners(), len(site.begun["0"])) == ({"0": "b"}, 3)
 
 

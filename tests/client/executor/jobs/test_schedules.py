@@ -75,6 +75,7 @@ def test_latest_finds_the_last_of_many_missed_times(cron):
         ("0 10 * * *", 14, 34),  # the new schedule did not exist at 10:00
         ("0 15 * * *", 14, 15),
         ("0 10 * * *", 40, 34),
+        ("0 20 9 * *", 40, 33),  # the old schedule's run is still owed
         ("0 9 * * *", -2400, -2391),  # the clock had been 100 days ahead
     ],
 )
@@ -169,13 +170,31 @@ def test_the_kit_and_the_nodes_have_the_same_limits():
     msgspec.convert({"incarnation": "a" * 32, **batch}, JobsRequest)
 
 
-def test_the_wait_for_a_retry_doubles_up_to_five_minutes():
-    failing, waits_s = ShardJob(job(cron="@daily"), "acme", None, NEW_YEAR), []
-    for _ in range(11):
+@pytest.mark.parametrize(
+    ("cron", "retries", "expected_s"),
+    [
+        ("@daily", None, [1, 2, 4, 8, 16, 32, 64, 128, 256, 300, 300]),
+        ("@monthly", 10**9, [1, 2, 4, 8, 16, 32, 64, 128, 256, *[300] * 1100]),
+        ("@daily", 5, [1, 4, 17, 72, 300]),
+        ("@daily", 3, [1, 17, 300]),
+        ("@daily", 2, [1, 300]),
+        ("@daily", 1, [300]),
+        ("* * * * *", 3, [1, 5, 30]),
+    ],
+)
+def test_the_wait_for_a_retry_grows_up_to_five_minutes(cron, retries, expected_s):
+    failing, waits_s = ShardJob(job(cron=cron, retries=retries), "acme", None, NEW_YEAR), []
+    for _ in expected_s:
         now_ms = failing.ready_ms
-        failing.fail(failing.due_ms(now_ms), Failure("down", now_ms), jitter=0.0)
-        waits_s.append((failing.ready_ms - now_ms) / 1000)
-    assert waits_s == [1, 2, 4, 8, 16, 32, 64, 128, 256, 300, 300]
+        failing.fail(failing.begin(now_ms), Failure("down", now_ms), jitter=0.0)
+        waits_s.append(round((failing.ready_ms - now_ms) / 1000))
+    assert waits_s == expected_s
+
+
+def test_a_due_time_during_a_failed_run_does_not_wait_like_its_retry():
+    failing = ShardJob(job(cron="@hourly", retries=1), "acme", None, NEW_YEAR - 1)
+    failing.fail(failing.begin(NEW_YEAR), Failure("down", NEW_YEAR + HOUR + 5), jitter=0.0)
+    assert failing.ready_ms == NEW_YEAR + HOUR + 5
 
 
 def test_a_clock_that_is_set_back_grants_no_further_attempt():
