@@ -464,7 +464,7 @@ class Executor:
         due. A plain function runs in a thread.
 
         `every`, `cron` and `timezone` may be plain or async functions of the shard. They are called
-        like a run when the shard starts, and so again when its key gets a new version. None from
+        like a run when the shard starts, and again when its key gets a new version. None from
         `every` or `cron` turns the job off for that shard.
 
         Args:
@@ -474,7 +474,8 @@ class Executor:
             timezone: The time zone of `cron`, by default UTC.
             timeout_s: A longer run fails. A coroutine is cancelled, and a thread is waited for.
             retries: How often an error or a timeout is retried for one due time. By default there
-                is no limit. A run that an exit or a crash cuts short is always repeated.
+                is no limit. The waits grow to 5 minutes, or with a limit to at most half of the
+                period. A run that an exit or a crash cuts short is always repeated.
             name: The job's name, by default that of the function.
 
         """
