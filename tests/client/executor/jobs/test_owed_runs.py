@@ -169,20 +169,25 @@ class History:
         return list(self.trace)
 
 
-async def play(kind, seed, minutes=15):
-    async with running_site(seed=seed) as site:
-        return await History(site, kind, seed).play(minutes)
+def play(kind, seed, minutes=15):
+    async def main():
+        # Virtual time would begin at the machine's uptime, on which long polls' deadlines depend.
+        asyncio.get_running_loop().time = lambda: 1000.0
+        async with running_site(seed=seed) as site:
+            return await History(site, kind, seed).play(minutes)
+
+    return asyncio.run(main())
 
 
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize(
     "seed", [0, *(pytest.param(n, marks=pytest.mark.long) for n in range(1, 8))]
 )
-async def test_every_owed_run_happens_and_no_other(kind, seed):
-    events = {event[1] for event in await play(kind, seed)}
+def test_every_owed_run_happens_and_no_other(kind, seed):
+    events = {event[1] for event in play(kind, seed)}
     assert events >= {"edit", "done", "failed", "request", "move", "election"}
 
 
 def test_a_seed_replays_exactly():
-    first, second = (asyncio.run(play("task", 1, minutes=4)) for _ in range(2))
+    first, second = (play("task", 1, minutes=4) for _ in range(2))
     assert first == second
