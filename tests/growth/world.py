@@ -1,0 +1,211 @@
+"""A real node whose namespace `NS` has as many of each thing as a test asks for.
+
+The test steps the controller itself, on a clock that only it advances. Executors exist only as
+heartbeats and acknowledgements. The first letters of a name say what it is for.
+"""
+
+import asyncio
+import contextlib
+from dataclasses import dataclass, replace
+from itertools import cycle
+from unittest.mock import patch
+
+from coordinator.core import commands
+from coordinator.core.model.jobs import JobRecord
+from coordinator.core.model.policy import Policy
+from coordinator.core.model.pools import Pool, WhenEmpty
+from coordinator.core.model.reports import HeldShard, JobFailure, JobReport, TaskFailures
+from coordinator.core.model.types import TargetKind
+from coordinator.core.tracking.heartbeat import Heartbeat
+from coordinator.core.tracking.intake import record_heartbeat
+from coordinator.leader.loop import LeaderLoop
+from tests.api.client import api_client, wait_until_ready
+from tests.api.nodes import cluster_settings, running_nodes
+from tests.core import command_builders as cmd
+from tests.core.command_builders import AT_MS, NS
+
+LIMITS = {
+    "no-limits": {},
+    "ceilings": {"max_shards_per_executor": 1_000_000, "max_memory_per_executor": 1 << 40},
+    "pools": {
+        "pools": (
+            Pool(name="b", prefixes=("b-",), zones=("b",)),
+            Pool(name="empty", prefixes=("waiting",), zones=("c",)),
+            Pool(name="guests", prefixes=("key-1",), zones=("d",), when_empty=WhenEmpty.ANYWHERE),
+        )
+    },
+}
+
+STEPS_MAX = 10_000
+"""More steps than this at one moment mean that the controller never rests."""
+
+
+@dataclass(frozen=True)
+class Sizes:
+    namespaces: int = 0  # each with two executors and eight shards
+    executors: int = 4  # on one host
+    hosts: int = 4  # each with one executor
+    shards: int = 40
+    finished_drains: int = 1  # of deleted hosts
+    running_drains: int = 0  # of hosts with two shards
+    blocked_drains: int = 0  # of hosts with a pinned shard
+    drained_shards: int = 0  # on the two executors of a drained zone
+    cordons: int = 0
+    pins: int = 1
+    unmet_pins: int = 0  # to a cordoned executor
+    failing_starts: int = 0
+    failing_tasks: int = 0
+    waiting_shards: int = 0  # of a pool without executors; ordinary new shards without pools
+    job_records: int = 1  # each of a shard of its own; one in ten has failed
+    lost_executors: int = 0
+
+
+def names(prefix, count):
+    return [f"{prefix}-{number}" for number in range(count)]
+
+
+def host_of(executor):
+    return f"{executor}.eu-west-1.example"
+
+
+class World:
+    def __init__(self, sizes, limits, meter):
+        self.sizes, self.meter = sizes, meter
+        self.policy = Policy(initial_hold_s=0, **LIMITS[limits])
+        self.now, self.sequence = 0.0, 0
+
+    def monotonic(self):
+        return self.now
+
+    def wall_ms(self):
+        return AT_MS + round(1000 * self.now)
+
+    @contextlib.asynccontextmanager
+    async def running(self):
+        settings = cluster_settings()
+        with patch.object(LeaderLoop, "_run", lambda *_: asyncio.Event().wait()):
+            async with running_nodes(*settings, clock=self) as (node,), api_client(node) as api:
+                while not node.leader.is_leading:
+                    self.now += 0.25
+                    await asyncio.sleep(0.01)
+                await wait_until_ready(api)
+                self.api, self.state, self.leader = api, node.store.state, node.leader
+                self._build()
+                yield self
+
+    def _apply(self, command, namespace=NS):
+        outcome = self.state.apply(replace(command, namespace=namespace))
+        assert isinstance(outcome, commands.Applied), outcome
+
+    def _create(self, name):
+        self._apply(cmd.create_namespace(policy=self.policy), name)
+        revision = self.state.namespaces[name].info.created_revision
+        self._apply(
+            commands.CloseWindow(namespace="", created_revision=revision, at_ms=AT_MS), name
+        )
+
+    def _join(self, executors, zone="a", host="", namespace=NS):
+        for name in executors:
+            self._apply(cmd.join(name, host=host or host_of(name), zone=zone), namespace)
+        return executors
+
+    def _place(self, keys, executors, namespace=NS):
+        placements = [*zip(keys, cycle(executors))]
+        if placements:
+            self._apply(cmd.declare_shards(*keys), namespace)
+            self._apply(cmd.assign_shards(*placements), namespace)
+        return placements
+
+    def _build(self):
+        sizes = self.sizes
+        self._create(NS)
+        self.namespace = self.state.namespaces[NS]
+        for name in names("service", sizes.namespaces):
+            self._create(name)
+            self._place(names("key", 8), self._join(["e1", "e2"], namespace=name), name)
+        fleet = self._join(names("worker", sizes.executors), host="shared")
+        fleet += self._join(names("single", sizes.hosts))
+        self._place(names("key", sizes.shards) + names("broken", sizes.failing_tasks), fleet)
+        self._place(names("b", 4), self._join(names("pooled", 2), zone="b"))
+        self._place(names("zoned", sizes.drained_shards), self._join(names("zoned", 2), "drained"))
+        for prefix, count in (("draining", sizes.running_drains), ("lost", sizes.lost_executors)):
+            self._place(names(prefix, 2 * count), self._join(names(prefix, count)))
+
+        blocked = self._join(names("blocked", sizes.blocked_drains))
+        pins = self._place(names("pinned", sizes.pins), fleet) + self._place(blocked, blocked)
+        (closed,) = self._join(["cordoned"])
+        pins += [(key, closed) for key, _ in self._place(names("unmet", sizes.unmet_pins), fleet)]
+        for key, executor in pins:
+            self._apply(replace(cmd.pin(key, executor), until_ms=AT_MS + 86_400_000))
+        for name in (closed, *names("cordoned", sizes.cordons)):
+            self._apply(cmd.cordon(host_of(name), TargetKind.HOST))
+
+        for key, executor in self._place(names("job", sizes.job_records), fleet):
+            record = JobRecord("report", AT_MS, error_ms=AT_MS if key.endswith("9") else 0)
+            fields = {"executor": executor, "jobs": ("report",), "records": ((key, record),)}
+            self._apply(commands.RecordJobs(namespace=NS, at_ms=AT_MS, **fields))
+
+        for number, name in enumerate(names("deleted", sizes.finished_drains)):
+            self._apply(cmd.drain(host_of(name), TargetKind.HOST))
+            if number % 2:  # the other machines belonged to other services
+                self._apply(cmd.close_incarnation(*self._join([name])))
+
+    def begin_trouble(self):
+        """Start the drains, and declare the shards that cannot run."""
+        sizes = self.sizes
+        for name in names("draining", sizes.running_drains) + names(
+            "blocked", sizes.blocked_drains
+        ):
+            self._apply(cmd.drain(host_of(name), TargetKind.HOST))
+        self._apply(cmd.drain("drained", TargetKind.ZONE))
+        new = names("failing", sizes.failing_starts) + names("waiting", sizes.waiting_shards)
+        self._apply(cmd.declare_shards("new", *new))
+
+    def play_round(self, seconds):
+        """Let time pass, let every executor report, and step until the controller rests."""
+        self.now += seconds
+        self.sequence += 1
+        controller = self.leader.current()
+        for namespace in self.state.namespaces.values():
+            soft = controller.soft_state(namespace, self.now)
+            for record in [*namespace.executors.values()]:
+                if not record.id.startswith("lost"):
+                    self._acknowledge(namespace, record.id)
+                    record_heartbeat(namespace, soft, self._heartbeat(namespace, record))
+        for _ in range(STEPS_MAX):
+            with self.meter.measure("Controller.step"):
+                step = controller.step(self.state, self.now, self.wall_ms())
+            for command in step.commands:
+                with self.meter.measure(f"apply {type(command).__name__}"):
+                    outcome = self.state.apply(command)
+                    controller.record_outcome(command, outcome, self.state, self.now)
+            if step.wake_at > self.now:
+                return
+        raise AssertionError(f"the controller never rests: {step}")
+
+    def _acknowledge(self, namespace, executor):
+        released = [(shard.key, shard.epoch) for shard in namespace.outgoing(executor)]
+        failed = [pair for pair in namespace.owned(executor).items() if "failing" in pair[0]]
+        if released or failed:
+            acks = cmd.acknowledge(executor, released=released, failed=failed)
+            self._apply(replace(acks, at_ms=self.wall_ms()), namespace.info.name)
+
+    def _heartbeat(self, namespace, record):
+        owned = namespace.owned(record.id)
+        failures = TaskFailures(count=self.sequence, for_s=self.now, error="no database")
+        jobs = [key for key in owned if key.startswith("job")]
+        failed = {key: JobFailure(self.now, 1.0) for key in jobs[:1000] if key.endswith("9")}
+        report = JobReport(len(jobs), len(failed), worked_s=1.0, failures=failed)
+        return Heartbeat(
+            executor=record.id,
+            incarnation=record.incarnation,
+            sequence=self.sequence,
+            joining=False,
+            profile=record.profile,
+            shards={key: HeldShard(epoch, (1 + epoch % 7) / 1e5) for key, epoch in owned.items()},
+            failing={key: failures for key in owned if key.startswith("broken")},
+            jobs={"report": report},
+            runs_tasks=True,
+            received_at=self.now,
+            at_ms=self.wall_ms(),
+        )
