@@ -5,10 +5,14 @@ Both use the same words, so that `shardctl` can print each warning once.
 
 import difflib
 from collections.abc import Collection, Iterable
+from heapq import nlargest
 from typing import Final
 
 FAILED_STOPS_FORMAT: Final = 3
 """The log format of `stop_failed` events."""
+
+_COMPARED_MAX: Final = 8
+"""Names that `difflib` compares. It needs 0.2 ms for each, and a fleet may have thousands."""
 
 
 def closest_host(host: str, known: Iterable[str]) -> str | None:
@@ -16,8 +20,16 @@ def closest_host(host: str, known: Iterable[str]) -> str | None:
     host, names = host.lower(), {name.lower(): name for name in sorted(known)}
     matches = [
         name for name in names if f"{name}.".startswith(f"{host}.") or host.startswith(f"{name}.")
-    ] or difflib.get_close_matches(host, names, n=1)
+    ] or difflib.get_close_matches(host, _most_alike(host, names), n=1)
     return names[matches[0]] if matches else None
+
+
+def _most_alike(host: str, names: Iterable[str]) -> list[str]:
+    """The names that contain the most of the host's substrings of three characters."""
+    parts = {host[start : start + 3] for start in range(len(host))}
+    return nlargest(
+        _COMPARED_MAX, names, key=lambda name: (sum(map(name.__contains__, parts)), -len(name))
+    )
 
 
 def describe_location(kind: str, name: str) -> str:

@@ -11,10 +11,9 @@ from typing import Any, Final
 
 from aiohttp import web
 
-from coordinator.api.admin.action_warnings import drain_warnings, no_executors, unreported_stops
-from coordinator.api.admin.awaited_work import awaits_other_work, oldest, work_of_executor
+from coordinator.api.admin.action_warnings import no_executors, unreported_stops
+from coordinator.api.admin.drain_views import drain_views
 from coordinator.api.admin.executors import NO_EXECUTOR, cordon_view, respond_executor
-from coordinator.api.admin.leader_state import soft_state_if_leader
 from coordinator.api.admin.previews import check_headroom, preview_drain
 from coordinator.api.admin.route_table import RouteTable
 from coordinator.api.admin.submit import action_fields, expiry_ms, submit_command
@@ -25,7 +24,6 @@ from coordinator.api.http.problems import ApiError
 from coordinator.api.http.query import shard_key
 from coordinator.api.schemas.actions import ReasonRequest
 from coordinator.api.schemas.executors import (
-    BlockedShard,
     CordonRequest,
     DrainRequest,
     DrainsResponse,
@@ -44,13 +42,9 @@ from coordinator.core.commands import (
     StartDrain,
 )
 from coordinator.core.model.actions import Cordon, Drain, Target, targets_of
-from coordinator.core.model.shard import Shard
 from coordinator.core.model.types import TargetKind
-from coordinator.core.state.namespace import NamespaceState
-from coordinator.core.state.room import accepting, current_room
 
 routes: Final = RouteTable()
-BLOCKED_LISTED_MAX: Final = 100
 _NAMED_MAX: Final = 10
 _REPLACED_EXPIRY_FORMAT: Final = 3
 
@@ -82,8 +76,8 @@ async def start_drain(ctx: RequestContext[DrainRequest]) -> web.Response:
     if existing is None:  # Repeating an active drain moves no further shards.
         check_headroom(ctx, drained, force=ctx.body.force)
 
-    def respond(applied: Applied) -> web.Response:
-        view = _find_drain(ctx, applied.resource)
+    async def respond(applied: Applied) -> web.Response:
+        view = await _find_drain(ctx, applied.resource)
         return ctx.respond(view, 200 if view.state == "drained" else 202)
 
     would = f"drain {kind} {name}{_format_duration(ctx.body.expires_in_s)}"
@@ -176,7 +170,7 @@ async def list_drains(ctx: RequestContext[None]) -> web.Response:
     """List active drains."""
     namespace = ctx.namespace
     drains = sorted(namespace.drains.values(), key=lambda drain: (drain.since_ms, drain.id))
-    views = [_drain_view(ctx, drain) for drain in drains]
+    views = await drain_views(ctx, drains)
     return ctx.respond_read(DrainsResponse(drains=views), namespace)
 
 
@@ -189,7 +183,7 @@ async def list_drains(ctx: RequestContext[None]) -> web.Response:
 )
 async def show_drain(ctx: RequestContext[None]) -> web.Response:
     """Show a drain's progress."""
-    return ctx.respond_read(_find_drain(ctx, ctx.path["drain"]), ctx.namespace)
+    return ctx.respond_read(await _find_drain(ctx, ctx.path["drain"]), ctx.namespace)
 
 
 def _target(ctx: RequestContext[Any]) -> Target:
@@ -272,63 +266,10 @@ def _respond_target(ctx: RequestContext[Any]) -> web.Response:
     return ctx.respond(view)
 
 
-def _find_drain(ctx: RequestContext[Any], drain_id: str) -> DrainView:
+async def _find_drain(ctx: RequestContext[Any], drain_id: str) -> DrainView:
     for drain in ctx.namespace.drains.values():
         if drain.id == drain_id:
-            return _drain_view(ctx, drain)
+            (view,) = await drain_views(ctx, [drain])
+            return view
     detail = f"drain {drain_id[:64]!r} was ended by an undrain or an expiry, or never existed"
     raise ApiError("drain_not_found", detail)
-
-
-def _drain_view(ctx: RequestContext[Any], drain: Drain) -> DrainView:
-    namespace, soft, now = ctx.namespace, soft_state_if_leader(ctx), ctx.app.clock.monotonic()
-    covered = namespace.covered((drain.kind, drain.target))
-    left = [namespace.shards[key] for executor in covered for key in namespace.owned(executor.id)]
-    waiting = [work for one in covered for work in work_of_executor(namespace, soft, one, now)]
-    is_drained = not left and (
-        drain.finished_ms is not None
-        or not any(awaits_other_work(namespace, soft, one, now) for one in covered)
-    )
-    has_target = any(namespace.accepts(executor) for executor in namespace.executors.values())
-    room = current_room(namespace)
-    fits = {} if room is None else room.largest_fits(accepting(namespace))
-
-    def why_no_target(key: str) -> str:
-        if not has_target:
-            return "no_target"
-        has_room = room is None or room.limits.memory_of(key) <= fits[namespace.pools.of_key(key)]
-        return "" if has_room else "no_room"
-
-    blocked = [
-        BlockedShard(key=shard.key, reason=reason)
-        for shard in left
-        if (reason := _why_blocked(namespace, shard, why_no_target(shard.key)))
-    ]
-    is_blocked = 0 < len(blocked) == len(left)
-    return DrainView(
-        id=drain.id,
-        target=f"{drain.kind}/{drain.target}",
-        reason=drain.reason,
-        by=drain.by,
-        since=timestamp(drain.since_ms),
-        until=None if drain.until_ms is None else timestamp(drain.until_ms),
-        finished_at=None if drain.finished_ms is None else timestamp(drain.finished_ms),
-        state="drained" if is_drained else "blocked" if is_blocked else "draining",
-        shards_left=len(left),
-        shards_moved=drain.moved,
-        blocked=sorted(blocked, key=lambda shard: shard.key)[:BLOCKED_LISTED_MAX],
-        shards_waiting=sum(work.key is not None for work in waiting),
-        waiting=oldest(waiting),
-        warnings=drain_warnings(ctx, drain),
-    )
-
-
-def _why_blocked(namespace: NamespaceState, shard: Shard, otherwise: str) -> str:
-    """Return why a drain cannot move the shard, or "" if it can."""
-    if shard.overdue:
-        return "release_overdue"
-    if shard.key in namespace.in_flight:
-        return ""
-    if shard.pin is not None and shard.pin == shard.executor:
-        return "pinned"
-    return otherwise

@@ -1,7 +1,7 @@
 """Acts on timeouts: late handoffs, finished or expired operator actions, and shortened leases."""
 
 from collections.abc import Callable
-from itertools import chain, islice
+from itertools import chain, compress, islice
 from typing import Final
 
 from coordinator.core.commands import (
@@ -21,7 +21,6 @@ from coordinator.core.model.actions import Target, targets_of
 from coordinator.core.model.events import EVENTS_PER_KIND_MAX
 from coordinator.core.model.shard import Cause, ShardState
 from coordinator.core.model.types import Claim, Executor
-from coordinator.core.rules.expiry import expired_pins
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.soft_state import SoftState
 from coordinator.core.tracking.stats import HandoffId
@@ -167,7 +166,8 @@ def plan_action_expiry(
         commands.append(
             FinishDrains(namespace=namespace.info.name, targets=tuple(finished), at_ms=at_ms)
         )
-    pins = tuple(islice(expired_pins(namespace, namespace.expiring, at_ms), CLAIMS_MAX))
+    expired = compress(namespace.expiring, map(at_ms.__ge__, namespace.expiring.values()))
+    pins = tuple(islice(expired, CLAIMS_MAX))
     if pins or _is_any_over(namespace, at_ms):
         commands.append(ExpireActions(namespace=namespace.info.name, at_ms=at_ms, pins=pins))
     return commands

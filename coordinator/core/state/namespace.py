@@ -75,12 +75,14 @@ class NamespaceState:
 
     __slots__ = (
         "_assignment_revisions",
+        "_by_target",
         "_incoming",
         "_observers",
         "_owned",
         "_removal_revision",
         "_reserved",
         "_with_ceiling",
+        "actions_revision",
         "assignment_log",
         "closed",
         "cordons",
@@ -118,6 +120,8 @@ class NamespaceState:
         """Executors with a `PendingRemoval`."""
         self.drains: dict[Target, Drain] = {}
         self.cordons: dict[Target, Cordon] = {}
+        self.actions_revision = revision
+        """No drain or cordon began or ended after this revision."""
         self.closed: dict[tuple[str, str], CloseCause] = {}
         self.reservations: dict[str, Reservation] = {}
         self.placeable: Table[None] = Table()
@@ -128,8 +132,8 @@ class NamespaceState:
         self.pinned: dict[str, None] = {}
         self.misplaced: dict[str, None] = {}
         """Keys of the pinned shards that their pin's executor does not own."""
-        self.expiring: dict[str, None] = {}
-        """Keys of the shards whose pin has an expiry time."""
+        self.expiring: dict[str, int] = {}
+        """The expiry times of the pins that have one, by key."""
         self.temporary: dict[str, None] = {}
         """Keys of the shards that can time out, because a lookup and no operator created them."""
         self.strikes = StrikeIndex()
@@ -141,6 +145,10 @@ class NamespaceState:
         self.memory = ShardMemory()
         self.jobs: dict[str, JobRecords] = {}
         self.pools = PoolMap(info.policy.pools)
+        self._by_target: dict[TargetKind, dict[str, dict[str, None]]] = {
+            kind: {} for kind in TargetKind
+        }
+        """The IDs of the executors that each target covers."""
         self._with_ceiling: set[str] = set()
         self._owned: dict[str, dict[str, int]] = {}
         self.key_order = KeyOrder(self._owned)
@@ -246,12 +254,11 @@ class NamespaceState:
     def covered(self, target: Target) -> list[Executor]:
         """Return the executors that a drain or cordon of `target` applies to, sorted by id."""
         kind, name = target
-        if kind is TargetKind.EXECUTOR:
-            return [self.executors[name]] if name in self.executors else []
-        records = sorted(self.executors.items())
-        if kind is TargetKind.HOST:
-            return [record for _, record in records if record.profile.host == name]
-        return [record for _, record in records if record.profile.zone == name]
+        return [self.executors[member] for member in sorted(self._by_target[kind].get(name, ()))]
+
+    def locations(self, kind: TargetKind) -> Collection[str]:
+        """Return the hosts, or the zones, that have executors."""
+        return self._by_target[kind].keys()
 
     def assignments(
         self, executor: str, incarnation: str, keys: Collection[str] | None = None
@@ -346,6 +353,8 @@ class NamespaceState:
         for target in (*changes.drains, *changes.cordons):
             changed_executors.update(dict.fromkeys(e.id for e in self.covered(target)))
         self._commit_executors(changes, dict.fromkeys(affected), revision)
+        if changes.drains or changes.cordons:
+            self.actions_revision = revision
         merge(self.drains, changes.drains)
         merge(self.cordons, changes.cordons)
         merge(self.reservations, changes.reservations)
@@ -363,11 +372,9 @@ class NamespaceState:
     def _commit_executors(
         self, changes: ChangeSet, affected: dict[str, None], revision: int
     ) -> None:
-        self.ending.difference_update(changes.executors)
-        self._with_ceiling.difference_update(changes.executors)
         for executor, record in changes.executors.items():
-            if record is not None and record.profile.has_ceiling:
-                self._with_ceiling.add(executor)
+            if executor in self.executors:
+                self._unindex_executor(self.executors[executor])
             if assignment_identity(record) != assignment_identity(self.executors.get(executor)):
                 affected[executor] = None
                 self.assignment_log.restart(executor, revision)
@@ -375,13 +382,27 @@ class NamespaceState:
                 self.assignment_log.forget(executor)
                 self._assignment_revisions.pop(executor, None)
                 self._removal_revision = revision
-            elif record.ending is not None:
-                self.ending.add(executor)
+            else:
+                self._index_executor(record)
         merge(self.executors, changes.executors)
         for name in affected:
             if name in self.executors:
                 self._assignment_revisions.pop(name, None)  # so that it goes to the end
                 self._assignment_revisions[name] = revision
+
+    def _index_executor(self, record: Executor) -> None:
+        if record.profile.has_ceiling:
+            self._with_ceiling.add(record.id)
+        if record.ending is not None:
+            self.ending.add(record.id)
+        for kind, name in targets_of(record):
+            index_add(self._by_target[kind], name, record.id)
+
+    def _unindex_executor(self, record: Executor) -> None:
+        self._with_ceiling.discard(record.id)
+        self.ending.discard(record.id)
+        for kind, name in targets_of(record):
+            index_remove(self._by_target[kind], name, record.id)
 
     def _commit_shards(self, changes: ChangeSet) -> list[ShardChange]:
         """Write shards. Each index gets all changes at once, which saves many calls per shard."""
@@ -455,7 +476,7 @@ class NamespaceState:
                 if marks.pin != shard.executor:
                     self.misplaced[key] = None
             if marks.pin_until_ms is not None:
-                self.expiring[key] = None
+                self.expiring[key] = marks.pin_until_ms
         self.strikes.update(shards, 1)
 
     def _unindex(self, shards: list[Shard]) -> None:
@@ -548,12 +569,9 @@ class NamespaceState:
         """Add records other than shards. Use only before the namespace has readers."""
         for record in executors:
             self.executors[record.id] = record
-            if record.profile.has_ceiling:
-                self._with_ceiling.add(record.id)
+            self._index_executor(record)
             self._assignment_revisions[record.id] = self.revision
             self.assignment_log.restart(record.id, self.revision)
-            if record.ending is not None:
-                self.ending.add(record.id)
         self.drains.update(((d.kind, d.target), d) for d in drains)
         self.cordons.update(((c.kind, c.target), c) for c in cordons)
         self.closed.update(((e, i), cause) for e, i, cause in closed)

@@ -5,15 +5,12 @@ by itself.
 """
 
 from dataclasses import replace
-from typing import Final, Self
+from typing import Self
 
 from coordinator.core.model.actions import Target
 from coordinator.core.model.types import Executor, ExecutorStatus, Namespace
 from coordinator.core.planner import PlanExecutor
 from coordinator.core.state.namespace import NamespaceState
-
-TARGETS_MAX: Final = 16
-"""If more drains and cordons change at once, rebuilding the whole cache is cheaper."""
 
 
 class Roster:
@@ -23,6 +20,7 @@ class Roster:
         self._records: dict[str, Executor] = {}
         """The records from which the cache was built."""
         self._info: Namespace | None = None
+        self._actions_revision = -1
         self._drains: set[Target] = set()
         self._cordons: set[Target] = set()
         self.executors: dict[str, PlanExecutor] = {}
@@ -40,18 +38,23 @@ class Roster:
 
     def refreshed(self, namespace: NamespaceState) -> Self:
         """Bring the cache up to date and return it. Unchanged records are detected by identity."""
-        drains, cordons = {*namespace.drains}, {*namespace.cordons}
-        targets = (drains ^ self._drains) | (cordons ^ self._cordons)
-        is_changed = namespace.info is not self._info or len(targets) > TARGETS_MAX
+        if namespace.actions_revision != self._actions_revision:
+            self._follow_actions(namespace)
+        is_changed = namespace.info is not self._info
         if is_changed:
-            self._records, targets = {}, set()
-        for target in targets:
-            for record in namespace.covered(target):
-                self._records.pop(record.id, None)
-        self._info, self._drains, self._cordons = namespace.info, drains, cordons
+            self._records, self._info = {}, namespace.info
         if is_changed or namespace.executors != self._records:
             self._read(namespace)
         return self
+
+    def _follow_actions(self, namespace: NamespaceState) -> None:
+        """Forget the records of the executors whose drain or cordon has begun or ended."""
+        drains, cordons = {*namespace.drains}, {*namespace.cordons}
+        for target in (drains ^ self._drains) | (cordons ^ self._cordons):
+            for record in namespace.covered(target):
+                self._records.pop(record.id, None)
+        self._drains, self._cordons = drains, cordons
+        self._actions_revision = namespace.actions_revision
 
     def _read(self, namespace: NamespaceState) -> None:
         known, self._records = self._records, namespace.executors.copy()
