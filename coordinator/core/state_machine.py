@@ -40,6 +40,7 @@ from coordinator.core.rules import decide
 from coordinator.core.rules.claims import open_window
 from coordinator.core.rules.epochs import check_floor, record_floor
 from coordinator.core.rules.transfer import begin_restore, creation_for
+from coordinator.core.state.changed_namespaces import ChangedNamespaces
 from coordinator.core.state.claims import recovery_base
 from coordinator.core.state.namespace import NamespaceImage, NamespaceState
 from coordinator.core.state.prepared import PreparedShards
@@ -95,6 +96,7 @@ class ClusterState:
 
     __slots__ = (
         "_once",
+        "changed",
         "cluster_id",
         "format",
         "former",
@@ -111,6 +113,7 @@ class ClusterState:
         self.former_id = ""
         """The cluster id before the last `ForceNewCluster`."""
         self.namespaces: dict[str, NamespaceState] = {}
+        self.changed = ChangedNamespaces()
         self.moved: dict[str, MovedMember] = {}
         self.former: dict[str, float] = {}
         """The longest lease, in seconds, of each namespace deleted while it could be in use."""
@@ -214,6 +217,7 @@ class ClusterState:
             txn.base.saved_loads = txn.loads
         elif not txn.is_empty:
             txn.base.commit(txn, self._take_revision())
+            self.changed.record(txn.base.info.name)
             self.next_epoch = txn.next_epoch
 
     def _decide(self, command: NamespaceCommand) -> tuple[Transaction | None, Outcome]:
@@ -278,6 +282,7 @@ class ClusterState:
             txn = Transaction(namespace, self.next_epoch, at_ms=command.at_ms)
             open_window(txn, command.former_id, command.at_ms, needs_seal=needs_seal)
             namespace.commit(txn, self._take_revision())
+            self.changed.record(namespace.info.name)
         return outcome
 
     def _raise_floor(self, command: RaiseEpochFloor) -> Outcome:
@@ -334,6 +339,7 @@ class ClusterState:
             tables.resize(command.shard_count)
             created.shards, created.placeable = tables.shards, tables.placeable
         self.namespaces[command.namespace] = created
+        self.changed.record(command.namespace)
 
     def _begin_restore(self, command: BeginRestore) -> Outcome:
         outcome = self._apply(creation_for(command))
@@ -357,6 +363,7 @@ class ClusterState:
 
     def _delete(self, name: str) -> None:
         deleted = self.namespaces.pop(name)
+        self.changed.record_deletion(name)
         info = deleted.info
         if deleted.executors or info.window is not None:
             # Executors may still hold leases. A new namespace of this name must wait for them.

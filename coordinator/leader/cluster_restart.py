@@ -35,4 +35,4 @@ class RestartChecks:
             # The namespace may have been deleted and recreated meanwhile.
             if self._store.state.namespaces.get(namespace.info.name) is namespace:
                 guard.check_cursor(namespace, revision)
-                self._loop.wake()
+                self._loop.wake(namespace.info.name)

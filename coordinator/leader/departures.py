@@ -76,7 +76,7 @@ class Departures:
         view, clock = self._loop.view(namespace), self._clock
         if view is None or not record_exit(*view, exited, clock.monotonic(), clock.wall_ms()):
             return False
-        self._loop.wake()
+        self._loop.wake(namespace)
         return True
 
     async def evict(self, namespace: str, executor: str, entry: Entry, *, force: bool) -> Outcome:

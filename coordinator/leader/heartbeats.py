@@ -168,14 +168,14 @@ class Heartbeats:
         had_evidence = guard.evidence(state)
         fits = guard.check_heartbeat(namespace, heartbeat)
         if guard.evidence(state) and not had_evidence:
-            self._loop.wake()
+            self._loop.wake(namespace.info.name)
         return fits
 
     def _result(
         self, state: NamespaceState, soft: SoftState, heartbeat: Heartbeat, term: int
     ) -> HeartbeatResult:
         if soft.overloads.wants_pass and heartbeat.executor in soft.overloads.due:
-            self._loop.wake()
+            self._loop.wake(state.info.name)
         is_held = self._loop.restart.holds(state.info.name, heartbeat.received_at)
         strays = stray_keys(state, heartbeat) if is_held else rejected_claims(state, heartbeat)
         return HeartbeatResult(state, soft, term, (*state.overdue_of(heartbeat.executor), *strays))

@@ -73,8 +73,9 @@ tasks run while they commit."""
 SLOW_STEP_S = 0.01
 SLOW_PAUSE_RATIO = 4.0
 SLOW_PAUSE_MAX_S = 0.25
-"""After a slow step that found no work, changes wait this many times as long, up to the limit.
-Such a step reads every executor, so a large fleet's joins would otherwise keep the leader busy."""
+"""After a slow step that found no work, changes to its namespaces wait this many times as long, up
+to the limit. Such a step reads every executor, so a large fleet's joins would otherwise keep the
+leader busy."""
 
 LATE_HEARTBEAT_S = 0.4
 """If a heartbeat waited this long, the next step waits as long, up to `LATE_PAUSE_MAX_S`. Bulk work
@@ -247,8 +248,10 @@ class LeaderLoop:
                 if isinstance(outcome, Applied):
                     configured.forget(command.namespace)
 
-    def wake(self) -> None:
-        """Run the next step now."""
+    def wake(self, namespace: str) -> None:
+        """Plan a namespace now, because its soft state has changed."""
+        if self._controller is not None:
+            self._controller.wake(namespace, self._clock.monotonic())
         self._state_changed.set()
 
     async def _recover_from_old_journals(self) -> None:
@@ -304,10 +307,11 @@ class LeaderLoop:
                 step = controller.step(self._store.state, now, self._clock.wall_ms())
                 step_s = self._clock.monotonic() - now
                 self._store.stats.steps.observe(step_s)
-                reach_log.write(self._store.state, now)
+                reach_log.write(self._store.state, step.namespaces, now)
                 busy = count_busy_steps(step.commands, busy)
                 if not step.commands:
-                    await self._sleep(step.wake_at - now, step_s)
+                    controller.delay_changes(step, until=now + step_s + idle_pause_s(step_s))
+                    await self._sleep(step.wake_at - now)
                     continue
                 await self._commit(controller, step.commands)
                 if is_pause_due(step.commands, busy):
@@ -321,12 +325,10 @@ class LeaderLoop:
         if wait_s >= LATE_HEARTBEAT_S:
             await asyncio.sleep(min(wait_s, LATE_PAUSE_MAX_S))
 
-    async def _sleep(self, seconds: float, step_s: float) -> None:
-        """Wait for a change, at most `seconds`, after a step that took `step_s`."""
+    async def _sleep(self, seconds: float) -> None:
+        """Wait for a change, at most `seconds`."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(max(0.0, seconds)):
-                if delay_s := idle_pause_s(step_s):
-                    await asyncio.sleep(delay_s)
                 await self._state_changed.wait()
 
     def _tick(self, _lag_s: float) -> None:

@@ -1,6 +1,7 @@
 """Logs the network faults between workers, and which workers are cut off because of them."""
 
 import logging
+from collections.abc import Iterable
 from math import inf
 from typing import Final
 
@@ -19,24 +20,25 @@ class ReachLog:
 
     def __init__(self, controller: Controller) -> None:
         self._controller = controller
-        self._logged: dict[str, tuple[str, frozenset[str]]] = {}
-        self._checked_at = -inf
+        self._logged: dict[str, tuple[float, str, frozenset[str]]] = {}
+        """By namespace, the time of the last check, its faults and its cut-off workers."""
 
-    def write(self, state: ClusterState, now: float) -> None:
-        """Log what has changed since the last call."""
-        if now - self._checked_at < INTERVAL_S:
-            return
-        self._checked_at = now
-        logged, self._logged = self._logged, {}
-        for name, namespace in state.namespaces.items():
+    def write(self, state: ClusterState, names: Iterable[str], now: float) -> None:
+        """Log what has changed in these namespaces."""
+        if len(self._logged) > len(state.namespaces):
+            self._logged = {n: row for n, row in self._logged.items() if n in state.namespaces}
+        for name in names:
+            checked_at, old_text, old_cut = self._logged.get(name, (-inf, "", frozenset()))
+            if now - checked_at < INTERVAL_S:
+                continue
+            namespace = state.namespaces[name]
             soft = self._controller.soft_state(namespace, now)
             hosts = unreachable_hosts(namespace, soft)
             text, cut = (
                 describe_unreachable(hosts) if hosts else "",
                 frozenset(soft.cut_off),
             )
-            self._logged[name] = (text, cut)
-            old_text, old_cut = logged.get(name, ("", frozenset()))
+            self._logged[name] = (now, text, cut)
             if text and text != old_text:
                 log.warning("workers_unreachable namespace=%s detail=%s", name, text)
             elif old_text and not text:

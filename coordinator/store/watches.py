@@ -81,6 +81,8 @@ class Watches:
         """For each namespace that has had a watch, its revision at the last `wake`."""
         self._state = ClusterState()
         """The state at the last `wake`."""
+        self._position = 0
+        """The position of its `changed` at that time."""
         self.router_pauses = RouterPauses(self._wake_routers)
         self._closed = False
 
@@ -118,10 +120,12 @@ class Watches:
 
     def wake(self, state: ClusterState) -> None:
         """Start waking the watches whose topic has changed."""
-        self._state = state
+        changed = state.changed.since(self._position) if state is self._state else None
+        self._state, self._position = state, state.changed.position
         topics: list[Topic] = []
-        for name in list(self._checked):
-            topics += self._take_changed_topics(name)
+        for name in list(self._checked) if changed is None else changed:
+            if name in self._checked:
+                topics += self._take_changed_topics(name)
         self._wake_topics(topics)
 
     def _take_changed_topics(self, name: str) -> list[Topic]:

@@ -112,7 +112,7 @@ def skip_balancer_warm_up(leader: Node, ns_path: str) -> None:
     balancer = leader.leader.current().soft_state(namespace, now=0.0).balancer
     # `tuning_from` is the time from which the leader trusts its loads enough for small corrections.
     balancer.next_pass_at = balancer.tuning_from = 0.0
-    leader.leader.wake()
+    leader.leader.wake(namespace.info.name)
 
 
 async def create_namespace_with_owned_shard(api: ApiClient) -> str:

@@ -325,6 +325,11 @@ class World:
         self._log_owner_changes()
         self._assert_no_shard_runs_twice()
 
+    def wake(self) -> None:
+        """Give the namespace a turn in the next tick."""
+        self.controller.wake(self.namespace.info.name, self.now)
+        self.wake_at = self.now
+
     # What happens within a tick.
 
     def _run_leader(self, controller: Controller) -> None:

@@ -7,6 +7,7 @@ commands and reports their outcomes before the next step, so no step builds on a
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial
+from math import inf
 
 from coordinator.core.commands import (
     AdoptClaims,
@@ -57,6 +58,7 @@ from coordinator.core.controller.required_moves import (
     plan_required_moves,
 )
 from coordinator.core.controller.strays import plan_strays
+from coordinator.core.controller.turns import Turns
 from coordinator.core.model.events import StopFailure
 from coordinator.core.model.shard import Cause
 from coordinator.core.model.types import CloseCause, Namespace
@@ -67,7 +69,15 @@ from coordinator.core.tracking.stats import vacant_count
 from coordinator.core.tracking.timers import ClusterTimers
 
 IDLE_S = 1.0
-"""The longest time between steps, and so the most that a missed wake-up can cost."""
+"""The longest time between a namespace's turns. Most heartbeats do not wake the controller, so this
+is also how long their reports can wait."""
+
+STEP_WORK = 2_000
+TURN_WORK = 100
+EXECUTOR_WORK = 10
+"""A step ends once its namespaces add up to `STEP_WORK`, counted in shards. Each turn is bounded by
+itself, so a large namespace ends the step. Small ones share a step, and thus the wait for a commit.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,6 +86,8 @@ class Step:
 
     commands: tuple[Command, ...]
     wake_at: float
+    namespaces: tuple[str, ...] = ()
+    """The namespaces that had a turn."""
 
 
 class Controller:
@@ -95,6 +107,10 @@ class Controller:
         self._soft_states: dict[str, SoftState] = {}
         self._followed: dict[str, Namespace] = {}
         """The namespace record that each soft state was last updated from."""
+        self._turns = Turns()
+        self._changes_wait_until: dict[str, float] = {}
+        self._position = -1
+        """The position of `ClusterState.changed` at the last step."""
         self._sync_namespaces(state, now)
         if timers is not None:
             for name, namespace in state.namespaces.items():
@@ -116,35 +132,54 @@ class Controller:
         return soft
 
     def step(self, state: ClusterState, now: float, at_ms: int) -> Step:
-        """Plan the next commands of every namespace."""
+        """Plan the next commands of the namespaces that have changed or are due, oldest first."""
         self._sync_namespaces(state, now)
         commands: list[Command] = []
-        wake_at = now + IDLE_S
-        for name, namespace in sorted(state.namespaces.items()):
-            soft = self._soft_states[name]
-            soft.stats.record_vacant(vacant_count(namespace), now)
-            soft.stats.record_unplaced(namespace, now)
-            if soft.checkpoint.reading is not None:
-                # Restore loads first: placement needs them.
-                soft.restore_loads(namespace, now, at_ms)
-                wake_at = now
-                continue
-            if namespace.info.window is None and now < self._paused_until.get(name, now):
-                wake_at = min(wake_at, self._paused_until[name])
-                continue
-            take_sample(namespace, soft, now, at_ms)
-            if not soft.has_running_work or not soft.is_idle(namespace, now):
-                planned = self._plan(namespace, soft, now, at_ms)
-                planned += plan_memory(namespace, soft, now)
-                next_wake = now if planned else self._next_wake(namespace, soft, now)
-                soft.idle_revision = -1 if planned else namespace.revision
-                soft.idle_until = min(next_wake, now + IDLE_S)
-            else:
-                # No other task can be due yet, and checking would cost as much as a slice.
-                planned = plan_balance(namespace, soft, now, at_ms)
+        next_turns: dict[str, float] = {}
+        work = 0
+        while work < STEP_WORK and (name := self._turns.take_due(now)) is not None:
+            namespace = state.namespaces[name]
+            planned, next_turns[name] = self._take_turn(namespace, now, at_ms)
             commands += planned
-            wake_at = min(wake_at, now if soft.has_running_work else soft.idle_until)
-        return Step(tuple(commands), now if commands else wake_at)
+            work += TURN_WORK + EXECUTOR_WORK * len(namespace.executors) + len(namespace.shards)
+        for name, at in next_turns.items():
+            self._turns.add(name, max(now, at))
+        wake_at = max(now, min(self._turns.next_at(), now + IDLE_S))
+        return Step(tuple(commands), wake_at, tuple(next_turns))
+
+    def wake(self, name: str, now: float) -> None:
+        """Give a namespace a turn, because its replicated or soft state has changed."""
+        if (soft := self._soft_states.get(name)) is not None:
+            soft.idle_until = -inf
+            self._turns.add(name, max(now, self._changes_wait_until.get(name, now)))
+
+    def delay_changes(self, step: Step, until: float) -> None:
+        """Let changes to the namespaces of the last step wait. Their deadlines do not wait."""
+        self._changes_wait_until |= dict.fromkeys(step.namespaces, until)
+
+    def _take_turn(
+        self, namespace: NamespaceState, now: float, at_ms: int
+    ) -> tuple[list[Command], float]:
+        """Return a namespace's next commands, and the time of its next turn."""
+        soft = self._soft_states[namespace.info.name]
+        soft.stats.record_vacant(vacant_count(namespace), now)
+        soft.stats.record_unplaced(namespace, now)
+        if soft.checkpoint.reading is not None:
+            # Restore loads first: placement needs them.
+            soft.restore_loads(namespace, now, at_ms)
+            return [], now
+        paused_until = self._paused_until.get(namespace.info.name, now)
+        if namespace.info.window is None and now < paused_until:
+            return [], min(paused_until, now + IDLE_S)
+        take_sample(namespace, soft, now, at_ms)
+        if soft.has_running_work and soft.is_idle(namespace, now):
+            # No other task can be due yet, and checking would cost as much as a slice.
+            return plan_balance(namespace, soft, now, at_ms), now
+        planned = self._plan(namespace, soft, now, at_ms) + plan_memory(namespace, soft, now)
+        next_wake = now if planned else self._next_wake(namespace, soft, now)
+        soft.idle_revision = -1 if planned else namespace.revision
+        soft.idle_until = min(next_wake, now + IDLE_S)
+        return planned, now if soft.has_running_work else soft.idle_until
 
     def _plan(
         self, namespace: NamespaceState, soft: SoftState, now: float, at_ms: int
@@ -200,6 +235,7 @@ class Controller:
         times += [
             soft.balancer.next_pass_at,
             soft.checkpoint.next_at,
+            soft.limits.move_search.next_at,
             next_deadline(namespace, soft, now),
         ]
         if soft.starts.keys():  # poll: a confirmed start does not wake the leader
@@ -272,11 +308,18 @@ class Controller:
             yield from soft.free()
 
     def _sync_namespaces(self, state: ClusterState, now: float) -> None:
-        """Create, update and drop soft states to match the cluster's namespaces."""
-        for name in [name for name in self._followed if name not in state.namespaces]:
-            self._forget(name)
-        for name, namespace in state.namespaces.items():
+        """Create, update and drop soft states, and wake the namespaces that have changed."""
+        changed = state.changed.since(self._position)
+        self._position = state.changed.position
+        if changed is None:
+            changed = sorted(state.namespaces)
+            for name in self._followed.keys() - state.namespaces.keys():
+                self._forget(name)
+        for name in changed:
+            namespace = state.namespaces[name]
             soft = self.soft_state(namespace, now)
+            if soft.idle_revision != namespace.revision:
+                self.wake(name, now)
             if self._followed[name] is not namespace.info:
                 self._followed[name] = namespace.info
                 soft.apply_policy(namespace)
@@ -285,3 +328,5 @@ class Controller:
         """Drop the soft state of a deleted or recreated namespace."""
         del self._soft_states[name]
         del self._followed[name]
+        self._turns.remove(name)
+        self._changes_wait_until.pop(name, None)

@@ -25,7 +25,7 @@ from coordinator.core.health.retries import (
     FailedStarts,
     Standing,
 )
-from coordinator.core.model.eligibility import eligible_among
+from coordinator.core.model.eligibility import Eligible
 from coordinator.core.model.shard import Shard
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state.poison import failed_starts_of
@@ -54,10 +54,13 @@ def record_failures(namespace: NamespaceState, soft: SoftState, now: float) -> N
     if not new:
         return
     available, room = open_names(namespace, soft, now), current_room(namespace)
+    eligible = Eligible(room, available, soft.key_lists.bans())
     for shard in new:
         executor = shard.previous or ""
-        listing = available.difference(soft.key_lists.bans().get(shard.key, ()))
-        known = failed.record_failure(shard, eligible_among(room, shard.key, listing), now)
+        choices = eligible.for_shard(shard.key)
+        if shard.pin is not None and eligible.allows(shard.key, shard.pin):
+            choices = iter([shard.pin])
+        known = failed.record_failure(shard, choices, now)
         _update_standing(soft, shard, was_owner_open=executor in available)
         _record_regression(namespace, soft, shard)
         if known.starts and _is_being_probed(soft, executor):

@@ -9,7 +9,7 @@ from functools import cached_property
 
 from coordinator.core.controller.health import backed_off
 from coordinator.core.controller.ramp_up import FillLimit, fill_limits
-from coordinator.core.model.eligibility import Room, eligible_among
+from coordinator.core.model.eligibility import Eligible, Room
 from coordinator.core.model.policy import BalanceBy, Policy
 from coordinator.core.model.shard import Shard
 from coordinator.core.planner import FleetStats, PlanExecutor, PlanShard, fleet_stats
@@ -171,22 +171,23 @@ def load_distribution(fleet: Fleet) -> LoadDistribution:
 
 def to_plan_shards(fleet: Fleet, soft: SoftState, shards: Iterable[Shard]) -> list[PlanShard]:
     """Convert shards for placement, excluding executors that failed on them or lack them."""
+    eligible = Eligible(fleet.room, fleet.open_executors, fleet.unlisted)
     return [
         PlanShard(
             shard.key,
             0.0 if fleet.is_by_count else soft.load_of(shard, fleet.mean),
-            banned=_bans(fleet, soft, shard.key),
+            banned=_bans(fleet, soft, eligible, shard.key),
         )
         for shard in shards
+        if shard.key not in fleet.unlisted or any(eligible.for_shard(shard.key))
     ]
 
 
-def _bans(fleet: Fleet, soft: SoftState, key: str) -> frozenset[str]:
+def _bans(fleet: Fleet, soft: SoftState, eligible: Eligible, key: str) -> frozenset[str]:
     unlisted = fleet.unlisted.get(key, frozenset())
     if key not in soft.failures:
         return unlisted
-    eligible = eligible_among(fleet.room, key, fleet.open_executors.keys() - unlisted)
-    return unlisted | soft.failures.bans(key, eligible)
+    return unlisted | soft.failures.bans(key, eligible.for_shard(key))
 
 
 def is_by_count(policy: Policy, *, has_load: bool) -> bool:

@@ -4,6 +4,7 @@ A lease that has expired on the leader has already expired on the executor. One 
 closes the incarnation and reassigns its first shards. Further batches follow in the same step.
 """
 
+from collections.abc import Mapping
 from dataclasses import replace
 from itertools import chain, filterfalse, islice
 
@@ -25,7 +26,7 @@ from coordinator.core.controller.placement import (
     first_chunk,
     step_size,
 )
-from coordinator.core.model.shard import StrikeKind
+from coordinator.core.model.shard import Shard, StrikeKind
 from coordinator.core.model.types import (
     EPOCH_SHIFT_BITS,
     CloseCause,
@@ -130,12 +131,14 @@ def record_exit(
     )
     if not (has_recent_crash or now < soft.crashes.storm_until or namespace.info.mass_failure):
         soft.leases.end(record.id, exited.incarnation, now)
-        soft.idle_until = now
     return True
 
 
 UNBATCHED_MAX = 2_000
 """Shards that one command may reserve or return, in about 20 ms. More need format 2."""
+
+CLOSE_SHARDS = 8
+"""Closing an executor costs at least as much as placing this many shards."""
 
 UNEVEN_RATIO = 0.01
 """In a failover, even the last bundles may be this fraction of an executor's shards. Placing them
@@ -172,7 +175,7 @@ def plan_expiries(
         if incarnation == record.incarnation and record.predecessor is not None:
             continue
         # Close only as many as one step can reassign. Later steps handle the rest.
-        planned = min(len(namespace.owned(executor)), PLANNED_MAX)
+        planned = min(max(len(namespace.owned(executor)), CLOSE_SHARDS), PLANNED_MAX)
         if planned > room:
             break
         room -= planned
@@ -192,36 +195,37 @@ def plan_expiries(
         )
     for record, _ in gone:
         soft.leases.close(record.id, record.incarnation)
-    if gone:
-        fleet = build_fleet(namespace, soft, now)
-        for record, cause in gone:
-            commands += _closing_commands(
-                namespace, soft, fleet, record, cause=cause, now=now, at_ms=at_ms
-            )
-    return commands
+    return commands + _closing_commands(namespace, soft, gone, now, at_ms) if gone else commands
 
 
 def _closing_commands(
     namespace: NamespaceState,
     soft: SoftState,
-    fleet: Fleet,
-    record: Executor,
-    *,
-    cause: CloseCause,
+    gone: list[tuple[Executor, CloseCause]],
     now: float,
     at_ms: int,
 ) -> list[Command]:
-    """Close an expired incarnation, and reassign as many of its shards as one step may."""
-    close = _bare_close(namespace, soft, record, cause=cause, now=now, at_ms=at_ms)
-    soft.crashes.record_age(namespace, record, at_ms)
-    is_kept = close.reserve_s > 0.0  # then the first command may already finish the removal
-    count = removal.BATCH_SHARDS if is_kept else PLANNED_MAX
-    first, *rest = _place_batches(
-        namespace, soft, fleet, record, count=count, now=now, is_kept=is_kept
-    )
-    verdict = assess_crash(namespace, soft, record.id, record.incarnation, now)
-    close = replace(close, placements=first, **verdict._asdict())
-    return [close, *_continuations(namespace, record, rest, at_ms)]
+    """Close expired incarnations, and reassign as many of their shards as one step may.
+
+    Their shards are placed together, because each placement reads the whole fleet.
+    """
+    closes, shards = [], []
+    for record, cause in gone:
+        close = _bare_close(namespace, soft, record, cause=cause, now=now, at_ms=at_ms)
+        is_kept = close.reserve_s > 0.0  # then the first command may already finish the removal
+        keys = _next_keys(namespace, record, removal.BATCH_SHARDS if is_kept else PLANNED_MAX)
+        closes.append((record, close, keys))
+        shards += _freed_shards(namespace, record, keys, is_kept=is_kept)
+    # An executor whose lease has ended is not open, so none of them can be chosen.
+    chosen = _choose(namespace, soft, build_fleet(namespace, soft, now), shards, now=now)
+    commands: list[Command] = []
+    for record, close, keys in closes:
+        soft.crashes.record_age(namespace, record, at_ms)
+        first, *rest = _in_batches(keys, chosen)
+        verdict = assess_crash(namespace, soft, record.id, record.incarnation, now)
+        commands.append(replace(close, placements=first, **verdict._asdict()))
+        commands += _continuations(namespace, record, rest, at_ms)
+    return commands
 
 
 def _continue_removal(
@@ -342,21 +346,46 @@ def _place_batches(
     now: float,
     is_kept: bool,
 ) -> list[tuple[Placement, ...]]:
-    """Choose executors for a closed incarnation's next `count` shards, grouped by command.
+    """Choose executors for a closed incarnation's next `count` shards, grouped by command."""
+    keys = _next_keys(namespace, record, count)
+    shards = _freed_shards(namespace, record, keys, is_kept=is_kept)
+    return _in_batches(keys, _choose(namespace, soft, fleet, shards, without=record.id, now=now))
 
-    Shards that are inherited, reserved, or already moving to an open executor need no placement.
-    """
-    is_inherited = record.predecessor is not None
-    after = record.ending.after if record.ending and is_inherited else ""
+
+def _next_keys(namespace: NamespaceState, record: Executor, count: int) -> list[str]:
+    after = record.ending.after if record.ending and record.predecessor is not None else ""
     keys, _ = namespace.key_order.first(record.id, after, count)
-    owned, targets = [] if is_inherited else namespace.shards.get_all(keys), fleet.open_executors
-    shards = [s for s in owned if s.marks.fate is None and s.marks.target not in targets]
-    if is_kept:
-        shards = [s for s in shards if s.pin not in (None, record.id)]
+    return keys
+
+
+def _freed_shards(
+    namespace: NamespaceState, record: Executor, keys: list[str], *, is_kept: bool
+) -> list[Shard]:
+    """Those of a closing incarnation's shards that are not inherited, reserved or ended."""
+    if record.predecessor is not None:
+        return []
+    shards = [shard for shard in namespace.shards.get_all(keys) if shard.marks.fate is None]
+    return [shard for shard in shards if shard.pin not in (None, record.id)] if is_kept else shards
+
+
+def _choose(
+    namespace: NamespaceState,
+    soft: SoftState,
+    fleet: Fleet,
+    shards: list[Shard],
+    *,
+    without: str = "",
+    now: float,
+) -> dict[str, Placement]:
+    """Place freed shards, except those that are already moving to an open executor."""
+    shards = [shard for shard in shards if shard.marks.target not in fleet.open_executors]
     lost = namespace.ending.union(name for name, _ in soft.leases.expired(now))
     backlog = sum(len(namespace.owned(name)) for name in lost) - PLANNED_MAX
     backlog = max(backlog, int(UNEVEN_RATIO * len(namespace.shards)))
-    chosen = {one.key: one for one in choose_executors(soft, fleet, shards, record.id, backlog)}
+    return {one.key: one for one in choose_executors(soft, fleet, shards, without, backlog)}
+
+
+def _in_batches(keys: list[str], chosen: Mapping[str, Placement]) -> list[tuple[Placement, ...]]:
     size = removal.BATCH_SHARDS
     return [
         tuple(first_chunk([chosen[key] for key in keys[start : start + size] if key in chosen]))

@@ -32,6 +32,9 @@ BACKLOG_PLANNED_MAX = 4_000
 """A backlog that would take more steps raises the limit up to this, because each step also reads
 every executor and waits for a commit."""
 
+TRIES_MAX = 12_000
+"""Executors tried for one group of shards, in up to 30 ms. Later steps place the rest."""
+
 _RECORD_BYTES = 16
 """The size of a placement without its names."""
 
@@ -50,8 +53,8 @@ def choose_executors(
     """Choose an open executor other than `without` for each shard, heaviest first.
 
     A shard whose pinned executor is unavailable or full runs elsewhere and moves back later.
-    Shards that no executor may take are left out. `backlog` is the number of shards without a
-    running owner that later steps will place.
+    Shards that no executor may take are left out, and so are those beyond `TRIES_MAX`. `backlog` is
+    the number of shards without a running owner that later steps will place.
     """
     size = bundle_size(fleet, backlog)
     if size > 1 and not soft.failures and without not in fleet.open_executors:
@@ -107,7 +110,15 @@ def _choose_in_pool(
     rounds = chain(_rounds(fleet, open_executors, ownerless), [(open_executors, {}, -inf)])
     for executors, ramps, above in rounds:
         offered = [candidate for candidate in candidates if candidate.load > above]
-        result = place(offered, executors, fleet.loads, fleet.counts, ramps, room=fleet.room)
+        result = place(
+            offered,
+            executors,
+            fleet.loads,
+            fleet.counts,
+            ramps,
+            room=fleet.room,
+            tries_max=TRIES_MAX,
+        )
         for placed in result.placed:
             placements.append(Placement(placed.key, placed.target))
             fleet.place(

@@ -3,10 +3,9 @@
 These moves do not use the balancer's budget. `drain_in_flight` limits them instead.
 """
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from dataclasses import replace
-from heapq import nsmallest
-from itertools import islice
+from itertools import filterfalse, islice
 from math import inf
 from typing import Final
 
@@ -33,8 +32,9 @@ from coordinator.core.controller.pools_and_ceilings import (
 )
 from coordinator.core.model.policy import BalanceBy, InitialPlacement
 from coordinator.core.model.shard import Cause, Shard, ShardState
-from coordinator.core.model.types import ExecutorStatus, HandoffStart, Placement
+from coordinator.core.model.types import Executor, ExecutorStatus, HandoffStart, Placement
 from coordinator.core.planner import hash_place
+from coordinator.core.planner.placement import LARGE_RATIO
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state.room import current_room
 from coordinator.core.tracking.in_flight import active_handoffs, moves_in_flight
@@ -48,6 +48,9 @@ SEARCH_INTERVAL_S: Final = 1.0
 
 SEARCHED_SHARDS_PER_S: Final = 50_000
 """How fast shards that must move, but found no room, are examined again."""
+
+_PINS: Final = "/pins"
+"""Stands for the misplaced pins among the sources of moves. No executor has a slash in its name."""
 
 START_UP_S: Final = 60.0
 """For this long after the first join, the loads of tasks mostly show the cost of starting them."""
@@ -162,22 +165,31 @@ def plan_required_moves(
     namespace: NamespaceState, soft: SoftState, now: float, at_ms: int
 ) -> list[Command]:
     """Handoffs away from drained, leaving and cut-off executors, and towards pins."""
-    if now < soft.limits.next_drain_at:
+    soft.limits.move_search.next_at = inf
+    sources = _sources(namespace, soft)
+    if not (sources or namespace.misplaced):
         return []
     limit = namespace.info.policy.drain_in_flight
     room = limit - moves_in_flight(namespace, soft, *REQUIRED_CAUSES)
     # A leaving executor cannot wait for the slow starts of a drain.
     leaving_room = limit - active_handoffs(namespace, soft, *REQUIRED_CAUSES)
-    pending = [
-        move
-        for move in _shards_to_move(namespace, soft, now)
-        if not is_withheld(namespace, soft, namespace.executors[move[0].executor or ""], now)
-    ]
+    has_leaving = any(map(_is_leaving, sources.values()))
+    if (leaving_room if has_leaving else room) <= 0:
+        return []
+    pending = [*_shards_to_move(namespace, soft, sources, now)]
     if room < leaving_room and (leaving := [move for move in pending if move[1] is Cause.LEAVING]):
         pending, room = leaving, leaving_room
-    if room <= 0 or not pending:
-        return []
-    fleet = build_fleet(namespace, soft, now)
+    commands: list[Command] = []
+    if pending and room > 0:
+        fleet = build_fleet(namespace, soft, now)
+        pending = _with_a_target(fleet, pending)
+        commands = _start_handoffs(namespace, soft, fleet, pending, count=room, at_ms=at_ms)
+    if not commands:
+        soft.limits.move_search.advance(now)
+    return commands
+
+
+def _with_a_target(fleet: Fleet, pending: list[tuple[Shard, Cause]]) -> list[tuple[Shard, Cause]]:
     # If the pinned executor is silent or full, leave the shard where it is.
     pending = [
         (shard, cause)
@@ -186,15 +198,13 @@ def plan_required_moves(
         or (shard.pin in fleet.open_executors and fleet.allows(shard.key, shard.pin))
     ]
     if fleet.room is not None:
-        retry_at = now + len(pending) / SEARCHED_SHARDS_PER_S
         fits, limits = fleet.room.largest_fits(fleet.open_executors), fleet.room.limits
         pending = [
             (shard, cause)
             for shard, cause in pending
             if limits.memory_of(shard.key) <= fits[limits.pools.of_key(shard.key)]
         ]
-        soft.limits.next_drain_at = now if pending else retry_at
-    return _start_handoffs(namespace, soft, fleet, pending, count=room, at_ms=at_ms)
+    return pending
 
 
 def plan_limit_moves(
@@ -254,17 +264,28 @@ def _start_handoffs(
 ) -> list[Command]:
     """Choose targets for the shards, and start at most `count` handoffs."""
     turns = _stop_turns(soft, pending)
+    room = fleet.room
+    fits = {} if room is None else room.largest_fits(fleet.open_executors)
 
-    def order(move: tuple[Shard, Cause]) -> tuple[float, bool, float, str]:
-        shard = move[0]
+    def large_memory(key: str) -> int:
+        if room is None:
+            return 0
+        memory = room.limits.memory_of(key)
+        return memory if memory > LARGE_RATIO * fits[namespace.pools.of_key(key)] else 0
+
+    def order(shard: Shard) -> tuple[float, bool, int, float, str]:
+        key, is_free = shard.key, shard.pin not in fleet.open_executors
         load = 0.0 if fleet.is_by_count else soft.load_of(shard, fleet.mean)
-        return turns.get(shard.key, inf), shard.pin not in fleet.open_executors, -load, shard.key
+        return turns.get(key, inf), is_free, -large_memory(key), -load, key
 
-    # Plan only the moves that start now. Under limits, the first shards may fit nowhere.
-    if fleet.room is None and not fleet.unlisted and len(pending) > count:
-        pending = nsmallest(count, pending, key=order)
     causes = {shard.key: cause for shard, cause in pending}
-    placements = choose_executors(soft, fleet, [shard for shard, _ in pending])
+    shards = [shard for shard, _ in pending]
+    if len(shards) > count:
+        shards.sort(key=order)
+    # Plan only the moves that start now. Under limits, the first shards may fit nowhere.
+    placements = choose_executors(soft, fleet, shards[:count])
+    if len(placements) < count < len(shards):
+        placements += choose_executors(soft, fleet, shards[count:])
     if turns:
         placements.sort(key=lambda placement: turns.get(placement.key, inf))
     moves = [
@@ -310,35 +331,56 @@ def _start(
     return HandoffStart(shard.key, shard.epoch, target, cause, note=note)
 
 
-def _shards_to_move(
-    namespace: NamespaceState, soft: SoftState, now: float
-) -> Iterator[tuple[Shard, Cause]]:
-    """Yield each owned shard that must move, with the cause."""
-    sources = {record.id: record for record in soft.roster.refreshed(namespace).draining}
-    keep_busy_shards = set()
+def _is_leaving(record: Executor) -> bool:
+    return record.profile.status is ExecutorStatus.LEAVING
+
+
+def _sources(namespace: NamespaceState, soft: SoftState) -> dict[str, Executor]:
+    """The executors that have shards, and must give them up."""
+    records = [*soft.roster.refreshed(namespace).draining]
     for name in sorted(name for name in soft.cut_off if must_be_emptied(soft, name)):
         record = namespace.executors.get(name)
         # One that is restarting keeps its shards, unless it is still cut off afterwards.
         if record is not None and is_expected(record) and not namespace.accepts(record):
-            if name not in sources and not gives_up_busy_shards(soft, name):
-                keep_busy_shards.add(name)
-            sources[name] = record
-    for record in sources.values():
-        if record.predecessor is not None or record.evicted:
-            continue
-        is_leaving = record.profile.status is ExecutorStatus.LEAVING
-        ignores_pins = is_leaving or record.id in soft.cut_off
-        for key in sorted(namespace.owned(record.id)):
-            shard = namespace.shards[key]
-            if record.id in keep_busy_shards and soft.work.is_busy(shard, now):
+            records.append(record)
+    return {record.id: record for record in records if namespace.owned(record.id)}
+
+
+def _in_stop_order(namespace: NamespaceState, soft: SoftState, record: Executor) -> Collection[str]:
+    """The executor's keys. If it is leaving, those that have stopped or stop next come first."""
+    owned, order = namespace.owned(record.id), soft.reports.stopping.get(record.id)
+    if not (order and _is_leaving(record)):
+        return owned
+    stopping = dict.fromkeys(filter(owned.__contains__, order))
+    return [*filterfalse(stopping.__contains__, owned), *stopping]
+
+
+def _shards_to_move(
+    namespace: NamespaceState, soft: SoftState, sources: dict[str, Executor], now: float
+) -> Iterator[tuple[Shard, Cause]]:
+    """Yield a bounded number of the owned shards that must move, with the cause."""
+    keys = {
+        name: _in_stop_order(namespace, soft, record)
+        for name, record in sources.items()
+        if record.predecessor is None
+        and not record.evicted
+        and not is_withheld(namespace, soft, record, now)
+    }
+    windows = soft.limits.move_search.windows({**keys, _PINS: namespace.misplaced})
+    for name in keys:
+        is_leaving = _is_leaving(sources[name])
+        ignores_pins = is_leaving or name in soft.cut_off
+        gives_up_all = namespace.is_draining(sources[name]) or gives_up_busy_shards(soft, name)
+        for shard in namespace.shards.get_all(sorted(windows[name])):
+            if not gives_up_all and soft.work.is_busy(shard, now):
                 continue
             # A pin to a drained executor wins, and the drain shows as blocked.
-            if shard.state is ShardState.OWNED and (ignores_pins or shard.pin != record.id):
+            if shard.state is ShardState.OWNED and (ignores_pins or shard.pin != name):
                 yield shard, Cause.LEAVING if is_leaving else Cause.DRAIN
-    for key in sorted(namespace.misplaced):
-        shard = namespace.shards[key]
-        if shard.state is not ShardState.OWNED:
+    for shard in namespace.shards.get_all(sorted(windows[_PINS])):
+        if shard.state is not ShardState.OWNED or shard.executor in sources:
             continue
+        owner = namespace.executors[shard.executor or ""]
         target = namespace.executors.get(shard.pin or "")
-        if target is not None and namespace.accepts(target) and shard.executor not in sources:
+        if target and namespace.accepts(target) and not is_withheld(namespace, soft, owner, now):
             yield shard, Cause.PIN

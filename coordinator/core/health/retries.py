@@ -4,7 +4,7 @@ It is tried on the other executors at once. If it works on one, the earlier ones
 it fails on all of them while other shards work, the shard itself is blamed.
 """
 
-from collections.abc import Collection, Iterable
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from math import inf
@@ -101,15 +101,17 @@ class FailedShards(dict[str, FailedShard]):
         if key in self:
             self.first_failed_on.get(self[key].first_executor, set()).discard(key)
 
-    def record_failure(self, shard: Shard, open_names: Collection[str], now: float) -> FailedShard:
-        """Count the failure that left `shard` unassigned, and schedule its retry."""
+    def record_failure(self, shard: Shard, open_names: Iterable[str], now: float) -> FailedShard:
+        """Count the failure that left `shard` unassigned, and schedule its retry.
+
+        `open_names` are the executors on which it could be retried.
+        """
         known = self.get(shard.key)
         if known is None or known.standing is Standing.WORKS:
             known = self[shard.key] = FailedShard(now, now, first_executor=shard.previous or "")
         known.last_epoch, known.last_at, known.works_since = shard.epoch, now, inf
         known.executors[shard.previous or ""] = shard.epoch
-        choices = [shard.pin] if shard.pin in open_names else open_names
-        is_exhausted = all(name in known.executors for name in choices)
+        is_exhausted = all(name in known.executors for name in open_names)
         if known.failed_everywhere or is_exhausted or len(known.executors) >= TRIED_MAX:
             known.failed_everywhere = True
             known.delay_s = min(2.0 * known.delay_s or RETRY_FIRST_S, RETRY_MAX_S)
@@ -150,7 +152,7 @@ class FailedShards(dict[str, FailedShard]):
             return list(vacant)
         return [s for s in vacant if s.key not in self or self[s.key].retry_at <= now]
 
-    def bans(self, key: str, open_names: Collection[str]) -> frozenset[str]:
+    def bans(self, key: str, open_names: Iterable[str]) -> frozenset[str]:
         """The executors that a shard must avoid, unless that leaves it nowhere to go."""
         known = self.get(key)
         if known is None or all(name in known.executors for name in open_names):

@@ -7,6 +7,8 @@ and the rules use it again when a command is applied, so an outdated plan cannot
 from collections.abc import Collection, Container, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
+from functools import partial
+from itertools import takewhile
 from math import inf
 from typing import NamedTuple
 
@@ -147,8 +149,34 @@ class Room:
                 yield left, names
 
 
-def eligible_among(room: Room | None, key: str, executors: Collection[str]) -> Collection[str]:
-    """Return the executors that may take the shard."""
-    if room is None:
-        return executors
-    return [executor for executor in executors if not room.obstacle(key, executor)]
+class Eligible:
+    """Finds the executors that may take a shard, for many shards at one moment.
+
+    Testing every executor for every shard would take seconds in a large outage. Each pool's
+    executors are sorted once by their free memory instead, and then read only as far as needed.
+    """
+
+    def __init__(
+        self, room: Room | None, executors: Collection[str], unlisted: Mapping[str, frozenset[str]]
+    ) -> None:
+        """`unlisted` has, by key, the executors whose lists of keys lack it."""
+        self._room, self._executors, self._unlisted = room, executors, unlisted
+        self._ranked: dict[tuple[str, frozenset[str]], list[str]] = {}
+
+    def for_shard(self, key: str) -> Iterator[str]:
+        """Yield the executors that may take the shard."""
+        room, unlisted = self._room, self._unlisted.get(key, frozenset())
+        pool = DEFAULT_POOL if room is None else room.limits.pools.of_key(key)
+        if (names := self._ranked.get((pool, unlisted))) is None:
+            names = [name for name in self._executors if name not in unlisted]
+            if room is not None:
+                names = [name for name in names if room.serves(name, pool)]
+                names.sort(key=lambda name: -room.usage(name).largest_fit)
+            self._ranked[pool, unlisted] = names
+        return takewhile(partial(self.allows, key), names)
+
+    def allows(self, key: str, executor: str) -> bool:
+        """Whether the executor may take the shard."""
+        if executor not in self._executors or executor in self._unlisted.get(key, ()):
+            return False
+        return self._room is None or not self._room.obstacle(key, executor)

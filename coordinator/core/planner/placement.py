@@ -24,7 +24,7 @@ from coordinator.core.planner.move_limits import RampUse
 IDLE_RATIO = 1e-4
 
 # Shards above this fraction of the largest free memory are placed first, while they still fit.
-_LARGE_RATIO = 0.1
+LARGE_RATIO = 0.1
 
 # (load, shard count, executor index). The first two are swapped when placing idle shards.
 _Entry = tuple[float, float, int]
@@ -39,12 +39,16 @@ def place(
     *,
     room: Room | None = None,
     shards_each: int = 1,
+    tries_max: float = inf,
 ) -> Placements:
     """Place shards, given each executor's current `loads` and shard `counts`.
 
     Ties go to the executor with fewer shards, then round-robin by zone, then by name. Bans, `ramps`
     and `room` apply; holds do not. A shard that no executor can take is returned as unplaced.
     With `shards_each`, each item stands for that many shards.
+
+    A shard usually needs one try. It needs one for each executor if their capacities all differ, or
+    if most of them may not take it. After `tries_max` tries, the other shards are in neither list.
     """
     queue = sorted(shards, key=lambda shard: (-shard.load, shard.key))
     fleet = _ExecutorHeaps(executors, loads, counts, ramps or {}, room)
@@ -58,6 +62,8 @@ def place(
         if batch:
             fleet.rank(by_count=is_idle)
         for shard in batch:
+            if fleet.tries >= tries_max:
+                break
             target = fleet.assign(shard, shards_each, by_count=is_idle)
             if target is None:
                 unplaced.append(shard.key)
@@ -101,6 +107,7 @@ class _ExecutorHeaps:
         self._counts = [counts.get(executor.name, 0) for executor in self.executors]
         self._ramps = RampUse(ramps)
         self._room = room
+        self.tries = 0
         self._least_memory = 0
         self._heaps: dict[float, list[_Entry]] = {}
         self._sort_keys: tuple[list[float] | list[int], ...] = ()
@@ -114,9 +121,9 @@ class _ExecutorHeaps:
         sizes = {shard.key: room.limits.memory_of(shard.key) for shard in shards}
         self._least_memory = min(sizes.values(), default=0)
         free = max((room.usage(member.name).largest_fit for member in self.executors), default=inf)
-        large = [shard for shard in shards if sizes[shard.key] > _LARGE_RATIO * free]
+        large = [shard for shard in shards if sizes[shard.key] > LARGE_RATIO * free]
         large.sort(key=lambda shard: -sizes[shard.key])
-        return large, [shard for shard in shards if sizes[shard.key] <= _LARGE_RATIO * free]
+        return large, [shard for shard in shards if sizes[shard.key] <= LARGE_RATIO * free]
 
     def rank(self, *, by_count: bool) -> None:
         """Order the heaps by load, or by count for idle shards."""
@@ -135,6 +142,7 @@ class _ExecutorHeaps:
         best: tuple[float, float, int] | None = None
         for capacity, heap in self._heaps.items():
             while heap:
+                self.tries += 1
                 first, second, index = heap[0]
                 if self._is_allowed(index, shard):
                     rank = ((first + added) / capacity, second, index)

@@ -13,6 +13,7 @@ from coordinator.core.model.shard import Shard, ShardState
 from coordinator.core.state.indexes import index_add, index_remove
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state.room import live_limits
+from coordinator.core.tracking.move_search import MoveSearch
 
 SCANNED_MAX: Final = 2_000
 """Shards indexed per step after an election or a change of the pools, in a few milliseconds."""
@@ -143,8 +144,7 @@ class LimitTracker:
     """When to look again for shards that violate a limit."""
     next_repack_at: float = -inf
     """When to try again to make room for a waiting shard."""
-    next_drain_at: float = -inf
-    """When to try again to move drained or pinned shards that found no room."""
+    move_search: MoveSearch = field(default_factory=MoveSearch)
     unrecorded: dict[str, int] = field(default_factory=dict)
     """Reported memory that is not replicated yet, by shard key."""
     next_record_at: float = -inf

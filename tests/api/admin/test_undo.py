@@ -15,7 +15,7 @@ from urllib.parse import quote
 import pytest
 
 from coordinator.runtime.clock import SystemClock
-from tests.api.client import ApiClient, api_client, wait_until_ready
+from tests.api.client import ApiClient, api_client, namespace_name, wait_until_ready
 from tests.api.namespaces import create_namespace_with_e1_and_e2
 from tests.api.nodes import cluster_settings, running_nodes
 from tests.waiting import until
@@ -167,7 +167,7 @@ async def test_actions_expire_with_an_event():
         assert pin["pinned_until"] > drain["since"]
 
         clock.ahead_ms = 601_000
-        node.leader.wake()
+        node.leader.wake(namespace_name(ns_path))
         end_events = f"{ns_path}/events?kind=drain_ended,cordon_ended,shard_unpinned"
         page = await api.get_until(end_events, lambda body: len(body["events"]) == 3)
         # No operator ended these actions, so the events have no actor.

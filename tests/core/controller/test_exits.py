@@ -28,7 +28,7 @@ def settled_world(*, executors, shards=12):
 def report_exit(world: World, name, incarnation=None):
     """Report the exit, and return whether that incarnation is still registered."""
     exited = Incarnation(name, incarnation or world.executors[name].incarnation)
-    world.wake_at = world.now  # a report wakes the controller
+    world.wake()  # as a report does
     return record_exit(world.namespace, world.soft_state, exited, world.now, world.wall_ms)
 
 

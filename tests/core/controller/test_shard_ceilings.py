@@ -134,17 +134,13 @@ def test_suspects_skip_full_executors():
     assert [(choice.key, choice.executor) for choice in placed] == [("a", "e2")]
 
 
-def test_a_stuck_drain_is_not_examined_in_every_step(monkeypatch):
-    # With 4 stuck shards, the next search is after 4 s.
-    monkeypatch.setattr("coordinator.core.controller.required_moves.SEARCHED_SHARDS_PER_S", 1)
+def test_a_stuck_drain_continues_once_there_is_room():
     world = world_with_executors(["e1", "e2"], max_shards_per_executor=4)
     change_policy(world, balancer=BalancerPolicy(mode=BalancerMode.OFF))
     world.apply_command(cmd.drain("e1"))
     world.run_for(seconds=0.1)
-    world.add_executor("e3")
-    # e3 has room, but the shards move only at the next search.
-    world.run_for(seconds=2)
-    assert world.shard_counts["e1"] > 0
+    assert world.shard_counts["e1"] == 4
+    change_policy(world, max_shards_per_executor=8)
     assert "so the shard will be moved" in reason_for_staying(world, world.keys_owned_by("e1")[0])
     world.run_for(seconds=4)
     assert world.shard_counts["e1"] == 0

@@ -98,6 +98,7 @@ def test_the_controller_asks_to_be_woken_at_the_next_deadline_of_a_handoff() -> 
     assert controller.step(state, now, AT_MS).wake_at == pytest.approx(now + 0.25)
     # Once e2 reports that no start is pending, they are 1 s apart.
     soft.starts.confirm(build_heartbeat("e2"))
+    now += 0.25
     assert controller.step(state, now, AT_MS).wake_at == pytest.approx(now + 1.0)
     assert (soft.handoffs.open, soft.handoffs.overdue) == ({}, {})
 
