@@ -14,7 +14,6 @@ shard waiting for an owner, and cannot lead to a park.
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 from itertools import islice
-from math import inf
 from typing import Final, NamedTuple
 
 from coordinator.core.commands import Command, StartHandoffs
@@ -23,7 +22,8 @@ from coordinator.core.controller.fleet import Fleet, build_fleet
 from coordinator.core.controller.health import backed_off, is_working, open_names
 from coordinator.core.controller.placement import choose_executors, first_chunk
 from coordinator.core.health.exclusions import INCIDENTS_MIN, Fault
-from coordinator.core.health.jobs import JobStatus, MovedJob, is_outage
+from coordinator.core.health.jobs import JobHealth, is_outage
+from coordinator.core.health.moved_jobs import MovedJob
 from coordinator.core.health.retries import PROOF_S
 from coordinator.core.model.shard import Cause, Shard, ShardState
 from coordinator.core.model.types import HandoffStart
@@ -78,7 +78,7 @@ def judge_jobs(namespace: NamespaceState, soft: SoftState, now: float) -> None:
     }
 
 
-def _statuses(soft: SoftState, job: str, executors: Iterable[str]) -> dict[str, JobStatus]:
+def _statuses(soft: SoftState, job: str, executors: Iterable[str]) -> dict[str, JobHealth]:
     statuses = {name: soft.job_failures.comparable(name, job) for name in executors}
     return {name: status for name, status in statuses.items() if status is not None}
 
@@ -105,25 +105,29 @@ def _fails_everywhere(namespace: NamespaceState, soft: SoftState, job: str) -> b
 def _suspects(namespace: NamespaceState, soft: SoftState, job: str, now: float) -> Iterator[str]:
     """Yield the executors on which the job fails, while a peer runs it or a standby could."""
     statuses = soft.job_failures.of_job(job)
-    peers_by_pool: dict[str, Mapping[str, JobStatus]] = {}
+    peers_by_pool: dict[str, Mapping[str, JobHealth]] = {}
     for name, record in namespace.executors.items():
-        if name not in statuses or not statuses[name].fails:
+        if name not in statuses or not statuses[name].fails_for_most:
             continue
         if (pool := namespace.pool_of(record)) not in peers_by_pool:
             peers_by_pool[pool] = _targets(namespace, soft, name, job, now)
         peers, since = peers_by_pool[pool].values(), statuses[name].failing_since
-        steady = (peer for peer in peers if now >= peer.unsteady_at + STEADY_S)
-        if any(peer.has_worked_since(since) or not peer.shards for peer in steady):
+        steady = (peer for peer in peers if _is_steady(peer, now))
+        if any(peer.works_since(since) or not peer.shards for peer in steady):
             yield name
+
+
+def _is_steady(peer: JobHealth, now: float) -> bool:
+    return peer.unsteady_at is None or now >= peer.unsteady_at + STEADY_S
 
 
 def _targets(
     namespace: NamespaceState, soft: SoftState, source: str, job: str, now: float
-) -> Mapping[str, JobStatus]:
+) -> Mapping[str, JobHealth]:
     """The open peers on which the job works, or else the standbys that have not failed it."""
     peers = _in_pools_of(namespace, [source], open_names(namespace, soft, now) - {source})
     statuses = _statuses(soft, job, peers)
-    if working := {name: status for name, status in statuses.items() if status.works}:
+    if working := {name: status for name, status in statuses.items() if status.works_for_half}:
         return working
     moved = (one for one in soft.job_failures.moved.values() if one.job == job)
     failed = {name for one in moved for name in one.failed_on}
@@ -135,18 +139,19 @@ def _has_ended(soft: SoftState, shard: Shard, moved: MovedJob, now: float) -> bo
     owner = shard.executor or ""
     status = soft.job_failures.comparable(owner, moved.job)
     if status is None or shard.state is not ShardState.OWNED or not is_working(soft, shard):
-        moved.clear_since = inf
+        moved.clear_since = None
         return False
     if moved.source == owner:  # the move was withdrawn
-        moved.source = ""
+        moved.source = None
     if (failure := status.failures.get(shard.key)) is not None:
-        moved.clear_since = inf
-        if moved.source and failure.last_at > -inf:
+        moved.clear_since = None
+        if moved.source and failure.last_at is not None:
             moved.record_failure(owner, shard.epoch, status)
         return False
-    moved.clear_since = min(moved.clear_since, now)
+    if moved.clear_since is None:
+        moved.clear_since = now
     has_read_records = soft.heard_at(owner) >= moved.clear_since + RECORDS_READ_S
-    if not (has_read_records and status.has_worked_since(moved.moved_at)):
+    if not (has_read_records and status.works_since(moved.moved_at)):
         return False
     if moved.source:
         _blame_earlier_owners(soft, shard.key, moved, now)
@@ -156,7 +161,7 @@ def _has_ended(soft: SoftState, shard: Shard, moved: MovedJob, now: float) -> bo
 def _blame_earlier_owners(soft: SoftState, key: str, moved: MovedJob, now: float) -> None:
     for executor, epoch in moved.failed_on.items():
         status = soft.job_failures.comparable(executor, moved.job)
-        if status is None or status.has_worked_since(moved.moved_at):
+        if status is None or status.works_since(moved.moved_at):
             continue  # it has left, or its fault has ended
         if not soft.exclusions.has_restarted_in_backoff(executor, moved.moved_at):
             blame_executor(soft, executor, f"{key} {epoch}", moved.proof_s, now).job = moved.job
@@ -208,7 +213,9 @@ def _keys_to_test(soft: SoftState, executor: str, job: str, now: float) -> list[
     for key, failure in status.failures.items():
         moved = tracker.moved.get(key)
         is_own_fault = moved is not None and moved.job == job and moved.is_own_fault
-        if failure.last_at >= tracker.suspected_at[executor, job] and not is_own_fault:
+        if is_own_fault or failure.last_at is None:
+            continue
+        if failure.last_at >= tracker.suspected_at[executor, job]:
             ranks[key] = (failure.is_inherited, -failure.first_at)
     return sorted(ranks, key=ranks.__getitem__)
 

@@ -29,7 +29,11 @@ def _count_failed_jobs(soft: SoftState, executor: str) -> int:
     """A job counts only if the executor may be at fault: not for a few shards, or in an outage."""
     tracker, count = soft.job_failures, 0
     for job, status in tracker.of_executor(executor).items():
-        if status.regressed > count and status.has_regressed and job not in tracker.outages:
+        if (
+            status.regressed > count
+            and status.counts_against_release
+            and job not in tracker.outages
+        ):
             count = status.regressed
     if tracker.moved:
         count += sum(one.is_regression for one in tracker.awaited_from(executor))

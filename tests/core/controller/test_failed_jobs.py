@@ -11,7 +11,7 @@ import pytest
 from msgspec import structs
 
 from coordinator.core.controller.health import backed_off
-from coordinator.core.health.jobs import FailedJob, JobStatus, is_outage
+from coordinator.core.health.jobs import FailedJob, JobHealth, is_outage
 from coordinator.core.model.reports import JobFailure, JobReport, TaskFailures
 from coordinator.core.queries.shard_health import Health, all_failing_keys, namespace_health
 from tests.core import command_builders as cmd
@@ -269,7 +269,7 @@ def test_a_report_need_not_list_its_failures():
 
 def status(**fields):
     failures = {"0": FailedJob(100.0, 100.0)}
-    return JobStatus(
+    return JobHealth(
         **{"shards": 4, "failing": 4, "failing_since": 100.0, "failures": failures} | fields
     )
 
@@ -292,6 +292,6 @@ def test_an_outage_needs_a_failure_outside_the_new_release(other, was_outage, ex
 @pytest.mark.parametrize(("failing", "expected"), [(2, False), (3, True)])
 def test_a_few_first_runs_of_a_rare_job_count_if_none_has_worked(failing, expected):
     rare = status(shards=100, failing=failing, regressed=failing)
-    assert rare.has_regressed == expected
-    assert not replace(rare, worked_at=0.0).has_regressed
-    assert replace(rare, late=90).fails == expected
+    assert rare.counts_against_release == expected
+    assert not replace(rare, worked_at=0.0).counts_against_release
+    assert replace(rare, late=90).fails_for_most == expected

@@ -1,10 +1,18 @@
-"""Describes the scheduled jobs that fail. A few shards make a notice, and many page."""
+"""Describes the scheduled jobs that keep failing, and decides whether that pages somebody.
+
+Some tenants always have a revoked token, so a failing job is as a rule only a notice. It is
+*widespread*, and pages, if it fails for a large share of its shards, or has recently begun to fail
+for more than a few. One limit would not do. A high one would miss a release that breaks a tenth of
+the tenants, and a low one would page for ever once enough broken tenants have accumulated.
+
+The limits are those for failing tasks, because both raise the same alert.
+"""
 
 from collections.abc import Collection, Iterator
 from itertools import islice
 from typing import Final
 
-from coordinator.core.health.jobs import JobStatus
+from coordinator.core.health.jobs import JobHealth
 from coordinator.core.queries.conditions.executors import RECENT_MINUTES
 from coordinator.core.queries.conditions.model import Finding, Observation
 from coordinator.core.queries.failures import FEW_SHARDS, FEW_SHARDS_RATIO, LARGE_SHARE, error_text
@@ -12,6 +20,9 @@ from coordinator.core.tracking.failures.jobs import UNNAMED
 from coordinator.core.tracking.failures.tasks import FAILING_MIN_S
 
 JOBS_NAMED_MAX: Final = 3
+
+EXAMPLES_COMPARED_MAX: Final = 100
+"""The lowest of so many keys is the example, so that the message seldom changes."""
 
 
 def failing_jobs(seen: Observation) -> Iterator[Finding]:
@@ -24,12 +35,18 @@ def describe_failing_jobs(seen: Observation, *, is_widespread: bool) -> str:
     """Describe the jobs that keep failing for many shards, or else those that do for few."""
     tracker, sentences = seen.soft.job_failures, []
     for job in tracker.failing_jobs():
-        statuses = tracker.of_job(job).values()
-        lasting = [one for one in statuses if one.failing_since <= seen.now - FAILING_MIN_S]
-        total = len(seen.namespace.shards) if job == UNNAMED else sum(s.shards for s in statuses)
-        if lasting and _is_widespread(lasting, total, seen.now) == is_widespread:
-            subject = "A job" if job == UNNAMED else f"Job {job}"
-            count = sum(status.failing for status in statuses)
+        executors = tracker.of_job(job).values()
+        # Shorter failures, as during the restart of a database, are not even a notice.
+        lasting = [one for one in executors if one.failing_since <= seen.now - FAILING_MIN_S]
+        if not lasting:
+            continue
+        if job == UNNAMED:
+            subject, total = "A job", len(seen.namespace.shards)
+        else:
+            subject, total = f"Job {job}", sum(one.shards for one in executors)
+        pages = _affects_large_share(lasting, total) or _has_spread(lasting, total, seen.now)
+        if pages == is_widespread:
+            count = sum(one.failing for one in executors)
             example = _example(seen, job, lasting)
             sentences.append(f"{subject} fails for {count} of {total} shard(s){example}.")
     if (others := len(sentences) - JOBS_NAMED_MAX) > 0:
@@ -37,21 +54,27 @@ def describe_failing_jobs(seen: Observation, *, is_widespread: bool) -> str:
     return " ".join(sentences)
 
 
-def _is_widespread(statuses: Collection[JobStatus], total: int, now: float) -> bool:
-    affected = sum(status.affected for status in statuses)
-    if affected >= total or affected > max(1, LARGE_SHARE * total):
-        return True
-    failures = (one for status in statuses for one in status.failures.values())
-    ages_s = (now - one.first_at for one in failures if not one.is_inherited)
-    new = sum(FAILING_MIN_S <= age_s < 60 * RECENT_MINUTES for age_s in ages_s)
-    return new > max(FEW_SHARDS, FEW_SHARDS_RATIO * total)
+def _affects_large_share(executors: Collection[JobHealth], total: int) -> bool:
+    """Whether many fail, however long ago they began. One counts only if there is no other."""
+    affected = sum(one.affected for one in executors)
+    return affected >= total or affected > max(1, LARGE_SHARE * total)
 
 
-def _example(seen: Observation, job: str, statuses: Collection[JobStatus]) -> str:
+def _has_spread(executors: Collection[JobHealth], total: int, now: float) -> bool:
+    """Whether more than a few shards have recently begun to fail. This page ends by itself.
+
+    A shard that arrived failing does not count, or every deploy would page for the old failures.
+    """
+    ages_s = (now - at for one in executors for at in one.regression_times())
+    recent = sum(FAILING_MIN_S <= age_s < 60 * RECENT_MINUTES for age_s in ages_s)
+    return recent > max(FEW_SHARDS, FEW_SHARDS_RATIO * total)
+
+
+def _example(seen: Observation, job: str, executors: Collection[JobHealth]) -> str:
     """Name one of the failing shards, with its error if that is known."""
     namespace, soft = seen.namespace, seen.soft
-    keys = (key for status in statuses for key in status.failures if key in namespace.shards)
-    if (key := min(islice(keys, 100), default=None)) is None:
+    keys = (key for one in executors for key in one.failures if key in namespace.shards)
+    if (key := min(islice(keys, EXAMPLES_COMPARED_MAX), default=None)) is None:
         return ""
     errors = (record.error for record in soft.jobs.records(namespace, key) if record.job == job)
     error = next(errors, "") or error_text(soft, namespace.shards[key])

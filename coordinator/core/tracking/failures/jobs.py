@@ -4,7 +4,8 @@ from collections.abc import Mapping
 from math import inf
 from typing import Final
 
-from coordinator.core.health.jobs import FailedJob, JobStatus, MovedJob
+from coordinator.core.health.jobs import FailedJob, JobHealth
+from coordinator.core.health.moved_jobs import MovedJob
 from coordinator.core.model.reports import JobReport
 from coordinator.core.planner.whatif import median
 from coordinator.core.state.namespace import NamespaceState
@@ -23,7 +24,7 @@ class JobFailureTracker:
     """The results of one namespace's scheduled jobs."""
 
     def __init__(self) -> None:
-        self._statuses: dict[str, dict[str, JobStatus]] = {}
+        self._statuses: dict[str, dict[str, JobHealth]] = {}
         self.outages: set[str] = set()
         """The jobs that fail everywhere."""
         self.suspected_at: dict[tuple[str, str], float] = {}
@@ -58,25 +59,25 @@ class JobFailureTracker:
         failures = {
             key: FailedJob(
                 first_at=one.first_at,
-                last_at=one.last_at - one.attempt_s if one.count > 1 else -inf,
+                last_at=one.last_at - one.attempt_s if one.count > 1 else None,
                 attempt_s=one.attempt_s,
                 is_inherited=not one.has_worked,
             )
             for key, one in series.items()
         }
-        status = JobStatus(
+        status = JobHealth(
             shards=started,
             failing=len(series),
             regressed=len(series.keys() - self.moved.keys()),
             failures=failures,
             failing_since=since,
-            worked_at=inf,
+            reports_successes=False,
             version=heartbeat.profile.version,
             is_established=is_old or any(one.has_worked for one in series.values()),
         )
         self._replace(heartbeat, {UNNAMED: status})
 
-    def _replace(self, heartbeat: Heartbeat, jobs: dict[str, JobStatus]) -> None:
+    def _replace(self, heartbeat: Heartbeat, jobs: dict[str, JobHealth]) -> None:
         before = self.of_executor(heartbeat.executor)
         for job, status in jobs.items():
             if status.failures and status.is_unsteady(heartbeat.received_at):
@@ -90,7 +91,7 @@ class JobFailureTracker:
         self._statuses.pop(executor, None)
         self.tested_at.pop(executor, None)
 
-    def of_executor(self, executor: str) -> Mapping[str, JobStatus]:
+    def of_executor(self, executor: str) -> Mapping[str, JobHealth]:
         """The executor's jobs, by name."""
         return self._statuses.get(executor, {})
 
@@ -99,15 +100,15 @@ class JobFailureTracker:
         reports = self._statuses.values()
         return sorted({job for jobs in reports for job in jobs if jobs[job].failing})
 
-    def of_job(self, job: str) -> dict[str, JobStatus]:
+    def of_job(self, job: str) -> dict[str, JobHealth]:
         """The job's status on each executor that reports it under this name."""
         return {name: jobs[job] for name, jobs in self._statuses.items() if job in jobs}
 
-    def comparable(self, executor: str, job: str) -> JobStatus | None:
+    def comparable(self, executor: str, job: str) -> JobHealth | None:
         """The executor's status of a job that another kit may have reported."""
         jobs = self.of_executor(executor)
         if job == UNNAMED:
-            return max(jobs.values(), key=lambda one: (one.failing, one.worked_at), default=None)
+            return max(jobs.values(), key=_failures_then_last_success, default=None)
         return jobs.get(job) or jobs.get(UNNAMED)
 
     def failure(self, executor: str, job: str, key: str) -> FailedJob | None:
@@ -124,17 +125,21 @@ class JobFailureTracker:
         return [moved for moved in self.moved.values() if moved.source == executor]
 
 
+def _failures_then_last_success(health: JobHealth) -> tuple[int, float]:
+    return health.failing, -inf if health.worked_at is None else health.worked_at
+
+
 def _uptime_s(namespace: NamespaceState, heartbeat: Heartbeat) -> float:
     return (heartbeat.at_ms - namespace.executors[heartbeat.executor].joined_at_ms) / 1000
 
 
-def _status(report: JobReport, heartbeat: Heartbeat, uptime_s: float) -> JobStatus:
+def _status(report: JobReport, heartbeat: Heartbeat, uptime_s: float) -> JobHealth:
     now = heartbeat.received_at
 
-    def time_of(age_s: float | None) -> float:
-        return -inf if age_s is None else now - age_s
+    def time_of(age_s: float | None) -> float | None:
+        return None if age_s is None else now - age_s
 
-    return JobStatus(
+    return JobHealth(
         shards=report.shards,
         failing=report.failing,
         regressed=report.regressed,
