@@ -2,6 +2,9 @@
 
 Slow starts are left to the regular heartbeats, which keeps the leader at its slowest pace. A task
 has no start of its own, so work that it begins at once, such as loading, counts as its start.
+
+The leader never learns of a failed start that the kit has retried with success. After such starts,
+the kit therefore leaves all reports to the regular heartbeats for a while.
 """
 
 import asyncio
@@ -39,7 +42,8 @@ class StartReporter:
         """Report starts until cancelled."""
         while True:
             await self._has_starts.wait()
-            if await self._wait_for_starts():
+            have_started = await self._wait_for_starts()
+            if have_started and self._clock() >= self._runner.pauses.strained_until:
                 self._heartbeats.send_now()
             self._starting.clear()
             self._has_starts.clear()

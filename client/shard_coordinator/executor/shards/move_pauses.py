@@ -1,5 +1,6 @@
 """Estimates how long a move interrupts a shard, from the executor's latest starts and stops."""
 
+import math
 from collections import deque
 from statistics import median_low
 from typing import Final
@@ -7,6 +8,8 @@ from typing import Final
 from shard_coordinator.activity import Activity
 
 _SAMPLES: Final = 15
+_STRAIN_PER_RETRY_S: Final = 1.0
+_STRAIN_MAX_S: Final = 60.0
 
 
 class MovePauses:
@@ -16,6 +19,14 @@ class MovePauses:
         self.starts: Final = deque[float](maxlen=_SAMPLES)
         self.stops: Final = deque[float](maxlen=_SAMPLES)
         self._first_blocks: Final = deque[list[float]](maxlen=_SAMPLES)  # one or two of each shard
+        self.strained_until = -math.inf  # starts have recently needed several attempts
+
+    def record_start(self, began_at: float, now: float, *, was_retried: bool) -> None:
+        """Record a successful start. Shards that never start are no sign of too many starts."""
+        self.starts.append(now - began_at)
+        if was_retried:
+            until = max(now, self.strained_until) + _STRAIN_PER_RETRY_S
+            self.strained_until = min(until, now + _STRAIN_MAX_S)
 
     def watch_warm_up(self, activity: Activity) -> None:
         """Record by how much a task's first block outlasts its second. A task has no start."""

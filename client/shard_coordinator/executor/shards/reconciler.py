@@ -169,6 +169,10 @@ class Reconciler:
         wanted: DesiredState = "prepare" if shard.phase is Phase.PREPARING else "run"
         return assignment is not None and assignment[1] == wanted and not self._is_leaving
 
+    def has_failed_before(self, key: str) -> bool:
+        """Whether the start in progress follows a failed attempt."""
+        return self._shards[key].attempts > 0
+
     def is_unwanted(self, key: str) -> bool:
         """Whether a shard would be stopped as soon as its start or prepare callback returns."""
         shard = self._shards[key]

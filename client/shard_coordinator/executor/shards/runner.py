@@ -612,7 +612,8 @@ class ShardRunner:
             return ended
         self.starts.wake(key)
         if is_start:
-            self.pauses.starts.append(self._clock() - began_at)
+            was_retried = self.reconciler.has_failed_before(key)
+            self.pauses.record_start(began_at, self._clock(), was_retried=was_retried)
             if self.jobs is not None:
                 self.jobs.start(shard)
         return ended
