@@ -46,14 +46,15 @@ OTHER_VALUES = {
 
 MISTYPED = {"namespace": "servcie-1", "executor": "wroker-1", "host": host_of("snigle-1")}
 
-ALWAYS_REFUSED = {
+MAY_BE_REFUSED = {
+    "balance.now",
     "cluster.move_member",
     "cluster.remove_member",
     "cluster.transfer",
     "outages.proceed",
     "outlook.decision",
 }
-"""These need other nodes, a mass failure, or a decision. Every other route must succeed once."""
+"""These need a healthy fleet, other nodes, a mass failure or a decision. The rest must succeed."""
 
 
 def _turn(route):
@@ -107,5 +108,5 @@ async def request_every_route(world):
                 succeeded.add(name)
         if name == "jobs.run" and response.ok:
             values["run"] = (await response.json())["id"]
-    refused = {name: responses[name] for name in responses.keys() - succeeded - ALWAYS_REFUSED}
+    refused = {name: responses[name] for name in responses.keys() - succeeded - MAY_BE_REFUSED}
     assert not refused, f"these routes need other values: {refused}"

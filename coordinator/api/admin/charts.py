@@ -39,7 +39,6 @@ from coordinator.core.controller.health import backed_off
 from coordinator.core.model.balance_series import BalancePoint
 from coordinator.core.model.shard import Shard
 from coordinator.core.planner import Incremental, ShardHold, ShardLoads, fleet_stats
-from coordinator.core.planner.incremental import EXECUTOR_WORK
 from coordinator.core.planner.pools import pooled_bound
 from coordinator.core.queries.failures import error_text, group_by_error
 from coordinator.core.queries.shard_health import (
@@ -66,6 +65,7 @@ FAILING_MAX: Final = 100
 KEYS_PER_ERROR_MAX: Final = 3
 CRASHES_MAX: Final = 100
 SERIES_MS: Final = 12 * 3600 * 1000
+_COLUMN_WORK: Final = 50
 _SORT_WORK: Final = 4  # Cost of sorting a shard by load, relative to counting it.
 
 
@@ -148,6 +148,8 @@ def _build_placement(
     bound = yield from pooled_bound(inputs.executors, loads)
     columns = yield from _build_columns(namespace, soft, inputs, now, at_ms)
     heaviest = yield from _heaviest_shards(inputs, columns)
+    hold_list = hold_views(namespace, soft, app)
+    yield len(soft.failures) + _COLUMN_WORK * len(columns)
     # Count the same executors as GET /balance.
     counted = {
         member.name: member.capacity
@@ -183,7 +185,7 @@ def _build_placement(
         quiet_mark=policy.quiet_mark,
         mode=policy.mode,
         pause=pause_view(namespace, at_ms),
-        holds=hold_views(namespace, soft, app),
+        holds=hold_list,
         skipped=skipped or None,
         skipped_why=messages.SKIPS.get(skipped),
         blocked=plan.blocked.reason.value if plan and plan.blocked else None,
@@ -271,7 +273,7 @@ def _build_columns(
             rest_load=max(0.0, shards.total - sum(load for _, load, _ in cells)),
         )
         columns.append(column)
-        yield _SORT_WORK * len(shards.keys) + EXECUTOR_WORK
+        yield _SORT_WORK * len(shards.keys) + _COLUMN_WORK
     return columns
 
 

@@ -17,6 +17,7 @@ from coordinator.api.dispatch.context import RequestContext, timestamp
 from coordinator.api.dispatch.parameters import BY_HOST, EXECUTOR, NS
 from coordinator.api.dispatch.route import LeaderForwarding, Parameter
 from coordinator.api.http.problems import ApiError
+from coordinator.api.http.slices import collect_in_slices
 from coordinator.api.schemas.data_plane import SchedulingStatus
 from coordinator.api.schemas.executors import (
     CordonView,
@@ -55,12 +56,15 @@ async def list_executors(ctx: RequestContext[None]) -> web.Response:
     now = ctx.app.clock.monotonic()
     stats = {} if soft is None else all_executor_stats(namespace, soft, now)
     restarts = restart_times(namespace, ctx.app.clock.wall_ms())
-    views = [
+    headers = ctx.freshness(namespace)  # the list is at least as new as this
+    rows = (
         _executor_view(namespace, executor, stats.get(name), soft, now, restarts_ms=restarts[name])
-        for name, executor in sorted(namespace.executors.items())
-        if host in (None, executor.profile.host)
+        for name in sorted(namespace.executors)
+        if (executor := namespace.executors.get(name)) is not None
+        and host in (None, executor.profile.host)
         and status in (None, shown_status(namespace, soft, executor, now))
-    ]
+    )
+    views = await collect_in_slices(rows)
     returning = [
         ReturningExecutor(
             executor=name,
@@ -73,7 +77,7 @@ async def list_executors(ctx: RequestContext[None]) -> web.Response:
         for name, reservation in sorted(namespace.reservations.items())
         if status is None and host in (None, reservation.host)
     ]
-    return ctx.respond_read(ExecutorsResponse(executors=views, returning=returning), namespace)
+    return ctx.respond(ExecutorsResponse(executors=views, returning=returning), headers=headers)
 
 
 @routes.read(

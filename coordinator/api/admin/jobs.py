@@ -5,6 +5,7 @@ import hashlib
 import secrets
 from collections import defaultdict
 from collections.abc import AsyncIterator, Iterator
+from operator import itemgetter
 from typing import Final
 
 from aiohttp import web
@@ -18,6 +19,7 @@ from coordinator.api.dispatch.parameters import NS, SHARD
 from coordinator.api.dispatch.route import LeaderForwarding, Parameter
 from coordinator.api.http.problems import ApiError, refused
 from coordinator.api.http.query import boolean, idempotency_key
+from coordinator.api.http.slices import collect_in_slices
 from coordinator.api.schemas.jobs import JobList, JobRunView, JobShards
 from coordinator.core.model.shard import Shard
 from coordinator.core.queries.jobs import JobState, JobStatus, JobTotals, job_statuses
@@ -61,18 +63,18 @@ async def list_job_shards(ctx: RequestContext[None]) -> web.Response:
     namespace, soft = leader_view(ctx)
     job, state, limit = ctx.path["job"], ctx.query.get("state"), int(ctx.query.get("limit", LIMIT))
     exists, total = job in soft.jobs.names(), 0
-    worst: list[JobStatus] = []
+    worst: list[tuple[tuple[object, ...], JobStatus]] = []
     async for statuses in _in_slices(ctx, namespace, soft.jobs):
         of_job = [status for status in statuses if status.record.job == job]
         matching = [status for status in of_job if state is None or status.matches(state)]
         exists |= bool(of_job)
         total += len(matching)
-        worst += matching
-        if len(worst) > 2 * limit:
-            worst = sorted(worst, key=JobStatus.worst_first)[:limit]
+        worst += ((status.worst_first(), status) for status in matching)
+        worst.sort(key=itemgetter(0))  # quick, because all but the new ones are in order
+        del worst[limit:]
     if not exists:
         raise ApiError("job_not_found", f"no executor has a job named {job[:128]!r}")
-    shards = [*map(job_shard_view, sorted(worst, key=JobStatus.worst_first)[:limit])]
+    shards = await collect_in_slices(job_shard_view(status) for _, status in worst)
     return ctx.respond_read(JobShards(shards=shards, total=total), namespace)
 
 

@@ -6,10 +6,11 @@ failing task is treated like a failed start. Scheduled jobs are never given up: 
 
 from collections.abc import Iterable, Iterator
 from heapq import nlargest
+from itertools import accumulate, takewhile
 from math import ceil
 from typing import Final
 
-from coordinator.core.controller.evidence import FleetEvidence, collect_evidence
+from coordinator.core.controller.evidence import FleetEvidence, collect_evidence, evidence_of_starts
 from coordinator.core.controller.failed_jobs import judge_jobs
 from coordinator.core.controller.failed_shards import (
     blame_executor,
@@ -21,46 +22,77 @@ from coordinator.core.controller.health import eligible_pools, end_backoffs
 from coordinator.core.health.exclusions import INCIDENTS_MIN, Fault
 from coordinator.core.health.retries import PROOF_S, TRIED_MAX, Standing
 from coordinator.core.health.verdict import Evidence, Signal, Verdict, judge
+from coordinator.core.planner import Incremental
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.failures.tasks import FailureSeries, StopOrder, can_give_up
 from coordinator.core.tracking.soft_state import SoftState
 
 DECISION_INTERVAL_S: Final = 0.5
 
+REVIEWED_MAX: Final = 5_000
+"""Failing shards that one step reads for the verdicts, in up to 20 ms."""
+
+REST_RATIO: Final = 4.0
+REST_MAX_S: Final = 5.0
+"""After a review of several steps, the next one waits this many times as long, up to the limit."""
+
 SLOW_ATTEMPT_S: Final = 60.0
 """If an attempt takes this long to fail, one shard is enough to back off a blamed executor. Filling
 it again would otherwise cost many shards several such attempts."""
 
 
-def judge_failures(namespace: NamespaceState, soft: SoftState, now: float) -> None:
-    """Record new failures, and renew the verdicts if that is due."""
+def judge_failures(namespace: NamespaceState, soft: SoftState, now: float) -> bool:
+    """Record new failures, and renew the verdicts if that is due.
+
+    Returns False while this needs more steps. No shard may be retried meanwhile: its failure would
+    go unrecorded, and it could return to the executor on which it has just failed.
+    """
     record_aborted_warmups(namespace, soft, now)
-    record_failures(namespace, soft, now)
     verdicts = soft.verdicts
-    if now < verdicts.next_at:
-        return
-    verdicts.next_at = now + DECISION_INTERVAL_S
+    if verdicts.review is None:
+        if not record_failures(namespace, soft, now):
+            return False
+        if now < max(verdicts.next_at, verdicts.rest_until):
+            return True
+        verdicts.next_at, verdicts.review_began_at = now + DECISION_INTERVAL_S, now
+        verdicts.review = _review(namespace, soft, now)
+    if any(done >= REVIEWED_MAX for done in accumulate(verdicts.review)):
+        return False
+    verdicts.review = None
+    verdicts.rest_until = now + min(REST_RATIO * (now - verdicts.review_began_at), REST_MAX_S)
+    return record_failures(namespace, soft, now)
+
+
+def _review(namespace: NamespaceState, soft: SoftState, now: float) -> Incremental[None]:
+    """Renew the verdicts, and act on them. The verdicts change within one slice."""
+    yield from follow_failed_shards(namespace, soft, now)
+    starts = yield from evidence_of_starts(namespace, soft)
+    verdicts = soft.verdicts
     verdicts.outages -= {Signal.START, Signal.TASK}
     verdicts.suspects.clear()
-    follow_failed_shards(namespace, soft, now)
     judge_jobs(namespace, soft, now)
     end_backoffs(namespace, soft, now)
     soft.parks.forget_old(now)
     soft.tasks.drop_completed_orders(namespace)
     judged = {
         signal: _judge(soft, signal, evidence, eligible_pools(namespace, soft, now))
-        for signal, evidence in collect_evidence(namespace, soft, now).items()
+        for signal, evidence in collect_evidence(namespace, soft, starts, now).items()
     }
     if verdicts.outages - {Signal.START} or not can_give_up(namespace):
         verdicts.last_outage_at = now
     # A failed start has left its executor already. A failing task leaves only when it is told to.
     if (tasks := judged.get(Signal.TASK)) is None:
         return
-    _give_up_on_executors(namespace, soft, tasks.blamed | judged[Signal.INTERRUPTION].blamed, now)
-    if tasks.is_outage:
+    blamed = tasks.blamed | judged[Signal.INTERRUPTION].blamed
+    owners = sorted(blamed if tasks.is_outage else soft.tasks.executors)
+    for executor in takewhile(lambda _: can_give_up(namespace), owners):
+        if executor in blamed:
+            _give_up_on_executor(namespace, soft, executor, now)
+        else:
+            _give_up_broken_shards(namespace, soft, executor)
+        yield len(soft.tasks.of_executor(executor))
+    if tasks.is_outage and can_give_up(namespace):
         _test_elsewhere(namespace, soft, tasks.suspects)
-    else:
-        _give_up_broken_shards(namespace, soft)
 
 
 def _judge(
@@ -105,10 +137,10 @@ def _failed_everywhere(soft: SoftState, key: str) -> bool:
     return key in soft.failures and soft.failures[key].failed_everywhere
 
 
-def _give_up_on_executors(
-    namespace: NamespaceState, soft: SoftState, blamed: set[str], now: float
+def _give_up_on_executor(
+    namespace: NamespaceState, soft: SoftState, executor: str, now: float
 ) -> None:
-    for executor, key, series in _undecided(namespace, soft, blamed):
+    for _, key, series in _undecided(namespace, soft, [executor]):
         blame_executor(soft, executor, key, PROOF_S + series.attempt_s, now)
         is_slow_and_new = series.attempt_s >= SLOW_ATTEMPT_S and key not in soft.failures
         if is_slow_and_new and not soft.exclusions.backoffs(executor):
@@ -118,8 +150,8 @@ def _give_up_on_executors(
         soft.tasks.stop_orders[key] = StopOrder(series, blames_shard=is_broken)
 
 
-def _give_up_broken_shards(namespace: NamespaceState, soft: SoftState) -> None:
-    for _, key, series in _undecided(namespace, soft, soft.tasks.executors):
+def _give_up_broken_shards(namespace: NamespaceState, soft: SoftState, executor: str) -> None:
+    for _, key, series in _undecided(namespace, soft, [executor]):
         is_never_parked = series.may_have_worked or namespace.info.policy.poison_threshold is None
         if is_never_parked and _failed_everywhere(soft, key):
             continue  # another move would only reset its restart delay

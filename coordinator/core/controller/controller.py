@@ -187,7 +187,7 @@ class Controller:
         """Return the commands of the most urgent task that has any. The others wait a step."""
         soft.rollout.record_arrivals(namespace, now)
         soft.rollout.record_versions(namespace, now)
-        judge_failures(namespace, soft, now)
+        soft.verdicts.is_behind = not judge_failures(namespace, soft, now)
         soft.limits.update(namespace)
         if soft.stats.ended_total and len(soft.loads) > 2 * len(namespace.shards):
             soft.forget_retired(namespace)  # constant new keys can delay the pass that does this
@@ -205,6 +205,8 @@ class Controller:
             soft.balancer.running_pass = soft.samples.running_baseline = None
         if urgent or namespace.info.window is not None:
             return urgent or plan_window(namespace, soft, now, at_ms)
+        if soft.verdicts.is_behind:
+            return []
         has_other_work = partial(soft.may_have_other_work, namespace, now=now)
         return (
             plan_cut_offs(namespace, soft, now, at_ms)
@@ -225,7 +227,7 @@ class Controller:
         )
 
     def _next_wake(self, namespace: NamespaceState, soft: SoftState, now: float) -> float:
-        if soft.limits.is_indexing:
+        if soft.limits.is_indexing or soft.verdicts.is_behind:
             return now
         times = [soft.leases.next_deadline(after=now), old_leases_end_at(namespace, soft, now)]
         times += [next_return(namespace, soft, now), soft.mark_silent_at]
@@ -326,7 +328,7 @@ class Controller:
 
     def _forget(self, name: str) -> None:
         """Drop the soft state of a deleted or recreated namespace."""
-        del self._soft_states[name]
+        self._soft_states.pop(name).stop_running_work()
         del self._followed[name]
         self._turns.remove(name)
         self._changes_wait_until.pop(name, None)

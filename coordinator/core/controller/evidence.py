@@ -6,6 +6,7 @@ from typing import NamedTuple
 
 from coordinator.core.health.retries import Standing
 from coordinator.core.health.verdict import Evidence, Signal
+from coordinator.core.planner import Incremental
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.failures.tasks import can_give_up
 from coordinator.core.tracking.soft_state import SoftState
@@ -20,29 +21,34 @@ class FleetEvidence(NamedTuple):
 
 
 def collect_evidence(
-    namespace: NamespaceState, soft: SoftState, now: float
+    namespace: NamespaceState, soft: SoftState, starts: FleetEvidence | None, now: float
 ) -> dict[Signal, FleetEvidence]:
     """The evidence for each signal that has failures."""
-    found = {}
-    if soft.failures:
-        found[Signal.START] = _of_starts(namespace, soft)
+    found = {} if starts is None else {Signal.START: starts}
     if (soft.tasks.executors or soft.tasks.stop_orders) and can_give_up(namespace):
         for signal in (Signal.TASK, Signal.INTERRUPTION):
             found[signal] = _of_tasks(namespace, soft, signal, now)
     return found
 
 
-def _of_starts(namespace: NamespaceState, soft: SoftState) -> FleetEvidence:
+def evidence_of_starts(
+    namespace: NamespaceState, soft: SoftState
+) -> Incremental[FleetEvidence | None]:
+    """Count the failed starts of each executor. None if no shard has failed."""
+    if not soft.failures:
+        return None
     failing: Counter[str] = Counter()
     failing_anywhere = 0
-    for known in soft.failures.values():
-        if known.starts is None or known.standing is Standing.PARKED:
-            continue
-        if known.failed_everywhere:
-            failing_anywhere += known.works_since == inf
-            continue
-        for executor, epoch in known.executors.items():
-            failing[executor] += epoch > soft.unstarted.started_epoch(executor)
+    for failures in soft.failures.in_slices():
+        for _, known in failures:
+            if known.starts is None or known.standing is Standing.PARKED:
+                continue
+            if known.failed_everywhere:
+                failing_anywhere += known.works_since == inf
+                continue
+            for executor, epoch in known.executors.items():
+                failing[executor] += epoch > soft.unstarted.started_epoch(executor)
+        yield len(failures)
     # Shards that started before the failures do not show that starts still work.
     starts_work = not soft.failures.unexplained()
     by_executor = {}

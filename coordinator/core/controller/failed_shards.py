@@ -13,6 +13,7 @@ Starts are ordered by epoch, and not by the time of their report. Every assignme
 epoch, so "a higher epoch has started" means that a start has worked since.
 """
 
+from itertools import islice
 from math import inf
 from typing import Final
 
@@ -21,12 +22,14 @@ from coordinator.core.health.exclusions import Exclusion, Fault
 from coordinator.core.health.retries import (
     MEMORY_S,
     PROOF_S,
+    SLICE_SHARDS,
     FailedShard,
     FailedStarts,
     Standing,
 )
 from coordinator.core.model.eligibility import Eligible
 from coordinator.core.model.shard import Shard
+from coordinator.core.planner import Incremental
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state.poison import failed_starts_of
 from coordinator.core.state.room import current_room
@@ -46,13 +49,17 @@ def record_aborted_warmups(namespace: NamespaceState, soft: SoftState, now: floa
             blame_executor(soft, target, key, PROOF_S, now)
 
 
-def record_failures(namespace: NamespaceState, soft: SoftState, now: float) -> None:
-    """Record each new failure, and whether it counts against its shard."""
+def record_failures(namespace: NamespaceState, soft: SoftState, now: float) -> bool:
+    """Record new failures, and whether each counts against its shard. False if more may be left."""
     failed = soft.failures
-    shards = (namespace.shards[key] for key in namespace.strikes.failed)
-    new = [s for s in shards if s.key not in failed or failed[s.key].last_epoch != s.epoch]
+    keys = (
+        key
+        for key, epoch in namespace.strikes.failed.items()
+        if (recorded := failed.get(key)) is None or recorded.last_epoch != epoch
+    )
+    new = namespace.shards.get_all(islice(keys, SLICE_SHARDS))
     if not new:
-        return
+        return True
     available, room = open_names(namespace, soft, now), current_room(namespace)
     eligible = Eligible(room, available, soft.key_lists.bans())
     for shard in new:
@@ -68,6 +75,7 @@ def record_failures(namespace: NamespaceState, soft: SoftState, now: float) -> N
             blame_executor(soft, executor, shard.key, PROOF_S, now)
     if not soft.verdicts.outages:
         soft.verdicts.next_at = now  # before balancing moves any more shards
+    return len(new) < SLICE_SHARDS
 
 
 def _is_being_probed(soft: SoftState, executor: str) -> bool:
@@ -122,10 +130,24 @@ def _record_regression(namespace: NamespaceState, soft: SoftState, shard: Shard)
             failed.first_failed_on[first] = set(filter(namespace.shards.__contains__, keys))
 
 
-def follow_failed_shards(namespace: NamespaceState, soft: SoftState, now: float) -> None:
+def follow_failed_shards(
+    namespace: NamespaceState, soft: SoftState, now: float
+) -> Incremental[None]:
     """Notice the shards that work again, and drop old failures."""
     repaired_since = []
-    for key, known in list(soft.failures.items()):
+    for failures in soft.failures.in_slices():
+        repaired_since += _follow(namespace, soft, failures, now)
+        yield len(failures)
+    if repaired_since:
+        _retry_parks(soft, min(repaired_since), max(repaired_since), now)
+
+
+def _follow(
+    namespace: NamespaceState, soft: SoftState, failures: list[tuple[str, FailedShard]], now: float
+) -> list[float]:
+    """Follow some shards. For each parked one that works again, return when it had broken."""
+    repaired_since = []
+    for key, known in failures:
         if key in namespace.strikes.auto_parked:
             known.last_at = now
             continue
@@ -143,8 +165,7 @@ def follow_failed_shards(namespace: NamespaceState, soft: SoftState, now: float)
             elif _was_cured_by_move(soft, shard, known):
                 _blame_earlier_owners(soft, key, now)
             soft.failures[key] = FailedShard(now, now, Standing.WORKS, known.executors)
-    if repaired_since:
-        _retry_parks(soft, min(repaired_since), max(repaired_since), now)
+    return repaired_since
 
 
 def _has_recovered(soft: SoftState, shard: Shard, known: FailedShard, now: float) -> bool:

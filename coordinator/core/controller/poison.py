@@ -148,8 +148,8 @@ def _to_park(namespace: NamespaceState, soft: SoftState, now: float) -> list[Sha
         context = _poison_context(namespace, threshold)
         if poison := [s for s in _waiting_suspects(namespace) if is_poison(s, context)]:
             return poison
-    failed = namespace.shards.get_all(filter(soft.failures.__contains__, namespace.strikes.failed))
-    return [shard for shard in failed if _fails_everywhere(soft, shard, threshold)][:PARKS_MAX]
+    blamed = map(namespace.shards.__getitem__, soft.failures.blamed_among(namespace.strikes.failed))
+    return [*islice((s for s in blamed if _fails_everywhere(soft, s, threshold)), PARKS_MAX)]
 
 
 def _fails_everywhere(soft: SoftState, shard: Shard, threshold: int) -> bool:
@@ -158,7 +158,7 @@ def _fails_everywhere(soft: SoftState, shard: Shard, threshold: int) -> bool:
         return True
     # Strikes would also count a task's failures from before its last work.
     count = known.futile_runs if known.starts is None else failed_starts_of(shard)
-    return count >= threshold and soft.failures.is_blamed(shard) and not soft.verdicts.outages
+    return count >= threshold and not soft.verdicts.outages
 
 
 def _poison_context(namespace: NamespaceState, threshold: int) -> PoisonContext:

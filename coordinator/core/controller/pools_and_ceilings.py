@@ -126,7 +126,7 @@ def plan_last_resort(
     keys = islice(keys_that_fit(namespace, index, room, names, at_ms), BATCH_SHARDS)
     placements = tuple(
         Placement(shard.key, executor)
-        for shard in soft.failures.ready((namespace.shards[key] for key in keys), now)
+        for shard in namespace.shards.get_all(soft.failures.ready(keys, now))
         if room.limits.memory_of(shard.key) > fits[namespace.pools.of_key(shard.key)]
         and (executor := next((name for name in names if room.admit(shard.key, name)), None))
     )

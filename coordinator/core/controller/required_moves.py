@@ -89,7 +89,7 @@ def plan_assignments(
         if not fleet.open_executors:
             break
         chosen: dict[str, Placement] = {}
-        for group, part in fleet.groups(soft.failures.ready(batch, now), chosen):
+        for group, part in fleet.groups(batch, chosen):
             chosen |= {choice.key: choice for choice in _place(namespace, soft, part, group, now)}
         if chosen:
             return [
@@ -107,7 +107,7 @@ def plan_assignments(
 def _unassigned_batches(
     namespace: NamespaceState, soft: SoftState, now: float, at_ms: int
 ) -> Iterator[list[Shard]]:
-    """Yield the unassigned shards in batches, except those that fit nowhere."""
+    """Yield the unassigned shards in batches, except those that fit nowhere or await a retry."""
     shards, vacant = namespace.shards, namespace.placeable
     index, room = soft.limits.index, current_room(namespace)
     keys: Iterator[str]
@@ -115,9 +115,11 @@ def _unassigned_batches(
     if index is not None and room is not None:
         keys = keys_that_fit(namespace, index, room, open_names(namespace, soft, now), at_ms)
     else:
-        yield from imported_batches(namespace, at_ms, PLANNED_MAX)
+        for batch in imported_batches(namespace, at_ms, PLANNED_MAX):
+            yield shards.get_all(soft.failures.ready((shard.key for shard in batch), now))
         keys = iter(sorted(vacant) if len(vacant) <= PLANNED_MAX else vacant)
-        size = step_size(len(vacant))
+        size = PLANNED_MAX if soft.failures else step_size(len(vacant))
+    keys = soft.failures.ready(keys, now)
     while batch := shards.get_all(islice(keys, size)):
         yield batch
 

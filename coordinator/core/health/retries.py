@@ -4,7 +4,7 @@ It is tried on the other executors at once. If it works on one, the earlier ones
 it fails on all of them while other shards work, the shard itself is blamed.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from math import inf
@@ -24,6 +24,9 @@ PROOF_S: Final = 10.0
 
 MEMORY_S: Final = 120.0
 """How long a failure is remembered. Older ones do not predict the next start."""
+
+SLICE_SHARDS: Final = 1_000
+"""Failed shards that one step records or reviews, in up to 15 ms."""
 
 
 class Standing(Enum):
@@ -96,6 +99,12 @@ class FailedShards(dict[str, FailedShard]):
         self.first_failed_on: dict[str, set[str]] = {}
         """By executor, the shards that began to fail there. A move does not remove them."""
 
+    def in_slices(self) -> Iterator[list[tuple[str, FailedShard]]]:
+        """Yield the present shards in slices. The caller may pause between them."""
+        keys = [*self]
+        for start in range(0, len(keys), SLICE_SHARDS):
+            yield [(key, self[key]) for key in keys[start : start + SLICE_SHARDS] if key in self]
+
     def excuse_first_executor(self, key: str) -> None:
         """Stop counting a shard against the executor on which it began to fail."""
         if key in self:
@@ -141,16 +150,25 @@ class FailedShards(dict[str, FailedShard]):
 
     def is_blamed(self, shard: Shard) -> bool:
         """Whether the shard fails everywhere while others work. Parks and retries keep this."""
-        standing = self.standing(shard.key)
-        if shard.is_auto_parked or standing is Standing.PARKED:
-            return True
-        return standing is Standing.SUSPECT and self[shard.key].failed_everywhere
+        return shard.is_auto_parked or any(self.blamed_among([shard.key]))
 
-    def ready(self, vacant: Iterable[Shard], now: float) -> list[Shard]:
-        """The given shards whose retry delay, if any, is over."""
+    def blamed_among(self, keys: Iterable[str]) -> Iterator[str]:
+        """Like `is_blamed` for many shards, as far as this leader has seen them fail."""
+        parked, suspect = Standing.PARKED, Standing.SUSPECT  # each such lookup is slow
+        return (
+            key
+            for key in keys
+            if (known := self.get(key)) is not None
+            and (
+                known.standing is parked or (known.standing is suspect and known.failed_everywhere)
+            )
+        )
+
+    def ready(self, keys: Iterator[str], now: float) -> Iterator[str]:
+        """Yield those of the keys whose retry delay, if any, is over."""
         if not self:
-            return list(vacant)
-        return [s for s in vacant if s.key not in self or self[s.key].retry_at <= now]
+            return keys
+        return (key for key in keys if (known := self.get(key)) is None or known.retry_at <= now)
 
     def bans(self, key: str, open_names: Iterable[str]) -> frozenset[str]:
         """The executors that a shard must avoid, unless that leaves it nowhere to go."""

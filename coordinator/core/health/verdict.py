@@ -3,7 +3,7 @@
 Failures that are neither point to the shards themselves; see `retries`.
 """
 
-from collections.abc import Container, Mapping
+from collections.abc import Container, Iterator, Mapping
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from math import inf
@@ -69,6 +69,13 @@ class Verdicts:
     without_store: set[str] = field(default_factory=set)
     """The workers whose store fails now, while another's works."""
     next_at: float = -inf
+    review: Iterator[int] | None = None
+    """The renewal of the verdicts, while it takes several steps."""
+    is_behind: bool = False
+    """Whether failures are still to be recorded or reviewed."""
+    review_began_at: float = -inf
+    rest_until: float = -inf
+    """After such a renewal, even a new failure does not begin the next one before this time."""
 
 
 def judge(

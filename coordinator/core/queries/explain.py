@@ -307,5 +307,5 @@ def _to_plan_shard(
         key,
         1.0 if by_count else soft.load_of(shard, fleet.mean),
         hold=holds[-1] if holds and applies(holds[-1], mode, namespace, key) else None,
-        banned=find_bans(soft, fleet.open_executors).get(key, frozenset()),
+        banned=find_bans(soft, key, fleet.open_executors),
     )

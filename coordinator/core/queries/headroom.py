@@ -129,9 +129,9 @@ def _headroom(
         shards=sum(fleet.counts[executor.name] for executor in draining),
         load=load,
         pinned=sum(
-            key in pins and namespace.shards[key].pin == executor.name
+            namespace.shards[key].pin == executor.name
             for executor in draining
-            for key in namespace.owned(executor.name)
+            for key in namespace.owned(executor.name).keys() & pins.keys()
         ),
         executors=len(left),
         capacity=capacity,

@@ -3,6 +3,7 @@
 from collections import Counter
 from collections.abc import Iterator
 from enum import StrEnum
+from itertools import filterfalse
 from typing import Final
 
 from coordinator.core.model.shard import Shard
@@ -70,6 +71,13 @@ def failing_keys(namespace: NamespaceState, soft: SoftState) -> Iterator[str]:
     for executor in sorted(soft.tasks.executors):
         yield from soft.tasks.down(namespace, executor)
     yield from namespace.strikes.failed
+
+
+def blamed_keys(namespace: NamespaceState, soft: SoftState) -> dict[str, None]:
+    """The shards that fail everywhere while others work."""
+    parked = namespace.strikes.auto_parked
+    others = soft.failures.blamed_among(filterfalse(parked.__contains__, soft.failures))
+    return parked | dict.fromkeys(filter(namespace.shards.__contains__, others))
 
 
 def _is_store_failing(soft: SoftState, executor: str) -> bool:

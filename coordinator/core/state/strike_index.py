@@ -50,8 +50,8 @@ class StrikeIndex:
         self._crash_counts: Counter[int] = Counter()
         self._waiting_crash_counts: Counter[int] = Counter()
         self._strike_counts: Counter[int] = Counter()
-        self.failed: dict[str, None] = {}
-        """The shards that are unassigned after a failed start."""
+        self.failed: dict[str, int] = {}
+        """The epochs of the shards that are unassigned after a failed start, by key."""
         self.auto_parked: dict[str, None] = {}
         """The shards that the leader parked."""
         self.parked = 0
@@ -143,7 +143,14 @@ class StrikeIndex:
             if crashes >= LISTED_CRASHES_MIN:
                 (index_add if sign > 0 else index_remove)(self._keys_by_crashes, crashes, shard.key)
         if is_waiting and first.cause is Cause.FAILED:
-            _update_keys(self.failed, keys, sign)
+            self._update_failed(shards, sign)
+
+    def _update_failed(self, shards: Iterable[Shard], sign: int) -> None:
+        for shard in shards:
+            if sign > 0:
+                self.failed[shard.key] = shard.epoch
+            else:
+                del self.failed[shard.key]
 
 
 def _update_keys(index: dict[str, None], keys: list[str], sign: int) -> None:

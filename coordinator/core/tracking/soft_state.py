@@ -225,9 +225,13 @@ class SoftState:
             self.balancer.tuning_from = now + _tuning_delay_s(namespace)
             self.balancer.urgency = UrgencyTracker()
 
+    def stop_running_work(self) -> None:
+        """Drop the incremental computations, each of which forms a cycle with this state."""
+        self.balancer.running_pass = self.samples.running_baseline = self.verdicts.review = None
+
     def free(self) -> Iterator[None]:
         """Free the large structures in slices after the term has ended."""
-        self.balancer.running_pass = self.samples.running_baseline = None
+        self.stop_running_work()
         yield
         yield from self.loads.free()
         while self.reports.keys:

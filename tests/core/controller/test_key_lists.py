@@ -66,8 +66,8 @@ def test_failures_add_to_the_bans_of_lists_unless_the_shard_failed_everywhere(wo
     world.lacks = {"e2": {key}}
     world.run_for(3)
     soft.failures[key] = FailedShard(world.now, world.now, executors={"e3": 1})
-    assert find_bans(soft, available=world.executors) == {key: {"e2", "e3"}}
-    assert find_bans(soft, available=["e3"]) == {key: {"e2"}}
+    assert find_bans(soft, key, available=world.executors) == {"e2", "e3"}
+    assert find_bans(soft, key, available=["e3"]) == {"e2"}
 
 
 def test_a_key_may_end_once_no_live_executor_lists_it(world):

@@ -15,7 +15,7 @@ def failed_shard(key: str = "0", executor: str = "e1", failed_epoch: int = 1) ->
 def test_a_failed_shard_is_tried_on_another_executor_at_once() -> None:
     tracker = FailedShards()
     tracker.record_failure(failed_shard(), open_names=["e1", "e2"], now=NOW)
-    assert tracker.ready([failed_shard()], NOW) == [failed_shard()]
+    assert [*tracker.ready(["0"], NOW)] == ["0"]
     assert tracker.bans("0", open_names=["e1", "e2"]) == {"e1"}
     assert tracker.next_retry(NOW) is None
 
@@ -25,9 +25,9 @@ def test_failing_on_every_executor_starts_a_retry_delay() -> None:
     tracker.record_failure(failed_shard(), open_names=["e1", "e2"], now=NOW)
     second = failed_shard(executor="e2", failed_epoch=2)
     tracker.record_failure(second, open_names=["e1", "e2"], now=NOW)
-    assert tracker.ready([second], NOW) == []
+    assert [*tracker.ready(["0"], NOW)] == []
     assert tracker.next_retry(NOW) == NOW + 5  # the first retry delay
-    assert tracker.ready([second], NOW + 5) == [second]
+    assert [*tracker.ready(["0"], NOW + 5)] == ["0"]
     assert tracker.bans("0", open_names=["e1", "e2"]) == frozenset()  # the next round may use both
 
 
@@ -47,9 +47,8 @@ def test_eight_of_fifty_executors_count_as_everywhere() -> None:
 
 def test_shards_without_a_recorded_failure_have_no_retry_delay() -> None:
     tracker = FailedShards()
-    # The tracker has recorded no failure for either shard, whatever their records say.
-    vacant = [Shard(key="0"), Shard(key="1", cause=Cause.FAILED)]
-    assert tracker.ready(vacant, NOW) == vacant
+    tracker.record_failure(failed_shard(), open_names=["e1"], now=NOW)
+    assert [*tracker.ready(["0", "1"], NOW)] == ["1"]
     assert len(tracker) == 0
 
 

@@ -37,10 +37,6 @@ def applies(hold: ShardHold, mode: Mode, namespace: NamespaceState, key: str) ->
     return is_manual or namespace.info.policy.balancer.cooldown_s is not None
 
 
-def find_bans(soft: SoftState, available: Collection[str]) -> dict[str, frozenset[str]]:
-    """By key, the executors that do not list the shard, or on which it has failed."""
-    bans = dict(soft.key_lists.bans())
-    for key in soft.failures:
-        if failed := soft.failures.bans(key, available):
-            bans[key] = failed.union(bans.get(key, ()))
-    return bans
+def find_bans(soft: SoftState, key: str, available: Collection[str]) -> frozenset[str]:
+    """The executors that do not list the shard, or on which it has failed."""
+    return soft.failures.bans(key, available).union(soft.key_lists.bans().get(key, ()))

@@ -16,7 +16,7 @@ from typing import Final
 
 from coordinator.core.controller.balancing.obstacles import find_bans, held_shards
 from coordinator.core.controller.fleet import is_by_count
-from coordinator.core.controller.health import backed_off
+from coordinator.core.controller.health import backed_off, open_names
 from coordinator.core.health.retries import FailedShard
 from coordinator.core.planner import (
     Holdings,
@@ -80,6 +80,8 @@ def build_planner_input(
 ) -> Incremental[PlannerInput]:
     """Collect the input in slices."""
     builder = _InputBuilder(namespace, soft, now)
+    if soft.failures:
+        yield from builder.add_failures()
     for executor in sorted(namespace.executors):
         yield from builder.add(executor)
     return builder.finish()
@@ -103,7 +105,20 @@ class _InputBuilder:
         self._waiting = soft.work.waiting_by_executor(namespace)
         self._revisions: dict[str, int] = {}
         self._leaving = (namespace.revision, moving_out(namespace))
-        self._tried = {key for key, known in soft.failures.items() if self._is_only_tried(known)}
+        self._tried: set[str] = set()
+        self._bans: dict[str, frozenset[str]] = {}
+
+    def add_failures(self) -> Incremental[None]:
+        """Read the shards that have failed recently."""
+        soft = self._soft
+        available = open_names(self._namespace, soft, self._now) - self._backed_off
+        for failures in soft.failures.in_slices():
+            for key, known in failures:
+                if self._is_only_tried(known):
+                    self._tried.add(key)
+                elif bans := find_bans(soft, key, available):
+                    self._bans[key] = bans
+            yield _SHARD_WORK * len(failures)
 
     def _is_only_tried(self, known: FailedShard) -> bool:
         first = known.first_executor
@@ -189,7 +204,6 @@ class _InputBuilder:
         fresh = sum(self._fresh[name] for name in present)
         has_load = any(self._shard_loads[name].total for name in present)
         by_count = is_by_count(namespace.info.policy, has_load=has_load)
-        available = {member.name for member in executors if member.is_open}
         unmeasured = () if by_count else chain(*map(self._unmeasured.__getitem__, present))
         holds: dict[str, ShardHold] = {}
         for hold, keys in held_shards(namespace, soft, unmeasured, self._now):
@@ -197,7 +211,7 @@ class _InputBuilder:
         holdings = Holdings(
             by_executor={name: self._shard_loads[name] for name in present},
             holds=holds,
-            bans=find_bans(soft, available),
+            bans={**soft.key_lists.bans(), **self._bans},
             limits=frozen_limits(namespace),
             connected=frozenset().union(*soft.reports.connected.values()),
             unused=soft.reports.unused.copy(),

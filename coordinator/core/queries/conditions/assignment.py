@@ -11,6 +11,7 @@ from coordinator.core.model.shard import Cause
 from coordinator.core.queries.conditions.model import Finding, Observation, Severity
 from coordinator.core.queries.shard_health import (
     EXAMINED_MAX,
+    blamed_keys,
 )
 from coordinator.core.queries.traffic import list_names
 from coordinator.core.state.room import describe_wait
@@ -81,13 +82,17 @@ def _waiting_keys(seen: Observation) -> Collection[str]:
 
 def _unstartable_keys(seen: Observation) -> list[str]:
     """Shards whose starts fail through no fault of their own, even if a retry has an owner now."""
-    failures, shards = seen.soft.failures, seen.namespace.shards
-    lasting = (
-        shards.get(key)
-        for key, known in failures.items()
-        if known.starts and seen.now - known.since >= UNASSIGNED_S
-    )
-    return [shard.key for shard in lasting if shard and not failures.is_blamed(shard)]
+    namespace, blamed = seen.namespace, blamed_keys(seen.namespace, seen.soft)
+    return [
+        key
+        for key, known in seen.soft.failures.items()
+        if known.starts
+        and seen.now - known.since >= UNASSIGNED_S
+        and key not in blamed
+        and (
+            key in namespace.strikes.failed or key in namespace.shards
+        )  # the first lookup is faster
+    ]
 
 
 def stuck_handoff(seen: Observation) -> Iterator[Finding]:

@@ -1,6 +1,6 @@
 """Describes the shards and executors that the leader holds responsible for failures."""
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from itertools import chain, filterfalse, islice
 from math import ceil
 from typing import Final
@@ -20,7 +20,7 @@ from coordinator.core.queries.failures import (
     LARGE_SHARE,
     describe_errors,
 )
-from coordinator.core.queries.shard_health import EXAMINED_MAX, failing_keys
+from coordinator.core.queries.shard_health import EXAMINED_MAX, blamed_keys, failing_keys
 from coordinator.core.queries.traffic import describe_unreachable, list_names, unreachable_hosts
 from coordinator.core.tracking.failures.tasks import FailureSeries
 from coordinator.core.tracking.soft_state import SoftState
@@ -40,16 +40,16 @@ def failing_shards(seen: Observation) -> Iterator[Finding]:
     namespace, soft = seen.namespace, seen.soft
     # A suspect's attempt on another executor may take minutes to fail.
     suspects = (key for key, known in soft.failures.items() if known.standing is Standing.SUSPECT)
-    keys = dict.fromkeys(chain(failing_keys(namespace, soft), suspects))
-    failing = filter(None, map(namespace.shards.get, keys))
-    examined = list(islice(filterfalse(soft.failures.is_blamed, failing), EXAMINED_MAX))
+    broken = blamed_keys(namespace, soft)
+    keys = filterfalse(broken.__contains__, chain(failing_keys(namespace, soft), suspects))
+    distinct = dict.fromkeys(islice(keys, 2 * EXAMINED_MAX))  # a key comes at most twice
+    examined = list(islice(filter(None, map(namespace.shards.get, distinct)), EXAMINED_MAX))
     shards = [shard for shard in examined if _keeps_failing(soft, shard)]
     total, sentences = len(namespace.shards), []
     if shards:
         count = f"At least {len(shards)}" if len(examined) == EXAMINED_MAX else len(shards)
         sentences += [f"{count} of {total} shard(s) keep failing.", describe_errors(soft, shards)]
-    broken = _blamed_shards(seen)
-    new = sum(_broke_recently(seen, shard) for shard in broken)
+    new = len(_recently_broken(seen, broken))
     if new > max(FEW_SHARDS, FEW_SHARDS_RATIO * total):  # `broken_shards` quotes their errors
         sentences.append(f"{new} of {total} shards broke in the last {RECENT_MINUTES} minutes.")
     elif len(broken) > max(1, LARGE_SHARE * total):
@@ -95,14 +95,15 @@ def _keeps_restarting(series: FailureSeries) -> bool:
 
 def broken_shards(seen: Observation) -> Iterator[Finding]:
     """Shards that fail on any executor while others work. The leader parks and retries them."""
-    shards = _blamed_shards(seen)
-    if not shards:
+    keys = blamed_keys(seen.namespace, seen.soft)
+    if not keys:
         return
-    message = f"{len(shards)} shard(s) fail on any executor, and are retried."
-    new = [shard for shard in shards if _broke_recently(seen, shard)]
-    if 0 < len(new) < len(shards):
+    message = f"{len(keys)} shard(s) fail on any executor, and are retried."
+    new = _recently_broken(seen, keys)
+    if 0 < len(new) < len(keys):
         message += f" Of these, {len(new)} broke in the last {RECENT_MINUTES} minutes."
-    message += f" {describe_errors(seen.soft, (new or shards)[:EXAMINED_MAX])}"
+    examined = seen.namespace.shards.get_all(islice(new or keys, EXAMINED_MAX))
+    message += f" {describe_errors(seen.soft, examined)}"
     retries = map(seen.soft.parks.retry_at, seen.namespace.strikes.auto_parked)
     left_s = _soonest(retries, seen.now)
     if left_s is not None:
@@ -110,18 +111,18 @@ def broken_shards(seen: Observation) -> Iterator[Finding]:
     yield Finding(message, "poison", None if new else Severity.NOTICE, left_s)
 
 
-def _blamed_shards(seen: Observation) -> list[Shard]:
-    keys = seen.soft.failures.keys() | seen.namespace.strikes.auto_parked.keys()
-    shards = filter(None, map(seen.namespace.shards.get, keys))
-    return [shard for shard in shards if seen.soft.failures.is_blamed(shard)]
-
-
-def _broke_recently(seen: Observation, shard: Shard) -> bool:
-    known = seen.soft.failures.get(shard.key)
-    if known is None:  # it was parked after crashes
-        return seen.at_ms - shard.strikes[-1].at_ms < 60_000 * RECENT_MINUTES
+def _recently_broken(seen: Observation, keys: Iterable[str]) -> list[str]:
     # A park by an earlier leader has the time of the election, and is no news.
-    return known.since > max(seen.soft.began_at, seen.now - 60 * RECENT_MINUTES)
+    since = max(seen.soft.began_at, seen.now - 60 * RECENT_MINUTES)
+
+    def is_recent(key: str) -> bool:
+        known = seen.soft.failures.get(key)
+        if known is None:  # it was parked after crashes
+            crash = seen.namespace.shards[key].strikes[-1]
+            return seen.at_ms - crash.at_ms < 60_000 * RECENT_MINUTES
+        return known.since > since
+
+    return [*filter(is_recent, keys)]
 
 
 def failing_starts(seen: Observation) -> Iterator[Finding]:

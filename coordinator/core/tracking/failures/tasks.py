@@ -194,8 +194,12 @@ class TaskFailureTracker:
 
     def failing(self, namespace: NamespaceState, executor: str) -> dict[str, FailureSeries]:
         """Like `down`, without the shards that only wait for their next block."""
-        down = self.down(namespace, executor)
-        return {key: series for key, series in down.items() if series.is_failing}
+        owned = namespace.owned(executor)
+        return {
+            key: series
+            for key, series in self.of_executor(executor).items()
+            if series.is_failing and owned.get(key) == series.epoch
+        }
 
     def down(self, namespace: NamespaceState, executor: str) -> dict[str, FailureSeries]:
         """The series of the shards that the executor still owns, and that have not recovered."""
