@@ -133,6 +133,10 @@ class ShardTaskScope(abc.ABC):
     def is_cleaning_up(self) -> bool:
         """Whether the current task was cancelled, or knows of the stop."""
 
+    @abc.abstractmethod
+    def set_stop_seen(self, *, is_seen: bool) -> None:
+        """Note whether the current task knows of the stop."""
+
     # Only a run that infers what its task means needs these.
 
     def note_refused_thread(self, block: "Block") -> None:  # noqa: B027
@@ -146,9 +150,6 @@ class ShardTaskScope(abc.ABC):
 
     def note_closed(self) -> None:  # noqa: B027
         """Note that the time for new work is over."""
-
-    def set_stop_seen(self, *, is_seen: bool) -> None:  # noqa: B027
-        """Note whether the current task knows of the stop."""
 
 
 class Activity:

@@ -465,10 +465,14 @@ async def test_a_reader_still_delivers_the_responses_that_open_blocks_wait_for()
 async def check_reader(event, *, has_task_per_frame):
     consumer, frames, log = Consumer("none"), asyncio.Queue(), []
 
-    async def call(_duration_s=None):
+    async def call():
         response = asyncio.Future()
         asyncio.get_running_loop().call_later(0.6, frames.put_nowait, response)
         await response
+
+    async def work(_duration_s):
+        for _ in range(3):
+            await call()
 
     async def push():
         while True:
@@ -482,6 +486,7 @@ async def check_reader(event, *, has_task_per_frame):
 
     async def read(shard):
         while frame := await frames.get():
+            await asyncio.sleep(0.001)  # as a socket does
             if frame == "event" or has_task_per_frame:
                 spawn(dispatch(shard, frame))
             else:
@@ -497,7 +502,7 @@ async def check_reader(event, *, has_task_per_frame):
             for task in connection:
                 task.cancel()
 
-    consumer.work = call
+    consumer.work = work
     assert await stop(run, event) < FINISH_S
     assert (log, consumer.begun) == (["closed"], consumer.done)
 

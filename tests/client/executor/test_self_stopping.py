@@ -318,14 +318,15 @@ async def test_a_return_without_a_request_is_a_failure_and_asks_the_other_tasks(
     assert "the task returned" in caplog.text
 
 
-async def test_an_error_after_the_request_is_a_failed_stop():
+@pytest.mark.parametrize("has_seen", [True, False])
+async def test_an_error_is_a_failed_stop_once_the_task_has_seen_the_request(has_seen):
     async def run(shard):
-        await shard.wanted_elsewhere()
+        await (shard.wanted_elsewhere() if has_seen else asyncio.sleep(2))
         raise OSError("cannot flush")
 
     async with running(run) as (cluster, _):
         await drain(cluster)
-        assert await failed_stops(cluster) == [("error", "OSError: cannot flush")]
+        assert await failed_stops(cluster) == has_seen * [("error", "OSError: cannot flush")]
 
 
 @pytest.mark.parametrize("work_s", [1, 19, 1000])  # the limit comes during the save, or the work

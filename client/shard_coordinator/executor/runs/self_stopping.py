@@ -115,7 +115,6 @@ class SelfStoppingScope(TaskScope[Member]):
     def end(self) -> None:
         """Ask the function to return, for any kind of stop."""
         if not self.is_ending:
-            self.was_told = True
             self._return = _AwaitedReturn(self, self._time_out)
             self.activity.begin(self._return)
             self._ask_to_end()
@@ -197,7 +196,7 @@ class SelfStoppingScope(TaskScope[Member]):
     def _report_interruption(self) -> None:
         self.end()
         if not self._is_interruption_reported:
-            self._is_interruption_reported = True
+            self.was_told = self._is_interruption_reported = True
             template = "work_interrupted_by_shard_stop what=%r shard=%r hint=%s"
             _log.warning(template, _AwaitedReturn.what, self._shard.key, _ADVICE)
             if not any(isinstance(use, Block) and use.is_counted for use in self.activity.work()):

@@ -63,6 +63,10 @@ class TaskScope(Scope[M], ShardTaskScope):
 
     # The stop
 
+    def set_stop_seen(self, *, is_seen: bool) -> None:
+        """Note whether the current task knows of the stop."""
+        self.was_told |= is_seen
+
     @abc.abstractmethod
     def set_move_queued(self, *, is_queued: bool) -> None:
         """Note that a stop waits for the shard's work, or that it was withdrawn."""

@@ -325,7 +325,7 @@ class InferringScope(TaskScope[WatchedMember]):
 
     def set_stop_seen(self, *, is_seen: bool) -> None:
         """Note whether the current task knows of the stop, and so may be cleaning up."""
-        self.was_told |= is_seen
+        super().set_stop_seen(is_seen=is_seen)
         if (member := self._members.get(current_task())) is not None:
             member.has_seen_stop = is_seen
 
