@@ -1,4 +1,12 @@
-"""The parts of a heartbeat. The API decodes and publishes them, and the core reads them."""
+"""The parts of a heartbeat. The API decodes and publishes them, and the core reads them.
+
+A *task* runs for as long as its shard is held, and each restart of it is an *attempt*. *Work* is
+one message, request or `in_use()` block. A *job* is always a scheduled function, and each call of
+it is a *run*. The one exception is the released name `needs_job`, which is about work.
+
+"Needs `accepts_x`" means that older nodes reject the field, so an executor sends it only after a
+response with that flag. docs/contributing.md says how to add one.
+"""
 
 from typing import Annotated
 
@@ -40,33 +48,45 @@ class ProcessSignals(Struct, frozen=True, gc=False, forbid_unknown_fields=True, 
 
 
 class RunningWork(Struct, frozen=True, gc=False, forbid_unknown_fields=True, omit_defaults=True):
-    """Running work, such as requests or jobs, that a move or a drain waits for."""
+    """Running work, such as requests or messages, that a move or a drain waits for."""
 
-    count: Annotated[int, Meta(ge=0, le=EPOCH_MAX)]  #: Number of requests or jobs.
+    count: Annotated[int, Meta(ge=0, le=EPOCH_MAX)]  #: How many pieces of work are running.
     oldest_s: Measurement = 0.0  #: How long the oldest has run.
     what: str = ""  #: Describes the oldest for operators. The first 128 characters are kept.
     left_s: Measurement | None = None  #: Seconds until the executor interrupts it, if it does.
 
 
 class TaskFailures(Struct, frozen=True, gc=False, forbid_unknown_fields=True, omit_defaults=True):
-    """The consecutive failures of a held shard's task, which the executor restarts."""
+    """The consecutive failures of a held shard's task, which the executor restarts.
+
+    A broken task and one that merely loses its connection now and then both fail repeatedly. The
+    leader tells them apart by the work, such as messages, that succeeded: before the first failure
+    (`worked_before`), and in the last failed attempt, either certainly (`did_work`) or possibly
+    (`may_have_worked`).
+    """
 
     count: Annotated[int, Meta(ge=1, le=EPOCH_MAX)]  #: Number of failures.
     for_s: Measurement  #: Seconds since the first of them.
     ran_s: Measurement = 0.0  #: How long the last failed attempt ran.
     running_s: Measurement = 0.0  #: How long the current attempt has run; 0 between attempts.
     did_work: bool | None = None
-    """Whether work was done in or since the last failed attempt. Needs `accepts_notice`."""
+    """Whether work succeeded in or since the last failed attempt; null if that is unknown. If true,
+    the failures count against neither the shard nor the executor. Needs `accepts_notice`."""
     needs_job: bool = False
-    """A job has failed, and none has succeeded since, so the shard counts as failing however long
-    it runs. This and the next two fields need `accepts_extensions`."""
-    may_have_worked: bool = False  #: The shard must not be parked for the last failed attempt.
-    worked_before: bool = False  #: A job succeeded on this executor before the first failure.
+    """A piece of work has failed, and none has succeeded since. The shard then counts as failing,
+    however long its task runs. Needs `accepts_extensions`."""
+    may_have_worked: bool = False
+    """The last failed attempt got far enough that it may have done work, so the shard is not parked
+    for it. Needs `accepts_extensions`."""
+    worked_before: bool = False
+    """Work succeeded on this executor before the first failure, so the shard was not broken when it
+    arrived. Needs `accepts_extensions`."""
     error: str = ""
     """The last error. The first 256 characters are kept. If omitted, the previous one stays."""
     fence_epoch: Epoch = 0  #: The epoch in the store, if its fence rejected a write.
     is_scheduled: bool = False
-    """It is a scheduled job, for which no shard is given up. Needs `accepts_extensions`."""
+    """The failures are those of a scheduled job instead of a task, so the shard is never given up
+    for them. Each run counts as an attempt and as a piece of work. Needs `accepts_extensions`."""
 
 
 class JobFailure(Struct, frozen=True, gc=False, forbid_unknown_fields=True, omit_defaults=True):
@@ -81,11 +101,11 @@ class JobFailure(Struct, frozen=True, gc=False, forbid_unknown_fields=True, omit
 
 
 class JobReport(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
-    """How one scheduled job fares on an executor."""
+    """The state of one scheduled job, over all shards of an executor."""
 
-    shards: Count = 0  #: The shards for which the job is on.
+    shards: Count = 0  #: The number of shards for which the job is scheduled.
     failing: Count = 0  #: Those whose last run has failed, here or on an earlier owner.
-    regressed: Count = 0  #: Those of them that began to fail here.
+    regressed: Count = 0  #: Those of the failing shards that began to fail here.
     late: Count = 0  #: The shards whose run is overdue and has not begun, except retries.
     worked_s: Measurement | None = None  #: Seconds since a run last succeeded, if any has.
     failing_s: Measurement = 0.0  #: The median `for_s` of all failing shards.
