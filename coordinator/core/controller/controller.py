@@ -34,6 +34,7 @@ from coordinator.core.controller.deadlines import (
     plan_deadlines,
     plan_lease_bound,
 )
+from coordinator.core.controller.drain_pace import start_poll_s
 from coordinator.core.controller.elections import (
     plan_silence_marks,
     record_silence_marks,
@@ -240,8 +241,8 @@ class Controller:
             soft.limits.move_search.next_at,
             next_deadline(namespace, soft, now),
         ]
-        if soft.starts.keys():  # poll: a confirmed start does not wake the leader
-            times.append(now + namespace.info.policy.heartbeat_interval_s / 8)
+        if soft.starts.keys():
+            times.append(now + start_poll_s(namespace, soft))
         if namespace.placeable or namespace.imported:
             hold = hold_until(namespace, soft)
             times.append(hold if hold > now else soft.failures.next_retry(after=now))

@@ -13,6 +13,7 @@ from coordinator.core.commands import AssignShards, Command, StartHandoffs
 from coordinator.core.controller import messages
 from coordinator.core.controller.balancing.quiet import quiet_mark
 from coordinator.core.controller.cut_offs import cut_off_from, gives_up_busy_shards, must_be_emptied
+from coordinator.core.controller.drain_pace import record_drain_moves, review_drain_pace
 from coordinator.core.controller.fleet import Fleet, build_fleet
 from coordinator.core.controller.health import open_names
 from coordinator.core.controller.imported import imported_batches
@@ -167,12 +168,21 @@ def plan_required_moves(
     namespace: NamespaceState, soft: SoftState, now: float, at_ms: int
 ) -> list[Command]:
     """Handoffs away from drained, leaving and cut-off executors, and towards pins."""
+    paced_limit = review_drain_pace(namespace, soft, now)
+    commands = _plan_within_limit(namespace, soft, paced_limit, now, at_ms)
+    record_drain_moves(namespace, soft, commands, now)
+    return commands
+
+
+def _plan_within_limit(
+    namespace: NamespaceState, soft: SoftState, paced_limit: int, now: float, at_ms: int
+) -> list[Command]:
     soft.limits.move_search.next_at = inf
     sources = _sources(namespace, soft)
     if not (sources or namespace.misplaced):
         return []
     limit = namespace.info.policy.drain_in_flight
-    room = limit - moves_in_flight(namespace, soft, *REQUIRED_CAUSES)
+    room = paced_limit - moves_in_flight(namespace, soft, *REQUIRED_CAUSES)
     # A leaving executor cannot wait for the slow starts of a drain.
     leaving_room = limit - active_handoffs(namespace, soft, *REQUIRED_CAUSES)
     has_leaving = any(map(_is_leaving, sources.values()))

@@ -61,14 +61,16 @@ def is_pace_adaptive(namespace: NamespaceState, soft: SoftState, now: float) -> 
 
 
 def wants_start_reports(namespace: NamespaceState, soft: SoftState, heartbeat: Heartbeat) -> bool:
-    """Whether urgent moves may wait for this executor's starts before its next heartbeat."""
+    """Whether further moves may wait for this executor's starts before its next heartbeat."""
+    name, drain = heartbeat.executor, soft.drain_pace
     if soft.balancer.pace is None:
-        is_target = not namespace.owned(heartbeat.executor) and namespace.has_owners
+        for_balance = not namespace.owned(name) and namespace.has_owners
     else:
-        is_target = heartbeat.executor not in soft.balancer.pace.struggling
-    if heartbeat.is_late or not is_target:
+        for_balance = name not in soft.balancer.pace.struggling
+    for_drain = drain is not None and name not in drain.struggling
+    if heartbeat.is_late or not (for_balance or for_drain):
         return False
-    if soft.exclusions.was_backed_off(heartbeat.executor):
+    if soft.exclusions.was_backed_off(name):
         return False  # too many starts at once may have been the cause
     next_at = heartbeat.received_at + namespace.info.policy.heartbeat_interval_s
-    return is_pace_adaptive(namespace, soft, next_at)
+    return for_drain or is_pace_adaptive(namespace, soft, next_at)

@@ -113,8 +113,9 @@ def _record_starts(namespace: NamespaceState, soft: SoftState, heartbeat: Heartb
     if heartbeat.executor not in soft.reports.keys:
         soft.starts.adopt(namespace, heartbeat)
     started = soft.starts.confirm(heartbeat)
-    if soft.balancer.pace is not None:
-        soft.balancer.pace.record_heartbeat(heartbeat, started)
+    for pace in (soft.balancer.pace, soft.drain_pace):
+        if pace is not None:
+            pace.record_heartbeat(heartbeat, started)
     soft.failures.record_started(soft.unstarted.started_epoch(heartbeat.executor))
 
 

@@ -33,6 +33,7 @@ from coordinator.core.tracking.leases import LeaseTracker
 from coordinator.core.tracking.loads.checkpoint import LoadCheckpointer
 from coordinator.core.tracking.loads.tracker import LoadTracker
 from coordinator.core.tracking.overload import OverloadTracker
+from coordinator.core.tracking.pace import MovePace
 from coordinator.core.tracking.pool_indexes import LimitTracker
 from coordinator.core.tracking.reports import ExecutorReports
 from coordinator.core.tracking.rollout import RolloutTracker
@@ -51,6 +52,9 @@ SAMPLE_MAX_S: Final = 600.0
 
 class SoftState:
     """Holds a namespace's trackers, and starts, updates and ends them together."""
+
+    drain_pace: MovePace | None = None
+    """Set while a drain has moves in flight."""
 
     def __init__(self, namespace: NamespaceState, now: float) -> None:
         """Start a term, or a namespace that was just created.
