@@ -1,7 +1,8 @@
 """Collects a node's metrics from its live state on each scrape.
 
 A large scrape must not block the event loop long enough to cause an election. Collection yields
-between namespaces and between batches of executors, and a thread encodes large responses.
+between the parts of a namespace and between batches of executors, and a thread encodes large
+responses.
 """
 
 import asyncio
@@ -147,7 +148,9 @@ class NodeMetrics:
             return 0
         now = self._clock.monotonic()
         leader_view = add_soft_state(families, name, *view, now)
-        add_holds(families, leader_view, self._clock.wall_ms())
+        await asyncio.sleep(0)
+        add_holds(families, leader_view, self._clock.monotonic(), self._clock.wall_ms())
+        await asyncio.sleep(0)
         add_health(families, leader_view, self._clock.wall_ms())
         listed = listed_executors(namespace, limit)
         families.add("executors_unlisted", len(namespace.executors) - len(listed), name)

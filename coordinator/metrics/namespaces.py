@@ -121,9 +121,10 @@ def add_soft_state(
     )
 
 
-def add_holds(families: MetricFamilies, view: LeaderView, at_ms: int) -> None:
+def add_holds(families: MetricFamilies, view: LeaderView, now: float, at_ms: int) -> None:
     """Add a flag for each kind of hold, set while `cluster check` prints such a hold."""
-    holds = list_holds(view.namespace, view.soft, view.fleet, view.now, at_ms)
+    fleet = build_fleet(view.namespace, view.soft, now)  # executors may have left since `view`
+    holds = list_holds(view.namespace, view.soft, fleet, now, at_ms)
     active = {hold.kind for hold in holds if hold.severity is not Severity.INFO}
     families.add_by_label(
         "hold", {row.kind: row.kind in active for row in CONDITIONS}, view.namespace.info.name
@@ -202,7 +203,7 @@ def _add_limits(
     pools = pool_statuses(namespace, soft, fleet) if namespace.has_limits else []
     waiting = {why.value: sum(p.waiting for p in pools if p.obstacle is why) for why in Obstacle}
     families.add_by_label("shards_waiting", waiting, name)
-    if (needed := executors_needed(namespace, soft, fleet)) is not None:
+    if (needed := executors_needed(namespace, soft, fleet, pools)) is not None:
         families.add("executors_needed", needed, name)
     if namespace.info.policy.pools:
         by_pool = {pool.name: pool.needed for pool in pools if pool.needed is not None}

@@ -30,6 +30,7 @@ VALUES = {
     "above": (AT_MS // 1000 + 3600) << 20,
     "reason": "conflict",
     "force": True,
+    "executors": 2,
     "asset": "main.js",
     "node": "n2",
     "api": "http://127.0.0.1:1",
@@ -93,7 +94,7 @@ async def request_every_route(world):
             needed = {
                 one.name: str(given[one.name]).lower()
                 for one in route.parameters
-                if one.is_required or one.name == "force"
+                if one.is_required or one.name in ("force", "executors")
             }
             fields = getattr(route.body, "__struct_fields__", ())
             body = {field: given[field] for field in fields if field in given} or None

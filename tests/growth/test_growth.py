@@ -1,8 +1,10 @@
 """No controller step, command or request costs the product of two sizes, or blocks for long.
 
-Each test builds a state of size N and one of 4N, and compares the work of every operation.
+The first test compares the work of every operation in a state of size N and in one of 4N. The
+second limits the work between two iterations of the event loop in large states.
 """
 
+from collections import Counter
 from dataclasses import fields
 
 import pytest
@@ -26,13 +28,20 @@ GROWN_TOGETHER = {
 }
 """Work is compared by function, so no cost hides another, and a row covers all of its pairs."""
 
-ROWS = [pytest.param(grown, id=name) for name, grown in GROWN_TOGETHER.items()]
-
 GROWTH_MAX = 9
 """Linear work grows 4 times, and a product 16 times. Hash tables grow in steps, by up to 8."""
 
 NOTICED_MIN = 2_000
 """Less work in one function may be a case that only the larger state has."""
+
+LARGE = {
+    "namespaces": ({"namespaces": 200, "finished_drains": 4_000}, "no-limits"),
+    "shards": ({"drained_shards": 6_000, "job_records": 6_000, "unmet_pins": 1_000}, "ceilings"),
+    "failures": ({"failing_starts": 5_000, "failing_tasks": 2_000, "hosts": 50}, "pools"),
+}
+
+BLOCK_MAX = 300_000
+"""Lines in one iteration of the event loop."""
 
 
 async def costs_at(sizes, limits):
@@ -43,26 +52,38 @@ async def costs_at(sizes, limits):
         world.begin_trouble()
         for _ in range(4):
             world.play_round(seconds=3)
+        world.begin_term()
         await request_every_route(world)
     return meter.costs
 
 
-async def costs_at_both_sizes(sizes, limits):
-    larger = {name: FACTOR * size for name, size in sizes.items()}
-    return await costs_at(sizes, limits), await costs_at(larger, limits)
-
-
 @pytest.mark.parametrize("limits", LIMITS)
-@pytest.mark.parametrize("grown", ROWS)
-async def test_nothing_costs_the_product_of_two_sizes(grown, limits):
-    sizes = {name: 8 if name in (*FLEET, "namespaces") else 20 for name in grown}
-    small, large = await costs_at_both_sizes(sizes, limits)
+@pytest.mark.parametrize("row", GROWN_TOGETHER)
+async def test_nothing_costs_the_product_of_two_sizes(row, limits):
+    sizes = {name: 8 if name in (*FLEET, "namespaces") else 20 for name in GROWN_TOGETHER[row]}
+    small = await costs_at(sizes, limits)
+    large = await costs_at({name: FACTOR * size for name, size in sizes.items()}, limits)
 
+    # Across operations, because a filter may match little in the smaller state.
+    before = Counter()
+    for cost in small.values():
+        before |= cost.total
     products = [
-        f"{operation}: {function} grows from {before} to {work}"
+        f"{operation}: {function} grows from {before[function]} to {work}"
         for operation, cost in large.items()
         for function, work in cost.total.items()
-        if (before := small[operation].total[function])
-        and work > max(GROWTH_MAX * before, NOTICED_MIN)
+        if work > max(GROWTH_MAX * before[function], NOTICED_MIN)
     ]
     assert not products, "\n".join(products)
+
+
+@pytest.mark.parametrize("row", LARGE)
+async def test_nothing_blocks_the_event_loop_for_long(row):
+    costs = await costs_at(*LARGE[row])
+
+    blocks = [
+        f"{operation}: {cost.block.total()} lines, mostly {cost.block.most_common(3)}"
+        for operation, cost in costs.items()
+        if cost.block.total() > BLOCK_MAX
+    ]
+    assert not blocks, "\n".join(blocks)

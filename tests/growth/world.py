@@ -11,6 +11,7 @@ from itertools import cycle
 from unittest.mock import patch
 
 from coordinator.core import commands
+from coordinator.core.controller.controller import Controller
 from coordinator.core.model.jobs import JobRecord
 from coordinator.core.model.policy import Policy
 from coordinator.core.model.pools import Pool, WhenEmpty
@@ -19,6 +20,7 @@ from coordinator.core.model.types import TargetKind
 from coordinator.core.tracking.heartbeat import Heartbeat
 from coordinator.core.tracking.intake import record_heartbeat
 from coordinator.leader.loop import LeaderLoop
+from coordinator.leader.standby import Standby
 from tests.api.client import api_client, wait_until_ready
 from tests.api.nodes import cluster_settings, running_nodes
 from tests.core import command_builders as cmd
@@ -83,7 +85,10 @@ class World:
     @contextlib.asynccontextmanager
     async def running(self):
         settings = cluster_settings()
-        with patch.object(LeaderLoop, "_run", lambda *_: asyncio.Event().wait()):
+        with (
+            patch.object(LeaderLoop, "_run", lambda *_: asyncio.Event().wait()),
+            patch.object(Standby, "_changed"),
+        ):
             async with running_nodes(*settings, clock=self) as (node,), api_client(node) as api:
                 while not node.leader.is_leading:
                     self.now += 0.25
@@ -172,6 +177,8 @@ class World:
                 if not record.id.startswith("lost"):
                     self._acknowledge(namespace, record.id)
                     record_heartbeat(namespace, soft, self._heartbeat(namespace, record))
+        with self.meter.measure("ClusterTimers.observe"):
+            self.leader.timers.observe(self.state, self.leader.term, self.now)
         for _ in range(STEPS_MAX):
             with self.meter.measure("Controller.step"):
                 step = controller.step(self.state, self.now, self.wall_ms())
@@ -182,6 +189,11 @@ class World:
             if step.wake_at > self.now:
                 return
         raise AssertionError(f"the controller never rests: {step}")
+
+    def begin_term(self):
+        """Do what a node does when it wins an election, without replacing the controller."""
+        with self.meter.measure("Controller"):
+            Controller(self.state, self.now, self.leader.timers)
 
     def _acknowledge(self, namespace, executor):
         released = [(shard.key, shard.epoch) for shard in namespace.outgoing(executor)]

@@ -1,5 +1,6 @@
 """Predicts the effect of an action, for dry runs and for the overload check on drains."""
 
+import asyncio
 from collections.abc import Collection
 from typing import Any
 
@@ -31,6 +32,7 @@ def check_headroom(ctx: RequestContext[Any], drained: Collection[str], *, force:
 
 async def preview_drain(ctx: RequestContext[Any], drained: Collection[str]) -> PredictedEffect:
     """Simulate moving every shard off the given executors."""
+    await asyncio.sleep(0)  # the request's checks have just read the whole fleet
     namespace, soft = leader_view(ctx)
     headroom = headroom_without(namespace, soft, drained, ctx.app.clock.monotonic())
     inputs = await ctx.app.plan_worker.planner_input(namespace, soft)

@@ -3,9 +3,12 @@
 Failures that are neither point to the shards themselves; see `retries`.
 """
 
+from bisect import bisect_right
 from collections.abc import Container, Iterator, Mapping
 from dataclasses import dataclass, field
 from enum import Enum, auto
+from functools import partial
+from itertools import accumulate
 from math import inf
 from typing import NamedTuple
 
@@ -98,16 +101,41 @@ def judge(
         else:
             peers.setdefault(pools[name], []).append(evidence[name])
     suspects = {name for name in failing if pools[name] in peers}
+    working = {pool: _WorkingPeers(peers[pool]) for pool in {pools[name] for name in suspects}}
     blamed = set()
     for name in suspects:
-        working_peers = (peer for peer in peers[pools[name]] if peer.works)
-        if any(name in excluded or _fails_alone(evidence[name], peer) for peer in working_peers):
+        strongest = working[pools[name]].strongest_against(evidence[name])
+        if any(name in excluded or _fails_alone(evidence[name], peer) for peer in strongest):
             blamed.add(name)
     others = [seen for name, seen in evidence.items() if name not in suspects]
     working_count = sum(seen.working for seen in others)
     failing_count = sum(seen.failing for seen in others) + failing_anywhere
     only_failures = bool(suspects) and working_count == 0
     return Verdict(suspects, blamed, is_outage=only_failures or failing_count > working_count)
+
+
+class _WorkingPeers:
+    """Selects the peers to compare a suspect with, since half of a large fleet may be suspects."""
+
+    def __init__(self, peers: list[Evidence]) -> None:
+        self._peers = sorted((p for p in peers if p.works), key=lambda peer: peer.works_since)
+        self._since = [peer.works_since for peer in self._peers]
+        self._durations = [peer.worked_at - peer.works_since for peer in self._peers]
+        self._latest = [*accumulate(self._peers, partial(max, key=lambda peer: peer.worked_at))]
+        """Of the peers up to each position, the one that was last seen to work."""
+
+    def strongest_against(self, suspect: Evidence) -> list[Evidence]:
+        """If `_fails_alone` holds for any peer, it does for one of these. Empty without peers.
+
+        Of the peers that worked before the suspect failed, that is the one that worked last. Of
+        those that began while it failed, it is the one that has worked for longest.
+        """
+        start = bisect_right(self._since, suspect.failing_since)
+        later = range(start, bisect_right(self._since, suspect.failed_at))
+        found = [self._latest[start - 1]] if start else self._peers[:1]
+        if later:
+            found.append(self._peers[max(later, key=self._durations.__getitem__)])
+        return found
 
 
 def _fails_alone(suspect: Evidence, peer: Evidence) -> bool:

@@ -1,5 +1,6 @@
 """Reports each pool's size, waiting shards and need for executors, from totals and indexes."""
 
+from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from math import fsum
@@ -53,18 +54,22 @@ class PoolStatus:
 
 def pool_statuses(namespace: NamespaceState, soft: SoftState, fleet: Fleet) -> list[PoolStatus]:
     """Return the status of every pool, including the default one, sorted by name."""
-    room, index = Room(live_limits(namespace)), soft.limits.index
+    room, index = fleet.room or Room(live_limits(namespace)), soft.limits.index
     available = set(accepting(namespace))
     fits, members = room.largest_fits(available), by_pool(fleet.executors)
     unassigned: dict[str, list[UnassignedShards]] = {}
     for (pool, _), group in index.unassigned.items() if index else ():
         unassigned.setdefault(pool, []).append(group)
-    reserved = {pool: UnassignedShards() for pool in namespace.pools.names}
-    for key in (key for name in namespace.reservations for key in namespace.reserved(name)):
-        reserved[namespace.pools.of_key(key)].add(key, room.limits.memory_of(key))
+    keys = [key for name in namespace.reservations for key in namespace.reserved(name)]
+    kinds = zip(map(namespace.pools.of_key, keys), map(room.limits.memory_of, keys), strict=True)
+    absent = {pool: Counter[int]() for pool in namespace.pools.names}
+    for (pool, size), count in Counter(kinds).items():
+        absent[pool][size] = count
     statuses = []
     for pool in namespace.pools.names:
         executors, groups = members.get(pool, []), unassigned.get(pool, [])
+        for group in groups:
+            absent[pool].update(group.counts())
         names = [executor.name for executor in executors]
         stuck = [group for group in groups if group.sizes[-1] > fits[pool]]
         example = next(stuck[0].up_to(stuck[0].sizes[-1])) if stuck else None
@@ -88,7 +93,7 @@ def pool_statuses(namespace: NamespaceState, soft: SoftState, fleet: Fleet) -> l
                     soft,
                     fleet,
                     executors,
-                    [*groups, reserved[pool]],
+                    absent[pool],
                     pool=pool,
                     outside=outside,
                 ),
@@ -104,14 +109,17 @@ def total_needed(statuses: list[PoolStatus]) -> int | None:
     return max(1, sum(s.available if s.needed is None else s.needed for s in statuses))
 
 
-def executors_needed(namespace: NamespaceState, soft: SoftState, fleet: Fleet) -> int | None:
+def executors_needed(
+    namespace: NamespaceState, soft: SoftState, fleet: Fleet, pools: list[PoolStatus] | None = None
+) -> int | None:
     """The fewest executors with which the balancer stays within `high_mark` and the ceilings.
 
     None if neither is set. Without limits, also None if no number of executors is enough.
+    `pools` saves work if the caller has the `pool_statuses` already.
     """
     mark = namespace.info.policy.balancer.high_mark
     if namespace.has_limits:
-        return total_needed(pool_statuses(namespace, soft, fleet))
+        return total_needed(pools or pool_statuses(namespace, soft, fleet))
     if mark is None:
         return None
     until_first_pass = _lower_bound(fsum(fleet.loads.values()), fleet.open_executors.values(), mark)
@@ -204,24 +212,25 @@ def _needed(
     soft: SoftState,
     fleet: Fleet,
     executors: list[PlanExecutor],
-    unassigned: list[UnassignedShards],
+    vacant: Counter[int],
     *,
     pool: str,
     outside: int,
 ) -> int | None:
+    """`vacant` counts the unassigned and reserved shards of the pool by their memory."""
     room, mark = (
         fleet.room or Room(live_limits(namespace)),
         namespace.info.policy.balancer.high_mark,
     )
-    absent = sum(map(len, unassigned)) + outside
+    absent = vacant.total() + outside
     shards = sum(fleet.counts[executor.name] for executor in executors) + absent
-    memory = _memory(namespace, room, executors) + sum(group.memory for group in unassigned)
+    memory = _memory(namespace, room, executors) + sum(size * n for size, n in vacant.items())
     typical = typical_ceilings(room.limits, executors)
     needs = [executors_for_ceilings(shards, memory, typical)]
     # Free memory can add up to enough while no single executor has enough.
     free = [room.usage(executor.name).largest_fit for executor in executors if executor.is_open]
     most = max(free, default=typical.max_memory)
-    if any(g.count_above(most) > g.count_above(typical.max_memory) for g in unassigned) or any(
+    if any(most < size <= typical.max_memory for size in vacant) or any(
         _is_stuck_over(namespace, room, executor.name, most, typical.max_memory)
         for executor in executors
     ):

@@ -28,7 +28,6 @@ class UnassignedShards:
     def __init__(self) -> None:
         self.sizes: list[int] = []
         """The distinct memory values, ascending."""
-        self.memory = 0
         self._by_size: dict[int, dict[str, None]] = {}
         self._size_of: dict[str, int] = {}
 
@@ -44,13 +43,11 @@ class UnassignedShards:
             insort(self.sizes, size)
         index_add(self._by_size, size, key)
         self._size_of[key] = size
-        self.memory += size
 
     def discard(self, key: str) -> None:
         """Remove a shard if it is present."""
         size = self._size_of.pop(key, None)
         if size is not None:
-            self.memory -= size
             index_remove(self._by_size, size, key)
             if size not in self._by_size:
                 del self.sizes[bisect_right(self.sizes, size) - 1]
@@ -64,6 +61,10 @@ class UnassignedShards:
         """Return the memory and key of the smallest shard with more than this. One must exist."""
         found = self.sizes[bisect_right(self.sizes, size)]
         return found, next(iter(self._by_size[found]))
+
+    def counts(self) -> dict[int, int]:
+        """Count the shards by their memory."""
+        return {size: len(keys) for size, keys in self._by_size.items()}
 
     def count_above(self, size: float) -> int:
         """Count the shards with more memory than this."""

@@ -158,6 +158,8 @@ async def test_drain_with_wait_fails_for_an_unknown_host_and_suggests_a_known_on
 
 async def test_the_suggestion_prefers_a_hosts_full_name_to_a_merely_similar_one():
     assert closest_host("VM", ["vm2", "vm.example.com"]) == "vm.example.com"
+    fleet = [f"worker-{number}.example.com" for number in range(1_000)]
+    assert closest_host("wroker-417.example.com", fleet) == "worker-417.example.com"
 
 
 async def test_a_value_may_look_like_a_global_option_and_a_choice_may_be_in_capitals(shardctl):

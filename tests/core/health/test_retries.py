@@ -49,7 +49,7 @@ def test_shards_without_a_recorded_failure_have_no_retry_delay() -> None:
     tracker = FailedShards()
     tracker.record_failure(failed_shard(), open_names=["e1"], now=NOW)
     assert [*tracker.ready(["0", "1"], NOW)] == ["1"]
-    assert len(tracker) == 0
+    assert "1" not in tracker
 
 
 @pytest.mark.parametrize(

@@ -1,5 +1,7 @@
 """`judge` compares executors, here a, b and c of one pool. The present time is 100 s."""
 
+import random
+
 import pytest
 
 from coordinator.core.health.verdict import Evidence, judge
@@ -38,3 +40,17 @@ def test_an_executor_that_cannot_take_the_shards_is_no_peer(pools):
 def test_an_excluded_executor_is_blamed_for_any_failure_unless_all_fail():
     assert judge({"a": WORKS._replace(failing=1), "b": WORKS}, POOLS, {"a"}).blamed == {"a"}
     assert not judge({"a": FAILS, "b": FAILS}, POOLS, {"a"}).blamed
+
+
+def test_a_suspect_is_blamed_exactly_if_some_single_peer_would_blame_it():
+    rng = random.Random(1)
+    for _ in range(1_000):
+        (since, at), *periods = (sorted(rng.choices(range(30), k=2)) for _ in range(6))
+        suspect = FAILS._replace(failing_since=since, failed_at=at, has_worked=rng.random() < 0.8)
+        peers = [WORKS._replace(works_since=start, worked_at=end) for start, end in periods]
+
+        together = judge(
+            dict(zip("abcdef", [suspect, *peers], strict=True)), dict.fromkeys("abcdef", "")
+        )
+        singly = [judge({"a": suspect, "b": peer}, POOLS).blamed for peer in peers]
+        assert together.blamed == set().union(*singly)

@@ -91,7 +91,7 @@ def blocked(seen: Observation) -> Iterator[Finding]:
 
 def too_few_executors(seen: Observation) -> Iterator[Finding]:
     """A fleet that is smaller than its high mark or its ceilings require."""
-    needed = executors_needed(seen.namespace, seen.soft, seen.fleet)
+    needed = executors_needed(seen.namespace, seen.soft, seen.fleet, seen.pools)
     available = len(seen.fleet.open_executors)
     if needed is None or needed <= available:
         return

@@ -7,11 +7,12 @@ adds evidence against a shard.
 from collections import deque
 from collections.abc import Iterator
 from dataclasses import dataclass, field
-from itertools import islice
-from typing import Final, NamedTuple
+from itertools import islice, takewhile
+from typing import Final, NamedTuple, TypeVar
 
 from coordinator.core.model.shard import Shard, StrikeKind
 from coordinator.core.model.types import CloseCause, Executor
+from coordinator.core.state.indexes import index_add, index_remove
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state.poison import (
     STORM_LEASES,
@@ -21,6 +22,8 @@ from coordinator.core.state.poison import (
     scatter_threshold,
 )
 from coordinator.core.state.strike_index import crashes_of
+
+_Key = TypeVar("_Key")
 
 FORGET_EVERY_S: Final = 10.0
 """Time between scans for expired strikes, which are kept for minutes."""
@@ -47,16 +50,6 @@ REASSIGN_ALL: Final = CrashVerdict(is_crash=True, withhold_at=1)
 """A crash after which the restarted executor inherits no shard."""
 
 
-@dataclass(frozen=True, slots=True)
-class _Crash:
-    """One recent crash of an executor."""
-
-    executor: str
-    at: float
-    is_explained: bool
-    """The executor owned a shard that was present at another executor's crash."""
-
-
 @dataclass(slots=True)
 class CrashTracker:
     """The recent crashes of one namespace's executors."""
@@ -71,7 +64,12 @@ class CrashTracker:
     """The keys that remain in the current scan."""
     _trial: tuple[float, float] = (0.0, 0.0)
     """The time of the crash that started the trial, and the end of the trial."""
-    _crashes: dict[tuple[str, str], _Crash] = field(default_factory=dict)
+    _crashes: dict[tuple[str, str], float] = field(default_factory=dict)
+    """The time of each incarnation's crash, oldest first."""
+    _incarnations: dict[str, dict[str, None]] = field(default_factory=dict)
+    """Those incarnations, by executor."""
+    _unexplained: dict[str, float] = field(default_factory=dict)
+    """Each executor's last crash without a shard from another executor's crash, oldest first."""
 
     def __len__(self) -> int:
         return len(self._crashes)
@@ -85,17 +83,17 @@ class CrashTracker:
             return NO_CRASH
         held = [namespace.shards[key] for key in namespace.strikes.owned(executor)]
         if (executor, incarnation) not in self._crashes:
-            is_explained = any(crashed_elsewhere(shard, executor) for shard in held)
-            self._crashes[executor, incarnation] = _Crash(executor, now, is_explained)
-            self.last_at = now
-        self._forget_old(now)
+            self._crashes[executor, incarnation] = self.last_at = now
+            index_add(self._incarnations, executor, incarnation)
+            if not any(crashed_elsewhere(shard, executor) for shard in held):
+                self._unexplained.pop(executor, None)
+                self._unexplained[executor] = now
+        for old in _drop_old(self._crashes, STRIKE_TTL_S, now):
+            index_remove(self._incarnations, *old)
         window_s = STORM_LEASES * namespace.info.lease_bound_s
-        recent = {
-            crash.executor: None
-            for crash in self._crashes.values()
-            if not crash.is_explained and now - crash.at <= window_s
-        }
-        if is_storm(len(recent), max(len(namespace.executors), len(recent))):
+        _drop_old(self._unexplained, min(window_s, STRIKE_TTL_S), now)
+        recent = len(self._unexplained)
+        if is_storm(recent, max(len(namespace.executors), recent)):
             self.storm_until = now + window_s
         if now < self.storm_until or namespace.info.mass_failure is not None:
             return NO_CRASH
@@ -143,8 +141,8 @@ class CrashTracker:
     def crashed_since(self, executor: str, incarnation: str, at: float) -> bool:
         """Whether another incarnation of the executor crashed after `at`."""
         return any(
-            crash.at > at and name == executor and other != incarnation
-            for (name, other), crash in self._crashes.items()
+            other != incarnation and self._crashes[executor, other] > at
+            for other in self._incarnations.get(executor, ())
         )
 
     def scan_expired(self, namespace: NamespaceState, now: float, at_ms: int) -> list[str]:
@@ -163,10 +161,14 @@ class CrashTracker:
         oldest_ms = at_ms - 1000 * STRIKE_TTL_S
         return [s.key for s in running if max(s.since_ms, s.strikes[-1].at_ms) <= oldest_ms]
 
-    def _forget_old(self, now: float) -> None:
-        self._crashes = {k: c for k, c in self._crashes.items() if now - c.at <= STRIKE_TTL_S}
-        while len(self._crashes) > CRASHES_MAX:
-            del self._crashes[next(iter(self._crashes))]
+
+def _drop_old(times: dict[_Key, float], age_max_s: float, now: float) -> list[_Key]:
+    """Remove and return the first keys, as far as they are too old or too many."""
+    expired = sum(1 for _ in takewhile(lambda at: now - at > age_max_s, times.values()))
+    old = [*islice(times, max(expired, len(times) - CRASHES_MAX))]
+    for key in old:
+        del times[key]
+    return old
 
 
 def crashed_elsewhere(shard: Shard, executor: str) -> bool:
