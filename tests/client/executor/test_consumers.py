@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 import anyio
 import pytest
 
-from shard_coordinator import Misdirected
+from shard_coordinator import LeaseLost, Misdirected
 from shard_coordinator.testing import LocalCluster
 from tests.client.executor.consumers import (
     BATCH,
@@ -480,7 +480,8 @@ async def check_reader(event, *, has_task_per_frame):
 
     async def dispatch(shard, frame):
         if frame == "event":
-            await consumer.do(shard, frame)
+            with contextlib.suppress(LeaseLost):  # the counts show a block that was cut
+                await consumer.do(shard, frame)
         elif not frame.cancelled():
             frame.set_result(None)
 
