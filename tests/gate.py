@@ -25,6 +25,7 @@ STAGES = {
         "tests/sim/system/test_stored.py",
         "tests/sim/system/test_tasks.py",
     ],
+    "growth": ["tests/growth"],
     "databases": [
         "--dist=loadfile",  # each file starts its own servers
         "tests/asgi/test_stored_faults.py",

@@ -6,7 +6,7 @@ confirmation must start after the request arrived. A deposed leader thus cannot 
 
 import logging
 from dataclasses import replace
-from itertools import islice
+from itertools import chain, islice
 from typing import assert_never
 
 from msgspec import Struct
@@ -284,8 +284,9 @@ class Heartbeats:
         self, controller: Controller, state: NamespaceState, soft: SoftState, heartbeat: Heartbeat
     ) -> Outcome:
         """Commit an executor's claims to the shards that it already runs."""
-        chunks = [*chunk_claims(soft.claims.uncommitted(state, heartbeat))]
-        for chunk in chunks or [()]:  # without claims, the lease length must still be committed
+        chunks = chunk_claims(soft.claims.uncommitted(state, heartbeat))
+        # Without claims, the lease length must still be committed.
+        for chunk in chain([next(chunks, ())], chunks):
             command = AdoptClaims(
                 namespace=state.info.name,
                 executor=heartbeat.executor,

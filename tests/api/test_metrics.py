@@ -260,7 +260,9 @@ async def test_a_scrape_in_batches_and_a_thread_loses_no_series(
 
     The test lowers both thresholds, so that five executors make a large scrape.
     """
-    ns_path = await api.create_namespace("fixed", shard_count=8, lease_ttl_s=60)
+    ns_path = await api.create_namespace(
+        "fixed", shard_count=8, lease_ttl_s=60, balancer={"mode": "off"}
+    )
     name = namespace_name(ns_path)
     await api.join(ns_path, "e1", "e2", "e3", "e4", "e5")
     # The series of an executor change when it gets its first shard.

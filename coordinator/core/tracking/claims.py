@@ -94,15 +94,15 @@ class ClaimTracker:
             if has_room if known is None else claim.epoch > known[0]:
                 self.last_held[claim.key] = (claim.epoch, heartbeat.executor)
 
-    def uncommitted(self, namespace: NamespaceState, heartbeat: Heartbeat) -> list[Claim]:
+    def uncommitted(self, namespace: NamespaceState, heartbeat: Heartbeat) -> Iterator[Claim]:
         """The claims to running shards that must be committed before the response.
 
         A rejected claim is included once, so that it produces an event.
         """
         record = namespace.executors.get(heartbeat.executor)
         if not _accepts_claims(namespace) or record is None or record.predecessor is not None:
-            return []  # a successor cannot claim its predecessor's shards
-        return [
+            return iter(())  # a successor cannot claim its predecessor's shards
+        return (
             claim
             for claim, resolution in self._held(namespace, heartbeat)
             if (
@@ -110,7 +110,7 @@ class ClaimTracker:
                 if resolution in _REJECTED
                 else _changes(resolution)
             )
-        ]
+        )
 
     def required_action(
         self, namespace: NamespaceState, heartbeat: Heartbeat
@@ -122,7 +122,9 @@ class ClaimTracker:
             # It received a shard only after its predecessor could no longer act.
             has_won = any(_changes(result) for _, result in self._held(namespace, heartbeat))
             return RequiredAction.INHERIT if has_won else None
-        is_due = _has_longer_lease(namespace, heartbeat) or self.uncommitted(namespace, heartbeat)
+        is_due = _has_longer_lease(namespace, heartbeat) or any(
+            self.uncommitted(namespace, heartbeat)
+        )
         return RequiredAction.CLAIM if is_due else None
 
     def _held(
@@ -264,8 +266,8 @@ def _changes(resolution: ClaimResult) -> bool:
 def _resolve_all(
     namespace: NamespaceState, executor: str, claims: Mapping[str, int], *, is_held: bool
 ) -> Iterator[tuple[Claim, ClaimResult]]:
-    """Resolve each claim. Claims create shards only up to the namespace's limit."""
-    info = namespace.info
+    """Yield the claims that are not settled. They create shards only up to `max_shards`."""
+    info, settled = namespace.info, ClaimResult.SETTLED
     room = min(info.policy.max_shards, SHARDS_MAX) - len(namespace.shards)
     for key, epoch in claims.items():
         shard = namespace.shards.get(key)
@@ -273,7 +275,8 @@ def _resolve_all(
         if shard is None and result is ClaimResult.ADOPTED:
             result = ClaimResult.ADOPTED if room > 0 else ClaimResult.REFUSED
             room -= 1
-        yield Claim(key, epoch), result
+        if result is not settled:
+            yield Claim(key, epoch), result
 
 
 def chunk_claims(claims: Iterable[Claim]) -> Iterator[tuple[Claim, ...]]:

@@ -156,7 +156,7 @@ def test_no_shard_is_retried_before_its_failure_is_recorded(monkeypatch):
     for module in ("health.retries", "controller.failed_shards"):
         monkeypatch.setattr(f"coordinator.core.{module}.SLICE_SHARDS", 3)
     monkeypatch.setattr("coordinator.core.controller.blame.REVIEWED_MAX", 3)
-    state = state_with(executors=2, shards=40)
+    state = state_with(executors=2, shards=40, policy=Policy(initial_hold_s=0))
     controller, namespace = Controller(state, NOW), namespace_of(state)
     soft = controller.soft_state(namespace, NOW)
     first, second = ([*namespace.owned(name).items()] for name in ("e1", "e2"))
