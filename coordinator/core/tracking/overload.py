@@ -17,7 +17,9 @@ work is long. The variance is about that length times the utilisation.
 
 **Why a quarter?** A full executor's loads add up to its capacity, whatever the demand, so they do
 not tell how much is too much. If the executor stays full, the overload is neither a spike nor
-chance, so only the third time separates its further rounds.
+chance, so only the third time separates its further rounds. Beside an executor that is less than
+half busy, as after a burst there, one that is out of time sheds half of their difference instead.
+Quarters would take several rounds to use that room, and each round doubles the wait.
 
 **Why back off?** Some overloads are not cured by moves: a stuck queue goes with its shard, and a
 cold cache fills the executor that took the shard. The leader cannot see such causes. It only sees
@@ -129,6 +131,11 @@ class Overload:
     def is_out_of_time(self) -> bool:
         """Whether its utilisation shows it as full. The mean bridges one inexact reading."""
         return self.last.used >= FULL_RATIO or self.used >= FULL_RATIO
+
+    def part_to_shed(self, idlest: float) -> float:
+        """The part of its load to shed now, given the utilisation of its idlest target."""
+        half_gap = (1.0 - idlest) / 2 if self.is_out_of_time else 0.0
+        return self.to_shed + max(0.0, half_gap - SHED_RATIO)
 
     def has_unusual_backlog(self, fleet_mean: float) -> bool:
         """Whether its backlog shows it as full.

@@ -230,6 +230,17 @@ def test_the_status_expects_no_relief_if_one_shard_fills_the_executor():
     assert "e1" not in expects_relief(world.namespace, world.soft_state, fleet.executors)
 
 
+def test_executors_whose_burst_has_ended_take_half_of_the_difference_at_once():
+    world = Workers(shards=24)
+    world.demand = dict.fromkeys(world.demand, 0.115)
+    world.run_for(seconds=400)
+    world.demand = dict.fromkeys(world.demand, 0.005)
+    world.run_for(seconds=15)
+    world.demand.update(dict.fromkeys(world.keys_owned_by("e1"), 0.125))
+    world.run_until(lambda w: w.moves, within_s=6)
+    assert len(world.moves) == 4
+
+
 @pytest.mark.parametrize("shards", [6, 30, 90])
 def test_more_executors_are_never_advised_for_one_oversized_shard(shards):
     world = Workers(shards=shards)

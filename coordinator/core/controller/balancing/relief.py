@@ -85,12 +85,12 @@ def relief_inputs(
         one for one in inputs.executors if one.name in namespace.executors
     ).values():
         due = _find_due(soft, pool, held)
-        relief |= {name: overload.to_shed * held[name].total for name, overload in due.items()}
         # Only a backlog shows that these are full, so the loads do not tell who has room either.
         backlogs = [overload.backlog for overload in due.values() if not overload.is_out_of_time]
         backlog_max = max(backlogs, default=inf) / 2
         full_load = max((held[name].total for name in due), default=1.0)
         trusts_loads = all(_do_loads_show_overload(namespace, soft, name) for name in due)
+        idlest = 1.0
         for executor in pool:
             name, load = executor.name, held[executor.name].total
             capacity = inf if by_count else _known_capacity(namespace, soft, executor)
@@ -102,6 +102,9 @@ def relief_inputs(
             if held[name].keys and not soft.overloads.measured(name) and not trusts_loads:
                 is_open = False  # an older kit may be nearly full, and look idle
             executors.append(replace(executor, capacity=capacity, is_open=is_open))
+            if is_open:
+                idlest = min(idlest, load / capacity)
+        relief |= {name: one.part_to_shed(idlest) * held[name].total for name, one in due.items()}
     holdings = replace(inputs.holdings, by_executor=held)
     return PlanInputs(tuple(executors), holdings, replace(inputs.options, relief=relief))
 
@@ -145,9 +148,8 @@ def _fresh_loads(soft: SoftState, executor: str, held: ShardLoads) -> ShardLoads
     if executor in soft.overloads.due:
         fresh = soft.loads.fresh_loads(executor, GROUP_RATIO)
         return ShardLoads.of(held.keys, [*map(fresh.get, held.keys, held.loads)])
-    # Only a rise counts: the executor that looks idlest is often the one that was idle by chance.
-    rise = max(0.0, soft.loads.shift(executor).excess)
-    return replace(held, total=held.total + rise) if held.keys else held
+    present = max(0.0, held.total + soft.loads.shift(executor).excess)
+    return replace(held, total=present) if held.keys else held
 
 
 def record_relief(namespace: NamespaceState, soft: SoftState, plan: Plan, now: float) -> None:
