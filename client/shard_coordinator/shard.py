@@ -20,6 +20,8 @@ from shard_coordinator.lease import Lease
 LOAD_MAX: Final = 1e12
 # The largest memory value that the API accepts.
 MEMORY_MAX: Final = 2**53 - 1
+
+LEASE_ENDED: Final = "the executor's lease has ended"
 # How often a waiting thread checks a lease that continues past its expiry.
 _LEASE_CHECK_S: Final = 0.5
 
@@ -111,6 +113,7 @@ class HandleState:
     """The mutable state behind a `Shard` handle. Only its `ShardRun` changes it."""
 
     __slots__ = (
+        "end_cause",
         "ends_at",
         "epoch",
         "handle",
@@ -134,6 +137,7 @@ class HandleState:
         self.is_granted = False  # true from the beginning of the start until the stop begins
         self.is_started = False  # `on_start` succeeded
         self.ends_at = math.inf  # finite once lease renewals no longer cover this shard
+        self.end_cause = LEASE_ENDED  # what has set `ends_at`
         self.was_prepared = False
         self.meter = LoadMeter(now)
         self.memory: int | None = None
@@ -389,6 +393,13 @@ def lease_ends_at(shard: Shard) -> float:
     state = shard._state  # noqa: SLF001
     is_continued = state.lease.may_act(math.inf)
     return state.ends_at if is_continued else min(state.lease.act_until, state.ends_at)
+
+
+def why_lease_ends(shard: Shard) -> str:
+    """Describe what has limited the time of the shard's stop, for the log."""
+    state = shard._state  # noqa: SLF001
+    is_limited = state.ends_at <= lease_ends_at(shard)
+    return state.end_cause if is_limited else LEASE_ENDED
 
 
 def _validate_load(load: float) -> float:

@@ -524,6 +524,15 @@ async def test_without_the_option_a_fenced_save_may_outlast_the_lease():
     assert logs_by_epoch[min(logs_by_epoch)] == ["saved"]
 
 
+async def test_a_clean_up_that_hangs_without_a_lease_does_not_blame_the_release_timeout(caplog):
+    async def run(_shard, log):
+        async with saving(log, 0), saving([], 1000):
+            await forever()
+
+    await log_of_move(run, within_s=50, is_cut_off=True)
+    assert "the executor's lease has ended" in caplog.text
+
+
 async def test_a_clean_up_that_hangs_ends_before_the_next_owner_starts(caplog):
     async def run(_shard, log):
         async with saving(log, 0), saving([], 1000):
@@ -531,3 +540,4 @@ async def test_a_clean_up_that_hangs_ends_before_the_next_owner_starts(caplog):
 
     assert await log_of_move(run, within_s=50) == ["saved"]
     assert "task_outlasted_lease" in caplog.text
+    assert "raise handoff.release_timeout_s" in caplog.text

@@ -35,7 +35,7 @@ from shard_coordinator.executor.deadlines import (
 )
 from shard_coordinator.executor.runs.members import Member, Role
 from shard_coordinator.executor.runs.survivors import Survivors, is_unfinished, name_of
-from shard_coordinator.shard import Shard, lease_ends_at
+from shard_coordinator.shard import Shard, lease_ends_at, why_lease_ends
 
 M = TypeVar("M", bound=Member)
 
@@ -335,7 +335,8 @@ class Scope(Generic[M]):
             self._all_ended.set()
         cut_at = self._deadlines(cancelled_at=self._cancelled_at).cut_at
         if awaited and now >= cut_at:
-            _log.error("task_outlasted_lease shard=%r", self._shard.key)
+            key, why = self._shard.key, why_lease_ends(self._shard)
+            _log.error("task_outlasted_lease shard=%r: %s", key, why)
             self.error = TimeoutError("the task did not end after its cancellation")
             self._cancelled_at = now
             cut_at = self._deadlines(cancelled_at=now).cut_at

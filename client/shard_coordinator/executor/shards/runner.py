@@ -65,6 +65,7 @@ _log: Final = logging.getLogger("client.keeper")
 # the machine sleeps, but the lease keeps running out.
 _CHECK_INTERVAL_S: Final = 0.5
 _REPORT_DELAY_S: Final = 0.05  # so that one heartbeat reports the stops that begin to wait together
+_RELEASE_TIMED_OUT: Final = "the release timed out; raise handoff.release_timeout_s for slow saves"
 _STILL_IN_USE: Final = "work that could not be cancelled was still running when the shard stopped"
 
 
@@ -248,7 +249,7 @@ class ShardRunner:
         self.observe_lease()
         for key in self.reconciler.withheld(cursor, overdue):
             if (shard := self._shards.get(key)) is not None:
-                shard.limit_lease(self.lease.act_until)
+                shard.limit_lease(self.lease.act_until, _RELEASE_TIMED_OUT)
         self.lease.renew(sent_at, ttl_s, interval_s)
         self.pacer.at_risk_at = self.lease.changes_at(sent_at) or math.inf
         self.observe_lease()
@@ -401,7 +402,7 @@ class ShardRunner:
     def stop_all(self, deadline: float) -> None:
         """Stop every shard, because the process exits at `deadline`."""
         for shard in self._shards.values():
-            shard.limit_lease(deadline)
+            shard.limit_lease(deadline, "the time for the exit is over")
         self._is_exiting = True
         self.feed(Leaving(stops_all=True))
 

@@ -19,7 +19,7 @@ from shard_coordinator.executor.shards.failures import FailureLog
 from shard_coordinator.executor.shards.work import Step, WorkWait, WorkWaits
 from shard_coordinator.lease import Lease
 from shard_coordinator.protocol import HeartbeatAnswer, JobReport
-from shard_coordinator.shard import HandleState, Shard
+from shard_coordinator.shard import LEASE_ENDED, HandleState, Shard
 
 _log: Final = logging.getLogger("client.bodies")
 
@@ -111,9 +111,10 @@ class ShardRun:
             self.state.is_granted = False
             self.handle.activity.notify()
 
-    def limit_lease(self, ends_at: float) -> None:
+    def limit_lease(self, ends_at: float, cause: str = LEASE_ENDED) -> None:
         """Let no renewal extend the shard's time beyond `ends_at`."""
-        self.state.ends_at = min(self.state.ends_at, ends_at)
+        if ends_at < self.state.ends_at:
+            self.state.ends_at, self.state.end_cause = ends_at, cause
         self.handle.activity.notify()
         if self._run is not None:
             self._run.scope.note_change()
