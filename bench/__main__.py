@@ -8,6 +8,7 @@ from typing import Final
 
 COMMANDS: Final = {
     "all": ("bench.suite", "run the benchmarks below, and update bench/README.md"),
+    "compare": ("bench.compare.command", "the core operations, compared with an earlier commit"),
     "load": (
         "bench.load.command",
         "job delay under changing load, compared with locks and a queue",
@@ -19,6 +20,7 @@ COMMANDS: Final = {
     "fleet": ("bench.fleet", "recovery with the default policy, in virtual time"),
     "failover": ("bench.failover", "the outage after the leader or an executor is lost"),
     "handoff": ("bench.handoff", "a planned move, compared with etcd"),
+    "drains": ("bench.drains", "failed starts in a drain with a shared database, in virtual time"),
     "heartbeats": ("bench.heartbeats", "heartbeats per CPU second, compared with etcd and Redis"),
     "writes": ("bench.writes", "replicated writes, compared with etcd"),
     "routers": ("bench.routers", "how fast a change reaches all routers, compared with etcd"),

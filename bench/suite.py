@@ -32,6 +32,7 @@ class Arguments(NamedTuple):
 
 
 ARGUMENTS_BY_BENCHMARK: Final = {
+    "compare": Arguments(full="", quick="--rounds 1 --shards 100"),
     "load": Arguments(full="--series FILE", quick="step --seeds 0 --warm-up 30 --seconds 30"),
     "load-generated": Arguments(
         full="generated --seeds 2000-2099", quick="generated --seeds 3-4 --warm-up 30 --seconds 30"
@@ -58,6 +59,7 @@ ARGUMENTS_BY_BENCHMARK: Final = {
         full="--fleet 1000 --real 100 --rounds 2", quick="--fleet 10 --real 5 --rounds 1"
     ),
     "handoff": Arguments(full="", quick="--rounds 1 --moves 20"),
+    "drains": Arguments(full="", quick="--rounds 1 --tenants 100"),
     "heartbeats": Arguments(full="", quick="--rounds 1 --seconds 1"),
     "writes": Arguments(full="", quick="--rounds 1 --seconds 1"),
     "routers": Arguments(full="", quick="--rounds 1 --routers 200"),

@@ -28,17 +28,24 @@ def releases_since(first: str) -> list[str]:
 
 
 def unpack_release(folder: Path, version: str = "0.1.0") -> Path:
-    """Write the release's source tree into the folder, and return the folder."""
+    """Write the source tree of a release or a git revision into the folder, and return that."""
     archive = subprocess.run(
-        ["/usr/bin/env", "git", "archive", RELEASE_COMMITS[version]],
+        [
+            "/usr/bin/env",
+            "git",
+            "archive",
+            "--end-of-options",
+            RELEASE_COMMITS.get(version, version),
+        ],
         cwd=ROOT,
         capture_output=True,
         check=False,
         timeout=60,
     )
     if archive.returncode:
+        cause = archive.stderr.decode().strip()
         raise ReleaseUnavailableError(
-            f"cannot read release {version}; use a full clone: {archive.stderr.decode().strip()}"
+            f"cannot read {version}; a shallow clone may lack it: {cause}"
         )
     folder.mkdir(exist_ok=True)
     subprocess.run(
@@ -47,13 +54,18 @@ def unpack_release(folder: Path, version: str = "0.1.0") -> Path:
     return folder
 
 
-def python_args_for_release(release: Path, module: str) -> tuple[str, str]:
-    """Python arguments that run a module with the release first on the import path."""
+def import_paths(release: Path) -> list[str]:
+    """The source roots of a release."""
     paths = [str(release)]
     if (release / "client" / "shard_coordinator").exists():  # the kit's folder in newer releases
         paths.append(str(release / "client"))
+    return paths
+
+
+def python_args_for_release(release: Path, module: str) -> tuple[str, str]:
+    """Python arguments that run a module with the release first on the import path."""
     script = (
-        f"import runpy, sys; sys.path[:0] = {paths!r}; "
+        f"import runpy, sys; sys.path[:0] = {import_paths(release)!r}; "
         f"runpy.run_module({module!r}, run_name='__main__', alter_sys=True)"
     )
     return ("-c", script)

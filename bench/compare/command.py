@@ -1,0 +1,135 @@
+"""Compares the working tree with an earlier commit, by default the last release.
+
+It measures a heartbeat, a lookup, a long poll's wake-up, a drain, and the filling of a second
+worker. Each side runs its own nodes and kit on the installed packages, and the two take turns. A
+ratio is the median over those pairs of turns: above 1, the working tree is slower.
+"""
+
+import asyncio
+import tempfile
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+from pathlib import Path
+from statistics import median
+from typing import Final, TypeVar
+
+from bench.cli import (
+    Result,
+    add_rounds_option,
+    create_round_folder,
+    make_parser,
+    positive_int,
+    run_benchmark,
+)
+from bench.compare.moves import has_local_node, time_drain, time_second_worker
+from bench.compare.requests import SHARDS_EACH, Leader, running_leader
+from bench.samples import Samples
+from tests.rig.releases import RELEASE_COMMITS, ROOT, ReleaseUnavailableError, unpack_release
+from tests.rig.results import print_progress
+
+REQUEST_TURNS: Final = 15
+"""For each kind of request in a round. Every round has new nodes, as their speeds differ too."""
+REQUESTS: Final[dict[str, tuple[Callable[[Leader], Awaitable[float]], str]]] = {
+    f"Leader's CPU for a heartbeat with {SHARDS_EACH} loads": (
+        partial(Leader.heartbeat_us, has_report=True),
+        "µs",
+    ),
+    "Leader's CPU for an empty heartbeat": (partial(Leader.heartbeat_us, has_report=False), "µs"),
+    "Leader's CPU for a lookup": (Leader.lookup_us, "µs"),
+    "From a change until a long poll has it": (Leader.wake_up_s, "s"),
+}
+TENANT_COUNTS: Final = (2, 20)
+PARTS: Final = ("requests", "drain", "second-worker")
+
+Side = TypeVar("Side")
+Value = TypeVar("Value")
+
+
+async def take_turns(
+    measure: Callable[[Side], Awaitable[Value]], now: Side, before: Side, number: int
+) -> tuple[Value, Value]:
+    """Measure both sides. Each goes first in every other pair of turns."""
+    if number % 2:
+        earlier = await measure(before)
+        return await measure(now), earlier
+    return await measure(now), await measure(before)
+
+
+class Comparison:
+    """The rounds of each part, and their results."""
+
+    def __init__(self, root: Path, commit: str, tree: Path) -> None:
+        self.samples = Samples()
+        self._commit, self._tree = commit, tree
+        self._new_folder = partial(create_round_folder, root)
+
+    def add(self, row: str, pairs: Sequence[tuple[float, float]], unit: str) -> None:
+        """Record a round. Each pair has the working tree's value, and then the commit's."""
+        ratio = median(now / before for now, before in pairs)
+        self.samples.add(row, "Working tree", median(now for now, _ in pairs), unit)
+        self.samples.add(row, self._commit, median(before for _, before in pairs), unit)
+        self.samples.add(row, "Ratio", ratio)
+        print_progress(f"{row}: {ratio:.2f}")
+
+    async def requests(self) -> None:
+        async with (
+            running_leader(ROOT, self._new_folder()) as now,
+            running_leader(self._tree, self._new_folder()) as before,
+        ):
+            for row, (turn, unit) in REQUESTS.items():
+                pairs = [await take_turns(turn, now, before, n) for n in range(REQUEST_TURNS)]
+                self.add(row, pairs, unit)
+
+    async def drain(self, number: int, shards: int) -> None:
+        async def turn(tree: Path) -> float:
+            return await time_drain(tree, self._new_folder(), shards)
+
+        pair = await take_turns(turn, ROOT, self._tree, number)
+        self.add(f"A drain of {shards:,} shards", [pair], "s")
+
+    async def second_worker(self, number: int) -> None:
+        time_one = partial(time_second_worker, is_local=has_local_node(self._tree))
+
+        async def turn(tree: Path) -> list[float]:  # both sizes at once, since they mostly wait
+            runs = (time_one(tree, self._new_folder(), count) for count in TENANT_COUNTS)
+            return await asyncio.gather(*runs)
+
+        sides = await take_turns(turn, ROOT, self._tree, number)
+        for count, now, before in zip(TENANT_COUNTS, *sides, strict=True):
+            self.add(f"A second worker has half of {count} tenants", [(now, before)], "s")
+
+
+async def measure(comparison: Comparison, parts: Sequence[str], rounds: int, shards: int) -> Result:
+    for number in range(rounds):
+        if "requests" in parts:
+            await comparison.requests()
+        if "drain" in parts:
+            await comparison.drain(number, shards)
+        if "second-worker" in parts:
+            await comparison.second_worker(number)
+    return Result({"compare": comparison.samples.to_table()})
+
+
+def main(argv: Sequence[str]) -> int:
+    parser = make_parser("compare", __doc__)
+    parser.add_argument(
+        "commit",
+        nargs="?",
+        default=[*RELEASE_COMMITS][-1],
+        help="a released version or a git revision (default %(default)s)",
+    )
+    parser.add_argument("--only", choices=PARTS, action="append", help="may be repeated")
+    parser.add_argument(
+        "--shards", type=positive_int, default=1_000, help="to drain (default 1000)"
+    )
+    add_rounds_option(parser)
+    args = parser.parse_args(argv)
+    with tempfile.TemporaryDirectory(prefix="shard-coordinator-source-") as folder:
+        try:
+            tree = unpack_release(Path(folder), args.commit)
+        except ReleaseUnavailableError as error:
+            parser.error(str(error))
+        run = partial(measure, parts=args.only or PARTS, rounds=args.rounds, shards=args.shards)
+        return run_benchmark(
+            lambda root: run(Comparison(root, args.commit, tree)), as_json=args.json
+        )
