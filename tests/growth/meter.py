@@ -17,7 +17,9 @@ from pathlib import Path
 NEXT_ITERATION = selectors.DefaultSelector.select.__code__
 """The event loop calls this once in each iteration."""
 
-NOT_COUNTED = re.compile(r"/(tests|asyncio|aiohttp|yarl|logging|consensus|_pytest)/|<frozen import")
+NOT_COUNTED = re.compile(
+    r"/(tests|asyncio|aiohttp|yarl|logging|consensus|pysyncobj|_pytest)/|selectors|<frozen import"
+)
 """The client and the transport, whose work depends on timing."""
 
 

@@ -17,13 +17,26 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
 FACTOR = 4
 DIMENSIONS = [field.name for field in fields(Sizes)]
-FLEET = ["executors", "hosts", "running_drains", "blocked_drains", "lost_executors"]
-FAULTS = ["failing_starts", "failing_tasks", "lost_executors"]
+FLEET = [
+    "executors",
+    "hosts",
+    "running_drains",
+    "blocked_drains",
+    "lost_executors",
+    "new_executors",
+]
+STOP_BALANCING = [
+    "failing_starts",
+    "failing_tasks",
+    "lost_executors",
+    "new_executors",
+    "reserved_shards",
+]
 
 GROWN_TOGETHER = {
     "everything": DIMENSIONS,
-    # Faults stop balancing. A growing fleet hides what costs the square of an executor's shards.
-    "healthy": [name for name in DIMENSIONS if name not in FAULTS],
+    "healthy": [name for name in DIMENSIONS if name not in STOP_BALANCING],
+    # A growing fleet hides what costs the square of one executor's shards.
     "same-fleet": [name for name in DIMENSIONS if name not in FLEET],
 }
 """Work is compared by function, so no cost hides another, and a row covers all of its pairs."""

@@ -16,7 +16,7 @@ from coordinator.core.model.jobs import JobRecord
 from coordinator.core.model.policy import Policy
 from coordinator.core.model.pools import Pool, WhenEmpty
 from coordinator.core.model.reports import HeldShard, JobFailure, JobReport, TaskFailures
-from coordinator.core.model.types import TargetKind
+from coordinator.core.model.types import CloseCause, TargetKind
 from coordinator.core.tracking.heartbeat import Heartbeat
 from coordinator.core.tracking.intake import record_heartbeat
 from coordinator.leader.loop import LeaderLoop
@@ -60,6 +60,8 @@ class Sizes:
     waiting_shards: int = 0  # of a pool without executors; ordinary new shards without pools
     job_records: int = 1  # each of a shard of its own; one in ten has failed
     lost_executors: int = 0
+    new_executors: int = 0  # of a new version, which join when the drains begin
+    reserved_shards: int = 0  # of two executors that are restarting
 
 
 def names(prefix, count):
@@ -111,7 +113,9 @@ class World:
 
     def _join(self, executors, zone="a", host="", namespace=NS):
         for name in executors:
-            self._apply(cmd.join(name, host=host or host_of(name), zone=zone), namespace)
+            self._apply(
+                cmd.join(name, host=host or host_of(name), zone=zone, version="1"), namespace
+            )
         return executors
 
     def _place(self, keys, executors, namespace=NS):
@@ -136,6 +140,7 @@ class World:
         for prefix, count in (("draining", sizes.running_drains), ("lost", sizes.lost_executors)):
             self._place(names(prefix, 2 * count), self._join(names(prefix, count)))
 
+        self._place(names("reserved", sizes.reserved_shards), self._join(names("restarting", 2)))
         blocked = self._join(names("blocked", sizes.blocked_drains))
         pins = self._place(names("pinned", sizes.pins), fleet) + self._place(blocked, blocked)
         (closed,) = self._join(["cordoned"])
@@ -156,12 +161,17 @@ class World:
                 self._apply(cmd.close_incarnation(*self._join([name])))
 
     def begin_trouble(self):
-        """Start the drains, and declare the shards that cannot run."""
+        """Start the drains and the deploy, and declare the shards that cannot run."""
         sizes = self.sizes
         for name in names("draining", sizes.running_drains) + names(
             "blocked", sizes.blocked_drains
         ):
             self._apply(cmd.drain(host_of(name), TargetKind.HOST))
+        for name in names("new", sizes.new_executors):
+            self._apply(replace(cmd.join(name, zone="a", version="2"), at_ms=self.wall_ms()))
+        for name in names("restarting", 2 if sizes.reserved_shards else 0):
+            self._apply(cmd.announce_leaving(name, back_within_s=60))
+            self._apply(cmd.close_incarnation(name, cause=CloseCause.LEFT, reserve_s=60))
         self._apply(cmd.drain("drained", TargetKind.ZONE))
         new = names("failing", sizes.failing_starts) + names("waiting", sizes.waiting_shards)
         self._apply(cmd.declare_shards("new", *new))

@@ -42,7 +42,7 @@ def no_executors(namespace: str, kind: str, name: str, known: Collection[str]) -
     if name in known:
         return []
     hint = f"check the {kind.upper()} column of `shardctl executor list -o wide`"
-    if match := closest_host(name, known):
+    if known and (match := closest_host(name, known)):
         hint = f"did you mean {match!r}?"
     return [f"namespace {namespace!r} has no executor {describe_location(kind, name)}; {hint}"]
 

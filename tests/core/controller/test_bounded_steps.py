@@ -109,9 +109,13 @@ def test_a_drain_finds_the_few_shards_that_can_move_among_many_that_cannot(seed,
     monkeypatch.setattr("coordinator.core.tracking.move_search.EXAMINED_MAX", 8)
     state = state_with(executors=3, shards=90)
     namespace = namespace_of(state)
-    pinned = random.Random(seed).sample([*namespace.owned("e1"), *namespace.owned("e2")], 52)
-    for key in pinned:
+    rng = random.Random(seed)
+    keys = rng.sample([*namespace.owned("e1"), *namespace.owned("e2")], 60)
+    pinned = rng.sample(keys, 52)
+    for key in keys:  # a change puts a key at the end of its owner's list, so all are changed
         state.apply(cmd.pin(key, namespace.shards[key].executor))
+        if key not in pinned:
+            state.apply(cmd.unpin(key))
     for name in ("e1", "e2"):
         state.apply(cmd.drain(name))
     controller, now = Controller(state, NOW), NOW
