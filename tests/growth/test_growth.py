@@ -53,8 +53,8 @@ LARGE = {
     "failures": ({"failing_starts": 5_000, "failing_tasks": 2_000, "hosts": 50}, "pools"),
 }
 
-BLOCK_MAX = 300_000
-"""Lines in one iteration of the event loop."""
+BLOCK_MAX = 600_000
+"""Lines in one iteration of the event loop. They take about 0.07 s, and the target is 0.1 s."""
 
 
 async def costs_at(sizes, limits):

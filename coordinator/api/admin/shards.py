@@ -41,7 +41,7 @@ from coordinator.core.tracking.soft_state import SoftState
 routes: Final = RouteTable()
 NO_SHARD: Final = ("shard_not_found",)
 PAGE_DEFAULT: Final = 100
-# Shards per page. Building a full page blocks the event loop for a few milliseconds.
+# Shards per page. Building a full page blocks the event loop for about 30 ms.
 PAGE_MAX: Final = 1000
 # Shards searched per loop iteration. A million at once take 0.6 s, which causes an election.
 SCAN_SHARDS: Final = 5_000
@@ -72,6 +72,7 @@ async def list_shards(ctx: RequestContext[None]) -> web.Response:
         keys, total, next_position = await _page_by_load(ctx, int(position or "0"), limit)
     else:
         keys, total, next_position = await _page_by_key(ctx, position, limit)
+    await asyncio.sleep(0)  # the last slice of the scan was as long as the page will be
     namespace, soft = ctx.namespace, soft_state_if_leader(ctx)
     page = _matching(ctx, map(namespace.shards.get, keys))  # they may have changed since the scan
     response = ShardsResponse(

@@ -7,6 +7,7 @@ from coordinator.core.controller.fleet import Fleet
 from coordinator.core.queries.conditions.model import Observation, Severity
 from coordinator.core.queries.conditions.table import CONDITIONS
 from coordinator.core.queries.pools import pool_statuses
+from coordinator.core.queries.shard_health import blamed_keys
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.soft_state import SoftState
 
@@ -45,7 +46,7 @@ def list_holds(
 ) -> list[NamespaceHold]:
     """The current holds, at most one per kind and reason."""
     pools = pool_statuses(namespace, soft, fleet) if namespace.has_limits else []
-    seen = Observation(namespace, soft, fleet, pools, now, at_ms)
+    seen = Observation(namespace, soft, fleet, pools, blamed_keys(namespace, soft), now, at_ms)
     return [
         NamespaceHold(
             kind=condition.kind,

@@ -11,7 +11,6 @@ from coordinator.core.model.shard import Cause
 from coordinator.core.queries.conditions.model import Finding, Observation, Severity
 from coordinator.core.queries.shard_health import (
     EXAMINED_MAX,
-    blamed_keys,
 )
 from coordinator.core.queries.traffic import list_names
 from coordinator.core.state.room import describe_wait
@@ -82,7 +81,7 @@ def _waiting_keys(seen: Observation) -> Collection[str]:
 
 def _unstartable_keys(seen: Observation) -> list[str]:
     """Shards whose starts fail through no fault of their own, even if a retry has an owner now."""
-    namespace, blamed = seen.namespace, blamed_keys(seen.namespace, seen.soft)
+    namespace, blamed = seen.namespace, seen.blamed
     return [
         key
         for key, known in seen.soft.failures.items()

@@ -20,7 +20,7 @@ from coordinator.core.queries.failures import (
     LARGE_SHARE,
     describe_errors,
 )
-from coordinator.core.queries.shard_health import EXAMINED_MAX, blamed_keys, failing_keys
+from coordinator.core.queries.shard_health import EXAMINED_MAX, failing_keys
 from coordinator.core.queries.traffic import describe_unreachable, list_names, unreachable_hosts
 from coordinator.core.tracking.failures.tasks import FailureSeries
 from coordinator.core.tracking.soft_state import SoftState
@@ -40,7 +40,7 @@ def failing_shards(seen: Observation) -> Iterator[Finding]:
     namespace, soft = seen.namespace, seen.soft
     # A suspect's attempt on another executor may take minutes to fail.
     suspects = (key for key, known in soft.failures.items() if known.standing is Standing.SUSPECT)
-    broken = blamed_keys(namespace, soft)
+    broken = seen.blamed
     keys = filterfalse(broken.__contains__, chain(failing_keys(namespace, soft), suspects))
     distinct = dict.fromkeys(islice(keys, 2 * EXAMINED_MAX))  # a key comes at most twice
     examined = list(islice(filter(None, map(namespace.shards.get, distinct)), EXAMINED_MAX))
@@ -95,7 +95,7 @@ def _keeps_restarting(series: FailureSeries) -> bool:
 
 def broken_shards(seen: Observation) -> Iterator[Finding]:
     """Shards that fail on any executor while others work. The leader parks and retries them."""
-    keys = blamed_keys(seen.namespace, seen.soft)
+    keys = seen.blamed
     if not keys:
         return
     message = f"{len(keys)} shard(s) fail on any executor, and are retried."

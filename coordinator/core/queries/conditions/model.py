@@ -1,6 +1,6 @@
 """A row of the table of conditions, and what its detector reads and yields."""
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import Literal, NamedTuple
@@ -33,6 +33,8 @@ class Observation:
     fleet: Fleet
     pools: list[PoolStatus]
     """Empty without pools and ceilings."""
+    blamed: Collection[str]
+    """The keys of the shards that fail everywhere while others work."""
     now: float
     at_ms: int
 
