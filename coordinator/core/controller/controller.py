@@ -214,9 +214,7 @@ class Controller:
             or plan_deadlines(namespace, soft, now, at_ms)
             or plan_action_expiry(namespace, at_ms, has_other_work)
             or plan_poison(namespace, soft, now, at_ms)
-            or plan_assignments(namespace, soft, now, at_ms)
-            or plan_last_resort(namespace, soft, now, at_ms)
-            or plan_required_moves(namespace, soft, now, at_ms)
+            or _plan_owners(namespace, soft, now, at_ms)
             or plan_declined_moves(namespace, soft, now, at_ms)
             or plan_job_moves(namespace, soft, now, at_ms)
             or plan_limit_moves(namespace, soft, now, at_ms)
@@ -333,3 +331,17 @@ class Controller:
         del self._followed[name]
         self._turns.remove(name)
         self._changes_wait_until.pop(name, None)
+
+
+def _plan_owners(
+    namespace: NamespaceState, soft: SoftState, now: float, at_ms: int
+) -> list[Command]:
+    """Assign shards, or else start required moves.
+
+    The moves go first if only retries wait. Among thousands of failing shards, one is due in every
+    step, so a drain would stand still for as long as they fail.
+    """
+    tasks = [plan_assignments, plan_last_resort]
+    has_only_retries = namespace.unassigned_count <= len(namespace.strikes.failed)
+    tasks.insert(0 if has_only_retries else len(tasks), plan_required_moves)
+    return next(filter(None, (task(namespace, soft, now, at_ms) for task in tasks)), [])

@@ -13,6 +13,7 @@ from coordinator.core import commands
 from coordinator.core.controller.controller import IDLE_S, Controller
 from coordinator.core.model.policy import Policy
 from coordinator.core.model.shard import Cause
+from coordinator.core.model.types import NamespaceKind
 from coordinator.core.tracking.intake import record_heartbeat
 from tests.core import command_builders as cmd
 from tests.core.builders import apply_ok, namespace_of, state_with
@@ -173,3 +174,21 @@ def test_no_shard_is_retried_before_its_failure_is_recorded(monkeypatch):
 
     assert len(soft.failures) == 40
     assert namespace.owned("e2").keys() == dict(first).keys()
+
+
+@pytest.mark.parametrize(
+    ("new_keys", "order"),
+    [
+        ([], [commands.StartHandoffs, commands.AssignShards]),
+        (["new"], [commands.AssignShards, commands.StartHandoffs]),
+    ],
+)
+def test_a_drain_goes_before_retries_but_after_other_shards_without_an_owner(new_keys, order):
+    state = state_with(executors=3, shards=3, kind=NamespaceKind.OPEN)
+    apply_ok(state, cmd.acknowledge("e2", failed=namespace_of(state).owned("e2").items()))
+    apply_ok(state, cmd.declare_shards("0", *new_keys))
+    apply_ok(state, cmd.drain("e1"))
+
+    steps = settle(Controller(state, NOW), state, NOW)
+
+    assert [type(command) for step in steps for command in step.commands] == order
