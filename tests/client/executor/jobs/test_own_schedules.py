@@ -191,9 +191,10 @@ async def test_an_owed_run_outlasts_edits_with_a_deploy_after_each(site, state, 
     site.fails = lambda worker, _: worker == "w"
     worker = await table.start(site, "w", "cron")
     await site.cluster.run_jobs(120)
+    await table.edit(site, a=values[0])
     for value in values:
-        await table.edit(site, a=value)
         await worker.leave()
+        table["a"] = value  # only the record tells the next owner what is owed
         worker = await table.start(site, f"{worker.name}x", "cron")
     assert site.done["a"] == [START + timedelta(minutes=2)]
 
