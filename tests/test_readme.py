@@ -1,4 +1,4 @@
-"""Runs the examples of the README, the guides that it leads to and docs/curl-tour.md on real nodes.
+"""Runs the examples of the README, the guides that it leads to and the curl tour on real nodes.
 
 The tour walks through the HTTP API with curl: two executors join, a shard moves from e1 to e2, and
 the host of e2 is drained.
@@ -28,14 +28,16 @@ from tests.wheel.readme import check_example
 
 ROOT = Path(__file__).parent.parent
 README = (ROOT / "README.md").read_text()
-TOUR = "\n".join(
-    re.findall(r"```bash\n(.*?)```", (ROOT / "docs/curl-tour.md").read_text(), re.DOTALL)
-)
 
 
-def section_to_try(page):
+def section_to_try(page, heading="Try it"):
     text = (ROOT / page).read_text()
-    return re.search(r"^## Try it.*?(?=^## |\Z)", text, re.DOTALL | re.MULTILINE)[0]
+    return re.search(rf"^## {heading}.*?(?=^## |\Z)", text, re.DOTALL | re.MULTILINE)[0]
+
+
+TOUR = "\n".join(
+    re.findall(r"(?s)```bash\n(.*?)```", section_to_try("docs/protocol.md", "Follow a handoff"))
+)
 
 
 @pytest.mark.long
@@ -158,14 +160,15 @@ def test_the_web_example_keeps_a_board_in_one_worker_and_saves_it():
 async def test_the_task_and_command_examples_run_word_for_word_and_ctrl_c_frees_the_ports(tmp_path):
     """The folder has no pyproject.toml, so `make cluster` fails if it tries to install anything."""
     on_free_ports = write_node_configs(tmp_path)
-    write_examples("docs/tasks.md", tmp_path)
+    write_examples("docs/tutorial.md", tmp_path)
     shutil.copy(ROOT / "Makefile", tmp_path)
     script = "configs/cluster.sh"
     (tmp_path / script).write_text(on_free_ports((ROOT / script).read_text()))
     (tmp_path / ".venv/bin").mkdir(parents=True)
     for program in ("python", "shard-coordinator", "shardctl"):
         (tmp_path / ".venv/bin" / program).symlink_to(Path(sys.executable).with_name(program))
-    section = on_free_ports(section_to_try("docs/tasks.md") + section_to_try("docs/commands.md"))
+    tasks = section_to_try("docs/tutorial.md", "Balance by CPU use")
+    section = on_free_ports(tasks + section_to_try("docs/commands.md"))
     start_nodes = re.search(r"```bash\n(.*?)```", section, re.DOTALL)[1]
     nodes = await asyncio.create_subprocess_exec(
         *start_nodes.split(),

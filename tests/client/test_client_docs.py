@@ -33,8 +33,7 @@ from tests.client.callback_log import noop
 
 DOCS = Path(__file__).parents[2] / "docs"
 GUIDES = ("client.md", "tasks.md", "serving.md", "load.md", "testing.md", "adoption.md")
-# tests/test_readme.py runs the section "Try it", which ends its page.
-PAGE = "".join((DOCS / name).read_text().partition("## Try it")[0] for name in GUIDES)
+PAGE = "".join((DOCS / name).read_text() for name in GUIDES)
 PYTHON_BLOCKS = dict(re.findall(r"```python (\S+)\n(.*?)```", PAGE, re.DOTALL))
 SHELL_BLOCKS = dict(re.findall(r"```bash (\S+)\n(.*?)```", PAGE, re.DOTALL))
 

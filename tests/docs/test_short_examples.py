@@ -86,7 +86,7 @@ async def test_the_first_commands_of_the_runbook_show_the_cluster_and_its_events
 
 @pytest.mark.skipif(not shutil.which("node"), reason="needs Node.js (the node command)")
 async def test_the_protocol_example_runs_the_javascript_executor_and_router(shell):
-    create, start, route, stop = commands("protocol.md")
+    create, start, route, stop = commands("protocol.md")[:4]
     await shell.run(f"{create}\ncd {ROOT}\n{start}")
     await shell.run(route)
     await wait_for_output(shell, '{"key":"3","status":200')
@@ -96,7 +96,7 @@ async def test_the_protocol_example_runs_the_javascript_executor_and_router(shel
 async def test_the_routing_guide_starts_a_server_that_names_itself(shell, tmp_path):
     source = "from tests.asgi.routed_app import create_app\napp = create_app()\n"
     (tmp_path / "app.py").write_text(source)
-    export, start = commands("routing.md")
+    export, start = commands("web-deployment.md")[-2:]
     port = free_port()
     await shell.run(f"shardctl namespace create rooms\n{export}")
     await shell.run(f"{start} --host 127.0.0.1 --port {port} &")  # the last values count

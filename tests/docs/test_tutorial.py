@@ -29,6 +29,7 @@ async def test_the_tutorial_prints_what_it_shows(tmp_path):
     )
     endpoint = on_free_ports("127.0.0.1:7070")
     page = on_free_ports((ROOT / "docs/tutorial.md").read_text())
+    page = page[: page.index("## Balance by CPU use")]  # tests/test_readme.py runs the rest
     page = page.replace(" dev &", f" dev --port {endpoint.partition(':')[2]} &")
     variables = {"SHARDCTL_ENDPOINTS": endpoint, "XDG_STATE_HOME": str(tmp_path)}
     async with open_shell(folder, **variables) as shell:

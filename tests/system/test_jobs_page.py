@@ -1,4 +1,4 @@
-"""Runs the programs of docs/jobs.md, the Django one with a default PostgreSQL."""
+"""Runs the programs of docs/jobs.md, and the Django job of docs/frameworks.md with PostgreSQL."""
 
 import asyncio
 import re
@@ -72,7 +72,7 @@ async def test_django_serves_a_thousand_tenants(
 ):
     monkeypatch.chdir(tmp_path)
     (commands := tmp_path / "shop/management/commands").mkdir(parents=True)
-    write_examples("docs/jobs.md", commands)
+    write_examples("docs/frameworks.md", commands)
     if is_async:
         program = commands / "run_jobs.py"
         program.write_text(re.sub(r"def sync\(shard\):\n.*", ASYNC_JOB, program.read_text()))

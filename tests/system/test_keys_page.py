@@ -1,4 +1,4 @@
-"""Runs the commands and programs of docs/keys.md, with real databases and servers."""
+"""Runs the commands of docs/keys.md and the tasks of docs/frameworks.md, with real servers."""
 
 import contextlib
 import os
@@ -115,7 +115,7 @@ async def test_a_listing_prints_rows_or_fails(request, program):
 
 @pytest.fixture
 async def operator(tmp_path, processes, monkeypatch):
-    write_examples("docs/keys.md", tmp_path)
+    write_examples("docs/frameworks.md", tmp_path)
     async with (
         NodeProcesses(tmp_path, processes, size=1) as nodes,
         Operator(nodes.urls, timeout_s=PATIENCE_S) as operator,

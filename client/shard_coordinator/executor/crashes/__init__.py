@@ -1,1 +1,1 @@
-"""Proves that a process has exited, so that no shard waits for its lease. See docs/crashes.md."""
+"""Proves that a process has exited, so no shard waits for its lease. See docs/failures.md."""
