@@ -90,6 +90,7 @@ nav:
       - docs/upgrade.md
       - docs/runbook.md
   - Operate a fleet:
+      - docs/draining.md
       - docs/operations.md
       - docs/balancing.md
       - docs/failures.md

@@ -1,4 +1,4 @@
-"""Runs the curl script of docs/operations.md, which drains a host in all namespaces."""
+"""Runs the curl script of docs/draining.md, which drains a host in all namespaces."""
 
 import asyncio
 import contextlib
@@ -13,7 +13,7 @@ from tests.client.callback_log import CallbackLog
 from tests.system.doc_scripts import documented_script
 from tests.waiting import until
 
-SCRIPT = documented_script("operations.md", "Drain a host with curl", containing="curl")
+SCRIPT = documented_script("draining.md", "Drain a host with curl", containing="curl")
 POLICY = {
     "lease_ttl_s": 60.0,
     "heartbeat_interval_s": 0.2,

@@ -1,4 +1,7 @@
-"""Every relative link in every Markdown page leads to an existing file and heading."""
+"""Every relative link in every Markdown page leads to an existing file and heading.
+
+So does each address that the product names, or that a release prints.
+"""
 
 import re
 from collections import Counter
@@ -7,7 +10,15 @@ from urllib.parse import unquote, urlsplit
 
 import pytest
 
-from tests.docs.pages import PAGES, markdown_nodes, relative_to_root
+from tests.docs.pages import (
+    PAGES,
+    PRODUCT_FOLDERS,
+    ROOT,
+    SOURCES,
+    find_files,
+    markdown_nodes,
+    relative_to_root,
+)
 
 
 @cache
@@ -37,6 +48,37 @@ def broken_links(page):
 @pytest.mark.parametrize("page", PAGES, ids=relative_to_root)
 def test_links_resolve(page):
     assert list(broken_links(page)) == []
+
+
+def broken_addresses(text):
+    """Return the addresses like docs/runbook.md#heading that lead nowhere."""
+    addresses = set(re.findall(r"\b(docs/[\w/-]+\.md)(?:#([\w-]+))?", text))
+    assert addresses
+    return sorted(
+        (path, anchor)
+        for path, anchor in addresses
+        if not (ROOT / path).exists() or (anchor and anchor not in anchors(ROOT / path))
+    )
+
+
+def test_addresses_in_the_product_resolve():
+    files = SOURCES + find_files(PRODUCT_FOLDERS, {".cfg", ".conf", ".env"})
+    assert broken_addresses("\n".join(path.read_text() for path in files)) == []
+
+
+def test_addresses_that_releases_print_resolve():
+    assert broken_addresses((ROOT / "tests/docs/released-addresses.txt").read_text()) == []
+
+
+def test_the_address_of_every_alert_is_recorded():
+    alerts = (ROOT / "configs/prometheus/alerts.yml").read_text()
+    recorded = (ROOT / "tests/docs/released-addresses.txt").read_text().splitlines()
+    assert set(re.findall(r"docs/runbook\.md#\w+", alerts)) <= set(recorded)
+
+
+def test_missing_addresses_are_reported():
+    text = "docs/gone.md, docs/upgrade.md#gone and docs/upgrade.md#upgrade"
+    assert broken_addresses(text) == [("docs/gone.md", ""), ("docs/upgrade.md", "gone")]
 
 
 def test_missing_files_and_anchors_are_reported(tmp_path):

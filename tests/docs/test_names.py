@@ -9,7 +9,7 @@ import pytest
 
 from tests.docs.pages import PAGES, SOURCES, markdown_nodes, relative_to_root
 
-TOPICS = {"runbook", "deployment", "operating", "operations", "security", "protocol"}
+TOPICS = {"runbook", "deployment", "draining", "operations", "security", "protocol"}
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""The `console` transcripts in docs/operations.md show what `shardctl` really prints.
+"""The transcripts in docs/operations.md and docs/draining.md show what `shardctl` really prints.
 
 The test builds the fleet that the page describes, runs each command, and compares the output after
 masking times and ids. `make rewrite` sets REWRITE, which replaces outdated output in the page.
@@ -23,7 +23,7 @@ from tests.client.callback_log import CallbackLog
 from tests.docs.pages import ROOT
 from tests.waiting import until
 
-PAGE = ROOT / "docs" / "operations.md"
+PAGES = [ROOT / "docs" / name for name in ("operations.md", "draining.md")]
 BLOCK = re.compile(r"```console\n(.*?)```", re.DOTALL)
 HOSTS = 8
 LOADS = (0.3, 0.25, 0.1)
@@ -151,11 +151,10 @@ async def has_expected_loads(operator: Operator) -> bool:
 
 @pytest.mark.asyncio(loop_scope="session")
 async def test_the_transcripts_are_what_the_commands_print(cluster, operator):
-    text = PAGE.read_text()
-    updated_page = text
+    (planning, *inspections), actions = (BLOCK.findall(page.read_text()) for page in PAGES)
     outdated: list[str] = []
     async with example_fleet(cluster, operator):
-        for block in BLOCK.findall(text):
+        for block in (planning, *actions, *inspections):
             transcript = ""
             for line, expected in parse_transcript(block):
                 common = ("--endpoints", cluster.endpoints[0])
@@ -166,15 +165,15 @@ async def test_the_transcripts_are_what_the_commands_print(cluster, operator):
                 transcript += example
                 if not is_current:
                     outdated.append(example)
-            updated_page = updated_page.replace(block, transcript)
-    if os.environ.get("REWRITE"):
-        PAGE.write_text(updated_page)
-        return
-    assert not outdated, "\n".join(outdated)
+            if os.environ.get("REWRITE"):
+                for page in PAGES:
+                    page.write_text(page.read_text().replace(block, transcript))
+    assert os.environ.get("REWRITE") or not outdated, "\n".join(outdated)
 
 
 def test_each_task_takes_two_commands_at_most():
-    sections = re.split(r"^## ", PAGE.read_text(), flags=re.MULTILINE)[1:]
+    text = "".join(page.read_text() for page in PAGES)
+    sections = re.split(r"^## ", text, flags=re.MULTILINE)[1:]
     command_counts = {}
     for section in sections:
         title = section.splitlines()[0]
