@@ -75,6 +75,9 @@ ARGUMENTS_BY_BENCHMARK: Final = {
     "stored": Arguments(full="", quick="--rounds 1 --new-keys 300 --many-keys 1000"),
 }
 
+PRINTED_ONLY: Final = {"fanout", "jobs-list", "stored", "web-documents", "web-rooms"}
+"""The runs that have no table on the page, because no claim or advice rests on them."""
+
 
 def select_runs(names: Sequence[str]) -> list[str]:
     """Return the runs that have one of these names, or belong to a benchmark that has."""
@@ -108,6 +111,8 @@ def run_and_update_page(name: str, *, is_quick: bool, paths: Mapping[str, Path |
     print_result(result, as_json=False)
     if process.returncode != 0:
         return False
+    if name in PRINTED_ONLY:
+        return True
     # A quick run does not write the page, but still checks that each table has a section there.
     page = insert_tables(PAGE_PATH.read_text(encoding="utf-8"), result, command)
     if not is_quick:

@@ -109,7 +109,6 @@ nav:
       - docs/reference/local.md
       - docs/reference/cluster.md
       - docs/reference/operations.md
-      - docs/benchmarks.md
       - bench/README.md
       - CHANGELOG.md
   - Python reference:

@@ -61,7 +61,17 @@ def test_each_web_table_has_its_own_run_and_section():
     runs = select_runs(["web"])
     assert select_runs(["web-rooms"]) == ["web-rooms"]
     assert "web-rooms" in runs
-    assert [run for run in runs if BEGIN_MARKER.format(run) not in PAGE_PATH.read_text()] == []
+    missing = {run for run in runs if BEGIN_MARKER.format(run) not in PAGE_PATH.read_text()}
+    assert missing == suite.PRINTED_ONLY.intersection(runs)
+
+
+@pytest.mark.parametrize("status", [0, 1])
+def test_a_run_without_a_section_prints_its_table(monkeypatch, capsys, status):
+    result = Result({"fanout": Table(head=["Routers"], lines=[])})
+    process = SimpleNamespace(returncode=status, stdout=msgspec.json.encode(result))
+    monkeypatch.setattr(suite.subprocess, "run", lambda *_, **__: process)
+    assert main(["all", "fanout"]) == status
+    assert "| Routers |" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize("name", COMMANDS)
