@@ -179,6 +179,7 @@ async def test_a_task_is_cancelled_once_at_the_limit(event, limit_s, has_block, 
         await cluster.advance(5)
         assert (log, interruptions(cluster)) == (["saved"], 1)
     assert caplog.text.count("work_interrupted_by_shard_stop") == 1
+    assert "return soon after" in caplog.text
     assert not [one for one in caplog.records if one.levelname == "ERROR"]
 
 
@@ -222,7 +223,7 @@ async def test_balancing_does_not_ask_beside_a_long_block_or_a_job(other):
 
 @pytest.mark.parametrize("kind", [KIND, OWNER])
 @pytest.mark.parametrize("how", ["ignores_it", "awaits_handler", "returns", "swallows"])
-async def test_a_lost_lease_ends_a_handler_outside_of_a_task_group(how, kind):
+async def test_a_lost_lease_ends_a_handler_outside_of_a_task_group(how, kind, caplog):
     async def run(shard, log):
         handler = spawn(work(shard, log, 1000))
         handler.add_done_callback(lambda _: log.append(handler.cancelled() or handler.exception()))
@@ -237,6 +238,7 @@ async def test_a_lost_lease_ends_a_handler_outside_of_a_task_group(how, kind):
             log.append("ended")
 
     assert len(await log_of_move(run, kind, is_cut_off=True, within_s=20)) == 2
+    assert "return soon after" not in caplog.text.partition("incarnation_closed")[0]
 
 
 async def test_a_task_that_wakes_up_after_its_lease_is_asked_and_gets_no_block(caplog):
@@ -254,6 +256,7 @@ async def test_a_task_that_wakes_up_after_its_lease_is_asked_and_gets_no_block(c
         await cluster.advance(60)
     assert log == [True]
     assert "work_interrupted_by_shard_stop" in caplog.text
+    assert "hint=the executor's lease has ended" in caplog.text
 
 
 @pytest.mark.parametrize("kind", [KIND, OWNER])

@@ -22,7 +22,7 @@ from shard_coordinator.executor.runs.members import Member, Role
 from shard_coordinator.executor.runs.scope import Ending
 from shard_coordinator.executor.runs.survivors import Survivors, name_of
 from shard_coordinator.executor.runs.task_scope import TaskScope
-from shard_coordinator.shard import Shard
+from shard_coordinator.shard import Shard, why_lease_ends
 
 _log: Final = logging.getLogger("client.bodies")
 
@@ -198,7 +198,9 @@ class SelfStoppingScope(TaskScope[Member]):
         if not self._is_interruption_reported:
             self.was_told = self._is_interruption_reported = True
             template = "work_interrupted_by_shard_stop what=%r shard=%r hint=%s"
-            _log.warning(template, _AwaitedReturn.what, self._shard.key, _ADVICE)
+            is_lease_ending = self._clock() >= self._deadlines().save_at
+            hint = why_lease_ends(self._shard) if is_lease_ending else _ADVICE
+            _log.warning(template, _AwaitedReturn.what, self._shard.key, hint)
             if not any(isinstance(use, Block) and use.is_counted for use in self.activity.work()):
                 self._count_interruption()
 
