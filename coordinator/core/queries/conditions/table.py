@@ -309,7 +309,7 @@ CONDITIONS: Final = (
         Alert("ExecutorBackedOff", "ticket", for_minutes=10),
         {
             "failed_starts": "Fix the error in the executor's log. A successful probe ends the"
-            " hold. Restart the executor to get that probe sooner.",
+            " hold. If none is under way, a restart of the executor brings it forward.",
             "crashes": "Fix the crash in the executor's log. A successful probe ends the hold.",
         },
     ),
