@@ -81,7 +81,8 @@ class FailedShard:
         if self.standing is Standing.UNDECIDED and is_first_executor_at_fault:
             return False
         if self.starts is not None:
-            return self.works_since == inf
+            was_outage = self.failed_everywhere and self.standing is Standing.UNDECIDED
+            return self.works_since == inf and not was_outage
         # A task that may work between its failures stays on the last executor that it is tried on.
         return self.futile_runs > 0 or not self.failed_everywhere
 

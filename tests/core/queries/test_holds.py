@@ -18,6 +18,7 @@ it has three executors and 12 shards, each with a load of 1.
 
 import re
 import shlex
+from dataclasses import replace
 
 import pytest
 
@@ -26,6 +27,7 @@ from coordinator.core.controller import messages
 from coordinator.core.controller.balancing.quiet import is_even_enough
 from coordinator.core.health.retries import MEMORY_S
 from coordinator.core.model.policy import BalanceBy, BalancerMode, LeaseLoss, Policy
+from coordinator.core.planner.model import BlockedExecutor, BlockedReason
 from coordinator.core.queries.conditions.assignment import REFUSED_JOIN_S
 from coordinator.core.queries.holds import remedy
 from coordinator.core.tracking.capacity import is_saturated
@@ -34,6 +36,7 @@ from coordinator.core.tracking.urgency import CHANGE_WINDOW_S
 from shard_coordinator.fencing.tokens import Token, fenced_out
 from tests.client.cli_run import commands_by_name
 from tests.core import command_builders as cmd
+from tests.core.builders import balancer_policy
 from tests.core.controller_world import World, fast_balancing_policy
 from tests.core.queries.world_queries import current_holds, explain_shard, rebalance_obstacle
 from tests.core.simulated_executor import UNDECLARED_CAPACITY
@@ -151,6 +154,15 @@ def test_unevenness_that_no_move_improves_matters_only_on_a_nearly_full_executor
     assert not any(hold.needs_attention for hold in holds.values())
     is_even = is_even_enough(world.namespace, soft, world.fleet_totals(), soft.stats.plan)
     assert is_even == ("blocked/capacity" not in holds)
+
+
+@pytest.mark.parametrize("cooldown_s", [None, 86_400.0])
+def test_only_a_cooldown_that_the_user_has_set_makes_a_fleet_too_uneven(cooldown_s):
+    world = running_world(capacity=20.0, policy=balancer_policy(cooldown_s=cooldown_s))
+    soft = world.soft_state
+    plan = replace(soft.stats.plan, blocked=BlockedExecutor("e1", BlockedReason.COOLDOWN))
+    fleet = replace(world.fleet_totals(), loads={"e1": 10.0, "e2": 1.0, "e3": 1.0})
+    assert is_even_enough(world.namespace, soft, fleet, plan) == (cooldown_s is None)
 
 
 def test_stale_loads_need_attention_after_a_minute():

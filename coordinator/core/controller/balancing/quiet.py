@@ -6,7 +6,7 @@ from typing import Final
 from coordinator.core.controller.balancing.planner_input import PlannerInput
 from coordinator.core.controller.fleet import Fleet, counts_shards
 from coordinator.core.model.policy import BalancerPolicy
-from coordinator.core.planner import Plan, WaterMarks
+from coordinator.core.planner import BlockedReason, Plan, WaterMarks
 from coordinator.core.planner.relief import TARGET_MAX
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.capacity import has_known_capacities, is_saturated
@@ -118,8 +118,11 @@ def is_even_enough(namespace: NamespaceState, soft: SoftState, fleet: Fleet, pla
     """Whether the fleet is quiet, or no move would improve it and no executor is nearly full.
 
     The plan's bound cannot tell: it would split one of three equal shards between two executors.
+    Nobody needs to act on the default cooldown, which soon ends.
     """
-    could_improve = plan.has_work or plan.held_back or plan.blocked
+    is_cooling = plan.blocked is not None and plan.blocked.reason is BlockedReason.COOLDOWN
+    ends_soon = is_cooling and namespace.info.policy.balancer.cooldown_s is None
+    could_improve = plan.has_work or plan.held_back or (plan.blocked and not ends_soon)
     if could_improve or has_nearly_full(namespace, soft, fleet):
         return is_quiet(namespace, soft, fleet)
     return True
