@@ -21,7 +21,7 @@ MERMAID: Final = Path(sys.prefix, "package/dist/mermaid.tiny.js")
 """`make docs` puts it there if npm is installed. Without it, diagrams are shown as text."""
 MERMAID_URI: Final = "assets/mermaid.js"
 IMAGES: Final = {".png", ".svg", ".gif", ".jpg"}
-LINK: Final = re.compile(r"\]\(([\w./-]+)[#)]")
+LINK: Final = re.compile(r"\]\(([\w./-]+)[#) ]")
 FENCE_LABEL: Final = re.compile(r"^( *```\w+) .+$", re.MULTILINE)
 """Tests find an example by the word after its language."""
 TABLE_ROW: Final = re.compile(r"^\|.+", re.MULTILINE)
