@@ -11,6 +11,7 @@ from shard_coordinator._support.frameworks.flask_sessions import free_last_conne
 from shard_coordinator._support.green_threads import running_loop
 from shard_coordinator._support.store_reports import StoreReports
 from shard_coordinator._support.thread_gate import thread_gate
+from shard_coordinator._support.user_code.run_context import job_attempt
 from shard_coordinator._support.wrong_with import in_use_manager
 from shard_coordinator.activity import STATE_USE, Activity, Block, ShardTaskScope
 from shard_coordinator.errors import LeaseLost, Misdirected
@@ -259,6 +260,8 @@ class Shard:
         with block:
             # A pause does not apply, because a request that was admitted may begin a block.
             is_open = not activity.is_stopping if scope is None else scope.admits(block)
+            if not is_open and what == STATE_USE and (attempt := job_attempt.get()) is not None:
+                is_open = activity.is_open(attempt())  # the stop waits for this run anyway
             if block.is_in_thread and is_open and scope is not None:
                 thread_gate.wait(lambda: not self._is_owned())  # admitted, so a move waits for it
             if (is_open and self._is_owned()) or block.is_held:

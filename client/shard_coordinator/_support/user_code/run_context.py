@@ -34,8 +34,10 @@ class RunContext(Protocol):
 current_run: Final = contextvars.ContextVar[RunContext | None]("shard_run", default=None)
 on_pool_call: Final = contextvars.ContextVar[OnPoolCall | None]("on_pool_call", default=None)
 """Gets each call of a scheduled job in a pool of any kind, and the future that the job awaits."""
-is_in_job: Final = contextvars.ContextVar("is_in_job", default=False)
-"""Whether the running code belongs to a scheduled job, and so not to its shard's task."""
+job_attempt: Final = contextvars.ContextVar[Callable[[], object] | None](
+    "job_attempt", default=None
+)
+"""In the code of a scheduled job, a weak reference to its attempt."""
 calling_task: Final = contextvars.ContextVar[Callable[[], asyncio.Task[Any] | None]](
     "calling_task", default=lambda: None
 )

@@ -6,6 +6,7 @@ import contextvars
 import inspect
 import logging
 import math
+import weakref
 from collections.abc import Callable, Coroutine
 from datetime import datetime, tzinfo
 from functools import partial
@@ -26,7 +27,7 @@ from shard_coordinator._support.frameworks.flask_sessions import (
 from shard_coordinator._support.thread_gate import thread_gate
 from shard_coordinator._support.user_code.callbacks import CallbackThread
 from shard_coordinator._support.user_code.pacing import Pacer
-from shard_coordinator._support.user_code.run_context import is_in_job
+from shard_coordinator._support.user_code.run_context import job_attempt
 from shard_coordinator.activity import Use
 from shard_coordinator.errors import LeaseLost, Misdirected
 from shard_coordinator.executor.jobs.definitions import Job
@@ -137,7 +138,7 @@ class Attempt(Use):
         self._cancel()
 
     async def _run(self) -> None:
-        is_in_job.set(True)
+        job_attempt.set(weakref.ref(self))
         await self._pacer.enter()
         timer = None
         if self.job.timeout_s is not None:

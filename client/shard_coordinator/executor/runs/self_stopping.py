@@ -15,7 +15,7 @@ import threading
 from collections.abc import Callable
 from typing import Final
 
-from shard_coordinator._support.user_code.run_context import is_in_job
+from shard_coordinator._support.user_code.run_context import job_attempt
 from shard_coordinator.activity import Block, ShardTaskScope, Use, current_task
 from shard_coordinator.executor.deadlines import NEVER, SOON_S
 from shard_coordinator.executor.runs.members import Member, Role
@@ -65,7 +65,7 @@ class SelfStoppingScope(TaskScope[Member]):
 
     def of_caller(self) -> ShardTaskScope | None:
         """Also claim code without the run's context, such as a shared connection's callbacks."""
-        if is_in_job.get():
+        if job_attempt.get() is not None:
             return None
         return super().of_caller() or (self if self.ending < Ending.RETURNED else None)
 
