@@ -79,11 +79,12 @@ class Dispatcher:
         now_ms = self._records.now_ms()
         while (job := self._queue.next_beside(self._running, now_ms)) and job.ready_ms <= now_ms:
             run = self._tenants[job.record.key].run
-            if self._may_begin(job, run):
+            until_ms = self._results.last_retry_waits_until(job, now_ms)
+            if until_ms is None and self._may_begin(job, run):
                 self._queue.discard(job)
                 self._begin(job, run.handle, now_ms)
             else:
-                job.postpone(now_ms + _POSTPONE_MS)
+                job.postpone(until_ms or now_ms + _POSTPONE_MS)
                 self._queue.put(job)
         self._alarm.set(math.inf if job is None else (job.ready_ms - now_ms) / 1000)
 

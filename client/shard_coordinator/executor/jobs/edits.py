@@ -19,13 +19,17 @@ class Edit(NamedTuple):
     last_ms: int
 
 
+_ByJob = dict[str, Edit | None]
+"""None for a job that was edited, but has no schedule to read."""
+
+
 class RestartEdits:
     """The edits of each job of a shard, between its stop and its next start on this executor."""
 
     def __init__(self) -> None:
-        self._by_key: Final[dict[str, tuple[int, dict[str, Edit]]]] = {}  # with the shard's epoch
+        self._by_key: Final[dict[str, tuple[int, _ByJob]]] = {}  # with the shard's epoch
 
-    def keep(self, key: str, epoch: int, edits: dict[str, Edit]) -> None:
+    def keep(self, key: str, epoch: int, edits: _ByJob) -> None:
         """Store the edits of a shard that stops, by job."""
         if edits:
             self._by_key[key] = (epoch, edits)
@@ -33,9 +37,10 @@ class RestartEdits:
     def extend(self, key: str, now_ms: int) -> None:
         """Add a version that has arrived during the restart."""
         epoch, edits = self._by_key.get(key, (0, {}))
-        self.keep(key, epoch, {job: Edit(edit.first_ms, now_ms) for job, edit in edits.items()})
+        extended = {job: edit and Edit(edit.first_ms, now_ms) for job, edit in edits.items()}
+        self.keep(key, epoch, extended)
 
-    def take(self, key: str, epoch: int) -> dict[str, Edit]:
+    def take(self, key: str, epoch: int) -> _ByJob:
         """Return the edits, unless another owner may have run the jobs meanwhile."""
         kept_epoch, edits = self._by_key.pop(key, (epoch, {}))
         return edits if kept_epoch == epoch else {}

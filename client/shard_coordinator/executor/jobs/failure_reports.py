@@ -81,6 +81,10 @@ class FailureReports:
         seen.last_ms, seen.duration_ms = began_ms, duration_ms
         seen.has_failed_on_schedule |= job.lookup is None and not job.is_extra_run
 
+    def worked_ms(self, job: ShardJob) -> int:
+        """Return when this job last succeeded for any shard, or 0."""
+        return self._worked_ms.get(job.definition.name, 0)
+
     def record_success(self, job: ShardJob) -> None:
         """Take note of a run that has just succeeded."""
         self._failing.pop(job, None)

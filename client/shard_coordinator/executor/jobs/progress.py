@@ -44,6 +44,7 @@ class ShardJob:
         "failed",
         "has_new_version",
         "has_succeeded",
+        "is_edited",
         "is_extra_run",
         "lookup",
         "ready_ms",
@@ -70,6 +71,7 @@ class ShardJob:
         self.requested_ms: int | None = None  # of the first request that waits for a run
         self.is_extra_run = False  # the latest run was requested outside the schedule
         self.edit = edit  # until the schedule has been read for good
+        self.is_edited = False  # the key got a new version since the last run began
         self.has_new_version = False  # between `note_version` and `follow_version`
         self._awaits_restart = False  # after which the schedule is read once more
         is_new = record is None or _is_unplanned(record, now_ms)
@@ -100,6 +102,7 @@ class ShardJob:
     def note_version(self, now_ms: int, *, restarts: bool) -> None:
         """Take note of a new version of the key, also during an attempt."""
         self.has_new_version, self._awaits_restart = True, restarts
+        self.is_edited = True
         if self.edit is not None:
             self.edit = Edit(self.edit.first_ms, now_ms)
         elif self.lookup is not None:
@@ -209,6 +212,22 @@ class ShardJob:
     def _is_due_time(self, at_ms: int) -> bool:
         return self.after(at_ms - 1) == at_ms
 
+    def last_retry_waits_until(self, worked_ms: int, now_ms: int) -> int | None:
+        """Return the end of the wait, if the next attempt would use up the retries too early.
+
+        A move brings a retry forward. During an outage, that would spend the last one, whose long
+        wait is meant to outlast it. So the last comes early only after a request or an edit, or if
+        the job has succeeded on this executor since the run was due, most recently at `worked_ms`.
+        """
+        record, retries = self.record, self.definition.retries
+        if not retries or self.schedule is None or self.requested_ms or self.is_edited:
+            return None
+        if record_errors.failed_attempts(record) < retries or worked_ms >= record.next_ms:
+            return None
+        wait_ms = with_jitter(limited_wait_ms(retries, retries, self.schedule.period_ms), 1.0)
+        until_ms = min(record.error_ms + wait_ms, self.after(record.next_ms))
+        return until_ms if record.error_ms - CLOCK_SKEW_MS <= now_ms < until_ms else None
+
     def postpone(self, until_ms: int) -> None:
         """Let the next attempt wait, because its shard cannot begin one now."""
         self.ready_ms = until_ms
@@ -247,6 +266,7 @@ class ShardJob:
             return self.record.next_ms
         # A restart that is still to come must not plan this run again.
         self.requested_ms = self.edit = None
+        self.is_edited = False
         if requested_ms is None or self.record.next_ms <= now_ms:
             return self._replace_missed(now_ms)
         if (abandoned_ms := self.abandoned_due_ms) is not None:

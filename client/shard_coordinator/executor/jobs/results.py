@@ -55,6 +55,10 @@ class Results:
         if job.lookup is not None and job.has_record and may_be_behind:
             self._records.write(job.record)
 
+    def last_retry_waits_until(self, job: ShardJob, now_ms: int) -> int | None:
+        """Ask the job, given the results of the other shards."""
+        return job.last_retry_waits_until(self._failures.worked_ms(job), now_ms)
+
     def record_begin(self, job: ShardJob, attempt: Attempt) -> None:
         """Follow an attempt that begins."""
         self._requests.record_begin(job, attempt)

@@ -133,6 +133,7 @@ class Scheduler:
         tenant, edits = self._tenants[shard.key], self._edits.take(shard.key, shard.epoch)
         for name, definition in self.jobs.items():
             job = ShardJob(definition, shard.key, records.get(name), started_ms, edits.get(name))
+            job.is_edited = name in edits
             tenant.jobs.append(job)
             self._dispatcher.add(job)
             self._results.record_plan(job, records.get(name))
@@ -157,7 +158,7 @@ class Scheduler:
             await asyncio.wait(tasks)
         self._follow_cluster()
         self._forget(shard.key)
-        edits = {job.definition.name: job.edit for job in tenant.jobs if job.edit is not None}
+        edits = {job.definition.name: job.edit for job in tenant.jobs if job.is_edited}
         self._edits.keep(shard.key, shard.epoch, edits)
         for job in tenant.jobs:
             if job.is_frequent:

@@ -259,10 +259,17 @@ async def test_an_edit_applies_while_its_restart_waits(site, then, before, after
     assert site.done["a"] == runs * [START + timedelta(minutes=2)]
 
 
-async def test_a_new_version_brings_the_retry_of_a_constant_schedule_forward(site):
+@pytest.mark.parametrize("has_task", [False, True])
+async def test_a_new_version_brings_the_retry_of_a_constant_schedule_forward(site, has_task):
+    async def task(_shard):
+        await asyncio.Event().wait()
+
     table = Table(a="revoked")
     site.fails = lambda *_: table["a"] == "revoked"
-    await site.start("w", schedule={"every": 300 * DAY, "retries": 1}, keys=table.versions)
+    worker = site.worker("w", {"every": 300 * DAY, "retries": 1}, keys=table.versions)
+    if has_task:
+        worker.task(task)
+    await site.enter(worker)
     await site.cluster.advance(10)
     await table.edit(site, a="valid")
     assert site.begun["a"] == 2 * site.done["a"] != []

@@ -6,6 +6,7 @@ from collections import Counter
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
+from shard_coordinator import Stored
 from tests.client.executor.jobs.site import DAY, HOUR
 
 DAILY = {"cron": "1 8 * * *"}  # it is 8:00
@@ -54,8 +55,13 @@ async def test_retries_are_limited_for_each_due_time_across_owners(site, retries
 
 
 @pytest.mark.parametrize("retries", [1, 3])
-async def test_limited_retries_outlast_an_outage_of_three_minutes(site, retries):
-    await start_failing(site, DAILY | {"retries": retries})
+@pytest.mark.parametrize("deploys", [0, 3])
+async def test_limited_retries_outlast_an_outage_of_three_minutes(site, retries, deploys):
+    schedule = DAILY | {"retries": retries}
+    worker = await start_failing(site, schedule)
+    for _ in range(deploys):
+        worker = await deploy(site, worker, schedule)
+        await site.cluster.advance(3)
     await site.cluster.run_jobs(180)
     site.fails = lambda *_: False
     await site.cluster.run_jobs(180)
@@ -82,6 +88,30 @@ async def test_a_run_that_an_exit_cuts_short_is_repeated_even_without_retries(si
     await deploy(site, worker, schedule)
     await site.cluster.until(lambda: site.done)
     assert site.begun["0"] == 2 * site.done["0"]
+
+
+@pytest.mark.parametrize(("steps", "step_s", "saved"), [(5, 3, 5), (30, 0.5, 30), (99, 3, 6)])
+async def test_a_run_can_use_stored_state_for_as_long_as_an_exit_waits(site, steps, step_s, saved):
+    worker, rows, began = site.worker("a", DAILY), {}, asyncio.Event()
+    counts = Stored(lambda *_: 0, lambda _, key, value: rows.update({key: value}))
+
+    @worker.shard
+    async def run(shard):
+        async with counts.open(shard):
+            yield
+
+    @worker.job(every=DAY)
+    async def count(shard):
+        began.set()
+        for _ in range(steps):
+            async with counts.use(shard) as stored:
+                await asyncio.sleep(step_s)
+                stored.value += 1
+
+    async with worker:
+        await site.declare(1)
+        await began.wait()
+    assert rows == {"0": saved}
 
 
 @pytest.mark.parametrize("retries", [0, 3])
