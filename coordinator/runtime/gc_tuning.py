@@ -27,6 +27,10 @@ PER_SHARD: Final = 1
 """Long-lived objects per shard: its record. Its load is an array element, not an object."""
 PER_EXECUTOR: Final = 16
 """An estimate for an executor's record, lease, timers and last report."""
+PER_NAMESPACE: Final = 4_000
+"""A namespace's tables and trackers, and the points of its charts once they are full."""
+PER_EVENT: Final = 2
+"""An event and its text."""
 PER_CONNECTION: Final = 64
 """Tracked objects per connection with a waiting request. Measured: about 50."""
 THRESHOLDS: Final = (7_000, 0, 0)
@@ -56,8 +60,8 @@ class GcTuner:
         self._count_live = count_live
         self._foreign_count = 0
         """Foreign objects frozen since the last memory check."""
-        self._baseline_blocks = sys.getallocatedblocks()
-        """Allocated blocks after the last scan of all objects."""
+        self._startup_blocks = self._baseline_blocks = sys.getallocatedblocks()
+        """The baseline is the number of allocated blocks after the last scan of all objects."""
         self._baseline_live = 0
         self._is_unfrozen = False
         """Whether the next full collection scans all objects."""
@@ -98,7 +102,9 @@ class GcTuner:
 
         Counting the frozen objects instead would take 0.2 s at a million shards.
         """
-        expected_growth = BLOCKS_PER_OBJECT * max(0, self._count_live() - self._baseline_live)
-        return (
-            sys.getallocatedblocks() > self._baseline_blocks + expected_growth + FOREIGN_OBJECTS_MAX
+        live = self._count_live()
+        expected = max(
+            self._baseline_blocks + BLOCKS_PER_OBJECT * max(0, live - self._baseline_live),
+            self._startup_blocks + BLOCKS_PER_OBJECT * live,  # charts fill long after a scan
         )
+        return sys.getallocatedblocks() > expected + FOREIGN_OBJECTS_MAX

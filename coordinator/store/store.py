@@ -31,7 +31,14 @@ from coordinator.core.commands import (
 )
 from coordinator.core.state.prepared import SLICE_SHARDS
 from coordinator.core.state_machine import ClusterState
-from coordinator.runtime.gc_tuning import PER_CONNECTION, PER_EXECUTOR, PER_SHARD, GcTuner
+from coordinator.runtime.gc_tuning import (
+    PER_CONNECTION,
+    PER_EVENT,
+    PER_EXECUTOR,
+    PER_NAMESPACE,
+    PER_SHARD,
+    GcTuner,
+)
 from coordinator.runtime.heap import trim_heap
 from coordinator.store import added_fields
 from coordinator.store.codec import (
@@ -126,9 +133,13 @@ class StateMachine:
 
     def _count_long_lived(self) -> int:
         """Estimate the long-lived objects in use."""
-        shards = sum(len(namespace.shards) for namespace in self.state.namespaces.values())
-        executors = sum(len(namespace.executors) for namespace in self.state.namespaces.values())
-        return PER_SHARD * shards + PER_EXECUTOR * executors + PER_CONNECTION * self.connections()
+        return PER_CONNECTION * self.connections() + sum(
+            PER_NAMESPACE
+            + PER_SHARD * len(namespace.shards)
+            + PER_EXECUTOR * len(namespace.executors)
+            + PER_EVENT * len(namespace.events)
+            for namespace in self.state.namespaces.values()
+        )
 
     def parts(self) -> Iterator[bytes]:
         """Encode a snapshot of the current state. Equal log indexes give equal bytes."""

@@ -20,9 +20,14 @@ from unittest.mock import Mock, patch
 
 import pytest
 
+from coordinator.core.commands import Bootstrap
+from coordinator.core.controller.controller import Controller
+from coordinator.core.model.balance_series import PAST_MAX, RECENT_MAX, BalancePoint
 from coordinator.core.model.shard import Marks, Shard
 from coordinator.core.model.types import Placement
 from coordinator.runtime.gc_tuning import FOREIGN_OBJECTS_MAX, GcTuner
+from coordinator.store.store import StateMachine
+from tests.core import command_builders as cmd
 
 pytestmark = pytest.mark.long
 
@@ -114,6 +119,25 @@ def test_frozen_garbage_is_collected_when_memory_exceeds_the_estimate(live_estim
     gc.collect()  # triggers the memory check
     gc.collect()  # collects whatever the check unfroze
     assert (cycle_ref() is None) == is_collected
+
+
+@in_new_process
+def test_many_namespaces_with_full_charts_cause_no_scan_of_all_objects():
+    machine = StateMachine()
+    machine.gc_tuner.install()
+    state, points = machine.state, []
+    state.apply(Bootstrap(cluster_id="cluster", epoch_base=0))
+    controller = Controller(state, now=0.0)
+    with patch.object(gc, "unfreeze") as unfreeze:
+        for name in map("n{}".format, range(200)):
+            state.apply(cmd.create_namespace(name=name))
+            controller.soft_state(state.namespaces[name], now=0.0)
+            times = range(PAST_MAX + 2 * RECENT_MAX)
+            points += [BalancePoint(n, n / 2, n / 3, n / 4, n / 5, 1, n / 6) for n in times]
+        for _ in range(20):  # like the objects of requests, these are frozen and then freed
+            _in_use = [[] for _ in range(FOREIGN_OBJECTS_MAX // 10)]
+            gc.collect()
+    unfreeze.assert_not_called()
 
 
 @in_new_process
