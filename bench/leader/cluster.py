@@ -12,6 +12,7 @@ from typing import Final
 import aiohttp
 
 from tests.rig.nodes import Nodes
+from tests.rig.results import print_progress
 from tests.rig.simulated_executors import SimulatedExecutor, SimulatedGroup
 
 SMALL_SHARDS: Final = 10
@@ -55,9 +56,11 @@ class Reader:
     async def repeat(self, urls: Iterator[str], interval_s: float) -> None:
         """Begin one request in each interval, but none before the last has ended."""
         while (began_at := time.monotonic()) < self.ends_at:
-            status = 0
+            status, url = 0, next(urls)
             with contextlib.suppress(aiohttp.ClientError, TimeoutError):
-                status, _ = await self.nodes.request("GET", next(urls), timeout_s=READ_TIMEOUT_S)
-            self.failed += status != 200
+                status, _ = await self.nodes.request("GET", url, timeout_s=READ_TIMEOUT_S)
+            if status != 200:
+                self.failed += 1
+                print_progress(f"GET {url} failed: {status or 'no response'}")
             self.durations_s.append(time.monotonic() - began_at)
             await asyncio.sleep(min(began_at + interval_s, self.ends_at) - time.monotonic())

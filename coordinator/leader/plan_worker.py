@@ -25,6 +25,14 @@ WORK_MAX: Final = 1_000_000
 """Limit on shards times scenarios per calculation: about 10 s on a busy node."""
 
 
+BUSY_PAUSE_S: Final = 0.01
+BUSY_SLICES: Final = 4
+"""After a pause of this length, a request does several slices at once. With one slice in each long
+iteration of a busy leader's loop, a read of 100,000 shards would time out."""
+
+_NAMESPACE_WORK: Final = 100
+_RECORD_WORK: Final = 25
+
 SWITCH_INTERVAL_S: Final = 0.0002
 """Thread switch interval during a calculation, instead of Python's 5 ms. The loop waits for the GIL
 after every socket poll. With 100,000 shards on a machine overloaded five times, this cut p99 loop
@@ -122,15 +130,27 @@ def _run_with_fast_switching(work: Callable[[], T]) -> T:
         sys.setswitchinterval(previous_s)
 
 
+def work_to_read(namespace: NamespaceState) -> int:
+    """Estimate the work of one summary of a namespace, for `run_cooperatively`.
+
+    Small namespaces must share a slice. On a busy leader, each pause takes tens of milliseconds, so
+    a request that paused after every namespace would time out.
+    """
+    records = len(namespace.executors) + len(namespace.drains) + len(namespace.cordons)
+    return _NAMESPACE_WORK + _RECORD_WORK * records + len(namespace.shards)
+
+
 async def run_cooperatively(steps: Incremental[T]) -> T:
     """Run an incremental computation, yielding to the event loop between slices."""
-    done = 0
+    loop, done, limit = asyncio.get_running_loop(), 0, SLICE_WORK
     while True:
         try:
             done += next(steps)
         except StopIteration as end:
             result: T = end.value
             return result
-        if done >= SLICE_WORK:
-            done = 0
+        if done >= limit:
+            done, paused_at = 0, loop.time()
             await asyncio.sleep(0)
+            is_busy = loop.time() - paused_at >= BUSY_PAUSE_S
+            limit = BUSY_SLICES * SLICE_WORK if is_busy else SLICE_WORK

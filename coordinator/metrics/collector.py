@@ -1,7 +1,7 @@
 """Collects a node's metrics from its live state on each scrape.
 
 A large scrape must not block the event loop long enough to cause an election. Collection yields
-between the parts of a namespace and between batches of executors, and a thread encodes large
+between the parts of a large namespace and between batches of executors, and a thread encodes large
 responses.
 """
 
@@ -13,7 +13,9 @@ from prometheus_client import ProcessCollector
 from prometheus_client.exposition import choose_encoder
 from prometheus_client.metrics_core import Metric
 
+from coordinator.core.planner import Incremental
 from coordinator.core.tracking.connection_budget import ConnectionBudget
+from coordinator.leader.plan_worker import run_cooperatively, work_to_read
 from coordinator.leader.service import LeaderService
 from coordinator.metrics.definitions import MetricFamilies
 from coordinator.metrics.namespaces import (
@@ -73,7 +75,7 @@ class NodeMetrics:
             families = MetricFamilies()
             self._add_consensus(families)
             self._add_service(families)
-            await self._add_namespaces(families)
+            await run_cooperatively(self._add_namespaces(families))
             collected = _StaticRegistry([*families.collect(), *self._process.collect()])
             if families.sample_count <= INLINE_SAMPLES_MAX:
                 return encoder(collected), content_type
@@ -128,33 +130,35 @@ class NodeMetrics:
         families.add_histogram("leader_step_seconds", stats.steps)
         families.add_histogram("loop_lag_seconds", stats.loop_lag)
 
-    async def _add_namespaces(self, families: MetricFamilies) -> None:
+    def _add_namespaces(self, families: MetricFamilies) -> Incremental[None]:
         names = listed_namespaces(self._store.state.namespaces)
         families.add("namespaces", len(self._store.state.namespaces))
         families.add("namespaces_unlisted", len(self._store.state.namespaces) - len(names))
         limit = EXECUTORS_MAX
         for name in names:
-            limit -= await self._add_namespace(families, name, limit)
-            await asyncio.sleep(0)
+            limit -= yield from self._add_namespace(families, name, limit)
 
-    async def _add_namespace(self, families: MetricFamilies, name: str, limit: int) -> int:
+    def _add_namespace(self, families: MetricFamilies, name: str, limit: int) -> Incremental[int]:
         """Add a namespace if it still exists. Return the number of executors listed."""
         namespace = self._store.state.namespaces.get(name)
         if namespace is None:
             return 0
         add_replicated_state(families, name, namespace, self._clock.wall_ms())
         view = self._leader.view(name) if self._leader.is_leading else None
+        work = work_to_read(namespace)
         if view is None:
+            yield work
             return 0
         now = self._clock.monotonic()
         leader_view = add_soft_state(families, name, *view, now)
-        await asyncio.sleep(0)
+        yield work
         add_holds(families, leader_view, self._clock.monotonic(), self._clock.wall_ms())
-        await asyncio.sleep(0)
+        yield work
         add_health(families, leader_view, self._clock.wall_ms())
         listed = listed_executors(namespace, limit)
         families.add("executors_unlisted", len(namespace.executors) - len(listed), name)
         for first in range(0, len(listed), EXECUTORS_PER_BATCH):
-            await asyncio.sleep(0)
+            yield work
             add_executors(families, leader_view, listed[first : first + EXECUTORS_PER_BATCH])
+        yield work
         return len(listed)

@@ -1,6 +1,5 @@
 """Routes that show, pause, resume and trigger balancing."""
 
-import asyncio
 from typing import Any, Final
 
 from aiohttp import web
@@ -32,12 +31,14 @@ from coordinator.api.schemas.balance import (
 from coordinator.core.commands import PauseBalancer, ResumeBalancer
 from coordinator.core.controller import messages
 from coordinator.core.model.policy import BalancerMode
+from coordinator.core.planner import Incremental
 from coordinator.core.queries.conditions.balancing import why_no_rebalance
 from coordinator.core.queries.holds import remedy
 from coordinator.core.queries.status import BalanceStatus
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.capacity import has_known_capacity
 from coordinator.core.tracking.soft_state import SoftState
+from coordinator.leader.plan_worker import run_cooperatively, work_to_read
 
 routes: Final = RouteTable()
 
@@ -101,12 +102,16 @@ async def rebalance(ctx: RequestContext[None]) -> web.Response:
 )
 async def list_all_holds(ctx: RequestContext[None]) -> web.Response:
     """List what delays failover or balancing in each namespace."""
+    return ctx.respond(HoldsResponse(holds=await run_cooperatively(_all_holds(ctx))))
+
+
+def _all_holds(ctx: RequestContext[None]) -> Incremental[list[HoldView]]:
     holds: list[HoldView] = []
     for name in sorted(ctx.app.store.state.namespaces):
         if ctx.caller.namespaces.admits(name) and (view := ctx.app.leader.view(name)):
             holds += hold_views(*view, ctx.app)
-            await asyncio.sleep(0)  # Serve heartbeats between namespaces.
-    return ctx.respond(HoldsResponse(holds=holds))
+            yield work_to_read(view[0])
+    return holds
 
 
 async def _respond(ctx: RequestContext[Any]) -> web.Response:

@@ -80,7 +80,7 @@ async def list_events(ctx: RequestContext[None]) -> web.Response:
     if cursor is None:
         if ctx.wait_s:
             raise invalid("wait", "requires the `after` parameter")
-        newest = list(filter(matches, ctx.namespace.events))[-limit:]
+        newest = [*islice(filter(matches, reversed(ctx.namespace.events)), limit)][::-1]
         return _respond_page(ctx, ctx.namespace, newest, limit, missed=False)
     namespace = await _catch_up(ctx, cursor)
     same_cluster = cursor.cluster_id == ctx.app.cluster_id

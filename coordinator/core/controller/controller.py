@@ -5,7 +5,7 @@ commands and reports their outcomes before the next step, so no step builds on a
 """
 
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from math import inf
 
@@ -80,6 +80,11 @@ EXECUTOR_WORK = 10
 itself, so a large namespace ends the step. Small ones share a step, and thus the wait for a commit.
 """
 
+CREATED_MAX = 100
+"""Soft states that are created at once. A new leader that created 1,000 could cause the next
+election, so the others wait for their first use. No lease is renewed without a soft state, so for
+their namespaces the term only begins later."""
+
 
 @dataclass(frozen=True, slots=True)
 class Step:
@@ -112,11 +117,14 @@ class Controller:
         self._changes_wait_until: dict[str, float] = {}
         self._position = -1
         """The position of `ClusterState.changed` at the last step."""
+        self._previous_term_s = inf if timers is None else timers.previous_term_s
+        self._inherited = {
+            (name, namespace.info.created_revision): replace(timers.of(state, namespace))
+            for name, namespace in state.namespaces.items()
+            if timers is not None
+        }
+        """The timers as of the election, until a soft state takes them over."""
         self._sync_namespaces(state, now)
-        if timers is not None:
-            for name, namespace in state.namespaces.items():
-                soft = self._soft_states[name]
-                resume_timers(namespace, soft, timers.of(state, namespace), timers.previous_term_s)
 
     def soft_state(self, namespace: NamespaceState, now: float) -> SoftState:
         """Return a namespace's soft state, creating it on first use."""
@@ -128,6 +136,8 @@ class Controller:
         if soft is None:
             soft = SoftState(namespace, now)
             soft.balancer.configured_limits = self._configured_limits.get(name, frozenset())
+            if timers := self._inherited.pop((name, namespace.info.created_revision), None):
+                resume_timers(namespace, soft, timers, self._previous_term_s)
             self._soft_states[name] = soft
             self._followed[name] = namespace.info
         return soft
@@ -139,7 +149,8 @@ class Controller:
         next_turns: dict[str, float] = {}
         work = 0
         while work < STEP_WORK and (name := self._turns.take_due(now)) is not None:
-            namespace = state.namespaces[name]
+            if (namespace := state.namespaces.get(name)) is None:
+                continue  # deleted before its first turn
             planned, next_turns[name] = self._take_turn(namespace, now, at_ms)
             commands += planned
             work += TURN_WORK + EXECUTOR_WORK * len(namespace.executors) + len(namespace.shards)
@@ -162,7 +173,7 @@ class Controller:
         self, namespace: NamespaceState, now: float, at_ms: int
     ) -> tuple[list[Command], float]:
         """Return a namespace's next commands, and the time of its next turn."""
-        soft = self._soft_states[namespace.info.name]
+        soft = self.soft_state(namespace, now)
         soft.stats.record_vacant(vacant_count(namespace), now)
         soft.stats.record_unplaced(namespace, now)
         if soft.checkpoint.reading is not None:
@@ -316,7 +327,10 @@ class Controller:
             changed = sorted(state.namespaces)
             for name in self._followed.keys() - state.namespaces.keys():
                 self._forget(name)
-        for name in changed:
+        for number, name in enumerate(changed):
+            if number >= CREATED_MAX and name not in self._soft_states:
+                self._turns.add(name, now)
+                continue
             namespace = state.namespaces[name]
             soft = self.soft_state(namespace, now)
             if soft.idle_revision != namespace.revision:

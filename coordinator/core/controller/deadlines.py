@@ -17,7 +17,7 @@ from coordinator.core.controller.cut_offs import gives_up_busy_shards
 from coordinator.core.controller.failed_jobs import is_about_to_fail
 from coordinator.core.controller.mass_failure import is_withheld
 from coordinator.core.controller.withdrawals import should_withdraw
-from coordinator.core.model.actions import Target, targets_of
+from coordinator.core.model.actions import Target
 from coordinator.core.model.events import EVENTS_PER_KIND_MAX
 from coordinator.core.model.shard import Cause, ShardState
 from coordinator.core.model.types import Claim, Executor
@@ -178,15 +178,12 @@ def _finished(namespace: NamespaceState, has_work: Callable[[Executor], bool]) -
     unfinished = [
         target for target, action in namespace.drains.items() if action.finished_ms is None
     ]
-    if not unfinished:
-        return []
-    busy = {
-        target
-        for record in namespace.executors.values()
-        if namespace.owned(record.id) or namespace.incoming(record.id) or has_work(record)
-        for target in targets_of(record)
-    }
-    return [target for target in unfinished if target not in busy][:FINISHED_MAX]
+
+    def is_busy(record: Executor) -> bool:
+        return bool(namespace.owned(record.id) or namespace.incoming(record.id)) or has_work(record)
+
+    finished = (target for target in unfinished if not any(map(is_busy, namespace.covered(target))))
+    return [*islice(finished, FINISHED_MAX)]
 
 
 def _is_any_over(namespace: NamespaceState, at_ms: int) -> bool:

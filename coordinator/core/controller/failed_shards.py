@@ -57,12 +57,12 @@ def record_failures(namespace: NamespaceState, soft: SoftState, now: float) -> b
         for key, epoch in namespace.strikes.failed.items()
         if (recorded := failed.get(key)) is None or recorded.last_epoch != epoch
     )
-    new = namespace.shards.get_all(islice(keys, SLICE_SHARDS))
+    new = [*islice(keys, SLICE_SHARDS)]
     if not new:
         return True
     available, room = open_names(namespace, soft, now), current_room(namespace)
     eligible = Eligible(room, available, soft.key_lists.bans())
-    for shard in new:
+    for shard in namespace.shards.get_all(new):
         executor = shard.previous or ""
         choices = eligible.for_shard(shard.key)
         if shard.pin is not None and eligible.allows(shard.key, shard.pin):

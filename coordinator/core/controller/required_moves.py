@@ -186,9 +186,10 @@ def _plan_within_limit(
     # A leaving executor cannot wait for the slow starts of a drain.
     leaving_room = limit - active_handoffs(namespace, soft, *REQUIRED_CAUSES)
     has_leaving = any(map(_is_leaving, sources.values()))
-    if (leaving_room if has_leaving else room) <= 0:
+    moves = leaving_room if has_leaving else room
+    if moves <= 0:
         return []
-    pending = [*_shards_to_move(namespace, soft, sources, now)]
+    pending = [*_shards_to_move(namespace, soft, sources, moves, now)]
     if room < leaving_room and (leaving := [move for move in pending if move[1] is Cause.LEAVING]):
         pending, room = leaving, leaving_room
     commands: list[Command] = []
@@ -368,7 +369,7 @@ def _in_stop_order(namespace: NamespaceState, soft: SoftState, record: Executor)
 
 
 def _shards_to_move(
-    namespace: NamespaceState, soft: SoftState, sources: dict[str, Executor], now: float
+    namespace: NamespaceState, soft: SoftState, sources: dict[str, Executor], moves: int, now: float
 ) -> Iterator[tuple[Shard, Cause]]:
     """Yield a bounded number of the owned shards that must move, with the cause."""
     keys = {
@@ -378,7 +379,7 @@ def _shards_to_move(
         and not record.evicted
         and not is_withheld(namespace, soft, record, now)
     }
-    windows = soft.limits.move_search.windows({**keys, _PINS: namespace.misplaced})
+    windows = soft.limits.move_search.windows({**keys, _PINS: namespace.misplaced}, moves)
     for name in keys:
         is_leaving = _is_leaving(sources[name])
         ignores_pins = is_leaving or name in soft.cut_off

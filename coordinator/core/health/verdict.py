@@ -101,7 +101,8 @@ def judge(
         else:
             peers.setdefault(pools[name], []).append(evidence[name])
     suspects = {name for name in failing if pools[name] in peers}
-    working = {pool: _WorkingPeers(peers[pool]) for pool in {pools[name] for name in suspects}}
+    suspect_pools = sorted({pools[name] for name in suspects})
+    working = {pool: _WorkingPeers(peers[pool]) for pool in suspect_pools}
     blamed = set()
     for name in suspects:
         strongest = working[pools[name]].strongest_against(evidence[name])

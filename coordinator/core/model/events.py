@@ -188,6 +188,11 @@ class EventRing:
         """Iterate over the events, oldest first."""
         return merge(self._rare, self._routine, key=attrgetter("id"))
 
+    def __reversed__(self) -> Iterator[Event]:
+        """Iterate over the events, newest first."""
+        queues = reversed(self._rare), reversed(self._routine)
+        return merge(*queues, key=attrgetter("id"), reverse=True)
+
     @property
     def rare(self) -> Iterable[Event]:
         """The events that are not routine, oldest first."""

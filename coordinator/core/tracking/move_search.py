@@ -14,6 +14,10 @@ from typing import Final
 EXAMINED_MAX: Final = 2_000
 """Shards in all windows together, beyond one for each source. They take about 8 ms."""
 
+EXAMINED_MIN: Final = 200
+EXAMINED_PER_MOVE: Final = 32
+"""Most steps of a long drain only replace a few finished moves, and so need a smaller choice."""
+
 ADVANCE_INTERVAL_S: Final = 0.2
 """The time between steps that only search on, which limits the cost of a blocked drain."""
 
@@ -28,10 +32,11 @@ class MoveSearch:
         self._ends: dict[str, int] = {}
         """Only for the sources that are larger than their window."""
 
-    def windows(self, sources: Mapping[str, Collection[str]]) -> dict[str, list[str]]:
+    def windows(self, sources: Mapping[str, Collection[str]], moves: int) -> dict[str, list[str]]:
         """Return each source's keys to examine. Large sources share what small ones leave."""
         starts, self._starts, self._ends = self._starts, {}, {}
-        budget, windows = EXAMINED_MAX + len(sources), dict[str, list[str]]()
+        examined = min(EXAMINED_MAX, max(EXAMINED_MIN, EXAMINED_PER_MOVE * moves))
+        budget, windows = examined + len(sources), dict[str, list[str]]()
         for name, keys in sorted(sources.items(), key=lambda item: len(item[1])):
             size, start = min(len(keys), budget // (len(sources) - len(windows))), 0
             if size < len(keys):

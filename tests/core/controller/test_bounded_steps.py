@@ -67,6 +67,17 @@ def test_only_a_namespace_that_has_changed_was_woken_or_is_due_gets_a_turn():
     assert max(len(step.namespaces) for step in steps) < 20
 
 
+def test_a_new_leader_takes_over_further_namespaces_at_their_first_use(monkeypatch):
+    monkeypatch.setattr("coordinator.core.controller.controller.CREATED_MAX", 0)
+    _, state = cluster_at_rest(others=2)
+    controller = Controller(state, NOW)
+    state.apply(commands.DeleteNamespace(namespace="n1", force=True))
+
+    soft = controller.soft_state(state.namespaces["n0"], NOW + 3)
+    assert soft.leases.next_deadline(after=NOW) >= NOW + 3 + Policy().lease_ttl_s
+    assert planned_in(settle(controller, state, NOW + 3)) == {NS, "n0"}
+
+
 def test_a_namespace_that_always_has_commands_starves_no_other(monkeypatch):
     controller, state = cluster_at_rest(others=5)
     monkeypatch.setattr("coordinator.core.controller.controller.STEP_WORK", 1)

@@ -105,6 +105,7 @@ def test_the_log_returns_the_events_after_an_id_or_a_revision() -> None:
             ],
         )
     ids = [event.id for event in ring]
+    assert [event.id for event in reversed(ring)] == ids[::-1]
     assert [revision_of(event_id) for event_id in ids] == [5, 5, 9, 9]
     assert [event.id for event in ring.after(ids[0])] == ids[1:]
     assert [event.id for event in ring.after(position_at(5))] == ids[2:]

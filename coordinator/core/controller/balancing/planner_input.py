@@ -164,6 +164,8 @@ class _InputBuilder:
         keys = held_keys(self._namespace, executor, self._leaving[1])
         if self._tried:
             keys = [*filterfalse(self._tried.__contains__, keys)]
+        if executor in self._shard_loads and keys == [*self._shard_loads[executor].keys]:
+            return  # the retries of failing shards change every executor before `finish`
         result: list[float] = []
         unmeasured: list[str] = []
         fresh = 0
