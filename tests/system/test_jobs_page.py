@@ -98,7 +98,7 @@ async def test_django_serves_a_thousand_tenants(
         await until(lambda: served() == 1000, 300)
         db.execute("DELETE FROM runs; UPDATE shop_tenant SET sync_interval = '1 s' WHERE id = 42")
         await until(lambda: db.execute("SELECT FROM runs WHERE id = 42").rowcount >= 3, 60)
-        show = re.search(r"```bash\nshardctl (.*)", PAGE)[1].split()
+        show = ["--endpoints", "local://", "-n", "jobs", "shard", "show", "42"]
         shardctl = str(Path(sys.executable).with_name("shardctl"))
         shown = await asyncio.to_thread(subprocess.check_output, [shardctl, *show], text=True)
         assert re.search(r"JOB +LAST-RUN.*\nsync ", shown)

@@ -18,6 +18,7 @@ from coordinator.core.controller.balancing.passes import SLICE_WORK
 from coordinator.core.controller.balancing.planner_input import build_planner_input
 from coordinator.core.controller.controller import Step
 from coordinator.core.controller.fleet import build_fleet
+from coordinator.core.health.retries import Standing
 from coordinator.core.model.shard import Cause
 from coordinator.core.planner import (
     Incremental,
@@ -190,6 +191,7 @@ def test_balancing_avoids_executors_where_a_shard_failed_to_start() -> None:
     large.soft.failures.record_failure(failed, open_names=["e1", "e2", "e3"], now=PASS_AT)
     # The ban remains although the shard runs again on e1, under a later epoch.
     large.soft.failures.record_started(failed.epoch + 1)
+    large.soft.failures[key].standing = Standing.WORKS
     moves = moves_of(large.finish_pass())
     assert moves
     assert (key, target) not in moves

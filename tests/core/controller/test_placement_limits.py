@@ -136,9 +136,9 @@ def test_a_batch_of_shards_in_their_retry_delay_does_not_block_the_next_batch() 
     failed_keys = [key for part in namespace.placeable.parts[:8] for key in part]
     assert PLANNED_MAX < len(failed_keys) < 2 * PLANNED_MAX
     assign_and_fail(state, failed_keys)
-    run_step(state, controller, now=1.0)
-    # The step skips the first batch, and places what has not failed of the second.
-    assert len(namespace.owned("e0")) == 2 * PLANNED_MAX - len(failed_keys)
+    # The first steps only record the failures.
+    assert any(run_step(state, controller, now=1.0) for _ in range(5))
+    assert len(namespace.owned("e0")) == PLANNED_MAX
     assert not set(failed_keys) & set(namespace.owned("e0"))
 
 
@@ -146,5 +146,6 @@ def test_nothing_is_placed_during_retry_delays() -> None:
     state = large_state(executors=1, placed=False)
     controller = Controller(state, now=0.0)
     assign_and_fail(state, KEYS)
-    assert run_step(state, controller, now=1.0) == []
+    assert not any(run_step(state, controller, now=1.0) for _ in range(50))
+    assert not controller.soft_state(namespace_of(state), now=1.0).verdicts.is_behind
     assert len(namespace_of(state).placeable) == len(KEYS)
