@@ -54,7 +54,7 @@ test-long: setup ## run the long tests: clusters of real processes, simulations 
 test-slow: setup ## run the longest fault tests and all fleet scenarios (ARGS="--part 3/8" runs an eighth)
 	@$(PYTEST) -m slow --numprocesses 2 $(addprefix --ignore=tests/,compat client/fencing browser installed recipes) $(ARGS)
 
-gate-%: setup ## run a stage of .ci/run: ownership, databases, processes or upgrade
+gate-%: setup ## run a stage of .ci/run: ownership, growth, databases, processes or upgrade
 	@$(BIN)/python -m tests.gate $* $(ARGS)
 
 # A part of `test-all` is a target, or the slow tests of one folder. It leaves a file when it passes.
