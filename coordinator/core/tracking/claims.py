@@ -155,15 +155,15 @@ class ClaimTracker:
         """Count an applied command, and keep its rejected claims from being proposed again."""
         self.totals[ClaimResult.ADOPTED] += adopted
         claims = {claim.key: claim.epoch for claim in command.claims}
-        for claim, resolution in _resolve_all(
-            namespace, command.executor, claims, is_held=command.is_held
-        ):
-            if resolution in _REJECTED:
-                self.totals[resolution] += 1
-                if len(self._reported) < REJECTIONS_MAX:
-                    self._reported[command.executor, claim.key, claim.epoch] = None
-            if not command.is_held:
-                self.last_held.pop(claim.key, None)
+        unsettled = _resolve_all(namespace, command.executor, claims, is_held=command.is_held)
+        rejected = [(claim, result) for claim, result in unsettled if result in _REJECTED]
+        for claim, resolution in rejected:
+            self.totals[resolution] += 1
+            if len(self._reported) < REJECTIONS_MAX:
+                self._reported[command.executor, claim.key, claim.epoch] = None
+        if not command.is_held:
+            for key in claims:
+                self.last_held.pop(key, None)
 
     def waiting(self, namespace: NamespaceState) -> dict[str, list[Claim]]:
         """By executor, the `last_held` claims to commit at the end of the window."""

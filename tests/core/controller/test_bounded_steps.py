@@ -10,10 +10,13 @@ from dataclasses import replace
 import pytest
 
 from coordinator.core import commands
+from coordinator.core.controller.balancing.planner_input import build_planner_input
 from coordinator.core.controller.controller import IDLE_S, Controller
+from coordinator.core.model.eligibility import Eligible
 from coordinator.core.model.policy import Policy
 from coordinator.core.model.shard import Cause
-from coordinator.core.model.types import NamespaceKind
+from coordinator.core.model.types import NamespaceKind, TargetKind
+from coordinator.core.planner import run_to_completion
 from coordinator.core.tracking.intake import record_heartbeat
 from tests.core import command_builders as cmd
 from tests.core.builders import apply_ok, namespace_of, state_with
@@ -203,3 +206,38 @@ def test_a_drain_goes_before_retries_but_after_other_shards_without_an_owner(new
     steps = settle(Controller(state, NOW), state, NOW)
 
     assert [type(command) for step in steps for command in step.commands] == order
+
+
+def test_a_claim_that_is_settled_is_not_read_again():
+    state = state_with(executors=1, shards=1)
+    namespace = namespace_of(state)
+    claims = Controller(state, NOW).soft_state(namespace, NOW).claims
+    epoch = namespace.shards["0"].epoch
+    claims.last_held["0"] = (epoch, "e1")
+    claims.record_applied(namespace, cmd.adopt_claims("e1", ("0", epoch), is_held=False), adopted=1)
+    assert not claims.last_held
+
+
+def test_loads_are_not_read_again_for_a_shard_that_came_and_went(monkeypatch):
+    state = state_with(executors=1, shards=2, kind=NamespaceKind.OPEN)
+    controller, namespace = Controller(state, NOW), namespace_of(state)
+    soft = controller.soft_state(namespace, NOW)
+    reading = build_planner_input(namespace, soft, NOW)
+    next(reading)
+    apply_ok(state, cmd.declare_shards("new"))
+    settle(controller, state, NOW)
+    apply_ok(state, cmd.acknowledge("e1", failed=[("new", namespace.owned("e1")["new"])]))
+
+    monkeypatch.setattr(type(soft.loads), "look_up", lambda *_: pytest.fail("read again"))
+    assert {*run_to_completion(reading).holdings.by_executor["e1"].keys} == {"0", "1"}
+
+
+def test_only_an_open_executor_that_lists_a_key_is_eligible():
+    eligible = Eligible(None, ["e1", "e2"], unlisted={"key": frozenset({"e2"})})
+    assert [name for name in ("e1", "e2", "e3") if eligible.allows("key", name)] == ["e1"]
+
+
+def test_the_index_of_hosts_names_those_with_executors():
+    namespace = namespace_of(state_with(executors=2, shards=1))
+    hosts = {record.profile.host for record in namespace.executors.values()}
+    assert {*namespace.locations(TargetKind.HOST)} == hosts

@@ -146,3 +146,17 @@ def test_a_reset_spares_a_shard_that_was_assigned_meanwhile():
     # The reset names the running shard "0", and a shard that does not exist.
     world.apply_command(commands.RecordMemory(namespace=NS, reset=("0", "deleted")))
     assert world.namespace.memory.by_key == {"0": 50}
+
+
+def test_a_drain_moves_a_smaller_shard_in_place_of_a_large_one_that_no_longer_fits():
+    world = world_with_executors(
+        ["e1", "e2"], shards=6, max_memory_per_executor=100, drain_in_flight=2
+    )
+    first, second, small = world.keys_owned_by("e1")
+    world.shard_memory = dict.fromkeys(world.owners, 10) | {first: 45, second: 40}
+    world.run_for(seconds=5)
+    since = world.now
+    world.apply_command(cmd.drain("e1"))
+    world.run_for(seconds=10)
+    (command,) = world.leader_commands(commands.StartHandoffs, since)
+    assert [move.key for move in command.moves] == [first, small]
