@@ -213,6 +213,21 @@ def test_a_probe_ends_the_backoff_only_once_its_job_has_worked():
     world.revoke(()).run_until(lambda w: w.shard_counts["e1"] >= 3, within_s=300)
 
 
+@pytest.mark.parametrize("has_restarted", [False, True])
+def test_a_late_cure_does_not_count_against_a_process_that_started_since(has_restarted):
+    world = JobWorld(policy=fast_balancing_policy()).break_executors("e1")
+    world.run_until(lambda w: not w.shard_counts["e1"], within_s=45)
+    world.run_until(lambda w: w.shard_counts["e1"], within_s=45)  # the probe, which fails too
+    world.run_until(lambda w: not w.shard_counts["e1"], within_s=90)
+    soft = world.soft_state
+    soft.failures.first_failed_on.clear()
+    if has_restarted:
+        for row in soft.exclusions.backoffs("e1"):
+            row.restarted_at = world.now
+    world.run_for(10)
+    assert bool(soft.failures.first_failed_on.get("e1")) is not has_restarted
+
+
 def test_only_shards_that_are_idle_or_about_to_fail_leave():
     world = JobWorld(shards=18).break_executors("e1")
     pinned, exporting, busy, timing_out, *_ = world.keys_owned_by("e1")
