@@ -68,6 +68,11 @@ test-all: setup-extras ## run every check, except those that have passed on this
 	for part in $(PARTS); do test -e $(PASSED)/$$part && echo "passed  $$part" || echo "FAILED  $$part"; done; \
 	exit $$status
 
+# Only this part gets the newest Python. The recipes' older libraries do not run on it.
+$(PASSED)/test-python:
+	@$(MAKE) test-python PYTHON="$(or $(NEWEST_PYTHON),$(PYTHON))"
+	@mkdir -p $(@D) && touch $@
+
 $(PASSED)/slow-rest:
 	@$(MAKE) test-slow ARGS="$(addprefix --ignore=tests/,$(SLOW_FOLDERS)) $(ARGS)"
 	@mkdir -p $(@D) && touch $@
