@@ -8,6 +8,7 @@ from tests.system.doc_scripts import documented_script
 pytestmark = [pytest.mark.slow, time_limit, needs_root_and_tools]
 
 READINESS_PROBE = "curl --silent --fail --cacert n1/api-ca.pem https://n1.example:7070/readyz"
+PING = "shard-coordinator --config /etc/shard-coordinator/node.toml --ping"
 
 
 @pytest.fixture(scope="module")
@@ -24,10 +25,14 @@ def test_node_runs_as_an_unprivileged_user(host):
 
 
 def test_health_check_passes_only_while_the_node_responds(host):
-    host.execute("podman healthcheck run n1")
+    wait_for(lambda: host.exit_status("podman healthcheck run n1") == 0)
     host.execute("podman kill --signal STOP n1")
-    assert host.exit_status("podman healthcheck run n1") == 1
-    host.execute("podman kill --signal CONT n1")
+    try:
+        # On a busy machine, Podman's timeout ends before the check's own, with another status.
+        assert host.exit_status("podman healthcheck run n1") != 0
+        assert host.exit_status(f"podman exec n1 {PING}") == 1
+    finally:
+        host.execute("podman kill --signal CONT n1")
     wait_for(lambda: host.exit_status("podman healthcheck run n1") == 0)
 
 
