@@ -10,6 +10,7 @@ lease state.
 import asyncio
 import json
 from dataclasses import replace
+from itertools import dropwhile
 from typing import NamedTuple
 
 import pytest
@@ -118,10 +119,11 @@ async def test_a_heartbeat_that_an_older_leader_rejects_is_retried_at_once_witho
             "e", on_start=slow_start, on_stop=noop, transport=transport, on_lease=states.append
         ) as executor:
             await asyncio.sleep(30)
-            # An older leader takes over. It rejects one heartbeat, and accepts all later ones.
+            # An older leader takes over. Each rejection removes the fields of one release.
             transport.is_old_node = True
             await asyncio.sleep(30)
-            rejected, *accepted = transport.old_node_responses
+            rejected, *later = transport.old_node_responses
+            accepted = list(dropwhile(lambda response: response.status == rejected.status, later))
             assert 400 <= rejected.status < 500
             assert {response.status for response in accepted} == {200}
             assert accepted[0].at == pytest.approx(rejected.at, abs=0.05)
