@@ -139,7 +139,7 @@ async def test_a_router_that_starts_in_an_outage_routes_by_the_last_table(
     callback_log, path = CallbackLog(), tmp_path / "routes"
     await operator.declare_shards(namespace, ["a", "b"])
     async with (
-        callback_log.new_executor(cluster.endpoints, namespace, "e1"),
+        callback_log.new_executor(cluster.endpoints, namespace, "e1", leave_timeout_s=25),
         Router(cluster.endpoints, namespace=namespace, table_file=path) as router,
     ):
         await until(lambda: len(router) == 2)

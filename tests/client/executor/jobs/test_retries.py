@@ -75,7 +75,7 @@ async def test_a_crash_grants_no_further_attempt(site):
     site.cluster.cut("first")
     await site.start("b", schedule=schedule)
     await site.cluster.advance(60)
-    await site.cluster.run_jobs(HOUR / 6)  # longer than any delay between attempts
+    await site.cluster.run_jobs(HOUR / 4)  # attempts are at most 5 minutes apart
     assert (site.cluster.owners(), len(site.begun["0"])) == ({"0": "b"}, 3)
 
 
