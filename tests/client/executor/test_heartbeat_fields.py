@@ -70,7 +70,7 @@ class DowngradableTransport:
         response = await self.inner.request(method, url, body=body, **options)
         self.old_node_responses.append(RecordedResponse(response.status, at=self.now()))
         fields = json.loads(response.body)
-        fields.pop("accepts_starting", None)
+        fields = {name: value for name, value in fields.items() if not name.startswith("accepts_")}
         return replace(response, body=json.dumps(fields).encode())
 
 
