@@ -35,6 +35,7 @@ NEWEST_FORMAT = {
     "0.6.0": 4,
     "0.7.0": 5,
     "0.8.0": 5,
+    "0.9.0": 5,
 }
 """The highest format that each release can read."""
 CURRENT_SERVER = ("-m", "tests.system.compacting")

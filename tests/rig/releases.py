@@ -13,6 +13,7 @@ RELEASE_COMMITS: Final = {
     "0.6.0": "68207eaef0e5382dbe6d6d9dfb11fce24ad14124",
     "0.7.0": "d3bf987ba88e0dd3ebaa25a1defe67e6b0af9246",
     "0.8.0": "ab0b6d28c1a73675d81f7c9c9b400e07a0229591",
+    "0.9.0": "da855907230515a71cd5f6ba42b2b3c1e7c0bc35",
 }
 ROOT: Final = Path(__file__).parents[2]
 
