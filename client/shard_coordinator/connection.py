@@ -7,6 +7,7 @@ import random
 import ssl
 import uuid
 from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import replace
 from types import TracebackType
 from typing import Final, Self, TypedDict, TypeVar
 
@@ -14,6 +15,7 @@ import msgspec
 
 from shard_coordinator import errors, protocol
 from shard_coordinator._support.clock import lease_now_s
+from shard_coordinator._support.connection.consistency import IS_LINEARIZABLE
 from shard_coordinator._support.connection.endpoints import LOCAL, Endpoints, parse_endpoints
 from shard_coordinator._support.connection.environment import read_endpoints, read_tls, read_token
 from shard_coordinator._support.connection.retry import RetryBudget, full_jitter_s, spread_s
@@ -31,6 +33,11 @@ _TOKENS_PER_ATTEMPT: Final = 2  # a rejected token may have been rotated a momen
 _OK_STATUSES: Final = range(200, 300)
 _GATEWAY_STATUSES: Final = frozenset({502, 503, 504})
 _FAILOVER_WAIT_S: Final = 0.05  # maximum jitter before trying the next node
+_NOT_FOUND: Final = 404
+# Limits of the search for a node that has a leader. They bound what it adds to a read in an outage.
+_SEARCH_ATTEMPTS_MIN: Final = 4  # one URL may stand for several nodes
+_SEARCH_ATTEMPT_S: Final = 2.0  # plus the time that the first response took
+_SEARCH_PAUSE_S: Final = 3.0  # after a search has failed
 
 
 class Access(TypedDict, total=False):
@@ -55,7 +62,8 @@ class Access(TypedDict, total=False):
 class Connection:
     """A client's connection to a cluster. It follows the leader and retries transient errors.
 
-    It learns the cluster's members from responses, and uses them when an endpoint fails.
+    It learns the cluster's members from responses, and uses them when an endpoint fails. It
+    prefers a node that has a leader, and reads from another only while it finds none.
 
     Connection errors, 429 and 502 to 504 are retried with full jitter, within the caller's deadline
     and a retry budget that all requests share.
@@ -101,6 +109,9 @@ class Connection:
         self._budget: Final = RetryBudget()
         self.answered_at = -math.inf  # monotonic time of the last response
         self.quorum_at = -math.inf  # the latest time at which a response shows that a node led
+        self.on_old_read: Callable[[float], object] = lambda _age_s: None
+        """Called when a read is served by a node without a leader, because no other was found."""
+        self._next_search_at = -math.inf
 
     async def __aenter__(self) -> Self:
         return self
@@ -187,7 +198,8 @@ class Connection:
         if url is None:
             raise errors.Unreachable(f"{node_url!r} is invalid, or lacks the endpoints' TLS")
         await self._discovery.verify(url, timeout_s)
-        return decoded_answer(call, await self._attempt_at(url, call, "", timeout_s))
+        response = await self._exchange(url, call, "", timeout_s)
+        return decoded_answer(call, self._checked(url, call, response))
 
     def _wait_s(self, failure: errors.ShardCoordinatorError, failures: int) -> float | None:
         """Return the delay before the next attempt, or None if the error is not retryable."""
@@ -208,10 +220,50 @@ class Connection:
     async def _attempt(
         self, call: Call[T], key: str, timeout_s: float, *, is_cut_short: bool = False
     ) -> Response:
+        is_read = call.method == "GET" and not _is_long_poll(call)
+        if is_read and IS_LINEARIZABLE.get():
+            call = replace(_linearizable(call), needs_leader=True)
         url, timeout_s = await self._discovery.choose(timeout_s, needs_leader=call.needs_leader)
-        return await self._attempt_at(url, call, key, timeout_s, is_cut_short=is_cut_short)
+        sent_at = self._monotonic()
+        response = await self._exchange(url, call, key, timeout_s, is_cut_short=is_cut_short)
+        if not response.is_leaderless:
+            return self._checked(url, call, response)
+        self._endpoints.observe_refusal(url)
+        if is_read and (_is_success(response) or response.status == _NOT_FOUND):
+            if current := await self._read_elsewhere(call, sent_at, timeout_s):
+                return current
+            self._endpoints.read_from(url)  # the other nodes may be down
+            self.on_old_read(response.leader_contact_s)
+        return self._checked(url, call, response)
 
-    async def _attempt_at(
+    async def _read_elsewhere(
+        self, call: Call[T], sent_at: float, timeout_s: float
+    ) -> Response | None:
+        """Repeat a read at a node that has a leader. Return None if none is found in time.
+
+        The repetition is linearizable, so a node without a leader refuses it at little cost.
+        """
+        now = self._monotonic()
+        if now < self._next_search_at:
+            return None
+        call, attempt_s = _linearizable(call), _SEARCH_ATTEMPT_S + now - sent_at
+        needs_leader = call.needs_leader or self._may_use_certificate  # which no node forwards
+        # The caller may need the other half of its time to use the old response.
+        deadline = (now + sent_at + timeout_s) / 2
+        for _ in range(max(self._endpoints.count - 1, _SEARCH_ATTEMPTS_MIN)):
+            limit_s = min(attempt_s, deadline - self._monotonic())
+            if limit_s <= 0.0:
+                break
+            url, limit_s = await self._discovery.choose(limit_s, needs_leader=needs_leader)
+            try:
+                return self._checked(url, call, await self._exchange(url, call, "", limit_s))
+            except (errors.Unavailable, errors.RateLimited, errors.Unauthenticated) as error:
+                if isinstance(error, errors.Unassigned):
+                    raise  # the shard's present state, and no fault of the node
+        self._next_search_at = self._monotonic() + _SEARCH_PAUSE_S
+        return None
+
+    async def _exchange(
         self, url: str, call: Call[T], key: str, timeout_s: float, *, is_cut_short: bool = False
     ) -> Response:
         for _ in range(_TOKENS_PER_ATTEMPT):
@@ -220,7 +272,11 @@ class Connection:
             response = await self._request(url, call, headers, timeout_s, is_cut_short=is_cut_short)
             if not (self._token_file and self._token_file.should_repeat(token, response.status)):
                 break
-        if response.status in _OK_STATUSES or response.status == NOT_MODIFIED:
+        return response
+
+    def _checked(self, url: str, call: Call[T], response: Response) -> Response:
+        """Return a successful response or raise its error, and note what it says about the node."""
+        if _is_success(response):
             self.quorum_at = max(self.quorum_at, self.answered_at - response.leader_contact_s)
             if response.headers.get("connection") == "close" and not self._may_use_certificate:
                 self._endpoints.observe_full(url, self.answered_at)
@@ -284,6 +340,19 @@ def default_transport(endpoints: Sequence[str], tls: ssl.SSLContext | None) -> T
             f"{LOCAL} is not supported on Windows; use WSL or a container, or name a cluster's URL"
         ) from None
     return LocalTransport()
+
+
+def _is_success(response: Response) -> bool:
+    return response.status in _OK_STATUSES or response.status == NOT_MODIFIED
+
+
+def _is_long_poll(call: Call[T]) -> bool:
+    return any(name == "wait" and value != "0s" for name, value in call.query)
+
+
+def _linearizable(call: Call[T]) -> Call[T]:
+    query = tuple(pair for pair in call.query if pair[0] != "consistency")
+    return replace(call, query=(*query, ("consistency", "linearizable")))
 
 
 def _headers(call: Call[T], key: str, token: str | None) -> dict[str, str]:

@@ -12,6 +12,7 @@ import msgspec
 
 from shard_coordinator import calls, errors, members, views
 from shard_coordinator._support.clock import lease_now_s
+from shard_coordinator._support.connection.consistency import linearizable_reads
 from shard_coordinator._support.connection.retry import full_jitter_s, poll_wait_s
 from shard_coordinator._support.forks import new_rng
 from shard_coordinator._support.parsing.keys import Key, as_list
@@ -306,7 +307,8 @@ class Operator:
         while (remaining_s := deadline - self._monotonic()) > 0.0:
             call = calls.drain(namespace, drain_id)
             try:
-                view = await self.connection.send(call, timeout_s=min(remaining_s, self._timeout_s))
+                with linearizable_reads():
+                    view = await self._send(call, min(remaining_s, self._timeout_s))
             except errors.Unavailable:
                 await self._sleep(min(_POLL_S, remaining_s))
                 continue

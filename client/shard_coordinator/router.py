@@ -43,7 +43,6 @@ _SNAPSHOT_STEP_S: Final = 5.0
 _SNAPSHOT_TIMEOUT_S: Final = 30.0  # enough for a million shards over a slow link
 # Extra timeout per shard for a refresh or a retry, which may return a full snapshot.
 _TIMEOUT_PER_SHARD_S: Final = 20e-6
-_CONTACT_MAX_S: Final = 3.0  # a node without leader contact for this long misses changes
 LOOKUP_TIMEOUT_S: Final = 10.0
 _WAITING: Final = frozenset({"shard_unassigned", "quota_exceeded"})
 # The shortest time between refreshes. A burst of misdirected requests usually has one cause, so one
@@ -366,8 +365,7 @@ class Router:
                 "the coordinator node returned an older table than this router has"
             )
         self._is_ready.set()
-        if response.leader_contact_s > _CONTACT_MAX_S:
-            self._connection.move_on()
+        if response.is_leaderless:
             raise errors.NoLeader("the coordinator node has lost contact with its leader")
         self._confirmed_at = self._clock()
 

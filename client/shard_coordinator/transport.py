@@ -19,6 +19,8 @@ from shard_coordinator._support.connection.connector import NodeConnector
 BODY_BYTES_MAX: Final = 256 * 1024 * 1024
 # Timeout for connecting. It allows for one lost packet, which delays a connection by a second.
 CONNECT_TIMEOUT_S: Final = 1.5
+_TIMEOUT_MIN_S: Final = 0.001  # aiohttp reads a timeout of 0 or less as none
+_CONTACT_MAX_S: Final = 3.0  # longer than an election, during which no node is better than another
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,6 +57,11 @@ class Response:
             return float(self.headers.get("x-leader-contact-seconds", default))
         except ValueError:
             return 0.0
+
+    @property
+    def is_leaderless(self) -> bool:
+        """Whether the node has been without a leader for so long that it may miss changes."""
+        return self.leader_contact_s > _CONTACT_MAX_S
 
     @property
     def lease_s(self) -> float | None:
@@ -146,33 +153,38 @@ class AiohttpTransport:
         timeout_s: float,
     ) -> Response:
         """Send a request. Raises `TransportFailed` if there is no response."""
+        timeout_s = max(timeout_s, _TIMEOUT_MIN_S)
+        target = URL(url, encoded=True)  # keys are percent-encoded already; `%2F` must stay
         timeout = aiohttp.ClientTimeout(
             total=timeout_s, sock_connect=min(CONNECT_TIMEOUT_S, timeout_s)
         )
         try:
             async with self._get_session().request(
                 method,
-                URL(url, encoded=True),  # keys are percent-encoded already; `%2F` must stay
+                target,
                 headers=headers,
                 data=body,
                 timeout=timeout,
                 allow_redirects=False,
             ) as response:
                 content = await _read_body(response)
-                lowercased = {name.lower(): value for name, value in response.headers.items()}
-                if self._connector is not None:
-                    self._connector.observe_response(lowercased.get("x-members", ""))
-                return Response(response.status, lowercased, content)
         except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError) as error:
             raise TransportFailed(_describe(error), was_sent=False) from error
         except TimeoutError as error:
             if self._connector is not None:
-                self._connector.observe_timeout(URL(url, encoded=True))
+                self._connector.observe_timeout(target)
             what = f"no response within {timeout_s:.3g} s"
             raise TransportFailed(what, was_sent=True, has_timed_out=True) from error
         except (aiohttp.ClientError, OSError, ValueError) as error:
             what = str(error) or type(error).__name__
             raise TransportFailed(what, was_sent=True) from error
+        lowercased = {name.lower(): value for name, value in response.headers.items()}
+        result = Response(response.status, lowercased, content)
+        if self._connector is not None:
+            self._connector.observe_response(lowercased.get("x-members", ""))
+            if result.cluster_id:
+                self._connector.observe_node(target, is_leaderless=result.is_leaderless)
+        return result
 
     async def close(self) -> None:
         """Close all connections."""

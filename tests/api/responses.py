@@ -24,7 +24,13 @@ OPENAPI_DOCUMENT: dict[str, Any] = json.loads(document(ROUTES))
 _SCHEMAS = OPENAPI_DOCUMENT["components"]["schemas"]
 _BROWSER_HEADERS = {"x-content-type-options", "x-frame-options"}
 # The document's description names these once, for all errors.
-_ERROR_HEADERS = {"x-request-id", "x-cluster-id", "x-leader", "x-members"}
+_ERROR_HEADERS = {
+    "x-request-id",
+    "x-cluster-id",
+    "x-leader",
+    "x-members",
+    "x-leader-contact-seconds",
+}
 
 
 @dataclass(slots=True)

@@ -50,14 +50,13 @@ class Server:
 
     def accept(self, reader, writer):
         self.accepted += 1
-        if self.tls:
-            writer.transport.pause_reading()
         self.tasks.append(asyncio.create_task(self.serve(self.accepted, reader, writer)))
 
     async def serve(self, number, reader, writer):
         with contextlib.suppress(OSError, EOFError), contextlib.ExitStack() as stack:
             stack.callback(writer.transport.abort)
             if self.tls:
+                writer.transport.pause_reading()  # Python 3.11.2 ignores this in `accept`
                 await self.may_shake_hands.wait()
                 await writer.start_tls(self.tls)
             while await reader.readuntil(b"\r\n\r\n"):

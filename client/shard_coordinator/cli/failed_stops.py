@@ -10,6 +10,7 @@ import msgspec
 
 from shard_coordinator import errors, views
 from shard_coordinator._support.action_warnings import unreported_stops
+from shard_coordinator._support.connection.consistency import linearizable_reads
 from shard_coordinator.cli import errors as cli_errors
 from shard_coordinator.cli.console import print_status
 from shard_coordinator.cli.session import Session
@@ -91,9 +92,11 @@ async def report(
         ]
 
     try:
-        failures = await find("stop_failed")
-        overdue = [] if failures else await find("handoff_overdue")
-        endings = [*filter(concerns, await _endings(session, period, shard))]
+        # A lagging follower may lack the event that turns a success into a failure.
+        with linearizable_reads() if status == cli_errors.DONE else contextlib.nullcontext():
+            failures = await find("stop_failed")
+            overdue = [] if failures else await find("handoff_overdue")
+            endings = [*filter(concerns, await _endings(session, period, shard))]
         if not period.was_warned:
             await warn_if_unreported(session)
     except errors.Unavailable as error:

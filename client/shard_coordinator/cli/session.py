@@ -2,6 +2,7 @@
 
 import asyncio
 import functools
+import math
 import os
 import shutil
 import ssl
@@ -44,6 +45,17 @@ class Session:
     operator: Operator
     is_dry_run: bool = False
     _warnings: set[str] = field(default_factory=set)
+
+    def warn_of_next_old_read(self) -> None:
+        """Print one warning if a later read comes from a node without a leader."""
+        connection = self.operator.connection
+
+        def warn(age_s: float) -> None:
+            connection.on_old_read = lambda _age_s: None
+            age = f"{age_s:.0f} s old" if math.isfinite(age_s) else "from before the node's start"
+            print_warnings([f"found no node that has a leader; this data is {age}"])
+
+        connection.on_old_read = warn
 
     def warn(self, warnings: Iterable[str]) -> None:
         """Print the warnings that this command has not printed yet."""
@@ -255,6 +267,7 @@ def with_watch(body: Handler) -> Handler:
                     cursor = (await session.operator.events(session.namespace, limit=1)).cursor
                 if sys.stdout.isatty():
                     click.echo(_CLEAR, nl=False)
+                session.warn_of_next_old_read()
                 await body(session, **arguments)
                 await asyncio.sleep(WATCH_EVERY_S)
                 page = await session.operator.events(
@@ -304,7 +317,9 @@ async def _run(
         ),
     )
     async with operator:
-        return await body(Session(settings, operator, is_dry_run), **arguments)
+        session = Session(settings, operator, is_dry_run)
+        session.warn_of_next_old_read()
+        return await body(session, **arguments)
 
 
 def credentials(

@@ -17,6 +17,7 @@ from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
 from rich.table import Column
 
 from shard_coordinator import errors
+from shard_coordinator._support.connection.consistency import linearizable_reads
 from shard_coordinator.cli import awaited_work, failed_stops
 from shard_coordinator.cli import errors as cli_errors
 from shard_coordinator.cli.console import print_status
@@ -296,8 +297,9 @@ async def _poll_until_done(
 
             while True:
                 try:
-                    if await poll(show):
-                        return cli_errors.DONE
+                    with linearizable_reads():
+                        if await poll(show):
+                            return cli_errors.DONE
                 except errors.Unavailable as error:
                     state = f"cluster unavailable: {error.reason or error.detail}"
                 remaining_s = deadline - asyncio.get_running_loop().time()

@@ -182,6 +182,11 @@ class Pipeline:
         response.headers[ID_HEADER] = request[REQUEST_ID]
         if self._app.access.is_authenticated(request):
             response.headers.update(self._app.cluster_headers)
+            if self._app.leader_url is None and "X-Revision" not in response.headers:
+                # A 404 or a list of namespaces can be as outdated as a read of a namespace.
+                age_s = self._app.recent_status().leader_contact_age_s
+                age = "Infinity" if age_s is None else f"{age_s:.3f}"
+                response.headers["X-Leader-Contact-Seconds"] = age
         self._add_cors_headers(request, response)
 
     def _add_cors_headers(self, request: web.Request, response: web.StreamResponse) -> None:

@@ -20,16 +20,17 @@ _COMMON: Final = {
     "X-Members": _header(
         "string", "The URLs of all members, separated by commas. Sent only with `X-Leader`."
     ),
+    "X-Leader-Contact-Seconds": _header(
+        "number",
+        "Seconds since the node heard from the leader. Above 3, it may be missing changes: use"
+        " another node. Sent with `X-Revision`, and by a node without a leader. Before the first"
+        " contact, it is omitted beside `X-Revision`, and otherwise `Infinity`.",
+    ),
 }
 _FRESHNESS: Final = {
     "X-Revision": _header("integer", "The revision of the namespace, if the response shows one."),
     "X-Lease-Seconds": _header(
         "number", "The namespace's lease length. Let a long poll wait for at most half of it."
-    ),
-    "X-Leader-Contact-Seconds": _header(
-        "number",
-        "Seconds since the node heard from the leader. Above 3, it may be missing changes: poll"
-        " another node.",
     ),
 }
 HEADERS: Final = {

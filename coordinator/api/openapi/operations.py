@@ -25,8 +25,8 @@ _INFO: Final = {
     "description": "Assigns shards to executor processes. Any node accepts any request and forwards"
     " it to the leader if necessary. Times are RFC 3339 in UTC. Errors are RFC 9457 problem details"
     " with a machine-readable `reason`, and also have the headers `X-Request-Id`, `X-Cluster-Id`,"
-    " `X-Leader` and `X-Members`. In a request, null for a list or a map is the same as omitting"
-    " it. Responses can gain fields: ignore those you do not know.",
+    " `X-Leader`, `X-Members` and `X-Leader-Contact-Seconds`. In a request, null for a list or a"
+    " map is the same as omitting it. Responses can gain fields: ignore those you do not know.",
     "license": {"name": "Apache-2.0", "identifier": "Apache-2.0"},
 }
 _SECURITY_SCHEMES: Final = {

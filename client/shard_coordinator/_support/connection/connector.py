@@ -30,6 +30,9 @@ HANDSHAKE_MAX_S: Final = 5.0  # nodes allow no more by default
 BURST_S: Final = 15.0
 _IDLE_MAX: Final = 2  # per server, outside a burst
 _NAMES_REFRESH_S: Final = 60.0
+# The new connections in a row that may look for a node with a leader behind one address. A limit is
+# needed, because every retry would otherwise cost a handshake while no node has one.
+RECONNECTS_MAX: Final = 4
 # From aiohttp 3.12 on.
 _HAS_SOCKET_FACTORY: Final = "socket_factory" in inspect.signature(aiohttp.TCPConnector).parameters
 
@@ -44,6 +47,12 @@ class _Server:
     abandoned: list[asyncio.Task[Connection]] = field(default_factory=list)
     """Running handshakes whose request has given up."""
     opened_at: float = -math.inf
+    reconnects: int = 0
+    """How often they were closed since a node with a leader responded."""
+
+    def close_idle(self) -> None:
+        while self.idle:
+            _discard(self.idle.pop())
 
 
 class NodeConnector(aiohttp.TCPConnector):
@@ -82,6 +91,20 @@ class NodeConnector(aiohttp.TCPConnector):
                 if host:
                     host_name(host).refresh()
 
+    def observe_node(self, url: URL, *, is_leaderless: bool) -> None:
+        """Disconnect from a node without a leader, unless the members can be reached directly.
+
+        Behind one DNS name or a TCP load balancer, only a new connection reaches another node.
+        """
+        server = self._servers[_origin(url)]
+        if not is_leaderless:
+            server.reconnects = 0
+            return
+        reaches_members = any(self._servers[member].idle for member in self._members)
+        if not reaches_members and server.reconnects < RECONNECTS_MAX:
+            server.reconnects += 1
+            server.close_idle()
+
     def observe_timeout(self, url: URL) -> None:
         """Record a timeout. Close all idle connections if a second server has timed out.
 
@@ -90,8 +113,7 @@ class NodeConnector(aiohttp.TCPConnector):
         self._timed_out.add(_origin(url))
         if len(self._timed_out) > 1:
             for server in self._servers.values():
-                while server.idle:
-                    _discard(server.idle.pop())
+                server.close_idle()
 
     async def connect(
         self,

@@ -294,6 +294,11 @@ class Endpoints:
             self._queue.append(self._queue.pop(0))
             self._switch(self._queue[:-1])
 
+    def read_from(self, url: str) -> None:
+        """Send reads to `url`, if it is still a known node."""
+        if url in self._queue:
+            self._switch([url])
+
     def _switch(self, candidates: Sequence[str]) -> None:
         """Send reads to the first candidate that has not failed recently, preferably a member."""
         working = [url for url in candidates if url not in self._avoid_until]

@@ -53,8 +53,6 @@ _POLLS_PER_RELEASE_TIMEOUT: Final = 6
 # The Prefer header of a poll. A node may ignore it and send the full set.
 PREFER: Final = "delta"
 _ACK_TIMEOUT_S: Final = 5.0
-# A node without leader contact for this long misses changes, so poll another one.
-_CONTACT_MAX_S: Final = 3.0
 # Delay after an outdated response. Followers catch up within milliseconds.
 _STALE_RETRY_S: Final = 0.05
 _STALE_RESPONSES_MAX: Final = 3
@@ -164,8 +162,6 @@ class AssignmentPoller:
                 replace(call, prefer=PREFER), timeout_s=timeout_s
             )
             self._lease_s = response.lease_s or self._lease_s
-            if response.leader_contact_s > _CONTACT_MAX_S:
-                self._connection.move_on()
             if response.status == NOT_MODIFIED:
                 self._reapply_assignments()
             else:
