@@ -249,7 +249,8 @@ class Plan:
     bound: ImbalanceBound
     # Moves deferred by a handoff or ramp limit. The next pass plans them afresh.
     held_back: tuple[Move, ...] = ()
-    typical: float = 0.0  # typical shard load divided by the mean executor load
+    # By pool, the score that a step of fine tuning had to exceed, in `WorkingState.unit`.
+    thresholds: Mapping[str, float] = field(default_factory=dict)
 
     @property
     def has_work(self) -> bool:

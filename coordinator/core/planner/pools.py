@@ -49,7 +49,7 @@ def plan_each_pool(
         after=fleet_stats(loads, capacities),
         bound=_combine([(plan.bound, plan.before.total) for plan in plans], pools, capacities),
         held_back=tuple(move for plan in plans for move in plan.held_back),
-        typical=max(plans, key=lambda plan: plan.before.hottest_utilisation).typical,
+        thresholds={pool: score for plan in plans for pool, score in plan.thresholds.items()},
     )
 
 

@@ -19,6 +19,7 @@ from coordinator.core.model.pools import Pool, PoolMap
 from coordinator.core.planner import (
     BlockedReason,
     Holdings,
+    MoveEvaluator,
     MoveReason,
     Plan,
     PlanExecutor,
@@ -191,3 +192,14 @@ def test_skewed_loads_under_a_memory_ceiling_end_near_the_best_possible(
     case = skewed_ceiling_case(shard_count, executor_count)
     owner_by_key = balance_under_ceiling(case)  # raises if a pass exceeds the ceiling
     assert case.hottest_to_mean(owner_by_key) <= 1.05 * best_hottest_to_mean(case)
+
+
+def test_a_dominant_shard_changes_no_explanation_in_another_pool():
+    def explain(loads):
+        scenario = build_scenario({"us1": [5.0, 0.5], "us2": [4.0], **loads})
+        plan = plan_pass(scenario.executors, scenario.holdings, OPTIONS)
+        pool = [one for one in scenario.executors if zone_of(one.name) == "us"]
+        evaluator = MoveEvaluator(pool, scenario.holdings, OPTIONS, plan.thresholds)
+        return evaluator.evaluate(PlanShard("us1/1", 0.5), "us1", "us2")
+
+    assert explain({"eu1": [900.0], "eu2": [1.0], "eu3": [1.0]}).worth == explain({}).worth > 1.0

@@ -19,6 +19,7 @@ from coordinator.core.planner import (
     Rejection,
     RejectionRule,
     ShardHold,
+    WaterMarks,
     list_rejections,
     plan_pass,
 )
@@ -31,9 +32,9 @@ from tests.core.planner.strategies import arbitrary_fleets
 
 # The default thresholds for starting and stopping, and up to 100 moves per plan.
 OPTIONS = PlanOptions(start_gap=0.2, stop_gap=0.1, budget=100)
-TYPICAL_SHARD_LOAD = 0.5
-"""As a fraction of the mean executor load. It scales what a move must gain."""
 A, B = PlanExecutor("a"), PlanExecutor("b")
+THRESHOLDS = {A.pool: 0.005}
+"""What a move must gain at the default stop gap."""
 SHARD = PlanShard("s", load=1.0)
 
 
@@ -46,7 +47,7 @@ def rule_against_move(
 ) -> RejectionRule:
     """Evaluate moving a shard off a source that has a total load of 4."""
     loads = {source.name: 4.0, target.name: target_load}
-    evaluator = MoveEvaluator.of_totals([source, target], loads, options, TYPICAL_SHARD_LOAD)
+    evaluator = MoveEvaluator.of_totals([source, target], loads, options, THRESHOLDS)
     rejection = evaluator.evaluate(shard, source.name, target.name)
     assert rejection is not None
     return rejection.rule
@@ -99,7 +100,7 @@ def test_a_move_is_evaluated_only_between_two_executors_that_take_part_in_balanc
     source: str, target: str
 ) -> None:
     excluded = PlanExecutor("excluded", is_open=False, is_source=False)
-    evaluator = MoveEvaluator.of_totals([A, excluded], {"a": 1.0}, OPTIONS, TYPICAL_SHARD_LOAD)
+    evaluator = MoveEvaluator.of_totals([A, excluded], {"a": 1.0}, OPTIONS, THRESHOLDS)
     assert evaluator.evaluate(SHARD, source, target) is None
 
 
@@ -118,6 +119,26 @@ def test_a_move_in_a_fleet_without_load_is_worth_nothing() -> None:
     _, (rejection,) = plan_and_list_rejections(fleet_with_loads(a=[], b=[0.0]))
     assert rejection.rule is RejectionRule.NOT_COLDER
     assert rejection.worth == 0.0
+
+
+def fleet_with_a_dominant_shard(neighbour: float) -> Fleet:
+    """The shard a0 has five times the mean load, and a1 is its neighbour."""
+    return fleet_with_loads(a=[90, neighbour], **{name: [5, 5] for name in "bcdefghij"})
+
+
+@pytest.mark.parametrize(("neighbour", "moved"), [(0.02, []), (0.1, ["a1"])])
+def test_a_dominant_shard_keeps_only_trivial_neighbours(neighbour, moved) -> None:
+    fleet = fleet_with_a_dominant_shard(neighbour)
+    plan, rejections = plan_and_list_rejections(fleet, replace(OPTIONS, start_gap=0.1))
+    assert [move.key for move in plan.moves] == moved
+    rules = [rejection.rule for rejection in rejections if rejection.key == "a1"]
+    assert rules == ([] if moved else [RejectionRule.NOT_WORTH_IT])
+
+
+def test_a_dominant_shard_keeps_no_other_executor_above_the_high_mark() -> None:
+    fleet = fleet_with_loads(a=[90], b=[1] * 14, **{name: [5, 5] for name in "cdefghij"})
+    plan, _ = plan_and_list_rejections(fleet, replace(OPTIONS, marks=WaterMarks(13, 12)))
+    assert fleet.after_moves(plan.moves).loads["b"] == 12
 
 
 ONE_HANDOFF_EACH = PlanOptions(start_gap=0.1, stop_gap=0.05, budget=9, per_executor=1)
