@@ -1,6 +1,7 @@
 """A small, healthy fleet raises no alarm, and a repaired one recovers."""
 
 import asyncio
+import json
 
 import pytest
 
@@ -41,6 +42,26 @@ def test_the_judge_notices_an_alarm_and_an_uneven_fleet():
         return {breach.promise for breach in judge.breaches}
 
     assert play(Spec(loads="busy"), pin_all) == {Promise.NO_ALARM, Promise.RECOVERS}
+
+
+def test_the_dashboard_draws_a_failing_tenant_on_each_worker_that_tries_it():
+    async def break_tenant(fleet, judge):
+        await begin(fleet, judge)
+        fleet.broken.add(next(iter(fleet.loads)))
+        url = f"{fleet.cluster.url}/v1/namespaces/{NAMESPACE}/balance/placement"
+        drawn_on = set()
+        for _ in range(40):
+            await asyncio.sleep(5)
+            response = await fleet.cluster.transport().request(
+                "GET", url, headers={}, body=None, timeout_s=5
+            )
+            view = json.loads(response.body)
+            cells = sum(len(column["cells"]) for column in view["executors"])
+            assert cells == view["shards"] - view["parked"] - view["vacant"]
+            drawn_on |= {one["executor"] for one in view["executors"] if one["failing_cells"]}
+        return drawn_on
+
+    assert len(play(Spec(workers=2), break_tenant)) == 2
 
 
 @pytest.mark.parametrize("kind", ["task", "job"])

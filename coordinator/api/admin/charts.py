@@ -33,7 +33,7 @@ from coordinator.api.schemas.charts import (
 )
 from coordinator.core.controller import messages
 from coordinator.core.controller.balancing.decide import decide, read_facts
-from coordinator.core.controller.balancing.planner_input import PlannerInput
+from coordinator.core.controller.balancing.planner_input import PlannerInput, with_tried_shards
 from coordinator.core.controller.balancing.sampling import BOUND_MAX
 from coordinator.core.controller.health import backed_off
 from coordinator.core.model.balance_series import BalancePoint
@@ -140,6 +140,8 @@ def _build_placement(
 ) -> Incremental[PlacementResponse]:
     """Build the response in steps, so that heartbeats are served in between."""
     now, at_ms = app.clock.monotonic(), app.clock.wall_ms()
+    facts = read_facts(soft, inputs, now)
+    inputs = yield from with_tried_shards(namespace, soft, inputs)
     loads = inputs.holdings.by_executor
     capacities = {member.name: member.capacity for member in inputs.executors if member.is_open}
     hashed = None
@@ -160,7 +162,7 @@ def _build_placement(
     holds = [*inputs.holdings.holds.values()]
     policy = namespace.info.policy.balancer
     plan = soft.balancer.last_pass.plan if soft.balancer.last_pass else None
-    choice = decide(namespace, soft, now, at_ms, read_facts(soft, inputs, now))
+    choice = decide(namespace, soft, now, at_ms, facts)
     skipped = choice.why_not(soft.balancer.mode)
     reserved = namespace.reserved_count
     unassigned = namespace.unassigned_count + reserved

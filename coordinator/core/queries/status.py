@@ -6,7 +6,10 @@ from math import inf
 from typing import Final
 
 from coordinator.core.controller.balancing.decide import decide, read_facts
-from coordinator.core.controller.balancing.planner_input import build_planner_input
+from coordinator.core.controller.balancing.planner_input import (
+    build_planner_input,
+    with_tried_shards,
+)
 from coordinator.core.controller.fleet import build_fleet, load_distribution
 from coordinator.core.controller.health import backed_off
 from coordinator.core.health.exclusions import Fault
@@ -139,6 +142,8 @@ def gather_balance_status(
 ) -> Incremental[BalanceStatus]:
     """Compute the status in slices. The bound and the baseline use only open executors."""
     snapshot = yield from build_planner_input(namespace, soft, now)
+    facts = read_facts(soft, snapshot, now)
+    snapshot = yield from with_tried_shards(namespace, soft, snapshot)
     by_executor = list(snapshot.holdings.by_executor.values())
     capacities = {
         executor.name: executor.capacity for executor in snapshot.executors if executor.is_open
@@ -150,7 +155,6 @@ def gather_balance_status(
         measured += soft.loads.count_fresh(part, -inf)
         yield len(part)
     distribution = load_distribution(build_fleet(namespace, soft, now))
-    facts = read_facts(soft, snapshot, now)
     return BalanceStatus(
         figures=distribution.figures,
         bound=bound,

@@ -10,7 +10,10 @@ import pytest
 from msgspec import structs
 
 from coordinator.core import commands
-from coordinator.core.controller.balancing.planner_input import build_planner_input
+from coordinator.core.controller.balancing.planner_input import (
+    build_planner_input,
+    with_tried_shards,
+)
 from coordinator.core.controller.health import backed_off
 from coordinator.core.health.verdict import Signal
 from coordinator.core.model.reports import KeyListRecord
@@ -579,6 +582,21 @@ def test_the_trials_of_a_broken_task_displace_no_healthy_one(executors, shards, 
     world = TaskWorld(executors=executors, shards=shards, policy=None, load_of=lambda _: load)
     since, world.revoked = world.now, {"0"}
     assert set(world.run_for(200).shards_moved_since(since)) == {"0"}
+
+
+def test_reports_include_the_shards_that_are_only_being_tried():
+    world = TaskWorld(executors=2, shards=4, policy=None)
+    world.revoked, was_left_out = {"0"}, False
+    for _ in range(200):
+        namespace, soft = world.run_for(1).namespace, world.soft_state
+        planned = run_to_completion(build_planner_input(namespace, soft, world.now))
+        shown = run_to_completion(with_tried_shards(namespace, soft, planned)).holdings
+        was_left_out |= shown != planned.holdings
+        fleet = world.fleet_totals()
+        for name, held in shown.by_executor.items():
+            assert len(held.keys) == fleet.counts[name]
+            assert held.total == pytest.approx(fleet.loads[name])
+    assert was_left_out
 
 
 def test_tasks_from_a_broken_executor_count_at_once_on_their_new_owner():

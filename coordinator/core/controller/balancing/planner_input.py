@@ -61,6 +61,8 @@ class PlannerInput:
     """The fraction of assigned shards without a recent load."""
     is_by_count: bool = False
     """The balancer ignores loads: by policy, or because there are none."""
+    tried: Collection[str] = ()
+    """The failed shards that `holdings` leaves out."""
 
     def weighted(self) -> "PlannerInput":
         """The input to plan on: when balancing by count, every shard weighs 1."""
@@ -85,6 +87,26 @@ def build_planner_input(
     for executor in sorted(namespace.executors):
         yield from builder.add(executor)
     return builder.finish()
+
+
+def with_tried_shards(
+    namespace: NamespaceState, soft: SoftState, snapshot: PlannerInput
+) -> Incremental[PlannerInput]:
+    """Add the shards that a pass leaves out, for a report of what the executors hold."""
+    if not snapshot.tried:
+        return snapshot
+    by_executor, mean = dict(snapshot.holdings.by_executor), soft.loads.mean()
+    added: dict[str, dict[str, float]] = {}
+    for key in snapshot.tried:
+        shard = namespace.shards.get(key)
+        if shard is not None and (executor := shard.target or shard.executor) in by_executor:
+            added.setdefault(executor, {})[key] = soft.load_of(shard, mean)
+        yield _SHARD_WORK
+    for executor, loads in added.items():
+        held = by_executor[executor]
+        by_executor[executor] = ShardLoads.of([*held.keys, *loads], [*held.loads, *loads.values()])
+        yield len(held.keys) + len(loads)
+    return replace(snapshot, holdings=replace(snapshot.holdings, by_executor=by_executor), tried=())
 
 
 class _InputBuilder:
@@ -220,7 +242,7 @@ class _InputBuilder:
             unlisted=soft.key_lists.bans(),
         )
         stale_ratio = 1.0 - fresh / held if held and not by_count else 0.0
-        return PlannerInput(executors, holdings, stale_ratio, by_count)
+        return PlannerInput(executors, holdings, stale_ratio, by_count, self._tried)
 
 
 def _kept(keys: list[str]) -> Collection[str]:
