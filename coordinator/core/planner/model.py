@@ -251,6 +251,8 @@ class Plan:
     held_back: tuple[Move, ...] = ()
     # By pool, the score that a step of fine tuning had to exceed, in `WorkingState.unit`.
     thresholds: Mapping[str, float] = field(default_factory=dict)
+    # A cordoned executor could take load. The pass sets this, since the planner knows no cordons.
+    needs_uncordon: bool = False
 
     @property
     def has_work(self) -> bool:

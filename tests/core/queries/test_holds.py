@@ -156,6 +156,42 @@ def test_unevenness_that_no_move_improves_matters_only_on_a_nearly_full_executor
     assert is_even == ("blocked/capacity" not in holds)
 
 
+@pytest.mark.parametrize(
+    ("shards", "load", "capacity", "is_pinned", "is_reported"),
+    [
+        pytest.param(8, 20.0, UNDECLARED_CAPACITY, False, True, id="uneven"),
+        pytest.param(8, 20.0, 200.0, False, True, id="uneven with room"),
+        pytest.param(8, 20.0, UNDECLARED_CAPACITY, True, True, id="also pinned"),
+        pytest.param(8, 1.0, UNDECLARED_CAPACITY, False, False, id="even"),
+        pytest.param(8, 20.0, 1000.0, False, False, id="quiet"),
+        pytest.param(3, 1.0, UNDECLARED_CAPACITY, False, False, id="three on two"),
+        pytest.param(2, 20.0, UNDECLARED_CAPACITY, False, False, id="one heavy shard"),
+        pytest.param(1, 20.0, UNDECLARED_CAPACITY, False, False, id="standby"),
+    ],
+)
+def test_a_cordon_is_reported_only_if_it_keeps_the_load_uneven(
+    shards, load, capacity, is_pinned, is_reported
+):
+    world = running_world(executors=2, shards=shards, capacity=capacity)
+    keys = set(world.namespace.owned("e1"))
+    world.apply_command(cmd.cordon("e2"))
+    for key in keys if is_pinned else ():
+        world.apply_command(cmd.pin(key, "e1"))
+    world.load_of = lambda key: load if key in keys else 1.0
+    holds, soft = holds_by_name(world.run_for(seconds=120)), world.soft_state
+    assert ("skipped/no_target" in holds) == is_reported
+    assert not any(hold.needs_attention for hold in holds.values())  # maintenance fails no check
+    is_even = is_even_enough(world.namespace, soft, world.fleet_totals(), soft.stats.plan)
+    assert is_even != is_reported
+
+
+def test_a_cordon_on_a_drained_executor_is_not_blamed_for_uneven_load():
+    world = running_world(shards=3, capacity=UNDECLARED_CAPACITY)
+    world.apply_command(cmd.cordon("e3"))
+    world.apply_command(cmd.drain("e3"))
+    assert list(holds_by_name(world.run_for(seconds=120))) == ["skipped/nothing_worth_it"]
+
+
 @pytest.mark.parametrize("cooldown_s", [None, 86_400.0])
 def test_only_a_cooldown_that_the_user_has_set_makes_a_fleet_too_uneven(cooldown_s):
     world = running_world(capacity=20.0, policy=balancer_policy(cooldown_s=cooldown_s))

@@ -43,6 +43,7 @@ from coordinator.core.planner import (
     plan_incrementally,
 )
 from coordinator.core.planner.incremental import EXECUTOR_WORK
+from coordinator.core.planner.rebalance import BLOCKED_BY_WEIGHT
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.balancer import BalancePass
 from coordinator.core.tracking.decisions import INPUT_SHARDS_MAX, Decision, PassEntry, PlanInputs
@@ -230,6 +231,9 @@ def _pass(
             soft.balancer.urgency.trigger = None
         return BalancePass(at_ms, None, choice.why_not(TUNE))
     mode, inputs, plan = planned
+    if mode is TUNE and not plan.has_work and namespace.cordons:
+        needs_uncordon = yield from _needs_uncordon(namespace, soft, inputs, plan)
+        plan = replace(plan, needs_uncordon=needs_uncordon)
     result = BalancePass(at_ms, plan, is_by_count=snapshot.is_by_count, mode=mode)
     if mode not in (REFILL, SHED):  # these only interrupt the rebalance in progress
         soft.balancer.urgency.trigger, marks = mode.trigger, inputs.options.marks
@@ -262,6 +266,33 @@ def _first_plan(
             soft.rollout.restart.end_refill(now, has_busy_shards=has_busy_shards)
             soft.balancer.shedding = frozenset()  # only the restart took them past the high mark
     return None
+
+
+def _needs_uncordon(
+    namespace: NamespaceState, soft: SoftState, inputs: PlanInputs, plan: Plan
+) -> Incremental[bool]:
+    """Whether fine tuning would find a move if the cordoned executors were open.
+
+    A plan compares each executor only with the open ones, so it calls a fleet level whose cold
+    executors are all cordoned. The loads alone cannot tell either: some fleets are always uneven.
+    """
+    cordoned = {
+        record.id
+        for record in namespace.executors.values()
+        if namespace.cordon_of(record) is not None and not namespace.is_draining(record)
+    }
+    cordoned.difference_update(soft.cut_off)  # the leader ends these cordons itself
+    yield len(namespace.executors) * EXECUTOR_WORK
+    if not cordoned:
+        return False
+    opened = [
+        replace(one, is_open=True) if one.name in cordoned else one for one in inputs.executors
+    ]
+    options = replace(inputs.options, budget=0)  # the search then ends at its first step
+    trial = yield from plan_incrementally(opened, inputs.holdings, options)
+    # If the useful shards are pinned or held as well, the trial is newly blocked by that.
+    is_held = trial.blocked is not None and trial.blocked.reason not in BLOCKED_BY_WEIGHT
+    return trial.has_work or (is_held and plan.blocked is None)
 
 
 def _measure(soft: SoftState) -> None:

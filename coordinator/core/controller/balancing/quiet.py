@@ -123,6 +123,6 @@ def is_even_enough(namespace: NamespaceState, soft: SoftState, fleet: Fleet, pla
     is_cooling = plan.blocked is not None and plan.blocked.reason is BlockedReason.COOLDOWN
     ends_soon = is_cooling and namespace.info.policy.balancer.cooldown_s is None
     could_improve = plan.has_work or plan.held_back or (plan.blocked and not ends_soon)
-    if could_improve or has_nearly_full(namespace, soft, fleet):
+    if could_improve or plan.needs_uncordon or has_nearly_full(namespace, soft, fleet):
         return is_quiet(namespace, soft, fleet)
     return True

@@ -72,7 +72,10 @@ def skipped(seen: Observation) -> Iterator[Finding]:
     plan = _last_plan(soft)
     if plan is None or plan.moves or plan.blocked is not None:
         return
-    if plan.stop in _LEFT_UNEVEN and _is_uneven(namespace, seen.fleet):
+    if plan.needs_uncordon and _is_uneven(namespace, seen.fleet):
+        message = "Load is left uneven: an executor that could take some is cordoned."
+        yield Finding(message, BlockedReason.NO_TARGET.value, Severity.INFO)
+    elif plan.stop in _LEFT_UNEVEN and _is_uneven(namespace, seen.fleet):
         message = f"Load is left uneven: {messages.STOPS[plan.stop]}."
         yield Finding(message, plan.stop.value, Severity.INFO)
 
