@@ -59,7 +59,7 @@ class SimNode:
             rng=random.Random(f"{cluster.seed} {self.node_id}"),
             clock=clock,
         )
-        self.raft.send_early = self._send  # for the messages that need not wait for the disk
+        self.raft.send_early = self._send_early  # for the messages that need not wait for the disk
         self.raft.recovery_payload = lambda: RECOVERY_PAYLOAD
         self._reported_index = self.raft.engine.applied_index
         cluster.world.call_after(cluster.world.rng.uniform(0, self._tick_s), self._tick)
@@ -147,6 +147,11 @@ class SimNode:
         for callback in callbacks:
             callback()
 
+    def _send_early(self, outbox: dict[str, list[bytes]]) -> None:
+        # Peers can learn of a commit from these messages, although the sync then ends this process.
+        self._report_applied()
+        self._send(outbox)
+
     def _send(self, outbox: dict[str, list[bytes]]) -> None:
         for peer, frames in outbox.items():
             self._cluster.network.send(self.name, peer, frames)
@@ -170,6 +175,10 @@ class SimNode:
             # A leader is ready once it has applied an entry of its own term.
             if raft.is_ready_leader:
                 checker.record_ready_leader(engine.term, self._cluster.world.now)
+        self._report_applied()
+
+    def _report_applied(self) -> None:
+        engine, checker = self.raft.engine, self._cluster.checker
         applied = engine.applied_index
         if applied == self._reported_index:
             return

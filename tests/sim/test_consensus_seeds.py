@@ -74,6 +74,10 @@ def test_node_catches_up_once_snapshot_chunks_stop_being_duplicated():
     assert run_seed(seed=7244).violation is None  # a seed that duplicates snapshot chunks
 
 
+def test_a_removal_counts_although_its_leader_loses_power_right_after_announcing_it():
+    assert run_seed(seed=205562).violation is None
+
+
 @pytest.mark.parametrize("seed", [3, 12])
 def test_a_seed_repeats_exactly_in_another_process(seed):
     assert outcome_in_another_process("consensus", seed) == asdict(run_seed(seed))
