@@ -120,6 +120,24 @@ async def test_the_kit_and_the_dashboard_work_under_a_prefix(site: Site):
                 assert response.status == 200
 
 
+async def test_heartbeats_go_straight_to_each_leader_and_count_as_no_errors(site: Site):
+    def count(status):
+        route = "/v1/namespaces/{namespace}/executors/{executor}/heartbeat"
+        return {node: node.store.stats.responses[route, status] for node in site.nodes}
+
+    async def only_the_leader_gets_heartbeats():
+        before, errors_before = count(200), count(503)
+        # These take longer than nginx skips a follower.
+        await until(lambda: sum(count(200).values()) >= sum(before.values()) + 14, within_s=30)
+        leads = [node.leader.is_leading for node, now in count(200).items() if now > before[node]]
+        return leads == [True] and count(503) == errors_before
+
+    async with new_executor(), Operator() as operator:
+        await until(only_the_leader_gets_heartbeats, within_s=25)
+        await operator.transfer_leadership()
+        await until(only_the_leader_gets_heartbeats, within_s=25)
+
+
 async def test_one_client_without_a_token_does_not_throttle_the_others(site: Site, caplog):
     """Nodes must count rejections against the forwarded client address, not the proxy's."""
     async with site.anonymous_session(source="127.0.0.2") as session:

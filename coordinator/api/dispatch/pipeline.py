@@ -73,7 +73,7 @@ class Pipeline:
         """Add request ids, error responses, common headers and metrics to a handler."""
         stats = self._app.store.stats
         responses, monotonic = stats.responses, stats.monotonic
-        assign_id = self.request_ids.assign
+        assign_id, leader = self.request_ids.assign, self._app.leader
 
         async def handle(request: web.Request, path: Mapping[str, str]) -> web.StreamResponse:
             request[REQUEST_ID] = request_id = assign_id(request.headers)
@@ -91,7 +91,10 @@ class Pipeline:
                 self._request_budget.release(request)
             if not response.prepared:
                 self._add_common_headers(request, response)
-            responses[name, response.status] += 1
+            # A follower's refusal of a request that was meant for the leader is not its failure.
+            # The sender tries elsewhere, or counts the error itself.
+            if response.status != 503 or HOP_HEADER not in request.headers or leader.is_leading:
+                responses[name, response.status] += 1
             if "wait=" not in request.query_string:  # a long poll's duration is not latency
                 stats.record_duration(name, monotonic() - started_at)
             return response
