@@ -220,12 +220,17 @@ class Connection:
     async def _attempt(
         self, call: Call[T], key: str, timeout_s: float, *, is_cut_short: bool = False
     ) -> Response:
-        is_read = call.method == "GET" and not _is_long_poll(call)
+        is_poll = _is_long_poll(call)
+        is_read = call.method == "GET" and not is_poll
         if is_read and IS_LINEARIZABLE.get():
             call = replace(_linearizable(call), needs_leader=True)
         url, timeout_s = await self._discovery.choose(timeout_s, needs_leader=call.needs_leader)
+        if is_poll:
+            await self._discovery.begin_poll(url)
         sent_at = self._monotonic()
         response = await self._exchange(url, call, key, timeout_s, is_cut_short=is_cut_short)
+        if is_poll:
+            self._discovery.end_poll(url)
         if not response.is_leaderless:
             return self._checked(url, call, response)
         self._endpoints.observe_refusal(url)
@@ -292,6 +297,8 @@ class Connection:
         if isinstance(error, errors.NoLeader) and self._may_use_certificate and self.leader:
             # Followers cannot forward such a client's requests, however slow the direct path is.
             self._endpoints.confirm(self.leader, self._monotonic())
+        if error.reason == "too_many_waiters":
+            self._endpoints.observe_too_many_polls(self._monotonic())
         if isinstance(error, errors.Unauthenticated):
             self._endpoints.move_on(url)  # this node's token file may be out of date
         if isinstance(error, errors.Unavailable | errors.RateLimited) and not isinstance(

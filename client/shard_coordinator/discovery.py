@@ -46,6 +46,7 @@ class Discovery:
         self.cluster_id = ""  # from the last accepted response
         self._unready_since: float | None = None
         self._probes: Final[dict[str, asyncio.Task[bool]]] = {}  # those that run, by URL
+        self._polled_url: str | None = None  # where the last long poll has left a connection
 
     async def close(self) -> None:
         """Cancel the running probes."""
@@ -55,6 +56,26 @@ class Discovery:
         """Probe followers in the background, which keeps a connection to each open."""
         for url in self._endpoints.begin_spare_probes(self._monotonic(), interval_s):
             self._start_probe(url, _MEMBER_PROBE_S)
+
+    async def begin_poll(self, url: str) -> None:
+        """Keep a long poll to `url` from delaying the heartbeats after a failover.
+
+        Polls at the leader would fail with it, and then all need handshakes at the worst time. So
+        they move to a follower that is ready.
+
+        A poll would also take any idle connection, and hold it for seconds. Unless the last poll
+        has left one, a probe occupies the spare for a moment, so that the poll opens its own.
+        """
+        if follower := self._endpoints.begin_leaving_leader(self._monotonic()):
+            self._start_probe(follower, _MEMBER_PROBE_S, for_polls=True)
+        polled_url, self._polled_url = self._polled_url, None
+        if url != polled_url and self._endpoints.has_spare(url):
+            self._start_probe(url, _MEMBER_PROBE_S)
+            await asyncio.sleep(0)
+
+    def end_poll(self, url: str) -> None:
+        """Record that a long poll got a response, so that the next can use its connection."""
+        self._polled_url = url
 
     async def choose(self, timeout_s: float, *, needs_leader: bool) -> tuple[str, float]:
         """Return a configured or verified URL for an attempt, and what is left of its timeout."""
@@ -77,19 +98,24 @@ class Discovery:
         if not probe.done() or probe.cancelled() or not probe.result():
             self._endpoints.observe_failure(url, self._monotonic())
 
-    def _start_probe(self, url: str, timeout_s: float) -> asyncio.Task[bool]:
+    def _start_probe(
+        self, url: str, timeout_s: float, *, for_polls: bool = False
+    ) -> asyncio.Task[bool]:
         if url not in self._probes:
-            probe = asyncio.create_task(self._identify(url, timeout_s), context=shared_context())
+            identify = self._identify(url, timeout_s, for_polls=for_polls)
+            probe = asyncio.create_task(identify, context=shared_context())
             probe.add_done_callback(lambda _: self._probes.pop(url))
             self._probes[url] = probe
         return self._probes[url]
 
-    async def _identify(self, url: str, timeout_s: float) -> bool:
+    async def _identify(self, url: str, timeout_s: float, *, for_polls: bool) -> bool:
         """Confirm `url` if this cluster responds there, and return whether it does."""
-        probe = await self._probe(f"{url}/livez", timeout_s)
+        probe = await self._probe(f"{url}/readyz" if for_polls else f"{url}/livez", timeout_s)
         # Versions up to 0.2.0 advertise only their leader, and send no hash.
         if self._is_ours(probe) or (_lacks_hash(probe) and not self._endpoints.members):
             self._endpoints.confirm(url, self._monotonic())
+            if for_polls and probe is not None and probe.status == _OK:
+                self._endpoints.leave_leader(url)
             return True
         self._endpoints.observe_lost_spare(url)
         return False

@@ -109,8 +109,9 @@ spec:
   replicas: 3
   # Start the pods together, because one node cannot become ready alone.
   podManagementPolicy: Parallel
-  # A version that crashes early stops the rollout at the first node.
-  minReadySeconds: 15
+  # A version that crashes early stops the rollout at the first node. Executors also need this
+  # time to reconnect to a restarted node, before the leader stops and they all turn to it.
+  minReadySeconds: 60
   updateStrategy: { type: RollingUpdate }
   selector:
     matchLabels: { app.kubernetes.io/name: shard-coordinator }

@@ -11,6 +11,7 @@ import asyncio
 import contextlib
 import itertools
 import random
+from functools import partial
 from urllib.parse import urlsplit
 
 import pytest
@@ -281,12 +282,39 @@ async def test_an_executor_probes_a_follower_just_often_enough_to_stay_connected
             return await hosts.send_to_node(method, path, **options)
 
         hosts.handlers_by_host["old2"] = follower
-        async with run_clients(hosts, ["old1"]):
+        async with run_clients(hosts, ["old3"]):
             assert len(probed_at) == 1
             await asyncio.sleep(110)
         pauses_s = [later - earlier for earlier, later in itertools.pairwise(probed_at)]
         assert 30 < min(pauses_s) <= max(pauses_s) < KEEPALIVE_S
         assert "old2" not in hosts.token_recipients
+
+
+@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize(
+    ("state", "expected"), [("ready", "old2"), ("cut off", "old1"), ("full", "old1")]
+)
+async def test_long_polls_leave_the_leader_for_a_ready_follower(state, expected, seed):
+    async with LocalCluster(policy=POLICY) as cluster:
+        hosts = Hosts(cluster, members=OLD[:2])
+        polled = set()
+
+        async def node(host, method, path, **options):
+            if "wait=" in path:
+                polled.add(host)
+                if (host, state) == ("old2", "full"):
+                    return error_response(429, "too_many_waiters")
+            response = await hosts.send_to_node(method, path, **options)
+            if path == "/readyz":
+                return Response(503 if state == "cut off" else 200, response.headers)
+            return hosts.with_advertised_addresses(response)
+
+        hosts.handlers_by_host = {host: partial(node, host) for host in hosts.members}
+        async with run_clients(hosts, ["old1"], seed) as assert_clients_work:
+            await asyncio.sleep(30)
+            polled.clear()
+            await assert_clients_work()
+            assert polled == {expected}
 
 
 async def test_a_member_that_is_slower_than_the_wait_for_its_probe_is_still_used():

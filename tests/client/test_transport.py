@@ -10,9 +10,12 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import uvloop
 
+from shard_coordinator import calls
 from shard_coordinator import transport as transport_module
 from shard_coordinator._support.connection import connector, host_names
 from shard_coordinator._support.connection.host_names import host_name
+from shard_coordinator.connection import Connection
+from shard_coordinator.discovery import cluster_hash
 from shard_coordinator.transport import AiohttpTransport, TransportFailed
 from tests.clock import idle_time
 from tests.system.proxies import make_certificate
@@ -42,7 +45,8 @@ class Server:
 
     def __init__(self, tls):
         self.tls = tls
-        self.url = self.members = ""
+        self.url = self.members = self.headers = ""
+        self.requests = []  # the number of the connection, and the head
         self.accepted = self.closed = 0
         self.dropped = 0  # the first so many connections get no more responses
         self.may_shake_hands = asyncio.Event()
@@ -59,9 +63,10 @@ class Server:
                 writer.transport.pause_reading()  # Python 3.11.2 ignores this in `accept`
                 await self.may_shake_hands.wait()
                 await writer.start_tls(self.tls)
-            while await reader.readuntil(b"\r\n\r\n"):
+            while head := await reader.readuntil(b"\r\n\r\n"):
+                self.requests.append((number, head))
                 if number > self.dropped:
-                    headers = f"X-Members: {self.members}\r\nContent-Length: 0"
+                    headers = f"{self.headers}X-Members: {self.members}\r\nContent-Length: 0"
                     writer.write(f"HTTP/1.1 200 OK\r\n{headers}\r\n\r\n".encode())
         self.closed += 1
 
@@ -257,3 +262,48 @@ async def test_the_connections_of_a_burst_are_reused_and_later_closed(transport,
         monkeypatch.setattr(connector, "BURST_S", 0.0)
         assert await responds(transport, server)
         await until(lambda: server.closed == 8)
+
+
+@pytest.mark.parametrize("timeout_s", [0.0, -1.0])
+async def test_a_timeout_that_is_already_spent_ends_the_request(transport, timeout_s):
+    async with running_server("n1") as server:
+        server.dropped = 1
+        request = asyncio.create_task(responds(transport, server, timeout_s))
+        await until(request.done)
+        assert not request.result()
+
+
+LEADERLESS = "X-Cluster-Id: c\r\nX-Leader-Contact-Seconds: 9\r\n"
+
+
+async def test_one_name_for_all_nodes_leads_past_a_node_without_a_leader(transport, dns):
+    dns.ips = ["127.0.0.1", "127.0.0.2"]
+    async with (
+        running_server("all") as cut_off,
+        running_server("all", ip="127.0.0.2", port=cut_off.port) as healthy,
+    ):
+        cut_off.headers, healthy.headers = LEADERLESS, "X-Cluster-Id: c\r\n"
+        for _ in range(10):
+            assert await responds(transport, cut_off)
+        assert (len(cut_off.requests), len(healthy.requests)) == (1, 9)
+
+        healthy.headers = LEADERLESS  # a whole outage must not cost a handshake per retry
+        for _ in range(20):
+            assert await responds(transport, cut_off)
+        assert cut_off.accepted + healthy.accepted == 2 + connector.RECONNECTS_MAX
+
+
+async def test_a_long_poll_opens_its_own_connection_and_leaves_the_spare(transport, server_tls):
+    async with running_server("n1", server_tls) as server:
+        server.may_shake_hands.set()
+        server.members = f"{server.url}, https://n2.example:{server.port}"
+        server.headers = f"X-Cluster-Id: c\r\nX-Cluster-Hash: {cluster_hash('c')}\r\n"
+        server.headers += f"X-Leader: https://n2.example:{server.port}\r\n"
+        poll = calls.routing("jobs", after="c:1", wait_s=5.0)
+        async with Connection(server.url, transport=transport) as connection:
+            await connection.once(calls.cluster(), timeout_s=PATIENCE_S)
+            connection.keep_spares(2.0)
+            for _ in range(3):
+                await connection.once(poll, timeout_s=PATIENCE_S)
+        assert [number for number, head in server.requests if b"wait=" in head][:1] == [2]
+        assert (server.accepted, len(server.requests)) == (2, 5)

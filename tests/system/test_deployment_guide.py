@@ -65,6 +65,7 @@ async def test_documented_restart_loop_stops_no_shard(tmp_path):
     ssh = 'ssh() { echo "$*" > "$1.ssh"; while [ -e "$1.ssh" ]; do sleep 0.1; done; }\n'
     # Each node's URL is in an environment variable with the node's name.
     script = ssh + loop.replace("https://$node.example:7070", "${!node}")
+    script = script.replace("sleep 60", "sleep 1")  # three executors need few handshakes
     async with running_fleet(
         tmp_path, executors=3, shards=30, has_routers=False, has_journal=True
     ) as fleet:

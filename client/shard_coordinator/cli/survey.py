@@ -87,7 +87,7 @@ class Survey:
         return warnings
 
     def node_notices(self) -> list[str]:
-        """Describe what nodes expect to become a fault."""
+        """Describe what may become a fault."""
         views = sorted(self.views.items())
         return [f"{name}: {notice}" for name, view in views for notice in view.notices]
 

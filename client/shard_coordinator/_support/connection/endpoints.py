@@ -1,9 +1,11 @@
 """Chooses the node for each request.
 
-Requests that need the leader go directly to it. Reads stay with one node until it fails. They
-begin at a configured URL, and continue at the members that the cluster advertises.
+Requests that need the leader go directly to it. Reads stay with one node until it fails, except
+that long polls leave the leader. They begin at a configured URL, and continue at the members that
+the cluster advertises.
 """
 
+import math
 import random
 from collections.abc import Sequence
 from typing import Final
@@ -35,6 +37,10 @@ SPARE_PROBE_EVERY_S: Final = 50.0
 # opens one, and that must leave the node time to catch up.
 _FIRST_SPARE_SPREAD: Final = 3
 _NEXT_SPARE_SPREAD: Final = 8
+# Long polls leave the leader within this time. After an election, half of all clients do so.
+LEAVE_LEADER_S: Final = 30.0
+# They stay for this long after a node had no room for one. The fleet may need every node's limit.
+_STAY_WHEN_FULL_S: Final = 3600.0
 
 
 def normalize_url(url: str) -> str:
@@ -111,6 +117,9 @@ class Endpoints:
         self._failed: set[str] = set()  # configured URLs, until the cluster responds there again
         self._spare_due_at: dict[str, float] = {}
         self._reached: set[str] = set()  # the members that have ever responded
+        self._connected: set[str] = set()  # those of them that have not failed since
+        self._leave_leader_at: float | None = None
+        self._stay_until = -math.inf
 
     def _choose_first(self) -> None:
         """A random starting node spreads clients over the cluster."""
@@ -179,6 +188,7 @@ class Endpoints:
         self._failed.discard(url)
         if url in self._members:
             self._reached.add(url)
+            self._connected.add(url)
 
     def expire(self, now: float) -> None:
         """Forget old failures, responses and probes."""
@@ -222,8 +232,34 @@ class Endpoints:
         self._spare_due_at = due_at
         return due
 
+    def has_spare(self, url: str) -> bool:
+        """Whether this client keeps a connection to `url` for heartbeats, and it seems to work."""
+        return bool(self._spare_due_at) and url in self._connected
+
+    def begin_leaving_leader(self, now: float) -> str | None:
+        """Return a follower to probe, if long polls go to the leader and it is time to leave."""
+        if self._queue[0] != self._leader or now < self._stay_until:
+            self._leave_leader_at = None
+            return None
+        due_at = self._leave_leader_at
+        if due_at is not None and now < due_at:
+            return None
+        self._leave_leader_at = now + self._rng.uniform(0.0, LEAVE_LEADER_S)
+        followers = [url for url in self._members if url != self._leader]
+        return self._rng.choice(followers) if followers and due_at is not None else None
+
+    def observe_too_many_polls(self, now: float) -> None:
+        """Record that a node had no room for a long poll."""
+        self._stay_until = now + _STAY_WHEN_FULL_S
+
+    def leave_leader(self, follower: str) -> None:
+        """Send reads to `follower`, if they go to the leader."""
+        if self._queue[0] == self._leader:
+            self.read_from(follower)
+
     def observe_lost_spare(self, url: str) -> None:
         """Probe a member again soon, unless it has never responded, as behind a firewall."""
+        self._connected.discard(url)
         if url in self._reached:
             self._spare_due_at.pop(url, None)
 
@@ -235,6 +271,7 @@ class Endpoints:
         usable = filter(None, map(self.usable_url, advertised[:MEMBERS_MAX]))
         self._members = tuple(dict.fromkeys(usable))
         self._reached.intersection_update(self._members)
+        self._connected.intersection_update(self._members)
         added = [url for url in self._members if url not in self._queue]
         self._rng.shuffle(added)
         kept = [url for url in self._queue if url in self._urls or url in self._members]
@@ -267,7 +304,10 @@ class Endpoints:
         self.observe_lost_spare(url)
         if url in self._urls:
             self._failed.add(url)
+        had_reads = url == self._queue[0]
         self._avoid(url, now + AVOID_S)
+        if had_reads and (followers := sorted(self._connected - {self._leader})):
+            self.leave_leader(self._rng.choice(followers))
 
     def observe_full(self, url: str, now: float) -> None:
         """Record that a node has closed the connection after a successful request."""
