@@ -19,6 +19,7 @@ from coordinator.force_new_cluster import recover_from_journal, recovery_payload
 from coordinator.leader.divergence import DivergenceCheck
 from coordinator.leader.loop import LeaderLoop
 from coordinator.leader.service import LeaderService
+from coordinator.leader.slow_links import SlowLinkWatch
 from coordinator.leader.standby import Standby
 from coordinator.runtime.addresses import is_loopback
 from coordinator.runtime.clock import Clock, SystemClock
@@ -95,6 +96,7 @@ class Node:
         self.leader = LeaderLoop(self.store, clock, settings.namespaces)
         self._standby = Standby(self.leader, self.store, clock)
         self._divergence = DivergenceCheck(machine, self.store, self.leader, clock)
+        self._slow_links = SlowLinkWatch(self.leader, self.consensus)
         service = LeaderService(self.leader, self.store, clock)
         self._access = access = AccessControl(settings, clock, self._credentials.tokens)
         self._credentials.on_tokens = access.set_tokens
@@ -140,6 +142,7 @@ class Node:
             self.consensus.services.update(self._listener.peer_services())
             await self.consensus.start()
             self._divergence.start()
+            self._slow_links.start()
             self._credentials_task = asyncio.create_task(self._credentials.watch())
         except (OSError, ConsensusError) as error:
             await self.stop()
@@ -211,6 +214,7 @@ class Node:
         if self._credentials_task is not None:
             self._credentials_task.cancel()
         await self._divergence.stop()
+        await self._slow_links.stop()
         await self.leader.stop()
         self.consensus.services.clear()
         await self._listener.stop()

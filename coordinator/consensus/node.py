@@ -43,9 +43,11 @@ from coordinator.consensus.raft.confirmations import (
     Confirmations,
     resolve,
 )
+from coordinator.consensus.raft.followers import FollowerRecord, Followers
 from coordinator.consensus.raft.member import RaftMember
 from coordinator.consensus.raft.read_index import PendingRead, ReadIndex
 from coordinator.consensus.raft.step_timer import StepTimer
+from coordinator.consensus.raft.successor import SuccessorSearch
 from coordinator.consensus.raft.transfer import LeadershipTransfer
 from coordinator.consensus.transport.pool import LinkPool, NodeCallbacks
 from coordinator.consensus.transport.streams import Multiplexer
@@ -129,6 +131,7 @@ class ConsensusNode:
         self._notified_fatal = False
         self._is_suspended = False
         self._transfer = LeadershipTransfer(self._raft, self._schedule_step, monotonic)
+        self._followers = Followers(self._raft)
 
     # Lifecycle.
 
@@ -160,6 +163,7 @@ class ConsensusNode:
         self._raft.engine.call_soon = self._raft.snapshots.call_soon = self._loop.call_soon
         links.services = self.services
         self._reads = ReadIndex(self._raft, links, self._confirmations)
+        self._successors = SuccessorSearch(self._raft, links)
         await links.start()
         self._links = links
         if not self.config.listens:  # there is no other leader to wait for
@@ -207,6 +211,7 @@ class ConsensusNode:
                 self._next_tick_s = self._raft.now + self.config.tick_interval_s
                 self._expire()
                 self._links.keep_alive()
+                self._followers.observe()
         finally:
             self._timer.update()
 
@@ -309,6 +314,7 @@ class ConsensusNode:
 
     def _link_opened(self, peer: str) -> None:
         self._raft.link_opened(peer)
+        self._followers.link_opened(peer)
         self._schedule_step()
 
     def _link_closed(self, peer: str) -> None:
@@ -400,6 +406,15 @@ class ConsensusNode:
     def confirmation_backlog_s(self) -> float:
         """How long the oldest confirmed request has been waiting for this node's CPU."""
         return self._confirmations.backlog_s
+
+    @property
+    def confirmation_round_s(self) -> float:
+        """How long a majority now takes to confirm this node's leadership. No disk is involved."""
+        return self._raft.probe.round_s(self._monotonic())
+
+    async def find_fast_successor(self) -> str | None:
+        """Return a follower that reaches a majority quickly without this node, if there is one."""
+        return await self._successors.run()
 
     async def confirm_leadership(self, *, timeout_s: float = TIMEOUT_S) -> int:
         """Wait until a majority confirms this node's leadership, and return the term.
@@ -544,7 +559,9 @@ class ConsensusNode:
 
     def status(self) -> Status:
         """Return this node's current view of the cluster."""
-        return _build_status(self._raft, self._links, self._cluster_id, self._format_in_force)
+        return _build_status(
+            self._raft, self._links, self._followers, self._cluster_id, self._format_in_force
+        )
 
 
 ROLES = ("follower", "candidate", "leader")
@@ -556,7 +573,11 @@ def _origin(cluster_id: str) -> str:
 
 
 def _build_status(
-    raft: RaftMember, links: LinkPool | None, cluster_id: str | None, format_in_force: int
+    raft: RaftMember,
+    links: LinkPool | None,
+    followers: Followers,
+    cluster_id: str | None,
+    format_in_force: int,
 ) -> Status:
     raft.update_clock()
     engine, snapshots = raft.engine, raft.snapshots
@@ -585,17 +606,20 @@ def _build_status(
         formats=raft.config.formats,
         format_in_force=format_in_force,
         missing_links=() if links is None else links.missing_links(),
-        peers=tuple(_build_peer_status(raft, links, peer) for peer in raft.peers),
+        peers=tuple(_build_peer_status(raft, links, followers, peer) for peer in raft.peers),
     )
 
 
-def _build_peer_status(raft: RaftMember, links: LinkPool | None, peer: str) -> PeerStatus:
+def _build_peer_status(
+    raft: RaftMember, links: LinkPool | None, followers: Followers, peer: str
+) -> PeerStatus:
     engine = raft.engine
     match_index = engine.match_index.get(raft.members[peer]) if engine.is_leader else None
     hello = None if links is None else links.hello_of(peer)
     address = raft.config.peers.get(peer, raft.quorum.latest.addresses[peer])
     if links is not None and peer in links.peers.members.addresses:
         address = links.addresses.lookup(peer)
+    record = followers.records.get(peer) or FollowerRecord()
     return PeerStatus(
         name=peer,
         address=address,
@@ -606,4 +630,6 @@ def _build_peer_status(raft: RaftMember, links: LinkPool | None, peer: str) -> P
         last_heard_age_s=None if links is None else links.last_heard_age_s(peer),
         quarantined=raft.peer_is_quarantined(peer),
         formats=None if hello is None else hello.formats,
+        lag_s=record.lag_s(raft.now),
+        reconnects=record.reconnects(raft.now),
     )

@@ -185,7 +185,7 @@ def _respond(ctx: RequestContext[Any], status: Status, digest: str | None = None
         is_outvoted=comparison.is_outvoted,
         config_faults=_config_faults(ctx),
         warnings=[status.file_fault, *stats.warnings] if status.file_fault else stats.warnings,
-        notices=[*stats.notices, *stats.ending_certificates()],
+        notices=[*stats.notices, *stats.ending_certificates(), *_follower_notices(status)],
         config_notes=stats.config_notes(),
         tokens_id=stats.tokens_id(),
         has_fast_path=stats.has_fast_path(),
@@ -210,6 +210,18 @@ def _respond(ctx: RequestContext[Any], status: Status, digest: str | None = None
         nodes=sorted([this_node, *peers], key=lambda view: view.node),
     )
     return ctx.respond(response)
+
+
+def _follower_notices(status: Status) -> list[str]:
+    notices = []
+    for peer in status.peers:
+        if peer.lag_s:
+            notices.append(f"follower {peer.name} lagged by {peer.lag_s:.1f} s in the last minute")
+        if peer.reconnects > 1:  # a restart causes one
+            notices.append(
+                f"follower {peer.name} reconnected {peer.reconnects} times in the last minute"
+            )
+    return notices
 
 
 def _config_faults(ctx: RequestContext[Any]) -> list[str]:

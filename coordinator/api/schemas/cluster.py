@@ -58,7 +58,7 @@ class ClusterResponse(Struct, frozen=True, kw_only=True):
     """Reloads that this node refused, and certificates or tokens in use that do not work."""
     warnings: list[str]
     """Trouble that this node has had for a minute, such as slow commits or failing requests."""
-    notices: list[str]  #: What will become a fault, such as a certificate that expires soon.
+    notices: list[str]  #: What may become a fault: an expiring certificate, a lagging follower.
     config_notes: list[str]
     """How `node.peers`, as of this node's start or latest reload, differs from the members."""
     tokens_id: str | None  #: A hash of the labels in this node's tokens file, if it has one.

@@ -67,6 +67,10 @@ REQUIRED_FIELDS: Final[Mapping[str, Mapping[str, tuple[type, ...]]]] = {
     "ping": {},
     "read_index": {"id": _INT},
     "read_index_ack": {"id": _INT},
+    "measure": {"id": _INT},
+    "measure_ok": {"id": _INT},
+    "echo": {"id": _INT},
+    "echo_ack": {"id": _INT},
     "streams": {"frames": (tuple,)},
 }
 OPTIONAL_FIELDS: Final[Mapping[str, Mapping[str, tuple[type, ...]]]] = {

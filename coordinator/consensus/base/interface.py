@@ -143,6 +143,10 @@ class PeerStatus:
     formats: tuple[int, int] | None = None
     """Oldest and newest entry format that the peer reads. None if it is disconnected."""
     is_learner: bool = False
+    lag_s: float = 0.0
+    """How long the peer has trailed the majority within the last minute. Set only on the leader."""
+    reconnects: int = 0
+    """Its new links within the last minute. Set only on the leader."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -43,6 +43,15 @@ class LeadershipProbe:
         self._next: list[ProbeCallback] = []
         self._next_at_s = 0.0
         self._wanted_at_s = 0.0
+        self._began_at_s = self._last_round_s = 0.0
+        self.confirmed_id = 0
+        """The latest round that a majority has acknowledged."""
+        self.acknowledged: dict[str, int] = {}
+        """The latest round that each peer has acknowledged in this term."""
+
+    def round_s(self, now: float) -> float:
+        """Return how long the term's last round took, or the one in flight if that is longer."""
+        return max(self._last_round_s, now - self._began_at_s if self._in_flight else 0.0)
 
     def request(self, callback: ProbeCallback, by_s: float) -> None:
         """Join the next round, which is due by `by_s`.
@@ -55,6 +64,8 @@ class LeadershipProbe:
     def step(self) -> None:
         """Start, resend or fail rounds. Called in each step after the tick."""
         raft = self._raft
+        if self.confirmed_id and not raft.engine.is_leader:
+            self.confirmed_id, self._last_round_s, self.acknowledged = 0, 0.0, {}
         if not (self._next or self._in_flight):
             return
         if self._in_flight and (not raft.engine.is_leader or raft.engine.term != self._term):
@@ -71,7 +82,7 @@ class LeadershipProbe:
         # `due_s` requires an applied entry of this term, so a confirmed leader's state is current.
         if self.due_s(raft.now) == 0.0:
             self._id += 1
-            self._term = raft.engine.term
+            self._term, self._began_at_s = raft.engine.term, raft.now
             self._acks = set()
             self._in_flight, self._next = self._next, []
             is_busy = len(self._in_flight) >= BUSY_CALLERS and raft.peers
@@ -102,6 +113,7 @@ class LeadershipProbe:
 
     def on_ack(self, peer: str, message: Message) -> None:
         """Count an acknowledgement for the round in flight."""
+        self.acknowledged[peer] = message["id"]
         if self._in_flight and message["id"] == self._id and message["term"] == self._term:
             self._acks.add(peer)
             self._check_quorum()
@@ -111,6 +123,7 @@ class LeadershipProbe:
         if not engine.is_leader or engine.term != self._term:
             self._finish(None)
         elif self._raft.quorum.is_majority((self._raft.name, *self._acks)):
+            self.confirmed_id, self._last_round_s = self._id, self._raft.now - self._began_at_s
             self._finish(self._term)
 
     def _finish(self, term: int | None) -> None:

@@ -9,7 +9,7 @@ from coordinator.consensus.raft.member import RaftMember
 
 TRANSFER_TIMEOUT_S: Final = 2.0
 """Time limit for a transfer. It is generous: a transfer needs only one round trip and an immediate
-election. The time that it waits for the disk is added."""
+election. The time that it waits for the disk and for slow links is added."""
 OFFER_INTERVAL_S: Final = 0.3
 """Interval for resending the offer, which a broken link may have lost."""
 
@@ -75,12 +75,13 @@ class LeadershipTransfer:
         raft = self._raft
         term = raft.engine.term
         began_s, repeat_s = self._monotonic(), 0.0
+        round_s = min(raft.probe.round_s(began_s), TRANSFER_TIMEOUT_S)
         while raft.leader != target:
             if self._is_stopped:
                 raise TransferFailed("the node stopped")
             now = self._monotonic()
             # The target first syncs the last entries, and then its vote.
-            timeout_s = TRANSFER_TIMEOUT_S + 2 * raft.sync_wait_s
+            timeout_s = TRANSFER_TIMEOUT_S + 2 * (raft.sync_wait_s + round_s)
             if now - began_s >= timeout_s:
                 raise TransferFailed(f"{target} did not take over in {timeout_s:.1f} s")
             if now >= repeat_s and raft.offer_leadership(target):

@@ -19,7 +19,7 @@ from coordinator.consensus.transport.addresses import (
 MAGIC: Final = "shard-coordinator-raft"
 FORMAT: Final = 1
 """Wire protocol version, which must match between peers. Entry formats are versioned separately."""
-MESSAGES: Final = 2
+MESSAGES: Final = 3
 """The newest set of message types and fields that this version reads. A node closes a link on a
 message that it does not know, so senders check the peer's number first."""
 TEXT_MAX: Final = 512

@@ -189,6 +189,8 @@ class SimNetwork:
         """(from, to) -> the packet loss ratio."""
         self.slow: dict[tuple[str, str], float] = {}
         """(from, to) -> the longest additional delay."""
+        self.congested: dict[tuple[str, str], float] = {}
+        """(from, to) -> a constant additional delay, as in a full queue."""
         self.breaking: set[tuple[str, str]] = set()
         """(from, to) pairs on which sending loses the data and breaks the connection."""
         self.closed_ports: set[tuple[str, int]] = set()
@@ -267,7 +269,7 @@ class SimNetwork:
 
     def _transit_s(self, source: str, target: str) -> float:
         rng = self.world.rng
-        delay_s = rng.uniform(*self.delay_s)
+        delay_s = rng.uniform(*self.delay_s) + self.congested.get((source, target), 0.0)
         if (slow_s := self.slow.get((source, target))) is not None:
             delay_s += rng.uniform(0.0, slow_s)
         if (ratio := self.losses.get((source, target))) is not None:
@@ -374,6 +376,7 @@ class SimNetwork:
             self.unblock(source, target)
         self.losses.clear()
         self.slow.clear()
+        self.congested.clear()
         self.breaking.clear()
         self.closed_ports.clear()
 
