@@ -182,7 +182,7 @@ class AiohttpTransport:
         result = Response(response.status, lowercased, content)
         if self._connector is not None:
             self._connector.observe_response(lowercased.get("x-members", ""))
-            if result.cluster_id:
+            if result.cluster_id or result.is_leaderless:  # a restarted node knows no cluster yet
                 self._connector.observe_node(target, is_leaderless=result.is_leaderless)
         return result
 

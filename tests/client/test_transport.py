@@ -273,24 +273,37 @@ async def test_a_timeout_that_is_already_spent_ends_the_request(transport, timeo
         assert not request.result()
 
 
-LEADERLESS = "X-Cluster-Id: c\r\nX-Leader-Contact-Seconds: 9\r\n"
-
-
-async def test_one_name_for_all_nodes_leads_past_a_node_without_a_leader(transport, dns):
+@pytest.mark.parametrize(
+    "leaderless",
+    [
+        "X-Cluster-Id: c\r\nX-Leader-Contact-Seconds: 9\r\n",
+        "X-Leader-Contact-Seconds: Infinity\r\n",
+    ],
+    ids=["cut off", "restarted"],
+)
+async def test_one_name_for_all_nodes_leads_past_a_node_without_a_leader(
+    transport, dns, leaderless, monkeypatch
+):
     dns.ips = ["127.0.0.1", "127.0.0.2"]
     async with (
         running_server("all") as cut_off,
         running_server("all", ip="127.0.0.2", port=cut_off.port) as healthy,
     ):
-        cut_off.headers, healthy.headers = LEADERLESS, "X-Cluster-Id: c\r\n"
+        cut_off.headers, healthy.headers = leaderless, "X-Cluster-Id: c\r\n"
         for _ in range(10):
             assert await responds(transport, cut_off)
         assert (len(cut_off.requests), len(healthy.requests)) == (1, 9)
 
-        healthy.headers = LEADERLESS  # a whole outage must not cost a handshake per retry
+        healthy.headers = leaderless  # a whole outage must not cost a handshake per retry
         for _ in range(20):
             assert await responds(transport, cut_off)
         assert cut_off.accepted + healthy.accepted == 2 + connector.RECONNECTS_MAX
+
+        cut_off.headers, cut_off.requests = "X-Cluster-Id: c\r\n", []  # only this node recovers
+        monkeypatch.setattr(connector, "RECONNECT_EVERY_S", 0.0)
+        for _ in range(3):
+            assert await responds(transport, cut_off)
+        assert len(cut_off.requests) == 2
 
 
 async def test_a_long_poll_opens_its_own_connection_and_leaves_the_spare(transport, server_tls):

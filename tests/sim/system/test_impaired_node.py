@@ -51,6 +51,12 @@ def block(scenario, node, others):
         scenario.network.block(*pair)
 
 
+def restart_without_peers(scenario, node):
+    block(scenario, node, NODES)
+    scenario.nodes[node].kill()
+    scenario.world.call_after(1.0, scenario.nodes[node].boot)
+
+
 def fill_disk(scenario, node):
     scenario.nodes[node].disk.is_full = True
 
@@ -73,6 +79,7 @@ FAULTS = {
     "sudden delay": partial(delay, round_trip_s=1.0, rise_s=0.0),
     "packet loss": lose_packets,
     "no peers": partial(block, others=NODES),
+    "restart without peers": restart_without_peers,
     "no clients": partial(block, others=CLIENTS),
     "full disk": fill_disk,
     "slow disk": slow_disk,

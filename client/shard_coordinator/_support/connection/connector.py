@@ -33,6 +33,7 @@ _NAMES_REFRESH_S: Final = 60.0
 # The new connections in a row that may look for a node with a leader behind one address. A limit is
 # needed, because every retry would otherwise cost a handshake while no node has one.
 RECONNECTS_MAX: Final = 4
+RECONNECT_EVERY_S: Final = 15.0  # beyond those, since an outage may end without the present node
 # From aiohttp 3.12 on.
 _HAS_SOCKET_FACTORY: Final = "socket_factory" in inspect.signature(aiohttp.TCPConnector).parameters
 
@@ -101,7 +102,8 @@ class NodeConnector(aiohttp.TCPConnector):
             server.reconnects = 0
             return
         reaches_members = any(self._servers[member].idle for member in self._members)
-        if not reaches_members and server.reconnects < RECONNECTS_MAX:
+        is_due = time.monotonic() >= server.opened_at + RECONNECT_EVERY_S
+        if not reaches_members and (is_due or server.reconnects < RECONNECTS_MAX):
             server.reconnects += 1
             server.close_idle()
 
