@@ -120,7 +120,8 @@ class BalancerPolicy:
     start_gap: float = _setting(
         0.20,
         "Fine tuning starts when one step would close a load gap of this fraction of the mean "
-        "load. The thresholds for urgent moves also derive from it.",
+        "load, or a larger gap if a shard exceeds an executor's share. The thresholds for urgent "
+        "moves also derive from it.",
         ge=0,
         le=10,
     )
