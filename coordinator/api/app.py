@@ -17,6 +17,7 @@ from coordinator.api.http.body_limits import ResponseBudget
 from coordinator.api.http.forward import Forwarder
 from coordinator.api.http.long_poll import LongPolls
 from coordinator.api.http.response_cache import ResponseCache
+from coordinator.api.http.routing_cache import RoutingCache
 from coordinator.api.openapi import document
 from coordinator.api.routes import ROUTES
 from coordinator.api.server.fast_path import FastPath
@@ -64,6 +65,7 @@ def make_app(
         plan_worker=PlanWorker(clock),
         access=access,
         response_cache=ResponseCache(clock),
+        routing_cache=RoutingCache(polls.pacer),
         openapi=_LazyDocument().get,
         response_budget=ResponseBudget(
             settings.limits.answer_bytes, settings.limits.answer_timeout_s

@@ -4,6 +4,7 @@ Operator routes are declared next to their handlers in `admin`. The executor and
 the busiest, so they come first.
 """
 
+from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
@@ -28,6 +29,7 @@ from coordinator.api.admin import jobs as admin_jobs
 from coordinator.api.auth.permissions import Permission
 from coordinator.api.dispatch.parameters import (
     AFTER,
+    BY_EXECUTOR,
     CONSISTENCY,
     EXECUTOR,
     INCARNATION,
@@ -50,6 +52,7 @@ from coordinator.api.schemas.data_plane import (
     AcksRequest,
     AssignmentsResponse,
     CursorResponse,
+    DepartedResponse,
     HeartbeatRequest,
     HeartbeatResponse,
     OwnerResponse,
@@ -137,6 +140,18 @@ _DATA_PLANE: Final = (
         statuses=(200, 304),
         reasons=(*MISSING, *WATCH),
         has_msgpack=True,
+    ),
+    Route(
+        method="GET",
+        path=f"{NS}/routing/departed",
+        operation_id="routers.departed",
+        handler=routing.departed,
+        audience="router",
+        permission=Permission.LOOK_UP,
+        summary="Get the addresses of an executor that has recently left.",
+        parameters=(replace(BY_EXECUTOR, description="The executor's name.", is_required=True),),
+        response=DepartedResponse,
+        reasons=MISSING,
     ),
     Route(
         method="POST",

@@ -23,9 +23,10 @@ class RestartChecks:
         now = self._clock.monotonic()
         return max(0.0, self._loop.restart.hold_ends.get(namespace, now) - now)
 
-    def is_ambiguous(self, revision: int) -> bool:
-        """Whether a cursor may be from entries that a restart lost."""
-        return self._loop.restart.is_ambiguous(self._store.state, revision, self._clock.monotonic())
+    def is_ambiguous(self, revision: int, read_at: float) -> bool:
+        """Whether a cursor that was read at this time may be from entries that a restart lost."""
+        now = self._clock.monotonic()
+        return self._loop.restart.is_ambiguous(self._store.state, revision, now, read_at)
 
     async def check_cursor(self, namespace: NamespaceState, revision: int) -> None:
         """Take a cursor ahead of the leader as a sign of old journals."""

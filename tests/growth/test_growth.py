@@ -1,7 +1,8 @@
 """No controller step, command or request costs the product of two sizes, or blocks for long.
 
 The first test compares the work of every operation in a state of size N and in one of 4N. The
-second limits the work between two iterations of the event loop in large states.
+second limits the work between two iterations of the event loop in large states. The third does both
+for many long polls at once.
 """
 
 from collections import Counter
@@ -10,6 +11,7 @@ from dataclasses import fields
 import pytest
 
 from tests.growth.meter import Meter
+from tests.growth.polls import return_together
 from tests.growth.requests import request_every_route
 from tests.growth.world import LIMITS, Sizes, World
 
@@ -100,3 +102,20 @@ async def test_nothing_blocks_the_event_loop_for_long(row):
         if cost.block.total() > BLOCK_MAX
     ]
     assert not blocks, "\n".join(blocks)
+
+
+async def costs_of_returning_clients(factor):
+    meter = Meter()
+    async with World(Sizes(shards=5_000 * factor), "no-limits", meter).running() as world:
+        await return_together(world, clients=40 * factor, changes=8_000 * factor)
+    return meter.costs
+
+
+async def test_returning_clients_share_their_work_and_do_not_block():
+    small, large = await costs_of_returning_clients(1), await costs_of_returning_clients(FACTOR)
+
+    blocks = {kind: cost.block.total() for kind, cost in large.items()}
+    assert max(blocks.values()) <= BLOCK_MAX / 3, blocks  # such iterations follow one another
+    del large["events"]  # each follower needs its own page, from a log of limited length
+    growth = {kind: cost.total.total() / small[kind].total.total() for kind, cost in large.items()}
+    assert max(growth.values()) <= GROWTH_MAX, growth

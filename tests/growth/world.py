@@ -111,14 +111,14 @@ class World:
             commands.CloseWindow(namespace="", created_revision=revision, at_ms=AT_MS), name
         )
 
-    def _join(self, executors, zone="a", host="", namespace=NS):
+    def join(self, executors, zone="a", host="", namespace=NS):
         for name in executors:
             self._apply(
                 cmd.join(name, host=host or host_of(name), zone=zone, version="1"), namespace
             )
         return executors
 
-    def _place(self, keys, executors, namespace=NS):
+    def place(self, keys, executors, namespace=NS):
         placements = [*zip(keys, cycle(executors))]
         if placements:
             self._apply(cmd.declare_shards(*keys), namespace)
@@ -131,26 +131,26 @@ class World:
         self.namespace = self.state.namespaces[NS]
         for name in names("service", sizes.namespaces):
             self._create(name)
-            self._place(names("key", 8), self._join(["e1", "e2"], namespace=name), name)
-        fleet = self._join(names("worker", sizes.executors), host="shared")
-        fleet += self._join(names("single", sizes.hosts))
-        self._place(names("key", sizes.shards) + names("broken", sizes.failing_tasks), fleet)
-        self._place(names("b", 4), self._join(names("pooled", 2), zone="b"))
-        self._place(names("zoned", sizes.drained_shards), self._join(names("zoned", 2), "drained"))
+            self.place(names("key", 8), self.join(["e1", "e2"], namespace=name), name)
+        fleet = self.join(names("worker", sizes.executors), host="shared")
+        fleet += self.join(names("single", sizes.hosts))
+        self.place(names("key", sizes.shards) + names("broken", sizes.failing_tasks), fleet)
+        self.place(names("b", 4), self.join(names("pooled", 2), zone="b"))
+        self.place(names("zoned", sizes.drained_shards), self.join(names("zoned", 2), "drained"))
         for prefix, count in (("draining", sizes.running_drains), ("lost", sizes.lost_executors)):
-            self._place(names(prefix, 2 * count), self._join(names(prefix, count)))
+            self.place(names(prefix, 2 * count), self.join(names(prefix, count)))
 
-        self._place(names("reserved", sizes.reserved_shards), self._join(names("restarting", 2)))
-        blocked = self._join(names("blocked", sizes.blocked_drains))
-        pins = self._place(names("pinned", sizes.pins), fleet) + self._place(blocked, blocked)
-        (closed,) = self._join(["cordoned"])
-        pins += [(key, closed) for key, _ in self._place(names("unmet", sizes.unmet_pins), fleet)]
+        self.place(names("reserved", sizes.reserved_shards), self.join(names("restarting", 2)))
+        blocked = self.join(names("blocked", sizes.blocked_drains))
+        pins = self.place(names("pinned", sizes.pins), fleet) + self.place(blocked, blocked)
+        (closed,) = self.join(["cordoned"])
+        pins += [(key, closed) for key, _ in self.place(names("unmet", sizes.unmet_pins), fleet)]
         for key, executor in pins:
             self._apply(replace(cmd.pin(key, executor), until_ms=AT_MS + 86_400_000))
         for name in (closed, *names("cordoned", sizes.cordons)):
             self._apply(cmd.cordon(host_of(name), TargetKind.HOST))
 
-        for key, executor in self._place(names("job", sizes.job_records), fleet):
+        for key, executor in self.place(names("job", sizes.job_records), fleet):
             record = JobRecord("report", AT_MS, error_ms=AT_MS if key.endswith("9") else 0)
             fields = {"executor": executor, "jobs": ("report",), "records": ((key, record),)}
             self._apply(commands.RecordJobs(namespace=NS, at_ms=AT_MS, **fields))
@@ -158,7 +158,7 @@ class World:
         for number, name in enumerate(names("deleted", sizes.finished_drains)):
             self._apply(cmd.drain(host_of(name), TargetKind.HOST))
             if number % 2:  # the other machines belonged to other services
-                self._apply(cmd.close_incarnation(*self._join([name])))
+                self._apply(cmd.close_incarnation(*self.join([name])))
 
     def begin_trouble(self):
         """Start the drains and the deploy, and declare the shards that cannot run."""

@@ -45,6 +45,7 @@ _ABORTED: Final = "it would interrupt running work, its warm-up timed out, or it
 """Replaces a stored text that omits withdrawn moves. Rewording that would need a new format."""
 PAGE_DEFAULT: Final = 100
 PAGE_MAX: Final = 1000  # Events per page. A full page is about 500 KB.
+_ROWS_PER_EVENT: Final = 4  # What an event in a response costs, in the rows of `ResponsePacer`.
 
 _BY_KIND: Final = Parameter(
     "kind",
@@ -80,11 +81,13 @@ async def list_events(ctx: RequestContext[None]) -> web.Response:
     if cursor is None:
         if ctx.wait_s:
             raise invalid("wait", "requires the `after` parameter")
+        await _wait_for_budget(ctx, 0, limit)
         newest = [*islice(filter(matches, reversed(ctx.namespace.events)), limit)][::-1]
         return _respond_page(ctx, ctx.namespace, newest, limit, missed=False)
-    namespace = await _catch_up(ctx, cursor)
+    await _catch_up(ctx, cursor)
+    await _wait_for_budget(ctx, _position_of(ctx, cursor), limit)
+    namespace, position = ctx.namespace, _position_of(ctx, cursor)
     same_cluster = cursor.cluster_id == ctx.app.cluster_id
-    position = cursor.revision if same_cluster else 0
     missed = not same_cluster or position < namespace.events.forgotten
     events = _read_page(namespace, position, matches, limit)
     if not events:
@@ -184,12 +187,21 @@ def _is_operator_action(event: Event) -> bool:
     return event.by != "" and not (may_be_automatic and event.by == COORDINATOR)
 
 
-async def _catch_up(ctx: RequestContext[None], cursor: Cursor) -> NamespaceState:
-    """Return the namespace once this node has applied the commit that the cursor points into."""
+async def _catch_up(ctx: RequestContext[None], cursor: Cursor) -> None:
+    """Return once this node has applied the commit that the cursor points into."""
     commit = Cursor(cursor.cluster_id, revision_of(cursor.revision))
     if commit.position(ctx.app.cluster_id, ctx.namespace.revision) is CursorPosition.AHEAD:
-        return await wait_for_revision(ctx, ctx.namespace.info.name, commit)
-    return ctx.namespace
+        await wait_for_revision(ctx, ctx.namespace.info.name, commit)
+
+
+def _position_of(ctx: RequestContext[None], cursor: Cursor) -> int:
+    return cursor.revision if cursor.cluster_id == ctx.app.cluster_id else 0
+
+
+async def _wait_for_budget(ctx: RequestContext[None], position: int, limit: int) -> None:
+    """Wait until the node has time to filter the events after a position, and to send a page."""
+    count = ctx.namespace.events.count_after(position)
+    await ctx.app.polls.pacer.wait("events", count // 2 + _ROWS_PER_EVENT * min(count, limit))
 
 
 async def _wait_for_events(
@@ -204,6 +216,7 @@ async def _wait_for_events(
             ctx.request, (namespace.info.name, EVENTS), revision, remaining_s
         ):
             break
+        await _wait_for_budget(ctx, position_at(revision), limit)
         namespace = ctx.namespace
         if events := _read_page(namespace, position_at(revision), matches, limit):
             return namespace, events

@@ -341,20 +341,27 @@ def assignments(ctx: BaseContext) -> Result:
             "assignments resume one lease after a restart of all nodes; keep running your shards",
             retry_after_s=_poll_retry_s(ctx.app, namespace.info.lease_bound_s),
         )
-    changes = None
-    if seen is not None:
-        wants_delta = _prefers_delta(ctx.headers)
-        if namespace.assignments_revision(executor) <= seen:
-            topic = (namespace.info.name, executor + DELTA if wants_delta else executor)
-            return Wait(topic, seen, ctx.wait_s, namespace)
-        changes = namespace.assignment_log.since(executor, seen) if wants_delta else None
-    keys = None if changes is None else dict.fromkeys(chain.from_iterable(changes))
-    if len(namespace.owned(executor) if keys is None else keys) > FAST_SHARDS_MAX:
-        return Defer(partial(_send_many_assignments, keys))
+    if seen is not None and namespace.assignments_revision(executor) <= seen:
+        topic = (namespace.info.name, executor + DELTA if _prefers_delta(ctx.headers) else executor)
+        return Wait(topic, seen, ctx.wait_s, namespace)
+    keys = _changed_keys(ctx, namespace, seen)
+    rows = len(namespace.owned(executor) if keys is None else keys)
+    if rows > FAST_SHARDS_MAX or not ctx.app.polls.pacer.take(rows):
+        return Defer(partial(_send_many_assignments, seen, rows))
     records = [*_assignment_records(namespace, executor, incarnation, keys)]
     return Reply(
         _assignments_response(ctx.app.cursor_of(namespace), namespace, records, keys), namespace
     )
+
+
+def _changed_keys(
+    ctx: BaseContext, namespace: NamespaceState, seen: int | None
+) -> Collection[str] | None:
+    """Return the keys for a delta, or None if the response must have the full set."""
+    if seen is None or not _prefers_delta(ctx.headers):
+        return None
+    changes = namespace.assignment_log.since(ctx.executor, seen)
+    return None if changes is None else dict.fromkeys(chain.from_iterable(changes))
 
 
 def _assignment_records(
@@ -387,16 +394,22 @@ def _prefers_delta(headers: Mapping[str, str]) -> bool:
 
 
 async def _send_many_assignments(
-    keys: Collection[str] | None, ctx: RequestContext[Any]
-) -> web.Response:
-    """Build a large response in slices, from the state at the start."""
-    namespace = ctx.namespace
+    seen: int | None, size: int, ctx: RequestContext[Any]
+) -> web.Response | None:
+    """Wait for the budget, and then build the response in slices from the state at that time."""
+    namespace, cluster_id, pacer = ctx.namespace, ctx.app.cluster_id, ctx.app.polls.pacer
+    await pacer.wait("assignments", min(size, FAST_SHARDS_MAX))
+    if ctx.ready_namespace() is not namespace or ctx.app.cluster_id != cluster_id:
+        return None
+    _check_incarnation(namespace, ctx.executor, _incarnation(ctx))
+    keys = _changed_keys(ctx, namespace, seen)
     cursor, headers = ctx.app.cursor_of(namespace), ctx.freshness(namespace)
     rows = _assignment_records(namespace, ctx.executor, _incarnation(ctx), keys)
-    records: list[AssignmentRecord] = []
-    while some := [*islice(rows, FAST_SHARDS_MAX)]:
-        records += some
+    records = [*islice(rows, FAST_SHARDS_MAX)]
+    for row in rows:
         await asyncio.sleep(0)
+        await pacer.wait("assignments", FAST_SHARDS_MAX)
+        records += (row, *islice(rows, FAST_SHARDS_MAX - 1))
     return ctx.respond(_assignments_response(cursor, namespace, records, keys), headers=headers)
 
 

@@ -1,5 +1,7 @@
 """Handlers for routers: owner lookups and the routing table."""
 
+import math
+import re
 from collections.abc import Mapping
 from functools import partial
 from typing import Any, Final, Literal
@@ -10,10 +12,12 @@ from coordinator.api.auth.permissions import Permission
 from coordinator.api.dispatch.context import AppContext, BaseContext, RequestContext
 from coordinator.api.dispatch.shared import Defer, EncodedReply, Reply, Result, SharedHandler, Wait
 from coordinator.api.http.cursor import Cursor, CursorPosition
+from coordinator.api.http.pacer import FREE_ROWS
 from coordinator.api.http.problems import ApiError, invalid, refused
 from coordinator.api.http.query import boolean
 from coordinator.api.http.routing_cache import EncodedTable, RoutingCacheKey, accepts_gzip
 from coordinator.api.schemas.data_plane import (
+    DepartedResponse,
     NextOwner,
     OwnerResponse,
     OwnersRequest,
@@ -34,7 +38,10 @@ OWNERS_WAIT_S: Final = 0.1
 ROOM_RETRY_S: Final = 0.5
 """When to repeat a lookup in a full namespace whose shards end. The node does not wait itself,
 because a flood of new keys would use up its long-poll slots."""
+SENT_BYTES_PER_ROW: Final = 1_024
+"""Sending this much over TLS takes about as long as building one row of a response."""
 
+_TABLE_AGE: Final = re.compile(r"(?:^|,) *table-age=([0-9]{1,9}(?:\.[0-9]{1,9})?) *(?:,|$)")
 _OWNED_STATES: Final[Mapping[ShardState, Literal["owned", "preparing", "releasing"]]] = {
     ShardState.OWNED: "owned",
     ShardState.PREPARING: "preparing",
@@ -150,7 +157,9 @@ def routing(ctx: BaseContext) -> Result:
         position = cursor.position(app.cluster_id, namespace.revision)
         if position is CursorPosition.AHEAD:
             return catch_up(cursor)
-        if app.leader.restart_checks.is_ambiguous(cursor.revision) and not ctx.wait_s:
+        if not ctx.wait_s and app.leader.restart_checks.is_ambiguous(
+            cursor.revision, ctx.received_at - _table_age_s(ctx.headers)
+        ):
             position = CursorPosition.NEW  # a router's first poll after an error does not wait
         if position is CursorPosition.BEHIND and ctx.wait_s:
             pauses = app.store.watches.router_pauses
@@ -166,18 +175,44 @@ def routing(ctx: BaseContext) -> Result:
         raise invalid("wait", "requires the `after` parameter")
     variant = RoutingCacheKey(after, ctx.is_msgpack, accepts_gzip(ctx.headers))
     table = app.routing_cache.get_nowait(namespace, app.cluster_id, variant)
-    if not isinstance(table, EncodedTable):
-        return Defer(partial(_wait_for_table, namespace, variant))
-    return EncodedReply(table.body, table.headers(is_msgpack=ctx.is_msgpack), namespace)
+    if isinstance(table, EncodedTable) and app.polls.pacer.take(_sending_rows(table)):
+        return EncodedReply(table.body, table.headers(is_msgpack=ctx.is_msgpack), namespace)
+    return Defer(partial(_wait_for_table, namespace, variant))
+
+
+def _table_age_s(headers: Mapping[str, str]) -> float:
+    """Return how long ago the router sent its last successful poll, if it says so.
+
+    That is in a header, because older nodes would reject an unknown query parameter.
+    """
+    match = _TABLE_AGE.search(headers.get("Prefer", ""))
+    return math.inf if match is None else float(match[1])
+
+
+def _sending_rows(table: EncodedTable) -> int:
+    return len(table.body) // SENT_BYTES_PER_ROW
 
 
 async def _wait_for_table(
     namespace: NamespaceState, variant: RoutingCacheKey, ctx: RequestContext[Any]
-) -> web.Response:
-    freshness = ctx.freshness(namespace)
-    table = await ctx.app.routing_cache.get(namespace, ctx.app.cluster_id, variant)
+) -> web.Response | None:
+    app, cluster_id, freshness = ctx.app, ctx.app.cluster_id, ctx.freshness(namespace)
+    table = await app.routing_cache.get(namespace, cluster_id, variant)
+    # All requests of a build get here at once, so even a small response is not free.
+    await app.polls.pacer.wait("sending", FREE_ROWS + 1 + _sending_rows(table))
+    if ctx.ready_namespace() is not namespace or app.cluster_id != cluster_id:
+        return None
     freshness["X-Revision"] = str(table.revision)
     return ctx.respond_bytes(table.body, 200, table.headers(is_msgpack=ctx.is_msgpack) | freshness)
+
+
+async def departed(ctx: RequestContext[None]) -> web.Response:
+    """Return the addresses that an executor had in its recently closed incarnations."""
+    namespace, executor = ctx.namespace, ctx.query.get("executor")
+    if not executor:
+        raise invalid("executor", "is missing")
+    addresses = [address for name, address in namespace.departed if name == executor]
+    return ctx.respond_read(DepartedResponse(addresses=addresses), namespace)
 
 
 def catch_up(cursor: Cursor) -> Defer:

@@ -40,6 +40,7 @@ _REQUEST_HEADERS: Final = (
     "Accept-Encoding",
     "Idempotency-Key",
     "If-Match",
+    "Prefer",
     "Authorization",  # the leader authorizes the caller again
 )
 _RESPONSE_HEADERS: Final = (

@@ -9,6 +9,7 @@ from typing import Final
 from aiohttp import web
 
 from coordinator.api.http.cursor import Cursor
+from coordinator.api.http.pacer import ResponsePacer
 from coordinator.api.http.problems import ApiError
 from coordinator.api.http.reserve import IN_RESERVE
 from coordinator.core.tracking.connection_budget import ConnectionBudget
@@ -53,6 +54,7 @@ class LongPolls:
     def __init__(self, watches: Watches, budget: ConnectionBudget, rng: random.Random) -> None:
         self._watches = watches
         self.budget: Final = budget
+        self.pacer: Final = ResponsePacer()
         self._rng = rng
         self.has_room: Callable[[], bool] = lambda: True
         """Whether the node can spare a connection for a poll that any other node could serve."""

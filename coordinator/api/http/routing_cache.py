@@ -1,17 +1,26 @@
-"""Encodes each routing table or delta once, and shares the bytes among all clients."""
+"""Encodes each routing table or delta once, and shares the bytes among all clients.
+
+Routers that return after a failure all have different cursors, and the revision keeps changing, so
+a cache alone would share nothing. But a delta has the current row of each key that changed, and is
+therefore also right for any later cursor. Requests for deltas of a similar size thus share one
+build, which starts from the oldest of their cursors.
+"""
 
 import asyncio
 import gzip
 import io
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from itertools import chain
+from operator import attrgetter, itemgetter
 from typing import Final, NamedTuple
 
 from coordinator.api.http.encoding import JSON, MSGPACK, ChunkedEncoder, encode
+from coordinator.api.http.pacer import ResponsePacer, size_class
 from coordinator.api.schemas.data_plane import RoutedExecutor, RoutingResponse
 from coordinator.core.model.types import Executor
 from coordinator.core.state.namespace import NamespaceState
-from coordinator.core.state.routing import changes_after, snapshot_slices
+from coordinator.core.state.routing import DeltaSlices, RoutingRows, changes_after, snapshot_slices
 from coordinator.core.state_machine import NAMESPACES_MAX
 
 COMPRESS_FROM_BYTES: Final = 1024
@@ -20,8 +29,8 @@ OFF_LOOP_FROM_BYTES: Final = 64 << 10
 """The size from which bodies are compressed in a thread. At about 100 MB/s, smaller ones take under
 1 ms."""
 INLINE_SHARDS_MAX: Final = 5_000
-"""The largest table built in one loop iteration (5 ms). A million shards would block the loop for
-seconds and cause an election."""
+"""The largest table or delta built in one loop iteration (5 ms). A million shards would block the
+loop for seconds and cause an election."""
 SLICE_SHARDS: Final = 1_000
 """Shards encoded per loop iteration for larger tables. They take 2 ms, because few are in the CPU
 cache."""
@@ -63,48 +72,60 @@ class RoutingCacheKey(NamedTuple):
     as_gzip: bool
 
 
+_Group = tuple[NamespaceState, str, RoutingCacheKey]
+"""Requests that can share a build: their namespace, cluster id and variant, with a size class in
+place of the revision."""
+
+
+@dataclass(slots=True)
+class _Build:
+    """A response that is built in slices."""
+
+    afters: set[int | None]
+    """The revisions of the clients that it is for."""
+    revision: int | None = None
+    """The revision being encoded. It is None until the build begins."""
+    task: asyncio.Task[EncodedTable] = field(init=False)
+
+
 class RoutingCache:
     """The encoded responses for each namespace's latest revision."""
 
-    def __init__(self) -> None:
+    def __init__(self, pacer: ResponsePacer | None = None) -> None:
+        self._pacer = pacer or ResponsePacer()
         self._entries: dict[
             str, tuple[str, dict[RoutingCacheKey, EncodedTable | asyncio.Task[EncodedTable]]]
         ] = {}
         self._bytes = 0
         """Bytes added since the cache was last cleared: an upper bound on its size."""
-        self._building: dict[
-            tuple[NamespaceState, RoutingCacheKey], asyncio.Task[EncodedTable]
-        ] = {}
-        """Full tables being built: one per variant, however quickly revisions change."""
+        self._building: dict[_Group, _Build] = {}
+        """Each group's newest build. At most one runs, and one waits for it."""
 
     async def get(
         self, namespace: NamespaceState, cluster_id: str, variant: RoutingCacheKey
     ) -> EncodedTable:
         """Return a table that is at least as recent as this call."""
-        revision = namespace.revision
-        while True:  # repeats if the running build started before the last change
-            table = self.get_nowait(namespace, cluster_id, variant)
-            if not isinstance(table, EncodedTable):
-                # One client's disconnect must not cancel the shared build.
-                table = await asyncio.shield(table)
-            if table.revision >= revision:
-                return table
+        table = self.get_nowait(namespace, cluster_id, variant)
+        if isinstance(table, EncodedTable):
+            return table
+        # One client's disconnect must not cancel the shared work.
+        return await asyncio.shield(table or self._join_build(namespace, cluster_id, variant))
 
     def get_nowait(
         self, namespace: NamespaceState, cluster_id: str, variant: RoutingCacheKey
-    ) -> EncodedTable | asyncio.Task[EncodedTable]:
-        """Return the current table, or the task that builds it if that is slow."""
-        if variant.after is not None and variant.after < namespace.ring.floor:
-            variant = variant._replace(after=None)  # too far behind for a delta
+    ) -> EncodedTable | asyncio.Task[EncodedTable] | None:
+        """Return the current table, the task that compresses it, or None if it needs a build."""
+        variant = _available(namespace, variant)
         name, cursor = namespace.info.name, f"{cluster_id}:{namespace.revision}"
         table = self._variants_at(name, cursor).get(variant)
         if table is not None:
             return table
-        if variant.after is None and len(namespace.shards) > INLINE_SHARDS_MAX:
-            if (namespace, variant) not in self._building:
-                build = self._build_full_table(namespace, cluster_id, variant)
-                self._building[namespace, variant] = asyncio.create_task(build)
-            return self._building[namespace, variant]
+        if variant.after is None:
+            rows = len(namespace.shards) + len(namespace.executors)
+        else:
+            rows = namespace.ring.size_since(variant.after)
+        if rows > INLINE_SHARDS_MAX or not self._pacer.take(rows):
+            return None
         plain = encode(
             _build_response(namespace, cursor, variant.after), as_msgpack=variant.as_msgpack
         )
@@ -112,18 +133,42 @@ class RoutingCache:
         self._reserve(name, cursor, len(plain))[variant] = table
         return table
 
-    async def _build_full_table(
+    def _join_build(
         self, namespace: NamespaceState, cluster_id: str, variant: RoutingCacheKey
+    ) -> asyncio.Task[EncodedTable]:
+        after = _available(namespace, variant).after
+        size = None if after is None else size_class(namespace.ring.size_since(after))
+        group = namespace, cluster_id, variant._replace(after=size)
+        newest = self._building.get(group)
+        if newest is not None:
+            if newest.revision is None:
+                newest.afters.add(after)
+            if after in newest.afters and newest.revision in (None, namespace.revision):
+                return newest.task
+        build = self._building[group] = _Build({after})
+        running = None if newest is None else newest.task
+        build.task = asyncio.create_task(self._run_build(group, build, running))
+        return build.task
+
+    async def _run_build(
+        self, group: _Group, build: _Build, running: asyncio.Task[EncodedTable] | None
     ) -> EncodedTable:
-        name, revision = namespace.info.name, namespace.revision
-        cursor = f"{cluster_id}:{revision}"
+        namespace, cluster_id, variant = group
         try:
-            chunks = await _encode_in_slices(namespace, cursor, as_msgpack=variant.as_msgpack)
+            if running is not None:
+                await asyncio.wait({running})
+            await self._pacer.wait("routes", SLICE_SHARDS + len(namespace.executors))
+            revision = build.revision = namespace.revision
+            cursor = f"{cluster_id}:{revision}"
+            oldest = min((after for after in build.afters if after is not None), default=None)
+            variant = _available(namespace, variant._replace(after=oldest))
+            chunks = await _encode_in_slices(namespace, cursor, variant, self._pacer)
             table = await asyncio.to_thread(_join, chunks, revision, as_gzip=variant.as_gzip)
         finally:
-            del self._building[namespace, variant]
+            if self._building.get(group) is build:
+                del self._building[group]
         if namespace.revision == revision:
-            self._reserve(name, cursor, len(table.body))[variant] = table
+            self._reserve(namespace.info.name, cursor, len(table.body))[variant] = table
         return table
 
     def _variants_at(
@@ -148,6 +193,13 @@ class RoutingCache:
         if len(variants) >= VARIANTS_MAX:
             variants.pop(next(iter(variants)))
         return variants
+
+
+def _available(namespace: NamespaceState, variant: RoutingCacheKey) -> RoutingCacheKey:
+    """Return the variant, or that of the full table if the client is too far behind for a delta."""
+    if variant.after is not None and variant.after < namespace.ring.floor:
+        return variant._replace(after=None)
+    return variant
 
 
 def _finish(
@@ -175,28 +227,39 @@ def _compress(chunks: Iterable[bytes]) -> bytes:
 
 
 async def _encode_in_slices(
-    namespace: NamespaceState, cursor: str, *, as_msgpack: bool
+    namespace: NamespaceState, cursor: str, variant: RoutingCacheKey, pacer: ResponsePacer
 ) -> Iterable[bytes]:
-    """Encode a consistent view of the full table, one slice per loop iteration."""
+    """Encode a consistent view of a table or delta, at most one slice per loop iteration."""
     executors = {
-        name: _routed_executor(namespace, record)
-        for name, record in sorted(namespace.executors.items())
+        name: _routed_executor(namespace, record) for name, record in namespace.executors.items()
     }
+    slices: Iterable[RoutingRows]
+    if variant.after is None:
+        slices, named = snapshot_slices(namespace, SLICE_SHARDS), set(executors)
+    else:
+        entries = namespace.ring.entries_since(variant.after)
+        slices = DeltaSlices(namespace, entries, SLICE_SHARDS)
+        named = set(chain.from_iterable(map(attrgetter("executors"), entries)))
     response = RoutingResponse(
-        kind="snapshot",
+        kind="snapshot" if variant.after is None else "delta",
         cursor=cursor,
-        executors=executors,
+        executors={},
         owners={},
         moving={},
         parked=[],
         removed=[],
     )
-    owners = ChunkedEncoder(as_msgpack=as_msgpack)
-    for rows in snapshot_slices(namespace, SLICE_SHARDS):
+    owners = ChunkedEncoder(as_msgpack=variant.as_msgpack)
+    for rows in slices:
         owners.add(rows.owners)
         response.moving.update(rows.moving)
         response.parked.extend(rows.parked)
+        if response.kind == "delta":
+            response.removed.extend(rows.ownerless)
+            named.update(map(itemgetter(0), rows.owners.values()), rows.moving.values())
         await asyncio.sleep(0)
+        await pacer.wait("routes", SLICE_SHARDS)
+    response.executors.update((name, executors[name]) for name in sorted(named & executors.keys()))
     return owners.finish(response, "owners")
 
 

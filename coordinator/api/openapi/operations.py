@@ -218,6 +218,14 @@ def _header_parameters(route: Route) -> Iterator[dict[str, Any]]:
             "description": "`delta` allows a response with only the changes since `after`.",
             "schema": {"type": "string"},
         }
+    if route.operation_id == "routers.routing":
+        yield {
+            "name": "Prefer",
+            "in": "header",
+            "description": "`table-age=SECONDS` says how long ago the last successful poll was"
+            " sent. It avoids repeated snapshots after a restart of all nodes.",
+            "schema": {"type": "string"},
+        }
     if "precondition_failed" in route.reasons:
         yield {
             "name": "If-Match",

@@ -314,3 +314,9 @@ class RoutingResponse(Struct, frozen=True, kw_only=True):
     moving: dict[str, str]  #: The next owner of each shard in handoff.
     parked: list[str]  #: Keys of parked shards.
     removed: list[str]  #: In a delta, the keys that no longer have an owner.
+
+
+class DepartedResponse(Struct, frozen=True, kw_only=True):
+    """What a node remembers of an executor that has left or was replaced, but was not evicted."""
+
+    addresses: list[str]  #: The addresses that it had registered, oldest first.

@@ -3,6 +3,7 @@
 Events are for operators. Undo is the only rule that reads them.
 """
 
+from bisect import bisect_right
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, fields, replace
@@ -224,6 +225,13 @@ class EventRing:
             for queue in (self._rare, self._routine)
         ]
         return merge(*map(reversed, later), key=attrgetter("id"))
+
+    def count_after(self, position: int) -> int:
+        """Return the number of events after a position, without reading them."""
+        return sum(
+            len(queue) - bisect_right(queue, position, key=attrgetter("id"))
+            for queue in (self._rare, self._routine)
+        )
 
     def kept(self) -> tuple[Event, ...]:
         """Copy all events for a snapshot, with the routine ones last."""

@@ -1,10 +1,13 @@
 """The changes of one commit, and a log of recent commits for routing deltas."""
 
+from bisect import bisect_right
 from collections import deque
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from enum import Enum, auto
-from typing import Final
+from itertools import islice
+from operator import attrgetter
+from typing import Final, NamedTuple
 
 from coordinator.core.model.actions import Cordon, Drain, Target
 from coordinator.core.model.events import Event
@@ -86,15 +89,26 @@ def _route(shard: Shard | None) -> object:
     return fate if fate is Fate.PARKED else None
 
 
+class RingEntry(NamedTuple):
+    """The shards and executors that one revision changed."""
+
+    revision: int
+    shards: tuple[str, ...]
+    executors: tuple[str, ...]
+    names_before: int
+    """The size of all earlier entries, including dropped ones."""
+
+
 class ChangeRing:
     """A bounded log of the shards and executors in each revision that changed the routes."""
 
     __slots__ = ("_changes", "_floor", "_names", "_names_max", "revision", "urgent_revision")
 
     def __init__(self, floor: int, names_max: int = RING_NAMES_MAX) -> None:
-        self._changes: deque[tuple[int, tuple[str, ...], tuple[str, ...]]] = deque()
+        self._changes: deque[RingEntry] = deque()
         self._floor = floor
         self._names = 0
+        """The size of all entries so far. Each counts its names, and one for itself."""
         self._names_max = names_max
         self.revision = floor
         """The last revision that changed the routes."""
@@ -119,13 +133,24 @@ class ChangeRing:
         self.revision = revision
         if kind is RouteChange.URGENT:
             self.urgent_revision = revision
-        change = (revision, tuple(shards), tuple(executors))
-        self._changes.append(change)
-        self._names += len(change[1]) + len(change[2]) + 1
-        while self._names > self._names_max:
-            dropped = self._changes.popleft()
-            self._names -= len(dropped[1]) + len(dropped[2]) + 1
-            self._floor = dropped[0]
+        entry = RingEntry(revision, tuple(shards), tuple(executors), self._names)
+        self._changes.append(entry)
+        self._names += len(entry.shards) + len(entry.executors) + 1
+        while self._changes and self._names - self._changes[0].names_before > self._names_max:
+            self._floor = self._changes.popleft().revision
+
+    def size_since(self, revision: int) -> int:
+        """Return the size of the entries after `revision`, without reading them."""
+        count = self._count_since(revision)
+        return self._names - self._changes[-count].names_before if count else 0
+
+    def entries_since(self, revision: int) -> list[RingEntry]:
+        """Return the entries after `revision`, newest first."""
+        return [*islice(reversed(self._changes), self._count_since(revision))]
+
+    def _count_since(self, revision: int) -> int:
+        older = bisect_right(self._changes, revision, key=attrgetter("revision"))
+        return len(self._changes) - older
 
     def since(self, revision: int) -> tuple[list[str], list[str]] | None:
         """Shard keys and executor ids changed after `revision`, sorted; None when too old."""
@@ -133,9 +158,7 @@ class ChangeRing:
             return None
         shards: set[str] = set()
         executors: set[str] = set()
-        for at, shard_keys, executor_ids in reversed(self._changes):
-            if at <= revision:
-                break
-            shards.update(shard_keys)
-            executors.update(executor_ids)
+        for entry in self.entries_since(revision):
+            shards.update(entry.shards)
+            executors.update(entry.executors)
         return sorted(shards), sorted(executors)

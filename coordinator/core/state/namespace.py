@@ -4,7 +4,7 @@
 the job of the rules.
 """
 
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from itertools import takewhile
@@ -42,6 +42,8 @@ from coordinator.core.state.table import ShardObserver, ShardsView, Table, merge
 CLOSED_MAX: Final = 4096
 """Closed incarnations to remember: four restarts of 1,000 executors. Older ones are reported as
 expired, which makes them rejoin under a new incarnation."""
+DEPARTED_MAX: Final = 1024
+"""Addresses of closed incarnations to remember: one restart of 1,000 executors."""
 
 ExecutorView = Literal["active", "cordoned", "draining", "drained"]
 
@@ -86,6 +88,7 @@ class NamespaceState:
         "assignment_log",
         "closed",
         "cordons",
+        "departed",
         "drains",
         "ending",
         "events",
@@ -123,6 +126,8 @@ class NamespaceState:
         self.actions_revision = revision
         """No drain or cordon began or ended after this revision."""
         self.closed: dict[tuple[str, str], CloseCause] = {}
+        self.departed: deque[tuple[str, str]] = deque(maxlen=DEPARTED_MAX)
+        """The executor and address of each recently closed incarnation. Not in snapshots."""
         self.reservations: dict[str, Reservation] = {}
         self.placeable: Table[None] = Table()
         """Keys of the vacant shards, except reserved and imported ones."""
@@ -344,6 +349,9 @@ class NamespaceState:
                 self.temporary.pop(key, None)
         for executor, incarnation, cause in changes.closed:
             self.closed[executor, incarnation] = cause
+            record = self.executors.get(executor)
+            if record and record.incarnation == incarnation and cause is not CloseCause.EVICTED:
+                self.departed.append((executor, record.profile.address))
         while len(self.closed) > CLOSED_MAX:
             del self.closed[next(iter(self.closed))]
         rows = self._commit_shards(changes)

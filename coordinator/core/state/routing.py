@@ -2,11 +2,12 @@
 
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
-from itertools import islice
+from itertools import chain, islice
 from typing import NamedTuple
 
 from coordinator.core.model.shard import Fate, Shard
 from coordinator.core.model.types import Executor
+from coordinator.core.state.changes import RingEntry
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state.table import ShardsView
 
@@ -60,6 +61,31 @@ def snapshot_slices(namespace: NamespaceState, size: int) -> Iterator[RoutingRow
     namespace.add_observer(view)
     shards = ((shard.key, shard) for shard in view)
     return map(_build_rows, iter(lambda: [*islice(shards, size)], []))
+
+
+class DeltaSlices(Iterable[RoutingRows]):
+    """The current rows of the shards in some ring entries, unaffected by later changes."""
+
+    def __init__(self, namespace: NamespaceState, entries: list[RingEntry], size: int) -> None:
+        self._shards = namespace.shards
+        self._entries = entries
+        self._size = size
+        self._before: dict[str, Shard | None] = {}
+        namespace.add_observer(self)
+
+    def before_change(self, key: str, old: Shard | None, new: Shard | None) -> None:  # noqa: ARG002
+        """Save the old record."""
+        self._before.setdefault(key, old)
+
+    def __iter__(self) -> Iterator[RoutingRows]:
+        keys = chain.from_iterable(entry.shards for entry in self._entries)
+        listed: set[str] = set()
+        while some := {*islice(keys, self._size)}:
+            unlisted = sorted(some - listed)
+            listed |= some
+            yield _build_rows(
+                (key, self._before.get(key, self._shards.get(key))) for key in unlisted
+            )
 
 
 def _build_table(

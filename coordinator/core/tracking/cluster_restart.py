@@ -46,6 +46,7 @@ class RestartGuard:
         self.first_epoch = 0
         """The epoch counter at the restart. Lost entries issued the epochs from here on."""
         self._first_revision = 0
+        self._began_at = inf
         self._evidence = ""
         self._unstarted: dict[tuple[str, str], _Unstarted] = {}
         self.ignored: dict[str, dict[str, int]] = {}
@@ -65,6 +66,7 @@ class RestartGuard:
         self._last_end = max(self.hold_ends.values(), default=-inf)
         self._cluster_id, self.first_epoch = state.cluster_id, state.next_epoch
         self._first_revision = state.next_revision
+        self._began_at = now
 
     def holds(self, namespace: str, now: float) -> bool:
         """Whether this node must withhold the namespace's assignments."""
@@ -82,9 +84,12 @@ class RestartGuard:
         """Why the state needs a recovery; empty if it does not."""
         return self._evidence if state.cluster_id == self._cluster_id else ""
 
-    def is_ambiguous(self, state: ClusterState, revision: int, now: float) -> bool:
-        """Whether lost entries may have used this revision too."""
-        return revision >= self._first_revision and self.is_checking(state, now)
+    def is_ambiguous(
+        self, state: ClusterState, revision: int, now: float, read_at: float = -inf
+    ) -> bool:
+        """Whether a revision that a client read at `read_at` may be that of a lost entry."""
+        may_be_lost = revision >= self._first_revision and read_at < self._began_at
+        return may_be_lost and self.is_checking(state, now)
 
     def check_cursor(self, namespace: NamespaceState, revision: int) -> None:
         """Check a client's revision against the state of a confirmed leader."""

@@ -326,3 +326,13 @@ async def test_cross_site_lookup_cannot_create_a_shard(api: ApiClient, header: d
     assert (await api.get(f"{ns_path}/shards/new")).status == 404
     assert (await api.get(lookup_path, **{"Sec-Fetch-Site": "same-origin"})).status == 200
     assert (await api.get(lookup_path, **header)).status == 200  # the shard exists now
+
+
+async def test_only_an_executor_that_has_left_has_a_departed_address(api: ApiClient):
+    ns_path = await api.create_namespace()
+    await api.join(ns_path, "e1", "e2")
+    await api.request("DELETE", f"{ns_path}/executors/e1?incarnation=e1-a")
+    path = f"{ns_path}/routing/departed"
+    for name, addresses in (("e1", ["e1:1"]), ("e2", []), ("e3", [])):
+        assert (await api.get(f"{path}?executor={name}")).body == {"addresses": addresses}
+    assert "executor" in (await api.get(path)).body["detail"]

@@ -9,6 +9,7 @@ state may change. The imported `state_with` builds a state with the one namespac
 import asyncio
 import gzip
 import json
+import random
 from typing import Any
 from unittest.mock import Mock
 
@@ -22,6 +23,9 @@ from coordinator.core.model.policy import Policy
 from coordinator.core.model.types import NamespaceKind
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state_machine import NAMESPACES_MAX, ClusterState
+from shard_coordinator.protocol import RoutingAnswer
+from shard_coordinator.table import RoutingTable
+from tests.core import command_builders as cmd
 from tests.core.builders import namespace_of, start_handoff, state_with
 from tests.core.command_builders import NS
 
@@ -180,12 +184,10 @@ async def test_sliced_table_ignores_concurrent_changes(
     # Build the same table in slices, one per iteration of the event loop.
     monkeypatch.setattr(routing_cache, "INLINE_SHARDS_MAX", 0)
     monkeypatch.setattr(routing_cache, "SLICE_SHARDS", slice_shards)
-    building = RoutingCache().get_nowait(
-        namespace_of(state),
-        CLUSTER_ID,
-        RoutingCacheKey(after=None, as_msgpack=as_msgpack, as_gzip=as_gzip),
+    building = asyncio.create_task(
+        get_table(RoutingCache(), namespace_of(state), as_msgpack=as_msgpack, as_gzip=as_gzip)
     )
-    assert isinstance(building, asyncio.Task)
+    await asyncio.sleep(0)
     # Park another shard between slices, stopping shortly before the build ends.
     for turn in range(200 // slice_shards - 2):
         await asyncio.sleep(0)
@@ -214,3 +216,47 @@ async def test_requests_after_a_change_share_the_next_build(
     assert sorted(decode(later[0])["parked"]) == list("01234")
     assert {id(item) for item in later} == {id(await get_table(cache, namespace_of(state)))}
     assert not cache._building  # no finished build is kept
+
+
+@pytest.mark.parametrize("seed", range(10))
+async def test_routers_at_any_cursors_share_builds_and_get_exact_tables(monkeypatch, seed):
+    monkeypatch.setattr(routing_cache, "INLINE_SHARDS_MAX", 0)
+    monkeypatch.setattr(routing_cache, "SLICE_SHARDS", 2)
+    rng, state, cache = random.Random(seed), state_with(executors=8, shards=80), RoutingCache()
+    namespace, tables = namespace_of(state), {}
+    namespace.ring._names_max = rng.choice([60, 10_000])  # a cursor can drop out while it waits
+
+    def change():
+        key, executor = str(rng.randrange(80)), f"e{rng.randint(1, 12)}"
+        commands = [
+            ParkShard(namespace=NS, key=key, note="", by="", at_ms=0),
+            cmd.assign_shards((key, executor)),
+            cmd.join(executor),
+            cmd.close_incarnation(executor),
+        ]
+        state.apply(*rng.choices(commands, [8, 8, 2, 1]))
+        cursor = f"{CLUSTER_ID}:{namespace.revision}"
+        whole = routing_cache._build_response(namespace, cursor, None)
+        tables[namespace.revision] = msgspec.json.encode(whole)
+
+    def routes_after(*bodies):
+        table = RoutingTable()
+        assert all(table.apply(msgspec.json.decode(body, type=RoutingAnswer)) for body in bodies)
+        return table.owners(), table.snapshot().parked
+
+    async def catch_up(after):
+        revision = namespace.revision
+        response = await get_table(cache, namespace, after)
+        assert response.revision >= revision
+        assert routes_after(tables[after], response.body) == routes_after(tables[response.revision])
+        return response
+
+    for _ in range(60):
+        change()
+    requests = []
+    for _ in range(20):
+        requests += [asyncio.create_task(catch_up(after)) for after in rng.sample([*tables], 10)]
+        change()
+        await asyncio.sleep(0)
+    assert len({*map(id, await asyncio.gather(*requests))}) <= len(requests) / 4
+    assert not cache._building

@@ -128,3 +128,11 @@ def test_a_snapshot_keeps_the_events_and_the_id_of_the_newest_dropped_one() -> N
     assert list(restored.events) == all_events(state)
     assert (restored.events.forgotten, restored.events.last_revision) == (3, ring.last_revision)
     assert len(restored.events) == len(ring) == 3  # two joins and one placement
+
+
+def test_the_events_after_any_position_are_counted() -> None:
+    ring = EventRing()
+    for revision, kind in enumerate(EventKind, start=1):
+        ring.add(revision, [Event(kind=kind, at_ms=0)])
+    counts = [ring.count_after(position) for position in (0, *(event.id for event in ring))]
+    assert counts == [*range(len(EventKind), -1, -1)]

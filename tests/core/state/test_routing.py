@@ -11,9 +11,9 @@ h1.
 
 import pytest
 
-from coordinator.core.model.types import NamespaceKind, TargetKind
+from coordinator.core.model.types import CloseCause, NamespaceKind, TargetKind
 from coordinator.core.state.changes import ChangeRing, RouteChange
-from coordinator.core.state.routing import changes_after, is_routable, snapshot_slices
+from coordinator.core.state.routing import DeltaSlices, changes_after, is_routable, snapshot_slices
 from tests.core import command_builders as cmd
 from tests.core.builders import (
     WARMUP_POLICY,
@@ -200,3 +200,31 @@ def test_reassigned_executors_are_known_back_to_the_last_removal():
     apply_ok(state, cmd.close_incarnation("e3"))
     assert namespace.reassigned_since(revision) is None
     assert namespace.reassigned_since(namespace.revision) == []
+
+
+def test_the_ring_knows_the_size_of_a_delta_after_it_has_dropped_entries() -> None:
+    ring = ChangeRing(0, names_max=9)
+    for revision in (2, 4, 6):
+        ring.add(revision, ["a", "b"], ["e1"])
+    assert ring.floor == 2
+    assert [ring.size_since(revision) for revision in range(2, 7)] == [8, 8, 4, 4, 0]
+
+
+def test_a_sliced_delta_lists_each_key_once_and_ignores_later_changes() -> None:
+    state = state_with(executors=2, shards=4)
+    namespace = namespace_of(state)
+    start_handoff(state, "0", target="e2")
+    expected = changes_after(namespace, namespace.ring.floor).owners
+    slices = DeltaSlices(namespace, namespace.ring.entries_since(namespace.ring.floor), size=2)
+    apply_ok(state, cmd.close_incarnation("e1"))
+    assert len(expected) == 4
+    assert sorted(row for rows in slices for row in rows.owners.items()) == sorted(expected.items())
+
+
+@pytest.mark.parametrize("cause", [CloseCause.LEFT, CloseCause.EXPIRED, CloseCause.EVICTED])
+def test_a_departed_executors_address_is_remembered_unless_it_was_evicted(cause) -> None:
+    state = state_with(executors=2, shards=2)
+    address = namespace_of(state).executors["e1"].profile.address
+    apply_ok(state, cmd.close_incarnation("e1", cause=cause))
+    expected = [] if cause is CloseCause.EVICTED else [("e1", address)]
+    assert [*namespace_of(state).departed] == expected

@@ -289,6 +289,8 @@ def test_a_cursor_beyond_the_current_revision_is_evidence(revisions_ahead, is_ev
     assert bool(guard.evidence(state)) == is_evidence
     # A revision is ambiguous if lost entries may have used its number too.
     assert guard.is_ambiguous(state, revision, now=1.0) == is_evidence
+    assert guard.is_ambiguous(state, revision, now=1.0, read_at=-0.1) == is_evidence
+    assert not guard.is_ambiguous(state, revision, now=1.0, read_at=0.5)
 
 
 def test_requests_count_as_evidence_only_for_a_limited_time_after_the_hold():
