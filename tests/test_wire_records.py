@@ -107,6 +107,7 @@ RESPONSES: list[tuple[Record, Record]] = [
     (protocol.OwnersAnswer, data_plane.OwnersResponse),
     (protocol.RoutedExecutor, data_plane.RoutedExecutor),
     (protocol.RoutingAnswer, data_plane.RoutingResponse),
+    (protocol.DepartedAnswer, data_plane.DepartedResponse),
     (protocol.Problem, problems.Problem),
     (protocol.FieldProblem, problems.FieldError),
     (views.NamespaceView, namespaces.NamespaceView),

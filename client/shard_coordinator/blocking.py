@@ -310,7 +310,12 @@ class Router(_Facade[shard_coordinator.Router]):
 
     ready = _blocking(shard_coordinator.Router.ready)
     lookup = _blocking(shard_coordinator.Router.lookup)
-    misdirected = _blocking(shard_coordinator.Router.misdirected)
+
+    def misdirected(self, key: Key, epoch: int) -> Owner | None:  # noqa: D102 - copied below
+        find = self._inner._misdirected  # noqa: SLF001 - internal to the kit
+        return self._loop_thread.run(find(key, epoch, threading.current_thread()))
+
+    misdirected.__doc__ = shard_coordinator.Router.misdirected.__doc__
 
     def refresh(self) -> None:
         """Fetch the whole table, which omits departed executors."""

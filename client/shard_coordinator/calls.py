@@ -192,6 +192,12 @@ def routing(namespace: str, *, after: str | None, wait_s: float) -> Call[protoco
     return replace(call, query=_long_poll(after, wait_s))
 
 
+def departed(namespace: str, executor: str) -> Call[protocol.DepartedAnswer]:
+    """Get the addresses of an executor that has recently left."""
+    call = read(f"{namespace_path(namespace)}/routing/departed", protocol.DepartedAnswer)
+    return call.with_query(executor=executor)
+
+
 def _long_poll(after: str | None, wait_s: float) -> tuple[tuple[str, str], ...]:
     if after is None:
         return ()

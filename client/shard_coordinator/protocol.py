@@ -367,6 +367,12 @@ class RoutingAnswer(Struct, frozen=True):
     removed: list[str] = []
 
 
+class DepartedAnswer(Struct, frozen=True):
+    """The addresses that an executor had before it left or was replaced."""
+
+    addresses: list[str] = []
+
+
 # Errors
 
 

@@ -24,31 +24,32 @@ from shard_coordinator._support.connection.retry import (
 )
 from shard_coordinator._support.forks import new_rng
 from shard_coordinator._support.parsing.keys import Key, key_text
+from shard_coordinator._support.rejections import Rejections
 from shard_coordinator._support.timeouts import timeout
 from shard_coordinator._support.user_code.callbacks import is_cancelling
 from shard_coordinator._support.user_code.run_context import shared_context
-from shard_coordinator._support.waiters import Waiters
+from shard_coordinator._support.waiters import Waiters, wait_for_change
 from shard_coordinator.connection import NOT_MODIFIED, Access, Connection, decoded_answer
 from shard_coordinator.lookups import LookupBatcher
 from shard_coordinator.protocol import Cursor, OwnerAnswer, RoutedExecutor, RoutingAnswer
 from shard_coordinator.table import Owner, RoutingTable
 from shard_coordinator.table_file import read_table, write_table
-from shard_coordinator.transport import Transport
+from shard_coordinator.transport import Response, Transport
 
 _log: Final = logging.getLogger("client.router")
 
 POLL_WAIT_S: Final = 20.0  # longest poll, below the idle timeout of common proxies
-# The first request for the table may go to a frozen node. Each retry gets this much more time.
-_SNAPSHOT_STEP_S: Final = 5.0
-_SNAPSHOT_TIMEOUT_S: Final = 30.0  # enough for a million shards over a slow link
-# Extra timeout per shard for a refresh or a retry, which may return a full snapshot.
-_TIMEOUT_PER_SHARD_S: Final = 20e-6
+# A request without a wait may go to a frozen node, so its timeout starts short. Its response may
+# also be large, or queued behind those of other routers, so the timeout grows each time it expires.
+_SNAPSHOT_TIMEOUT_S: Final = 5.0
+_REFRESH_TIMEOUT_S: Final = 2.0
+_TIMEOUT_PER_SHARD_S: Final = 20e-6  # added to the latter, because it may get a snapshot too
+_EXTRA_TIMEOUT_MAX_S: Final = 25.0  # enough for a million shards over a slow link
 LOOKUP_TIMEOUT_S: Final = 10.0
 _WAITING: Final = frozenset({"shard_unassigned", "quota_exceeded"})
 # The shortest time between refreshes. A burst of misdirected requests usually has one cause, so one
 # refresh serves them all.
 REFRESH_EVERY_S: Final = 0.2
-_REFRESH_TIMEOUT_S: Final = 2.0
 # The shortest time between writes of the table file. The file is only for outages, and the first
 # response brings it up to date.
 SAVE_EVERY_S: Final = 5.0
@@ -106,6 +107,12 @@ class Router:
         """Woken when the entry of their key changes."""
         self._move_awaited: Final = asyncio.Event()  # lets one poll skip the rate limit
         self._task: asyncio.Task[None] | None = None
+        self._rejections: Final = Rejections()
+        self._catching_up: Final = asyncio.Lock()
+        """Held for a request while the table is stale, because each could return all of it."""
+        self._requested_at: float | None = None
+        """When the newest request was sent that has updated or confirmed the table."""
+        self._timeouts = 0
         self._failures = 0
         self._wait_s, self._slack_s = poll_limits_s(DEFAULT_LEASE_S, POLL_WAIT_S)
         self._confirmed_at: float | None = None
@@ -258,8 +265,25 @@ class Router:
         Returns immediately if the table has a higher epoch, or a `moving_to` executor to try.
         Otherwise waits for such an update or for a refresh to finish. Concurrent callers share one
         refresh, and there is at most one per `REFRESH_EVERY_S`.
+
+        If one task or thread keeps reporting the same epoch of a moving shard, its further calls
+        wait up to 50 ms for the move to end.
         """
-        while not _has_new_target(owner := self._table.owner(key), epoch):
+        return await self._misdirected(key, epoch, asyncio.current_task())
+
+    async def _misdirected(self, key: Key, epoch: int, caller: object) -> Owner | None:
+        owner = self._table.owner(key)
+        if owner is not None and owner.moving_to is not None and owner.epoch <= epoch:
+            if delay_s := self._rejections.delay_s(caller, owner.key, epoch, self._clock()):
+                await wait_for_change(owner.key, [self._changes], delay_s)
+            return self._table.owner(key)
+        with contextlib.suppress(TimeoutError):  # the refresh's own timeout grows in an outage
+            async with asyncio.timeout(REFRESH_EVERY_S + self._refresh_timeout_s):
+                await self._wait_for_new_target(key, epoch)
+        return self._table.owner(key)
+
+    async def _wait_for_new_target(self, key: Key, epoch: int) -> None:
+        while not _has_new_target(self._table.owner(key), epoch):
             self._wants_other_node = True  # the current node may be the one that is behind
             self._expect(key_text(key))
             refresh, applied = self._start_refresh(), asyncio.ensure_future(self._applied.wait())
@@ -268,8 +292,11 @@ class Router:
             finally:
                 applied.cancel()
             if refresh.done():
-                return self._table.owner(key)
-        return owner
+                return
+
+    @property
+    def _refresh_timeout_s(self) -> float:
+        return _REFRESH_TIMEOUT_S + _TIMEOUT_PER_SHARD_S * len(self._table.owned_keys())
 
     def refresh(self) -> Awaitable[object]:
         """Request the whole table, which omits departed executors. Await the result to wait for it.
@@ -278,6 +305,17 @@ class Router:
         """
         self._wants_snapshot = self._wants_other_node = True
         return asyncio.shield(self._start_refresh())
+
+    async def _find_departed(
+        self, executor: str, matches: Callable[[str], bool], timeout_s: float
+    ) -> str | None:
+        """Ask a node for a matching address that the executor had before it left."""
+        call = calls.departed(self._namespace, executor)
+        response = decoded_answer(call, await self._connection.once(call, timeout_s=timeout_s))
+        address = next(filter(matches, response.addresses), None)
+        if address is None:
+            self._connection.move_on()  # a node that has just restarted may not remember it
+        return address
 
     def _expect(self, key: str) -> None:
         """Fetch changes early, because a request waits for this shard."""
@@ -297,8 +335,11 @@ class Router:
         while True:
             await self._limiter.wait(self._clock(), self._move_awaited)
             try:
-                # After a failure, skip the long poll so that `is_stale` clears promptly.
-                await self._poll(0.0 if self._failures else poll_wait_s(self._wait_s, self._rng))
+                if self.is_stale:  # a long poll would delay `ready`, and keep the table stale
+                    async with self._catching_up:
+                        await self._poll(0.0)
+                else:
+                    await self._poll(poll_wait_s(self._wait_s, self._rng))
                 self._failures = 0
             except errors.ShardCoordinatorError as error:
                 await self._back_off(error)
@@ -338,24 +379,42 @@ class Router:
         if self._refreshed_at is not None:
             await asyncio.sleep(max(0.0, self._refreshed_at + REFRESH_EVERY_S - now))
         self._refreshed_at = self._clock()
-        if self._wants_other_node:
-            self._wants_other_node = False
-            self._connection.move_on()
-        is_whole, self._wants_snapshot = self._wants_snapshot, False
-        with contextlib.suppress(errors.ShardCoordinatorError):  # keep the current table
-            await self._poll(0.0, is_whole=is_whole)
+        # After an error, keep the current table.
+        with contextlib.suppress(errors.ShardCoordinatorError, TimeoutError):
+            async with contextlib.AsyncExitStack() as stack:
+                if self.is_stale:
+                    async with asyncio.timeout(_REFRESH_TIMEOUT_S):
+                        await stack.enter_async_context(self._catching_up)
+                if self._wants_other_node:
+                    self._wants_other_node = False
+                    self._connection.move_on()
+                is_whole, self._wants_snapshot = self._wants_snapshot, False
+                await self._poll(0.0, is_whole=is_whole)
+
+    async def _send_without_wait(
+        self, call: calls.Call[RoutingAnswer], *, is_whole: bool
+    ) -> Response:
+        timeout_s = _SNAPSHOT_TIMEOUT_S if is_whole else self._refresh_timeout_s
+        timeout_s += min(timeout_s * self._timeouts, _EXTRA_TIMEOUT_MAX_S)
+        if self._requested_at is not None:
+            # After a restart of all nodes, only a table from before it must be replaced.
+            call = replace(call, prefer=f"table-age={self._clock() - self._requested_at:.3f}")
+        try:
+            response = await self._connection.once(call, timeout_s=timeout_s)
+        except errors.TimedOut:
+            self._timeouts += 1
+            raise
+        self._timeouts = 0
+        return response
 
     async def _poll(self, wait_s: float, *, is_whole: bool = False) -> None:
-        cursor = self._table.cursor
+        cursor, sent_at = self._table.cursor, self._clock()
         after = None if cursor is None or is_whole or self._table.needs_snapshot else str(cursor)
         call = calls.routing(self._namespace, after=after, wait_s=wait_s)
-        if after is None:
-            timeout_s = min(_SNAPSHOT_STEP_S * (self._failures + 1), _SNAPSHOT_TIMEOUT_S)
-        elif wait_s:
-            timeout_s = wait_s + self._slack_s
+        if after is not None and wait_s:
+            response = await self._connection.once(call, timeout_s=wait_s + self._slack_s)
         else:
-            timeout_s = _REFRESH_TIMEOUT_S + _TIMEOUT_PER_SHARD_S * len(self._table)
-        response = await self._connection.once(call, timeout_s=timeout_s)
+            response = await self._send_without_wait(call, is_whole=after is None)
         if lease_s := response.lease_s:
             self._wait_s, self._slack_s = poll_limits_s(lease_s, POLL_WAIT_S)
         is_applied = response.status == NOT_MODIFIED or self._apply(decoded_answer(call, response))
@@ -364,6 +423,8 @@ class Router:
             raise errors.Recovering(
                 "the coordinator node returned an older table than this router has"
             )
+        if is_applied:
+            self._requested_at = max(sent_at, self._requested_at or sent_at)
         self._is_ready.set()
         if response.is_leaderless:
             raise errors.NoLeader("the coordinator node has lost contact with its leader")

@@ -58,7 +58,7 @@ class Switchboard:
             return shard
         owner = self._router.owner(key)
         # If the table names this executor, the shard has not started yet or has already stopped.
-        return None if owner is None or owner.executor == self._executor.name else owner
+        return None if owner is None or _is_same(self._executor, owner) else owner
 
     async def owned(self, key: Key, *, timeout_s: float = 0.0) -> Shard:
         """Return a local shard's handle, waiting if the shard is moving to this executor.
@@ -123,6 +123,17 @@ class Switchboard:
                 return False
             await shard.activity.wait_until_unused(_RETRY_S)
         return True
+
+
+def _has_left(executor: Executor) -> bool:
+    return executor._has_left.is_set()  # noqa: SLF001 - internal to the kit
+
+
+def _is_same(executor: Executor, owner: Owner) -> bool:
+    """Whether the owner is this executor, and not a replacement that has its name."""
+    if owner.executor != executor.name:
+        return False
+    return not _has_left(executor) or owner.address == executor._profile.address  # noqa: SLF001
 
 
 async def wait_for_shard(
@@ -205,7 +216,8 @@ class Attempts:
                 f" the request ({rejection})"
             )
         # Heartbeats notice a silent outage long before the router's long poll times out.
-        if self._router.is_stale or self._executor.lease_state is not LeaseState.CONNECTED:
+        has_lease = self._executor.lease_state is LeaseState.CONNECTED
+        if self._router.is_stale or not (has_lease or _has_left(self._executor)):
             return f"the coordinator is unreachable or returning errors, and {cause}"
         return cause
 
@@ -213,7 +225,9 @@ class Attempts:
         self, key: str, rejected_by: Owner | None, remaining_s: float
     ) -> Owner | None:
         """Return the executor to forward to, or None if it is this one."""
-        if rejected_by is not None:
+        known = self._router.owner(key)
+        is_moving = known is not None and known.moving_to is not None  # then `next` backs off
+        if rejected_by is not None and not is_moving:
             # The wait is short, because the outdated table may be that of the rejecting executor.
             with suppress(TimeoutError):
                 async with asyncio.timeout(self._delay_s):
@@ -222,7 +236,7 @@ class Attempts:
             if self._clock() < self._expected_until:
                 return None
             owner = await self._router.lookup(key, timeout_s=max(remaining_s, _RETRY_S))
-            if owner.executor == self._executor.name:
+            if _is_same(self._executor, owner):
                 self._expected_until = self._clock() + _RETRY_MAX_S
         if rejected_by is not None and owner.executor == rejected_by.executor and owner.moving_to:
             owner = replace(
@@ -232,4 +246,4 @@ class Attempts:
                 moving_to=None,
                 moving_to_address="",
             )
-        return None if owner.executor == self._executor.name else owner
+        return None if _is_same(self._executor, owner) else owner

@@ -68,6 +68,7 @@ SAMPLES: dict[str, list[Call[Any]]] = {
     "deregister": [calls.deregister(NS, "e", "i")],
     "owner": [calls.owner(NS, "a/b")],
     "owners": [calls.owners(NS, ["a/b", "c"])],
+    "departed": [calls.departed(NS, "e1")],
     "routing": [
         calls.routing(NS, after=None, wait_s=0.0),
         calls.routing(NS, after="c:1", wait_s=0.25),
