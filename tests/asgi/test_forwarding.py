@@ -15,6 +15,7 @@ generator that runs for as long as a shard does. Handlers get what it yields as
 import asyncio
 import contextlib
 import http
+import itertools
 from collections.abc import Callable
 from typing import NamedTuple
 
@@ -25,11 +26,14 @@ from fastapi import FastAPI, Request, WebSocket
 from fastapi.responses import JSONResponse, PlainTextResponse, StreamingResponse
 from litestar.middleware import DefineMiddleware
 from starlette.background import BackgroundTask
+from starlette.middleware.gzip import GZipMiddleware
 
 from shard_coordinator import Misdirected
 from shard_coordinator.asgi import ShardMiddleware
+from shard_coordinator.asgi.link.channels import Channel, Kind
 from tests.asgi.workers import WebWorkers, executor_name
 from tests.client.cluster import NAMESPACE
+from tests.waiting import until
 
 pytestmark = pytest.mark.long
 
@@ -374,3 +378,83 @@ async def test_requests_that_share_a_state_dict_get_their_own_shard(workers: Web
     states = await asyncio.gather(*(workers.get_json(f"/k/{key}", via="a") for key in "xy"))
     assert states == ["state of x", "state of y"]
     assert shared_state == {"pool": 1}
+
+
+async def serve_on_both(workers: WebWorkers, build, form="added"):
+    """Serve `build()` as "a", which owns the key "x", and as "b"."""
+    for name in "ab":
+        app, options = build(), workers.join_options(name) | {"key": "/k/{key}"}
+        if form == "wrapped":
+            app = ShardMiddleware(app, **options)
+        else:
+            app.add_middleware(ShardMiddleware, **options)
+        if form == "inside another":
+            app.add_middleware(GZipMiddleware)
+        await workers.serve(name, app)
+        await workers.get("/k/x", via=name)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("form", ["added", "inside another", "wrapped"])
+async def test_a_forwarded_request_has_the_body_limit_of_its_route(workers: WebWorkers, form):
+    limits = {"default": None, "lower": 100, "higher": 500_000}
+
+    async def read(request: Request):
+        return len(await request.body())
+
+    def build():
+        app = FastAPI(max_body_size=1_000)
+        for route, limit in limits.items():
+            app.put(f"/k/x/{route}", max_body_size=limit)(read)
+        app.put("/k/x/unread", max_body_size=500_000, status_code=202)(lambda: None)
+        return app
+
+    async def chunked(size):
+        yield bytes(size)
+
+    async def put(route, body, via):
+        url = workers.url(f"/k/x/{route}", via=via)
+        async with aiohttp.request("PUT", url, data=body) as response:
+            return await response.json() if response.status == 200 else response.status
+
+    await serve_on_both(workers, build, form)
+    for via, body in itertools.product("ab", (bytes, chunked)):
+        for route, size in itertools.product(limits, (100, 1_000, 1_001, 500_000, 500_001)):
+            expected = size if size <= (limits[route] or 1_000) else 413
+            assert await put(route, body(size), via) == expected, (via, body, route)
+        assert await put("unread", body(2_000), via) == 202
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("has_left", [True, False])
+@pytest.mark.parametrize(("method", "body"), [("GET", None), ("POST", b""), ("POST", b"text")])
+async def test_the_first_check_for_a_disconnect_is_right(
+    workers: WebWorkers, monkeypatch, method, body, has_left
+):
+    arrived, deliver = [], Channel.deliver
+
+    def record(channel, kind, payload):
+        arrived.append(payload["type"] if kind is Kind.MESSAGE else kind)
+        deliver(channel, kind, payload)
+
+    async def check(request: Request):
+        await workers.slow_requests_may_end.wait()
+        assert not body or await request.body() == body
+        workers.events.append(await request.is_disconnected())
+
+    def build():
+        app = FastAPI()
+        app.add_api_route("/k/x/check", check, methods=[method])
+        return app
+
+    await serve_on_both(workers, build)
+    monkeypatch.setattr(Channel, "deliver", record)
+    url = workers.url("/k/x/check", via="b")
+    sent = asyncio.ensure_future(workers.http.request(method, url, data=body))
+    await until(lambda: Kind.READ in arrived)
+    if has_left:
+        sent.cancel()
+        await until(lambda: "http.disconnect" in arrived)
+    workers.slow_requests_may_end.set()
+    assert await until(lambda: workers.events) == [has_left]
+    assert has_left or await (await sent).read() == b"null"

@@ -108,7 +108,7 @@ async def test_a_stalled_event_loop_is_not_an_outage(workers: WebWorkers, monkey
     monkeypatch.setattr(worker, "OUTAGE_S", 1.0)
     stalled = workers["a"]
     # The worker measures an outage in ticks of a timer. Wait until it has counted none.
-    await until(lambda: stalled._ticks_without_lease == 0)
+    await until(lambda: stalled._ticks_without_contact == 0)
     # Block the event loop for longer than OUTAGE_S, until the lease renewal is overdue.
     time.sleep(1.0)  # noqa: ASYNC251
     while stalled.is_connected:

@@ -27,6 +27,7 @@ from shard_coordinator.asgi.forwarding import (
 from shard_coordinator.asgi.link.channels import Link
 from shard_coordinator.asgi.messages import App, Receive, Scope, Send, prepend
 from shard_coordinator.asgi.responses import respond
+from shard_coordinator.asgi.servers.body_limit import SENDER_LIMIT, limit_setter
 from shard_coordinator.asgi.sessions.ids import SessionId
 from shard_coordinator.asgi.sessions.placement import Destination, Forward
 from shard_coordinator.asgi.worker import Worker
@@ -78,9 +79,19 @@ class Delivery:
         if not self._has_checked_order:
             self._check_order(scope, portable, worker.lifespan)
         first = await receive() if has_small_body(scope) else None
+        set_limit = limit_setter(scope, receive, send) if SENDER_LIMIT in portable else None
 
         def forward_on_link(link: Link, key: str) -> Awaitable[None]:
-            return forward(link, key, portable, receive, send, first=first, relays=worker.relays)
+            return forward(
+                link,
+                key,
+                portable,
+                receive,
+                send,
+                first=first,
+                relays=worker.relays,
+                set_limit=set_limit,
+            )
 
         try:
             # Most requests need none of the lookups, retries and deadlines of `_retry`.

@@ -17,6 +17,14 @@ from shard_coordinator.asgi.messages import (
     Send,
 )
 from shard_coordinator.asgi.servers.aborts import abort_response
+from shard_coordinator.asgi.servers.body_limit import (
+    CURRENT_LIMIT,
+    RAISE_LIMIT,
+    SENDER_LIMIT,
+    SetLimit,
+    may_exceed_limit,
+    stated_length,
+)
 from shard_coordinator.errors import Misdirected
 
 _SCOPE_KEYS: Final = {
@@ -60,6 +68,8 @@ def portable_scope(scope: Scope, lifespan: Scope) -> Scope:
         portable["path_params"] = plain_items(parameters.items())
     if scope.get("state") and (names := added_state(scope, lifespan)):
         portable["state"] = plain_items((name, scope["state"][name]) for name in names)
+    if may_exceed_limit(scope):
+        portable[SENDER_LIMIT] = scope[CURRENT_LIMIT]
     return portable
 
 
@@ -70,7 +80,7 @@ def added_state(scope: Scope, lifespan: Scope) -> set[str]:
 
 def has_small_body(scope: Scope) -> bool:
     """Whether to read the body before forwarding, which saves a round trip between the workers."""
-    if scope.get("method", "GET") == "GET":
+    if scope.get("method", "GET") == "GET" or may_exceed_limit(scope):
         return False
     headers = dict(scope["headers"])
     length = headers.get(b"content-length", b"")
@@ -86,11 +96,12 @@ async def forward(
     *,
     first: Message | None,
     relays: OpenRequests | None = None,
+    set_limit: SetLimit | None = None,
 ) -> None:
     """Send a request to its owner, and pass the response to the client.
 
     `scope` is a `portable_scope`, and `first` was already read from the client. `relays` gets the
-    requests that this worker's exit may have to end.
+    requests that this worker's exit may have to end. `set_limit` gets a route's higher body limit.
 
     Raises `Misdirected` only if the application never saw the request. Nothing has then been read
     or sent, so the request can be retried.
@@ -98,13 +109,14 @@ async def forward(
     channel = link.open((key, scope, first))
     channel.key = key
     try:
-        is_plain = scope["type"] == "http" and LONG_POLL not in scope
+        is_plain = scope["type"] == "http" and LONG_POLL not in scope and set_limit is None
         if is_plain and (response := await channel.whole_response()) is not None:
             await _send_whole(send, *response)
         elif relays is None:
-            await _relay(channel, scope, receive, send)
+            await _relay(channel, set_limit, scope, receive, send)
         else:
-            await relays.track(scope, send, functools.partial(_relay, channel, scope, receive))
+            relay = functools.partial(_relay, channel, set_limit, scope, receive)
+            await relays.track(scope, send, relay)
     finally:
         channel.close(Kind.ABORT)
 
@@ -115,14 +127,18 @@ async def _send_whole(send: Send, start: Message, body: bytes) -> None:
     await send({"type": "http.response.body", "body": body})
 
 
-async def _relay(channel: Channel, scope: Scope, receive: Receive, send: Send) -> None:
+async def _relay(
+    channel: Channel, set_limit: SetLimit | None, scope: Scope, receive: Receive, send: Send
+) -> None:
     """Pass messages in both directions until the channel closes."""
     upload: asyncio.Task[Exception | None] | None = None
     sent = Progress()
     try:
         while True:
             kind, payload = await channel.get()
-            if kind is Kind.MESSAGE:
+            if kind is Kind.MESSAGE and set_limit and payload["type"] == RAISE_LIMIT:
+                await set_limit(payload["limit"])
+            elif kind is Kind.MESSAGE:
                 _prepare(payload, sent)
                 await send(payload)
             elif kind is not Kind.READ:
@@ -209,7 +225,16 @@ async def _upload(receive: Receive, channel: Channel) -> Exception | None:
 class ForwardedRequest:
     """Presents a channel to the owner's application as an ASGI request."""
 
-    __slots__ = ("_channel", "_disconnect", "_first", "_is_reading", "key", "scope")
+    __slots__ = (
+        "_came_with_body",
+        "_channel",
+        "_disconnect",
+        "_first",
+        "_is_reading",
+        "_limit",
+        "key",
+        "scope",
+    )
 
     def __init__(self, channel: Channel, request: Any, lifespan: Scope) -> None:
         key, scope, first = request
@@ -226,19 +251,58 @@ class ForwardedRequest:
         self.scope: Final[Scope] = scope
         self._channel: Final = channel
         self._first: Message | None = first
+        self._came_with_body: Final = first is not None
         self._disconnect: Message | None = None
         self._is_reading = False
+        self._limit: int | None = scope.pop(SENDER_LIMIT, None)
+
+    @property
+    def send(self) -> Send:
+        """The application's `send`."""
+        return self._channel.send if self._limit is None else self._send_after_limit
+
+    async def _send_after_limit(self, message: Message) -> None:
+        await self._report_limit()
+        await self._channel.send(message)
+
+    async def _report_limit(self) -> None:
+        limit = self.scope.get(CURRENT_LIMIT, 0)
+        if self._limit is not None and limit > self._limit and self._channel.last is None:
+            self._limit = limit
+            await self._channel.send({"type": RAISE_LIMIT, "limit": limit})
+
+    def watch_client(self) -> None:
+        """Have a disconnect sent here in advance, unless an unread body would come before it.
+
+        `is_disconnected()` does not wait, so it sees only what has already arrived.
+        """
+        is_open = self.scope["type"] == "http" and self._channel.last is None
+        if is_open and (self._came_with_body or stated_length(self.scope) == 0):
+            self._request_messages()
+
+    def _request_messages(self) -> None:
+        if not self._is_reading:
+            self._is_reading = True
+            self._channel.request_messages()
 
     async def receive(self) -> Message:
-        """Return the client's next message."""
+        """Return the client's next message. A disconnect replaces an empty body, as in uvicorn."""
+        message = await self._next_message()
+        if message["type"] == "http.request" and not message.get("body"):
+            following = self._channel.peek()
+            has_left = following is not None and following["type"] == "http.disconnect"
+            if has_left and stated_length(self.scope) == 0:
+                return await self._next_message()
+        return message
+
+    async def _next_message(self) -> Message:
         if self._first is not None:
             message, self._first = self._first, None
             return message
         if self._disconnect is not None:
             return self._disconnect
-        if not self._is_reading:
-            self._is_reading = True
-            self._channel.request_messages()
+        await self._report_limit()
+        self._request_messages()
         received: Message
         kind, received = await self._channel.get()
         if kind is not Kind.MESSAGE:

@@ -1,5 +1,6 @@
 """Serves the requests that other workers forward to this one."""
 
+import asyncio
 import contextlib
 import functools
 import logging
@@ -21,6 +22,7 @@ from shard_coordinator.switchboard import Switchboard
 _log: Final = logging.getLogger("client.asgi")
 
 _ARRIVAL_S: Final = 0.25  # how long a forwarded request waits here before its sender tries again
+_WATCH_CLIENT_S: Final = 0.1  # quicker requests are spared the frames that report a disconnect
 _CONTROLS: Final = {control.value: control for control in Control}
 # The frames that end a channel.
 _NOT_HERE: Final = Kind.REJECT, "the shard is not running there"
@@ -51,6 +53,7 @@ async def serve_forwarded(worker: Owner, channel: Channel, payload: Any) -> None
     """Run the application if the request belongs here, and tell the sender how that ended."""
     # The sender retries after `_NOT_HERE`, so that must be replaced before the application runs.
     outcome: tuple[Kind, object] = _NOT_HERE
+    watch: asyncio.TimerHandle | None = None
     try:
         request = ForwardedRequest(channel, payload, worker.lifespan)
         key, scope, shards = request.key, request.scope, worker.shards
@@ -61,14 +64,16 @@ async def serve_forwarded(worker: Owner, channel: Channel, payload: Any) -> None
                 shard = await _arrival(worker, key)
             if shard is not None and await shards.admit(shard):
                 outcome = _EXITED
-                await shards.serve(shard, worker.app, scope, request.receive, channel.send)
+                watch = channel.loop.call_later(_WATCH_CLIENT_S, request.watch_client)
+                await shards.serve(shard, worker.app, scope, request.receive, request.send)
                 outcome = _DONE
         elif control in (Control.NEW_SESSION, Control.EXISTING_SESSION):
             await shards.wait_for_turn()
             if worker.sessions.admit(control):
                 outcome = _EXITED
+                watch = channel.loop.call_later(_WATCH_CLIENT_S, request.watch_client)
                 application = functools.partial(worker.app, scope, request.receive)
-                await worker.sessions.requests.track(scope, channel.send, application)
+                await worker.sessions.requests.track(scope, request.send, application)
                 outcome = _DONE
         else:
             outcome = await _answer(worker, control)
@@ -79,6 +84,8 @@ async def serve_forwarded(worker: Owner, channel: Channel, payload: Any) -> None
         if not is_expected and not isinstance(error, ResponseInterrupted):
             _log.exception("forwarded_request_failed executor=%s", worker.name)
     finally:
+        if watch is not None:
+            watch.cancel()
         channel.close(*outcome)
 
 

@@ -50,7 +50,7 @@ from shard_coordinator.traffic import Traffic
 
 _log: Final = logging.getLogger("client.asgi")
 
-OUTAGE_S: Final = 3.0  # without a current lease for this long; longer than an election
+OUTAGE_S: Final = 3.0  # without contact for this long; longer than an election
 _RETRY_S: Final = 1.0
 # A server still accepts requests just after a signal, and there may be no other worker for them.
 _LAST_REQUESTS_S: Final = 0.5
@@ -118,7 +118,8 @@ class Worker:
         self._always: Always | None = None
         self._is_member = False
         self._is_worse_off = False  # than the other workers, while it has no lease
-        self._ticks_without_lease = 0
+        self._ticks_without_contact = 0
+        self._address = ""
         self._is_starting = True
         self._left_at = math.inf
         self._is_stopped: Final = asyncio.Event()
@@ -146,7 +147,13 @@ class Worker:
         """Whether the coordinator has been unavailable for longer than an election or restart."""
         # Counting ticks keeps a slow event loop from being mistaken for an outage.
         limit_s = _LOCAL_START_S if LOCAL in self._urls else OUTAGE_S
-        return self._ticks_without_lease * TICK_S >= limit_s and not self.is_connected
+        return self._ticks_without_contact * TICK_S >= limit_s and not self._has_contact
+
+    @property
+    def _has_contact(self) -> bool:
+        """Whether the coordinator responds. After the lease, only the polls can show that."""
+        is_only_forwarding = self.is_leaving and self.executor is not None
+        return self.is_connected or (is_only_forwarding and not self.router.is_stale)
 
     @property
     def has_no_coordinator(self) -> bool:
@@ -158,7 +165,7 @@ class Worker:
     @property
     def has_no_successor(self) -> bool:
         """Whether this worker has left, and no other can take its requests."""
-        others = (row for name, row in self.router.executors().items() if name != self.name)
+        others = (row for row in self.router.executors().values() if row.address != self._address)
         return self._task.done() and all(row.status != "active" for row in others)
 
     @property
@@ -321,7 +328,9 @@ class Worker:
     async def _tick(self) -> None:
         while True:
             await asyncio.sleep(TICK_S)
-            self._ticks_without_lease = 0 if self.is_connected else self._ticks_without_lease + 1
+            self._ticks_without_contact = (
+                0 if self._has_contact else self._ticks_without_contact + 1
+            )
             self.peers.health.tick()
             self._repair.tick(self.name, is_member=self._is_member, is_cut_off=self.is_cut_off)
             self.shards.observe_threads()
@@ -376,7 +385,7 @@ class Worker:
                 await node.start(_LOCAL_START_S, self._settings.namespace)
             await self._resources.enter_async_context(self.router)
             self._resources.push_async_callback(self.sessions.close)
-            address = await self._listen(server)
+            address = self._address = await self._listen(server)
             if self._settings.has_sessions:
                 self.sessions.address = address
             await self._stay_joined(address)
@@ -422,7 +431,7 @@ class Worker:
                 await self._join(address)
             except errors.IncarnationClosed as closed:
                 # Some servers exit with any one worker, so an evicted one replaces itself.
-                if closed.cause == "superseded":
+                if closed.cause == "superseded" and not self.is_leaving:
                     # Containers can share a hostname without sharing the lock files.
                     _log.warning("worker_name_taken executor=%s hint=%s", self.name, "set `name`")
                     self._number.advance()

@@ -63,6 +63,11 @@ class Channel:
         self._frames: Final[deque[tuple[Kind, Any]]] = deque()
         self._waiters: Final[list[asyncio.Future[None]]] = []
 
+    @property
+    def loop(self) -> asyncio.AbstractEventLoop:
+        """The event loop. Asking asyncio for it takes a system call."""
+        return self._link.loop
+
     async def whole_response(self) -> tuple[Message, bytes] | None:
         """Wait for the first frame. Return its start and body if it is a `RESPONSE`."""
         if not self._frames and self.last is None:
@@ -83,6 +88,10 @@ class Channel:
                 self._link.write(self._number, Kind.CREDIT, self._consumed)
                 self._consumed = 0
         return frame
+
+    def peek(self) -> Message | None:
+        """Return the next frame's ASGI message, if one has arrived, without consuming it."""
+        return self._frames[0][1] if self._frames else None
 
     async def send(self, message: Message) -> None:
         """Send an ASGI message once there is room. Raises OSError if the channel is closed."""

@@ -59,12 +59,12 @@ class OldLinkServer:
 
     def __init__(
         self,
-        refusal: Callable[[str, str], str],
+        check_caller: Callable[[str, str], Awaitable[tuple[str, str]]],
         on_open: OnOpen,
         keep: Callable[[Link, Awaitable[None]], Awaitable[None]],
     ) -> None:
-        """`refusal` checks a worker's name and proof. `keep` lists a link until it has ended."""
-        self._refusal: Final = refusal
+        """`check_caller` takes a name and a proof. `keep` lists a link until it has ended."""
+        self._check_caller: Final = check_caller
         self._on_open: Final = on_open
         self._keep: Final = keep
         app = web.Application()
@@ -79,7 +79,9 @@ class OldLinkServer:
 
     async def _accept(self, request: web.Request) -> web.StreamResponse:
         headers = request.headers
-        if refusal := self._refusal(headers.get("X-Worker", ""), headers.get("X-Worker-Proof", "")):
+        name, proof = headers.get("X-Worker", ""), headers.get("X-Worker-Proof", "")
+        _, refusal = await self._check_caller(name, proof)
+        if refusal:
             response = web.Response(status=403, text=refusal)
             response.force_close()
             return response

@@ -12,6 +12,7 @@ from shard_coordinator.asgi.link import unix
 from shard_coordinator.asgi.link.channels import Channel, Kind, Link
 from shard_coordinator.asgi.link.health import PeerHealth
 from shard_coordinator.asgi.link.identity import Credentials, Purpose
+from shard_coordinator.asgi.link.members import Members
 from shard_coordinator.asgi.link.old_link import OldLinkServer
 from shard_coordinator.asgi.link.wire import CONNECT_TIMEOUT_S, PROTOCOL, Wire
 from shard_coordinator.router import Router
@@ -22,7 +23,7 @@ _GOODBYE_TIMEOUT_S: Final = 2.0
 
 
 class PeerServer:
-    """Accepts links from the workers that are registered in the namespace."""
+    """Accepts links from the workers that are, or recently were, registered in the namespace."""
 
     def __init__(
         self,
@@ -32,7 +33,7 @@ class PeerServer:
         serve: Callable[[Channel, Any], Coroutine[Any, Any, None]],
     ) -> None:
         self._credentials: Final = credentials
-        self._router: Final = router
+        self._members: Final = Members(router)
         self._health: Final = health
         self._serve: Final = serve
         self._loop: Final = asyncio.get_running_loop()
@@ -41,7 +42,7 @@ class PeerServer:
         self._connections: Final[set[asyncio.Task[None]]] = set()
         self._requests: Final[set[asyncio.Task[None]]] = set()
         self._is_closing = False
-        self._old: Final = OldLinkServer(self._refusal, self._open, self._keep)
+        self._old: Final = OldLinkServer(self._check_caller, self._open, self._keep)
 
     async def listen(
         self, host: str, port: int, advertise_host: str | None = None, advertise_port: int = 0
@@ -97,20 +98,24 @@ class PeerServer:
             async with asyncio.timeout(CONNECT_TIMEOUT_S):
                 name, proof = await wire.read_handshake()
             purpose = Purpose.TLS_CALL if wire.tls else Purpose.UNIX_CALL
-            if refusal := self._refusal(name, proof, purpose):
+            caller, refusal = await self._check_caller(name, proof, purpose)
+            if refusal:
                 wire.write_handshake(refusal, "")
                 await wire.close()
                 return
-            caller = self._router.executors()[name].address
             wire.write_handshake("", self._credentials.proof_for(caller, Purpose.RESPONSE))
             await self._keep(wire.open_link(self._open), self._health.watch_incoming(wire))
 
-    def _refusal(self, name: str, proof: str, purpose: Purpose = Purpose.TLS_CALL) -> str:
-        """Return why the caller gets no link, or nothing."""
-        caller = self._router.executors().get(name)
-        if caller is None or not self._credentials.accepts(proof, caller.address, purpose):
-            return "not a registered worker of this namespace"
-        return "this worker is exiting" if self._is_closing else ""
+    async def _check_caller(
+        self, name: str, proof: str, purpose: Purpose = Purpose.TLS_CALL
+    ) -> tuple[str, str]:
+        """Return the caller's address, and why it gets no link, or nothing."""
+        caller = await self._members.find(
+            name, lambda address: self._credentials.accepts(proof, address, purpose)
+        )
+        if caller is None:
+            return "", "not a registered worker of this namespace"
+        return caller, "this worker is exiting" if self._is_closing else ""
 
     async def _keep(self, link: Link, until_ended: Awaitable[None]) -> None:
         self._links[link] = self._loop.create_future()
