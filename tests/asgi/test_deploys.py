@@ -50,7 +50,7 @@ class Deploy:
         async def count(_key: str, request: Request):
             request.state.shard_state["count"] += 1
 
-        options = self.workers.join_options(name) | {"timeout_s": 120}
+        options = self.workers.join_options(name) | {"timeout_s": 60}
         app.add_middleware(ShardMiddleware, key="/k/{key}", state=self.keep_count, **options)
         await self.workers.serve(name, app)
         for other in self.accepting:

@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from coordinator.api.http.pacer import BURST_S, FREE_ROWS, ITERATION_ROWS, ROWS_PER_S, ResponsePacer
+from shard_coordinator.testing import LocalCluster
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
 
@@ -45,3 +46,23 @@ async def test_cancelled_requests_use_no_budget():
         request.cancel()
     await last
     assert loop.time() == began_at
+
+
+async def test_assignments_wait_for_the_budget_and_miss_no_change_meanwhile(monkeypatch):
+    monkeypatch.setattr("coordinator.api.http.pacer.FREE_ROWS", 0)
+    monkeypatch.setattr("coordinator.api.http.pacer.BURST_S", 0)
+    monkeypatch.setattr("coordinator.api.http.pacer.ROWS_PER_S", 1)
+
+    async def do_nothing(_shard):
+        pass
+
+    async with (
+        LocalCluster() as cluster,
+        cluster.executor("e1", on_start=do_nothing, on_stop=do_nothing) as executor,
+    ):
+        for key in "abc":
+            await cluster.declare(key)
+            await cluster.advance(0.2)
+        assert (set(cluster.owners()), set(executor.running())) == (set("abc"), {"a"})
+        await cluster.advance(0.5)
+        assert set(executor.running()) == set("abc")
