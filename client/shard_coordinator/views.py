@@ -232,6 +232,10 @@ class DrainView(Struct, frozen=True):
     shards_waiting: int = 0  # shards whose move waits for running work
     waiting: list[AwaitedWork] = []  # the 10 oldest
     warnings: list[str] = []  # such as a host without executors, or stops that failed
+    result: str = "unknown"  # ok, starting, failing, lost or pending; nodes before 0.10.0 have none
+    shards_lost: int = 0  # shards whose state may be lost
+    shards_starting: int = 0  # moved shards that are not yet confirmed to run
+    shards_failing: int = 0  # moved shards that fail now, and did not before
 
 
 class DrainsPage(Struct, frozen=True):

@@ -18,6 +18,7 @@ from coordinator.core import commands
 from coordinator.core.commands import Applied, Command, Entry, Once, Outcome, Refused
 from coordinator.core.model.actions import Cordon, Drain
 from coordinator.core.model.balance_series import BalancePoint
+from coordinator.core.model.drained import DRAIN_RESULTS_FORMAT, DrainedShard, FailureMark
 from coordinator.core.model.events import Event
 from coordinator.core.model.formats import FIRST_FORMAT
 from coordinator.core.model.jobs import JOBS_FORMAT, JobRecords
@@ -100,6 +101,7 @@ _COMMANDS: Final[dict[str, type[Command]]] = {
     "EndShards": commands.EndShards,
     "RecordFailedStops": commands.RecordFailedStops,
     "RecordJobs": commands.RecordJobs,
+    "MarkFailures": commands.MarkFailures,
 }
 """Commands by log tag. Tags are stored, so a tag stays the same when its class is renamed."""
 
@@ -218,7 +220,7 @@ FORMATS: Final = Formats(
     dict.fromkeys(_COMMANDS.values(), FORMAT)
     | dict.fromkeys(_FORMAT_2, 2)
     | dict.fromkeys(_FORMAT_3, 3)
-    | {commands.RecordJobs: JOBS_FORMAT},
+    | {commands.RecordJobs: JOBS_FORMAT, commands.MarkFailures: DRAIN_RESULTS_FORMAT},
     added_fields.newest_format(Command),
 )
 """The codec of this version."""
@@ -312,6 +314,8 @@ _PARTS: Final[dict[str, Any]] = {
     "memory": list[tuple[str, int]],
     "temporary": list[str],
     "jobs": list[tuple[str, JobRecords]],
+    "drained": list[tuple[str, DrainedShard]],
+    "failure_marks": list[tuple[str, FailureMark]],
     "end": _End,
 }
 """Snapshot part types by tag. Tags are stored and never change."""
@@ -326,6 +330,8 @@ _TABLE_LOADERS: Final[dict[str, Callable[[NamespaceState, Any], None]]] = {
     "memory": NamespaceState.load_memory,
     "temporary": NamespaceState.load_temporary,
     "jobs": lambda namespace, rows: namespace.jobs.update(rows),
+    "drained": lambda namespace, rows: namespace.drained.update(rows),
+    "failure_marks": lambda namespace, rows: namespace.failure_marks.update(rows),
 }
 _EXTENDED_PARTS: Final = {
     tag for tag, kind in _PARTS.items() if added_fields.newest_format(kind) > FORMAT
@@ -392,6 +398,8 @@ def _parts(image: ClusterImage) -> Iterator[tuple[str, Any]]:
         yield from _lazy_parts("memory", iter(namespace.memory.items()))
         yield from _lazy_parts("temporary", iter(namespace.temporary))
         yield from _lazy_parts("jobs", iter(namespace.jobs.items()))
+        yield from _lazy_parts("drained", iter(namespace.drained.items()))
+        yield from _lazy_parts("failure_marks", iter(namespace.failure_marks.items()))
 
 
 def _lazy_parts(tag: str, records: Iterator[Any]) -> Iterator[tuple[str, Any]]:

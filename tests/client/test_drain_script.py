@@ -1,8 +1,10 @@
-"""Runs the curl script of docs/draining.md, which drains a host in all namespaces."""
+"""Runs both scripts for a rolling maintenance in docs/draining.md against real nodes."""
 
 import asyncio
 import contextlib
 import os
+import sys
+from pathlib import Path
 
 import pytest
 
@@ -13,7 +15,6 @@ from tests.client.callback_log import CallbackLog
 from tests.system.doc_scripts import documented_script
 from tests.waiting import until
 
-SCRIPT = documented_script("draining.md", "Drain a host with curl", containing="curl")
 POLICY = {
     "lease_ttl_s": 60.0,
     "heartbeat_interval_s": 0.2,
@@ -49,21 +50,30 @@ class Site:
             raise OSError("the disk is full")
         self.saved.append(shard.key)
 
-    async def start_script(self, *arguments, node=0):
-        return await start_script(*arguments, API=self.nodes.endpoints[node])
 
+@pytest.fixture(params=["curl", "shardctl"])
+def start_script(request, tmp_path):
+    section = "Maintain one host after another"
+    script = documented_script("draining.md", section, containing=request.param)
 
-async def start_script(*arguments, **variables):
-    return await asyncio.create_subprocess_exec(
-        *("timeout", "100", "bash", "-c", SCRIPT, "drain.sh", *arguments),
-        env={**os.environ, **variables},
-        stdout=asyncio.subprocess.PIPE,
-    )
+    async def start(url, *hosts, token=""):
+        variables = {"API": url, "SHARDCTL_ENDPOINTS": url, "TOKEN": token, "SHARDCTL_TOKEN": token}
+        variables["PATH"] = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+        text = f'maintain() {{ echo "maintaining $1"; }}\n{script}'
+        return await asyncio.create_subprocess_exec(
+            *("timeout", "100", "bash", "-c", text, "script", *hosts),
+            cwd=tmp_path,
+            env=os.environ | variables,
+            stdout=asyncio.subprocess.PIPE,
+            stderr=asyncio.subprocess.STDOUT,
+        )
+
+    return start
 
 
 async def result_of(script):
     output, _ = await script.communicate()
-    return script.returncode, output.decode().splitlines()[-1]
+    return script.returncode, output.decode()
 
 
 @pytest.fixture
@@ -77,35 +87,33 @@ async def site(three_nodes):
         yield site
 
 
-async def test_it_waits_through_a_change_of_leader_until_the_host_is_empty(site):
+async def test_it_waits_through_a_change_of_leader_and_finishes(site, start_script):
     await site.operator.pin_shard("orders", "orders-1", "a", reason="test")
-    script = await site.start_script("host-a")
-    await script.stdout.readuntil(b'"state":"blocked"')
+    script = await start_script(site.nodes.endpoints[0], "host-a", "host-b")
+    await until(lambda: site.saved)
     await site.operator.transfer_leadership()
-    await script.stdout.readuntil(b'"state":"blocked"')
     await site.operator.unpin_shard("orders", "orders-1")
-    assert (await result_of(script))[0] == 0
+    status, output = await result_of(script)
+    assert (status, output.count("maintaining")) == (0, 2), output
     assert site.saved == ["billing-1", "orders-1"]
-    for node in (1, 2):  # it can be repeated, through any node
-        assert (await result_of(await site.start_script("host-a", node=node)))[0] == 0
+    for namespace in ("billing", "idle", "orders"):
+        assert await site.operator.drains(namespace) == []
 
 
-async def test_a_misspelt_host_is_not_reported_as_empty(site):
-    assert await result_of(await site.start_script("host-z")) == (1, "host-z has no executors")
-
-
-async def test_a_failed_save_fails_the_script_until_the_loss_is_accepted(site):
+@pytest.mark.parametrize(
+    ("host", "error"), [("hots-a", "did you mean 'host-a'"), ("host-a", "state may be lost")]
+)
+async def test_a_misspelt_host_or_a_failed_save_stops_it(site, start_script, host, error):
     site.can_save = False
-    status, line = await result_of(await site.start_script("host-a"))
+    for url in site.nodes.endpoints[:2]:  # at least one is a follower's
+        status, output = await result_of(await start_script(url, host, "host-b"))
+        assert status != 0
+        assert error in output
+        assert "maintaining" not in output
     site.can_save = True
-    assert status == 7
-    assert "stop_failed" in line
-    assert (await result_of(await site.start_script("host-a")))[0] == 7
-    assert (await result_of(await site.start_script("host-a", "--accept-loss")))[0] == 0
-    assert site.saved[-1] == "orders-1"
 
 
-async def test_a_token_that_sees_only_some_namespaces_is_refused(tmp_path):
+async def test_a_token_that_sees_only_some_namespaces_is_refused(tmp_path, start_script):
     tokens = write_tokens_file(
         tmp_path, all={"role": "operator"}, one={"role": "operator", "namespaces": ["billing"]}
     )
@@ -114,7 +122,7 @@ async def test_a_token_that_sees_only_some_namespaces_is_refused(tmp_path):
     async with running_nodes(settings) as (node,):
         await until(lambda: "billing" in node.store.state.namespaces)
         url = f"http://{settings.api.bind}/"
-        for label, reason in [("one", "covers all namespaces"), ("all", "has no executors")]:
-            status, line = await result_of(await start_script("a", API=url, TOKEN=tokens[label]))
-            assert status == 1
-            assert reason in line
+        for label, reason in [("one", "for all namespaces"), ("all", "no executor is known")]:
+            status, output = await result_of(await start_script(url, "a", token=tokens[label]))
+            assert status != 0
+            assert reason in output

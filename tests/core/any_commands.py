@@ -147,6 +147,7 @@ _VALUES_BY_FIELD: dict[str, Sequence[Any]] = {
     "chunk": (b"", b"x"),
     "is_last": (False, True),
     "lease_s": (0.0, 0.0, 10.0, 60.0),
+    "records_result": (False, True, True),
     "point": (None, _BALANCE_POINT, replace(_BALANCE_POINT, at_ms=2)),
 }
 _EPOCHS = (CURRENT_EPOCH,) * 6 + (PREVIOUS_EPOCH, 7, 2**53)
@@ -179,7 +180,7 @@ def _draw_field(kind: type[commands.Command], name: str, pick: Pick) -> Any:  # 
                 )
                 for _ in range(pick((0, 1, 3)))
             )
-        case "keys" | "pins" | "reset":
+        case "keys" | "pins" | "reset" | "recovered":
             return tuple(pick(KEYS) for _ in range(pick((0, 1, 2, 4))))
         case "claims" | "released" | "prepared" | "failed":
             return tuple(Claim(pick(KEYS), pick(_EPOCHS)) for _ in range(pick((0, 1, 1, 3))))
@@ -198,6 +199,8 @@ def _draw_field(kind: type[commands.Command], name: str, pick: Pick) -> Any:  # 
             return ("sync",)
         case "jobs" | "records":
             return ((pick(KEYS), JobRecord(pick(("sync", "old")), 9, pick((0, 5, 2**50)))),)
+        case "failing" | "interrupted":
+            return ((pick(KEYS), pick((0.0, 30.0) if name == "failing" else (False, True))),)
         case "sizes":
             return ((pick(KEYS), pick((0, 3, 40))),)  # one shard and its memory
         case _:

@@ -251,6 +251,11 @@ def drain(target: str, kind: TargetKind = TargetKind.EXECUTOR) -> commands.Start
     )
 
 
+def drain_with_result(target: str, kind: TargetKind = TargetKind.EXECUTOR) -> commands.StartDrain:
+    """A drain as it begins from format 6 on."""
+    return replace(drain(target, kind), records_result=True)
+
+
 def undrain(target: str, kind: TargetKind = TargetKind.EXECUTOR) -> commands.EndDrain:
     return commands.EndDrain(namespace=NS, kind=kind, target=target)
 

@@ -16,7 +16,7 @@ from coordinator.core.state_machine import ClusterState
 _INDEXES = (
     *("_owned", "_incoming", "_reserved", "imported"),
     *("placeable", "in_flight", "pinned", "misplaced", "expiring", "strikes", "ending"),
-    *("memory", "temporary", "_with_ceiling"),
+    *("memory", "temporary", "_with_ceiling", "drain_targets"),
 )
 """The attributes of `NamespaceState` that are derived from its tables."""
 

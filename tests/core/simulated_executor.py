@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from coordinator.core import commands
-from coordinator.core.model.reports import ProcessSignals, TrafficReport
+from coordinator.core.model.reports import ProcessSignals, TaskFailures, TrafficReport
 from coordinator.core.model.types import CloseCause, ExecutorProfile, ExecutorStatus
 from coordinator.core.state.assignments import Assignment
 from tests.core import command_builders as cmd
@@ -41,6 +41,8 @@ class SimExecutor:
     """Shards that it cannot start."""
     starts_slowly: set[str] = field(default_factory=set)
     """Shards that it reports as still starting."""
+    task_failures: dict[str, TaskFailures] | None = None
+    """What it reports for those of these shards that it runs."""
     runs_tasks: bool = False
     connected: set[str] = field(default_factory=set)
     """Shards that have open connections while it runs them."""

@@ -156,7 +156,7 @@ class World:
             self._apply(commands.RecordJobs(namespace=NS, at_ms=AT_MS, **fields))
 
         for number, name in enumerate(names("deleted", sizes.finished_drains)):
-            self._apply(cmd.drain(host_of(name), TargetKind.HOST))
+            self._apply(cmd.drain_with_result(host_of(name), TargetKind.HOST))
             if number % 2:  # the other machines belonged to other services
                 self._apply(cmd.close_incarnation(*self.join([name])))
 
@@ -166,13 +166,13 @@ class World:
         for name in names("draining", sizes.running_drains) + names(
             "blocked", sizes.blocked_drains
         ):
-            self._apply(cmd.drain(host_of(name), TargetKind.HOST))
+            self._apply(cmd.drain_with_result(host_of(name), TargetKind.HOST))
         for name in names("new", sizes.new_executors):
             self._apply(replace(cmd.join(name, zone="a", version="2"), at_ms=self.wall_ms()))
         for name in names("restarting", 2 if sizes.reserved_shards else 0):
             self._apply(cmd.announce_leaving(name, back_within_s=60))
             self._apply(cmd.close_incarnation(name, cause=CloseCause.LEFT, reserve_s=60))
-        self._apply(cmd.drain("drained", TargetKind.ZONE))
+        self._apply(cmd.drain_with_result("drained", TargetKind.ZONE))
         new = names("failing", sizes.failing_starts) + names("waiting", sizes.waiting_shards)
         self._apply(cmd.declare_shards("new", *new))
 
@@ -215,6 +215,8 @@ class World:
     def _heartbeat(self, namespace, record):
         owned = namespace.owned(record.id)
         failures = TaskFailures(count=self.sequence, for_s=self.now, error="no database")
+        failing = [key for key in owned if key.startswith("broken")]
+        failing += [key for key in owned if key.endswith("3") and key in namespace.drained]
         jobs = [key for key in owned if key.startswith("job")]
         failed = {key: JobFailure(self.now, 1.0) for key in jobs[:1000] if key.endswith("9")}
         report = JobReport(len(jobs), len(failed), worked_s=1.0, failures=failed)
@@ -225,7 +227,7 @@ class World:
             joining=False,
             profile=record.profile,
             shards={key: HeldShard(epoch, (1 + epoch % 7) / 1e5) for key, epoch in owned.items()},
-            failing={key: failures for key in owned if key.startswith("broken")},
+            failing=dict.fromkeys(failing, failures),
             jobs={"report": report},
             runs_tasks=True,
             received_at=self.now,

@@ -13,6 +13,7 @@ CONFLICT: Final = 4
 UNREACHABLE: Final = 5
 WAIT_TIMED_OUT: Final = 6
 STOP_FAILED: Final = 7
+SHARDS_FAIL: Final = 8
 INTERRUPTED: Final = 130
 
 _EXIT_CODES: Final[tuple[tuple[type[Exception], int], ...]] = (
@@ -32,6 +33,7 @@ _HINTS_BY_REASON: Final = {
     "route_not_found": "see `shardctl cluster status`",
     "decision_not_found": "see `shardctl balance history`",
     "drain_not_found": "see `shardctl drain list`",
+    "host_not_found": "see the HOST column of `shardctl executor list -o wide`",
     "namespace_exists": "only its policy can be changed: use `shardctl namespace update`",
     "namespace_not_empty": "stop its executors, or pass --force",
     "event_not_found": "see `shardctl events list --orders -o wide`",

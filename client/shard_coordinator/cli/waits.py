@@ -18,9 +18,10 @@ from rich.table import Column
 
 from shard_coordinator import errors
 from shard_coordinator._support.connection.consistency import linearizable_reads
-from shard_coordinator.cli import awaited_work, failed_stops
+from shard_coordinator.cli import awaited_work, failed_stops, hosts
 from shard_coordinator.cli import errors as cli_errors
 from shard_coordinator.cli.console import print_status
+from shard_coordinator.cli.drain_progress import DrainWait, describe_drain
 from shard_coordinator.cli.failed_stops import Period
 from shard_coordinator.cli.session import Session
 from shard_coordinator.cli.targets import Target, executors_of, require_seen
@@ -96,7 +97,8 @@ def timeout_option(function: F) -> F:
 
 
 async def wait_drained(session: Session, drain_id: str, timeout_s: float) -> int:
-    """Wait until the target of a drain has released every shard, and its work has ended."""
+    """Wait for the result of a drain in the selected namespace."""
+    wait = DrainWait(timeout_s)
     period: Period | None = None
     names: set[str] = set()  # the target's executors, including those that have left since
     host = ""
@@ -104,33 +106,53 @@ async def wait_drained(session: Session, drain_id: str, timeout_s: float) -> int
     async def poll(show: ProgressCallback) -> bool:
         nonlocal period, host
         view = await session.operator.drain(session.namespace, drain_id)
-        reasons = sorted({shard.reason for shard in view.blocked})
-        detail = f" ({', '.join(reasons)})" if reasons else ""
-        detail += awaited_work.describe(view.waiting, view.shards_waiting)
-        total = view.shards_moved + view.shards_left
         kind, _, name = view.target.partition("/")
         if kind == "executor":
             names.add(name)
-        elif period is None or view.state == "drained":
+        elif wait.last is None or view.state != wait.last.state:
             names.update(one.executor for one in await executors_of(session, Target(kind, name)))
         host = name if kind == "host" else ""
         was_warned = period.was_warned if period else await failed_stops.warn_if_unreported(session)
         period = Period(since=view.since, was_warned=was_warned)
-        if not total:
+        if not (view.shards_moved or view.shards_left):
             await require_seen(
                 session, Target(kind, name), "the drain stays in effect for any that join"
             )
-        show(view.state + detail, view.shards_moved, total)
-        return view.state == "drained"
+        show(describe_drain(view, [view]), view.shards_moved, view.shards_moved + view.shards_left)
+        return wait.update(view)
 
     hint = _progress_hint(session, "drain", "wait", drain_id)
     status = await _poll_until_done(f"drain {drain_id}", poll, timeout_s, hint)
+    status = wait.finish(session, status)
+    if wait.last is not None and wait.last.result in ("ok", "starting", "failing"):
+        return status
+    # The events name the shards and their errors. With older nodes, they also decide the status.
     return await failed_stops.report(
         session,
         period,
         status,
         concerns=lambda event: event.executor in names or bool(host and event.host == host),
     )
+
+
+async def wait_host_drained(session: Session, host: str, timeout_s: float) -> int:
+    """Wait for the result of a host's drains in all namespaces."""
+    wait, connection = DrainWait(timeout_s), session.operator.connection
+
+    async def poll(show: ProgressCallback) -> bool:
+        view = await connection.send(hosts.show(host), timeout_s=session.settings.timeout_s)
+        if view.state == "active":
+            problem = f"{host} is no longer drained in all of its namespaces"
+            raise errors.Conflict(problem, reason="conflict")
+        if view.result == "unknown":
+            problem = f"a drain of {host} began before the upgrade; undrain the host and repeat"
+            raise errors.Conflict(problem, reason="conflict")
+        drains = [part.drain for part in view.namespaces if part.drain]
+        show(describe_drain(view, drains), view.shards_moved, view.shards_moved + view.shards_left)
+        return wait.update(view)
+
+    hint = "repeat the command to wait again"
+    return wait.finish(session, await _poll_until_done(f"drain of {host}", poll, timeout_s, hint))
 
 
 async def wait_undrained(

@@ -1,66 +1,90 @@
-"""Describes the progress of drains, in slices."""
+"""Describes drains for operators, in slices."""
 
-from collections.abc import Iterable, Sequence
-from math import inf
+from collections.abc import Iterator, Sequence
+from itertools import islice
 from typing import Any, Final
 
-from coordinator.api.admin.action_warnings import DrainWarnings
-from coordinator.api.admin.awaited_work import awaits_other_work, oldest, work_of_executor
+from coordinator.api.admin.action_warnings import no_executors, unreported_stops
+from coordinator.api.admin.awaited_work import oldest, work_of_executor
 from coordinator.api.admin.leader_state import soft_state_if_leader
 from coordinator.api.dispatch.context import RequestContext, timestamp
-from coordinator.api.schemas.executors import (
-    BlockedShard,
-    DrainView,
-)
+from coordinator.api.schemas.executors import BlockedShard, DrainState, DrainView
+from coordinator.core.controller.drain_pace import failing_in_flight
 from coordinator.core.model.actions import Drain
-from coordinator.core.model.shard import Shard
-from coordinator.core.model.types import Executor
 from coordinator.core.planner import Incremental
-from coordinator.core.state.room import accepting, current_room
+from coordinator.core.queries.blocked_shards import BlockedShards
+from coordinator.core.queries.drains import DrainResult, drain_results
+from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.tracking.soft_state import SoftState
 from coordinator.leader.plan_worker import run_cooperatively
 
-BLOCKED_LISTED_MAX: Final = 100
+SUGGESTIONS_MAX: Final = 3
+"""In a list, only so many drains without executors get a similar name suggested. Each suggestion
+reads all hosts, and the older drains are mostly those of deleted machines."""
 
-_SLICE_SHARDS: Final = 1_000
-_SHARD_WORK: Final = 5
-_DRAIN_WORK: Final = 50
+_VIEW_WORK: Final = 50
+"""The cost of building one view, in the unit of `Incremental`."""
 
 
 async def drain_views(ctx: RequestContext[Any], drains: Sequence[Drain]) -> list[DrainView]:
-    """Describe the drains, which are given oldest first."""
-    return await run_cooperatively(_DrainReader(ctx).views(drains))
+    """Describe drains of the requested namespace, which are given oldest first."""
+    reader = DrainReader(ctx, ctx.namespace, soft_state_if_leader(ctx))
+    return [view for _, view in await run_cooperatively(reader.read(drains))]
 
 
-class _DrainReader:
-    """Reads once what all drains of a response share."""
+class DrainReader:
+    """Reads once what all drains of a namespace share."""
 
-    def __init__(self, ctx: RequestContext[Any]) -> None:
-        self._namespace, self._soft = ctx.namespace, soft_state_if_leader(ctx)
-        self._clock = ctx.app.clock
-        self._warnings = DrainWarnings(ctx)
-        self._has_target = any(map(ctx.namespace.accepts, ctx.namespace.executors.values()))
-        room = current_room(ctx.namespace)
-        self._limits = None if room is None else room.limits
-        self._fits = {} if room is None else room.largest_fits(accepting(ctx.namespace))
+    def __init__(
+        self, ctx: RequestContext[Any], namespace: NamespaceState, soft: SoftState | None
+    ) -> None:
+        self._namespace, self._soft = namespace, soft
+        self._now, self._at_ms = ctx.app.clock.monotonic(), ctx.app.clock.wall_ms()
+        self._blocked = BlockedShards(namespace)
+        self._unreported_stops = unreported_stops(ctx)
+        failing = () if soft is None else failing_in_flight(namespace, soft, self._at_ms)
+        limit = namespace.info.policy.drain_in_flight
+        self._failures_fill_limit = len([*islice(failing, limit)]) == limit
 
-    def views(self, drains: Sequence[Drain]) -> Incremental[list[DrainView]]:
-        views = []
-        for drain in reversed(drains):  # the newest get the suggestions of similar names
-            views.append((yield from self._view(drain)))  # noqa: PERF401 - it yields
-        return views[::-1]
+    def read(self, drains: Sequence[Drain]) -> Incremental[list[tuple[DrainResult, DrainView]]]:
+        """Return the result and the view of each drain."""
+        namespace, pairs = self._namespace, []
+        results = yield from drain_results(namespace, self._soft, drains, self._now, self._at_ms)
+        unmatched = (drain.id for drain in reversed(drains) if self._may_be_misspelt(drain))
+        with_suggestion = {*islice(unmatched, SUGGESTIONS_MAX)}
+        for result in results:
+            warnings = [*self._warnings(result, suggest=result.drain.id in with_suggestion)]
+            pairs.append((result, (yield from self._view(result, warnings))))
+        return pairs
 
-    def _view(self, drain: Drain) -> Incremental[DrainView]:
-        namespace, soft, now = self._namespace, self._soft, self._clock.monotonic()
+    def _may_be_misspelt(self, drain: Drain) -> bool:
+        return not drain.moved and drain.target not in self._namespace.locations(drain.kind)
+
+    def _warnings(self, result: DrainResult, *, suggest: bool) -> Iterator[str]:
+        drain = result.drain
+        if self._may_be_misspelt(drain):
+            yield from no_executors(self._namespace, (drain.kind, drain.target), suggest=suggest)
+        if result.lost:
+            yield (
+                f"{result.lost} shard(s) did not stop cleanly, so state may be lost: see the"
+                " `stop_failed`, `executor_lost` and `shards_inherited` events"
+            )
+        if result.failing:
+            yield (
+                f"{result.failing} moved shard(s) fail or have no responsive owner: see `shardctl"
+                f" -n {self._namespace.info.name} shard list --health failing`"
+            )
+        if result.left and self._failures_fill_limit:
+            yield "the drain waits for moved shards that fail, for up to 5 minutes each"
+        yield from self._unreported_stops
+
+    def _view(self, result: DrainResult, warnings: list[str]) -> Incremental[DrainView]:
+        namespace, soft, now, drain = self._namespace, self._soft, self._now, result.drain
         covered = namespace.covered((drain.kind, drain.target))
-        left = sum(len(namespace.owned(one.id)) for one in covered)
         waiting = [work for one in covered for work in work_of_executor(namespace, soft, one, now)]
-        is_drained = not left and (
-            drain.finished_ms is not None
-            or not any(awaits_other_work(namespace, soft, one, now) for one in covered)
-        )
-        warnings = self._warnings.of(drain)  # before any yield, so that they fit `is_drained`
-        yield _DRAIN_WORK
-        blocked_count, blocked = yield from self._find_blocked(covered)
+        blocked_count, blocked = yield from self._blocked.find(covered)
+        yield _VIEW_WORK
+        state: DrainState = "blocked" if 0 < result.left == blocked_count else "draining"
         return DrainView(
             id=drain.id,
             target=f"{drain.kind}/{drain.target}",
@@ -69,53 +93,15 @@ class _DrainReader:
             since=timestamp(drain.since_ms),
             until=None if drain.until_ms is None else timestamp(drain.until_ms),
             finished_at=None if drain.finished_ms is None else timestamp(drain.finished_ms),
-            state="drained"
-            if is_drained
-            else "blocked"
-            if 0 < left == blocked_count
-            else "draining",
-            shards_left=left,
+            state="drained" if result.is_drained else state,
+            result=result.result,
+            shards_left=result.left,
             shards_moved=drain.moved,
+            shards_lost=result.lost,
+            shards_starting=result.starting,
+            shards_failing=result.failing,
             blocked=[BlockedShard(key=key, reason=reason) for key, reason in blocked],
             shards_waiting=sum(work.key is not None for work in waiting),
             waiting=oldest(waiting),
             warnings=warnings,
         )
-
-    def _find_blocked(
-        self, executors: Iterable[Executor]
-    ) -> Incremental[tuple[int, list[tuple[str, str]]]]:
-        """Count the shards that cannot move, and list the first keys with their reasons."""
-        count, first = 0, list[tuple[str, str]]()
-        for executor in executors:
-            keys = self._keys_to_examine(executor.id)
-            for start in range(0, len(keys), _SLICE_SHARDS):
-                batch = keys[start : start + _SLICE_SHARDS]
-                found = [
-                    (shard.key, reason)
-                    for shard in filter(None, map(self._namespace.shards.get, batch))
-                    if shard.executor == executor.id and (reason := self._why_blocked(shard))
-                ]
-                count, first = count + len(found), sorted(first + found)[:BLOCKED_LISTED_MAX]
-                yield _SHARD_WORK * len(batch)
-        return count, first
-
-    def _keys_to_examine(self, executor: str) -> list[str]:
-        namespace, owned = self._namespace, self._namespace.owned(executor).keys()
-        if self._has_target and min(self._fits.values(), default=inf) == inf:
-            return [*(owned & namespace.pinned.keys()) | (owned & namespace.in_flight.keys())]
-        return [*owned]
-
-    def _why_blocked(self, shard: Shard) -> str:
-        """Return why a drain cannot move the shard, or "" if it can."""
-        key, limits = shard.key, self._limits
-        if shard.overdue:
-            return "release_overdue"
-        if key in self._namespace.in_flight:
-            return ""
-        if shard.pin == shard.executor:
-            return "pinned"
-        if not self._has_target:
-            return "no_target"
-        fits = limits is None or limits.memory_of(key) <= self._fits[limits.pools.of_key(key)]
-        return "" if fits else "no_room"

@@ -12,11 +12,12 @@ from typing import Any, Final
 from aiohttp import web
 
 from coordinator.api.admin.action_warnings import no_executors, unreported_stops
+from coordinator.api.admin.drain_checks import commit_drain
 from coordinator.api.admin.drain_views import drain_views
 from coordinator.api.admin.executors import NO_EXECUTOR, cordon_view, respond_executor
-from coordinator.api.admin.previews import check_headroom, preview_drain
+from coordinator.api.admin.previews import preview_checked_drain
 from coordinator.api.admin.route_table import RouteTable
-from coordinator.api.admin.submit import action_fields, expiry_ms, submit_command
+from coordinator.api.admin.submit import OriginFields, action_fields, expiry_ms, submit_command
 from coordinator.api.dispatch.context import RequestContext, timestamp
 from coordinator.api.dispatch.parameters import EXECUTOR, HOST, NS, ZONE
 from coordinator.api.dispatch.route import LeaderForwarding
@@ -42,7 +43,9 @@ from coordinator.core.commands import (
     StartDrain,
 )
 from coordinator.core.model.actions import Cordon, Drain, Target, targets_of
+from coordinator.core.model.drained import DRAIN_RESULTS_FORMAT
 from coordinator.core.model.types import TargetKind
+from coordinator.core.state.namespace import NamespaceState
 
 routes: Final = RouteTable()
 _NAMED_MAX: Final = 10
@@ -59,22 +62,11 @@ _group_action = partial(routes.action, statuses=(200, 202), errors=_ERRORS)
 async def start_drain(ctx: RequestContext[DrainRequest]) -> web.Response:
     """Move all shards away and assign no new ones.
 
-    The response is 202 while shards or work remain. Poll the drain until its state is `drained`.
+    The response is 202 while shards or work remain. Poll the drain until its `result` is `ok`.
     """
-    namespace, fields = ctx.namespace, action_fields(ctx)
+    namespace = ctx.namespace
     kind, name = target = _target(ctx)
-    existing, until_ms = namespace.drains.get(target), expiry_ms(fields, ctx.body.expires_in_s)
-    command = StartDrain(
-        **fields,
-        id=f"d-{secrets.token_hex(6)}",
-        kind=kind,
-        target=name,
-        until_ms=until_ms,
-        replaces_expiry=_replaces_expiry(ctx, existing, until_ms),
-    )
-    drained = {executor.id for executor in namespace.covered(target)}
-    if existing is None:  # Repeating an active drain moves no further shards.
-        check_headroom(ctx, drained, force=ctx.body.force)
+    existing, command = namespace.drains.get(target), build_drain(ctx, namespace, target)
 
     async def respond(applied: Applied) -> web.Response:
         view = await _find_drain(ctx, applied.resource)
@@ -86,12 +78,34 @@ async def start_drain(ctx: RequestContext[DrainRequest]) -> web.Response:
         command,
         respond,
         would=would,
-        preview=lambda: preview_drain(ctx, drained),
+        preview=partial(preview_checked_drain, ctx, target),
+        execute=partial(commit_drain, ctx, target),
         warnings=[
             *no_executors(namespace, target),
             *unreported_stops(ctx),
             *_other_expiry(existing, command, "drain"),
         ],
+    )
+
+
+def build_drain(
+    ctx: RequestContext[DrainRequest], namespace: NamespaceState, target: Target
+) -> StartDrain:
+    """Build the command for a requested drain."""
+    fields = OriginFields(
+        namespace=namespace.info.name, by=ctx.actor, at_ms=ctx.app.clock.wall_ms()
+    )
+    until_ms = expiry_ms(fields, ctx.body.expires_in_s)
+    kind, name = target
+    return StartDrain(
+        **fields,
+        reason=ctx.body.reason,
+        id=f"d-{secrets.token_hex(6)}",
+        kind=kind,
+        target=name,
+        until_ms=until_ms,
+        replaces_expiry=_replaces_expiry(ctx, namespace.drains.get(target), until_ms),
+        records_result=ctx.app.store.consensus.format_for_all >= DRAIN_RESULTS_FORMAT,
     )
 
 

@@ -10,7 +10,8 @@ from typing import Any, Final
 
 from aiohttp import web
 
-from coordinator.api.admin.previews import check_headroom, preview_drain
+from coordinator.api.admin.drain_checks import commit_drain
+from coordinator.api.admin.previews import preview_checked_drain
 from coordinator.api.admin.route_table import RouteTable
 from coordinator.api.admin.submit import action_fields, submit_command
 from coordinator.api.dispatch.context import RequestContext, timestamp
@@ -120,13 +121,13 @@ async def undo(ctx: RequestContext[UndoRequest]) -> web.Response:
     """
     event = _find_event(ctx)
     command = UndoAction(**action_fields(ctx), event=event.id)
-    preview = None
+    preview = execute = None
     drain = event.former.drain if event.former else None
     if drain and (drain.kind, drain.target) not in ctx.namespace.drains:  # The undo restarts it.
-        drained = {executor.id for executor in ctx.namespace.covered((drain.kind, drain.target))}
-        preview = partial(preview_drain, ctx, drained)
+        target = (drain.kind, drain.target)
+        preview = partial(preview_checked_drain, ctx, target)
         if isinstance(ctx.app.store.check(command), Applied):  # Other errors take precedence.
-            check_headroom(ctx, drained, force=ctx.body.force)
+            execute = partial(commit_drain, ctx, target)
 
     def respond(_: Applied) -> web.Response:
         for later in reversed(list(ctx.namespace.events)):
@@ -135,7 +136,9 @@ async def undo(ctx: RequestContext[UndoRequest]) -> web.Response:
         raise ApiError("event_not_found", f"the undo of event {event.id} is no longer in the log")
 
     would = f"undo {_describe(event)}"
-    return await submit_command(ctx, command, respond, would=would, preview=preview)
+    return await submit_command(
+        ctx, command, respond, would=would, preview=preview, execute=execute
+    )
 
 
 def _find_event(ctx: RequestContext[Any]) -> Event:

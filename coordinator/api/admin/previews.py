@@ -1,33 +1,26 @@
-"""Predicts the effect of an action, for dry runs and for the overload check on drains."""
+"""Predicts the effect of an action, for dry runs."""
 
 import asyncio
 from collections.abc import Collection
 from typing import Any
 
+from coordinator.api.admin.drain_checks import check_headroom
 from coordinator.api.admin.leader_state import leader_view, run_simulation
 from coordinator.api.admin.submit import PredictedEffect
 from coordinator.api.dispatch.context import RequestContext
-from coordinator.api.http.problems import ApiError
-from coordinator.api.http.query import idempotency_key
 from coordinator.api.schemas.actions import HeadroomView
 from coordinator.core.controller.fleet import build_fleet
+from coordinator.core.model.actions import Target
 from coordinator.core.planner import Scenario
 from coordinator.core.planner.whatif import without_executors, without_temporary_holds
 from coordinator.core.queries.headroom import headroom_without
 from coordinator.core.tracking.capacity import has_known_capacities, has_known_capacity
 
 
-def check_headroom(ctx: RequestContext[Any], drained: Collection[str], *, force: bool) -> None:
-    """Raise `would_overload` if the other executors cannot carry the drained executors' load.
-
-    The check uses running totals, so it is cheap enough for every drain request.
-    """
-    key = idempotency_key(ctx.request.headers)
-    if key is not None and ctx.app.store.state.remembers(key):
-        return  # A retry gets its original outcome, whatever has changed since.
-    overload = headroom_without(*leader_view(ctx), drained, ctx.app.clock.monotonic()).overload
-    if overload and not force:
-        raise ApiError("would_overload", overload)
+async def preview_checked_drain(ctx: RequestContext[Any], target: Target) -> PredictedEffect:
+    """Refuse a drain as its commit would, or else simulate it."""
+    check_headroom(ctx, ctx.namespace_name, target)
+    return await preview_drain(ctx, {executor.id for executor in ctx.namespace.covered(target)})
 
 
 async def preview_drain(ctx: RequestContext[Any], drained: Collection[str]) -> PredictedEffect:

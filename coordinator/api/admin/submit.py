@@ -97,7 +97,7 @@ async def submit_command(
     is_retry = key is not None and ctx.app.store.state.remembers(key)
     texts = [] if is_retry else [*filter(None, warnings)]  # A retry sees its own effect.
     if boolean(ctx.query, "dry_run"):
-        applied = _require_applied(command, ctx.app.store.check(entry))
+        applied = require_applied(command, ctx.app.store.check(entry))
         result = DryRunResponse(
             dry_run=True,
             would=would,
@@ -110,7 +110,7 @@ async def submit_command(
         )
     else:
         outcome = await (execute or ctx.app.store.execute)(entry)
-        pending = respond(_require_applied(command, outcome))
+        pending = respond(require_applied(command, outcome))
         response = pending if isinstance(pending, web.Response) else await pending
     if texts:
         response.headers["X-Warnings"] = ",".join(quote(text, safe=" '():;") for text in texts)
@@ -124,7 +124,8 @@ def respond_dry_run(ctx: RequestContext[Any], would: str, resource: str) -> web.
     )
 
 
-def _require_applied(command: Command, outcome: Outcome) -> Applied:
+def require_applied(command: Command, outcome: Outcome) -> Applied:
+    """Return the outcome, or raise ApiError for a refusal."""
     if not isinstance(outcome, Refused):
         return outcome
     error = refused(outcome)

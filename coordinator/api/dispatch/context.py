@@ -4,6 +4,7 @@ A request takes either the ordinary path, through aiohttp's request objects, or 
 skips them.
 """
 
+import asyncio
 import contextlib
 import ipaddress
 from collections.abc import Awaitable, Callable, Mapping
@@ -83,6 +84,8 @@ class AppContext:
     """Whether the node has been ready since it started."""
     paged_reads: PagedReads = field(default_factory=PagedReads)
     missing_namespaces: MissingNamespaces = field(default_factory=MissingNamespaces)
+    drain_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+    """Held from a drain's check until its commit."""
     _status: Status | None = None
     _status_at: float = 0.0
     _member_urls: str = ""

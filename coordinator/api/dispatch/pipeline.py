@@ -393,18 +393,17 @@ def _check_ignored_body(route: Route, query: Mapping[str, str], payload: bytes) 
 
 
 def _decorate_handler(route: Route, access: AccessControl) -> Handler:
-    if route.is_action:
-        return _with_audit_log(route)
+    handler = _with_audit_log(route) if route.is_action else route.handler
     if any(parameter.name == "wait" for parameter in route.parameters):
-        return _with_reauthorization(route, access)
-    return route.handler
+        return _with_reauthorization(handler, route, access)
+    return handler
 
 
-def _with_reauthorization(route: Route, access: AccessControl) -> Handler:
+def _with_reauthorization(handler: Handler, route: Route, access: AccessControl) -> Handler:
     """Check access again after a long poll, in case the token was revoked during the wait."""
 
     async def handle(ctx: RequestContext[Any]) -> web.StreamResponse:
-        response = await route.handler(ctx)
+        response = await handler(ctx)
         access.reauthorize(ctx.request, ctx.path, route, ctx.caller)
         return response
 

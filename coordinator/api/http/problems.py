@@ -63,6 +63,12 @@ PROBLEMS: Final[Mapping[str, ProblemKind]] = {
     "drain_not_found": ProblemKind(
         404, "No such drain", "It was ended by an undrain, or never existed."
     ),
+    "host_not_found": ProblemKind(
+        404,
+        "No such host",
+        "No executor is known to have run on it, in any namespace. Use the name that the executors"
+        " report as their `host`.",
+    ),
     "event_not_found": ProblemKind(
         404,
         "No such event",
@@ -107,6 +113,12 @@ PROBLEMS: Final[Mapping[str, ProblemKind]] = {
         "The remaining executors would be overloaded",
         "`detail` shows the remaining executors and their load. Add executors first, or retry"
         ' with `"force": true`.',
+    ),
+    "drain_failed": ProblemKind(
+        409,
+        "The drain has harmed shards",
+        "Moved shards fail, or state may be lost. The drain stays in effect. Fix the cause before"
+        " you drain another host. GET /v1/hosts/{host} has the numbers.",
     ),
     "incarnation_closed": ProblemKind(
         409,

@@ -7,6 +7,7 @@ from msgspec import UNSET, Struct, UnsetType
 from coordinator.api.schemas.actions import Lifetime, Reason
 from coordinator.api.schemas.data_plane import Incarnation, SchedulingStatus
 from coordinator.core.model.reports import ProcessSignals
+from coordinator.core.queries.drains import Result
 
 
 class CordonRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -156,6 +157,9 @@ class BlockedShard(Struct, frozen=True, kw_only=True):
     reason: str  #: `pinned`, `release_overdue`, `no_target`, or `no_room` under a pool or ceiling.
 
 
+DrainState = Literal["draining", "blocked", "drained"]
+
+
 class DrainView(Struct, frozen=True, kw_only=True):
     """A drain and its progress."""
 
@@ -166,17 +170,26 @@ class DrainView(Struct, frozen=True, kw_only=True):
     since: str  #: When the drain started.
     until: str | None  #: When it expires; null if it does not.
     finished_at: str | None  #: When the target first became empty.
-    state: Literal["draining", "blocked", "drained"]
+    state: DrainState
     """`blocked`: no remaining shard can move. `drained`: every shard has been released, and the
     work that belongs to no shard has ended."""
+    result: Result
+    """`ok`: it is drained, no state was lost, and the moved shards run. `lost`, `failing` or
+    `starting`: it is drained, and that count is the first above 0. `pending`: it is not drained, or
+    no leader has the executors' reports. `unknown`: it began before all nodes ran 0.10.0."""
     shards_left: int  #: Number of shards still on the target.
     shards_moved: int  #: Number of shards moved so far.
+    shards_lost: int  #: Number of shards that did not stop cleanly, so their state may be lost.
+    shards_starting: int  #: Number of moved shards that no regular heartbeat has confirmed to run.
+    shards_failing: int
+    """Number of moved shards that fail now, or have no responsive owner. Shards that failed before
+    their move count neither as failing nor as starting."""
     blocked: list[BlockedShard]  #: Up to 100 shards that cannot move.
     shards_waiting: int  #: Number of shards whose move waits for running work.
     waiting: list[AwaitedWork]  #: The work that it waits for: the 10 oldest. Needs a leader.
     warnings: list[str]
-    """Why `drained` may not be the intended result, such as a host without executors or stops that
-    failed. A script should check that this is empty."""
+    """Why `drained` may not be the intended result, such as a host without executors, failed stops
+    or failing shards. A script should check that this is empty."""
 
 
 class DrainsResponse(Struct, frozen=True, kw_only=True):

@@ -12,6 +12,7 @@ from coordinator.core.commands.admin import (
     EndDrain,
     ExpireActions,
     FinishDrains,
+    MarkFailures,
     PauseBalancer,
     ResumeBalancer,
     SetPolicy,
@@ -124,6 +125,7 @@ __all__ = [
     "ImportedShard",
     "InheritShards",
     "JoinExecutor",
+    "MarkFailures",
     "MarkOverdue",
     "MarkSilent",
     "MoveMember",
@@ -210,6 +212,7 @@ NamespaceCommand = (
     | PauseBalancer
     | ResumeBalancer
     | FinishDrains
+    | MarkFailures
     | ExpireActions
     | UndoAction
     | ImportShards

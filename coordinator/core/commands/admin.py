@@ -2,6 +2,7 @@
 
 from dataclasses import dataclass, field
 
+from coordinator.core.model.drained import DRAIN_RESULTS_FORMAT
 from coordinator.core.model.formats import since_format
 from coordinator.core.model.policy import Policy
 from coordinator.core.model.types import TargetKind
@@ -41,6 +42,21 @@ class StartDrain:
     until_ms: int | None = None
     replaces_expiry: bool = field(default=False, metadata=since_format(3))
     """Give an existing drain this expiry. Otherwise it is unchanged."""
+    records_result: bool = field(default=False, metadata=since_format(DRAIN_RESULTS_FORMAT))
+    """Whether a new drain records what becomes of its shards."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MarkFailures:
+    """Give shards a `FailureMark`, and remove it from those that work again."""
+
+    namespace: str
+    failing: tuple[tuple[str, float], ...]
+    """Each key, with the seconds that an attempt takes to fail."""
+    recovered: tuple[str, ...]
+    interrupted: tuple[tuple[str, bool], ...]
+    """By key, the new value of `DrainedShard.was_interrupted`."""
+    at_ms: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -42,6 +42,7 @@ from coordinator.core.controller.elections import (
 )
 from coordinator.core.controller.failed_jobs import plan_job_moves
 from coordinator.core.controller.failover import plan_failover
+from coordinator.core.controller.failure_marks import next_review_at, plan_failure_marks
 from coordinator.core.controller.mass_failure import plan_mass_failure
 from coordinator.core.controller.membership import next_return, plan_expiries, plan_returns
 from coordinator.core.controller.poison import plan_poison
@@ -188,6 +189,7 @@ class Controller:
             # No other task can be due yet, and checking would cost as much as a slice.
             return plan_balance(namespace, soft, now, at_ms), now
         planned = self._plan(namespace, soft, now, at_ms) + plan_memory(namespace, soft, now)
+        planned = plan_failure_marks(namespace, soft, planned, now, at_ms) + planned
         next_wake = now if planned else self._next_wake(namespace, soft, now)
         soft.idle_revision = -1 if planned else namespace.revision
         soft.idle_until = min(next_wake, now + IDLE_S)
@@ -249,6 +251,7 @@ class Controller:
             soft.checkpoint.next_at,
             soft.limits.move_search.next_at,
             next_deadline(namespace, soft, now),
+            next_review_at(soft, now),
         ]
         if soft.starts.keys():
             times.append(now + start_poll_s(namespace, soft))

@@ -6,47 +6,75 @@ starts at once, as they do when a new executor is filled.
 
 Unlike balancing, a drain never raises its limit, which is high from the start. Twice as many starts
 at once would exceed the connections of a usual database, and the pace would notice only after they
-had failed. Instead, each start that fails lowers the limit by one for a while. If a database
-refuses 24 of 64 starts, the next round thus has the 40 that it can take.
+had failed. A shard that does fail stays in flight until it works. If a database refuses 24 of 64
+starts, the next round thus has the 40 that it can take, and if it refuses all, the drain waits.
 """
 
+from collections.abc import Iterator
+from itertools import chain, filterfalse, islice, takewhile
 from typing import Final
 
 from coordinator.core.commands import Command, StartHandoffs
+from coordinator.core.controller.failure_marks import age_s, is_failing
 from coordinator.core.model.policy import EXECUTOR_LIMIT, TOTAL_LIMIT, Policy
-from coordinator.core.model.shard import Cause, Shard
+from coordinator.core.model.shard import Cause
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.balancer import QUICK_INTERVAL_S
 from coordinator.core.tracking.in_flight import is_fixed
 from coordinator.core.tracking.pace import MovePace
 from coordinator.core.tracking.soft_state import SoftState
+from coordinator.core.tracking.starts import START_TIMEOUT_S
 
 _DEFAULT_LIMIT: Final = Policy().drain_in_flight
 
-LIMIT_MIN: Final = 8
-"""A drain must go on even if its shards fail for reasons of their own."""
+EXAMINED_MAX: Final = 5_000
+"""Failures that a step reads. In a larger outage, those of the last moves are among the newest."""
 
 
-def review_drain_pace(namespace: NamespaceState, soft: SoftState, now: float) -> int:
-    """Update the pace, and return how many moves a drain may have in flight."""
-    pace, limit = soft.drain_pace, namespace.info.policy.drain_in_flight
-    if pace is None or _has_own_limit(namespace, soft):
-        return limit
-    pace.record_failures(filter(soft.failures.__contains__, soft.starts.keys()), now)
-    pace.expire(now)
-    return max(LIMIT_MIN, limit - pace.recent_failures)
+def failing_in_flight(namespace: NamespaceState, soft: SoftState, at_ms: int) -> Iterator[str]:
+    """Yield the shards that drains wait for, because they have failed since their move."""
+    marks = namespace.failure_marks
+
+    def is_recent(since_ms: int) -> bool:
+        return age_s(since_ms, at_ms) < START_TIMEOUT_S
+
+    marked = takewhile(lambda key: is_recent(marks[key].since_ms), reversed(marks))
+    unmarked = filterfalse(marks.__contains__, reversed(soft.drained.reported))
+    for key in islice(chain(unmarked, marked), EXAMINED_MAX):
+        record = namespace.drained_record(key)
+        if record is None or not is_recent(record.moved_ms):
+            continue
+        shard = namespace.shards[key]
+        if namespace.drains_with_results(shard.executor or ""):
+            continue  # its new owner may be the cause, and that one's drain must not wait for it
+        if key in marks or is_failing(namespace, soft, shard, at_ms):
+            yield key
+
+
+def awaits_reports(namespace: NamespaceState, soft: SoftState, now: float) -> bool:
+    """Whether this leader is too new to know which shards fail."""
+    if now - soft.began_at >= namespace.info.lease_bound_s:
+        return False
+    ttl_s = namespace.info.policy.lease_ttl_s
+    return any(
+        soft.is_unheard(namespace, name, now) and not soft.leases.is_silent(name, ttl_s, now)
+        for name in filter(namespace.owned, namespace.executors)
+    )
 
 
 def record_drain_moves(
-    namespace: NamespaceState, soft: SoftState, commands: list[Command], now: float
+    namespace: NamespaceState, soft: SoftState, commands: list[Command], now: float, at_ms: int
 ) -> None:
     """Time the planned moves. There is a pace only while a drain has moves in flight."""
     moves = (move for one in commands if isinstance(one, StartHandoffs) for move in one.moves)
-    keys = [move.key for move in moves if move.cause is Cause.DRAIN]
+    shards = [namespace.shards[move.key] for move in moves if move.cause is Cause.DRAIN]
     continues = soft.drain_pace is not None and _has_moves_in_flight(namespace, soft)
-    if (keys or continues) and not _has_own_limit(namespace, soft):
+    if (shards or continues) and not _has_own_limit(namespace, soft):
         pace = soft.drain_pace = soft.drain_pace or MovePace()
-        pace.record_moves([key for key in keys if _works(soft, namespace.shards[key])], now)
+        pace.expire(now)
+        # A shard that fails before its move says nothing about the pace.
+        working = [shard.key for shard in shards if not is_failing(namespace, soft, shard, at_ms)]
+        pace.record_moves(working, now)
     else:
         soft.drain_pace = None
 
@@ -66,14 +94,7 @@ def _has_moves_in_flight(namespace: NamespaceState, soft: SoftState) -> bool:
 def _has_own_limit(namespace: NamespaceState, soft: SoftState) -> bool:
     """A user who limits moves may have tasks that look started while they load a database."""
     return (
-        namespace.info.policy.drain_in_flight != _DEFAULT_LIMIT
+        namespace.info.policy.drain_in_flight < _DEFAULT_LIMIT
         or is_fixed(TOTAL_LIMIT, namespace, soft)
         or is_fixed(EXECUTOR_LIMIT, namespace, soft)
     )
-
-
-def _works(soft: SoftState, shard: Shard) -> bool:
-    """A shard that fails before its move says nothing about the pace."""
-    owner = shard.executor or ""
-    failing = (soft.failures, soft.tasks.of_executor(owner), soft.tasks.scheduled.get(owner, ()))
-    return not any(shard.key in keys for keys in failing)

@@ -7,13 +7,17 @@ from collections.abc import Collection, Iterator
 from dataclasses import replace
 from itertools import filterfalse, islice
 from math import inf
-from typing import Final
+from typing import Final, NamedTuple
 
 from coordinator.core.commands import AssignShards, Command, StartHandoffs
 from coordinator.core.controller import messages
 from coordinator.core.controller.balancing.quiet import quiet_mark
 from coordinator.core.controller.cut_offs import cut_off_from, gives_up_busy_shards, must_be_emptied
-from coordinator.core.controller.drain_pace import record_drain_moves, review_drain_pace
+from coordinator.core.controller.drain_pace import (
+    awaits_reports,
+    failing_in_flight,
+    record_drain_moves,
+)
 from coordinator.core.controller.fleet import Fleet, build_fleet
 from coordinator.core.controller.health import open_names
 from coordinator.core.controller.imported import imported_batches
@@ -37,9 +41,10 @@ from coordinator.core.model.types import Executor, ExecutorStatus, HandoffStart,
 from coordinator.core.planner import hash_place
 from coordinator.core.planner.placement import LARGE_RATIO
 from coordinator.core.state.namespace import NamespaceState
-from coordinator.core.state.room import current_room
+from coordinator.core.state.room import current_room, live_limits
 from coordinator.core.tracking.in_flight import active_handoffs, moves_in_flight
 from coordinator.core.tracking.roster import is_expected
+from coordinator.core.tracking.size_order import BiggestFirst, sort_further
 from coordinator.core.tracking.soft_state import SoftState
 
 REQUIRED_CAUSES = (Cause.DRAIN, Cause.LEAVING, Cause.PIN, Cause.LIMIT)
@@ -168,38 +173,78 @@ def plan_required_moves(
     namespace: NamespaceState, soft: SoftState, now: float, at_ms: int
 ) -> list[Command]:
     """Handoffs away from drained, leaving and cut-off executors, and towards pins."""
-    paced_limit = review_drain_pace(namespace, soft, now)
-    commands = _plan_within_limit(namespace, soft, paced_limit, now, at_ms)
-    record_drain_moves(namespace, soft, commands, now)
+    commands = _plan_within_limit(namespace, soft, now, at_ms)
+    record_drain_moves(namespace, soft, commands, now, at_ms)
     return commands
 
 
 def _plan_within_limit(
-    namespace: NamespaceState, soft: SoftState, paced_limit: int, now: float, at_ms: int
+    namespace: NamespaceState, soft: SoftState, now: float, at_ms: int
 ) -> list[Command]:
-    soft.limits.move_search.next_at = inf
-    sources = _sources(namespace, soft)
+    search, sources = soft.limits.move_search, _sources(namespace, soft)
+    # A new leader knows neither the sizes of the shards nor which of them fail.
+    is_informed = not (namespace.drain_targets and awaits_reports(namespace, soft, now))
+    _follow_drained(namespace, soft, sources)
+    is_sorting = is_informed and not sort_further(search.orders.values())
+    search.next_at = now if is_sorting else inf
     if not (sources or namespace.misplaced):
         return []
-    limit = namespace.info.policy.drain_in_flight
-    room = paced_limit - moves_in_flight(namespace, soft, *REQUIRED_CAUSES)
-    # A leaving executor cannot wait for the slow starts of a drain.
-    leaving_room = limit - active_handoffs(namespace, soft, *REQUIRED_CAUSES)
-    has_leaving = any(map(_is_leaving, sources.values()))
-    moves = leaving_room if has_leaving else room
-    if moves <= 0:
+    room = _room_for_moves(namespace, soft, at_ms)
+    if room.drains <= 0 or is_sorting or not is_informed:
+        sources = {name: record for name, record in sources.items() if name not in search.orders}
+    moves = room.exits if any(map(_is_leaving, sources.values())) else room.others
+    if moves <= 0 or not (sources or namespace.misplaced):
         return []
-    pending = [*_shards_to_move(namespace, soft, sources, moves, now)]
-    if room < leaving_room and (leaving := [move for move in pending if move[1] is Cause.LEAVING]):
-        pending, room = leaving, leaving_room
-    commands: list[Command] = []
-    if pending and room > 0:
+    by_room: dict[int, list[tuple[Shard, Cause]]] = {}
+    for shard, cause in _shards_to_move(namespace, soft, sources, moves, now):
+        count = room.exits if cause is Cause.LEAVING else room.others
+        if shard.executor in search.orders and shard.pin is None:
+            count = room.drains
+        if count > 0:
+            by_room.setdefault(count, []).append((shard, cause))
+    for count in sorted(by_room, reverse=True):
         fleet = build_fleet(namespace, soft, now)
-        pending = _with_a_target(fleet, pending)
-        commands = _start_handoffs(namespace, soft, fleet, pending, count=room, at_ms=at_ms)
-    if not commands:
-        soft.limits.move_search.advance(now)
-    return commands
+        pending = _with_a_target(fleet, by_room[count])
+        if commands := _start_handoffs(namespace, soft, fleet, pending, count=count, at_ms=at_ms):
+            return commands
+    if not is_sorting:
+        search.advance(now)
+    return []
+
+
+class _Room(NamedTuple):
+    """How many more moves of each kind may start."""
+
+    exits: int
+    """A leaving executor waits only for open handoffs."""
+    others: int
+    """Pins and cut-off workers also wait for slow starts."""
+    drains: int
+    """A drain also waits for the moved shards that fail."""
+
+
+def _room_for_moves(namespace: NamespaceState, soft: SoftState, at_ms: int) -> _Room:
+    limit = namespace.info.policy.drain_in_flight
+    exits = limit - active_handoffs(namespace, soft, *REQUIRED_CAUSES)
+    retried = soft.starts.count_among(namespace.failure_marks, *REQUIRED_CAUSES)
+    others = exits - (soft.starts.count(*REQUIRED_CAUSES) - retried)
+    failing = [*islice(failing_in_flight(namespace, soft, at_ms), limit)]
+    return _Room(exits, others, drains=others - len(failing))
+
+
+def _follow_drained(
+    namespace: NamespaceState, soft: SoftState, sources: dict[str, Executor]
+) -> None:
+    """Keep an order of keys for each source that only a drain empties."""
+    search, loads = soft.limits.move_search, soft.loads
+    known, search.orders = search.orders, {}
+    for name, record in sources.items():
+        if _is_leaving(record) or name in soft.cut_off:
+            continue
+        if name not in known:
+            sizes = (live_limits(namespace).memory_of, lambda key: loads.smoothed(key) or 0.0)
+            known[name] = BiggestFirst(namespace, name, sizes)
+        search.orders[name] = known[name]
 
 
 def _with_a_target(fleet: Fleet, pending: list[tuple[Shard, Cause]]) -> list[tuple[Shard, Cause]]:
@@ -359,11 +404,11 @@ def _sources(namespace: NamespaceState, soft: SoftState) -> dict[str, Executor]:
     return {record.id: record for record in records if namespace.owned(record.id)}
 
 
-def _in_stop_order(namespace: NamespaceState, soft: SoftState, record: Executor) -> Collection[str]:
+def _in_move_order(namespace: NamespaceState, soft: SoftState, record: Executor) -> Collection[str]:
     """The executor's keys. If it is leaving, those that have stopped or stop next come first."""
     owned, order = namespace.owned(record.id), soft.reports.stopping.get(record.id)
     if not (order and _is_leaving(record)):
-        return owned
+        return soft.limits.move_search.orders.get(record.id, owned)
     stopping = dict.fromkeys(filter(owned.__contains__, order))
     return [*filterfalse(stopping.__contains__, owned), *stopping]
 
@@ -373,7 +418,7 @@ def _shards_to_move(
 ) -> Iterator[tuple[Shard, Cause]]:
     """Yield a bounded number of the owned shards that must move, with the cause."""
     keys = {
-        name: _in_stop_order(namespace, soft, record)
+        name: _in_move_order(namespace, soft, record)
         for name, record in sources.items()
         if record.predecessor is None
         and not record.evicted

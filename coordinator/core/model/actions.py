@@ -4,9 +4,11 @@ Expiry uses the wall clock. A wrong clock ends an action early or late, but cann
 """
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final, TypeVar
 
+from coordinator.core.model.drained import DRAIN_RESULTS_FORMAT
+from coordinator.core.model.formats import since_format
 from coordinator.core.model.policy import Policy
 from coordinator.core.model.types import Executor, Pause, TargetKind
 
@@ -36,6 +38,10 @@ class Drain:
     """Expiry time, or None for no expiry."""
     finished_ms: int | None = None
     """When the target first became empty."""
+    serial: int = field(default=0, metadata=since_format(DRAIN_RESULTS_FORMAT))
+    """Identifies it in `DrainedShard`; an undo reuses `id`. With 0, it records no result."""
+    lost: int = field(default=0, metadata=since_format(DRAIN_RESULTS_FORMAT))
+    """Shards whose stop has failed, or whose executor ended before it had stopped them."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

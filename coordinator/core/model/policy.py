@@ -347,8 +347,9 @@ class Policy:
     drain_in_flight: int = _setting(
         64,
         "Maximum concurrent handoffs for drains, pins and leaving executors, in addition to those "
-        "for balancing. Those that wait for running work do not count. With the default, a drain "
-        "follows the pace of its starts. Otherwise it moves about this many shards per heartbeat.",
+        "for balancing. Those that wait for running work do not count. From the default upwards,"
+        " a drain follows the pace of its starts. Below it, a drain moves about this many shards"
+        " per heartbeat.",
         ge=1,
         le=10_000,
     )

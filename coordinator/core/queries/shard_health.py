@@ -34,7 +34,7 @@ def health_of(
     if namespace.executors[shard.executor].predecessor is not None:
         return Health.STARTING
     series = soft.tasks.of_task_or_job(shard)
-    if _is_store_failing(soft, shard.executor) or (series is not None and series.is_down):
+    if soft.is_store_failing(shard.executor) or (series is not None and series.is_down):
         return Health.FAILING
     return Health.RUNNING if soft.unstarted.since_ms(shard) is None else Health.STARTING
 
@@ -48,7 +48,7 @@ def executor_health(
     owned = len(namespace.owned(executor))
     if namespace.executors[executor].predecessor is not None:
         return Counter({Health.STARTING: owned})
-    if _is_store_failing(soft, executor):
+    if soft.is_store_failing(executor):
         return Counter({Health.FAILING: owned})
     with_failing_job = len(soft.tasks.scheduled.get(executor, ()))
     failing = min(owned, soft.tasks.failing_count(executor) + with_failing_job)
@@ -80,11 +80,6 @@ def blamed_keys(namespace: NamespaceState, soft: SoftState) -> dict[str, None]:
     return parked | dict.fromkeys(filter(namespace.shards.__contains__, others))
 
 
-def _is_store_failing(soft: SoftState, executor: str) -> bool:
-    traffic = soft.traffic.of(executor)
-    return traffic is not None and traffic.store_failing_s is not None
-
-
 def _has_current_report(
     namespace: NamespaceState, soft: SoftState, executor: str, now: float
 ) -> bool:
@@ -100,6 +95,6 @@ def all_failing_keys(namespace: NamespaceState, soft: SoftState) -> Iterator[str
     for executor in namespace.executors:
         owned = namespace.owned(executor)
         yield from filter(owned.__contains__, soft.tasks.scheduled.get(executor, ()))
-        if _is_store_failing(soft, executor):
+        if soft.is_store_failing(executor):
             yield from owned
     yield from namespace.strikes.auto_parked

@@ -11,6 +11,7 @@ from coordinator.core import commands as c
 from coordinator.core.rules import (
     admin,
     claims,
+    drain_results,
     epochs,
     executors,
     expiry,
@@ -48,6 +49,7 @@ RULES: Final[dict[type[c.NamespaceCommand], Callable[[Transaction, Any], c.Outco
     c.EvictExecutor: executors.evict,
     c.CloseIncarnation: executors.close,
     c.ContinueRemoval: executors.continue_removal,
+    c.MarkFailures: drain_results.mark_failures,
     c.FinishDrains: expiry.finish_drains,
     c.ExpireActions: expiry.expire_actions,
     c.RecordFailedStops: failed_stops.record,
@@ -85,4 +87,7 @@ RULES: Final[dict[type[c.NamespaceCommand], Callable[[Transaction, Any], c.Outco
 
 def decide(txn: Transaction, command: c.NamespaceCommand) -> c.Outcome:
     """Run the command's rule. Commit `txn` only if the outcome is `Applied`."""
-    return RULES[type(command)](txn, command)
+    outcome = RULES[type(command)](txn, command)
+    if txn.base.drain_targets:
+        drain_results.record_effects(txn)
+    return outcome

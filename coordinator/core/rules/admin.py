@@ -95,6 +95,7 @@ def start_drain(txn: Transaction, command: StartDrain) -> Outcome:
         by=command.by,
         since_ms=command.at_ms,
         until_ms=command.until_ms,
+        serial=txn.base.revision if command.records_result else 0,
     )
     _emit_target_event(txn, EventKind.DRAIN_STARTED, command, UndoState(), detail=command.id)
     for name, reservation in sorted(txn.base.reservations.items()):

@@ -211,6 +211,7 @@ def finish_overdue(txn: Transaction, command: FinishOverdue) -> Outcome:
     for claim in command.claims:
         shard = _in_handoff(txn, claim)
         if shard is not None and shard.overdue:
+            txn.unsaved.append((shard.executor or "", shard.key))
             if command.records_failures:
                 stop = FailedStop(shard.key, shard.epoch, StopFailure.LATE)
                 emit_failed_stop(txn, shard.executor, stop, command.at_ms)

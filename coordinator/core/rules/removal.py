@@ -6,6 +6,7 @@ continues with `ContinueRemoval`.
 
 from collections.abc import Mapping
 from dataclasses import replace
+from itertools import repeat
 
 from coordinator.core.model.shard import Cause, ShardState
 from coordinator.core.model.types import CloseCause, Executor, PendingRemoval
@@ -48,6 +49,8 @@ def vacate(
     for key in sorted(base.incoming(record.id)):
         return_to_owner(txn, base.shards[key], removal.at_ms, why="the target is gone")
     cause = Cause.LEAVING if removal.cause is CloseCause.LEFT else Cause.LOST
+    if cause is Cause.LOST:
+        txn.unsaved += zip(repeat(record.id), keys)
     crash = CrashStrikes.of(record.id, removal)
     reserved = 0
     shards = base.shards.get_all(keys)
@@ -82,6 +85,7 @@ def transfer_to_successor(
         else replace(record, predecessor=holder, ending=replace(removal, after=keys[-1]))
     )
     crash = CrashStrikes.of(record.id, removal)
+    txn.unsaved += zip(repeat(record.id), keys)
     for key in keys:
         shard = base.shards[key]
         if crash is not None:

@@ -135,6 +135,7 @@ def _start_drain(action: _Action) -> Outcome:
             reason=action.command.reason or drain.reason,
             until_ms=drain.until_ms,
             replaces_expiry=action.event.kind is EventKind.DRAIN_STARTED,
+            records_result=bool(drain.serial),
         ),
     )
 

@@ -10,6 +10,7 @@ from operator import attrgetter
 from typing import Final, NamedTuple
 
 from coordinator.core.model.actions import Cordon, Drain, Target
+from coordinator.core.model.drained import DrainedShard, FailureMark
 from coordinator.core.model.events import Event
 from coordinator.core.model.shard import Fate, Shard, ShardChange
 from coordinator.core.model.types import CloseCause, Executor, Namespace, Reservation
@@ -32,6 +33,8 @@ class ChangeSet:
     closed: list[tuple[str, str, CloseCause]] = field(default_factory=list)
     memory: dict[str, int] = field(default_factory=dict)
     temporary: dict[str, bool] = field(default_factory=dict)
+    drained: dict[str, DrainedShard] = field(default_factory=dict)
+    failure_marks: dict[str, FailureMark | None] = field(default_factory=dict)
     info: Namespace | None = None
     events: list[Event] = field(default_factory=list)
 
@@ -47,6 +50,8 @@ class ChangeSet:
             or self.closed
             or self.memory
             or self.temporary
+            or self.drained
+            or self.failure_marks
             or self.info is not None
             or self.events
         )

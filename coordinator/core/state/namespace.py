@@ -12,6 +12,7 @@ from typing import Final, Literal
 from weakref import WeakSet
 
 from coordinator.core.model.actions import Cordon, Drain, Target, find_covering, targets_of
+from coordinator.core.model.drained import DrainedShard, FailureMark
 from coordinator.core.model.events import Event, EventRing
 from coordinator.core.model.jobs import JobRecords
 from coordinator.core.model.load_checkpoint import SavedLoads
@@ -70,6 +71,8 @@ class NamespaceImage:
     memory: Mapping[str, int] = field(default_factory=dict)
     temporary: tuple[str, ...] = ()
     jobs: Mapping[str, JobRecords] = field(default_factory=dict)
+    drained: Mapping[str, DrainedShard] = field(default_factory=dict)
+    failure_marks: Mapping[str, FailureMark] = field(default_factory=dict)
 
 
 class NamespaceState:
@@ -89,11 +92,14 @@ class NamespaceState:
         "closed",
         "cordons",
         "departed",
+        "drain_targets",
+        "drained",
         "drains",
         "ending",
         "events",
         "executors",
         "expiring",
+        "failure_marks",
         "imported",
         "in_flight",
         "info",
@@ -114,7 +120,7 @@ class NamespaceState:
         "tenures",
     )
 
-    def __init__(self, info: Namespace, revision: int) -> None:
+    def __init__(self, info: Namespace, revision: int) -> None:  # noqa: PLR0915 - one per table
         self.info = info
         self.revision = revision
         self.shards: Table[Shard] = Table()
@@ -122,6 +128,12 @@ class NamespaceState:
         self.ending: set[str] = set()
         """Executors with a `PendingRemoval`."""
         self.drains: dict[Target, Drain] = {}
+        self.drain_targets: dict[int, Target] = {}
+        """The targets of the drains that record a result, by `Drain.serial`."""
+        self.drained: dict[str, DrainedShard] = {}
+        """By key. It may name drains that have ended, and is emptied when the last one ends."""
+        self.failure_marks: dict[str, FailureMark] = {}
+        """By key, oldest first."""
         self.cordons: dict[Target, Cordon] = {}
         self.actions_revision = revision
         """No drain or cordon began or ended after this revision."""
@@ -216,6 +228,16 @@ class NamespaceState:
     def drain_of(self, executor: Executor) -> Drain | None:
         """Return the executor's own drain, or else that of its host or zone."""
         return find_covering(self.drains, executor)
+
+    def drains_with_results(self, executor: str) -> list[Drain]:
+        """Return those of the executor's drains that record a result."""
+        drains = (self.drains[target] for target in self._draining_targets(executor))
+        return [drain for drain in drains if drain.serial]
+
+    def drained_record(self, key: str) -> DrainedShard | None:
+        """Return the shard's record if a drain that has moved it is still in effect."""
+        record = self.drained.get(key)
+        return record if record and any(map(self.drain_targets.get, record.moved_by)) else None
 
     def cordon_of(self, executor: Executor) -> Cordon | None:
         """Return the executor's own cordon, or else that of its host or zone."""
@@ -325,6 +347,8 @@ class NamespaceState:
             *self.shards.parts,
             *self.placeable.parts,
             self.jobs,
+            self.drained,
+            self.failure_marks,
             *flat,
             *strikes,
             *per_executor,
@@ -354,6 +378,8 @@ class NamespaceState:
                 self.departed.append((executor, record.profile.address))
         while len(self.closed) > CLOSED_MAX:
             del self.closed[next(iter(self.closed))]
+        self.drained.update(changes.drained)
+        merge(self.failure_marks, changes.failure_marks)
         rows = self._commit_shards(changes)
         affected = changed_keys(rows)
         self.assignment_log.add(revision, affected)
@@ -363,7 +389,7 @@ class NamespaceState:
         self._commit_executors(changes, dict.fromkeys(affected), revision)
         if changes.drains or changes.cordons:
             self.actions_revision = revision
-        merge(self.drains, changes.drains)
+        self._commit_drains(changes.drains)
         merge(self.cordons, changes.cordons)
         merge(self.reservations, changes.reservations)
         # Deltas omit removed executors. `info` has the lease and the claim window, which routers
@@ -376,6 +402,17 @@ class NamespaceState:
         if changes.events:
             self.events.add(revision, changes.events)
         self.revision = revision
+
+    def _commit_drains(self, drains: Mapping[Target, Drain | None]) -> None:
+        for target, drain in drains.items():
+            if drain is None:
+                self.drain_targets.pop(self.drains.pop(target).serial, None)
+                if not self.drain_targets:
+                    self.drained.clear()
+            else:
+                self.drains[target] = drain
+                if drain.serial:
+                    self.drain_targets[drain.serial] = target
 
     def _commit_executors(
         self, changes: ChangeSet, affected: dict[str, None], revision: int
@@ -431,6 +468,8 @@ class NamespaceState:
             if new is None:
                 self.shards.pop(key, None)
                 self.jobs.pop(key, None)
+                self.drained.pop(key, None)
+                self.failure_marks.pop(key, None)
                 self.temporary.pop(key, None)
             else:
                 part[key] = new
@@ -446,8 +485,8 @@ class NamespaceState:
             if old is not None and old.executor not in (None, owner):
                 drained.update(self._draining_targets(old.executor))
         for target, count in drained.items():
-            # No command both ends a drain and moves shards, so this overwrites no other change.
-            drain = self.drains[target]
+            # No command both ends a drain and moves shards, so this restores no ended drain.
+            drain = changes.drains.get(target) or self.drains[target]
             changes.drains[target] = replace(drain, moved=drain.moved + count)
 
     def _draining_targets(self, executor: str) -> Iterable[Target]:
@@ -538,6 +577,8 @@ class NamespaceState:
             memory=self.memory.frozen(),
             temporary=tuple(self.temporary),
             jobs=self.jobs.copy(),
+            drained=self.drained.copy(),
+            failure_marks=self.failure_marks.copy(),
             tenures=self.tenures.kept(),
             forgotten_ms=self.tenures.forgotten_ms,
         )
@@ -561,6 +602,8 @@ class NamespaceState:
         state.load_memory(image.memory.items())
         state.load_temporary(image.temporary)
         state.jobs.update(image.jobs)
+        state.drained.update(image.drained)
+        state.failure_marks.update(image.failure_marks)
         return state
 
     def load_records(
@@ -580,7 +623,7 @@ class NamespaceState:
             self._index_executor(record)
             self._assignment_revisions[record.id] = self.revision
             self.assignment_log.restart(record.id, self.revision)
-        self.drains.update(((d.kind, d.target), d) for d in drains)
+        self._commit_drains({(d.kind, d.target): d for d in drains})
         self.cordons.update(((c.kind, c.target), c) for c in cordons)
         self.closed.update(((e, i), cause) for e, i, cause in closed)
         self.events.load(events)

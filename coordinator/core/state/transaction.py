@@ -37,6 +37,8 @@ class Transaction(ChangeSet):
     it."""
     jobs: dict[str, JobRecords] = field(default_factory=dict)
     """By shard key. They take no revision either, so that a run wakes no long poll."""
+    unsaved: list[tuple[str, str]] = field(default_factory=list)
+    """The executor and key of each run that has ended without a successful stop."""
     _room: Room | None = None
     _accepting: set[str] = field(default_factory=set)
     """Executors for which `admit` has succeeded."""

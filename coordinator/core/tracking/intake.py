@@ -99,6 +99,8 @@ def record_heartbeat(namespace: NamespaceState, soft: SoftState, heartbeat: Hear
     record_utilisation(namespace, soft, heartbeat)
     soft.work.record(namespace, heartbeat)
     soft.traffic.record(namespace, heartbeat)
+    if namespace.drain_targets or namespace.failure_marks:
+        _record_drained(namespace, soft, heartbeat)
     soft.key_lists.record(namespace, heartbeat)
     for key in heartbeat.key_list.updated if heartbeat.key_list else ():
         soft.forgive(key, heartbeat.received_at)
@@ -117,6 +119,16 @@ def _record_starts(namespace: NamespaceState, soft: SoftState, heartbeat: Heartb
         if pace is not None:
             pace.record_heartbeat(heartbeat, started)
     soft.failures.record_started(soft.unstarted.started_epoch(heartbeat.executor))
+
+
+def _record_drained(namespace: NamespaceState, soft: SoftState, heartbeat: Heartbeat) -> None:
+    name = heartbeat.executor
+    soft.drained.record_starts(heartbeat)
+    if soft.is_store_failing(name):
+        soft.drained.record_failures(name, namespace.owned(name))
+    elif heartbeat.failing:
+        failing = soft.tasks.down(namespace, name) | soft.tasks.scheduled.get(name, {})
+        soft.drained.record_failures(name, failing)
 
 
 def _record_tasks(namespace: NamespaceState, soft: SoftState, heartbeat: Heartbeat) -> None:

@@ -3,13 +3,15 @@
 A drained zone may hold 100,000 shards, of which a step moves a few dozen. Reading all of them in
 each step would make the drain quadratic. Reading only the first would end it early, because those
 may be pinned or fit nowhere. So each source has a window on its keys, which advances whenever
-nothing in the windows could move.
+nothing in the windows could move. The first keys are the most urgent, and are always examined too.
 """
 
 from collections.abc import Collection, Mapping
 from itertools import islice
 from math import inf
 from typing import Final
+
+from coordinator.core.tracking.size_order import BiggestFirst
 
 EXAMINED_MAX: Final = 2_000
 """Shards in all windows together, beyond one for each source. They take about 8 ms."""
@@ -28,6 +30,8 @@ class MoveSearch:
     def __init__(self) -> None:
         self.next_at = inf
         """When to examine the next windows, if the last ones had no shard that could move."""
+        self.orders: dict[str, BiggestFirst] = {}
+        """The keys of the drained executors."""
         self._starts: dict[str, int] = {}
         self._ends: dict[str, int] = {}
         """Only for the sources that are larger than their window."""
@@ -43,7 +47,7 @@ class MoveSearch:
                 start = starts.get(name, 0)
                 start = self._starts[name] = start if start < len(keys) else 0
                 self._ends[name] = start + size
-            windows[name] = [*islice(keys, start, start + size)]
+            windows[name] = [*islice(keys, min(start, size)), *islice(keys, start, start + size)]
             budget -= size
         return windows
 

@@ -23,9 +23,6 @@ RELIEF_LAG_S: Final = 0.5
 EXTRA_MAX: Final = 124
 """With the default limit, 128 shards of one executor can be down if starts suddenly turn slow."""
 
-FAILURE_MEMORY_S: Final = 60.0
-"""How long a shard that failed after its move counts as a recent failure."""
-
 
 class MovePace:
     """The pace of one urgent rebalance, or of the drains in progress."""
@@ -40,22 +37,8 @@ class MovePace:
         self._deadlines: dict[str, float] = {}
         """By key, until when a move in flight counts as quick."""
         self._gone_well: set[str] = set()
-        self._moved: set[str] = set()
-        """The moved shards that have not failed since."""
-        self._failed_at: deque[float] = deque()
         self._targets: deque[tuple[float, str]] = deque()
         """The target of each recent move, and until when it counts as recent."""
-
-    @property
-    def recent_failures(self) -> int:
-        """How many moved shards have recently begun to fail, however quick their moves were."""
-        return len(self._failed_at)
-
-    def record_failures(self, keys: Iterable[str], now: float) -> None:
-        """Count those of these failing shards that were moved, each once."""
-        for key in self._moved.intersection(keys):
-            self._moved.remove(key)
-            self._failed_at.append(now)
 
     def record_targets(self, targets: Iterable[str], until: float) -> None:
         """Count moves to these executors as recent."""
@@ -70,7 +53,6 @@ class MovePace:
         quick_s = RELIEF_QUICK_S if self.is_relief else QUICK_S
         for key in keys:
             self._deadlines[key] = now + quick_s
-            self._moved.add(key)
 
     def record_heartbeat(self, heartbeat: Heartbeat, started: Collection[str]) -> None:
         """Judge the moves whose starts this heartbeat confirms, and those whose tasks now fail."""
@@ -89,7 +71,6 @@ class MovePace:
             else:
                 change += 1
                 self._gone_well.add(key)
-        self.record_failures(failing, heartbeat.received_at)
         failing &= self._gone_well
         self._gone_well -= failing
         self._adjust(change - 2 * len(failing))  # each had added one
@@ -107,8 +88,6 @@ class MovePace:
         self._adjust(-len(slow))
         while self._targets and self._targets[0][0] <= now:
             self._targets.popleft()
-        while self._failed_at and self._failed_at[0] + FAILURE_MEMORY_S <= now:
-            self._failed_at.popleft()
 
     def _adjust(self, change: int) -> None:
         self.extra = min(max(0, self.extra + change), EXTRA_MAX)

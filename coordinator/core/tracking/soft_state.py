@@ -21,6 +21,7 @@ from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.arrival import FirstArrival
 from coordinator.core.tracking.balancer import BalancerState, BalanceSamples
 from coordinator.core.tracking.claims import ClaimTracker
+from coordinator.core.tracking.drained import DrainedTracker
 from coordinator.core.tracking.failures.crashes import CrashTracker
 from coordinator.core.tracking.failures.jobs import JobFailureTracker
 from coordinator.core.tracking.failures.last_errors import LastErrors
@@ -113,6 +114,7 @@ class SoftState:
         self.work = WorkTracker()
         self.jobs = JobTracker()
         self.starts = PendingStarts()
+        self.drained = DrainedTracker(namespace, self.unstarted)
         self.samples = BalanceSamples()
         self.balancer = BalancerState(
             budget=MoveBudget(balancer.move_budget_ratio, balancer.budget_window_s, now),
@@ -121,12 +123,9 @@ class SoftState:
             tuning_from=now + _tuning_delay_s(namespace),
         )
 
-        known = [(e.id, e.incarnation) for e in namespace.executors.values()]
-        known += [
-            (e.id, e.predecessor) for e in namespace.executors.values() if e.predecessor is not None
-        ]
-        self.leases.begin_term(known, namespace.info.lease_bound_s, now)
+        self.leases.begin_term(_incarnations(namespace), namespace.info.lease_bound_s, now)
         namespace.add_observer(self.starts)
+        namespace.add_observer(self.drained)
 
     @property
     def cut_off(self) -> dict[str, Exclusion]:
@@ -148,6 +147,11 @@ class SoftState:
         """Whether this leader is new, and still expects its first heartbeat from the executor."""
         is_new = now - self.began_at < namespace.info.lease_bound_s
         return is_new and executor not in self.reports.stopping
+
+    def is_store_failing(self, executor: str) -> bool:
+        """Whether the executor reports that it cannot use its store."""
+        traffic = self.traffic.of(executor)
+        return traffic is not None and traffic.store_failing_s is not None
 
     def may_have_other_work(self, namespace: NamespaceState, record: Executor, now: float) -> bool:
         """Whether a drain of the executor must wait for work that belongs to no shard."""
@@ -212,6 +216,7 @@ class SoftState:
         self.tasks.forget(executor)
         self.job_failures.forget(executor)
         self.unstarted.forget(executor)
+        self.drained.forget(executor)
 
     def record_claims(
         self,
@@ -263,6 +268,13 @@ class SoftState:
         """The shard's smoothed load; an unmeasured one counts as the mean."""
         smoothed = self.loads.smoothed(shard.key)
         return mean if smoothed is None else smoothed
+
+
+def _incarnations(namespace: NamespaceState) -> list[tuple[str, str]]:
+    """The executors with their registered incarnations, and then with superseded ones."""
+    records = namespace.executors.values()
+    superseded = [(e.id, e.predecessor) for e in records if e.predecessor is not None]
+    return [(e.id, e.incarnation) for e in records] + superseded
 
 
 def _inherited_exclusions(namespace: NamespaceState, now: float) -> Exclusions:

@@ -5,7 +5,7 @@ only when its start completes. The limits on handoffs in flight count both phase
 """
 
 from collections import Counter
-from collections.abc import Collection
+from collections.abc import Collection, Container
 from dataclasses import dataclass
 from typing import Final
 
@@ -46,6 +46,10 @@ class PendingStarts:
     def count(self, *causes: Cause) -> int:
         """Count the pending starts of shards that were moved for one of these causes."""
         return sum(start.cause in causes for start in self._starts.values())
+
+    def count_among(self, keys: Container[str], *causes: Cause) -> int:
+        """Like `count`, for these keys only."""
+        return sum(key in keys and start.cause in causes for key, start in self._starts.items())
 
     def by_executor(self) -> Counter[str]:
         """Count the pending starts of each executor."""

@@ -1,6 +1,6 @@
 """Tracks which assigned shards their owners have not started yet."""
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -78,6 +78,14 @@ class UnstartedShards:
     def started_epoch(self, executor: str) -> int:
         """The newest epoch whose start the executor has completed, or 0."""
         return self._reports[executor].started_epoch if executor in self._reports else 0
+
+    def keys(self, executor: str) -> Collection[str]:
+        """The keys that had not started at the executor's last list."""
+        return self._reports[executor].starts if executor in self._reports else ()
+
+    def is_unreported(self, executor: str, epoch: int) -> bool:
+        """Whether the executor lists its shards, but has not since it was assigned this epoch."""
+        return executor in self._reports and epoch > self._reports[executor].newest_epoch
 
     def since_ms(self, shard: Shard) -> int | None:
         """Since when the shard has been starting; None if it runs. Its owner needs an entry."""

@@ -186,17 +186,24 @@ function formatRoute(event) {
   return event.target ? `${from || "unassigned"} → ${event.target}` : from;
 }
 
+const DRAIN_RESULTS = { lost: "state may be lost", failing: "shards fail", starting: "shards are starting" };
+
 export function showDrains(drains) {
   setVisible(byId("drains-none"), drains.length === 0);
   renderList(byId("drains"), drains, () => {
     const bar = el("span", { class: "bar wide", "aria-hidden": "true" }, el("span"));
     return el("li", {}, el("div", { class: "row" }, el("strong"), el("span", { class: "badge" })),
-      bar, el("p"), el("p", { class: "quiet" }));
+      bar, el("p"), el("p"), el("p", { class: "quiet" }));
   }, (item, drain) => {
-    const [head, bar, progress, reason] = item.children;
+    const [head, bar, progress, warnings, reason] = item.children;
     setText(head.firstChild, drain.target.replace("/", " "));
-    setText(head.lastChild, drain.state);
-    head.lastChild.className = `badge ${drain.state}`;
+    const result = DRAIN_RESULTS[drain.result];
+    setText(head.lastChild, result ? `${drain.state}, ${result}` : drain.state);
+    head.lastChild.className = `badge ${result ? drain.result : drain.state}`;
+    setText(warnings, (drain.warnings ?? []).join(" · "));
+    setVisible(warnings, drain.warnings?.length > 0);
+    const counts = [[drain.shards_starting, "starting"], [drain.shards_failing, "failing"], [drain.shards_lost, "may have lost state"]]
+      .filter(([count]) => count).map(([count, what]) => `, ${formatInteger(count)} ${what}`).join("");
     const total = drain.shards_moved + drain.shards_left;
     setWidth(bar.firstChild, total === 0 ? 1 : drain.shards_moved / total);
     const blocked = drain.blocked.length
@@ -206,7 +213,7 @@ export function showDrains(drains) {
       ? ` · waiting for ${drain.waiting.slice(0, 3).map(formatPlacedWork).join("; ")}`
       : "";
     setText(progress,
-      `${formatCount(drain.shards_left, "shard")} left, ${formatInteger(drain.shards_moved)} moved${blocked}${waiting}`);
+      `${formatCount(drain.shards_left, "shard")} left, ${formatInteger(drain.shards_moved)} moved${counts}${blocked}${waiting}`);
     setText(reason, `since ${formatTime(new Date(drain.since))} by ${drain.by || "unknown"}` +
       `${drain.finished_at ? `, done at ${formatTime(new Date(drain.finished_at))}` : ""}` +
       `${drain.until ? `, expires at ${formatTime(new Date(drain.until))}` : ""}` +

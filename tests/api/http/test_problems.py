@@ -23,6 +23,8 @@ CONTRACT = {
     "event_not_found": 404,
     "job_not_found": 404,
     "job_run_not_found": 404,
+    "host_not_found": 404,
+    "drain_failed": 409,
     "would_overload": 409,
     "namespace_exists": 409,
     "namespace_not_empty": 409,

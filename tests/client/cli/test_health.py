@@ -143,9 +143,8 @@ async def test_a_drain_lists_its_failed_stops(shardctl, new_executor, operator, 
             failed, clean = await operator.drains(namespace)
     assert result.status == cli_errors.STOP_FAILED
     assert (failed.state, clean.warnings) == ("drained", [])
-    assert failed.warnings == [
-        "2 stop(s) failed, so state may be lost: see the `stop_failed` events"
-    ]
+    assert (failed.result, failed.shards_lost) == ("lost", 2)
+    assert "state may be lost: see the `stop_failed`" in failed.warnings[0]
 
 
 async def test_a_drain_says_that_its_executor_ended_without_stopping_its_shards(
@@ -163,7 +162,7 @@ async def test_a_drain_says_that_its_executor_ended_without_stopping_its_shards(
     drain = await operator.drain_host(namespace, "h", reason="r", force=True)
     await operator.evict_executor(namespace, "e1", reason="r", force=True)
     warnings = (await operator.drain(namespace, drain.id)).warnings
-    assert "e1 ended before it had stopped 1 shard(s), so state may be lost" in warnings
+    assert "1 shard(s) did not stop cleanly, so state may be lost" in warnings[0]
 
 
 async def test_the_dashboards_url_names_the_namespace():

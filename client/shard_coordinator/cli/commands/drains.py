@@ -29,5 +29,5 @@ async def show(session: Session, drain_id: str) -> None:
 @click.argument("drain_id")
 @waits.timeout_option
 async def wait(session: Session, drain_id: str, timeout_s: float) -> int:
-    """Wait until a drain has finished."""
+    """Wait until a drain has finished, and the moved shards run."""
     return await waits.wait_drained(session, drain_id, timeout_s)

@@ -1,18 +1,20 @@
 """`shardctl executor`: inspect, drain, cordon and evict executors."""
 
+import asyncio
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any, Final, TypeVar
 
 import click
 
 from shard_coordinator import calls
 from shard_coordinator.calls import Call, Verb
-from shard_coordinator.cli import failed_stops, output, prompts, waits
+from shard_coordinator.cli import failed_stops, hosts, output, prompts, waits
 from shard_coordinator.cli.console import print_status
 from shard_coordinator.cli.session import Session, command
 from shard_coordinator.cli.targets import Target, warn_if_no_executors
 from shard_coordinator.cli.times import DURATION
-from shard_coordinator.cli.waits import wait_drained, wait_undrained
+from shard_coordinator.cli.waits import wait_drained, wait_host_drained, wait_undrained
 from shard_coordinator.views import DrainView, ExecutorView
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -115,10 +117,19 @@ _EXPIRES = click.option(
     "--expires-in", "expires_in_s", type=DURATION, help="Expire after this time, such as 2h."
 )
 _OPTIONAL_REASON = click.option("--reason", default="", help="Reason to record in the event log.")
+_ALL_NAMESPACES = click.option(
+    "--all-namespaces", is_flag=True, help="With --host: apply to every namespace, ignoring -n."
+)
+
+
+def _check_scope(target: Target, *, all_namespaces: bool) -> None:
+    if all_namespaces and target.kind != "host":
+        raise click.UsageError("--all-namespaces needs --host")
 
 
 @command(executor, "drain", is_change=True)
 @_target_options
+@_ALL_NAMESPACES
 @click.option("--reason", required=True, help="Reason to record in the event log.")
 @_EXPIRES
 @click.option("--force", is_flag=True, help="Drain even if it overloads other executors.")
@@ -131,6 +142,7 @@ async def drain(
     name_option: str | None,
     hostname: str | None,
     zone: str | None,
+    all_namespaces: bool,
     reason: str,
     expires_in_s: float | None,
     force: bool,
@@ -140,14 +152,25 @@ async def drain(
 ) -> int:
     """Hand off all shards of an executor, host or zone and assign it no more."""
     target = _resolve_target(name, name_option, hostname, zone)
+    _check_scope(target, all_namespaces=all_namespaces)
     skip = yes or not force or session.is_dry_run
     prompts.confirm("A forced drain may overload the other executors.", target.name, skip=skip)
+    if all_namespaces:
+        everywhere = hosts.change(
+            target.name, "drain", reason=reason, force=force, expires_in_s=expires_in_s
+        )
+        message = f"{target.name} is being drained in all namespaces"
+        if await session.change(everywhere, "host", message) is None or not wait:
+            return 0
+        return await wait_host_drained(session, target.name, timeout_s)
     build = _DRAIN_CALLS[target.kind]
     call = build(session.namespace, target.name, reason, force=force, expires_in_s=expires_in_s)
     result = await session.change(
         call, "id", lambda view: f"{target.name} is being drained: {view.id}"
     )
     await warn_if_no_executors(session, target)
+    if target.kind == "host":
+        await hosts.mention_other_namespaces(session, target.name)
     if result is None or not wait:
         return 0
     return await wait_drained(session, result.id, timeout_s)
@@ -155,6 +178,7 @@ async def drain(
 
 @command(executor, "undrain", is_change=True)
 @_target_options
+@_ALL_NAMESPACES
 @_OPTIONAL_REASON
 @waits.wait_options
 async def undrain(
@@ -164,12 +188,16 @@ async def undrain(
     name_option: str | None,
     hostname: str | None,
     zone: str | None,
+    all_namespaces: bool,
     reason: str,
     wait: bool,
     timeout_s: float,
 ) -> int:
     """End a drain, so that the target can receive shards again."""
     target = _resolve_target(name, name_option, hostname, zone)
+    _check_scope(target, all_namespaces=all_namespaces)
+    if all_namespaces:
+        return await _undrain_everywhere(session, target, reason, timeout_s if wait else None)
     call = _build_call(session, target, "undrain", reason)
     period = await failed_stops.from_now(session, wait=wait)
     message = f"{target.name} is no longer drained"
@@ -178,6 +206,26 @@ async def undrain(
     if result is None or not wait:
         return 0
     return await wait_undrained(session, target, timeout_s=timeout_s, period=period)
+
+
+async def _undrain_everywhere(
+    session: Session, host: Target, reason: str, timeout_s: float | None
+) -> int:
+    """With a timeout, also wait in one namespace after another."""
+    call = hosts.change(host.name, "undrain", reason=reason)
+    message = f"{host.name} is no longer drained in any namespace"
+    result = await session.change(call, "host", message, unless=" had no drain ")
+    if result is None or timeout_s is None:
+        return 0
+    clock = asyncio.get_running_loop().time
+    deadline = clock() + timeout_s
+    for part in result.namespaces:
+        scoped = replace(session, settings=replace(session.settings, namespace=part.namespace))
+        period = await failed_stops.from_now(scoped, wait=True)
+        left_s = max(0.0, round(deadline - clock(), 1))
+        if status := await wait_undrained(scoped, host, timeout_s=left_s, period=period):
+            return status
+    return 0
 
 
 @command(executor, "cordon", is_change=True)

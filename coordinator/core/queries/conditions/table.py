@@ -6,7 +6,14 @@ loops, for a warning whose kind it does not know.
 
 from typing import Final
 
-from coordinator.core.queries.conditions import assignment, balancing, blame, executors, failed_jobs
+from coordinator.core.queries.conditions import (
+    assignment,
+    balancing,
+    blame,
+    drains,
+    executors,
+    failed_jobs,
+)
 from coordinator.core.queries.conditions.model import Alert, Condition, Severity
 
 _FIX_TASK: Final = "Fix the error: see `{ctl} shard list --health failing`. Tasks are retried."
@@ -183,6 +190,18 @@ CONDITIONS: Final = (
         {
             "handoff_stuck": "See `{ctl} shard list --state releasing -o wide`. If a stop hangs,"
             " restart its executor."
+        },
+    ),
+    Condition(
+        "drain_blocked",
+        drains.stalled_drains,
+        Severity.NOTICE,
+        alert=None,
+        remedies={
+            "drain_blocked": "Unpin its shards, or add an executor with room: see `{ctl} drain"
+            " list` and `drain show ID`.",
+            "moved_shards_fail": "Fix the error in `{ctl} shard list --health failing`, or undrain."
+            " Otherwise, the drain moves further shards every 5 minutes.",
         },
     ),
     Condition(

@@ -54,6 +54,11 @@ class FailureSeries:
         """Whether operators see the shard as failing. It is then no proof that anything works."""
         return self.is_failing or self.needs_success
 
+    @property
+    def may_be_interruption(self) -> bool:
+        """Whether the task may work between its failures, as if it only lost its connection."""
+        return self.may_have_worked and self.signal is not Signal.TASK and not self.needs_success
+
     def keeps_failing(self, since: float = -inf) -> bool:
         """Whether the failures after this time have lasted, without work between them."""
         lasted_s = self.last_at - max(self.first_at, since)

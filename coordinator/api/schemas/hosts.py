@@ -1,0 +1,35 @@
+"""A host in all namespaces."""
+
+from typing import Literal
+
+from msgspec import Struct
+
+from coordinator.api.schemas.executors import DrainView
+from coordinator.core.queries.drains import Result
+
+HostState = Literal["active", "blocked", "draining", "drained"]
+"""A host has the first of these that any of its namespaces has."""
+
+
+class HostInNamespace(Struct, frozen=True, kw_only=True):
+    """A host's part in one namespace."""
+
+    namespace: str  #: Namespace name.
+    executors: list[str]  #: Names of its executors on the host.
+    shards: int  #: Number of shards that they own.
+    drain: DrainView | None  #: The host's drain in this namespace.
+
+
+class HostSummary(Struct, frozen=True, kw_only=True):
+    """A host, with the totals of its drains in all namespaces."""
+
+    host: str  #: Host name.
+    state: HostState  #: As for a drain, or `active` if one of its namespaces has no drain of it.
+    result: Result  #: As for a drain: the worst result, or `pending` while the host is `active`.
+    shards_left: int  #: Number of shards on the host.
+    shards_moved: int  #: Number of shards moved so far.
+    shards_lost: int  #: Number of shards whose state may be lost.
+    shards_starting: int  #: Number of moved shards that are not yet confirmed to run.
+    shards_failing: int  #: Number of moved shards that fail now.
+    warnings: list[str]  #: The drains' warnings, each after the name of its namespace.
+    namespaces: list[HostInNamespace]  #: Those with executors on it, or with shards moved off it.

@@ -1,0 +1,189 @@
+"""Gives the result of drains: whether their targets are empty, and what became of the shards."""
+
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Final, Literal
+
+from coordinator.core.controller.drain_pace import awaits_reports
+from coordinator.core.controller.failure_marks import age_s, is_confirmed, is_failing
+from coordinator.core.model.actions import Drain
+from coordinator.core.model.shard import Shard
+from coordinator.core.planner import Incremental
+from coordinator.core.queries.logged_losses import LoggedLosses
+from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.tracking.failures.tasks import FAILING_MIN_S
+from coordinator.core.tracking.soft_state import SoftState
+
+Result = Literal["pending", "lost", "failing", "unknown", "starting", "ok"]
+"""The first of these that applies is the result of a drain, or of several together."""
+
+SETTLE_S: Final = 60.0
+"""How long after the target is empty its shards may take to work."""
+
+_SLICE_SHARDS: Final = 500
+_SHARD_WORK: Final = 10
+_DRAIN_WORK: Final = 20
+"""The costs of examining one shard and one drain, in the unit of `Incremental`."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DrainResult:
+    """One drain's result. Shards that failed before their move are neither starting nor failing."""
+
+    drain: Drain
+    left: int
+    is_drained: bool
+    """Whether no shard is left, and the work that belongs to no shard has ended."""
+    has_reports: bool
+    """False in a claim window, and while no leader has heard from the moved shards' owners."""
+    lost: int
+    starting: int
+    failing: int
+    """The moved shards that fail, or have no responsive owner."""
+    failing_s: float
+    """How long the oldest of their failures has lasted."""
+
+    @property
+    def result(self) -> Result:
+        """The summary in one word."""
+        if not self.is_drained:
+            return "pending"
+        if self.lost:
+            return "lost"
+        if self.failing:
+            return "failing"
+        if self.drain.moved and not self.drain.serial:
+            return "unknown"
+        if not self.has_reports:
+            return "pending"
+        return "starting" if self.starting else "ok"
+
+
+def final_result(result: DrainResult, at_ms: int) -> Result:
+    """The result for a caller that must now go on, stop, or ask again if it is `pending`.
+
+    Slow starts and short failures get time to end. After that, slow starts count as a success.
+    """
+    finished_ms = result.drain.finished_ms
+    has_settled = finished_ms is not None and age_s(finished_ms, at_ms) >= SETTLE_S
+    if result.failing_s >= FAILING_MIN_S:
+        return "failing"  # even while shards are left, because the drain may be waiting for these
+    if result.result in ("starting", "failing") and not has_settled:
+        return "pending"
+    return "ok" if result.result == "starting" else result.result
+
+
+@dataclass(slots=True)
+class _Counts:
+    """The moved shards that are not known to work, by `Drain.serial`."""
+
+    starting: Counter[int] = field(default_factory=Counter)
+    failing: Counter[int] = field(default_factory=Counter)
+    failing_s: defaultdict[int, float] = field(default_factory=lambda: defaultdict(float))
+
+
+def drain_results(
+    namespace: NamespaceState,
+    soft: SoftState | None,
+    drains: Sequence[Drain],
+    now: float,
+    at_ms: int,
+) -> Incremental[list[DrainResult]]:
+    """Return the result of each drain. `soft` is None on a follower.
+
+    The state may change between slices, so progress is read before harm. In the other order, the
+    last shards could leave in between, and an empty target would be reported without their fate.
+    """
+    progress, knows_owners = [], namespace.info.window is None
+    for asked in drains:
+        current = namespace.drains.get((asked.kind, asked.target), asked)
+        drain = current if current.id == asked.id else asked
+        progress.append((drain, *_progress(namespace, soft, drain, now)))
+        yield _DRAIN_WORK
+    knows_health = soft is not None and not awaits_reports(namespace, soft, now)
+    counts = yield from _count_moved(namespace, soft, now, at_ms)
+    logged, results = LoggedLosses(namespace), []
+    for drain, left, is_drained in progress:
+        has_ended = bool(drain.serial) and drain.serial not in namespace.drain_targets
+        results.append(
+            DrainResult(
+                drain=drain,
+                left=left,
+                is_drained=is_drained and not has_ended,
+                has_reports=knows_owners and (knows_health or not drain.moved),
+                lost=drain.lost if drain.serial else logged.count(drain),
+                starting=counts.starting[drain.serial],
+                failing=counts.failing[drain.serial],
+                failing_s=counts.failing_s[drain.serial],
+            )
+        )
+        yield _DRAIN_WORK
+    return results
+
+
+def _progress(
+    namespace: NamespaceState, soft: SoftState | None, drain: Drain, now: float
+) -> tuple[int, bool]:
+    """Count the shards that are left, and tell whether the target is drained."""
+    covered = namespace.covered((drain.kind, drain.target))
+    left = sum(len(namespace.owned(record.id)) for record in covered)
+    awaits_work = drain.finished_ms is None and any(
+        soft is None or soft.may_have_other_work(namespace, record, now) for record in covered
+    )
+    return left, not (left or awaits_work)
+
+
+def _count_moved(
+    namespace: NamespaceState, soft: SoftState | None, now: float, at_ms: int
+) -> Incremental[_Counts]:
+    counts, drained, marks = _Counts(), namespace.drained, namespace.failure_marks
+    if not drained:
+        return counts
+    silent = set() if soft is None else soft.leases.silent(namespace.info.policy.lease_ttl_s, now)
+    groups = _keys_in_doubt(namespace, soft, silent)
+    keys = [*set[str]().union(*(_common_keys(drained, group) for group in groups if group))]
+    for start in range(0, len(keys), _SLICE_SHARDS):
+        batch = keys[start : start + _SLICE_SHARDS]
+        for shard in namespace.shards.get_all(filter(drained.__contains__, batch)):
+            serials, mark = drained[shard.key].moved_by, marks.get(shard.key)
+            if soft is None or is_failing(namespace, soft, shard, at_ms) or _is_down(shard, silent):
+                counts.failing.update(serials)
+                lasted_s = 0.0 if mark is None else age_s(mark.since_ms, at_ms)
+                for serial in serials:
+                    counts.failing_s[serial] = max(counts.failing_s[serial], lasted_s)
+            elif shard.fate is None and not is_confirmed(soft, shard):
+                counts.starting.update(serials)
+        yield _SHARD_WORK * len(batch)
+    return counts
+
+
+def _is_down(shard: Shard, silent: Collection[str]) -> bool:
+    """Whether no executor can be running a shard that should run, except in a planned restart."""
+    if shard.fate is not None or shard.reserved is not None:
+        return False
+    return shard.executor is None or shard.executor in silent
+
+
+def _keys_in_doubt(
+    namespace: NamespaceState, soft: SoftState | None, silent: Collection[str]
+) -> Iterator[Collection[str]]:
+    """Yield groups of keys outside which every shard works, so that most are never read."""
+    yield namespace.failure_marks
+    yield namespace.strikes.auto_parked
+    yield from namespace.placeable.parts
+    if soft is None:
+        return
+    yield soft.failures
+    yield from map(namespace.reserved, [*namespace.reservations, *namespace.unsettled()])
+    for name in namespace.executors:
+        if name in silent or soft.is_store_failing(name):
+            yield namespace.owned(name)
+        else:
+            yield from (soft.drained.unconfirmed(name), soft.unstarted.keys(name))
+            yield from (soft.tasks.of_executor(name), soft.tasks.scheduled.get(name, ()))
+
+
+def _common_keys(table: Mapping[str, object], group: Collection[str]) -> Iterator[str]:
+    smaller, larger = sorted((table, group), key=len)
+    return filter(larger.__contains__, smaller)

@@ -1,0 +1,85 @@
+"""Follows the shards that drains have moved, until heartbeats confirm that they run.
+
+A task counts as started once it is created, and its owner may report that within milliseconds,
+before the task has even tried to connect to its database. So one report proves little. A start is
+confirmed by the next regular heartbeat after it.
+"""
+
+from collections.abc import Collection, Iterable
+from itertools import filterfalse
+from math import inf
+from typing import Final
+
+from coordinator.core.model.shard import Cause, Shard
+from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.tracking.heartbeat import Heartbeat
+from coordinator.core.tracking.unstarted import UnstartedShards
+
+REGULAR_GAP_RATIO: Final = 0.75
+"""The least time between two regular heartbeats, as a part of their interval. They have jitter."""
+
+
+class DrainedTracker:
+    """The leader's unreplicated knowledge of one namespace's drained shards."""
+
+    def __init__(self, namespace: NamespaceState, unstarted: UnstartedShards) -> None:
+        self._namespace = namespace
+        self._unstarted = unstarted
+        self._unconfirmed: dict[str, dict[str, float]] = {}
+        """By executor and key, when the shard was first reported as running; `inf` if not yet."""
+        self.reported: dict[str, None] = {}
+        """The keys whose failure was reported, and that have no failure mark yet."""
+        self.to_review: list[str] = []
+        """The marked keys that the current search for recoveries has yet to read."""
+        self.next_review_at = -inf
+
+    def unconfirmed(self, executor: str) -> Collection[str]:
+        """The executor's unconfirmed keys. Before its first heartbeat, those are all of them."""
+        return self._unconfirmed.get(executor, self._namespace.owned(executor))
+
+    def before_change(self, key: str, before: Shard | None, after: Shard | None) -> None:
+        """Follow a change of a shard's record; called by `NamespaceState.commit`."""
+        if key not in self._namespace.drained and key not in self._namespace.failure_marks:
+            return
+        if after is None or (before is not None and before.executor == after.executor):
+            return
+        if after.executor in self._unconfirmed:
+            self._unconfirmed[after.executor][key] = inf
+        elif after.cause is Cause.FAILED:
+            self.reported[key] = None
+
+    def record_failures(self, executor: str, keys: Iterable[str]) -> None:
+        """Queue those of an executor's failing shards that need a mark."""
+        namespace = self._namespace
+        if not namespace.drains_with_results(executor):
+            keys = filter(namespace.drained.__contains__, keys)
+        self.reported |= dict.fromkeys(filterfalse(namespace.failure_marks.__contains__, keys))
+
+    def record_starts(self, heartbeat: Heartbeat) -> None:
+        """Note the starts that a heartbeat reports or confirms."""
+        namespace, name = self._namespace, heartbeat.executor
+        if heartbeat.is_list_unread or namespace.executors[name].predecessor is not None:
+            return
+        if name not in self._unconfirmed:
+            owned = namespace.owned(name).keys()
+            keys = (owned & namespace.drained.keys()) | (owned & namespace.failure_marks.keys())
+            self._unconfirmed[name] = dict.fromkeys(keys, inf)
+        self._confirm(name, heartbeat.received_at)
+
+    def _confirm(self, executor: str, now: float) -> None:
+        namespace, pending = self._namespace, self._unconfirmed[executor]
+        gap_s = REGULAR_GAP_RATIO * namespace.info.policy.heartbeat_interval_s
+        owned, starting = namespace.owned(executor), self._unstarted.keys(executor)
+        for key, running_since in [*pending.items()]:
+            if key not in owned:
+                del pending[key]
+            elif key in starting or self._unstarted.is_unreported(executor, owned[key]):
+                pending[key] = inf
+            elif now - running_since >= gap_s:
+                del pending[key]
+            else:
+                pending[key] = min(running_since, now)
+
+    def forget(self, executor: str) -> None:
+        """Drop the confirmations of an incarnation that has ended."""
+        self._unconfirmed.pop(executor, None)
