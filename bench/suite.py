@@ -2,7 +2,8 @@
 
 A run that fails or sees wrong behaviour leaves its tables unchanged, and the exit status is then 1.
 Each table of the web benchmark is a run of its own, such as `web-counter`. `web` names them all.
-The run `load` needs `--series`, and `balance-spread` needs `--data`. Each is skipped without it.
+The run `load` needs `--series`, `balance-spread` needs `--data`, and `balance` needs both. Each is
+skipped otherwise.
 """
 
 import argparse
@@ -41,7 +42,7 @@ ARGUMENTS_BY_BENCHMARK: Final = {
         full="--real --plot docs/job-delay.svg",
         quick="step --real --seeds 0 --workers 2 --warm-up 5 --seconds 10",
     ),
-    "balance": Arguments(full="", quick="--solver-seconds 0"),
+    "balance": Arguments(full="--data DIR --series FILE --plot docs/balance.svg", quick=""),
     "balance-spread": Arguments(
         full="--spread --data DIR --solver-seconds 1", quick="--spread --solver-seconds 1"
     ),
@@ -126,9 +127,9 @@ def main(argv: Sequence[str]) -> int:
     parser.add_argument("names", nargs="*", metavar="NAME", help=f"any of {', '.join(all_names)}")
     parser.add_argument("--quick", action="store_true", help="small sizes; keeps the page as it is")
     parser.add_argument(
-        "--data", type=Path, metavar="DIR", help="the key,load CSV files for balance-spread"
+        "--data", type=Path, metavar="DIR", help="the key,load CSV files for balance"
     )
-    parser.add_argument("--series", type=Path, metavar="FILE", help="the series that load replays")
+    parser.add_argument("--series", type=Path, metavar="FILE", help="the series to replay")
     args = parser.parse_args(argv)
     if unknown := [name for name in args.names if not select_runs([name])]:
         parser.error(f"unknown benchmark: {', '.join(unknown)}")

@@ -9,10 +9,12 @@ from dataclasses import dataclass, replace
 from math import ceil
 from typing import Final, Self
 
+from bench.balance.methods import PASSES_MAX
 from bench.balance.placement import Placement, executor_name, executor_number
 from coordinator.core.model.policy import Policy
 from coordinator.core.planner import (
     Holdings,
+    Plan,
     PlanExecutor,
     PlanOptions,
     ShardHold,
@@ -22,6 +24,7 @@ from coordinator.core.planner import (
     find_shedding,
     plan_pass,
 )
+from coordinator.core.tracking.modes import LEVEL
 
 DEFAULT_BALANCER_POLICY: Final = Policy().balancer
 TIGHT_GAP: Final = 0.006
@@ -30,7 +33,7 @@ TIGHT_GAP: Final = 0.006
 
 @dataclass(slots=True)
 class OurPlanner:
-    """Our planner, with the same budget as Uber's rule: a pass moves up to 1 % of the shards.
+    """Our fine tuning, with the same budget as Uber's rule: a pass moves up to 1 % of the shards.
 
     A gap is the difference between two executors' loads, as a fraction of the mean load.
     """
@@ -53,6 +56,18 @@ class OurPlanner:
 
     def run_pass(self, placement: Placement, in_cooldown: Collection[str]) -> list[str]:
         """Move shards that are not in cooldown, and return the moved keys."""
+        options = PlanOptions(
+            start_gap=self.stop_gap if self.is_unfinished else self.start_gap,
+            stop_gap=self.stop_gap,
+            budget=max(2, ceil(len(placement.owner_by_key) / 100)),  # a swap takes two moves
+        )
+        plan = self._plan_and_move(placement, in_cooldown, options)
+        self.is_unfinished = plan.stop is StopReason.BUDGET
+        return [move.key for move in plan.moves]
+
+    def _plan_and_move(
+        self, placement: Placement, in_cooldown: Collection[str], options: PlanOptions
+    ) -> Plan:
         shards_by_executor = {}
         for number, owned in enumerate(placement.shards_by_executor):
             keys, loads = [shard.key for shard in owned], [shard.load for shard in owned]
@@ -61,19 +76,60 @@ class OurPlanner:
         holdings = Holdings(
             shards_by_executor, holds=dict.fromkeys(in_cooldown, ShardHold.COOLDOWN)
         )
-        options = PlanOptions(
-            start_gap=self.stop_gap if self.is_unfinished else self.start_gap,
-            stop_gap=self.stop_gap,
-            budget=max(2, ceil(len(placement.owner_by_key) / 100)),  # a swap takes two moves
-            quiet_mark=self.quiet_mark,
-            marks=self.marks,
-        )
+        options = replace(options, quiet_mark=self.quiet_mark, marks=self.marks)
         executors = [PlanExecutor(name) for name in shards_by_executor]
         plan = plan_pass(executors, holdings, options)
         if self.marks is not None:
             shedding = find_shedding(executors, holdings, self.marks)
             self.marks = replace(self.marks, shedding=shedding)
-        self.is_unfinished = plan.stop is StopReason.BUDGET
         for move in plan.moves:
             placement.move(move.key, executor_number(move.target))
-        return [move.key for move in plan.moves]
+        return plan
+
+
+@dataclass
+class OurBalancer(OurPlanner):
+    """Both planners in the leader's order: urgent moves if they are due, or else fine tuning.
+
+    Urgent moves are due in the first pass, as after a change of the fleet, and while an executor
+    is underused. The leader also makes them for a full executor, but these have no capacity, and
+    for one that turns hot, but only with a smoothing horizon of up to an hour.
+    """
+
+    is_first_pass: bool = True
+
+    def run_pass(self, placement: Placement, in_cooldown: Collection[str]) -> list[str]:
+        """Return the moved keys. An urgent rebalance takes seconds, so it counts as one pass."""
+        is_due = self.is_first_pass or _has_underused(placement)
+        self.is_first_pass = False
+        if is_due and (moved := self._level(placement)):
+            self.is_unfinished = False
+            return moved
+        return super().run_pass(placement, in_cooldown)
+
+    def _level(self, placement: Placement) -> list[str]:
+        """Plan in rounds, within the default limits on concurrent moves and without a cooldown."""
+        moved: list[str] = []
+        for _ in range(PASSES_MAX):
+            options = PlanOptions(
+                is_urgent=True,
+                evens_counts=LEVEL.evens_counts,
+                start_gap=0.0 if moved else self.start_gap,
+                stop_gap=self.stop_gap,
+                budget=DEFAULT_BALANCER_POLICY.max_in_flight,
+                per_executor=DEFAULT_BALANCER_POLICY.max_in_flight_per_executor,
+            )
+            plan = self._plan_and_move(placement, (), options)
+            if not plan.moves:
+                return moved
+            moved += [move.key for move in plan.moves]
+        raise RuntimeError(f"{self} does not converge")
+
+
+def _has_underused(placement: Placement) -> bool:
+    """Whether an executor has at most half its share of both shards and load."""
+    mean_count = len(placement.owner_by_key) / placement.executor_count
+    return any(
+        len(shards) <= mean_count / 2 and load <= placement.mean_load / 2
+        for shards, load in zip(placement.shards_by_executor, placement.executor_loads, strict=True)
+    )

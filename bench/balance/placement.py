@@ -35,6 +35,7 @@ class Placement:
             self.shards_by_executor[owner_by_key[shard.key]].append(shard)
         self.executor_loads = [_total_load(shards) for shards in self.shards_by_executor]
         self.move_count = 0
+        self.moved_load = 0.0
 
     @classmethod
     def by_hash(cls, load_by_key: Mapping[str, float], executor_count: int) -> Self:
@@ -70,6 +71,11 @@ class Placement:
         return max(self.executor_loads)
 
     @property
+    def moved_ratio(self) -> float:
+        """The moved load as a fraction of all load. A shard counts for each of its moves."""
+        return self.moved_load / fsum(self.executor_loads) if self.moved_load else 0.0
+
+    @property
     def coldest_executor(self) -> int:
         """The executor with the lowest load; the first of them in a tie."""
         return self.executor_loads.index(min(self.executor_loads))
@@ -84,6 +90,7 @@ class Placement:
         self.executor_loads[target] += shard.load
         self.owner_by_key[key] = target
         self.move_count += 1
+        self.moved_load += shard.load
 
     def shards_nearest_load(
         self, executor: int, load: float, excluded_keys: Collection[str]

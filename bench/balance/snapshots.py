@@ -15,7 +15,7 @@ from typing import Final
 
 from bench.balance import solver
 from bench.balance.methods import Hashing, MergifyRule, Method, UberRule, run_until_stable
-from bench.balance.ours import OurPlanner
+from bench.balance.ours import OurBalancer, OurPlanner
 from bench.balance.placement import Placement, hottest_load_bound
 from tests.rig.load_snapshots import Snapshot, choose_executor_counts
 from tests.rig.results import Table, print_progress
@@ -25,7 +25,8 @@ METHODS: Final[Mapping[str, Callable[[], Method]]] = {
     "Uber rule": UberRule,
     "Uber, no guard": lambda: UberRule(is_guarded=False),  # a move may overload its target
     "Mergify rule": MergifyRule,
-    "Ours": OurPlanner,
+    "Ours": OurBalancer,
+    "Our fine tuning": OurPlanner,
     "Ours, tight": OurPlanner.tight,  # corrects even very small imbalances
 }
 

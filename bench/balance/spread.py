@@ -18,7 +18,7 @@ from coordinator.core.planner import best_possible
 from tests.rig.load_snapshots import Snapshot, choose_executor_counts
 from tests.rig.results import Table, print_progress
 
-COMPARED: Final = ("Hashing", "Uber rule", "Ours", "Ours, tight")
+COMPARED: Final = ("Hashing", "Uber rule", "Ours", "Our fine tuning", "Ours, tight")
 FLEETS: Final = ("Usual fleet", "Smaller fleet")
 """The names of the two sizes that `choose_executor_counts` returns."""
 IS_CLOSE: Final[Mapping[str, Callable[[float, float], bool]]] = {

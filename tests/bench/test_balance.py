@@ -1,10 +1,12 @@
-"""The results of the balance benchmark: our planner does at least as well as two published rules.
+"""The balance benchmark, which compares our planner with two published rules.
 
 The rules are those of Uber and of Mergify. Every method starts from a placement by hash, and is
 judged by the load of its hottest executor. The files of shard loads are in bench/data.
 """
 
 import json
+import random
+import re
 import tomllib
 from pathlib import Path
 
@@ -12,10 +14,16 @@ import pytest
 
 from bench.balance import command, solver
 from bench.balance.methods import Hashing, MergifyRule, Method, UberRule, run_until_stable
-from bench.balance.ours import OurPlanner
+from bench.balance.ours import OurBalancer, OurPlanner
 from bench.balance.placement import Placement, hottest_load_bound
-from bench.balance.replay import read_flights, replay
+from bench.balance.replay import HOUR_S, Replay, read_flights
+from bench.balance.tradeoff import VARIANTS
+from coordinator.core.model.policy import BalancerMode
 from coordinator.core.planner import WaterMarks
+from tests.core import command_builders as cmd
+from tests.core.builders import balancer_policy
+from tests.core.controller_world import World
+from tests.core.simulated_executor import UNDECLARED_CAPACITY
 from tests.rig.load_snapshots import read_snapshot
 
 ROOT = Path(__file__).parents[2]
@@ -69,20 +77,18 @@ def test_the_shipped_policy_for_small_tenants_is_no_worse_than_mergifys_rule(exe
 
 @pytest.mark.long
 def test_eight_weeks_of_flights_stay_near_the_best_possible_with_few_moves():
-    # The replay smooths hourly loads over `horizon_h`, and leaves a moved shard in place for
-    # `cooldown_h`. The excess is the fraction by which the hottest executor is above the bound.
-    hourly_loads = read_flights()
-    uber = replay(hourly_loads, UberRule(), horizon_h=72, cooldown_h=0)
-    # The coordinator's default cooldown is a quarter of the horizon.
-    ours = replay(hourly_loads, OurPlanner(), horizon_h=72, cooldown_h=72 / 4)
-    assert ours.mean_excess <= 0.06
-    assert ours.mean_excess <= 0.9 * uber.mean_excess
+    # The excess is the fraction by which the hottest executor is above the bound.
+    replay = Replay(read_flights(), HOUR_S, horizon_steps=72)
+    uber = replay.score(UberRule(), has_cooldown=False)
+    ours = replay.score(OurPlanner(), has_cooldown=True)
+    assert ours.excess <= 0.06
+    assert ours.excess <= 0.9 * uber.excess
     assert ours.move_count <= 20
 
 
 def test_the_command_compares_the_methods_on_a_users_own_files(tmp_path, capsys):
     (tmp_path / "small.csv").write_text("key,load\n" + "".join(f"s{n},{n}\n" for n in range(40)))
-    assert command.main(["--data", str(tmp_path), "--solver-seconds", "0", "--json"]) == 0
+    assert command.main(["--data", str(tmp_path), "--cases", "--solver-seconds=0", "--json"]) == 0
     table = json.loads(capsys.readouterr().out)["tables"]["balance"]
     row = dict(zip(table["head"], table["lines"][0], strict=True))
     # Each cell is the hottest executor's load divided by the mean, so 1 is a perfect balance.
@@ -93,6 +99,77 @@ def test_the_command_compares_the_methods_on_a_users_own_files(tmp_path, capsys)
     placement = Placement.by_hash({f"s{n}": float(n) for n in range(40)}, 6)
     move_count = run_until_stable(OurPlanner.tight(), placement).move_count
     assert (hashed_moves, our_moves) == ("(0)", f"({move_count})")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("file_name", "count"), [("flights_routes_week.csv.gz", 10), ("npm_packages_2000.csv.gz", 12)]
+)
+def test_the_benchmarks_balancer_does_about_what_a_real_leader_does(file_name, count):
+    values = sorted(read_snapshot(ROOT / "bench" / "data" / file_name).loads.values())
+    loads = {
+        str(index): load for index, load in enumerate(random.Random(0).sample(values, len(values)))
+    }
+    off = balancer_policy(mode=BalancerMode.OFF)
+    world = World(executors=count, shards=len(loads), policy=off, load_of=loads.get)
+    for executor in world.executors.values():
+        executor.capacity = UNDECLARED_CAPACITY
+
+    def placement():
+        owners = {key: int(name.removeprefix("e")) - 1 for key, name in world.owners.items()}
+        return Placement(loads, owners, count)
+
+    world.run_until_settled().elect_leader()  # the first leader would wait to measure new shards
+    since = world.run_for(30).now
+    modelled = run_until_stable(OurBalancer(), placement())
+    world.apply_command(cmd.set_policy(balancer_policy()))
+    moves = len(world.run_for(60).started_handoffs(since))
+    assert 0 < modelled.move_count == pytest.approx(moves, rel=0.2)
+    assert modelled.hottest_load == pytest.approx(placement().hottest_load, rel=0.02)
+
+
+def test_each_rule_has_one_default_among_its_tolerances():
+    defaults = [variant.rule for variant in VARIANTS if variant.is_default]
+    assert defaults == ["Ours", "Our fine tuning", "Uber", "Uber, no guard", "Mergify"]
+
+
+@pytest.mark.parametrize("shards", [1, 400])
+def test_the_command_reports_and_draws_the_tradeoff(tmp_path, capsys, shards):
+    loads, plot = {f"s{n}": 1.0 for n in range(shards)}, tmp_path / "plot.svg"
+    (tmp_path / "equal.csv").write_text("key,load\n" + "".join(f"{key},1\n" for key in loads))
+    assert command.main(["--data", str(tmp_path), "--plot", str(plot), "--json"]) == 0
+    lines = json.loads(capsys.readouterr().out)["tables"]["balance"]["lines"]
+    assert [line[0] for line in lines] == [variant.label for variant in VARIANTS]
+    for _, _, moves, moved_load in lines:
+        percent = 100 * int(moves.split()[0]) / shards
+        assert int(moved_load.split()[0]) == pytest.approx(percent, abs=0.7)
+    radii = re.findall(r'<circle .* r="(.*?)"', plot.read_text())
+    assert (len(radii), radii.count("6")) == (2 * (len(VARIANTS) - 1), 2 * 5)
+
+
+def test_the_command_replays_a_users_series_with_an_idle_beginning(tmp_path, capsys, monkeypatch):
+    monkeypatch.setattr(command.replay, "read_flights", lambda: [{"route": 1.0}] * 50)
+    (tmp_path / "one.csv").write_text("key,load\na,1\n")
+    series = tmp_path / "series.csv"
+    rows = "".join(f"s{n},{n},250:1 270:1\n" for n in range(20))
+    series.write_text(f"key,mean_ms,cells_every_minute\n{rows}")
+    assert command.main(["--data", str(tmp_path), "--series", str(series), "--json"]) == 0
+    table = json.loads(capsys.readouterr().out)["tables"]["replay"]
+    excess = {
+        line[0]: line[table["head"].index("Calls, 2 h")].split()[0] for line in table["lines"]
+    }
+    assert float(excess["**Ours: 0.2, 0.1**"]) < float(excess["Hashing"]) / 2
+
+
+@pytest.mark.parametrize(
+    ("cells", "message"),
+    [("300:x", "expected time:count"), ("3:1", "must be 240 to"), ("1700000000:1", "to 49999")],
+)
+def test_a_bad_series_is_a_usage_error(tmp_path, capsys, cells, message):
+    (tmp_path / "series.csv").write_text(f"key,mean_ms,cells_every_minute\na,1,{cells}\n")
+    with pytest.raises(SystemExit, match=r"^2$"):
+        command.main(["--series", str(tmp_path / "series.csv")])
+    assert message in capsys.readouterr().err
 
 
 @pytest.mark.skipif(not solver.is_installed(), reason="OR-tools is not installed")
