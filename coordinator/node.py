@@ -4,7 +4,6 @@ import asyncio
 import contextlib
 import logging
 import random
-import time
 from typing import ClassVar
 
 from coordinator.api.app import APP_CONTEXT, FAST_PATH, ROUTE_INDEX, make_app
@@ -13,7 +12,8 @@ from coordinator.api.auth.tls import ApiTls
 from coordinator.api.server.acceptor import Acceptor
 from coordinator.api.server.listener import Listener
 from coordinator.config.settings import Settings, SettingsError
-from coordinator.consensus import ConsensusConfig, ConsensusError, ConsensusNode, name_warnings
+from coordinator.config_report import ConfigReport
+from coordinator.consensus import ConsensusConfig, ConsensusError, ConsensusNode
 from coordinator.core.tracking.connection_budget import unused_after_s
 from coordinator.force_new_cluster import recover_from_journal, recovery_payload
 from coordinator.leader.divergence import DivergenceCheck
@@ -23,7 +23,6 @@ from coordinator.leader.slow_links import SlowLinkWatch
 from coordinator.leader.standby import Standby
 from coordinator.runtime.addresses import is_loopback
 from coordinator.runtime.clock import Clock, SystemClock
-from coordinator.runtime.expiry import expiry_notices
 from coordinator.store.codec import FORMATS, Formats
 from coordinator.store.stats import NodeStats
 from coordinator.store.store import ReplicatedStore, StateMachine
@@ -66,72 +65,90 @@ class Node:
         self.settings = settings
         clock, rng = clock or SystemClock(), rng or random.Random()
         machine = StateMachine(formats)
-        config = ConsensusConfig(
-            name=settings.node.name,
-            peers=settings.node.peers,
-            api_url=settings.api_url,
-            raft_bind=settings.node.raft_bind,
-            bootstrap=bootstrap,
-            storage_dir=settings.storage.dir or None,
-            formats=(machine.formats.oldest, machine.formats.newest),
-            certificates=peer_certificates(settings),
-            insecure=settings.security.insecure,
-        )
+        self.gc_tuner = machine.gc_tuner
+        self.fatal: asyncio.Future[str] | None = None
+        self._credentials_task: asyncio.Task[None] | None = None
+
+        config = _consensus_config(settings, formats, bootstrap=bootstrap)
         try:
             self._credentials = load_credentials(settings)
         except SettingsError as error:
             raise InvalidFilesError(f"cannot start: {'; '.join(error.errors)}") from error
-        try:
-            if former_id is not None:
-                recover_from_journal(config, formats, former_id, clock, rng)
-            self.consensus = self.consensus_type(
-                config, machine, rng=rng, monotonic=clock.monotonic
-            )
-        except ConsensusError as error:
-            raise StartError(f"cannot start: {error}") from error
-        self.consensus.enable_recovery(lambda: recovery_payload(formats, clock, rng))
-        stats = NodeStats(clock.monotonic)
-        self.consensus.observe_syncs(stats.syncs.observe)
-        self.store = ReplicatedStore(machine, self.consensus, Watches(), stats)
+        self.consensus = self._open_consensus(config, machine, former_id, clock, rng)
+        self._access = AccessControl(settings, clock, self._credentials.tokens)
+        self.config_report = ConfigReport(settings, self._credentials, self._access, self.consensus)
+        self.store = ReplicatedStore(machine, self.consensus, Watches(), self._new_stats(clock))
+
         self.leader = LeaderLoop(self.store, clock, settings.namespaces)
         self._standby = Standby(self.leader, self.store, clock)
         self._divergence = DivergenceCheck(machine, self.store, self.leader, clock)
         self._slow_links = SlowLinkWatch(self.leader, self.consensus)
         service = LeaderService(self.leader, self.store, clock)
-        self._access = access = AccessControl(settings, clock, self._credentials.tokens)
-        self._credentials.on_tokens = access.set_tokens
-        self.app = make_app(self.store, service, settings, clock=clock, rng=rng, access=access)
+
+        self.app = make_app(
+            self.store, service, settings, clock=clock, rng=rng, access=self._access
+        )
         self._forwarder = self.app[APP_CONTEXT].forwarder
         self._forwarder.tls = self._credentials.tls.client
-        self._credentials.on_tls = self._apply_tls
-        self.fatal: asyncio.Future[str] | None = None
-        self._budget = self.leader.admission.budget = self.app[APP_CONTEXT].polls.budget
-        self._listener = Listener(
+        self._budget = self.app[APP_CONTEXT].polls.budget
+        self._listener: Listener = self._new_listener()
+        self._connect_parts(machine)
+
+    def _open_consensus(
+        self,
+        config: ConsensusConfig,
+        machine: StateMachine,
+        former_id: str | None,
+        clock: Clock,
+        rng: random.Random,
+    ) -> ConsensusNode:
+        try:
+            if former_id is not None:
+                recover_from_journal(config, machine.formats, former_id, clock, rng)
+            consensus = self.consensus_type(config, machine, rng=rng, monotonic=clock.monotonic)
+        except ConsensusError as error:
+            raise StartError(f"cannot start: {error}") from error
+        consensus.enable_recovery(lambda: recovery_payload(machine.formats, clock, rng))
+        return consensus
+
+    def _new_stats(self, clock: Clock) -> NodeStats:
+        """Create the statistics. Nothing reads them before the listener has been built."""
+        return NodeStats(
+            clock.monotonic,
+            connections=lambda: self._listener.count,
+            throttled=lambda: self._listener.held_back,
+            has_fast_path=lambda: self._listener.has_fast_path,
+            limit_use=self._limit_use,
+            api_certificate_left_s=lambda: self._credentials.certificate_left_s,
+            tokens_id=lambda: self._credentials.tokens_id,
+            config_faults=self.config_report.faults,
+            config_notes=self.config_report.notes,
+            ending_certificates=self.config_report.ending_certificates,
+        )
+
+    def _new_listener(self) -> Listener:
+        return Listener(
             self.app,
-            settings.limits,
+            self.settings.limits,
             self.app[ROUTE_INDEX].bypass_router,
             self.app[FAST_PATH],
             self.port_type,
-            trusted_proxies=settings.api.trusted_proxies,
+            trusted_proxies=self.settings.api.trusted_proxies,
             budget=self._budget,
             unused_after_s=lambda: unused_after_s(self.store.state),
         )
+
+    def _connect_parts(self, machine: StateMachine) -> None:
+        """Give each part what it needs from the parts that were built after it."""
+        # Reloaded tokens and certificates apply to the running API.
+        self._credentials.on_tokens = self._access.set_tokens
+        self._credentials.on_tls = self._apply_tls
+        # Joining executors and long polls share the API's limit on connections.
+        self.leader.admission.budget = self._budget
         self.app[APP_CONTEXT].polls.has_room = self._has_room_for_poll
-        stats.connections = machine.connections = lambda: self._listener.count
-        stats.throttled = lambda: self._listener.held_back
-        stats.limit_use = self._limit_use
-        stats.has_fast_path = lambda: self._listener.has_fast_path
-        self.gc_tuner = machine.gc_tuner
-        stats.api_certificate_left_s = lambda: self._credentials.certificate_left_s
-        stats.config_faults = self._config_faults
-        stats.ending_certificates = self._ending_certificates
-        stats.config_notes = self._config_notes
-        stats.tokens_id = lambda: self._credentials.tokens_id
-        self.settings_errors: tuple[str, ...] = ()
-        """Why the latest reload of the settings was refused."""
-        self.listed_peers = settings.node.peers
-        """`node.peers` as of the start or the latest reload, which the next start would use."""
-        self._credentials_task: asyncio.Task[None] | None = None
+        # The GC tuner counts open connections, and the metrics time the journal's syncs.
+        machine.connections = self.store.stats.connections
+        self.consensus.observe_syncs(self.store.stats.syncs.observe)
 
     async def start(self) -> None:
         """Open the API port, then the Raft port, and join the cluster. Raises StartError."""
@@ -148,6 +165,9 @@ class Node:
             await self.stop()
             raise StartError(f"cannot start: {error}") from error
         log.info("node_started node=%s api=%s", self.settings.node.name, self.settings.api_url)
+        self._log_setup_problems()
+
+    def _log_setup_problems(self) -> None:
         for fault in self._credentials.faults:
             log.error("credentials_unusable why=%r", fault)
         is_local = len(self.settings.node.peers) == 1 and is_loopback(self.settings.api_address[0])
@@ -165,26 +185,6 @@ class Node:
     def _limit_use(self) -> float:
         budget = self._budget
         return max(self._listener.count / budget.total, budget.polls / budget.polls_max)
-
-    def _config_faults(self) -> list[str]:
-        return [
-            *(f"reload of the settings refused: {error}" for error in self.settings_errors),
-            *self._credentials.faults,
-            *self.consensus.certificate_faults,
-            *self._access.faults,
-        ]
-
-    def _ending_certificates(self) -> list[str]:
-        expiries = [*self.consensus.certificate_expiries, *self._credentials.tls.expiries]
-        return expiry_notices(expiries, time.time())
-
-    def _config_notes(self) -> list[str]:
-        listed = self.listed_peers
-        return name_warnings(listed, self.consensus.membership.addresses) + [
-            f"node.peers.{peer.name} is {listed[peer.name]}, but {peer.name} is at {peer.address}"
-            for peer in self.consensus.status().peers
-            if listed.get(peer.name, peer.address) != peer.address
-        ]
 
     def _fail(self, reason: str) -> None:
         log.critical("node_failed why=%s", reason)
@@ -220,3 +220,17 @@ class Node:
         await self._listener.stop()
         await self.consensus.stop()
         log.info("node_stopped node=%s", self.settings.node.name)
+
+
+def _consensus_config(settings: Settings, formats: Formats, *, bootstrap: bool) -> ConsensusConfig:
+    return ConsensusConfig(
+        name=settings.node.name,
+        peers=settings.node.peers,
+        api_url=settings.api_url,
+        raft_bind=settings.node.raft_bind,
+        bootstrap=bootstrap,
+        storage_dir=settings.storage.dir or None,
+        formats=(formats.oldest, formats.newest),
+        certificates=peer_certificates(settings),
+        insecure=settings.security.insecure,
+    )

@@ -121,7 +121,7 @@ class Reloader:
         """Reload, and log which changes need a restart. Invalid settings are not applied."""
         self._node.reload()
         settings, findings = await asyncio.to_thread(self._read)
-        self._node.settings_errors = findings.errors
+        self._node.config_report.settings_errors = findings.errors
         for message in findings.warnings:
             log.warning("reload_warning why=%r", message)
         for message in findings.errors:
@@ -141,7 +141,7 @@ class Reloader:
     def _apply(self, settings: Settings) -> None:
         needs_restart = changed_sections(self._options.settings, settings) - RELOADABLE_SECTIONS
         set_up_logs(settings.log.level, settings.log.format, partial(_log_context, self._node))
-        self._node.listed_peers = settings.node.peers
+        self._node.config_report.listed_peers = settings.node.peers
         log.info("reloaded log_level=%s", settings.log.level)
         if needs_restart:
             log.warning("reload_needs_restart sections=%s", ",".join(sorted(needs_restart)))

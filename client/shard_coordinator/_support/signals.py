@@ -145,6 +145,30 @@ def listening(
         _handlers.restore_if_unused()
 
 
+async def wait_for_signal(
+    signals: Sequence[signal.Signals], holder: object | None
+) -> signal.Signals:
+    """Wait for one of the signals and return it. See `listening` for `holder`."""
+    loop = asyncio.get_running_loop()
+    received: asyncio.Future[signal.Signals] = loop.create_future()
+
+    def receive(signum: signal.Signals) -> None:
+        if not received.done():
+            received.set_result(signum)
+
+    def notify(signum: signal.Signals) -> None:
+        with contextlib.suppress(RuntimeError):  # the loop has closed
+            loop.call_soon_threadsafe(receive, signum)
+
+    if not _is_main_thread():
+        raise RuntimeError("run_until_signalled() works only in the main thread")
+    with contextlib.suppress(NotImplementedError):  # on Windows
+        for signum in signals:
+            loop.remove_signal_handler(signum)  # the loop would call it as well
+    with listening(signals, notify, holder):
+        return await received
+
+
 def keep_handlers(run_age_s: float) -> None:
     """Undo shortly what a shard's code, which is about to run, does to the kit's handlers.
 

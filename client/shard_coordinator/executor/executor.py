@@ -11,7 +11,6 @@ import platform
 import random
 import signal
 import socket
-import threading
 import uuid
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from functools import partial
@@ -24,7 +23,7 @@ from shard_coordinator import errors
 from shard_coordinator._support import signals as exit_signals
 from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator._support.cpu_limit import cpu_limit
-from shard_coordinator._support.forks import new_rng, register_after_fork
+from shard_coordinator._support.forks import new_rng
 from shard_coordinator._support.frameworks.django_connections import (
     keep_repairing_async_connections,
 )
@@ -40,6 +39,7 @@ from shard_coordinator.executor.components import LoadSources, build_components
 from shard_coordinator.executor.crashes.name_lock import MachineLock, NameLock
 from shard_coordinator.executor.crashes.siblings import SiblingWatcher
 from shard_coordinator.executor.crashes.task_lock import TaskLock, take_task_lock
+from shard_coordinator.executor.forks import ForkGuard
 from shard_coordinator.executor.health.monitor import HealthMonitor
 from shard_coordinator.executor.health.report import Health
 from shard_coordinator.executor.health.server import HealthServer, parse_address
@@ -238,7 +238,6 @@ class Executor:
         self._recorder: Final = recorder
         self._code: Final = ShardCode(on_start, on_stop, on_prepare)
         self._concurrency: Final = max_concurrent_callbacks
-        self._pid = os.getpid()  # once entered, of the process that entered
         self._is_named: Final = name is not None
         self._require_name_for(back_within_s=back_within_s, lock_dir=lock_dir)
         name = unique_name() if name is None else name
@@ -323,7 +322,7 @@ class Executor:
             timeout_s=leave_timeout_s,
             has_failed=self._has_failed,
         )
-        register_after_fork(self, Executor._after_fork)
+        self._forks: Final = ForkGuard(self._profile, self._components, is_named=self._is_named)
 
     def _require_name_for(self, **options: object) -> None:
         for option, value in options.items():
@@ -530,19 +529,19 @@ class Executor:
             )
 
     async def __aenter__(self) -> Self:
-        self._require_same_process()
+        self._forks.require_same_process()
         if self._user_task is not None:
             raise RuntimeError("an Executor can be entered only once; create a new one")
         self._check_code()
         if self._scheduler.jobs:
             self._scheduler.attach()
-        self._separate_from_parent()  # a server in C may fork without Python's hooks
+        self._forks.separate_from_parent()  # a server in C may fork without Python's hooks
         self._take_port_and_lock()
         self._health.attach()
         self._undo.callback(self._health.detach)
         record_loop_thread()
         self._user_task = asyncio.current_task()
-        exit_signals.reset_in_children(self)
+        self._forks.bind_to_process()
         retain_hooks()
         self._undo.callback(release_hooks, asyncio.get_running_loop())
         if not self._is_simulated:
@@ -586,28 +585,6 @@ class Executor:
         self._is_entered = True
         return self
 
-    def _after_fork(self) -> None:
-        if self._user_task is None:
-            self._separate_from_parent()
-        else:
-            self._components.runner.revoke_in_child()
-
-    def _require_same_process(self) -> None:
-        if self._user_task is not None and self._pid != os.getpid():
-            raise RuntimeError(
-                f"the executor was entered in process {self._pid}, and cannot run in its forked"
-                " child; enter it after the fork"
-            )
-
-    def _separate_from_parent(self) -> None:
-        """Keep the children of a fork from joining as one executor, and running the same shards."""
-        if self._pid == os.getpid():
-            return
-        self._pid = os.getpid()
-        self._components.heartbeats.incarnation = uuid.uuid4().hex
-        if not self._is_named:
-            self._profile.name = unique_name()
-
     async def _follow_keys(self, key_list: CompleteList) -> None:
         async with self._router:
             await key_list.run()
@@ -642,7 +619,7 @@ class Executor:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        if os.getpid() != self._pid:
+        if self._forks.is_in_child:
             return  # a forked child must not stop or deregister its parent's shards
         await self._leave_once(self._back_within_s)
         self._raise_failure(error)
@@ -655,7 +632,7 @@ class Executor:
         """
         if not self._is_entered and not self._is_leaving:
             return
-        self._require_same_process()
+        self._forks.require_same_process()
         self._require_name_for(back_within_s=back_within_s)
         reserve_s = (
             self._back_within_s if back_within_s is None else validate_back_within(back_within_s)
@@ -702,31 +679,14 @@ class Executor:
         From then until the executor has left, a second SIGTERM is ignored, so that the shards are
         saved. A second Ctrl-C is not. By default, a SIGHUP that would end the process counts too.
         """
-        self._require_same_process()
+        self._forks.require_same_process()
         if self._user_task is None:
             _log.warning(
                 "executor_not_started executor=%s hint=%s",
                 self.name,
                 "no shards will run; call run_until_signalled() inside `async with executor:`",
             )
-        loop = asyncio.get_running_loop()
-        received: asyncio.Future[signal.Signals] = loop.create_future()
-
-        def receive(signum: signal.Signals) -> None:
-            if not received.done():
-                received.set_result(signum)
-
-        def notify(signum: signal.Signals) -> None:
-            with contextlib.suppress(RuntimeError):  # the loop has closed
-                loop.call_soon_threadsafe(receive, signum)
-
-        if threading.current_thread() is not threading.main_thread():
-            raise RuntimeError("run_until_signalled() works only in the main thread")
-        with contextlib.suppress(NotImplementedError):  # on Windows
-            for signum in signals:
-                loop.remove_signal_handler(signum)  # the loop would call it as well
-        with exit_signals.listening(signals, notify, self if self._is_entered else None):
-            return await received
+        return await exit_signals.wait_for_signal(signals, self if self._is_entered else None)
 
     async def _join(self) -> None:
         joined = asyncio.create_task(self._components.heartbeats.joined.wait())

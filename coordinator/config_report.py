@@ -1,0 +1,51 @@
+"""Tells operators what is wrong with a running node's settings, tokens and certificates."""
+
+import time
+
+from coordinator.api.auth.access import AccessControl
+from coordinator.api.auth.credentials import Credentials
+from coordinator.config.settings import Settings
+from coordinator.consensus import ConsensusNode, name_warnings
+from coordinator.runtime.expiry import expiry_notices
+
+
+class ConfigReport:
+    """Collects the findings of the node's parts. A reload updates the two public attributes."""
+
+    def __init__(
+        self,
+        settings: Settings,
+        credentials: Credentials,
+        access: AccessControl,
+        consensus: ConsensusNode,
+    ) -> None:
+        self._credentials = credentials
+        self._access = access
+        self._consensus = consensus
+        self.settings_errors: tuple[str, ...] = ()
+        """Why the latest reload of the settings was refused."""
+        self.listed_peers = settings.node.peers
+        """`node.peers` as of the start or the latest reload, which the next start would use."""
+
+    def faults(self) -> list[str]:
+        """Describe refused reloads, and credentials in use that clients or peers reject."""
+        return [
+            *(f"reload of the settings refused: {error}" for error in self.settings_errors),
+            *self._credentials.faults,
+            *self._consensus.certificate_faults,
+            *self._access.faults,
+        ]
+
+    def ending_certificates(self) -> list[str]:
+        """Describe each certificate that expires soon."""
+        expiries = [*self._consensus.certificate_expiries, *self._credentials.tls.expiries]
+        return expiry_notices(expiries, time.time())
+
+    def notes(self) -> list[str]:
+        """Describe the differences between `node.peers` and the members."""
+        listed = self.listed_peers
+        return name_warnings(listed, self._consensus.membership.addresses) + [
+            f"node.peers.{peer.name} is {listed[peer.name]}, but {peer.name} is at {peer.address}"
+            for peer in self._consensus.status().peers
+            if listed.get(peer.name, peer.address) != peer.address
+        ]
