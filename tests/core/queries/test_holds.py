@@ -27,6 +27,7 @@ from coordinator.core.controller import messages
 from coordinator.core.controller.balancing.quiet import is_even_enough
 from coordinator.core.health.retries import MEMORY_S
 from coordinator.core.model.policy import BalanceBy, BalancerMode, LeaseLoss, Policy
+from coordinator.core.model.reports import JobReport, ProcessSignals
 from coordinator.core.planner.model import BlockedExecutor, BlockedReason
 from coordinator.core.queries.conditions.assignment import REFUSED_JOIN_S
 from coordinator.core.queries.holds import remedy
@@ -348,6 +349,19 @@ def test_a_full_fleet_cannot_be_relieved():
     # Each executor has a load of 2, which is its whole capacity.
     hold = holds_by_name(running_world(executors=6, capacity=2.0))["saturated/no_relief"]
     assert hold.message.endswith("e1, e2, e3, e4, e5 and 1 more.")
+
+
+@pytest.mark.parametrize(
+    ("slots", "running", "late", "is_named"),
+    [(4, 3, 9, True), (4, 4, 9, False), (4, 3, 0, False), (0, 3, 9, True), (0, 1, 9, False)],
+)
+def test_saturation_names_reserved_slots_only_if_runs_wait_for_them(slots, running, late, is_named):
+    world = running_world(executors=6, capacity=2.0)
+    sync = JobReport(late=late, running=dict.fromkeys("abcd"[:running], 1.0))
+    world.soft_state.jobs.reports["e2"] = {"sync": sync, "report": JobReport()}
+    world.soft_state.loads._process["e2"] = ProcessSignals(job_slots=slots)
+    message = holds_by_name(world)["saturated/no_relief"].message
+    assert ("Runs wait on e2, where slots are reserved" in message) == is_named
 
 
 def test_an_undeclared_capacity_is_never_full():

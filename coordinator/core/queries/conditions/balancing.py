@@ -135,12 +135,31 @@ def saturation(seen: Observation) -> Iterator[Finding]:
         if all(is_filled_by_one_shard(seen.namespace, seen.soft, name) for name in names):
             message += " One shard fills each of them, so more executors would not help either."
             reason = BlockedReason.FLOOR.value
-        yield Finding(message, reason, severity)
+        yield Finding(message + _reservation(seen.soft, names), reason, severity)
     else:
-        message = (
-            f"Saturated executors have no time left: {list_names([one.name for one in saturated])}."
-        )
-        yield Finding(message, "relievable", Severity.NOTICE)
+        names = [executor.name for executor in saturated]
+        message = f"Saturated executors have no time left: {list_names(names)}."
+        yield Finding(message + _reservation(seen.soft, names), "relievable", Severity.NOTICE)
+
+
+def _reservation(soft: SoftState, saturated: list[str]) -> str:
+    if not (names := [name for name in saturated if _has_reserved_slots(soft, name)]):
+        return ""
+    return (
+        f" Runs wait on {list_names(names)}, where slots are reserved for idle jobs;"
+        " raise max_concurrent_jobs."
+    )
+
+
+def _has_reserved_slots(soft: SoftState, executor: str) -> bool:
+    """Whether runs of one job wait while the executor keeps slots for others."""
+    jobs = soft.jobs.reports.get(executor, {}).values()
+    if not any(job.late for job in jobs) or all(job.running or job.late for job in jobs):
+        return False
+    running, process = sum(len(job.running) for job in jobs), soft.loads.process(executor)
+    if process is not None and process.job_slots:
+        return running < process.job_slots
+    return running > 1  # it does not report its slots, and a single one is never reserved
 
 
 def _last_plan(soft: SoftState) -> Plan | None:

@@ -65,6 +65,23 @@ async def test_full_slots_fail_no_check_while_runs_keep_up(site, options, tenant
     assert [hold.severity for hold in holds if hold.kind == "saturated"] == [severity]
 
 
+@pytest.mark.parametrize(("idle_jobs", "options"), [(0, {}), (5, {}), (5, {"capacity": 10})])
+async def test_saturation_names_the_reservation_while_slots_are_idle(site, idle_jobs, options):
+    async def do_nothing(_shard):
+        pass
+
+    site.duration_s = lambda *_: 9.8
+    worker = site.worker("a", {"every": 10}, **options)
+    for number in range(idle_jobs):
+        worker.job(every=3600, name=f"hourly{number}")(do_nothing)
+    await site.enter(worker)
+    await site.declare(30)
+    await site.cluster.advance(126)
+    [hold] = [one for one in await site.cluster.operator().holds() if one.kind == "saturated"]
+    assert site.active.total() == 10 - idle_jobs
+    assert ("reserved for idle jobs" in hold.message) == bool(idle_jobs)
+
+
 async def test_slots_are_no_capacity_under_a_leader_that_would_enforce_them(site):
     await site.start("a")
     await site.cluster.advance(5)
