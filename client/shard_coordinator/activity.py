@@ -93,13 +93,19 @@ class ShardTaskScope(abc.ABC):
         if self.is_in_thread:  # the threads that it starts do not inherit its context
             return self if current_task() is None else None
         run: object = current_run.get()
+        if run is self:  # the usual case, which saves each block a slow `isinstance`
+            return self
         if not isinstance(run, ShardTaskScope) or run.activity is not self.activity:
             return None
         # A pooled connection calls the next run's listeners in the context of the run before.
-        return run if run is self or run.owns_caller() else self
+        return run if run.owns_caller() else self
 
     def must_return(self) -> bool:
-        """Whether the run's code sees `is_wanted_elsewhere`, even without `Activity.is_wanted`."""
+        """Whether the run's code sees `is_wanted_elsewhere`."""
+        return self.activity.is_wanted
+
+    def ends_commands(self) -> bool:
+        """Whether the caller's `run_command` must end its command, although the shard is owned."""
         return False
 
     @abc.abstractmethod
@@ -453,13 +459,18 @@ class Block(Use):
         self.worker: Final[weakref.ref[Any]] = weakref.ref(self._task or threading.current_thread())
         self.caller: Final = calling_task.get() if self.is_in_thread else self.worker
         """Returns its task, or the task that has sent it to a thread, if that is known."""
+        self.callers: object = None  # where it was entered, if its run compares blocks
         self.enclosing: tuple[Block, ...] = ()
         """In a shard's task: the open blocks inside which it, or its task or thread, began."""
         if self.scope is not None:
             self.enclosing = tuple(filter(activity.is_open, _open_blocks.get()))
             _open_blocks.set((*self.enclosing, self))
         run: object = current_run.get()
-        if isinstance(run, ShardTaskScope) and run.activity is not activity:
+        if (
+            run is not self.scope
+            and isinstance(run, ShardTaskScope)
+            and run.activity is not activity
+        ):
             run.note_other_shard()
 
     @property

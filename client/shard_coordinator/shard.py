@@ -287,7 +287,7 @@ class Shard:
         this only once the shard has no work. It is false again if the move is withdrawn.
 
         In a task with `stops_itself=True`, it means that the function must return. Balancing then
-        sets it too, and it stays true for that call.
+        sets it too, a drain first waits for the shard's jobs, and it stays true for that call.
         """
         if is_wanted := self._is_wanted(self.activity.own_scope()):
             self.activity.note_stop_seen()
@@ -296,7 +296,11 @@ class Shard:
         return is_wanted
 
     def _is_wanted(self, scope: ShardTaskScope | None) -> bool:
-        return self.activity.is_wanted or (scope is not None and scope.must_return())
+        return self.activity.is_wanted if scope is None else scope.must_return()
+
+    def _ends_commands(self) -> bool:
+        scope = self.activity.own_scope()
+        return scope is not None and scope.ends_commands()
 
     async def wanted_elsewhere(self) -> None:
         """Wait until `is_wanted_elsewhere` is true."""

@@ -77,6 +77,9 @@ async def run_command(
     `SHARD_KEY` and `SHARD_EPOCH`, and the command is restarted if the epoch rises. On Linux, its
     CPU use in cores is added to the shard's load.
 
+    With `stops_itself=True`, the request to return ends the command once no `in_use` block is open.
+    A task that checks for that request itself must await or cancel its commands.
+
     Args:
         shard: The shard that the command works on.
         command: The program and its arguments. No shell is used.
@@ -87,7 +90,7 @@ async def run_command(
     Raises:
         subprocess.CalledProcessError: The command failed without being asked to stop.
         subprocess.TimeoutExpired: It was asked to stop, and had to be killed.
-        LeaseLost: The shard stopped or lost its lease, and this call was not cancelled.
+        LeaseLost: The shard is stopping or lost its lease, and this call was not cancelled.
         OSError: The program could not be started.
 
     """
@@ -105,21 +108,29 @@ async def run_supervised(
     shard: Shard, command: list[str], stop: StopOptions, options: ProcessOptions
 ) -> bool:
     """Like `run_command`. Return whether other processes outlived the first, and were ended."""
+    was_asked = False
     while True:
         # One per turn of the event loop, or hundreds of starts would delay the heartbeats.
         async with _spawn_locks.setdefault(asyncio.get_running_loop(), asyncio.Lock()):
             await asyncio.sleep(0)
             if not _is_owned(shard):
                 raise LeaseLost(f"{shard!r} is not owned: its lease expired or it was released")
+            if was_asked or _is_asked_to_end(shard):
+                raise LeaseLost(f"{shard!r} is stopping: its task was asked to return")
             run = _Run(shard, command, stop, options)
         await run.wait()
         if not run.was_stopped:
             return run.was_outlived
+        was_asked = run.was_asked
 
 
 def _is_owned(shard: Shard) -> bool:
     # A task that has seen a false `may_act` would get its cancellation late.
     return shard._is_owned()  # noqa: SLF001 - part of the kit
+
+
+def _is_asked_to_end(shard: Shard) -> bool:
+    return shard._ends_commands()  # noqa: SLF001 - part of the kit
 
 
 def _lease_left_and_margin_s(shard: Shard) -> tuple[float, float]:
@@ -148,6 +159,7 @@ class _Run:
         self._kill_at = self._timer_at = -math.inf
         self._terminated_at = math.inf  # when the stop began
         self.was_stopped = False  # asked to stop before it exited by itself
+        self.was_asked = False  # by the request to its task, so it must not start again
         self._is_abandoned = False  # cancelled twice, so the command gets no more time
         self._readable: Final = asyncio.Event()
         with contextlib.ExitStack() as own_ends, contextlib.ExitStack() as other_ends:
@@ -236,6 +248,9 @@ class _Run:
             return messages.ENDED in self._reported or self._kill_group()
         shard = self._shard
         if messages.EXITED in self._reported or not _is_owned(shard):
+            self._stop()
+        elif _is_asked_to_end(shard):
+            self.was_asked = True
             self._stop()
         elif shard.epoch != self._epoch and not shard.activity.is_wanted and not self.was_stopped:
             _log.info("command_restarts shard=%r epoch=%d", shard.key, shard.epoch)

@@ -15,6 +15,7 @@ CLEANUP_S: Final = 1.0  # for code to notice an interruption or a closed connect
 EXIT_SHARE: Final = 0.8  # of the time limit for leaving; the rest is for the stop code
 OWN_END_S: Final = 5.0  # how long a task that has seen the stop may take to end by itself
 _LATE_WORK_S: Final = 20.0  # the least time for work that began during the wait
+_RETURN_S: Final = 10.0  # most tasks that stop themselves return within this time
 _SAVE_S: Final = 0.5  # the end of the lease is kept for the stop code
 # After an overdue release, the rest of the lease is all the time that the stop code has.
 _OVERDUE_WORK_SHARE: Final = 0.1
@@ -38,6 +39,7 @@ class StopLimits(NamedTuple):
 class Deadlines(NamedTuple):
     """When each step of a stop is due."""
 
+    ask_at: float  # a task that stops itself is asked, even beside other work
     close_at: float  # the shard admits no more work
     interrupt_at: float  # the work that began at `work_began_at` is cancelled
     save_at: float  # all work is, and every connection, because the lease is ending
@@ -72,6 +74,7 @@ def stop_deadlines(
     last_at = lease_ends_at - _LEASE_MARGIN_S
     repeat_at = min(cancellation_lost_at + limits.repeat_s, last_at)
     return Deadlines(
+        ask_at=min(finish_at - _RETURN_S, limits.exit_began_at),
         close_at=min(finish_at, limits.exit_began_at + exit_work_s / 2),
         interrupt_at=min(
             max(finish_at, late_work_ends_at), limits.exit_began_at + exit_work_s, save_at

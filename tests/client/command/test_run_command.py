@@ -15,6 +15,7 @@ import pytest
 from shard_coordinator import Executor, LeaseLost, blocking
 from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator.command.runner import run_command
+from shard_coordinator.testing import LoneShard
 from tests.client.command import holder
 from tests.client.command.holder import held_shard
 from tests.waiting import until
@@ -325,10 +326,14 @@ async def test_the_command_ends_before_the_lease(to_executor, to_supervisor, lea
 
 @pytest.mark.asyncio(loop_scope="session")
 @pytest.mark.parametrize("is_in_thread", [False, True])
-async def test_a_tasks_command_ends_with_its_shard(cluster, operator, namespace, is_in_thread):
+@pytest.mark.parametrize("stops_itself", [False, True])
+async def test_a_tasks_command_ends_with_its_shard(
+    cluster, operator, namespace, is_in_thread, stops_itself
+):
     command = ["sh", "-c", SLEEPS]
     executor = Executor(cluster.endpoints, namespace=namespace, name="a")
-    executor.task(partial(blocking.run_command if is_in_thread else run_command, command=command))
+    run = blocking.run_command if is_in_thread else run_command
+    executor.task(partial(run, command=command), stops_itself=stops_itself)
     async with executor:
         await operator.declare_shards(namespace, ["acme"])
         _, pids = await started()
@@ -336,3 +341,37 @@ async def test_a_tasks_command_ends_with_its_shard(cluster, operator, namespace,
         await until(lambda: not executor.running())
         assert not alive(pids)
     assert "stop_failed" not in {event.kind for event in (await operator.events(namespace)).events}
+
+
+@pytest.mark.asyncio(loop_scope="session")
+@pytest.mark.parametrize("how", ["in_block", "checks_for_stop"])
+async def test_the_request_lets_a_messages_command_finish(cluster, operator, namespace, how):
+    script = "echo $PPID $$ > pids; timeout 60 sh -c 'until [ -e asked ]; do sleep 0.1; done'"
+    script += "; sleep 1; echo done > out"
+    executor = Executor(cluster.endpoints, namespace=namespace, name="a")
+
+    @executor.task(stops_itself=True)
+    async def run(shard):
+        if how == "in_block":
+            with shard.in_use():
+                await start(shard, script)
+        while not shard.is_wanted_elsewhere:
+            await start(shard, script)
+
+    async with executor:
+        await operator.declare_shards(namespace, ["acme"])
+        await started()
+        scope = executor.owned("acme").activity.scope
+        await operator.retire_shard(namespace, "acme")
+        await until(lambda: scope.is_ending)
+        Path("asked").touch()  # noqa: ASYNC240
+    assert words("out") == ["done"]
+
+
+async def test_a_lone_shards_request_ends_its_command():
+    command = start(shard := LoneShard("acme"), SLEEPS)
+    _, pids = await started()
+    shard.request_stop()
+    with pytest.raises(LeaseLost, match="asked to return"):
+        await command
+    assert not alive(pids)

@@ -267,15 +267,19 @@ class Consumer:
         while spawn(self.handle(shard, await self.take())):  # noqa: ASYNC110
             await asyncio.sleep(0.02)
 
-    async def waits_for_free_slot(self, shard):
-        async def handle(message):
-            async with self.slots:
-                await self.do(shard, message)
+    async def in_slot(self, function, *arguments):
+        async with self.slots:
+            return await function(*arguments)
 
+    async def waits_for_free_slot(self, shard):
         while True:
             async with self.slots:
                 message = await self.pop()
-            spawn(handle(message))
+            spawn(self.in_slot(self.do, shard, message))
+
+    async def waits_for_free_slot_in_helper(self, shard):
+        while True:
+            spawn(self.in_slot(self.do, shard, await self.in_slot(self.pop)))
 
     async def pops_in_block(self, shard):
         while True:
@@ -360,7 +364,7 @@ class Consumer:
             is_running.clear()
 
 
-async def stop(run, event, kind="task", after_s=9):
+async def stop(run, event, kind="task", after_s=9, job=None):
     """Stop a busy task by one of `EVENTS`, and return how long that took.
 
     A move for balance that finds no moment to stop the task is followed by the exit.
@@ -370,7 +374,10 @@ async def stop(run, event, kind="task", after_s=9):
         LocalCluster(shard_count=1, policy=policy) as cluster,
         contextlib.AsyncExitStack() as stack,
     ):
-        async with new_executor(cluster, "a", run, kind, finish_timeout_s=FINISH_S) as a:
+        a = new_executor(cluster, "a", run, kind, finish_timeout_s=FINISH_S)
+        if job is not None:
+            a.job(every=1)(job)
+        async with a:
             await cluster.advance(after_s)
             began_at, runner = cluster.now(), a._components.runner
             if event == "drain":

@@ -6,6 +6,7 @@ from shard_coordinator.executor.runs.inference.loops import Loops
 
 NEUTRAL_RESULTS = [
     (scope, "read_task_creation", (False, None)),
+    (scope, "block_callers", None),
     (scope, "semaphore_caller", None),
     (scope, "is_deadlocked", False),
     (members, "semaphore_caller", None),

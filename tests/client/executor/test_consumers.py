@@ -111,11 +111,29 @@ async def test_a_loop_may_start_the_message_that_it_has(event):
 
 
 @pytest.mark.parametrize("event", ["drain", "exit"])
-async def test_a_loop_that_keeps_no_slot_ends_at_its_first_refused_task(event, caplog):
-    consumer = Consumer("semaphore")
-    assert await stop(consumer.waits_for_free_slot, event) <= FINISH_S + LONGEST_S
-    assert consumer.lost <= SLOTS
-    assert errors(caplog) == ["new_task_refused"]
+@pytest.mark.parametrize(
+    ("shape", "job", "lost_max"),
+    [
+        ("waits_for_free_slot", None, 0),
+        ("waits_for_free_slot", forever, SLOTS),
+        ("waits_for_free_slot_in_helper", None, SLOTS),
+    ],
+)
+async def test_a_loop_that_keeps_no_slot_ends_beside_a_slow_block(shape, job, lost_max, event):
+    async def work(duration_s):
+        await asyncio.wait([asyncio.Future()], timeout=next(slow, duration_s))
+
+    async def run(shard):
+        nonlocal slow
+        loop = spawn(getattr(consumer, shape)(shard))
+        slow = await asyncio.sleep(9 if event == "exit" else 20, iter([16]))
+        await loop
+
+    consumer, slow = Consumer("semaphore"), iter([])
+    consumer.work = work
+    await stop(run, event, job=job)
+    assert consumer.begun == consumer.done > SLOTS
+    assert consumer.lost <= lost_max
 
 
 async def test_a_batch_may_go_through_a_client_that_has_a_semaphore():
@@ -158,7 +176,20 @@ async def under_a_decorator(shard, *functions):
     await in_asyncio(shard, *map(traced, functions))
 
 
-each_way_to_start = pytest.mark.parametrize("start", [in_asyncio, in_anyio, under_a_decorator])
+async def in_a_retry_loop(shard, *functions):
+    async def keep_trying(function):
+        with shard.in_use():  # a block that all loops share does not make them peers
+            await asyncio.sleep(0.01)
+        while True:
+            with contextlib.suppress(ConnectionError):
+                await function(shard)
+
+    await asyncio.gather(*map(keep_trying, functions))
+
+
+each_way_to_start = pytest.mark.parametrize(
+    "start", [in_asyncio, in_anyio, under_a_decorator, in_a_retry_loop]
+)
 
 
 @each_way_to_start
@@ -170,6 +201,27 @@ async def test_fixed_loops_take_no_more_messages_beside_a_slow_one(start):
             with shard.in_use():
                 is_late.append(shard.activity.is_wanted)
                 await asyncio.sleep(next(durations, 0.4))
+
+    await stop(lambda shard: start(shard, loop, loop, loop), "exit")
+    assert set(is_late) == {False}
+
+
+@each_way_to_start
+async def test_fixed_loops_with_blocks_in_two_functions_are_peers_too(start):
+    durations, is_late = iter([15]), []
+
+    async def poll(shard, duration_s=0.01):
+        with shard.in_use():
+            is_late.append(shard.activity.is_wanted)
+            await asyncio.sleep(duration_s)
+
+    async def import_rows(shard):
+        await poll(shard, next(durations, 0.01))
+
+    async def loop(shard):
+        await import_rows(shard)
+        while True:
+            await poll(shard, 0.4)
 
     await stop(lambda shard: start(shard, loop, loop, loop), "exit")
     assert set(is_late) == {False}

@@ -41,6 +41,27 @@ class Queues:
         self.done[key] += 1
 
 
+class QueuesWithImports(Queues):
+    """Adds rare messages of two minutes, and records when a tenant has no message at all."""
+
+    def __init__(self, rng, now):
+        super().__init__(rng, longest_s=3)
+        self.import_ratio, self.next_imports = 0.0, set()
+        self.longest_idle_s, self._done_at, self._now = 0.0, {}, now
+
+    async def pop(self, key, **_):
+        if self.taken[key] == self.done[key] > 0:
+            self.longest_idle_s = max(self.longest_idle_s, self._now() - self._done_at[key])
+        is_import = key in self.next_imports or self.rng.random() < self.import_ratio
+        self.next_imports.discard(key)
+        message = await super().pop(key)
+        return (key, 120) if is_import else message
+
+    async def handle(self, message):
+        await super().handle(message)
+        self._done_at[message[0]] = self._now()
+
+
 class Consumer:
     """One run of a tenant. In each shape, at most three messages wait for one another."""
 
@@ -124,7 +145,7 @@ def drawn_executor(cluster, name, queues):
 
 async def until_all_work(cluster, queues):
     before = queues.taken.copy()
-    await cluster.until(lambda: len(queues.taken - before) == TENANTS)
+    await cluster.until(lambda: len(queues.taken - before) == TENANTS, within_s=120)
     await cluster.advance(queues.rng.uniform(1, 8))
 
 
@@ -172,6 +193,54 @@ async def test_planned_stops_lose_no_message(seed, caplog):
     assert "work_interrupted" not in caplog.text
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(8))
+async def test_jobs_and_rare_long_messages_cause_no_loss_and_no_long_pause(seed, caplog):
+    rng, asked_at, pauses_s = random.Random(seed), {}, []
+
+    async def note_request(shard):
+        await shard.wanted_elsewhere()
+        asked_at[shard.key] = cluster.now()
+
+    async def run(shard):
+        pauses_s.append(cluster.now() - asked_at.pop(shard.key, cluster.now()))
+        consumer = Consumer(queues, shard)
+        consumer.block = shard.in_use  # or balancing could not know of a long message
+        await asyncio.gather(consumer.run(), note_request(shard))
+
+    async def export(_shard):
+        await asyncio.sleep(rng.choice([1, 90, 200]) if queues.import_ratio else 0.1)
+
+    def create(name):
+        executor = new_executor(cluster, name, run, "stops_itself", rng=random.Random(name))
+        executor.job(every=20)(export)
+        return executor
+
+    policy = {"balancer": {"mode": "on", "by": "count"}}  # the jobs' load is too low for a move
+    async with LocalCluster(shard_count=TENANTS, policy=policy) as cluster:
+        queues = QueuesWithImports(rng, cluster.now)
+        async with create("a") as a:
+            await until_all_work(cluster, queues)
+            queues.next_imports.update(rng.sample(sorted(queues.taken), 4))
+            await cluster.advance(15)
+            async with create("b") as b:
+                await cluster.until(lambda: len(b.running()) == TENANTS // 2, within_s=600)
+                await cluster.until(lambda: not asked_at, within_s=600)
+                assert max(pauses_s) < 15
+
+                queues.import_ratio = 0.002
+                await cluster.advance(rng.uniform(20, 60))
+                await cluster.operator().drain_executor("test", "a", reason="test")
+                await cluster.advance(rng.uniform(0, 30))
+                await cluster.elect()
+                await cluster.until(lambda: not a.running(), within_s=600)
+                queues.import_ratio = 0.0  # an exit has no time for long work
+                await cluster.advance(240)
+    assert queues.taken == queues.done
+    assert queues.longest_idle_s < 10
+    assert "_interrupted" not in caplog.text
+
+
 @each_seed
 async def test_a_lost_lease_gives_no_overlap(seed):
     queues = Queues(rng := random.Random(seed), longest_s=30)
@@ -198,8 +267,11 @@ EXAMPLES = [
 ]
 
 
-@pytest.mark.parametrize("source", EXAMPLES, ids=range(4))
-async def test_the_guides_examples_need_no_inference(source, monkeypatch):
+@pytest.mark.parametrize("source", EXAMPLES, ids=range(5))
+async def test_the_guides_examples_need_no_inference(source, monkeypatch, caplog):
+    async def poll(key):
+        await queues.handle(await queues.pop(key))
+
     async def take_message(key, **_):
         message = await queues.pop(key)
         return types.SimpleNamespace(do=lambda *_: queues.handle(message))
@@ -222,6 +294,8 @@ async def test_the_guides_examples_need_no_inference(source, monkeypatch):
         names = {
             "executor": Executor(cluster.endpoints, namespace="test", name=name),
             "asyncio": asyncio,
+            "contextlib": contextlib,
+            "poll": poll,
             "pop": queues.pop,
             "handle": queues.handle,
             "take_message": take_message,
@@ -236,3 +310,5 @@ async def test_the_guides_examples_need_no_inference(source, monkeypatch):
     queues, cursors = Queues(random.Random(1), longest_s=18), {}
     await go_through_planned_stops(queues, create)
     assert queues.taken == queues.done
+    assert "shard_body_failed" not in caplog.text
+    assert "work_interrupted" not in caplog.text

@@ -198,6 +198,108 @@ async def test_balancing_never_cuts_a_task_that_does_not_return():
         assert (reported_work(a), log) == (["the task, which was asked to return"], [])
 
 
+async def test_balancing_lets_open_blocks_end_and_then_gives_the_task_its_whole_time():
+    log = []
+
+    async def run(shard):
+        spawn(work(shard, log, 25))
+        await shard.wanted_elsewhere()
+        log.append("asked")
+        await asyncio.sleep(55)
+
+    async with running(run) as (cluster, a):
+        move_for_balance(a)
+        await cluster.advance(75)
+        assert (log, reported_work(a)) == (["done", "asked"], [])
+
+
+@pytest.mark.parametrize("has_context", [True, False])
+@pytest.mark.parametrize(
+    ("event", "job_s", "asked_after_s"),
+    [("drain", 40, 40), ("restart", 40, 40), ("drain", 999, 90), ("park", 40, 0), ("exit", 15, 0)],
+)
+async def test_a_task_is_asked_after_a_job_if_there_is_time(
+    event, job_s, asked_after_s, has_context
+):
+    log, asked_at = [], []
+
+    async def export(shard):
+        await shard.wanted_elsewhere()
+        await work(shard, [], job_s)
+
+    async def run(shard):
+        context = None if has_context else contextvars.Context()
+        await asyncio.create_task(shard.wanted_elsewhere(), context=context)
+        asked_at.append(cluster.now())
+        await work(shard, log, 15 if event == "exit" else 95)
+
+    async with running(run, job=export, finish_timeout_s=100) as (cluster, a):
+        await cluster.advance(15)
+        began_at = cluster.now()
+        match event:
+            case "drain":
+                await drain(cluster)
+            case "restart":
+                a._components.runner.restart("0")
+            case "park":
+                await cluster.operator().drain_shard("test", "0", reason="test")
+            case "exit":
+                await a.leave()
+        await cluster.advance(asked_after_s + 97)
+        assert asked_at[0] - began_at == pytest.approx(asked_after_s, abs=1)
+        assert log == ["done"]
+
+
+@pytest.mark.parametrize("then", ["undrain", "exit", "cut", "error"])
+async def test_a_drain_that_waits_for_a_job_has_not_asked_the_task(then):
+    log = []
+
+    async def run(shard):
+        async with asyncio.timeout(20 if then == "error" else None):
+            await shard.wanted_elsewhere()
+        log.append("asked")
+
+    async with running(run, job=forever, finish_timeout_s=60) as (cluster, a):
+        await cluster.advance(15)
+        await drain(cluster)
+        match then:
+            case "undrain":
+                await cluster.operator().undrain_executor("test", "a")
+            case "exit":
+                spawn(a.leave())
+            case "cut":
+                cluster.cut("a")
+        await cluster.advance(1 if then == "exit" else 12)
+        assert bool(log) == (then in {"exit", "cut"})
+        cluster.heal("a")
+        await cluster.advance(60)
+        assert not await failed_stops(cluster)
+
+
+@pytest.mark.parametrize("other", ["request", "thread of a job"])
+async def test_other_work_that_checks_for_the_stop_sees_it_at_once(other):
+    log = []
+
+    async def run(shard):
+        await shard.wanted_elsewhere()
+        log.append("asked")
+
+    async with running(run, job=None if other == "request" else forever) as (cluster, a):
+        await cluster.advance(15)
+        shard = a.owned("0")
+        if other == "request":
+            shard.activity.begin(other)
+        await drain(cluster)
+        assert not log
+        if other == "request":
+            assert shard.is_wanted_elsewhere
+            shard.activity.end(other)
+        else:
+            assert await asyncio.to_thread(work_in_thread, shard)
+        await cluster.advance(1)
+        assert log == ["asked"]
+
+
 @pytest.mark.parametrize("other", ["import", "job sync"])
 async def test_balancing_does_not_ask_beside_a_long_block_or_a_job(other):
     log = []

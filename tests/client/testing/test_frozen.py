@@ -8,6 +8,8 @@ the owner to try after a rejected request. `shard.adopt(epoch)` raises the epoch
 and `Token.of(shard)` is the fencing token that a store checks.
 """
 
+import asyncio
+
 import pytest
 
 from shard_coordinator import LeaseLost, Router, Shard, ShardParked, Unassigned
@@ -75,6 +77,20 @@ def test_a_lone_shard_is_owned_until_it_is_lost():
     assert not shard.may_act()
     with pytest.raises(LeaseLost):
         shard.require_owned()
+
+
+async def test_a_lone_shard_that_is_asked_to_stop_lets_its_task_finish():
+    shard = LoneShard("orders")
+    waiting = asyncio.create_task(shard.wanted_elsewhere())
+    await asyncio.sleep(0)
+    assert not waiting.done()
+    shard.request_stop()
+    await waiting
+    assert shard.wait_for_stop(0)
+    for _ in range(3):
+        with shard.in_use():
+            assert shard.is_wanted_elsewhere
+            assert shard.may_act()
 
 
 def test_a_lone_shard_can_be_fenced_like_any_other():

@@ -4,7 +4,9 @@ Only the program knows which messages it has taken, so it runs undisturbed until
 the request on, the run counts as one piece of work. It thus gets the same time limits and reports
 as any other work, and is cancelled only where that would be interrupted.
 
-The request is never taken back, since some of the function's loops may have ended already.
+The request is never taken back, since some of the function's loops may have ended already. It
+therefore comes as late as possible: a task that returned while the stop waits for a job would leave
+its tenant without a consumer until that job ends.
 """
 
 import asyncio
@@ -15,7 +17,7 @@ import threading
 from collections.abc import Callable
 from typing import Final
 
-from shard_coordinator._support.user_code.run_context import job_attempt
+from shard_coordinator._support.user_code.run_context import calling_task, job_attempt
 from shard_coordinator.activity import Block, ShardTaskScope, Use, current_task
 from shard_coordinator.executor.deadlines import NEVER, SOON_S
 from shard_coordinator.executor.runs.members import Member, Role
@@ -46,6 +48,11 @@ class _AwaitedReturn(Use):
         asyncio.get_running_loop().call_soon(self._on_late)
 
 
+def _is_request(use: object) -> bool:
+    is_job = isinstance(use, Use) and use.needs_task
+    return not (is_job or isinstance(use, Block))
+
+
 class SelfStoppingScope(TaskScope[Member]):
     """One run of a task function that returns when it is asked to."""
 
@@ -61,6 +68,8 @@ class SelfStoppingScope(TaskScope[Member]):
         self._count_interruption: Final = count_interruption
         self._log_once: Final = survivors.log_once
         self._return: _AwaitedReturn | None = None
+        self._earlier_work: dict[object, float] = {}  # it was open when the stop was queued
+        self._reads_request = False
         self._is_out_of_time = self._is_interruption_reported = False
 
     def of_caller(self) -> ShardTaskScope | None:
@@ -79,26 +88,55 @@ class SelfStoppingScope(TaskScope[Member]):
 
     def must_return(self) -> bool:
         """Whether the run was asked. A blocked event loop cannot ask at the end of the lease."""
+        self._reads_request = True
         if self.is_ending:
             return True
-        if self._shard.may_act():
+        if self._shard.may_act() and not (self.activity.is_wanted and self._may_be_other_work()):
             return False
         self._call_on_loop(self.end)
         return True
 
-    def awaited_work(self) -> dict[object, float]:
-        """Ask first. Balancing does not while work is long, or a job may need the task's state."""
-        work = self.activity.work()
+    def _may_be_other_work(self) -> bool:
+        """Whether the caller may be a job's thread or a web request, which the stop waits for.
+
+        Such work may end only once it sees the stop, so it must not wait for the request. It looks
+        like a thread or callback of the task, so the task is asked along with it.
+        """
+        if self._is_own_code():
+            return False
+        if threading.get_ident() != self._thread:
+            return True
+        return any(map(_is_request, filter(self.activity.is_open, self._earlier_work)))
+
+    def _is_own_code(self) -> bool:
+        if self.is_in_thread:
+            return threading.get_ident() != self._thread
+        return super().of_caller() is not None or calling_task.get()() in self._members
+
+    def ends_commands(self) -> bool:
+        """A task that reads the request, or has a block, may need its commands for a message."""
+        if not self.is_ending or self._reads_request or not self._is_own_code():
+            return False
+        return not any(isinstance(use, Block) and self._owns(use) for use in self.activity.work())
+
+    def ask_if_due(self, *, is_urgent: bool) -> None:
+        """Ask once nothing else delays the stop, or if a required stop can wait no longer."""
         if self.is_ending:
-            return work
-        if not self.activity.is_wanted and any(map(self._delays_balancing, work)):
-            return work
-        self.end()
-        return self.activity.work()
+            return
+        work = self.activity.work()
+        if self.activity.is_wanted:
+            is_due = is_urgent or all(self._owns(use) for use in work if use in self._earlier_work)
+        else:
+            is_due = not any(map(self._delays_balancing, work))
+        if is_due:
+            self.end()
 
     def _delays_balancing(self, use: object) -> bool:
-        is_own = isinstance(use, Use) and use.scope is self
-        return not is_own or self.activity.age_s(use) > SOON_S
+        """Only its end shows that a block was short, so those that the move finds open go first."""
+        return not self._owns(use) or use in self._earlier_work or self.activity.age_s(use) > SOON_S
+
+    def _owns(self, use: object) -> bool:
+        return isinstance(use, Use) and use.scope is self
 
     def is_long(self, use: Use, age_s: float) -> bool:
         """Once the run was asked, a withdrawn move saves nothing, so only that wait counts."""
@@ -108,6 +146,7 @@ class SelfStoppingScope(TaskScope[Member]):
 
     def set_move_queued(self, *, is_queued: bool) -> None:
         """Note that a stop waits for the shard's work, or that it was withdrawn."""
+        self._earlier_work = self.activity.work() if is_queued else {}
         if not is_queued and self._return is not None:
             hint = f"its move was withdrawn before it had returned; {_ADVICE}"
             _log.warning("task_restarts_after_return shard=%r hint=%s", self._shard.key, hint)
@@ -115,6 +154,7 @@ class SelfStoppingScope(TaskScope[Member]):
     def end(self) -> None:
         """Ask the function to return, for any kind of stop."""
         if not self.is_ending:
+            self.asked_at = self._clock()
             self._return = _AwaitedReturn(self, self._time_out)
             self.activity.begin(self._return)
             self._ask_to_end()

@@ -7,7 +7,7 @@ from collections.abc import Coroutine
 from typing import Any
 
 from shard_coordinator.activity import ShardTaskScope, current_task
-from shard_coordinator.executor.deadlines import CLEANUP_S, StopLimits
+from shard_coordinator.executor.deadlines import CLEANUP_S, NEVER, StopLimits
 from shard_coordinator.executor.runs.members import Role
 from shard_coordinator.executor.runs.scope import Ending, M, Scope
 from shard_coordinator.executor.runs.survivors import Survivors, name_of
@@ -28,6 +28,8 @@ class TaskScope(Scope[M], ShardTaskScope):
         self._main.role = Role.OWNED
         self._main.is_from_library = self._main.is_from_callback = False
         self._waits_for_blocks = True
+        self.asked_at = -NEVER
+        """When a task that stops itself was asked to return. Its time limits count from then."""
         self.was_told = False
         """Whether any of the run's code was cancelled or refused a block, or has seen the stop."""
         self.has_held_refusal = False
@@ -71,9 +73,8 @@ class TaskScope(Scope[M], ShardTaskScope):
     def set_move_queued(self, *, is_queued: bool) -> None:
         """Note that a stop waits for the shard's work, or that it was withdrawn."""
 
-    def awaited_work(self) -> dict[object, float]:
-        """Return the work for which a queued stop waits. A run may add its own end to that."""
-        return self.activity.work()
+    def ask_if_due(self, *, is_urgent: bool) -> None:
+        """Let a run add its own end to the work for which a queued stop waits."""
 
     @abc.abstractmethod
     def end(self) -> None:

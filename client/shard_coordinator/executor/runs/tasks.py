@@ -99,7 +99,7 @@ class TaskRun(Run):
             return True
         # `may_act` would count as the function having seen the stop.
         is_owned = shard._is_owned()  # noqa: SLF001 - part of the kit
-        return activity.is_wanted or activity.is_stopping or not is_owned
+        return not is_owned or activity.is_stopping or self.scope.must_return()
 
     async def _run(self) -> None:
         await asyncio.sleep(0)  # an eager task factory would run this before `start` returns

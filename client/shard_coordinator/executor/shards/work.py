@@ -80,26 +80,35 @@ class WorkWait:
             self._task.set_move_queued(is_queued=False)
         self._end_pause()
 
-    def _work(self) -> Mapping[object, float]:
-        return self._activity.work() if self._task is None else self._task.awaited_work()
+    def _ask_task_if_due(self, now: float) -> None:
+        if self._task is not None:
+            self._task.ask_if_due(is_urgent=now >= self._ask_at() or not self._shard.may_act())
 
-    def _deadlines(self, **events: float) -> Deadlines:
+    def _ask_at(self) -> float:
+        return min(self._closed_at, self._deadlines().ask_at)
+
+    def _deadlines(self, use: object = None, **events: float) -> Deadlines:
         if not self._shard.may_act():  # until then, renewals are expected
             events["lease_ends_at"] = lease_ends_at(self._shard)
-        return stop_deadlines(self._waits.limits, required_at=self._required_at, **events)
+        required_at = self._required_at
+        if isinstance(use, Use) and isinstance(use.scope, TaskScope):
+            # A task that was asked late has gone on taking messages, and must not lose them.
+            required_at = max(required_at, use.scope.asked_at)
+        return stop_deadlines(self._waits.limits, required_at=required_at, **events)
 
-    def _interrupt_at(self, began_at: float) -> float:
-        return self._deadlines(work_began_at=began_at).interrupt_at
+    def _interrupt_at(self, use: object, began_at: float) -> float:
+        return self._deadlines(use, work_began_at=began_at).interrupt_at
 
     def _interrupt_late(self, work: Mapping[object, float], now: float) -> bool:
         """Interrupt the work that is out of time. Return whether that was all."""
-        late = [use for use, began_at in work.items() if now >= self._interrupt_at(began_at)]
+        late = [use for use, at in work.items() if now >= self._interrupt_at(use, at)]
         self._waits.interrupt(late)
         return len(late) == len(work)
 
     def review(self, now: float, *, has_turn: bool) -> Step:
         """Return the next step of the stop, and pause or close its shard for that step."""
-        activity, work = self._activity, self._work()
+        self._ask_task_if_due(now)
+        activity, work = self._activity, self._activity.work()
         if not self._shard.may_act():
             if self._task is not None:
                 self._task.end()  # a task does not check `may_act`, so it cannot await its turn
@@ -127,6 +136,7 @@ class WorkWait:
         if not (work := self._activity.work()):
             return NEVER
         times = [
+            self._ask_at(),
             self._close_at(work),
             self._paused_until,
             self._pause_again_at,
@@ -134,7 +144,7 @@ class WorkWait:
             now + self._activity.work_changes_in_s(),
         ]
         if self._closed_at < NEVER or not self._shard.may_act():
-            times += map(self._interrupt_at, work.values())
+            times += map(self._interrupt_at, work, work.values())
         return min((at for at in times if at > now), default=NEVER)
 
     def _close_at(self, work: Mapping[object, float]) -> float:
@@ -174,12 +184,14 @@ class WorkWait:
         """
         if not (work := self._activity.work()):
             return None
-        began_at, waited_s = min(work.values()), now - self._queued_at
+        oldest = min(work, key=work.__getitem__)
+        began_at, waited_s = work[oldest], now - self._queued_at
         if self._task is not None and self._required_at == NEVER:
+            waited_s = min(waited_s, now - self._task.asked_at)
             is_long = _has_long_work(self._shard, now) or waited_s >= _BALANCE_WAIT_S
         else:
             is_long = now >= began_at + LONG_WORK_S or waited_s >= _PAUSE_MAX_S
-        return _describe(work, now, self._interrupt_at(began_at)) if is_long else None
+        return _describe(work, now, self._interrupt_at(oldest, began_at)) if is_long else None
 
     async def finish(self, *, is_overdue: bool) -> bool:
         """End the connections and any remaining work of a shard whose stop has begun.
@@ -188,9 +200,9 @@ class WorkWait:
         coordinator has stopped renewing the lease because of this stop. Returns whether all ended.
         """
         self._waits.forget(self._shard)
-        self._work()  # an overdue stop begins without a `review`, and must ask the task too
         activity = self._activity
         began_at, interrupted_at = activity.clock(), NEVER
+        self._ask_task_if_due(began_at)  # an overdue stop begins without a `review`
         self._required_at = min(self._required_at, began_at)
         overdue_at = began_at if is_overdue else NEVER
         while uses := [use for use in activity.awaited_requests() if isinstance(use, Use)]:

@@ -8,13 +8,11 @@ would break it in three ways: the new block may be nested in an open one, its wo
 cancel the task of an open one, or an open one may be waiting for it, as a batch does for its
 writer. The first two are known. The third is estimated from the worker's earlier blocks.
 
-Other blocks depend on the `_Urgency` of the move. `loops.py` deals with the loops that enter no
+Other blocks depend on the urgency of the move. `loops.py` deals with the loops that enter no
 block themselves, but start a task for each.
 """
 
 import asyncio
-import enum
-import string
 import weakref
 from collections.abc import Mapping
 from typing import Any, Final
@@ -29,19 +27,12 @@ _DECAY: Final = 0.9  # per block, so that a long one is forgotten after some doz
 _COMPARED_BLOCKS_MAX: Final = 16  # at the end of each block; a shard can have thousands open
 
 
-class _Urgency(enum.Enum):
-    """How much a move may take from the workers."""
-
-    WAITING = enum.auto()  # all go on, because one that ended now would be missed for long
-    ENDING_WORKERS = enum.auto()  # each ends after its block, but a new one gets its first
-    CLOSED = enum.auto()  # the time for new work is over
-
-
 class _History:
     """What the earlier blocks of a worker have shown."""
 
     usual_s = 0.0  # the length of its longest recent block
     may_be_helper = False  # its last block ran within another, which may have waited for it
+    callers: tuple[object, ...] = ()  # the latest different values of `Block.callers`
 
     def add(self, duration_s: float) -> None:
         self.usual_s = max(duration_s, _DECAY * self.usual_s)
@@ -71,31 +62,23 @@ class Blocks:
         if any(other in block.enclosing or self._refusal_would_cancel(other) for other in others):
             return True
         is_helper = self._is_from_helper(block)
-        match _Urgency.CLOSED if is_closed else self._urgency(block):
-            case _Urgency.WAITING:
-                return True
-            case _Urgency.ENDING_WORKERS:
-                if others and is_helper:
-                    return True
-                # A new task has probably been given a message that its queue no longer has.
-                return not self.has_ended_block(block.worker())
-            case _Urgency.CLOSED:
-                batches = (other for other in others if not self._is_from_helper(other))
-                return is_helper and any(map(self._ends_soon, batches))
+        if is_closed:  # the time for new work is over
+            batches = (other for other in others if not self._is_from_helper(other))
+            return is_helper and any(map(self._ends_soon, batches))
+        if others and is_helper:
+            return True
+        # A new task has probably been given a message that its queue no longer has.
+        return not (self.has_ended_block(block.worker()) and self.may_end_workers(block))
 
-    def may_end_workers(self) -> bool:
+    def may_end_workers(self, new_block: Block | None = None) -> bool:
         """Whether the move is worth the idle time of a worker that ends now."""
-        return self._urgency(None) is _Urgency.ENDING_WORKERS
-
-    def _urgency(self, new_block: Block | None) -> _Urgency:
-        """Return the urgency while the shard is open."""
+        if self._activity.is_stopping:  # it could begin no more work anyway
+            return True
         others = [use for use in self._activity.work() if use is not new_block]
         if any(isinstance(use, Use) and use.needs_task for use in others):
-            return _Urgency.WAITING
+            return False
         is_required = self._activity.is_wanted  # otherwise the move is for balance
-        if is_required or all(map(self._ends_soon, others)):
-            return _Urgency.ENDING_WORKERS
-        return _Urgency.WAITING
+        return is_required or all(map(self._ends_soon, others))
 
     def _refusal_would_cancel(self, other: Block) -> bool:
         """Whether the current task has started the block's task, and so would take it along."""
@@ -117,11 +100,13 @@ class Blocks:
             self._histories.setdefault(_kind(worker), _History()).add(duration_s)
             history = self._histories[worker] = _History()
         history.add(duration_s)
+        if block.callers not in history.callers:
+            history.callers = (block.callers, *history.callers[:_COMPARED_BLOCKS_MAX])
         history.may_be_helper = False
         for older in self._activity.requests()[:_COMPARED_BLOCKS_MAX]:
             if older is block:
                 break
-            if isinstance(older, Block) and older.is_work and not self._is_peer(worker, older):
+            if isinstance(older, Block) and older.is_work and not _is_peer(worker, history, older):
                 history.may_be_helper = True
                 break
 
@@ -131,7 +116,8 @@ class Blocks:
 
     def is_long(self, block: Block, age_s: float) -> bool:
         """Whether the block is far from its usual end, so that balancing should not wait for it."""
-        return not block.is_nested and abs(age_s - self._history(block.worker()).usual_s) > SOON_S
+        usual_s = self._histories.get(block.worker(), _History()).usual_s
+        return not block.is_nested and abs(age_s - usual_s) > SOON_S
 
     def is_overdue(self, block: Block) -> bool:
         """Whether the block has run for longer than the recent ones like it."""
@@ -155,15 +141,14 @@ class Blocks:
         return None
 
     def _is_from_helper(self, block: Block) -> bool:
-        return self._history(block.worker()).may_be_helper
+        return self._histories.get(block.worker(), _History()).may_be_helper
 
-    def _is_peer(self, worker: object, other: Block) -> bool:
-        """Whether the other block's worker runs the same function, also under a decorator."""
-        peer = other.worker()
-        return _kind(peer) is _kind(worker) and _function_name(peer) == _function_name(worker)
 
-    def _history(self, key: object) -> _History:
-        return self._histories[key] if key in self._histories else _History()
+def _is_peer(worker: object, history: _History, other: Block) -> bool:
+    """Whether the worker enters that block too. A shared wrapper alone does not show that."""
+    peer = other.worker()
+    is_alike = other.callers in history.callers if other.callers else _kind(peer) is _kind(worker)
+    return peer is worker or (is_alike and name_of(peer) == name_of(worker))
 
 
 def _kind(worker: object) -> object:
@@ -171,11 +156,3 @@ def _kind(worker: object) -> object:
     if isinstance(worker, asyncio.Task):
         return getattr(worker.get_coro(), "cr_code", worker)
     return worker
-
-
-def _function_name(worker: object) -> str:
-    """All tasks of anyio run one coroutine, but by default each is named after its function."""
-    name = name_of(worker)
-    if isinstance(worker, asyncio.Task) and name.startswith("TaskHandle."):
-        return worker.get_name().rstrip(string.digits)
-    return name

@@ -8,6 +8,7 @@ import asyncio
 import gc
 import inspect
 import itertools
+import sys
 import types
 from collections.abc import Iterator
 from typing import Any, Final
@@ -21,6 +22,7 @@ _TASK_CREATION: Final = (
     "shard_coordinator._support.user_code.",
     "shard_coordinator.executor.runs.",
 )
+_ASYNC: Final = inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR
 _SLEEP: Final = asyncio.sleep.__code__
 _HELD_TASKS_MAX: Final = 100  # a longer list in a generator is data, and is not searched
 
@@ -43,6 +45,17 @@ def read_task_creation(main: object, parent: object) -> tuple[bool, object]:
     return bool(is_child), frame and frame.f_code
 
 
+def block_callers() -> list[object]:
+    """Return the code of the coroutines through which the current task has reached `in_use`."""
+    frame: Any = sys._getframe(4)  # noqa: SLF001 - documented; it skips the kit's own frames
+    callers: list[object] = []
+    while frame and ((is_async := (code := frame.f_code).co_flags & _ASYNC) or not callers):
+        if is_async:
+            callers.append(code)
+        frame = frame.f_back
+    return callers
+
+
 def _await_chain(awaitable: Any) -> Iterator[tuple[object, object]]:
     """Yield a suspended coroutine and those that it awaits, each with its code."""
     while True:
@@ -57,10 +70,10 @@ def _await_chain(awaitable: Any) -> Iterator[tuple[object, object]]:
             return
 
 
-def semaphore_caller(coroutine: object) -> object:
-    """Return the code that awaits `Semaphore.acquire` in a suspended coroutine, if any."""
+def semaphore_caller(coroutine: object, method: Any = asyncio.Semaphore.acquire) -> object:
+    """Return the code that awaits this method in a suspended coroutine, if any."""
     for (_, caller), (_, called) in itertools.pairwise(_await_chain(coroutine)):
-        if called is asyncio.Semaphore.acquire.__code__:
+        if called is method.__code__:
             return caller
     return None
 

@@ -156,9 +156,11 @@ class Loops:
         # In another function, the semaphore may limit something else, such as calls of an API.
         if loop.will_check_for_stop or loop.has_seen_stop or holds_lock(loop.work):
             return False
-        keeps_slot = caller is not asyncio.Semaphore.__aenter__.__code__
+        user = semaphore_caller(loop.work, asyncio.Semaphore.__aenter__)
+        if user and not self._shard.activity.is_stopping:  # a batch may still pass through a client
+            return loop.has_just_started_task and any(user is one.started_in for one in children)
         is_task_per_block = not all(self._blocks.has_ended_block(one.task) for one in children)
-        return keeps_slot and (loop.has_just_started_task or is_task_per_block)
+        return loop.has_just_started_task or is_task_per_block
 
     # At a refused task
 

@@ -23,6 +23,7 @@ from shard_coordinator.executor.runs.inference.blocks import Blocks
 from shard_coordinator.executor.runs.inference.child_errors import ChildError, ChildErrors
 from shard_coordinator.executor.runs.inference.deadlock import is_deadlocked
 from shard_coordinator.executor.runs.inference.frame_rules import (
+    block_callers,
     read_task_creation,
     semaphore_caller,
 )
@@ -166,6 +167,8 @@ class InferringScope(TaskScope[WatchedMember]):
 
     def admits(self, block: Block) -> bool:
         """Whether a new block may begin, if the shard is owned."""
+        if len(self._members) > 1 and not (block.is_in_thread or block.is_nested):
+            block.callers = block_callers()
         if not (self._is_end_wanted or self.activity.is_stopping):
             return True
         if self.ending is Ending.COMPLETE or not self._waits_for_blocks:
