@@ -24,6 +24,7 @@ import pytest
 
 from coordinator.core import commands
 from coordinator.core.controller import messages
+from coordinator.core.controller.balancing.passes import plan_balance
 from coordinator.core.controller.balancing.quiet import is_even_enough
 from coordinator.core.health.retries import MEMORY_S
 from coordinator.core.model.policy import BalanceBy, BalancerMode, LeaseLoss, Policy
@@ -184,6 +185,21 @@ def test_a_cordon_is_reported_only_if_it_keeps_the_load_uneven(
     assert not any(hold.needs_attention for hold in holds.values())  # maintenance fails no check
     is_even = is_even_enough(world.namespace, soft, world.fleet_totals(), soft.stats.plan)
     assert is_even != is_reported
+
+
+def test_the_leaders_own_cordon_is_not_blamed_for_uneven_load(monkeypatch):
+    world = running_world(executors=2, shards=8, capacity=UNDECLARED_CAPACITY)
+    keys = set(world.namespace.owned("e1"))
+    world.apply_command(cmd.cordon("e2"))
+    world.load_of = lambda key: 20.0 if key in keys else 1.0
+    namespace, soft = world.run_for(seconds=120).namespace, world.soft_state
+    assert soft.stats.plan.needs_uncordon
+    (cordon,) = namespace.cordons.values()
+    monkeypatch.setattr(type(cordon), "is_automatic", True)
+    # Only the balancer runs, because the controller would end this cordon of a healthy worker.
+    soft.balancer.next_pass_at = world.now
+    plan_balance(namespace, soft, world.now, world.wall_ms)
+    assert not soft.stats.plan.needs_uncordon
 
 
 def test_a_cordon_on_a_drained_executor_is_not_blamed_for_uneven_load():

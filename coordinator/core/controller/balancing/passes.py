@@ -232,7 +232,7 @@ def _pass(
         return BalancePass(at_ms, None, choice.why_not(TUNE))
     mode, inputs, plan = planned
     if mode is TUNE and not plan.has_work and namespace.cordons:
-        needs_uncordon = yield from _needs_uncordon(namespace, soft, inputs, plan)
+        needs_uncordon = yield from _needs_uncordon(namespace, inputs, plan)
         plan = replace(plan, needs_uncordon=needs_uncordon)
     result = BalancePass(at_ms, plan, is_by_count=snapshot.is_by_count, mode=mode)
     if mode not in (REFILL, SHED):  # these only interrupt the rebalance in progress
@@ -268,20 +268,17 @@ def _first_plan(
     return None
 
 
-def _needs_uncordon(
-    namespace: NamespaceState, soft: SoftState, inputs: PlanInputs, plan: Plan
-) -> Incremental[bool]:
-    """Whether fine tuning would find a move if the cordoned executors were open.
+def _needs_uncordon(namespace: NamespaceState, inputs: PlanInputs, plan: Plan) -> Incremental[bool]:
+    """Whether fine tuning would find a move without the cordons of operators.
 
     A plan compares each executor only with the open ones, so it calls a fleet level whose cold
     executors are all cordoned. The loads alone cannot tell either: some fleets are always uneven.
     """
-    cordoned = {
-        record.id
-        for record in namespace.executors.values()
-        if namespace.cordon_of(record) is not None and not namespace.is_draining(record)
-    }
-    cordoned.difference_update(soft.cut_off)  # the leader ends these cordons itself
+    cordoned: set[str] = set()
+    for record in namespace.executors.values():
+        cordon = namespace.cordon_of(record)
+        if cordon is not None and not cordon.is_automatic and not namespace.is_draining(record):
+            cordoned.add(record.id)
     yield len(namespace.executors) * EXECUTOR_WORK
     if not cordoned:
         return False
