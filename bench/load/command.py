@@ -79,6 +79,8 @@ def measure_generated(args: argparse.Namespace) -> Result:
     groups: dict[str, Rounds] = {name: [] for name in GROUPS}
     for seed in args.seeds:
         jobs = build_jobs(GENERATED, seed, args)
+        if not GROUPS[args.group](jobs.scene):
+            continue
         scores = {system: MODELS[system](jobs) for system in args.systems}
         _print_round(GENERATED, seed, scores)
         for name, includes in GROUPS.items():
@@ -166,6 +168,7 @@ def main(argv: Sequence[str]) -> int:
     add("scenes", nargs="*", metavar="SCENE", help="listed below")
     add("--systems", nargs="+", choices=MODELS, default=list(MODELS))
     add("--seeds", nargs="+", type=seed_range, default=[range(11, 14)], help="default 11-13")
+    add("--group", choices=GROUPS, default="All", metavar="ROW", help="only such generated scenes")
     add("--workers", type=positive_int, default=0, help="default 6, with 12 tenants each")
     add("--busy", type=positive_int, default=70, help="the workers' mean percentage; default 70")
     add("--seconds", type=positive_int, default=0, help="how long jobs are scored")

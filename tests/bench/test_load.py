@@ -28,6 +28,14 @@ def test_a_seed_always_draws_the_same_scene_and_a_few_seeds_cover_every_group():
     assert [name for name, includes in GROUPS.items() if not any(map(includes, scenes))] == []
 
 
+def test_a_group_plays_only_its_own_scenes(capsys):
+    count = sum(generate(Setup("generated", seed)).job_s > 0.3 for seed in range(6))
+    options = "generated --seeds 0-5 --systems Queue --warm-up 1 --seconds 10 --group"
+    assert main([*options.split(), "Jobs over 300 ms"]) == 0
+    assert 0 < count < 6
+    assert f"| All | {count} |" in capsys.readouterr().out
+
+
 def test_a_cold_cache_makes_jobs_longer_only_for_a_while_after_a_move():
     scene = Scene(Setup("steady", seconds=60, warm_up_s=0))
     scene.cold_factor, scene.cold_s = 3.0, 2.0
