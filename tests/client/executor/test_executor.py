@@ -493,7 +493,8 @@ async def test_restart_under_a_drained_name_logs_the_remedy_once(
             await asyncio.sleep(LEASE_S)  # several heartbeats, each of which could warn
     (warning,) = [line for line in caplog.messages if "executor_takes_no_shards" in line]
     assert "executor=e1 status=drained" in warning
-    assert "shardctl executor undrain" in warning
+    assert f"`shardctl executor undrain e1 -n {namespace}`" in warning
+    assert warning.endswith("if its host is drained, replace the name with `--host host-e1`")
 
 
 async def test_an_exit_drains_the_executor_without_the_warning_that_it_takes_no_shards(

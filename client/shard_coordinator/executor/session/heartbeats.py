@@ -4,6 +4,7 @@ import asyncio
 import logging
 import os
 import random
+import shlex
 from collections.abc import Callable
 from heapq import nlargest
 from typing import Final
@@ -290,7 +291,7 @@ class HeartbeatSender:
                 self._profile.namespace,
                 self._profile.name,
                 renewal.status,
-                f"this lasts until `shardctl executor {_UNDO_BY_STATUS[renewal.status]}`",
+                _undo_hint(self._profile, renewal.status),
             )
         self.status = renewal.status
         if (recorded := self.monitor.recorded) is not None:
@@ -563,3 +564,14 @@ def _checked_cursor(renewal: HeartbeatAnswer, status: int, seen: Cursor | None) 
             status=status,
         )
     return cursor
+
+
+def _undo_hint(profile: ExecutorProfile, status: str) -> str:
+    """Name each possible target, because a response does not say which one the operator chose."""
+    command = f"shardctl executor {_UNDO_BY_STATUS[status]} {profile.name} -n {profile.namespace}"
+    hint = f"this lasts until `{command}`"
+    for kind, group in (("host", profile.host), ("zone", profile.zone)):
+        if group:
+            hint += f"; if its {kind} is {status}, replace the name with"
+            hint += f" `--{kind} {shlex.quote(group)}`"
+    return hint
