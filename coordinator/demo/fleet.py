@@ -72,7 +72,7 @@ class Fleet:
     async def start_executors(
         self, timeout_s: float = JOIN_S, *, lock_dir: Path | None = None
     ) -> None:
-        """Start all executors and wait until they have joined. Raises NotStarted."""
+        """Start all executors and wait until they have joined. Raises StepError."""
         for name in self.executors:
             await self.start_executor(name, lock_dir=lock_dir)
         if not await self.until_joined(timeout_s):
@@ -103,7 +103,7 @@ class Fleet:
         return False
 
     async def place(self, timeout_s: float = PLACE_S) -> None:
-        """Declare the shards and wait until each has an owner; raises NotStarted."""
+        """Declare the shards and wait until each has an owner; raises StepError."""
         await self.operator.declare_shards(self.namespace, self.keys)
         if not await self.until(lambda: len(self._owners) == len(self.keys), timeout_s):
             raise StepError(f"only {len(self._owners)} of {len(self.keys)} shards were placed")

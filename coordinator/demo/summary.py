@@ -9,6 +9,7 @@ from rich.table import Table
 from coordinator.demo import explanations, ownership
 from coordinator.demo.display_state import Balance
 from coordinator.demo.lookups import Lookup, LookupCounts, classify
+from coordinator.demo.monitor import LEASE_S
 from coordinator.demo.ownership import Tenure
 from coordinator.demo.scenario import Measurements
 from shard_coordinator.views import ShardView
@@ -222,7 +223,8 @@ def show(summary: Summary, console: Console) -> None:
         f" {summary.moves_before_drain - summary.moves} moves and {_format(summary.scale_out_s)} s."
         f" The host was drained in {_format(summary.drain_s)} s, writes worked"
         f" {_format(summary.failover_s)} s after the leader was killed, and all shards of the"
-        f" killed executor ran again after {_format(summary.crash_recovery_s)} s.\n"
+        f" killed executor ran again after {_format(summary.crash_recovery_s)} s."
+        f" The demo shortens the lease to {LEASE_S:g} s.\n"
         f"{summary.lookups:,} lookups: {summary.lost_lookups} lost,"
         f" {summary.misdirected_lookups} misdirected, {summary.excused_lookups} within the killed"
         f" executor's lease. {summary.overlaps} overlaps of ownership.\n"

@@ -159,4 +159,5 @@ def test_the_text_shows_before_after_and_every_fault():
     assert "0.03" in stream.getvalue()  # and after
     assert "explained 1 of 1 moves" in stream.getvalue()
     assert "executor-1 was lost" in " ".join(stream.getvalue().split())
+    assert "shortens the lease to 3 s" in " ".join(stream.getvalue().split())
     assert "FAULT: 0 of 1 drains completed" in stream.getvalue()
