@@ -59,8 +59,6 @@ class CallbackLog:
 
         options.setdefault("host", f"host-{name}")
         options.setdefault("address", f"{name}:80")
-        # Most tests leave no executor to hand off to, so do not wait long.
-        options.setdefault("leave_timeout_s", 0.5)
         return Executor(
             endpoints,
             namespace=namespace,

@@ -70,7 +70,6 @@ async def test_a_thread_runs_an_executor_and_routes_to_it(cluster, namespace):
                 address="here:1",
                 on_start=start,
                 on_stop=lambda shard: stopped.append(shard.key),
-                leave_timeout_s=0.5,
             ) as executor,
             blocking.Router(cluster.endpoints, namespace=namespace) as router,
         ):
@@ -148,7 +147,6 @@ async def test_a_blocking_call_from_an_async_callback_raises_instead_of_deadlock
             name="e1",
             on_start=start,
             on_stop=lambda _: None,
-            leave_timeout_s=0.5,
         ) as executor:
             operator.declare_shards(namespace, ["a"])
             while not failures:

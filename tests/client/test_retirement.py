@@ -254,7 +254,7 @@ async def test_threads_lose_no_call_to_shards_that_finish(cluster, namespace):
         options = {"endpoints": cluster.endpoints, "namespace": namespace}
         callbacks = {"on_start": lambda _: None, "on_stop": lambda _: None}
         with (
-            blocking.Executor(**options, **callbacks, name="a", leave_timeout_s=0.5) as executor,
+            blocking.Executor(**options, **callbacks, name="a") as executor,
             blocking.Router(**options) as router,
         ):
             switchboard = blocking.Switchboard(executor, router)

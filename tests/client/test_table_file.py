@@ -139,7 +139,7 @@ async def test_a_router_that_starts_in_an_outage_routes_by_the_last_table(
     callback_log, path = CallbackLog(), tmp_path / "routes"
     await operator.declare_shards(namespace, ["a", "b"])
     async with (
-        callback_log.new_executor(cluster.endpoints, namespace, "e1", leave_timeout_s=25),
+        callback_log.new_executor(cluster.endpoints, namespace, "e1"),
         Router(cluster.endpoints, namespace=namespace, table_file=path) as router,
     ):
         await until(lambda: len(router) == 2)
@@ -166,7 +166,7 @@ async def test_the_file_is_updated_and_write_errors_do_not_affect_routing(tmp_pa
         LocalCluster() as cluster,
         cluster.router(table_file=path),
         cluster.router(table_file=tmp_path / "no" / "such") as unwritable,
-        cluster.executor("e1", on_start=noop, on_stop=noop, leave_timeout_s=0.5),
+        cluster.executor("e1", on_start=noop, on_stop=noop),
     ):
         await cluster.declare("a")
         await cluster.until(lambda: unwritable.owner("a"))

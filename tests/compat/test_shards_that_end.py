@@ -40,7 +40,7 @@ async def test_a_shard_keeps_serving_if_released_nodes_refuse_to_finish_it(
         return shard.epoch
 
     program = released_node_program(release_dir)
-    options = {"name": "a", "on_start": noop, "on_stop": noop, "leave_timeout_s": 0.5}
+    options = {"name": "a", "on_start": noop, "on_stop": noop}
     async with (
         NodeProcesses(tmp_path, processes, extra_settings=SETTINGS, program=program) as nodes,
         Executor(nodes.urls, namespace="jobs", **options) as executor,

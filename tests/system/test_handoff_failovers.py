@@ -66,7 +66,6 @@ class RecordingExecutor:
             on_prepare=self._prepare,
             on_start=self._start,
             on_stop=self._stop,
-            leave_timeout_s=0.5,
         )
 
     async def _pass_gate(self, callback):

@@ -48,7 +48,6 @@ async def test_a_new_leader_knows_the_loads_that_the_former_one_learned(tmp_path
                     on_start=noop,
                     on_stop=noop,
                     loads=lambda: reported,
-                    leave_timeout_s=0.5,
                 )
             )
         await operator.declare_shards(NAMESPACE, reported)

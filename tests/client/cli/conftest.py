@@ -36,8 +36,6 @@ def new_executor(cluster: InProcessCluster, namespace: str):
     """A function that creates an executor, which joins in an `async with` block."""
 
     def create(name: str, **options) -> Executor:
-        # The last executor has nobody to hand its shards to, so do not wait for that.
-        options.setdefault("leave_timeout_s", 0.05)
         return CallbackLog().new_executor(cluster.endpoints, namespace, name, **options)
 
     return create
