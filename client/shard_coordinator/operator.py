@@ -17,6 +17,7 @@ from shard_coordinator._support.connection.retry import full_jitter_s, poll_wait
 from shard_coordinator._support.forks import new_rng
 from shard_coordinator._support.parsing.keys import Key, as_list
 from shard_coordinator._support.parsing.values import expand_home
+from shard_coordinator._support.plurals import counted
 from shard_coordinator.calls import Call, EventFilters
 from shard_coordinator.connection import NOT_MODIFIED, Access, Connection, decoded_answer
 from shard_coordinator.transfer import backup_file, operations
@@ -320,7 +321,7 @@ class Operator:
             await self._sleep(min(_POLL_S, remaining_s))
         progress = "progress unknown"
         if previous is not None:
-            progress = f"{previous.shards_left} shards left, {previous.state}"
+            progress = f"{counted(previous.shards_left, 'shard')} left, {previous.state}"
             progress += ", waiting for running work" if previous.waiting else ""
         raise errors.TimedOut(f"drain {drain_id} did not finish within {timeout_s:g} s: {progress}")
 

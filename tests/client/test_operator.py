@@ -287,7 +287,7 @@ async def test_a_drain_is_followed_to_its_end_and_undone(cluster, operator, name
         await operator.drain_executor(namespace, "e1", reason="test")
     drain = await operator.drain_executor(namespace, "e1", reason="test", force=True)
     assert [view.id for view in await operator.drains(namespace)] == [drain.id]
-    with idle_time(), pytest.raises(TimedOut, match="1 shards left, blocked"):
+    with idle_time(), pytest.raises(TimedOut, match="1 shard left, blocked"):
         await operator.wait_drained(namespace, drain.id, timeout_s=0.3)
     # Once e2 has joined, the drain completes and reports its progress.
     progress = []

@@ -11,6 +11,7 @@ import msgspec
 from shard_coordinator import errors, views
 from shard_coordinator._support.action_warnings import unreported_stops
 from shard_coordinator._support.connection.consistency import linearizable_reads
+from shard_coordinator._support.plurals import counted
 from shard_coordinator.cli import errors as cli_errors
 from shard_coordinator.cli.console import print_status
 from shard_coordinator.cli.session import Session
@@ -123,7 +124,9 @@ async def report(
             f" {event.executor}: {_ENDINGS[event.kind]} before the stop was confirmed"
         )
     if len(endings) > SHOWN_MAX:
-        print_status(f"shardctl: the same happened {len(endings) - SHOWN_MAX} more times")
+        print_status(
+            f"shardctl: the same happened {counted(len(endings) - SHOWN_MAX, 'more time')}"
+        )
     return cli_errors.STOP_FAILED if (failures or endings) and status == cli_errors.DONE else status
 
 

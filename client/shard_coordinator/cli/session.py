@@ -16,6 +16,7 @@ import click
 from shard_coordinator import calls, errors
 from shard_coordinator._support.connection.environment import load_tls
 from shard_coordinator._support.connection.token_file import TokenFile, TokenFileError
+from shard_coordinator._support.plurals import counted
 from shard_coordinator.calls import Call
 from shard_coordinator.cli import errors as cli_errors
 from shard_coordinator.cli import output
@@ -164,7 +165,7 @@ def print_raw(body: bytes) -> None:
 
 def describe_dry_run(preview: DryRunAnswer) -> Iterator[str]:
     """Yield lines that describe the predicted effect of a change."""
-    shards = "" if preview.shards is None else f" ({preview.shards} shards)"
+    shards = "" if preview.shards is None else f" ({counted(preview.shards, 'shard')})"
     load = "" if preview.moved_load is None else f", load {preview.moved_load:.4g}"
     yield f"would {preview.would}{shards}{load}; nothing was changed"
     room = preview.room

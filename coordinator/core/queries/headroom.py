@@ -11,6 +11,7 @@ from typing import Final
 
 from coordinator.core.controller.fleet import Fleet, build_fleet
 from coordinator.core.planner import by_pool
+from coordinator.core.queries.plurals import counted
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.capacity import has_default_slots, has_known_capacities
 from coordinator.core.tracking.soft_state import SoftState
@@ -53,14 +54,15 @@ class Headroom:
     def _reason(self) -> str:
         if not self.shards:
             return ""
+        shards = counted(self.shards, "shard")
         if not self.executors:
-            return f"no other executor can take its {self.shards} shards"
+            return f"no other executor can take its {shards}"
         if self.lacks_room:
-            return f"its {self.shards} shards do not fit under the remaining executors' ceilings"
+            return f"its {shards} would not fit under the remaining executors' ceilings"
         if self.mark is None or self.mean_after <= self.mark:
             return ""
         return (
-            f"its {self.shards} shards would bring the {self.executors} remaining executors"
+            f"its {shards} would bring the {counted(self.executors, 'remaining executor')}"
             f" from {self.mean_before:.0%} to {self.mean_after:.0%} of their capacity, above"
             f" {self.mark:.0%}"
         )

@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from heapq import nsmallest
 from typing import Final
 
+from coordinator.core.queries.plurals import counted
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.soft_state import SoftState
 
@@ -48,7 +49,8 @@ def describe_unreachable(hosts: list[UnreachableHost]) -> str:
         f"{list_names(one.from_hosts)} cannot reach {one.host} at {list_names(one.addresses)}"
         for one in hosts[:NAMES_MAX]
     ]
-    more = f"; {len(hosts) - NAMES_MAX} more hosts are affected" if hosts[NAMES_MAX:] else ""
+    unnamed = len(hosts[NAMES_MAX:])
+    more = f"; this affects {counted(unnamed, 'more host')}" if unnamed else ""
     return f"Workers on {'; '.join(parts)}{more}."
 
 

@@ -134,7 +134,7 @@ async def test_consecutive_drains_do_not_count_headroom_twice(api: ApiClient):
 async def test_draining_the_last_executor_requires_force(api: ApiClient):
     ns_path = await create_namespace_with_loads(api, {"e1": {"a": 0.1}})
     response = await api.post(f"{ns_path}/executors/e1/drain")
-    assert response.body["detail"] == "no other executor can take its 1 shards"
+    assert response.body["detail"] == "no other executor can take its 1 shard"
     # `unplaced` counts the shards that would have nowhere to go.
     preview = await api.post(f"{ns_path}/executors/e1/drain?dry_run=true", {"force": True})
     assert (preview.body["room"]["executors"], preview.body["room"]["unplaced"]) == (0, 1)

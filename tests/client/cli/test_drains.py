@@ -76,7 +76,7 @@ async def test_a_drain_without_headroom_suggests_a_remedy(
         await until(executor.running)
         result = await shardctl("executor drain e1 --reason x")
         assert result.status == cli_errors.CONFLICT
-        assert "would_overload: no other executor can take its 1 shards" in result.err
+        assert "would_overload: no other executor can take its 1 shard" in result.err
         assert "pass --force" in result.err
         assert result.err.count("\n") == 1
 

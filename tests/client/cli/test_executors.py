@@ -48,7 +48,7 @@ async def test_executor_list_reports_restarting_executors(
         listed = await shardctl("executor list")
         assert listed.status == 0
         assert listed.out == ""
-        assert listed.err == "no executors\ne1 is restarting: 2 shards are reserved for 20 s\n"
+        assert listed.err == "no executors\ne1 is restarting: it has 2 shards reserved for 20 s\n"
         assert "reserved" in (await shardctl("shard show a")).out
 
 

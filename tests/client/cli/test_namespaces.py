@@ -78,7 +78,7 @@ async def test_lookup_and_status_of_a_fixed_namespace(shardctl):
     result = await shardctl("shard lookup acme 42 -n dozen -o name")
     assert result.lines == [shard_for("acme", 12), shard_for("42", 12)]
     status = await shardctl("status -n dozen")
-    assert status.lines[0].startswith("1 of 1 nodes reachable, leader ")
+    assert status.lines[0].startswith("1 of 1 node reachable, leader ")
     # The table of namespaces has its first row in the fourth line.
     # The columns begin with name, kind, shards, executors and balancer mode.
     # The row ends with the imbalance (none yet), and the numbers of open and finished drains.

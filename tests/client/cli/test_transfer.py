@@ -119,7 +119,7 @@ async def test_an_expired_pin_is_not_reported_as_imported(shardctl, tmp_path):
     file.write_text("key,pinned_to,pinned_until\na,e1,2020-01-01T00:00Z\n")
     result = await shardctl(f"shard import {file}")
     assert "0 pinned" in result.err
-    assert result.warnings == ["warning: 1 pins have expired and are skipped"]
+    assert result.warnings == ["warning: skipping 1 expired pin"]
 
 
 @pytest.mark.parametrize("encode", [bytes, gzip.compress], ids=["plain", "gzip"])

@@ -9,6 +9,7 @@ import click
 import msgspec
 
 from shard_coordinator import calls, errors, views
+from shard_coordinator._support.plurals import counted
 from shard_coordinator.cli import errors as cli_errors
 from shard_coordinator.cli import failed_stops, output, waits
 from shard_coordinator.cli.commands.namespaces import parse_policy
@@ -253,7 +254,8 @@ async def capacity(session: Session, executors: str | None) -> None:
         limit = "no capacity is declared" if loss.mark is None else f"limit {loss.mark:g}"
         print_data(
             f"\nThe fleet {'survives' if loss.survives else 'does not survive'} the loss of its"
-            f" largest zone, {loss.zone!r}: {loss.unplaced} shards would wait, and the hottest"
+            f" largest zone, {loss.zone!r}: {counted(loss.unplaced, 'shard')} would wait,"
+            " and the hottest"
             f" executor would be at {loss.hottest:.3g} ({limit})."
         )
     if not estimate.has_capacity:

@@ -4,6 +4,7 @@ import click
 import msgspec
 
 from shard_coordinator import calls, errors, members, views
+from shard_coordinator._support.plurals import counted
 from shard_coordinator.cli import output
 from shard_coordinator.cli.console import print_data, print_status
 from shard_coordinator.cli.errors import printable
@@ -159,7 +160,9 @@ async def check(session: Session, *, for_restart: bool) -> int:
     if warnings:
         print_data(printable(f"WARNING: {'; '.join(warnings)}; leader {view.leader}"))
     else:
-        print_data(f"OK: {len(view.nodes)} nodes, leader {view.leader}, term {view.term}")
+        print_data(
+            f"OK: {counted(len(view.nodes), 'node')}, leader {view.leader}, term {view.term}"
+        )
     for hold in faults:
         print_data(printable(describe_hold(hold)))
     notices = [describe_hold(hold) for hold in holds if hold.severity == "notice"]

@@ -8,6 +8,7 @@ from typing import Any, Final, TypeVar
 import click
 
 from shard_coordinator import calls
+from shard_coordinator._support.plurals import counted
 from shard_coordinator.calls import Call, Verb
 from shard_coordinator.cli import failed_stops, hosts, output, prompts, waits
 from shard_coordinator.cli.console import print_status
@@ -81,7 +82,7 @@ async def list_(session: Session, host: str | None, status: str | None) -> None:
     for returning in page.returning:
         print_status(
             f"{returning.executor} is restarting: "
-            f"{returning.shards} shards are reserved for {returning.window_s:g} s"
+            f"it has {counted(returning.shards, 'shard')} reserved for {returning.window_s:g} s"
         )
     _warn_of_unreachable_hosts(page.executors)
 

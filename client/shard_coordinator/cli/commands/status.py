@@ -5,6 +5,7 @@ from typing import Any, Final
 import msgspec
 
 from shard_coordinator import errors, views
+from shard_coordinator._support.plurals import counted
 from shard_coordinator.cli import errors as cli_errors
 from shard_coordinator.cli import output
 from shard_coordinator.cli.console import print_data, print_status
@@ -49,7 +50,7 @@ async def status(session: Session) -> int:
         for note in notes[:limit]:
             print_data(cli_errors.printable(note))
         if hidden := len(namespaces) - len(rows) + len(notes) - len(notes[:limit]):
-            print_status(f"{hidden} more rows: pass -o wide")
+            print_status(f"{counted(hidden, 'more row')}: pass -o wide")
         if not namespaces:
             print_status("no namespaces")
     return cli_errors.DONE
@@ -68,7 +69,8 @@ async def _node_notes(session: Session) -> list[str]:
 def _describe_cluster(cluster: views.ClusterView) -> str:
     missing = [node.node for node in cluster.nodes if not node.is_reachable]
     total = len(cluster.nodes)
-    text = f"{total - len(missing)} of {total} nodes reachable, leader {cluster.leader or 'none'}"
+    reachable = f"{total - len(missing)} of {counted(total, 'node')} reachable"
+    text = f"{reachable}, leader {cluster.leader or 'none'}"
     return f"{text}; not reachable: {', '.join(missing)}" if missing else text
 
 

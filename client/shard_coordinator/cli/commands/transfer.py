@@ -15,6 +15,7 @@ from click.core import ParameterSource
 
 from shard_coordinator import errors
 from shard_coordinator._support.atomic_file import replace_file
+from shard_coordinator._support.plurals import counted
 from shard_coordinator.cli.commands.shards import shard
 from shard_coordinator.cli.console import for_stdout, print_status
 from shard_coordinator.cli.prompts import confirm, has_terminal, interrupted_by, yes_option
@@ -154,13 +155,13 @@ async def import_(session: Session, *, file: BinaryIO, join_timeout: float) -> N
             on_progress=on_progress,
         )
     print_status(
-        f"{'would import' if session.is_dry_run else 'imported'} {len(records)} shards:"
+        f"{'would import' if session.is_dry_run else 'imported'} {counted(len(records), 'shard')}:"
         f" {report.created} new, {report.preferred} with a preferred owner,"
         f" {sum(bool(record.pin) for record in records) - report.expired_pins} pinned,"
         f" {sum(record.parked is not None for record in records)} parked"
     )
     if report.expired_pins:
-        print_status(f"warning: {report.expired_pins} pins have expired and are skipped")
+        print_status(f"warning: skipping {counted(report.expired_pins, 'expired pin')}")
     if report.owned_elsewhere:
         print_status(f"warning: {report.owned_elsewhere} already run elsewhere and stay there")
     if report.absent_executors:
@@ -201,7 +202,7 @@ async def export(session: Session, *, file: Path) -> None:
         if is_backup(file):
             raise errors.BadFile(f"{file} is a backup: choose another name, or delete it first")
         replace_file(file, [gzip.compress(data) if is_compressed else data])
-    print_status(f"exported {len(records)} shards to {file}")
+    print_status(f"exported {counted(len(records), 'shard')} to {file}")
 
 
 @contextmanager
@@ -237,8 +238,9 @@ def _report(session: Session, result: str, summary: BackupSummary) -> None:
     print_status(
         f"{result}: cluster {summary.cluster_id} at {summary.saved_at};"
         f" namespaces: {_names(summary.namespaces) or 'none'};"
-        f" {summary.shards} shards ({summary.pinned} pinned, {summary.parked} parked),"
-        f" {summary.drains} drains, {summary.cordons} cordons"
+        f" {counted(summary.shards, 'shard')}"
+        f" ({summary.pinned} pinned, {summary.parked} parked),"
+        f" {counted(summary.drains, 'drain')}, {counted(summary.cordons, 'cordon')}"
     )
     if not session.is_table:
         session.print_item(encoded(summary), "cluster_id")
