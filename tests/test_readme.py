@@ -36,7 +36,9 @@ def section_to_try(page, heading="Try it"):
 
 
 TOUR = "\n".join(
-    re.findall(r"(?s)```bash\n(.*?)```", section_to_try("docs/protocol.md", "Follow a handoff"))
+    re.findall(
+        r"(?s)```bash\n(.*?)```", section_to_try("docs/reference/protocol.md", "Follow a handoff")
+    )
 )
 
 

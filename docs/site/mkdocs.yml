@@ -101,6 +101,7 @@ nav:
       - docs/configuration.md
       - docs/metrics.md
       - docs/reference/limits.md
+      - docs/reference/protocol.md
       - docs/reference/kit.md
       - docs/reference/inferred-stops.md
       - docs/reference/hooks.md

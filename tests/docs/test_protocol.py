@@ -1,4 +1,4 @@
-"""The tables, JSON examples and test vectors of docs/protocol.md match the code.
+"""The tables, JSON examples and test vectors of the two protocol pages match the code.
 
 The test vectors are examples of `shard_for`, which hashes a key to one of `count` fixed shards.
 """
@@ -25,14 +25,16 @@ from shard_coordinator import shard_for
 from tests.api.responses import OPENAPI_DOCUMENT
 from tests.docs.pages import ROOT
 
-PAGE = (ROOT / "docs" / "protocol.md").read_text()
+TEXT = "".join(
+    (ROOT / "docs" / page).read_text() for page in ("protocol.md", "reference/protocol.md")
+)
 NODE_JS = shutil.which("node")
 
 
 def table_rows(first_heading):
     """The cells of every body row in the tables whose first column has this heading."""
     tables = re.findall(
-        rf"^\| {re.escape(first_heading)} .*\n.*\n((?:\|.*\n)+)", PAGE, re.MULTILINE
+        rf"^\| {re.escape(first_heading)} .*\n.*\n((?:\|.*\n)+)", TEXT, re.MULTILINE
     )
     assert tables
     rows = "".join(tables).splitlines()
@@ -52,7 +54,7 @@ def test_vectors_match_the_kit(key, count, shard):
 
 @pytest.mark.skipif(NODE_JS is None, reason="needs Node.js (the node command)")
 def test_vectors_match_the_javascript_example():
-    (code,) = re.findall(r"```js\n(.*?)```", PAGE, re.DOTALL)
+    (code,) = re.findall(r"```js\n(.*?)```", TEXT, re.DOTALL)
     code += f"for (const [key, n] of {json.dumps(VECTORS)}) console.log(shardFor(key, n));"
     output = subprocess.check_output(
         [NODE_JS, "--input-type=module"], input=code, text=True, timeout=50
@@ -70,7 +72,7 @@ def test_every_heartbeat_field_is_described(heading, schema):
 
 
 def test_absent_response_fields_mean_what_openapi_says():
-    assert "A flag that a response omits is false" in PAGE
+    assert "A flag that a response omits is false" in TEXT
     properties = OPENAPI_DOCUMENT["components"]["schemas"]["HeartbeatAnswer"]["properties"]
     defaults = {name: schema.get("default") for name, schema in properties.items()}
     rows = {name.strip("`"): text for name, text in table_rows("Response field")}
@@ -80,9 +82,11 @@ def test_absent_response_fields_mean_what_openapi_says():
             assert default == (stated if isinstance(default, str) else json.loads(stated)), name
 
 
-@pytest.mark.parametrize("page", ["protocol.md", "api.md"])
-def test_openapi_has_every_header_on_the_page(page):
-    named = set(re.findall(r"`(X-[\w-]+)`", (ROOT / "docs" / page).read_text()))
+@pytest.mark.parametrize(
+    "text", [TEXT, (ROOT / "docs/api.md").read_text()], ids=["protocol", "api"]
+)
+def test_openapi_has_every_header_on_the_page(text):
+    named = set(re.findall(r"`(X-[\w-]+)`", text))
     assert "X-Members" in named
     assert named <= OPENAPI_DOCUMENT["components"]["headers"].keys()
 
@@ -92,23 +96,23 @@ def test_openapi_has_every_header_on_the_page(page):
 )
 def test_every_field_of_the_other_reports_is_named(schema):
     assert [
-        name for name in schema.__struct_fields__ if not re.search(f'[`"]{name}[`"]', PAGE)
+        name for name in schema.__struct_fields__ if not re.search(f'[`"]{name}[`"]', TEXT)
     ] == []
 
 
 def test_json_examples_match_their_schemas():
-    examples = re.findall(r"```json\n(.*?)```", PAGE, re.DOTALL)
-    # In the order of the examples on the page.
+    examples = re.findall(r"```json\n(.*?)```", TEXT, re.DOTALL)
+    # In the order of the examples on the pages.
     schemas = (
         HeartbeatRequest,
         AssignmentsResponse,
-        AssignmentsResponse,
         AcksRequest,
+        RoutingResponse,
+        AssignmentsResponse,
         HeartbeatRequest,
         AcksRequest,
         HeartbeatRequest,
         TrafficReport,
-        RoutingResponse,
     )
     for example, schema in zip(examples, schemas, strict=True):
         decoded = json.loads(msgspec.json.encode(msgspec.json.decode(example, type=schema)))

@@ -1,4 +1,4 @@
-"""Schemas for scheduled jobs. See docs/protocol.md."""
+"""Schemas for scheduled jobs. See docs/reference/protocol.md."""
 
 from typing import Annotated, Final
 
