@@ -61,6 +61,7 @@ def shrink_buffers():
     events.EVENTS_MAX = BUFFER_ENTRIES
     ownership_history.HISTORY_MAX = BUFFER_ENTRIES
     namespace.CLOSED_MAX = BUFFER_ENTRIES  # ended incarnations
+    namespace.DEPARTED_MAX = BUFFER_ENTRIES  # their addresses
     state_machine.ONCE_MAX = BUFFER_ENTRIES  # idempotency keys
     balance_series.PAST_MAX = 4  # points of the balance history
     # The recent changes from which routers get deltas.
