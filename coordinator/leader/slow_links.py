@@ -3,14 +3,17 @@
 import asyncio
 import contextlib
 import logging
+from typing import Final
 
 from coordinator.consensus import ConsensusError, ConsensusNode
-from coordinator.core.tracking.slow_links import SLOW_ROUND_S, SlowLinks
+from coordinator.core.tracking.slow_links import SlowLinks
 from coordinator.leader.loop import LeaderLoop
 from coordinator.leader.slow_machine import RETRY_S
 from coordinator.runtime.ticker import Ticker
 
 log = logging.getLogger("coordinator.leader")
+
+_SEARCH_PAUSE_S: Final = 1.0
 
 
 class SlowLinkWatch:
@@ -44,10 +47,6 @@ class SlowLinkWatch:
         now, round_s = asyncio.get_running_loop().time(), self._consensus.confirmation_round_s
         if self._term != self._leader.term:
             self._term, self._links = self._leader.term, SlowLinks(now)
-        if round_s >= SLOW_ROUND_S:
-            # With few heartbeats, one slow round would otherwise stay the latest for seconds.
-            with contextlib.suppress(ConsensusError):
-                self._consensus.when_confirmed(lambda _result: None)
         self._is_slow = self._links.observe(lag_s, round_s, now)
         if self._is_slow and (self._task is None or self._task.done()):
             self._task = asyncio.create_task(self._hand_over())
@@ -55,6 +54,7 @@ class SlowLinkWatch:
     async def _hand_over(self) -> None:
         successor = await self._consensus.find_fast_successor()
         if successor is None or not self._is_slow:
+            await asyncio.sleep(_SEARCH_PAUSE_S)
             return
         log.warning(
             "leader_links_slow round_trip_s=%.3f to=%s advice=%s",

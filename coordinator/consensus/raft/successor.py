@@ -7,6 +7,9 @@ would be left without one. Instead, each follower measures its links to the othe
     leader -- measure --> follower -- echo, ROUNDS times --> the other voters
     leader <-- measure_ok -- follower, if a majority without the leader answered each in time
 
+The leader measures its own links for one round too, and stays if they pass. With few executors, its
+last confirmation may be seconds old, and extra ones would make heartbeats queue behind them.
+
 The result is only advice. No guarantee depends on it.
 """
 
@@ -53,13 +56,16 @@ class SuccessorSearch:
         )
 
     async def run(self) -> str | None:
-        """Return the first follower that reports fast links, or None if none does."""
+        """Return the first follower that reports fast links, unless this node has them too."""
         self._request_id += 1
         self._found = found = self._links.loop.create_future()
         for peer in self._raft.peers:
             self._send(peer, "measure", self._request_id)
+        self._measurement = own = _Measurement(self._raft.name, self._request_id, rounds_left=1)
+        self._begin_round(own)
+        await asyncio.sleep(ROUND_MAX_S)
         await asyncio.wait([found], timeout=TIMEOUT_S)
-        return found.result() if found.done() else None
+        return found.result() if found.done() and own.rounds_left else None
 
     def _on_measure_ok(self, peer: str, message: Message) -> None:
         if self._found is not None and not self._found.done() and message["id"] == self._request_id:
@@ -94,8 +100,9 @@ class SuccessorSearch:
         measurement.rounds_left -= 1
         if measurement.rounds_left:
             self._begin_round(measurement)
-        else:
-            self._measurement = None
+            return
+        self._measurement = None
+        if measurement.leader != self._raft.name:
             self._send(measurement.leader, "measure_ok", measurement.request_id)
 
     def _can_vote(self) -> bool:

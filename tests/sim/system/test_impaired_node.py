@@ -11,6 +11,7 @@ from functools import partial
 
 import pytest
 
+from coordinator.consensus import ConsensusNode
 from coordinator.consensus.transport.pool import LinkPool
 from coordinator.leader.slow_links import SlowLinkWatch
 from shard_coordinator import Operator, Router, calls
@@ -118,11 +119,9 @@ class NewClient(Program):
         """Do not hide a failure by a restart."""
 
 
-def fleet(seed=1, **config):
+def fleet(**config):
     script = [lines.make_leader("n1", at_s=4.0), lines.drain("e3", at_s=15.0)]
-    scenario = scripted_scenario(
-        script, seed=seed, has_disks=True, lease_s=10.0, faults_s=END_S, **config
-    )
+    scenario = scripted_scenario(script, has_disks=True, lease_s=10.0, faults_s=END_S, **config)
 
     def act(at_s, action):
         async def perform(operator):
@@ -148,9 +147,8 @@ def run(scenario):
 
 @pytest.mark.parametrize("node", ["n1", "n2"], ids=["leader", "follower"])
 @pytest.mark.parametrize("fault", FAULTS)
-@pytest.mark.parametrize("seed", [1])
-def test_no_shard_stops_and_new_clients_get_current_answers(fault, node, seed):
-    scenario = fleet(seed)
+def test_no_shard_stops_and_new_clients_get_current_answers(fault, node):
+    scenario = fleet()
     context, world, joined = scenario.context, scenario.world, []
     world.call_at(FAULT_AT_S, FAULTS[fault], scenario, node)
     clients = [NewClient(context, scenario._make_machine(f"c{n}"), f"c{n}") for n in range(3)]
@@ -188,6 +186,11 @@ def all_links(scenario, round_trip_s):
     congest(scenario, [*itertools.permutations(NODES, 2)], round_trip_s)
 
 
+def others_almost_as_slow(scenario):
+    delay(scenario, "n1", round_trip_s=0.45)
+    congest(scenario, links_of("n2", ["n3"]), round_trip_s=0.3)
+
+
 def all_disks(scenario):
     for node in NODES:
         slow_disk(scenario, node)
@@ -213,6 +216,7 @@ def brief_delay(scenario):
     [
         pytest.param(partial(all_links, round_trip_s=0.5), id="all links 0.5 s"),
         pytest.param(partial(all_links, round_trip_s=0.9), id="all links 0.9 s"),
+        others_almost_as_slow,
         all_disks,
         only_follower,
         no_other_majority,
@@ -223,6 +227,28 @@ def test_a_leader_stays_if_no_other_would_be_faster(fault):
     scenario = fleet()
     scenario.world.call_at(FAULT_AT_S, fault, scenario)
     assert run(scenario) == (0, 0)
+
+
+def test_an_old_slow_confirmation_causes_no_handover(monkeypatch):
+    scenario = fleet()
+    slow_down = partial(monkeypatch.setattr, ConsensusNode, "confirmation_round_s", 1.0)
+    scenario.world.call_at(FAULT_AT_S, slow_down)
+    assert run(scenario) == (0, 0)
+
+
+@pytest.mark.parametrize("round_trip_s", [1.0, 1.5])
+def test_the_search_for_a_successor_costs_no_lease_if_all_links_are_slow(round_trip_s, monkeypatch):
+    def outcome():
+        scenario = fleet()
+        # Without random delays, the search's messages do not shift the draws for the others.
+        scenario.world.rng.uniform = lambda low, high: (low + high) / 2
+        links = [link for node in NODES for link in links_of(node)]
+        scenario.world.call_at(FAULT_AT_S, congest, scenario, links, round_trip_s)
+        return run(scenario)
+
+    with_search = outcome()
+    monkeypatch.setattr(SlowLinkWatch, "start", lambda _: None)
+    assert with_search == outcome()
 
 
 def test_shards_stop_if_a_congested_leader_stays(monkeypatch):
