@@ -22,7 +22,7 @@ from tests.api.client import (
     namespace_name,
     ready_node_and_client,
 )
-from tests.api.namespaces import create_namespace_with_pinned_loads
+from tests.api.namespaces import build_shard_report, create_namespace_with_pinned_loads
 from tests.browser.page import (
     BROWSER_MARKS,
     OpenTab,
@@ -36,6 +36,7 @@ from tests.browser.page import (
     wait_for_script,
     wait_until_live,
 )
+from tests.waiting import until
 
 pytestmark = BROWSER_MARKS
 
@@ -312,4 +313,22 @@ async def test_a_drain_and_its_shard_show_the_work_that_they_wait_for(
         await tab.page.locator(f"#{table}").get_by_role("button", name=name).first.click()
         await tab.page.locator("#detail-body", has_text=expected).wait_for()
         await tab.page.click("#detail-close")
+    assert tab.errors == []
+
+
+async def test_a_blocked_drain_is_at_the_top_and_a_finished_one_shows_its_result(
+    open_tab: OpenTab, api: ApiClient, save_screenshot: SaveScreenshot
+):
+    ns_path = await create_namespace_with_pinned_loads(api, {"e1": {"a": 0.1}, "e2": {}})
+    await api.post(f"{ns_path}/executors/e1/drain")
+    tab = await open_dashboard(open_tab, f"{api.base_url}/#ns={namespace_name(ns_path)}")
+    await tab.page.locator("#holds", has_text="executor e1 (pinned) is blocked").wait_for()
+    await api.post(f"{ns_path}/shards/a/unpin")
+    await until(lambda: api.acknowledge_releases(ns_path, "e1"))
+    await tab.page.locator("#drains li", has_text="1 moved, 1 starting").wait_for()
+    shards = await build_shard_report(api, ns_path, {"a": 0.1})
+    await api.heartbeat(ns_path, "e2", 3, shards=shards, failing={"a": {"count": 2, "for_s": 1}})
+    await tab.page.locator("#drains li", has_text="1 moved, 1 failing").wait_for()
+    assert await read_text(tab, "#drains .badge") == "drained, shards fail"
+    await save_screenshot(tab.page, "drain-fails")
     assert tab.errors == []

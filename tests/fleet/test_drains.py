@@ -1,4 +1,4 @@
-"""A drain is fast while starts are quick, and fails no more of them than one that idles."""
+"""A drain is fast while starts are quick, and fails few of them if a database has a limit."""
 
 import pytest
 
@@ -29,18 +29,18 @@ async def test_a_changed_limit_still_counts_for_a_heartbeat():
     assert result.seconds > 10
 
 
+@pytest.mark.parametrize("policy", [None, UNPACED])
 @pytest.mark.parametrize(
-    "database",
+    ("database", "failed_max"),
     [
-        Database(0.1, connections=100),
-        Database(0.1, connections=40),
-        Database(0.1, pool=10, timeout_s=1.0),
+        (Database(0.1, connections=100), 0),
+        (Database(0.1, connections=40), 64),
+        (Database(0.1, pool=10, timeout_s=1.0), 0),
     ],
 )
-async def test_a_shared_database_fails_no_more_starts(database):
-    paced = await run_drain(database, "block", tenants_each=TENANTS)
-    unpaced = await run_drain(database, "block", tenants_each=TENANTS, policy=UNPACED)
-    assert paced.failed_starts <= unpaced.failed_starts / 2
+async def test_a_shared_database_fails_at_most_one_round_of_starts(database, failed_max, policy):
+    result = await run_drain(database, "block", tenants_each=TENANTS, policy=policy)
+    assert result.failed_starts <= failed_max
 
 
 async def test_starts_that_succeed_at_a_second_attempt_slow_the_drain_down():

@@ -19,6 +19,7 @@ class HostInNamespace(Struct, frozen=True):
     """A host's part in one namespace."""
 
     namespace: str
+    shards: int
     drain: DrainView | None
 
 

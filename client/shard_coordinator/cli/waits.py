@@ -138,9 +138,15 @@ async def wait_drained(session: Session, drain_id: str, timeout_s: float) -> int
 async def wait_host_drained(session: Session, host: str, timeout_s: float) -> int:
     """Wait for the result of a host's drains in all namespaces."""
     wait, connection = DrainWait(timeout_s), session.operator.connection
+    occupied: set[str] = set()  # the namespaces that had shards on the host at the last poll
 
     async def poll(show: ProgressCallback) -> bool:
+        nonlocal occupied
         view = await connection.send(hosts.show(host), timeout_s=session.settings.timeout_s)
+        if deleted := occupied - {part.namespace for part in view.namespaces}:
+            problem = f"namespace {min(deleted)} was deleted, and its shards may still be stopping"
+            raise errors.Conflict(problem, reason="conflict")
+        occupied = {part.namespace for part in view.namespaces if part.shards}
         if view.state == "active":
             problem = f"{host} is no longer drained in all of its namespaces"
             raise errors.Conflict(problem, reason="conflict")

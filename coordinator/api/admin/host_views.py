@@ -86,9 +86,14 @@ async def respond_with_result(ctx: RequestContext[Any]) -> web.Response:
     """Wait for up to `wait`. Respond 200 for a success and 202 for no result yet, or raise."""
     clock = ctx.app.clock
     deadline = ctx.received_at + ctx.wait_s
+    occupied = set[str]()
     while True:
         reading = await read_host(ctx)
         summary, left_s = reading.summary, deadline - clock.monotonic()
+        if deleted := occupied - {part.namespace for part in summary.namespaces}:
+            detail = f"namespace {min(deleted)!r} was deleted, and its shards may still be stopping"
+            raise ApiError("conflict", detail)
+        occupied = {part.namespace for part in summary.namespaces if part.shards}
         _require_drains(summary)
         if left_s <= 0 or summary.result in ("ok", "lost", "unknown"):
             break

@@ -7,7 +7,7 @@ import pytest
 from coordinator.api.admin import drain_checks
 from coordinator.api.app import APP_CONTEXT
 from coordinator.consensus import ConsensusNode, OutcomeUnknown, ProbeTimeout
-from tests.api.client import ready_node_and_client
+from tests.api.client import ready_node_and_client, wait_for_polls
 from tests.api.namespaces import build_shard_report, create_namespace_with_e1_and_e2
 from tests.waiting import until
 
@@ -114,6 +114,14 @@ async def test_a_namespace_that_is_deleted_during_the_request_is_skipped(site, m
 
     monkeypatch.setattr("coordinator.api.admin.hosts.in_turn", delete_first)
     assert ((await site.api.post(DRAIN)).status, site.drain_count) == (202, 2)
+
+
+async def test_a_namespace_that_is_deleted_with_its_shards_fails_a_wait(site):
+    waiting = asyncio.create_task(site.api.post(f"{DRAIN}?wait=60s"))
+    await wait_for_polls(site.api, 1)
+    name = site.paths[0].rpartition("/")[2]
+    await site.api.request("DELETE", f"{site.paths[0]}?confirm={name}&force=true")
+    assert "may still be stopping" in (await waiting).body["detail"]
 
 
 async def test_a_retry_completes_an_interrupted_request_but_repeats_no_finished_one(site):

@@ -5,7 +5,8 @@ import random
 
 import pytest
 
-from shard_coordinator.cli import waits
+from shard_coordinator import errors
+from shard_coordinator.cli import hosts, waits
 from shard_coordinator.cli.commands.executors import drain, undrain
 from shard_coordinator.cli.invocation import Settings
 from shard_coordinator.cli.session import Session
@@ -52,3 +53,24 @@ async def test_the_exit_status(*, change, timeout_s, status, seconds, text, all_
         assert await undrain(session, **HOST, wait=True, **scope) == 0
         assert not await session.operator.drains("other")
         await asyncio.gather(*(one.stop(host) for one, host in workers))
+
+
+@pytest.mark.parametrize("cause", ["no longer drained", "was deleted"])
+async def test_a_wait_for_a_host_fails_if_its_drain_vanishes(cause):
+    services = [Service(name, "setup", tenants=4, fail_s=0.05) for name in ("test", "other")]
+    async with LocalCluster(shard_count=4) as cluster:
+        await cluster.create_namespace("other")
+        for service in services:
+            service.launch(cluster, "h1", random.Random(0))
+        await asyncio.sleep(20)
+        session = Session(Settings(tuple(cluster.endpoints)), cluster.operator())
+        await session.fetch(hosts.change("h1", "drain", force=True))
+        waiting = asyncio.create_task(waits.wait_host_drained(session, "h1", 600))
+        await asyncio.sleep(5)
+        if cause == "was deleted":
+            await session.operator.delete_namespace("test", force=True)
+        else:
+            await session.operator.undrain_host("test", "h1")
+        with pytest.raises(errors.Conflict, match=cause):
+            await waiting
+        await asyncio.gather(*(service.stop("h1") for service in services))

@@ -140,6 +140,7 @@ async def test_a_drain_lists_its_failed_stops(shardctl, new_executor, operator, 
         async with new_executor("e2", host="h2"), new_executor("e3", host="h3"):
             result = await shardctl(f"executor drain {target} --reason r --wait")
             await shardctl("executor drain e2 --reason r --wait")
+            assert "2 shard(s) did not stop cleanly" in (await shardctl("status")).out
             failed, clean = await operator.drains(namespace)
     assert result.status == cli_errors.STOP_FAILED
     assert (failed.state, clean.warnings) == ("drained", [])

@@ -40,13 +40,16 @@ async def status(session: Session) -> int:
         namespaces = await session.operator.namespaces()
     holds = await _holds(session, {view.namespace for view in namespaces})
     limit = ROWS_MAX if session.settings.output == "table" else None
-    rows = [await _row(session, view) for view in namespaces[:limit]]
+    shown = namespaces[:limit]
+    drains = {view.namespace: await session.operator.drains(view.namespace) for view in shown}
+    rows = [await _row(session, view, drains[view.namespace]) for view in shown]
     body = msgspec.json.encode({"cluster": cluster, "namespaces": rows, "holds": holds})
     session.print_list(body, _LAYOUT, before="\n" if session.is_table else "")
     if session.is_table:
         notes = await _node_notes(session)
         notes += [f"{alarm.namespace}: {alarm.alarm} ({alarm.state})" for alarm in cluster.alarms]
         notes += map(describe_hold, holds)
+        notes += _harmful_drains(drains)
         for note in notes[:limit]:
             print_data(cli_errors.printable(note))
         if hidden := len(namespaces) - len(rows) + len(notes) - len(notes[:limit]):
@@ -82,9 +85,19 @@ async def _holds(session: Session, namespaces: set[str]) -> list[views.HoldView]
     return sorted(holds, key=lambda hold: not hold.needs_attention)
 
 
-async def _row(session: Session, view: views.NamespaceView) -> dict[str, Any]:
+def _harmful_drains(drains: dict[str, list[views.DrainView]]) -> list[str]:
+    return [
+        f"{namespace}: drain of {drain.target}: {'; '.join(drain.warnings)}"
+        for namespace, of_namespace in drains.items()
+        for drain in of_namespace
+        if drain.shards_lost or drain.shards_failing
+    ]
+
+
+async def _row(
+    session: Session, view: views.NamespaceView, drains: list[views.DrainView]
+) -> dict[str, Any]:
     balance = await session.operator.balance(view.namespace)
-    drains = await session.operator.drains(view.namespace)
     return msgspec.structs.asdict(view) | {
         "max_over_mean": balance.max_over_mean if balance.mean else None,
         "draining": sum(drain.state != "drained" for drain in drains),
