@@ -73,7 +73,7 @@ async def test_a_stop_that_never_ends_is_reported(shardctl, new_executor, operat
     async def hang(_shard):
         await asyncio.Event().wait()
 
-    async with new_executor("e1", on_stop=hang) as first:
+    async with new_executor("e1", on_stop=hang, leave_timeout_s=0.05) as first:
         await operator.declare_shards(namespace, ["a"])
         await until(first.running)
         result = await shardctl("shard park a --reason r --wait")
