@@ -16,7 +16,7 @@ from shard_coordinator.cli.session import Session
 from shard_coordinator.transport import TransportFailed
 from tests.fleet.process import SwitchableTransport
 
-MAINTENANCE_S = 70  # outlasts two of the slowest failures
+MAINTENANCE_S = 70
 FAULTS = ("outage", "outage", "lost_source", "lost_target", "blip", "slow_starts", "none")
 
 

@@ -18,6 +18,7 @@ from coordinator.core.health.retries import PROOF_S, Standing
 from coordinator.core.health.verdict import Signal
 from coordinator.core.model.shard import Shard, ShardState
 from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.state.poison import failed_starts_of
 from coordinator.core.tracking.failures.tasks import HANG_MARGIN, FailureSeries
 from coordinator.core.tracking.soft_state import SoftState
 
@@ -95,12 +96,12 @@ def plan_failure_marks(
     failing, recovered, interrupted = [], [], []
     for shard in filter(None, map(namespace.shards.get, keys)):
         mark = marks.get(shard.key)
-        if is_failing(namespace, soft, shard, at_ms):
+        is_departing = shard.key in departing
+        if is_failing(namespace, soft, shard, at_ms) or (is_departing and _is_retried(soft, shard)):
             attempt_s = _attempt_s(soft, shard)
             if mark is None or attempt_s > mark.attempt_s:
                 failing.append((shard.key, attempt_s))
             continue
-        is_departing = shard.key in departing
         if mark is not None and (is_departing or age_s(mark.since_ms, at_ms) >= MARKED_MIN_S):
             recovered.append(shard.key)
         if is_departing:
@@ -128,6 +129,11 @@ def _departing(namespace: NamespaceState, planned: list[Command]) -> Iterator[st
     for move in moves:
         if namespace.drains_with_results(namespace.shards[move.key].executor or ""):
             yield move.key
+
+
+def _is_retried(soft: SoftState, shard: Shard) -> bool:
+    """Whether the shard is starting after a failed start. Its strikes outlast an election."""
+    return failed_starts_of(shard) > 0 and shard.key in soft.unstarted.keys(shard.executor or "")
 
 
 def _take_slice(namespace: NamespaceState, soft: SoftState, now: float) -> list[str]:

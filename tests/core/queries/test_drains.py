@@ -125,6 +125,17 @@ def test_earlier_failures_hide_no_new_harm(world, before, after):
     assert result_of(begin_drain(world.run_for(3)).run_for(6)).failing == 4
 
 
+@pytest.mark.parametrize(("has_started", "failing"), [(False, 0), (True, 1)])
+def test_a_failed_start_under_an_earlier_leader_holds_until_a_start(world, has_started, failing):
+    key = world.keys_owned_by("e2")[0]
+    break_shards(world, [key], "e2", "e3", how="start")
+    world.executors["e1"].starts_slowly = set() if has_started else {key}
+    world.apply_command(cmd.move_shard(key, "e3"))
+    world.run_for(5).elect_leader()
+    assert world.owners[key] == "e1"
+    assert result_of(begin_drain(world).run_for(10)).failing == failing
+
+
 def test_a_slow_failure_is_not_cured_by_another_move(world):
     key = world.keys_owned_by("e1")[0]
     break_shards(world, [key], "e2", "e3", how="slow_task")
