@@ -250,6 +250,61 @@ async def test_a_task_is_asked_after_a_job_if_there_is_time(
         assert log == ["done"]
 
 
+@pytest.mark.parametrize(
+    ("fails_after_s", "job_s", "expected"),
+    [
+        (5, 30, [("began", 5), ("asked", 30), "done"]),
+        (5, 99, [("began", 5), ("asked", 50), "done"]),
+        (49.99, 99, []),  # the request is due before the restart
+    ],
+)
+async def test_a_failed_task_restarts_until_a_drain_would_ask_it(fails_after_s, job_s, expected):
+    log, drained = [], asyncio.Future()
+
+    async def export(shard):
+        await shard.wanted_elsewhere()
+        drained.set_result(cluster.now())
+        await asyncio.sleep(job_s)
+
+    async def run(shard):
+        if not drained.done():
+            await drained
+            await asyncio.sleep(fails_after_s)
+            raise OSError("connection reset")
+        log.append(("began", pytest.approx(cluster.now() - drained.result(), abs=1)))
+        await shard.wanted_elsewhere()
+        log.append(("asked", pytest.approx(cluster.now() - drained.result(), abs=1)))
+        await work(shard, log, 45)
+
+    async with running(run, job=export, finish_timeout_s=60) as (cluster, _):
+        await cluster.advance(15)
+        await drain(cluster)
+        await cluster.advance(100)
+        assert (log, cluster.owners()) == (expected, {"0": "b"})
+        assert not await failed_stops(cluster)
+
+
+async def test_a_task_that_a_jobs_thread_has_asked_early_does_not_restart():
+    runs = []
+
+    async def export(shard):
+        await shard.wanted_elsewhere()
+        with ThreadPoolExecutor() as pool:
+            pool.submit(contextvars.Context().run, shard.wait_for_stop, 0)
+        await asyncio.sleep(20)
+
+    async def run(shard):
+        runs.append("began")
+        await shard.wanted_elsewhere()
+        runs.append("asked")
+
+    async with running(run, job=export) as (cluster, _):
+        await cluster.advance(15)
+        await drain(cluster)
+        await cluster.advance(10)
+        assert runs == ["began", "asked"]
+
+
 @pytest.mark.parametrize("then", ["undrain", "exit", "cut", "error"])
 async def test_a_drain_that_waits_for_a_job_has_not_asked_the_task(then):
     log = []

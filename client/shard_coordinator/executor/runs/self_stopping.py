@@ -121,15 +121,15 @@ class SelfStoppingScope(TaskScope[Member]):
 
     def ask_if_due(self, *, is_urgent: bool) -> None:
         """Ask once nothing else delays the stop, or if a required stop can wait no longer."""
-        if self.is_ending:
-            return
-        work = self.activity.work()
-        if self.activity.is_wanted:
-            is_due = is_urgent or all(self._owns(use) for use in work if use in self._earlier_work)
-        else:
-            is_due = not any(map(self._delays_balancing, work))
-        if is_due:
+        if not (self.is_ending or self.is_request_delayed(is_urgent=is_urgent)):
             self.end()
+
+    def is_request_delayed(self, *, is_urgent: bool) -> bool:
+        """Whether the queued stop waits for other work before it asks the task to return."""
+        work = self.activity.work()
+        if not self.activity.is_wanted:
+            return any(map(self._delays_balancing, work))
+        return not (is_urgent or all(self._owns(use) for use in work if use in self._earlier_work))
 
     def _delays_balancing(self, use: object) -> bool:
         """Only its end shows that a block was short, so those that the move finds open go first."""

@@ -76,6 +76,10 @@ class TaskScope(Scope[M], ShardTaskScope):
     def ask_if_due(self, *, is_urgent: bool) -> None:
         """Let a run add its own end to the work for which a queued stop waits."""
 
+    def is_request_delayed(self, *, is_urgent: bool) -> bool:  # noqa: ARG002 - for subclasses
+        """Whether the queued stop waits for other work before it asks the task to return."""
+        return False
+
     @abc.abstractmethod
     def end(self) -> None:
         """Begin to end the run, because the shard may no longer act."""

@@ -166,7 +166,7 @@ class ShardRun:
         while self.stage is not Stage.STOPPING:
             await asyncio.sleep(delay_s)
             await ended.wait()
-            await self.handle.activity.wait_until(self._is_staying)
+            await self.handle.activity.wait_until(self._may_restart)
             if self.handle.activity.is_stopping:  # until the coordinator retires it or declines to
                 delay_s = _RESTART_MIN_S
                 continue
@@ -176,7 +176,14 @@ class ShardRun:
                 delay_s = self._record(ended, error, ran_s=0.0)
             else:
                 self._failures.record_restart(self.handle)
+                if self._wait is not None:
+                    self._wait.follow_task()
                 return
+
+    def _may_restart(self) -> bool:
+        if self._wait is None or self._code.is_leaving:
+            return self._is_staying()
+        return self.handle.may_act() and self._wait.admits_restart(self._clock())
 
     def _is_staying(self) -> bool:
         return self.stage is Stage.SERVING and self.handle.may_act() and not self._code.is_leaving

@@ -61,8 +61,12 @@ class WorkWait:
         self._awaited: Mapping[object, float] = {}  # the work that must end before the next pause
         self._longest_s = 0.0  # the longest duration seen among that work
         self._is_reported = False
-        scope = shard.activity.scope
-        self._task: Final = scope if isinstance(scope, TaskScope) else None
+        self.follow_task()
+
+    def follow_task(self) -> None:
+        """Apply the stop to the current run of the shard's task."""
+        scope = self._activity.scope
+        self._task = scope if isinstance(scope, TaskScope) else None
         if self._task is not None:
             self._task.set_move_queued(is_queued=True)
 
@@ -79,6 +83,12 @@ class WorkWait:
         if self._task is not None:
             self._task.set_move_queued(is_queued=False)
         self._end_pause()
+
+    def admits_restart(self, now: float) -> bool:
+        """Whether a task that has ended may run again, because this stop would not ask it yet."""
+        if self._task is None or self._task.asked_at >= self._queued_at:
+            return False
+        return self._task.is_request_delayed(is_urgent=now >= self._ask_at())
 
     def _ask_task_if_due(self, now: float) -> None:
         if self._task is not None:
