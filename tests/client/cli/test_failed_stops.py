@@ -134,7 +134,7 @@ async def test_a_new_cluster_reports_failed_stops_while_a_node_is_down(callback_
     result = await drain_with_a_follower_down(callback_log)
     assert result.status == cli_errors.STOP_FAILED, result.err
     assert FAILURE in result.err
-    assert "warning" not in result.err
+    assert "not reported" not in result.err
 
 
 @pytest.mark.long
