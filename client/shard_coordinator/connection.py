@@ -177,9 +177,8 @@ class Connection:
             except (errors.Unavailable, errors.RateLimited) as failure:
                 failures += 1
                 is_outcome_unknown |= call.is_mutation and _may_have_happened(failure)
-                # A retry that timed out on the rest of the time says less than the error before it.
                 is_late_retry = is_cut_short and remaining_s < timeout_s / 2
-                if reported is None or not (is_late_retry and isinstance(failure, errors.TimedOut)):
+                if reported is None or not _says_less(failure, reported, is_late=is_late_retry):
                     reported = failure
                 wait_s = self._wait_s(failure, failures)
                 now = self._monotonic()
@@ -430,6 +429,16 @@ def _transport_error(url: str, failure: TransportFailed) -> errors.Unavailable:
     error = kind(f"coordinator {url}: {failure}")
     error.__cause__ = failure
     return error
+
+
+def _says_less(
+    failure: errors.ShardCoordinatorError, earlier: errors.ShardCoordinatorError, *, is_late: bool
+) -> bool:
+    """Whether an earlier error explains the failed request better than its retry's error does."""
+    if isinstance(failure, errors.TimedOut):
+        return is_late  # the retry had only the rest of the time
+    # Without a quorum, the last retry often goes to one of the stopped nodes.
+    return isinstance(failure, errors.Unreachable) and isinstance(earlier, errors.NoLeader)
 
 
 def _may_have_happened(failure: errors.ShardCoordinatorError) -> bool:

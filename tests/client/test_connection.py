@@ -181,6 +181,27 @@ async def test_a_retry_after_beyond_the_deadline_ends_the_retries():
     assert len(node.requests) == 1
 
 
+@pytest.mark.parametrize(
+    ("call", "was_sent", "error"),
+    [
+        (READ, False, errors.NoLeader),
+        (WRITE, False, errors.NoLeader),
+        (WRITE, True, errors.OutcomeUnknown),
+    ],
+)
+async def test_stopped_nodes_do_not_hide_that_a_running_one_has_no_leader(call, was_sent, error):
+    responses = [Response(503, {}, b'{"reason": "no_leader"}')]
+
+    class RespondOnce:
+        async def request(self, *_, **__):
+            if responses:
+                return responses.pop()
+            raise TransportFailed("connection failed", was_sent=was_sent)
+
+    with pytest.raises(error):
+        await connect("http://nowhere", transport=RespondOnce()).send(call, timeout_s=10)
+
+
 async def test_retries_end_at_the_deadline_with_the_last_error():
     async with scripted_server(problem(503, "shard_unassigned")) as node:
         delays = SkippedDelays()
