@@ -28,7 +28,8 @@ def test_a_seed_always_draws_the_same_scene_and_a_few_seeds_cover_every_group():
     assert [name for name, includes in GROUPS.items() if not any(map(includes, scenes))] == []
 
 
-def test_a_group_plays_only_its_own_scenes(capsys):
+def test_a_group_plays_only_its_own_scenes(capsys, monkeypatch):
+    monkeypatch.setattr("logging.disable", lambda _level: None)  # it would outlast the test
     count = sum(generate(Setup("generated", seed)).job_s > 0.3 for seed in range(6))
     options = "generated --seeds 0-5 --systems Queue --warm-up 1 --seconds 10 --group"
     assert main([*options.split(), "Jobs over 300 ms"]) == 0

@@ -140,7 +140,9 @@ def fuzz_handshake(data: bytes) -> None:
 
     async def as_owner() -> Connection:
         executors = {"caller": RoutedExecutor(CALLER_ADDRESS), "other": RoutedExecutor("http://h")}
-        router = SimpleNamespace(executors=lambda: executors)
+        router = SimpleNamespace(
+            executors=lambda: executors, _find_departed=lambda *_: asyncio.sleep(0)
+        )
         server = PeerServer(OWNER, router, PeerHealth(), lambda *_: asyncio.sleep(0))
         connection = Connection(Wire(server._connected))
         tasks = [*server._connections]
