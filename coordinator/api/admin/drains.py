@@ -127,7 +127,7 @@ async def end_drain(ctx: RequestContext[ReasonRequest]) -> web.Response:
 @_group_action(f"{HOST}/cordon", "hosts.cordon", HostView)
 @_executor_action(f"{EXECUTOR}/cordon", "executors.cordon", ExecutorView)
 async def start_cordon(ctx: RequestContext[CordonRequest]) -> web.Response:
-    """Keep current shards but assign no new ones."""
+    """Assign no new shards, without emptying the target."""
     fields, (kind, name) = action_fields(ctx), _target(ctx)
     until_ms = expiry_ms(fields, ctx.body.expires_in_s)
     existing, execute = ctx.namespace.cordons.get((kind, name)), None

@@ -234,7 +234,8 @@ def test_a_required_move_runs_between_two_slices() -> None:
     large = LargeNamespace()
     large.step()
     apply_ok(large.state, cmd.drain("e2"))
-    starts = large.step().commands
+    steps = (large.step().commands for _ in range(5))  # the first ones sort its shards
+    starts = next(filter(None, steps))
     assert {move.cause for start in starts for move in start.moves} == {Cause.DRAIN}
     assert large.soft.balancer.running_pass is not None
 

@@ -243,7 +243,7 @@ async def cordon(
     reason: str,
     expires_in_s: float | None,
 ) -> None:
-    """Stop assigning shards to an executor, host or zone. Current shards stay."""
+    """Stop assigning shards to an executor, host or zone. It is not emptied."""
     target = _resolve_target(name, name_option, hostname, zone)
     call = _build_call(session, target, "cordon", reason, expires_in_s=expires_in_s)
     await session.change(call, target.kind, f"{target.name} is cordoned")
