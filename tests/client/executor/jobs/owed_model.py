@@ -14,7 +14,7 @@ class OwedRun:
         self.minutes, self.retries = minutes, retries
         self.owed = self.running = None  # due times
         self.failures = self.requests = 0
-        self.now = self.may_wait_until = 0
+        self.now = self.may_wait_until = self.failed_at = 0
         self.done = set()
         self.was_edited = False  # since the last run began
 
@@ -65,6 +65,11 @@ class OwedRun:
     def end(self, result):
         due, self.running = self.running, None
         self.may_wait_until = self.now + (RETRY_WAIT_S if result == "failed" else 0)
+        if result == "failed":
+            self.failed_at = self.now
+        if result == "cut" and due == self.owed and 0 < self.failures == self.retries:
+            # A move does not bring the last retry forward, even if an edit had.
+            self.may_wait_until = max(self.now, self.failed_at + RETRY_WAIT_S)
         if result == "done":
             self.done.add(due)
         if result == "cut" and self.was_edited and self.minutes and self.owed is None:
