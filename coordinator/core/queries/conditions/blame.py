@@ -65,8 +65,9 @@ def _keeps_failing(soft: SoftState, shard: Shard) -> bool:
     standing = soft.failures.standing(shard.key)
     if standing is Standing.SUSPECT:
         return True
-    if series is None:  # the condition for failing starts describes it
-        return False
+    if series is None:  # it waits for a retry; another condition describes failed starts
+        known = soft.failures.get(shard.key)
+        return known is not None and known.failed_everywhere and known.starts is None
     has_failed_before = standing is not Standing.WORKS and series.signal is Signal.TASK
     return series.keeps_failing() or has_failed_before
 
