@@ -128,6 +128,25 @@ def test_failing_shards_delay_no_other_required_move(how, reason):
     world.run_until(lambda w: w.owners[key] != source, within_s=12)
 
 
+def test_a_pin_waits_for_slow_starts_while_an_exit_does_not():
+    world = drainable_world(drain_in_flight=1)
+    for name in ("e2", "e3"):
+        world.executors[name].starts_slowly = {*world.keys_owned_by("e1")}
+    key = world.keys_owned_by("e2")[0]
+    begin_drain(world).run_for(3).apply_command(cmd.pin(key, "e3"))
+    world.executors["e1"].status = ExecutorStatus.LEAVING
+    world.run_until(lambda w: not w.shard_counts["e1"], within_s=4)
+    assert world.owners[key] == "e2"
+
+
+def test_a_pin_that_cannot_move_does_not_delay_the_sorting(monkeypatch):
+    monkeypatch.setattr("coordinator.core.tracking.size_order.SLICE_SHARDS", 1)
+    world = drainable_world()
+    world.apply_command(cmd.cordon("e3"))
+    world.apply_command(cmd.pin(world.keys_owned_by("e2")[0], "e3"))
+    assert len(begin_drain(world).run_for(0.1).started_handoffs()) == 4
+
+
 def test_shards_that_failed_before_their_move_do_not_stay_in_flight():
     world = drainable_world(shards=30, drain_in_flight=4)
     break_shards(world, world.keys_owned_by("e1"), "e1", "e2", "e3")

@@ -5,6 +5,7 @@ from dataclasses import replace
 import pytest
 
 from coordinator.core import commands
+from coordinator.core.controller.drain_pace import failing_in_flight
 from coordinator.core.model.events import StopFailure
 from coordinator.core.model.reports import TrafficReport
 from coordinator.core.model.types import CloseCause, NamespaceKind, TargetKind
@@ -17,6 +18,7 @@ from coordinator.store.codec import encode_snapshot, read_snapshot
 from tests.core import command_builders as cmd
 from tests.core.builders import apply_ok, namespace_of, state_with
 from tests.core.drains import (
+    REPORTS,
     begin_drain,
     break_shards,
     drain_holds,
@@ -165,6 +167,26 @@ def test_a_shard_that_an_operator_parks_no_longer_counts(world):
     break_shards(world, [key], "e2", "e3")
     begin_drain(world).run_for(6).apply_command(cmd.park(key, note="broken"))
     assert result_of(world.run_for(1)).result == "ok"
+
+
+def test_shards_that_wait_for_a_restarting_owner_are_starting(world):
+    begin_drain(world).run_for(6).apply_command(cmd.announce_leaving("e2", back_within_s=30))
+    world.apply_command(cmd.close_incarnation("e2", cause=CloseCause.LEFT, reserve_s=30))
+    assert (result_of(world).starting, result_of(world).failing) == (2, 0)
+
+
+def test_a_failure_that_ends_before_its_mark_keeps_no_shard_in_flight(world):
+    failing = dict.fromkeys(world.keys_owned_by("e1"), REPORTS["task"])
+    begin_drain(world).run_for(6)
+    for report, count in ((failing, 4), ({}, 0)):
+        report_now(world, failing=report)
+        assert len([*failing_in_flight(world.namespace, world.soft_state, world.wall_ms)]) == count
+
+
+def test_a_deleted_shard_gets_no_record(world):
+    fields = {"failing": (("gone", 0.0),), "recovered": (), "interrupted": (("gone", True),)}
+    begin_drain(world).apply_command(commands.MarkFailures(namespace=cmd.NS, at_ms=0, **fields))
+    assert world.namespace.failure_marks == world.namespace.drained == {}
 
 
 def test_a_shard_counts_for_each_drain_that_moved_it(world):
