@@ -126,7 +126,7 @@ class Service:
 
 
 class Maintenance:
-    def __init__(self, cluster, seed, scale=1):
+    def __init__(self, cluster, seed):
         self.cluster, self.rng = cluster, random.Random(seed)
         rng = self.rng
         self.hosts = [f"h{number}" for number in range(rng.randint(3, 4))]
@@ -134,10 +134,10 @@ class Maintenance:
             Service(
                 name,
                 shape=rng.choice(["setup", "block", "hidden"]),
-                tenants=scale * rng.choice(sizes),
+                tenants=rng.choice(sizes),
                 fail_s=rng.choice([0.05, 0.05, 1, 5, 25]),
-                broken=scale * rng.randint(0, 2),
-                reconnecting=scale * rng.randint(0, 2),
+                broken=rng.randint(0, 2),
+                reconnecting=rng.randint(0, 2),
             )
             for name, sizes in (("orders", [30, 60, 300]), ("billing", [24]))
         ]
