@@ -43,8 +43,7 @@ class DrainReader:
         self._blocked = BlockedShards(namespace)
         self._unreported_stops = unreported_stops(ctx)
         failing = () if soft is None else failing_in_flight(namespace, soft, self._at_ms)
-        limit = namespace.info.policy.drain_in_flight
-        self._failures_fill_limit = len([*islice(failing, limit)]) == limit
+        self._failures_fill_limit = len(failing) == namespace.info.policy.drain_in_flight
 
     def read(self, drains: Sequence[Drain]) -> Incremental[list[tuple[DrainResult, DrainView]]]:
         """Return the result and the view of each drain."""

@@ -31,8 +31,13 @@ EXAMINED_MAX: Final = 5_000
 """Failures that a step reads. In a larger outage, those of the last moves are among the newest."""
 
 
-def failing_in_flight(namespace: NamespaceState, soft: SoftState, at_ms: int) -> Iterator[str]:
-    """Yield the shards that drains wait for, because they have failed since their move."""
+def failing_in_flight(namespace: NamespaceState, soft: SoftState, at_ms: int) -> list[str]:
+    """List up to `drain_in_flight` shards that drains wait for, as they fail after their move."""
+    limit = namespace.info.policy.drain_in_flight
+    return [*islice(_failing_since_move(namespace, soft, at_ms), limit)]
+
+
+def _failing_since_move(namespace: NamespaceState, soft: SoftState, at_ms: int) -> Iterator[str]:
     marks = namespace.failure_marks
 
     def is_recent(since_ms: int) -> bool:

@@ -228,7 +228,7 @@ def _room_for_moves(namespace: NamespaceState, soft: SoftState, at_ms: int) -> _
     exits = limit - active_handoffs(namespace, soft, *REQUIRED_CAUSES)
     retried = soft.starts.count_among(namespace.failure_marks, *REQUIRED_CAUSES)
     others = exits - (soft.starts.count(*REQUIRED_CAUSES) - retried)
-    failing = [*islice(failing_in_flight(namespace, soft, at_ms), limit)]
+    failing = failing_in_flight(namespace, soft, at_ms)
     return _Room(exits, others, drains=others - len(failing))
 
 

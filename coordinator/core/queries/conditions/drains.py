@@ -24,9 +24,8 @@ def stalled_drains(seen: Observation) -> Iterator[Finding]:
         return
     if blocked := [*_describe_blocked(namespace, sources)]:
         yield Finding(f"The drain of {list_names(blocked)} is blocked.")
-    limit = namespace.info.policy.drain_in_flight
-    failing = [*islice(failing_in_flight(namespace, seen.soft, seen.at_ms), limit)]
-    if len(failing) == limit:
+    failing = failing_in_flight(namespace, seen.soft, seen.at_ms)
+    if len(failing) == namespace.info.policy.drain_in_flight:
         names = list_names([f"{kind} {name}" for kind, name in sources])
         message = f"The drain of {names} waits for moved shards that fail, such as {failing[0]!r}."
         yield Finding(message, "moved_shards_fail")
