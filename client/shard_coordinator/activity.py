@@ -104,10 +104,6 @@ class ShardTaskScope(abc.ABC):
         """Whether the run's code sees `is_wanted_elsewhere`."""
         return self.activity.is_wanted
 
-    def ends_commands(self) -> bool:
-        """Whether the caller's `run_command` must end its command, although the shard is owned."""
-        return False
-
     @abc.abstractmethod
     def is_long(self, use: Use, age_s: float) -> bool:
         """Whether balancing should not wait for this work of the run."""

@@ -570,6 +570,7 @@ def run_command(
     command: Command,
     *,
     stop_timeout_s: float = STOP_TIMEOUT_S,
+    ends_when_wanted: bool = False,
     **options: Unpack[ProcessOptions],
 ) -> None:
     """Run a program from a task's thread until it exits; see `shard_coordinator.run_command`.
@@ -577,7 +578,13 @@ def run_command(
     Raises `LeaseLost` if the shard stops first.
     """
     asyncio.run(
-        shard_coordinator.run_command(shard, command, stop_timeout_s=stop_timeout_s, **options)
+        shard_coordinator.run_command(
+            shard,
+            command,
+            stop_timeout_s=stop_timeout_s,
+            ends_when_wanted=ends_when_wanted,
+            **options,
+        )
     )
 
 

@@ -298,10 +298,6 @@ class Shard:
     def _is_wanted(self, scope: ShardTaskScope | None) -> bool:
         return self.activity.is_wanted if scope is None else scope.must_return()
 
-    def _ends_commands(self) -> bool:
-        scope = self.activity.own_scope()
-        return scope is not None and scope.ends_commands()
-
     async def wanted_elsewhere(self) -> None:
         """Wait until `is_wanted_elsewhere` is true."""
         # A task is marked before the wait, or its cancellation would arrive before it wakes up.

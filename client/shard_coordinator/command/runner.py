@@ -57,6 +57,7 @@ class StopOptions(NamedTuple):
 
     signum: signal.Signals
     timeout_s: float
+    ends_when_wanted: bool = False
 
 
 async def run_command(
@@ -64,6 +65,7 @@ async def run_command(
     command: Command,
     *,
     stop_timeout_s: float = STOP_TIMEOUT_S,
+    ends_when_wanted: bool = False,
     **options: Unpack[ProcessOptions],
 ) -> None:
     """Run a program, and return if it exits with status 0. A stop or a cancellation ends it.
@@ -77,14 +79,13 @@ async def run_command(
     `SHARD_KEY` and `SHARD_EPOCH`, and the command is restarted if the epoch rises. On Linux, its
     CPU use in cores is added to the shard's load.
 
-    With `stops_itself=True`, the request to return ends the command once no `in_use` block is open.
-    A task that checks for that request itself must await or cancel its commands.
-
     Args:
         shard: The shard that the command works on.
         command: The program and its arguments. No shell is used.
         stop_timeout_s: The time between SIGTERM and SIGKILL, unless the lease ends earlier.
             Children are signalled after their parents, so a stop can take twice as long.
+        ends_when_wanted: End the command as soon as `shard.is_wanted_elsewhere` is true. A task
+            with `stops_itself=True` otherwise lets it finish.
         **options: `env`, `cwd`, `stdout` and `stderr`, as for `subprocess.Popen`.
 
     Raises:
@@ -101,7 +102,8 @@ async def run_command(
     if subprocess.PIPE in (options.get("stdout"), options.get("stderr")):
         raise ValueError("nothing would read subprocess.PIPE: pass an open file instead")
     arguments = [os.fspath(argument) for argument in command]
-    await run_supervised(shard, arguments, StopOptions(signal.SIGTERM, stop_timeout_s), options)
+    stop = StopOptions(signal.SIGTERM, stop_timeout_s, ends_when_wanted)
+    await run_supervised(shard, arguments, stop, options)
 
 
 async def run_supervised(
@@ -115,7 +117,7 @@ async def run_supervised(
             await asyncio.sleep(0)
             if not _is_owned(shard):
                 raise LeaseLost(f"{shard!r} is not owned: its lease expired or it was released")
-            if was_asked or _is_asked_to_end(shard):
+            if was_asked or (stop.ends_when_wanted and shard.is_wanted_elsewhere):
                 raise LeaseLost(f"{shard!r} is stopping: its task was asked to return")
             run = _Run(shard, command, stop, options)
         await run.wait()
@@ -127,10 +129,6 @@ async def run_supervised(
 def _is_owned(shard: Shard) -> bool:
     # A task that has seen a false `may_act` would get its cancellation late.
     return shard._is_owned()  # noqa: SLF001 - part of the kit
-
-
-def _is_asked_to_end(shard: Shard) -> bool:
-    return shard._ends_commands()  # noqa: SLF001 - part of the kit
 
 
 def _lease_left_and_margin_s(shard: Shard) -> tuple[float, float]:
@@ -249,7 +247,7 @@ class _Run:
         shard = self._shard
         if messages.EXITED in self._reported or not _is_owned(shard):
             self._stop()
-        elif _is_asked_to_end(shard):
+        elif self._stop_options.ends_when_wanted and shard.is_wanted_elsewhere:
             self.was_asked = True
             self._stop()
         elif shard.epoch != self._epoch and not shard.activity.is_wanted and not self.was_stopped:

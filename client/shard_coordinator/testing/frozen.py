@@ -128,7 +128,7 @@ def freeze(
 class LoneShard(Shard):
     """A shard handle that is owned until `lose` is called: `await on_start(LoneShard("jobs"))`."""
 
-    __slots__ = ("_is_asked", "_reads_request")
+    __slots__ = ("_is_asked",)
 
     def __init__(self, key: Key, *, namespace: str = "test", epoch: int = 1) -> None:
         now, lease = lease_now_s(), Lease()
@@ -136,7 +136,7 @@ class LoneShard(Shard):
         state = HandleState(key_text(key), epoch, lease, now)
         state.is_granted = True
         super().__init__(namespace, state, lease_now_s)
-        self._is_asked = self._reads_request = False
+        self._is_asked = False
 
     def request_stop(self) -> None:
         """Ask a task that stops itself to return. `may_act()` stays true, and blocks may begin."""
@@ -144,11 +144,7 @@ class LoneShard(Shard):
         self.activity.notify()
 
     def _is_wanted(self, scope: ShardTaskScope | None) -> bool:
-        self._reads_request = True
         return self._is_asked or super()._is_wanted(scope)
-
-    def _ends_commands(self) -> bool:
-        return self._is_asked and not (self._reads_request or self.activity.work())
 
     def lose(self) -> None:
         """Make `may_act()` false, as after a lease expiry or a release."""

@@ -333,7 +333,9 @@ async def test_a_tasks_command_ends_with_its_shard(
     command = ["sh", "-c", SLEEPS]
     executor = Executor(cluster.endpoints, namespace=namespace, name="a")
     run = blocking.run_command if is_in_thread else run_command
-    executor.task(partial(run, command=command), stops_itself=stops_itself)
+    executor.task(
+        partial(run, command=command, ends_when_wanted=stops_itself), stops_itself=stops_itself
+    )
     async with executor:
         await operator.declare_shards(namespace, ["acme"])
         _, pids = await started()
@@ -344,7 +346,7 @@ async def test_a_tasks_command_ends_with_its_shard(
 
 
 @pytest.mark.asyncio(loop_scope="session")
-@pytest.mark.parametrize("how", ["in_block", "checks_for_stop"])
+@pytest.mark.parametrize("how", ["in_block", "checks_for_stop", "plain"])
 async def test_the_request_lets_a_messages_command_finish(cluster, operator, namespace, how):
     script = "echo $PPID $$ > pids; timeout 60 sh -c 'until [ -e asked ]; do sleep 0.1; done'"
     script += "; sleep 1; echo done > out"
@@ -352,6 +354,8 @@ async def test_the_request_lets_a_messages_command_finish(cluster, operator, nam
 
     @executor.task(stops_itself=True)
     async def run(shard):
+        if how == "plain":
+            await start(shard, script)
         if how == "in_block":
             with shard.in_use():
                 await start(shard, script)
@@ -369,7 +373,7 @@ async def test_the_request_lets_a_messages_command_finish(cluster, operator, nam
 
 
 async def test_a_lone_shards_request_ends_its_command():
-    command = start(shard := LoneShard("acme"), SLEEPS)
+    command = start(shard := LoneShard("acme"), SLEEPS, ends_when_wanted=True)
     _, pids = await started()
     shard.request_stop()
     with pytest.raises(LeaseLost, match="asked to return"):

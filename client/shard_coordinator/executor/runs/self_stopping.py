@@ -69,7 +69,6 @@ class SelfStoppingScope(TaskScope[Member]):
         self._log_once: Final = survivors.log_once
         self._return: _AwaitedReturn | None = None
         self._earlier_work: dict[object, float] = {}  # it was open when the stop was queued
-        self._reads_request = False
         self._is_out_of_time = self._is_interruption_reported = False
 
     def of_caller(self) -> ShardTaskScope | None:
@@ -88,7 +87,6 @@ class SelfStoppingScope(TaskScope[Member]):
 
     def must_return(self) -> bool:
         """Whether the run was asked. A blocked event loop cannot ask at the end of the lease."""
-        self._reads_request = True
         if self.is_ending:
             return True
         if self._shard.may_act() and not (self.activity.is_wanted and self._may_be_other_work()):
@@ -112,12 +110,6 @@ class SelfStoppingScope(TaskScope[Member]):
         if self.is_in_thread:
             return threading.get_ident() != self._thread
         return super().of_caller() is not None or calling_task.get()() in self._members
-
-    def ends_commands(self) -> bool:
-        """A task that reads the request, or has a block, may need its commands for a message."""
-        if not self.is_ending or self._reads_request or not self._is_own_code():
-            return False
-        return not any(isinstance(use, Block) and self._owns(use) for use in self.activity.work())
 
     def ask_if_due(self, *, is_urgent: bool) -> None:
         """Ask once nothing else delays the stop, or if a required stop can wait no longer."""
