@@ -24,6 +24,9 @@ def test_a_generated_life_keeps_its_promises(seed):
         Spec(tenants=3, loads="busy", events="election"),
         Spec(tenants=12, loads="busy", versions=True, pace_s=100, events="blue_green"),
         Spec(events="broken_tenant"),
+        Spec(
+            seed=1, kind="job", workers=6, tenants=3, loads="idle", every_s=30, events="bad_release"
+        ),
     ],
     ids=lambda spec: spec.events,
 )

@@ -161,9 +161,7 @@ def _has_ended(soft: SoftState, shard: Shard, moved: MovedJob, now: float) -> bo
 def _blame_earlier_owners(soft: SoftState, key: str, moved: MovedJob, now: float) -> None:
     for executor, epoch in moved.failed_on.items():
         status = soft.job_failures.comparable(executor, moved.job)
-        if status is None or status.works_since(moved.moved_at):
-            continue  # it has left, or its fault has ended
-        if not soft.exclusions.has_restarted_in_backoff(executor, moved.moved_at):
+        if status is not None and not status.works_since(moved.moved_at):
             blame_executor(soft, executor, f"{key} {epoch}", moved.proof_s, now).job = moved.job
             soft.failures.first_failed_on.setdefault(executor, set()).add(key)
 

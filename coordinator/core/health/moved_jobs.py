@@ -19,14 +19,14 @@ class MovedJob:
 
     job: str
     failed_on: dict[str, int]
-    """The executors on which the job has failed for it, and under which epochs."""
+    """The executors whose current process has failed the job for it, and under which epochs."""
     source: str | None
     """The executor that it has left, until the test ends."""
     moved_at: float
     failing_since: float
     """When the job began to fail on the source."""
     is_regression: bool
-    """Whether it began to fail on the source."""
+    """Whether it began to fail in the source's current process."""
     proof_s: float
     """How long a probe takes to show this failure."""
     is_own_fault: bool = False

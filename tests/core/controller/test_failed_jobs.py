@@ -214,18 +214,20 @@ def test_a_probe_ends_the_backoff_only_once_its_job_has_worked():
 
 
 @pytest.mark.parametrize("has_restarted", [False, True])
-def test_a_late_cure_does_not_count_against_a_process_that_started_since(has_restarted):
+@pytest.mark.parametrize("is_probe", [False, True])
+def test_a_late_cure_does_not_count_against_a_process_that_started_since(is_probe, has_restarted):
     world = JobWorld(policy=fast_balancing_policy()).break_executors("e1")
-    world.run_until(lambda w: not w.shard_counts["e1"], within_s=45)
-    world.run_until(lambda w: w.shard_counts["e1"], within_s=45)  # the probe, which fails too
-    world.run_until(lambda w: not w.shard_counts["e1"], within_s=90)
-    soft = world.soft_state
-    soft.failures.first_failed_on.clear()
+    if is_probe:
+        world.run_until(lambda w: not w.shard_counts["e1"], within_s=45)
+        world.run_until(lambda w: w.shard_counts["e1"], within_s=45)
+    world.apply_command(cmd.cordon("e1"))  # a standby has no success that would clear it
+    world.run_until(lambda w: w.soft_state.job_failures.awaited_from("e1"), within_s=90)
     if has_restarted:
-        for row in soft.exclusions.backoffs("e1"):
-            row.restarted_at = world.now
-    world.run_for(10)
-    assert bool(soft.failures.first_failed_on.get("e1")) is not has_restarted
+        world.stop_and_leave("e1")
+        world.add_executor("e1").incarnation_number = 2
+    for _ in range(15):
+        assert ("e1" in regressions(world.run_for(1))) is not has_restarted
+        assert "e1" in world.namespace.executors
 
 
 def test_only_shards_that_are_idle_or_about_to_fail_leave():

@@ -87,9 +87,17 @@ class JobFailureTracker:
         self._statuses[heartbeat.executor] = jobs
 
     def forget(self, executor: str) -> None:
-        """Drop the report of an incarnation that has ended."""
+        """Drop the report and the failures of an incarnation that has ended.
+
+        A test can end after a rollback. If it then counted against the next process with that name,
+        a healthy standby would never become ready, because it has no shard to show that it works.
+        """
         self._statuses.pop(executor, None)
         self.tested_at.pop(executor, None)
+        for moved in self.moved.values():
+            moved.failed_on.pop(executor, None)
+            if moved.source == executor:
+                moved.is_regression = False
 
     def of_executor(self, executor: str) -> Mapping[str, JobHealth]:
         """The executor's jobs, by name."""
