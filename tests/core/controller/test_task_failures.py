@@ -620,3 +620,11 @@ def test_a_repaired_executor_is_probed_when_it_restarts(wait_s):
     (hold,) = (hold for hold in current_holds(world.run_for(1)) if hold.kind == "backed_off")
     assert ERROR not in hold.message
     world.run_until(lambda w: w.shard_counts["e1"] == 4, within_s=30)
+
+
+def test_an_only_shard_that_has_failed_everywhere_is_reported_between_its_retries():
+    world = TaskWorld(shards=1)
+    world.revoked.add("0")
+    world.run_until(lambda w: w.soft_state.failures.next_retry(w.now), within_s=300)
+    assert world.owners["0"] is None
+    assert "1 of 1 shard(s) keep failing" in world.warning
