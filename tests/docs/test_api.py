@@ -31,7 +31,7 @@ def route_rows():
     """One row per route, except that an action on executors, hosts and zones shares one."""
     for route in ROUTES:
         path = route.path.replace(NS, "…")  # NS is the path prefix of a namespace
-        path = re.sub(r"\w+/\{(executor|host|zone)\}(?=/(un)?(drain|cordon)$)", "TARGET", path)
+        path = re.sub(r"…/\w+/\{(executor|host|zone)\}(?=/(un)?(drain|cordon)$)", "…/TARGET", path)
         yield f"`{route.method} {path}`", route.summary, SERVED_BY[route.leader]
 
 
