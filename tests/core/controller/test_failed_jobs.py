@@ -213,21 +213,20 @@ def test_a_probe_ends_the_backoff_only_once_its_job_has_worked():
     world.revoke(()).run_until(lambda w: w.shard_counts["e1"] >= 3, within_s=300)
 
 
-@pytest.mark.parametrize("has_restarted", [False, True])
+@pytest.mark.parametrize("restarted", ["e1", "e3"])
 @pytest.mark.parametrize("is_probe", [False, True])
-def test_a_late_cure_does_not_count_against_a_process_that_started_since(is_probe, has_restarted):
+def test_a_late_cure_does_not_count_against_a_process_that_started_since(is_probe, restarted):
     world = JobWorld(policy=fast_balancing_policy()).break_executors("e1")
     if is_probe:
         world.run_until(lambda w: not w.shard_counts["e1"], within_s=45)
         world.run_until(lambda w: w.shard_counts["e1"], within_s=45)
     world.apply_command(cmd.cordon("e1"))  # a standby has no success that would clear it
     world.run_until(lambda w: w.soft_state.job_failures.awaited_from("e1"), within_s=90)
-    if has_restarted:
-        world.stop_and_leave("e1")
-        world.add_executor("e1").incarnation_number = 2
+    world.stop_and_leave(restarted)
+    world.add_executor(restarted).incarnation_number = 2
     for _ in range(15):
-        assert ("e1" in regressions(world.run_for(1))) is not has_restarted
-        assert "e1" in world.namespace.executors
+        assert ("e1" in regressions(world.run_for(1))) is (restarted != "e1")
+        assert restarted in world.namespace.executors
 
 
 def test_only_shards_that_are_idle_or_about_to_fail_leave():
