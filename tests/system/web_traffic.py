@@ -101,12 +101,18 @@ class Traffic:
 
 
 async def place_keys(site: Site):
-    """Return a new key for each worker, which is moved there."""
+    """Return a new key for each worker, which is moved there.
+
+    Only a manual move starts the cooldown that keeps the balancer away from a shard. A key that is
+    already on its worker is therefore not used.
+    """
     workers = [one.executor for one in await site.operator.executors(NAMESPACE)]
     keys = {}  # by shard
     while len(keys) < len(workers):
         key = secrets.token_hex(6)
-        keys[shard_for(key, SHARD_COUNT)] = key
+        view = await site.operator.shard(NAMESPACE, shard_for(key, SHARD_COUNT))
+        if view.executor != workers[len(keys)] and view.next is None:
+            keys[view.key] = key
 
     async def is_placed(shard, worker):
         view = await site.operator.shard(NAMESPACE, shard)
