@@ -151,7 +151,7 @@ def seeds() -> list[bytes]:
         for position in (20_000, 65_000)
     ]
     # The name of the record's table gets a capital letter, and the page with the term is outdated.
-    renamed = EDIT.pack(0, Damage.FLIP_USED_BYTE, 288, 0x20) + EDIT.pack(
+    renamed = EDIT.pack(0, Damage.FLIP_USED_BYTE, 385, 0x20) + EDIT.pack(
         0, Damage.OUTDATED_PAGE, 8193, 1
     )
     return [b"", renamed, *edits, *(lost_record + edit for edit in edits[1::2])]

@@ -30,6 +30,10 @@ _SCHEMA: Final = (
         entries_sum integer not null,
         others_sum integer not null
     )""",
+    # The sums are compared with the other tables, but only this copy shows a damaged generation.
+    # A higher one would pass for newer than the file's. Unlike a checksum, an index is also kept
+    # current by earlier releases.
+    "create index if not exists commit_generation on commit_record (generation)",
     # Releases before 0.5.0 do not update the record, but set this note when they open the file.
     """create trigger if not exists drop_commit_record after insert on note
     when new.name = 'is_open' begin delete from commit_record; end""",
@@ -98,11 +102,16 @@ def store_next_record(
 
 
 def read_stored_record(db: sqlite3.Connection) -> CommitRecord | None:
-    """Return the table's record, or None if the journal is new or an earlier release used it."""
+    """Return the table's record, or None if the journal is new or an earlier release used it.
+
+    Raises ValueError if it is damaged.
+    """
     # SQLite accepts a name whose case has been changed by a flipped bit.
     query = "select 1 from sqlite_master where name = 'commit_record' collate nocase"
     if not db.execute(query).fetchone():
         return None
+    if db.execute("pragma integrity_check(commit_record)").fetchall() != [("ok",)]:
+        raise ValueError("its commit record does not match its index")
     row = db.execute("select * from commit_record").fetchone()
     return None if row is None else CommitRecord(*row[1:])
 

@@ -258,7 +258,7 @@ class JournalFile:
             self._open_files["wal"] = OpenFile(_sibling(self._file, "-wal"))
         except sqlite3.Error as error:
             raise self._refusal(error) from error
-        except (TypeError, ValueError, AttributeError) as error:  # a column of the wrong type
+        except (TypeError, ValueError, AttributeError) as error:  # a damaged column
             raise self._damaged(f"is damaged ({error})") from error
         except OSError as error:
             raise JournalRefused(f"{self.path}: cannot be read ({error.strerror})") from error

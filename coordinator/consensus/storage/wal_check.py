@@ -16,6 +16,8 @@ from typing import Final
 HEADER_BYTES: Final = 32
 FRAME_HEADER_BYTES: Final = 24
 MAGIC: Final = (0x377F0682, 0x377F0683)
+LOST_HEADERS_MAX: Final = 100
+"""A new WAL gets a random salt, so only a salt that is slightly higher shows a later use."""
 
 
 def find_wal_damage(path: Path) -> str | None:
@@ -31,9 +33,6 @@ def find_wal_damage(path: Path) -> str | None:
     if magic not in MAGIC or sums != struct.unpack_from(">II", data, 24):
         return "has a damaged header"
     salt = data[16:24]
-    # SQLite reuses the file from the start, and adds one to the salt's first half each time. Frames
-    # of the next use follow a header whose write was lost.
-    next_use = ((int.from_bytes(salt[:4]) + 1) & 0xFFFFFFFF).to_bytes(4)
     first_bad, later_commits = None, 0
     size = FRAME_HEADER_BYTES + page_bytes
     for number, offset in enumerate(range(HEADER_BYTES, len(data) - size + 1, size)):
@@ -44,12 +43,21 @@ def find_wal_damage(path: Path) -> str | None:
             sums = _checksum(data[page : page + page_bytes], order, sums)
             if frame_salt != salt or sums != struct.unpack_from(">II", data, offset + 16):
                 first_bad = number
-        is_recent = frame_salt == salt or frame_salt[:4] == next_use
+        is_recent = frame_salt == salt or _is_from_later_use(frame_salt, salt)
         is_commit = data[offset + 4 : offset + 8] != b"\0\0\0\0"
         if first_bad is not None and is_recent and is_commit:
             later_commits += 1
     # Allow one commit frame, which may belong to the torn transaction itself.
     return f"is damaged at frame {first_bad}" if later_commits > 1 else None
+
+
+def _is_from_later_use(frame_salt: bytes, header_salt: bytes) -> bool:
+    """Whether the frame was written after a newer header, which the disk has lost.
+
+    SQLite reuses the file from the start, and adds one to the salt's first half each time.
+    """
+    uses = (int.from_bytes(frame_salt[:4]) - int.from_bytes(header_salt[:4])) & 0xFFFFFFFF
+    return 0 < uses <= LOST_HEADERS_MAX
 
 
 def read_salt(descriptor: int) -> bytes:

@@ -6,6 +6,8 @@ stop. A stale block has the content that it had after an earlier commit.
 
 import itertools
 import shutil
+import sqlite3
+from contextlib import closing
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -140,6 +142,19 @@ def test_a_lost_write_stays_detectable_while_the_node_keeps_running(ram_dir, loa
         file._db.execute("delete from promise")  # as SQLite sees it after reading an older page
         file.commit(Batch(notes={"nonce": "a"}))
     assert load(read_files(folder)) is None
+
+
+def test_a_changed_generation_does_not_hide_a_lost_wal(history, load, ram_dir):
+    files = history[-2].files | {WAL_NAME: b""}
+    assert load(files) is None
+    (ram_dir / "copy").write_bytes(files[FILE_NAME])
+    with closing(sqlite3.connect(ram_dir / "copy")) as db:
+        query = "select rootpage from sqlite_master where name = 'commit_record'"
+        end = db.execute(query).fetchone()[0] * BLOCK_BYTES
+    for offset in range(end - 32, end):  # a page is filled from its end
+        main = bytearray(files[FILE_NAME])
+        main[offset] ^= 0x40
+        assert load(files | {FILE_NAME: main}) is None, offset
 
 
 def test_a_stale_or_shortened_file_is_refused_or_harmless(history, load):
