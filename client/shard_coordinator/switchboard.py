@@ -196,9 +196,11 @@ class Attempts:
         return owner is not None and owner.epoch > rejected_by.epoch
 
     async def _back_off(self) -> None:
+        """Wait for a change. The delay grows by the time waited, so it doubles if none comes."""
+        began_at = self._clock()
         if self._executor.owned(self._key) is None:  # it may have started during a lookup
             await wait_for_shard(self._executor, self._router, self._key, self._delay_s)
-        self._delay_s = min(self._delay_s * 2, _RETRY_MAX_S)
+        self._delay_s = min(self._delay_s + (self._clock() - began_at), _RETRY_MAX_S)
 
     def _check_deadline(self, owner: Owner | None) -> None:
         if self._clock() >= self._deadline:
