@@ -52,7 +52,8 @@ class Deploy:
 
         options = self.workers.join_options(name) | {"timeout_s": 60}
         app.add_middleware(ShardMiddleware, key="/k/{key}", state=self.keep_count, **options)
-        await self.workers.serve(name, app)
+        # By default, uvicorn can close an idle connection just as the client reuses it.
+        await self.workers.serve(name, app, timeout_keep_alive=300)
         for other in self.accepting:
             router = self.workers[other].router
             await until(lambda router=router: executor_name(name) in router.executors())

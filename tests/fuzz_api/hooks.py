@@ -43,7 +43,7 @@ UNEXPRESSIBLE_REJECTIONS: Final = (
     r"^at: must not be in the future",  # depends on the clock
     r"^(node|api|raft|to): ",  # depends on the membership
     r"is not a policy version",
-    r"Expected 'int', got 'float'",  # JSON Schema treats 1.0 as an integer
+    r"Expected 'int( \| null)?', got 'float'",  # JSON Schema treats 1.0 as an integer
 )
 """Error details of correct rejections that a schema cannot express."""
 

@@ -232,6 +232,8 @@ async def test_an_alert_names_the_blocked_port_of_an_idle_service(site: Site, re
         record("alerted_s", time.monotonic() - blocked_at)
     finally:
         await site.servers.processes.kill("prometheus")
+    # The alert can come first. A later cut-off would fall into the next test.
+    assert await eventually(lambda: cut_off_workers(site)) == {"web2-0"}
     for summary in firing:
         assert f"cannot connect to web2 at {site.network.address('web2')}:7100," in summary
 
