@@ -30,9 +30,9 @@ _SCHEMA: Final = (
         entries_sum integer not null,
         others_sum integer not null
     )""",
-    # The sums are compared with the other tables, but only this copy shows a damaged generation.
-    # A higher one would pass for newer than the file's. Unlike a checksum, an index is also kept
-    # current by earlier releases.
+    # This index is a second copy of the generation, which nothing else checks. If damage raised
+    # the generation, `find_loss` would ignore the record in the separate file as outdated. Earlier
+    # releases would not update a checksum, but SQLite updates an index for them.
     "create index if not exists commit_generation on commit_record (generation)",
     # Releases before 0.5.0 do not update the record, but set this note when they open the file.
     """create trigger if not exists drop_commit_record after insert on note

@@ -19,7 +19,7 @@ class MovedJob:
 
     job: str
     failed_on: dict[str, int]
-    """The executors whose current process has failed the job for it, and under which epochs."""
+    """The executors on which the job has failed, until they restart, and under which epochs."""
     source: str | None
     """The executor that it has left, until the test ends."""
     moved_at: float

@@ -180,7 +180,7 @@ def test_a_failure_that_ends_before_its_mark_keeps_no_shard_in_flight(world):
     begin_drain(world).run_for(6)
     for report, count in ((failing, 4), ({}, 0)):
         report_now(world, failing=report)
-        assert len([*failing_in_flight(world.namespace, world.soft_state, world.wall_ms)]) == count
+        assert len(failing_in_flight(world.namespace, world.soft_state, world.wall_ms)) == count
 
 
 def test_a_deleted_shard_gets_no_record(world):

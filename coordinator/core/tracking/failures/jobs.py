@@ -89,8 +89,8 @@ class JobFailureTracker:
     def forget(self, executor: str) -> None:
         """Drop the report and the failures of an incarnation that has ended.
 
-        A test can end after a rollback. If it then counted against the next process with that name,
-        a healthy standby would never become ready, because it has no shard to show that it works.
+        A moved shard's job can succeed after its former owner was rolled back. If the new process
+        with that name were blamed, it could stay unready: a standby has no successes to clear it.
         """
         self._statuses.pop(executor, None)
         self.tested_at.pop(executor, None)
