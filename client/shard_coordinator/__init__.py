@@ -17,6 +17,7 @@ import typing as _typing
 from shard_coordinator._support.loggers import link_loggers as _link_loggers
 
 if _typing.TYPE_CHECKING:
+    from shard_coordinator._support.connection.tls_files import TlsFiles
     from shard_coordinator.command.runner import run_command
     from shard_coordinator.connection import Access
     from shard_coordinator.errors import (
@@ -92,6 +93,7 @@ __all__ = [
     "Stored",
     "Switchboard",
     "TimedOut",
+    "TlsFiles",
     "Unassigned",
     "Unauthenticated",
     "Unavailable",
@@ -116,6 +118,7 @@ _MODULES = {
     "SqlStore": "stored",
     "Stored": "stored",
     "Switchboard": "switchboard",
+    "TlsFiles": "_support.connection.tls_files",
     "run_command": "command.runner",
     "shard_for": "hashing",
 }

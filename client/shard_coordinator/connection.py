@@ -19,6 +19,7 @@ from shard_coordinator._support.connection.consistency import IS_LINEARIZABLE
 from shard_coordinator._support.connection.endpoints import LOCAL, Endpoints, parse_endpoints
 from shard_coordinator._support.connection.environment import read_endpoints, read_tls, read_token
 from shard_coordinator._support.connection.retry import RetryBudget, full_jitter_s, spread_s
+from shard_coordinator._support.connection.tls_files import TlsFiles
 from shard_coordinator._support.connection.token_file import TokenFile
 from shard_coordinator._support.forks import new_rng
 from shard_coordinator.calls import Call
@@ -55,8 +56,9 @@ class Access(TypedDict, total=False):
     """A bearer token. Cannot be combined with `token_file`."""
     token_file: str | os.PathLike[str] | None
     """A file that contains the token. It is reloaded when it changes."""
-    tls: ssl.SSLContext | None
-    """The trusted CAs (default: the system's), and optionally a client certificate."""
+    tls: TlsFiles | ssl.SSLContext | None
+    """The trusted CAs (default: the system's), and optionally a client certificate.
+    `TlsFiles` are reloaded when they change. An `SSLContext` is used as it is."""
 
 
 class Connection:
@@ -75,7 +77,7 @@ class Connection:
         token: str | None = None,
         *,
         token_file: str | os.PathLike[str] | None = None,
-        tls: ssl.SSLContext | None = None,
+        tls: TlsFiles | ssl.SSLContext | None = None,
         transport: Transport | None = None,
         rng: random.Random | None = None,
         monotonic: Callable[[], float] = lease_now_s,
@@ -333,7 +335,7 @@ class Connection:
         return response
 
 
-def default_transport(endpoints: Sequence[str], tls: ssl.SSLContext | None) -> Transport:
+def default_transport(endpoints: Sequence[str], tls: TlsFiles | ssl.SSLContext | None) -> Transport:
     """Return a new transport that reaches these endpoints."""
     if LOCAL not in endpoints:
         return transport_to(endpoints, tls)

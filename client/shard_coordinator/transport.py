@@ -4,8 +4,9 @@ import asyncio
 import math
 import os
 import ssl
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import cached_property, partial
 from typing import Final, Protocol
 from urllib.parse import unquote
 
@@ -13,6 +14,7 @@ import aiohttp
 from yarl import URL
 
 from shard_coordinator._support.connection.connector import NodeConnector
+from shard_coordinator._support.connection.tls_files import DelegatingContext, TlsFiles, TlsReloader
 
 # Size limit of a response body. The largest is a routing snapshot: about 60 MiB for a million
 # shards.
@@ -21,6 +23,16 @@ BODY_BYTES_MAX: Final = 256 * 1024 * 1024
 CONNECT_TIMEOUT_S: Final = 1.5
 _TIMEOUT_MIN_S: Final = 0.001  # aiohttp reads a timeout of 0 or less as none
 _CONTACT_MAX_S: Final = 3.0  # longer than an election, during which no node is better than another
+# By OpenSSL's verification code. Any other code is taken to mean an unknown CA.
+_CERTIFICATE_ADVICE: Final = {
+    9: "correct the clock of this machine, or of the one that issued the certificate",
+    10: "renew the node's certificate or its CA, or correct this machine's clock",
+    62: "use a name that the certificate has, or add this one with `cert renew --name`",
+    64: "use a name that the certificate has, or add this address with `cert renew --name`",
+}
+_CA_ADVICE: Final = (
+    "name a private CA in SHARDCTL_CA_FILE, or in `tls` if your code passes `endpoints`"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,7 +130,9 @@ def is_in_process(url: str) -> bool:
     return url in _in_process
 
 
-def transport_to(endpoints: Sequence[str], tls: ssl.SSLContext | None = None) -> Transport:
+def transport_to(
+    endpoints: Sequence[str], tls: TlsFiles | ssl.SSLContext | None = None
+) -> Transport:
     """Return the in-process transport registered for an endpoint, or a new aiohttp transport."""
     connect = next((_in_process[url] for url in endpoints if url in _in_process), None)
     return AiohttpTransport(tls, endpoints=endpoints) if connect is None else connect()
@@ -132,14 +146,15 @@ class AiohttpTransport:
 
     def __init__(
         self,
-        tls: ssl.SSLContext | None = None,
+        tls: TlsFiles | ssl.SSLContext | None = None,
         *,
         socket_path: str = "",
         endpoints: Sequence[str] = (),
     ) -> None:
         self._endpoints: Final = endpoints
         self._connector: NodeConnector | None = None
-        self._tls: Final = tls
+        self._files: Final = tls if isinstance(tls, TlsFiles) else None
+        self._fixed_context: Final = None if isinstance(tls, TlsFiles) else tls
         self._socket_path: Final = socket_path
         self._session: aiohttp.ClientSession | None = None
 
@@ -153,8 +168,45 @@ class AiohttpTransport:
         timeout_s: float,
     ) -> Response:
         """Send a request. Raises `TransportFailed` if there is no response."""
-        timeout_s = max(timeout_s, _TIMEOUT_MIN_S)
         target = URL(url, encoded=True)  # keys are percent-encoded already; `%2F` must stay
+        send = partial(self._send, method, target, headers, body)
+        if target.scheme != "https" or self._fixed_context:
+            return await send(timeout_s)
+        return await self._send_with_current_files(target, send, timeout_s)
+
+    async def _send_with_current_files(
+        self, target: URL, send: Callable[[float], Awaitable[Response]], timeout_s: float
+    ) -> Response:
+        """Send a request, and repeat it once if another client certificate may be accepted."""
+        reloader, loop = self._reloader, asyncio.get_running_loop()
+        deadline = loop.time() + timeout_s
+        for _ in range(2):
+            used = reloader.current()
+            if used.chain is not None and self._connector is not None:
+                self._connector.close_outdated(target, reloader.is_outdated)
+            try:
+                response = await send(deadline - loop.time())
+            except TransportFailed as failure:
+                if isinstance(failure.__cause__, aiohttp.ClientConnectorCertificateError):
+                    reloader.reload()
+                elif failure.was_sent and not failure.has_timed_out:
+                    reloader.should_repeat(used, None)  # the caller decides on a retry
+                raise
+            if response.status < 400 and response.cluster_id:  # a public route names no cluster
+                reloader.observe_acceptance(used)
+            if not reloader.should_repeat(used, response.status):
+                break
+        return response
+
+    async def _send(
+        self,
+        method: str,
+        target: URL,
+        headers: Mapping[str, str],
+        body: bytes | None,
+        timeout_s: float,
+    ) -> Response:
+        timeout_s = max(timeout_s, _TIMEOUT_MIN_S)
         timeout = aiohttp.ClientTimeout(
             total=timeout_s, sock_connect=min(CONNECT_TIMEOUT_S, timeout_s)
         )
@@ -205,11 +257,23 @@ class AiohttpTransport:
             if self._socket_path:
                 connector = aiohttp.UnixConnector(self._socket_path, limit=100)
             else:
-                connector = self._connector = NodeConnector(self._tls, self._endpoints)
+                connector = self._connector = NodeConnector(self._context(), self._endpoints)
             self._session = aiohttp.ClientSession(
                 cookie_jar=aiohttp.DummyCookieJar(), connector=connector
             )
         return self._session
+
+    @cached_property
+    def _reloader(self) -> TlsReloader:
+        """Created at the first HTTPS request, so that other clients do not load any CAs."""
+        return TlsReloader(self._files)
+
+    def _context(self) -> ssl.SSLContext:
+        if self._fixed_context:
+            return self._fixed_context
+        context = DelegatingContext(ssl.PROTOCOL_TLS_CLIENT)
+        context.choose = lambda: self._reloader.current().context
+        return context
 
 
 def _describe(error: aiohttp.ClientError) -> str:
@@ -217,10 +281,9 @@ def _describe(error: aiohttp.ClientError) -> str:
     # Check TLS errors first: their errno is OpenSSL's, and 1 would read "Operation not permitted".
     if isinstance(error, aiohttp.ClientConnectorCertificateError):
         cause = error.certificate_error
-        return (
-            f"its certificate is not trusted: {getattr(cause, 'verify_message', cause)}"
-            " (name a private CA in SHARDCTL_CA_FILE, or in `tls` if your code passes `endpoints`)"
-        )
+        reason = getattr(cause, "verify_message", cause)
+        advice = _CERTIFICATE_ADVICE.get(getattr(cause, "verify_code", 0), _CA_ADVICE)
+        return f"its certificate is not trusted: {reason} ({advice})"
     if isinstance(error, aiohttp.ClientConnectorSSLError):
         return f"TLS handshake failed: {getattr(error.os_error, 'reason', error.os_error)}"
     number = getattr(error, "errno", None)

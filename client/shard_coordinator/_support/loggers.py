@@ -10,7 +10,7 @@ from typing import Final
 NAMES: Final = (
     "asgi", "assignments", "bodies", "callbacks", "command", "executor", "forks", "heartbeats",
     "jobs", "keeper", "keys", "leaving", "local", "name_lock", "router", "sampler", "signals",
-    "stored", "table_file", "token_file",
+    "stored", "table_file", "tls_files", "token_file",
 )  # fmt: skip
 
 

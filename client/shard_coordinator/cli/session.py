@@ -5,7 +5,6 @@ import functools
 import math
 import os
 import shutil
-import ssl
 import sys
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
@@ -15,6 +14,7 @@ import click
 
 from shard_coordinator import calls, errors
 from shard_coordinator._support.connection.environment import load_tls
+from shard_coordinator._support.connection.tls_files import TlsFiles
 from shard_coordinator._support.connection.token_file import TokenFile, TokenFileError
 from shard_coordinator._support.plurals import counted
 from shard_coordinator.calls import Call
@@ -327,7 +327,7 @@ def credentials(
     *, token_file: str | None, ca_file: str | None, certificate: str | None, key: str | None
 ) -> dict[str, Any]:
     """Return the token and TLS arguments for `Operator`. A token file overrides SHARDCTL_TOKEN."""
-    options: dict[str, Any] = {"tls": _tls_context(ca_file, certificate, key)}
+    options: dict[str, Any] = {"tls": _tls_files(ca_file, certificate, key)}
     if token_file is None:
         return options | {"token": os.environ.get(TOKEN_VARIABLE, "").strip() or None}
     try:
@@ -337,9 +337,7 @@ def credentials(
     return options | {"token_file": token_file}
 
 
-def _tls_context(
-    ca_file: str | None, certificate: str | None, key: str | None
-) -> ssl.SSLContext | None:
+def _tls_files(ca_file: str | None, certificate: str | None, key: str | None) -> TlsFiles | None:
     if key is not None and certificate is None:
         raise click.UsageError("--key requires --certificate")
     try:

@@ -8,7 +8,7 @@ import socket
 import ssl
 import time
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final
@@ -59,14 +59,14 @@ class _Server:
 class NodeConnector(aiohttp.TCPConnector):
     """Resolves names ahead of their use, and completes the TLS handshakes that it starts."""
 
-    def __init__(self, tls: ssl.SSLContext | None, endpoints: Sequence[str]) -> None:
+    def __init__(self, tls: ssl.SSLContext, endpoints: Sequence[str]) -> None:
         options: dict[str, Any] = {}
         is_uvloop = not isinstance(asyncio.get_running_loop(), asyncio.BaseEventLoop)
         if is_uvloop and _HAS_SOCKET_FACTORY and hasattr(socket, "AF_UNIX"):
             options["socket_factory"] = _make_socket
         super().__init__(
             limit=100,
-            ssl=tls or True,  # True verifies certificates against the system's CAs
+            ssl=tls,
             keepalive_timeout=KEEPALIVE_S,
             resolver=_Resolver(),
             use_dns_cache=False,
@@ -116,6 +116,13 @@ class NodeConnector(aiohttp.TCPConnector):
         if len(self._timed_out) > 1:
             for server in self._servers.values():
                 server.close_idle()
+
+    def close_outdated(self, url: URL, is_outdated: Callable[[ssl.SSLContext], bool]) -> None:
+        """Close the server's idle connections whose TLS context is outdated."""
+        for transport in self._servers[_origin(url)].idle:
+            session = None if transport.is_closing() else transport.get_extra_info("ssl_object")
+            if session is not None and is_outdated(session.context):
+                transport.close()
 
     async def connect(
         self,

@@ -3,15 +3,12 @@
 An empty variable counts as unset.
 """
 
-import ssl
 from collections.abc import Mapping
 from typing import Final
 
 from shard_coordinator._support.connection.endpoints import DEFAULT_PORT, parse_endpoints
+from shard_coordinator._support.connection.tls_files import TlsFiles
 from shard_coordinator._support.connection.token_file import TokenFile, TokenFileError
-from shard_coordinator._support.parsing.values import (
-    expand_home,
-)
 
 DEFAULT_ENDPOINT: Final = f"http://127.0.0.1:{DEFAULT_PORT}"
 
@@ -37,8 +34,8 @@ def read_token(environ: Mapping[str, str]) -> tuple[str | None, str | None]:
     return environ.get("SHARDCTL_TOKEN", "").strip() or None, None
 
 
-def read_tls(environ: Mapping[str, str]) -> ssl.SSLContext | None:
-    """Return a context for the configured CA and client certificate. Raises ValueError."""
+def read_tls(environ: Mapping[str, str]) -> TlsFiles | None:
+    """Load the configured CA and client certificate. Raises ValueError."""
     names = ("SHARDCTL_CA_FILE", "SHARDCTL_CERTIFICATE", "SHARDCTL_KEY")
     ca_file, certificate, key = (environ.get(name) or None for name in names)
     if key is not None and certificate is None:
@@ -49,17 +46,8 @@ def read_tls(environ: Mapping[str, str]) -> ssl.SSLContext | None:
         raise ValueError(f"{', '.join(filter(environ.get, names))}: {error}") from None
 
 
-def load_tls(
-    ca_file: str | None, certificate: str | None, key: str | None
-) -> ssl.SSLContext | None:
-    """Return a client context, or None without a CA or certificate. Raises ValueError."""
+def load_tls(ca_file: str | None, certificate: str | None, key: str | None) -> TlsFiles | None:
+    """Load the files, or return None without a CA or certificate. Raises ValueError."""
     if ca_file is None and certificate is None:
         return None
-    try:
-        context = ssl.create_default_context(cafile=ca_file and expand_home(ca_file))
-        if certificate is not None:
-            context.load_cert_chain(expand_home(certificate), key and expand_home(key))
-    except OSError as error:
-        files = ", ".join(path for path in (ca_file, certificate, key) if path is not None)
-        raise ValueError(f"cannot load the TLS files ({files}): {error}") from None
-    return context
+    return TlsFiles(ca_file, certificate, key)
