@@ -1,4 +1,9 @@
-"""Remembers which followers lagged or reconnected recently. Only operators use this."""
+"""Measures which followers lagged or reconnected recently. It only reads Raft's state.
+
+A count of missing entries would not show a slow follower of an idle cluster, so lag is a time. The
+leader notes what a majority has acknowledged, and times how long each follower needs to reach that
+target. The follower then gets a new one.
+"""
 
 from collections import deque
 from dataclasses import dataclass, field
@@ -13,17 +18,29 @@ LAG_MIN_S: Final = 0.3
 _RECONNECTS_MAX: Final = 100
 
 
+@dataclass(frozen=True, slots=True)
+class _Target:
+    """The last entry and probe round that a majority had acknowledged at `set_at_s`."""
+
+    index: int
+    probe_id: int
+    set_at_s: float
+
+
 @dataclass(slots=True)
 class FollowerRecord:
-    """How far one follower trails the majority, in time."""
+    """One follower's recent lag and links."""
 
-    index: int = 0
-    probe_id: int = 0
-    since_s: float = 0.0
-    """A majority had acknowledged `index` and `probe_id` by this time."""
+    target: _Target | None = None
+    """None while the lag cannot be measured."""
     worst_lag_s: float = 0.0
     worst_at_s: float = -inf
     linked_at_s: deque[float] = field(default_factory=lambda: deque(maxlen=_RECONNECTS_MAX))
+
+    def observe_lag(self, lag_s: float, now: float) -> None:
+        """Keep this lag if it is the worst recent one."""
+        if lag_s >= max(LAG_MIN_S, self.lag_s(now)):
+            self.worst_lag_s, self.worst_at_s = lag_s, now
 
     def lag_s(self, now: float) -> float:
         """Return a recent peak of the lag, or 0 if it was too short to measure."""
@@ -43,8 +60,7 @@ class Followers:
         self.records: dict[str, FollowerRecord] = {}
 
     def link_opened(self, peer: str) -> None:
-        """Count a new link, on which no earlier probe will be acknowledged."""
-        self._raft.probe.acknowledged.pop(peer, None)
+        """Count a new link."""
         if record := self.records.get(peer):
             record.linked_at_s.append(self._raft.now)
 
@@ -58,15 +74,13 @@ class Followers:
         self.records = {peer: self.records.get(peer) or FollowerRecord() for peer in peers}
         for peer, record in self.records.items():
             if has_stalled or peer not in raft.links or raft.peer_is_quarantined(peer):
-                record.index = record.probe_id = 0
-            elif self._has_caught_up(peer, record):
-                record.index, record.probe_id = raft.engine.commit_index, raft.probe.confirmed_id
-                record.since_s = now
-            elif now - record.since_s >= max(LAG_MIN_S, record.lag_s(now)):
-                record.worst_lag_s, record.worst_at_s = now - record.since_s, now
+                record.target = None
+            elif record.target is None or self._has_reached(peer, record.target):
+                record.target = _Target(raft.engine.commit_index, raft.probe.confirmed_id, now)
+            else:
+                record.observe_lag(now - record.target.set_at_s, now)
 
-    def _has_caught_up(self, peer: str, record: FollowerRecord) -> bool:
+    def _has_reached(self, peer: str, target: _Target) -> bool:
         raft = self._raft
-        has_entries = raft.engine.match_index.get(raft.members[peer], 0) >= record.index
-        # Until its first acknowledgement, a follower may have had reasons to ignore probes.
-        return has_entries and raft.probe.acknowledged.get(peer, inf) >= record.probe_id
+        has_entries = raft.engine.match_index.get(raft.members[peer], 0) >= target.index
+        return has_entries and not raft.probe.is_behind(peer, target.probe_id)

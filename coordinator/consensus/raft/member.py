@@ -173,6 +173,7 @@ class RaftMember:
         self.links.add(peer)
         self.links_changed_s = self.now
         self._transport.connect(self.members[peer])
+        self.probe.link_opened(peer)
         for patch in self.patches:
             patch.link_opened(peer)
 

@@ -46,12 +46,23 @@ class LeadershipProbe:
         self._began_at_s = self._last_round_s = 0.0
         self.confirmed_id = 0
         """The latest round that a majority has acknowledged."""
-        self.acknowledged: dict[str, int] = {}
+        self._acknowledged: dict[str, int] = {}
         """The latest round that each peer has acknowledged in this term."""
 
     def round_s(self, now: float) -> float:
         """Return how long the term's last round took, or the one in flight if that is longer."""
         return max(self._last_round_s, now - self._began_at_s if self._in_flight else 0.0)
+
+    def is_behind(self, peer: str, round_id: int) -> bool:
+        """Return whether `peer` acknowledges probes, but has not reached this round.
+
+        Until its first acknowledgement, a peer may be ignoring probes, as it does in quarantine.
+        """
+        return peer in self._acknowledged and self._acknowledged[peer] < round_id
+
+    def link_opened(self, peer: str) -> None:
+        """Stop expecting `peer` to acknowledge the probes that were sent on its previous link."""
+        self._acknowledged.pop(peer, None)
 
     def request(self, callback: ProbeCallback, by_s: float) -> None:
         """Join the next round, which is due by `by_s`.
@@ -65,7 +76,7 @@ class LeadershipProbe:
         """Start, resend or fail rounds. Called in each step after the tick."""
         raft = self._raft
         if self.confirmed_id and not raft.engine.is_leader:
-            self.confirmed_id, self._last_round_s, self.acknowledged = 0, 0.0, {}
+            self.confirmed_id, self._last_round_s, self._acknowledged = 0, 0.0, {}
         if not (self._next or self._in_flight):
             return
         if self._in_flight and (not raft.engine.is_leader or raft.engine.term != self._term):
@@ -113,7 +124,7 @@ class LeadershipProbe:
 
     def on_ack(self, peer: str, message: Message) -> None:
         """Count an acknowledgement for the round in flight."""
-        self.acknowledged[peer] = message["id"]
+        self._acknowledged[peer] = message["id"]
         if self._in_flight and message["id"] == self._id and message["term"] == self._term:
             self._acks.add(peer)
             self._check_quorum()
