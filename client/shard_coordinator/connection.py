@@ -326,8 +326,11 @@ class Connection:
                 timeout_s=timeout_s,
             )
         except TransportFailed as failure:
-            # A short deadline is not a node failure.
-            if not (failure.has_timed_out and is_cut_short):
+            if failure.has_timed_out and is_cut_short:
+                # A short deadline proves no failure, so the node is not avoided. It may be frozen,
+                # though, and this client may never wait longer, so the next request tries another.
+                self._endpoints.observe_refusal(url)
+            else:
                 self._endpoints.observe_failure(url, self._monotonic())
             raise _transport_error(url, failure) from failure
         await self._discovery.accept(url, response, timeout_s)

@@ -274,6 +274,29 @@ async def test_a_hung_node_is_abandoned_after_one_attempt_timeout():
     assert len(slow.requests) == 1
 
 
+@pytest.mark.parametrize("call", [READ, WRITE], ids=["read", "write"])
+@pytest.mark.parametrize("timeout_s", [0.5, 4.9])
+async def test_after_a_short_timeout_another_node_is_asked_and_may_name_the_same_leader(
+    call, timeout_s
+):
+    delays, frozen = SkippedDelays(), set()
+
+    class Nodes:
+        async def request(self, _method, url, *, timeout_s, **_):
+            if url.startswith(tuple(frozen)):
+                await delays.sleep(timeout_s)
+                raise TransportFailed("no response", was_sent=True, has_timed_out=True)
+            return Response(200, {"x-leader": "http://n1"}, b'{"namespaces": []}')
+
+    connection = connect("http://n1", "http://n2", delays=delays, transport=Nodes())
+    await connection.send(call, timeout_s=timeout_s)
+    frozen.add("http://n1")
+    with pytest.raises(errors.Unavailable):
+        await connection.send(call, timeout_s=timeout_s)
+    await connection.send(call, timeout_s=timeout_s)
+    assert connection.leader == "http://n1"
+
+
 async def test_a_write_with_a_lost_response_has_an_unknown_outcome():
     async with (
         scripted_server(never_respond) as slow,
