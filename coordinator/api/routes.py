@@ -150,7 +150,10 @@ _DATA_PLANE: Final = (
         audience="router",
         permission=Permission.LOOK_UP,
         summary="Get the addresses of an executor that has recently left.",
-        parameters=(replace(BY_EXECUTOR, description="The executor's name.", is_required=True),),
+        parameters=(
+            replace(BY_EXECUTOR, description="The executor's name.", is_required=True),
+            CONSISTENCY,
+        ),
         response=DepartedResponse,
         reasons=MISSING,
     ),

@@ -83,6 +83,18 @@ async def send(node, method, path, headers, body):
         return status_of(head), await reader.readexactly(int(length[1]) if length else 0)
 
 
+async def test_every_read_can_be_linearizable(api):
+    """The kit's connection adds this parameter to any read, to find a node that has a leader."""
+    ns_path = await namespace_with_shard(api)
+    for route in ROUTES:
+        if route.method == "GET" and route.path.startswith("/v1/"):
+            required = "".join(f"{one.name}=a&" for one in route.parameters if one.is_required)
+            path = f"{path_of(route, ns_path)}?{required}"
+            local = await api.get(path)
+            linearizable = await api.get(f"{path}consistency=linearizable")
+            assert linearizable.status == local.status, route.operation_id
+
+
 @pytest.mark.parametrize(("media", "body"), DRY_RUNS)
 async def test_every_write_refuses_a_dry_run_in_its_body(node, api, media, body):
     ns_path = await namespace_with_shard(api)
