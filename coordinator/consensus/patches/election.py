@@ -1,7 +1,7 @@
 """Patches that make a stale leader resign (`step-down`) and avoid futile elections (`pre-vote`)."""
 
 from collections.abc import Mapping
-from typing import Final
+from typing import Final, NamedTuple
 
 from coordinator.consensus.base.adapter import logger
 from coordinator.consensus.base.codec import Message
@@ -17,6 +17,11 @@ BROKEN_LINK_JITTER_S: Final = 0.08
 follower finish before the next starts."""
 YIELD_S: Final = 0.15
 """After granting a pre-vote, a node delays its own election by this long."""
+
+
+class _Grant(NamedTuple):
+    term: int
+    at_s: float
 
 
 class StepDown(RaftPatch):
@@ -72,6 +77,8 @@ class PreVote(RaftPatch):
         self._next_request_s = 0.0
         self._granted: set[str] = set()
         self._transfer_term = 0
+        self._first_grants: dict[str, _Grant] = {}
+        """By peer, since the last contact with a leader."""
 
     def incoming(self) -> Mapping[str, MessageFilter]:
         """Track contact with the leader, filter vote requests and handle pre-votes."""
@@ -89,6 +96,7 @@ class PreVote(RaftPatch):
     def _record_leader_contact(self, _peer: str, message: Message) -> Message:
         if message["term"] >= self.raft.engine.term:
             self._heard_at_s = self.raft.now
+            self._first_grants.clear()
             self.raft.quorum.adaptive_timeout.record_contact(message["term"], self.raft.now)
         return message
 
@@ -165,11 +173,23 @@ class PreVote(RaftPatch):
             return
         is_requesting = self._round_term == engine.term + 1 and self.raft.now < self._round_ends_s
         if not (is_requesting and self.raft.name < peer):  # on a tie, the lower name proceeds
-            later = self.raft.now + YIELD_S
-            engine.set_election_deadline(max(engine.election_deadline_s, later))
+            self._yield_to(peer, message["term"])
         self.raft.send(
             peer, {"type": "pre_vote_ok", "term": message["term"], "round": message["round"]}
         )
+
+    def _yield_to(self, peer: str, term: int) -> None:
+        """Delay this node's election in favour of the peer's, which avoids a split vote.
+
+        A peer gets one round to win. If its round trip is longer, it never does, and repeats its
+        request for ever. Yielding to each repeat would keep all other nodes from campaigning.
+        """
+        engine, now = self.raft.engine, self.raft.now
+        first = self._first_grants.get(peer)
+        if first is None or first.term != term:
+            first = self._first_grants[peer] = _Grant(term, now)
+        if now - first.at_s < ROUND_S:
+            engine.set_election_deadline(max(engine.election_deadline_s, now + YIELD_S))
 
     def _on_pre_vote_ok(self, peer: str, message: Message) -> None:
         if message["term"] == self._round_term and message["round"] == self._round:

@@ -124,6 +124,26 @@ def test_a_pre_vote_is_granted_only_without_a_live_leader():
     assert take_replies_to_n3(harness) == [("pre_vote_ok", 2)]
 
 
+def campaigns_during_requests(harness, *, term, count):
+    """n3 asks for a pre-vote every 0.1 s. Return whether n1 asks for its own meanwhile."""
+    harness.discard_sent()
+    for _ in range(count):
+        receive_pre_vote_request(harness, term=term)
+        harness.advance(0.1)
+    return bool(harness.take_sent("n2", "pre_vote"))
+
+
+@pytest.mark.parametrize("next_term", [2, 3], ids=["the leader returned", "the election failed"])
+def test_a_node_yields_to_a_peer_for_one_round_of_each_election(next_term):
+    harness = Harness()
+    for term in (2, next_term):
+        if term == 2:
+            harness.receive_append(term=1)
+        harness.now += ELECTION_DUE_AFTER_S
+        assert not campaigns_during_requests(harness, term=term, count=4)
+        assert campaigns_during_requests(harness, term=term, count=3)
+
+
 def test_a_leader_grants_no_pre_vote():
     harness = Harness()
     term = harness.become_leader()
