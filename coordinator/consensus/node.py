@@ -43,7 +43,7 @@ from coordinator.consensus.raft.confirmations import (
     Confirmations,
     resolve,
 )
-from coordinator.consensus.raft.followers import FollowerRecord, Followers
+from coordinator.consensus.raft.followers import Followers
 from coordinator.consensus.raft.member import RaftMember
 from coordinator.consensus.raft.read_index import PendingRead, ReadIndex
 from coordinator.consensus.raft.step_timer import StepTimer
@@ -130,8 +130,10 @@ class ConsensusNode:
         self._notified_term: int | None = None
         self._notified_fatal = False
         self._is_suspended = False
-        self._transfer = LeadershipTransfer(self._raft, self._schedule_step, monotonic)
         self._followers = Followers(self._raft)
+        self._transfer = LeadershipTransfer(
+            self._raft, self._followers, self._schedule_step, monotonic
+        )
 
     # Lifecycle.
 
@@ -619,7 +621,7 @@ def _build_peer_status(
     address = raft.config.peers.get(peer, raft.quorum.latest.addresses[peer])
     if links is not None and peer in links.peers.members.addresses:
         address = links.addresses.lookup(peer)
-    record = followers.records.get(peer) or FollowerRecord()
+    record = followers.record_of(peer)
     return PeerStatus(
         name=peer,
         address=address,

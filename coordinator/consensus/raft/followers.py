@@ -57,11 +57,15 @@ class Followers:
     def __init__(self, raft: RaftMember) -> None:
         self._raft = raft
         self._observed_at_s = raft.now
-        self.records: dict[str, FollowerRecord] = {}
+        self._records: dict[str, FollowerRecord] = {}
+
+    def record_of(self, peer: str) -> FollowerRecord:
+        """Return a peer's record, which is empty if the peer has not been observed."""
+        return self._records.get(peer) or FollowerRecord()
 
     def link_opened(self, peer: str) -> None:
         """Count a new link."""
-        if record := self.records.get(peer):
+        if record := self._records.get(peer):
             record.linked_at_s.append(self._raft.now)
 
     def observe(self) -> None:
@@ -71,8 +75,8 @@ class Followers:
         has_stalled = now - self._observed_at_s >= LAG_MIN_S
         self._observed_at_s = now
         peers = raft.peers if raft.engine.is_leader else ()
-        self.records = {peer: self.records.get(peer) or FollowerRecord() for peer in peers}
-        for peer, record in self.records.items():
+        self._records = {peer: self.record_of(peer) for peer in peers}
+        for peer, record in self._records.items():
             if has_stalled or peer not in raft.links or raft.peer_is_quarantined(peer):
                 record.target = None
             elif record.target is None or self._has_reached(peer, record.target):

@@ -5,6 +5,7 @@ from collections.abc import Callable
 from typing import Final
 
 from coordinator.consensus.base.interface import NotLeader, TransferFailed
+from coordinator.consensus.raft.followers import Followers
 from coordinator.consensus.raft.member import RaftMember
 
 TRANSFER_TIMEOUT_S: Final = 2.0
@@ -18,9 +19,14 @@ class LeadershipTransfer:
     """Runs at most one leadership transfer at a time."""
 
     def __init__(
-        self, raft: RaftMember, schedule_step: Callable[[], None], monotonic: Callable[[], float]
+        self,
+        raft: RaftMember,
+        followers: Followers,
+        schedule_step: Callable[[], None],
+        monotonic: Callable[[], float],
     ) -> None:
         self._raft = raft
+        self._followers = followers
         self._schedule_step = schedule_step
         self._monotonic = monotonic
         self._active: asyncio.Future[None] | None = None
@@ -92,11 +98,16 @@ class LeadershipTransfer:
             await asyncio.sleep(0.005)
 
     def _most_caught_up(self) -> str | None:
+        """Return the voter with the most entries, and among equals the one that lagged least.
+
+        Writes are rare, so a follower with a slow link usually has every entry too.
+        """
         raft = self._raft
-        match = raft.engine.match_index
-        candidates = [
-            (match.get(raft.members[peer], 0), peer)
-            for peer in sorted(raft.links & raft.quorum.voters)
-            if not raft.peer_is_quarantined(peer)
-        ]
-        return max(candidates)[1] if candidates else None
+
+        def rank(peer: str) -> tuple[int, float, str]:
+            last_index = raft.engine.match_index.get(raft.members[peer], 0)
+            return last_index, -self._followers.record_of(peer).lag_s(raft.now), peer
+
+        connected = raft.links & raft.quorum.voters
+        candidates = [peer for peer in connected if not raft.peer_is_quarantined(peer)]
+        return max(candidates, key=rank, default=None)
