@@ -10,8 +10,11 @@ from pathlib import Path
 
 import msgspec
 
+from tests.rig.releases import RELEASE_COMMITS
+
 FIXTURES = Path(__file__).with_name("fixtures")
-VERSIONS = sorted(folder.name for folder in FIXTURES.glob("*.*.*"))
+VERSIONS = list(RELEASE_COMMITS)
+"""Oldest first. As text, "0.10.0" would sort before "0.2.0"."""
 
 
 def read_fixture(name, version=VERSIONS[0]):

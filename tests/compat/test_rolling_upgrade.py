@@ -36,6 +36,7 @@ NEWEST_FORMAT = {
     "0.7.0": 5,
     "0.8.0": 5,
     "0.9.0": 5,
+    "0.10.0": 6,
 }
 """The highest format that each release can read."""
 CURRENT_SERVER = ("-m", "tests.system.compacting")
@@ -85,6 +86,8 @@ async def use_format(operator, number):
         await operator.change_policy("jobs", {"balancer": {"high_mark": 0.8, "low_mark": 0.5}})
     if number >= 5:
         await operator.change_policy("jobs", {"balancer": {"max_in_flight": 32}})
+    if number >= 6:
+        await operator.drain_host("jobs", "unused", reason="test")
 
 
 async def write_until_snapshot(nodes: NodeProcesses, operator):

@@ -14,6 +14,7 @@ from dataclasses import replace
 from typing import get_args
 
 from coordinator.core import commands
+from coordinator.core.model.actions import Drain
 from coordinator.core.model.events import StopFailure
 from coordinator.core.model.jobs import JobRecord
 from coordinator.core.model.shard import Cause
@@ -80,6 +81,7 @@ def _scripted_history(state):
     yield from _format_2_history(state)
     yield from _format_3_history(state)
     yield from _format_4_history(state)
+    yield from _format_6_history(state)
 
 
 def _loss_of_many_shards():
@@ -201,6 +203,25 @@ def _format_4_history(state):
         yield commands.AssignShards(placements=placements, cause=Cause.PLACED, **common)
     run = JobRecord("sync", AT_MS + 60_000, AT_MS, AT_MS + 1, 20, "OSError: down", AT_MS - 1)
     yield commands.RecordJobs(executor="a", jobs=("sync",), records=(("0", run),), **common)
+
+
+def _format_6_history(state):
+    """Cover a drain's result, failure marks, and a restore while shards have owners."""
+    common = {"namespace": "floors", "at_ms": AT_MS}
+    action = {"kind": TargetKind.EXECUTOR, "target": "b", "reason": "", "by": ""}
+    yield commands.StartDrain(id="d", records_result=True, **action, **common)
+    lost = {"executor": "b", "incarnation": "first", "cause": CloseCause.EXPIRED}
+    yield commands.CloseIncarnation(placements=(Placement("1", "a"),), **lost, **common)
+    marks = {"failing": (("1", 2.0),), "recovered": (), "interrupted": (("2", True),)}
+    yield commands.MarkFailures(**marks, **common)
+    namespace = state.namespaces["floors"]
+    settings = {"kind": NamespaceKind.FIXED, "shard_count": 3, "policy": namespace.info.policy}
+    yield commands.BeginRestore(pause=None, by="", **settings, **common)
+    drain = Drain(id="saved", since_ms=1, **action | {"target": "c"})
+    jobs = (("0", JobRecord("sync", AT_MS + 9, AT_MS)),)
+    yield commands.RestoreRecords(
+        shards=(), drains=(drain,), cordons=(), jobs=jobs, by="", **common
+    )
 
 
 def _record(machine, entries):
