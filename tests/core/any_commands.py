@@ -140,7 +140,14 @@ _VALUES_BY_FIELD: dict[str, Sequence[Any]] = {
     "drains": (
         (),
         (Drain(id="d", kind=TargetKind.HOST, target="h1", reason="", by="", since_ms=0),),
+        tuple(
+            Drain(id="d", kind=kind, target=target, reason="", by="", since_ms=0, is_restored=True)
+            for kind, target in ((TargetKind.HOST, "h1"), (TargetKind.EXECUTOR, "a"))
+        ),
     ),
+    "makes_standby": (False, True),
+    "saved_at_ms": (0, 5),
+    "is_recovery": (False, True),
     "cordons": ((), (Cordon(kind=TargetKind.EXECUTOR, target="a", reason="", by="", since_ms=0),)),
     "sweep_ms": (1, 1, 2),
     "number": (0, 0, 1, 2),

@@ -99,7 +99,7 @@ def removals(saved: Contents, live: Contents, *, has_executors: bool) -> Removal
 def differences(
     namespace: views.NamespaceView, saved: Contents, live: Contents, removed: Removals
 ) -> list[Difference]:
-    """List the changes. Those that overwrite something, or stop or move shards, are destructive."""
+    """List the changes. Those that overwrite something, or change what runs, are destructive."""
     existing = saved.shards.keys() & live.shards.keys()
     pins = {key for key in existing & saved.pins.keys() if saved.pins[key] != live.pins.get(key)}
     flipped = [key for key in existing if saved.shards[key].temporary != live.shards[key].temporary]
@@ -124,6 +124,9 @@ def differences(
         "add pools": saved.pools.keys() - live.pools.keys(),
         "park": (saved.parks - live.parks) & existing,
         "pin": [f"{key} to {saved.pins[key][0]}" for key in pins - live.pins.keys()],
+        "create pinned shards, which run even if no executor lists them": (
+            saved.pins.keys() - existing - saved.parks
+        ),
         "drain": _names(saved.drains.keys() - (live.drains.keys() - removed.drains)),
     }
     additions: dict[str, Collection[str]] = {

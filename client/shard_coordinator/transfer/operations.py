@@ -40,8 +40,13 @@ COMPARED_IN_RECOVERY_MAX: Final = 10_000
 total loss, its parked shards would start meanwhile."""
 READ_ATTEMPTS: Final = 3  # a leader change ends a paged read
 EPOCH_TIMEOUT_S: Final = 120.0  # raising the floor may give every running shard a new epoch
+BEGIN_TIMEOUT_S: Final = 120.0  # a standby first frees the shards of its former executors
 EPOCHS_PER_SECOND: Final = 1 << 20
 EPOCH_MARGIN: Final = 1 << 26  # as in a recovery of the nodes
+_JOBS_REPEAT: Final = (
+    "restore the records of jobs; a run since the backup repeats unless this cluster has recorded"
+    " it, or its worker joins in time without a restart"
+)
 
 
 class Send(Protocol):
@@ -54,6 +59,10 @@ class Send(Protocol):
 
 class _Preview(ImportReport, frozen=True):
     pinned: dict[str, msgspec.Raw] = {}  # noqa: RUF012 - msgspec copies it
+
+
+class _SavedJobs(msgspec.Struct, frozen=True):
+    jobs: list[msgspec.Raw] = []
 
 
 class _Plan(NamedTuple):
@@ -94,12 +103,12 @@ async def restore(
 ) -> list[Difference]:
     """Check that the cluster accepts every namespace, restore them, and return what changed."""
     copies = backup.by_namespace()
+    is_same = (await send(calls.cluster())).cluster_id == backup.cluster_id
     plans = {
-        name: await _plan(send, name, copy, replace=replace, dry_run=dry_run)
+        name: await _plan(send, name, copy, is_same=is_same, replace=replace, dry_run=dry_run)
         for name, copy in copies.items()
     }
     changes = [difference for plan in plans.values() for difference in plan.differences]
-    is_same = (await send(calls.cluster())).cluster_id == backup.cluster_id
     if not is_same:
         changes.append(_only("*", "raise all epochs above those of the saved cluster"))
     reason = f"restore of the backup from {backup.saved_at}"
@@ -119,7 +128,7 @@ async def restore(
     for name, plan in plans.items():
         if plan.removals.pauses:  # otherwise the saved pause would not apply
             await send(calls.balance_verb(name, "resume", reason=reason, expires_in_s=None))
-        await send(plan.begin)
+        await send(plan.begin, BEGIN_TIMEOUT_S)
     for name, plan in plans.items():
         await _require_policy(send, name, copies[name])
         await _remove(send, name, plan.removals, reason)
@@ -133,19 +142,54 @@ async def restore(
     return changes
 
 
-async def _plan(send: Send, name: str, copy: Backup, *, replace: bool, dry_run: bool) -> _Plan:
+async def _plan(
+    send: Send, name: str, copy: Backup, *, is_same: bool, replace: bool, dry_run: bool
+) -> _Plan:
     """Check that the cluster accepts a namespace, and compare it with the existing one."""
+    begin, check = await _check_begin(send, name, copy, replace=replace)
+    if check.creates:
+        return _Plan(begin, Removals(), [_only(name, "create the namespace"), *_jobs(name, copy)])
+    becomes_standby = check.shards is not None  # never on nodes before 0.11.0
+    # A plain restore of a cluster's own backup must not end a mass-failure hold.
+    if becomes_standby and is_same and not replace:
+        begin, becomes_standby = begin.with_query(keep_executors="true"), False
+    view = await send(calls.namespace(name))
+    keeps_shards = bool(view.executors) and (is_same or not becomes_standby)
+    removed, changes = await _compare(
+        send, view, copy, replace=replace, dry_run=dry_run, keeps_shards=keeps_shards
+    )
+    if view.executors and becomes_standby:
+        change = "forget the unresponsive executors, and wait as a standby"
+        changes.append(Difference(name, change, view.executors, [], is_destructive=True))
+    elif view.executors and not is_same:
+        changes.append(_only(name, "keep the executors that have joined, so this is no standby"))
+    return _Plan(begin, removed, changes if is_same else changes + _jobs(name, copy))
+
+
+async def _check_begin(
+    send: Send, name: str, copy: Backup, *, replace: bool
+) -> tuple[Call[None], views.DryRunAnswer]:
+    """Return the request that begins a namespace's restore, and the response to its dry run."""
     begin = _restore_call("PUT", name, bytes(copy.parts[0].settings))
     try:
-        check = await send(calls.dry_run(begin))
+        return begin, await send(calls.dry_run(begin))
     except errors.Conflict as error:
         if not replace or error.reason != "conflict":
             raise
-        begin = begin.with_query(unpin="true")  # Release 0.2.0 rejects it, and never needs it.
-        check = await send(calls.dry_run(begin))
-    if check.creates:
-        return _Plan(begin, Removals(), [_only(name, "create the namespace")])
-    view = await send(calls.namespace(name))
+    begin = begin.with_query(unpin="true")  # Release 0.2.0 rejects it, and never needs it.
+    return begin, await send(calls.dry_run(begin))
+
+
+async def _compare(
+    send: Send,
+    view: views.NamespaceView,
+    copy: Backup,
+    *,
+    replace: bool,
+    dry_run: bool,
+    keeps_shards: bool,
+) -> tuple[Removals, list[Difference]]:
+    name = view.namespace
     if view.recovering and view.shards > COMPARED_IN_RECOVERY_MAX and not (replace or dry_run):
         settings = Part(name, msgspec.Raw(encoded({"policy": view.policy})))
         saved, live = (
@@ -153,7 +197,7 @@ async def _plan(send: Send, name: str, copy: Backup, *, replace: bool, dry_run: 
             for part in (copy.parts[0], settings)
         )
         rest = _only(name, "add the saved shards and actions")
-        return _Plan(begin, Removals(), [*differences(view, saved, live, Removals()), rest])
+        return Removals(), [*differences(view, saved, live, Removals()), rest]
     path = f"{calls.namespace_path(name)}/export"
     try:
         current = await fetch_backup(send, path)
@@ -163,10 +207,16 @@ async def _plan(send: Send, name: str, copy: Backup, *, replace: bool, dry_run: 
         except errors.Invalid:  # Release 0.2.0 does not show a partly restored namespace.
             if replace:
                 raise error from None
-            return _Plan(begin, Removals(), [_only(name, "finish the restore")])
+            return Removals(), [_only(name, "finish the restore")]
     saved, live = (Contents.of(one, current.saved_at) for one in (copy, current))
-    removed = removals(saved, live, has_executors=bool(view.executors)) if replace else Removals()
-    return _Plan(begin, removed, differences(view, saved, live, removed))
+    removed = removals(saved, live, has_executors=keeps_shards) if replace else Removals()
+    return removed, differences(view, saved, live, removed)
+
+
+def _jobs(name: str, copy: Backup) -> list[Difference]:
+    """Say when jobs repeat, if the namespace has any. Their records are in its last parts."""
+    last = copy.parts[-1].records
+    return [_only(name, _JOBS_REPEAT)] if last and decoded(bytes(last), _SavedJobs).jobs else []
 
 
 def _only(namespace: str, change: str) -> Difference:

@@ -1,6 +1,8 @@
 """Routes that restore a backup and import shards, a batch at a time. All can be repeated."""
 
+import asyncio
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from itertools import groupby
 from typing import Any, Final
@@ -40,13 +42,20 @@ from coordinator.core.commands import (
     RestoreRecords,
 )
 from coordinator.core.model.actions import Cordon, Drain
+from coordinator.core.model.formats import STANDBY_FORMAT
 from coordinator.core.model.policy import Policy
 from coordinator.core.model.types import Pause
+from coordinator.core.queries.service import is_in_service
 from coordinator.core.rules.memory_and_pins import imported_pin_conflict, pin_conflicts
 from coordinator.core.rules.transfer import takes_preference
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state.room import current_room
 from coordinator.core.tracking.loads.seeding import seed_loads
+from coordinator.store.added_fields import limited_to
+
+REMOVAL_POLL_S: Final = 0.05
+REMOVAL_POLLS: Final = 40
+"""A large fleet takes longer to remove. The caller then repeats its request."""
 
 routes: Final = RouteTable()
 _BATCH_ERRORS: Final = ("shard_not_found", "quota_exceeded")
@@ -58,13 +67,22 @@ _restore = partial(
 @_restore(
     "backup.begin_restore",
     method="PUT",
-    errors=("namespace_exists", "quota_exceeded"),
-    parameters=(Parameter("unpin", "Remove the pins that the policy forbids.", kind="boolean"),),
+    errors=("namespace_exists", "quota_exceeded", "recovering"),
+    parameters=(
+        Parameter("unpin", "Remove the pins that the policy forbids.", kind="boolean"),
+        Parameter(
+            "keep_executors",
+            "Keep unresponsive executors. Unsafe if another cluster has served them since.",
+            kind="boolean",
+        ),
+    ),
 )
 async def begin_restore(ctx: RequestContext[RestoreRequest]) -> web.Response:
     """Start to restore a namespace: create it if needed, and replace its policy.
 
-    Unless the namespace is in service, it starts no shard until the restore is ended.
+    A namespace without a responsive executor becomes a standby: it forgets its executors, and
+    starts no shard until the restore is ended and one lease has passed since the first join. A dry
+    run gives the number of shards that would lose their owner, or null if it would be no standby.
     """
     body = ctx.body
     check_size(body.kind, body.shard_count)
@@ -78,6 +96,7 @@ async def begin_restore(ctx: RequestContext[RestoreRequest]) -> web.Response:
         pause=msgspec.convert(body.pause, Pause | None, from_attributes=True),
         by=ctx.actor,
         at_ms=ctx.app.clock.wall_ms(),
+        makes_standby=_makes_standby(ctx),
     )
     store, name = ctx.app.store, command.namespace
     conflicts: dict[str, str] = {}
@@ -94,10 +113,45 @@ async def begin_restore(ctx: RequestContext[RestoreRequest]) -> web.Response:
         if isinstance(outcome, Applied) and ctx.namespace.info.policy != policy:
             detail = f"the pins or the policy of {name} changed meanwhile; repeat the restore"
             raise ApiError("conflict", detail)
+        if isinstance(outcome, Applied):
+            await _wait_for_removals(ctx)
         return outcome
 
-    would = f"start to restore namespace {name}"
-    return await submit_command(ctx, command, _no_content, would=would, execute=execute)
+    return await submit_command(
+        ctx,
+        command,
+        _no_content,
+        would=f"start to restore namespace {name}",
+        shards=_owned_count(store.state.namespaces.get(name)) if command.makes_standby else None,
+        execute=execute,
+    )
+
+
+def _makes_standby(ctx: RequestContext[Any]) -> bool:
+    """Kits before 0.11.0 do not say where a backup is from, so another cluster is the default."""
+    has_format = ctx.app.store.consensus.format_for_all >= STANDBY_FORMAT
+    if boolean(ctx.query, "keep_executors") or not has_format:
+        return False
+    view = ctx.app.leader.view(ctx.namespace_name)
+    in_service = view is not None and is_in_service(*view, ctx.app.clock.monotonic())
+    if isinstance(in_service, Refused):
+        raise refused(in_service)
+    return not in_service
+
+
+def _owned_count(namespace: NamespaceState | None) -> int:
+    return sum(len(namespace.owned(name)) for name in namespace.executors) if namespace else 0
+
+
+async def _wait_for_removals(ctx: RequestContext[Any]) -> None:
+    """Wait until a standby has freed its shards, because only then do they take a saved owner."""
+    for _ in range(REMOVAL_POLLS):
+        namespace = ctx.namespace
+        if not (namespace.info.standby_epoch and (namespace.ending or namespace.unsettled())):
+            return
+        await asyncio.sleep(REMOVAL_POLL_S)
+    detail = f"the former executors of {ctx.namespace_name} are being removed; repeat the restore"
+    raise ApiError("recovering", detail)
 
 
 async def _unpin(ctx: RequestContext[Any], keys: Sequence[str]) -> None:
@@ -111,13 +165,17 @@ async def _unpin(ctx: RequestContext[Any], keys: Sequence[str]) -> None:
 async def restore_records(ctx: RequestContext[SavedRecords]) -> web.Response:
     """Add the `records` of a backup page to a namespace."""
     body = ctx.body
+    drains = msgspec.convert(body.drains, tuple[Drain, ...], from_attributes=True)
     command = RestoreRecords(
         **origin_fields(ctx),
         shards=_imported(body.shards, is_restore=True),
-        drains=msgspec.convert(body.drains, tuple[Drain, ...], from_attributes=True),
+        drains=tuple(replace(drain, is_restored=True) for drain in drains),
         cordons=msgspec.convert(body.cordons, tuple[Cordon, ...], from_attributes=True),
         jobs=tuple(progress.keyed_record() for progress in body.jobs),
+        saved_at_ms=body.saved_at_ms,
     )
+    if ctx.app.store.consensus.format_for_all < STANDBY_FORMAT:
+        command = limited_to(command, STANDBY_FORMAT - 1)
     age_s = max(0.0, (command.at_ms - body.saved_at_ms) / 1000)
     return await submit_command(
         ctx,

@@ -1,5 +1,6 @@
 """The handler by which executors write and read the records of scheduled jobs."""
 
+from dataclasses import replace
 from typing import Final
 
 from aiohttp import web
@@ -10,7 +11,8 @@ from coordinator.api.dispatch.context import RequestContext
 from coordinator.api.handlers.executors import check_host_scope
 from coordinator.api.http.problems import ApiError, refused
 from coordinator.api.schemas.jobs import JobProgress, JobsRequest, JobsResponse, RequestedRun
-from coordinator.core.commands import RecordJobs, Refused
+from coordinator.core.commands import Applied, RecordJobs, Refused
+from coordinator.core.model.formats import STANDBY_FORMAT
 from coordinator.core.model.jobs import JOBS_FORMAT
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.job_runs import Run, RunRequests
@@ -25,6 +27,8 @@ async def sync(ctx: RequestContext[JobsRequest]) -> web.Response:
     """Commit an executor's records, and return those of the shards that it has started."""
     app, body = ctx.app, ctx.body
     check_host_scope(ctx.caller, ctx.namespace, ctx.executor, body.incarnation)
+    if body.records and ctx.namespace.info.window is not None:
+        await _store_recovered(ctx)
     if body.records or body.read or body.runs:
         ctx.ready_namespace()  # in a claim window, owners and restored records are incomplete
     await _store(ctx)
@@ -58,15 +62,32 @@ def _exchange_runs(
     return convert(offers, list[RequestedRun], from_attributes=True)
 
 
-async def _store(ctx: RequestContext[JobsRequest]) -> None:
-    body, store = ctx.body, ctx.app.store
-    command = RecordJobs(
+def _command(ctx: RequestContext[JobsRequest]) -> RecordJobs:
+    body = ctx.body
+    return RecordJobs(
         namespace=ctx.namespace_name,
         executor=ctx.executor,
         jobs=body.stored_jobs,
         records=tuple(one.keyed_record() for one in body.records if one.job in body.stored_jobs),
         at_ms=ctx.app.clock.wall_ms(),
     )
+
+
+async def _store_recovered(ctx: RequestContext[JobsRequest]) -> None:
+    """Store what an executor knows from its last cluster, before any shard starts here.
+
+    Afterwards it may not own the shards, and their owners would already have read older records.
+    The request still fails, so that it is repeated for the shards that do not exist yet.
+    """
+    store, command = ctx.app.store, replace(_command(ctx), is_recovery=True)
+    if store.consensus.format_for_all >= STANDBY_FORMAT and ctx.executor in ctx.namespace.executors:
+        outcome = store.check(command)
+        if isinstance(outcome, Applied) and outcome.count:
+            await store.execute(command)
+
+
+async def _store(ctx: RequestContext[JobsRequest]) -> None:
+    store, command = ctx.app.store, _command(ctx)
     # An empty command puts the format in force, so that no job runs whose record would be refused.
     if command.records or (command.jobs and store.state.format < JOBS_FORMAT):
         outcome = await store.execute(command)

@@ -1,7 +1,8 @@
 """The command that replicates the progress of scheduled jobs."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
+from coordinator.core.model.formats import STANDBY_FORMAT, since_format
 from coordinator.core.model.jobs import JobRecord
 
 
@@ -16,3 +17,5 @@ class RecordJobs:
     records: tuple[tuple[str, JobRecord], ...]
     """Pairs of shard key and record."""
     at_ms: int
+    is_recovery: bool = field(default=False, metadata=since_format(STANDBY_FORMAT))
+    """Set in a claim window, where the owners are unknown. The latest attempt then counts."""

@@ -3,7 +3,7 @@
 from dataclasses import dataclass, field
 
 from coordinator.core.model.actions import Cordon, Drain
-from coordinator.core.model.formats import since_format
+from coordinator.core.model.formats import STANDBY_FORMAT, since_format
 from coordinator.core.model.jobs import JOBS_FORMAT, JobRecord
 from coordinator.core.model.policy import Policy
 from coordinator.core.model.types import NamespaceKind, Pause
@@ -51,6 +51,8 @@ class BeginRestore:
     pause: Pause | None
     by: str
     at_ms: int
+    makes_standby: bool = field(default=False, metadata=since_format(STANDBY_FORMAT))
+    """Set if no executor is responsive. See `rules.standby`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -65,6 +67,8 @@ class RestoreRecords:
     at_ms: int
     jobs: tuple[tuple[str, JobRecord], ...] = field(default=(), metadata=since_format(JOBS_FORMAT))
     """Pairs of shard key and record. The shards are in this part or an earlier one."""
+    saved_at_ms: int = field(default=0, metadata=since_format(STANDBY_FORMAT))
+    """When the backup was saved. In a standby, its jobs' records replace those from before then."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -160,7 +160,7 @@ def window_ends_at(namespace: NamespaceState, soft: SoftState, now: float) -> fl
     if namespace.info.is_restoring:  # Parks may still be missing.
         return inf
     since, joined_at = soft.claims.open_since(now), soft.arrival.joined_at
-    if not namespace.executors and was_restored(namespace):
+    if not namespace.has_executors and was_restored(namespace):
         return inf
     if joined_at is not None and (soft.claims.highest or was_restored(namespace)):
         since = max(since, joined_at)

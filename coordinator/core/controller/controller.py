@@ -131,7 +131,7 @@ class Controller:
         """Return a namespace's soft state, creating it on first use."""
         name = namespace.info.name
         info = self._followed.get(name)
-        if info is not None and info.created_revision != namespace.info.created_revision:
+        if info is not None and info is not namespace.info and _starts_afresh(info, namespace.info):
             self._forget(name)
         soft = self._soft_states.get(name)
         if soft is None:
@@ -343,11 +343,17 @@ class Controller:
                 soft.apply_policy(namespace)
 
     def _forget(self, name: str) -> None:
-        """Drop the soft state of a deleted or recreated namespace."""
+        """Drop the soft state of a namespace that was deleted, or starts afresh."""
         self._soft_states.pop(name).stop_running_work()
         del self._followed[name]
         self._turns.remove(name)
         self._changes_wait_until.pop(name, None)
+
+
+def _starts_afresh(before: Namespace, after: Namespace) -> bool:
+    """Whether the namespace was recreated or made a standby, so that its soft state is obsolete."""
+    is_new_standby = after.standby_epoch > before.standby_epoch
+    return is_new_standby or after.created_revision != before.created_revision
 
 
 def _plan_owners(

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import Final, TypeVar
 
 from coordinator.core.model.drained import DRAIN_RESULTS_FORMAT
-from coordinator.core.model.formats import since_format
+from coordinator.core.model.formats import STANDBY_FORMAT, since_format
 from coordinator.core.model.policy import Policy
 from coordinator.core.model.types import Executor, Pause, TargetKind
 
@@ -42,6 +42,8 @@ class Drain:
     """Identifies it in `DrainedShard`; an undo reuses `id`. With 0, it records no result."""
     lost: int = field(default=0, metadata=since_format(DRAIN_RESULTS_FORMAT))
     """Shards whose stop has failed, or whose executor ended before it had stopped them."""
+    is_restored: bool = field(default=False, metadata=since_format(STANDBY_FORMAT))
+    """Whether it began before a restore. A backup does not say what it had done until then."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -15,6 +15,8 @@ from enum import Enum
 from typing import Any, Final
 
 FIRST_FORMAT: Final = 1
+STANDBY_FORMAT: Final = 7
+"""Lets a restore make a standby, begin drains that have a result, and merge records of jobs."""
 
 
 def since_format(number: int) -> dict[str, int]:

@@ -47,6 +47,11 @@ class JobRecord(Struct, frozen=True, gc=False, array_like=True):
         return self.error_ms > self.began_ms + self.duration_ms
 
     @property
+    def attempted_ms(self) -> int:
+        """When the last attempt ended, whether or not it succeeded."""
+        return max(self.error_ms, self.began_ms + self.duration_ms)
+
+    @property
     def is_off(self) -> bool:
         """Whether the shard has no schedule for the job, and not because its lookup fails."""
         return self.next_ms == OFF_MS and not self.is_failing
@@ -75,6 +80,13 @@ def with_report(
     if executor in (shard.previous, shard.reserved) and report.due_ms <= owned_until_ms:
         return latest_records([report, *records])
     return records
+
+
+def with_recovered(records: JobRecords, report: JobRecord, at_ms: int) -> JobRecords:
+    """Add a record from another cluster, unless a later run or attempt is known."""
+    if report.due_ms > at_ms + CLOCK_SKEW_MS:
+        return records
+    return latest_records(sorted([*records, report], key=lambda record: record.attempted_ms))
 
 
 def without_abandoned(records: JobRecords, listed: Container[str], at_ms: int) -> JobRecords:

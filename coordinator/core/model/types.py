@@ -6,7 +6,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from coordinator.core.model.formats import since_format
+from coordinator.core.model.formats import STANDBY_FORMAT, since_format
 from coordinator.core.model.policy import Policy
 from coordinator.core.model.shard import Cause
 
@@ -176,6 +176,9 @@ class ClaimWindow:
     """The stored owners may be running shards that others claim. The window is therefore sealed,
     and then lasts another lease, in which the losers stop."""
     is_sealed: bool = field(default=False, metadata=since_format(2))
+    standby_epoch: int = field(default=0, metadata=since_format(STANDBY_FORMAT))
+    """The epoch counter when a restore made the namespace a standby, or 0. Lower epochs say nothing
+    about who runs a shard, because another cluster may have assigned it since."""
 
     @property
     def phase(self) -> tuple[int, bool]:
@@ -210,6 +213,11 @@ class Namespace:
     """Whether an unfinished restore keeps the claim window open."""
     import_wait_until_ms: int = field(default=0, metadata=since_format(2))
     """Until when imported shards wait for their owners to join."""
+
+    @property
+    def standby_epoch(self) -> int:
+        """That of the claim window; 0 unless the namespace is a standby."""
+        return 0 if self.window is None else self.window.standby_epoch
 
 
 @dataclass(frozen=True, slots=True)

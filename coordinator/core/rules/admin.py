@@ -87,7 +87,7 @@ def start_drain(txn: Transaction, command: StartDrain) -> Outcome:
         return refusal
     if len(txn.base.drains) >= TARGETS_MAX:
         return Refused(Reason.QUOTA_EXCEEDED, f"{TARGETS_MAX} drains are in force already")
-    txn.drains[target] = Drain(
+    drain = Drain(
         id=command.id,
         kind=command.kind,
         target=command.target,
@@ -97,13 +97,20 @@ def start_drain(txn: Transaction, command: StartDrain) -> Outcome:
         until_ms=command.until_ms,
         serial=txn.base.revision if command.records_result else 0,
     )
+    begin_drain(txn, command, drain)
+    return Applied(resource=command.id, created=True)
+
+
+def begin_drain(txn: Transaction, command: StartDrain, drain: Drain) -> None:
+    """Store a new drain and cancel the target's reservations, whether or not the target exists."""
+    target = (command.kind, command.target)
+    txn.drains[target] = drain
     _emit_target_event(txn, EventKind.DRAIN_STARTED, command, UndoState(), detail=command.id)
     for name, reservation in sorted(txn.base.reservations.items()):
         known = ((TargetKind.EXECUTOR, name), (TargetKind.HOST, reservation.host))
         # A reservation records no zone, so any of them may be in the drained zone.
-        if target in known or command.kind is TargetKind.ZONE:
+        if name not in txn.reservations and (target in known or command.kind is TargetKind.ZONE):
             reservations.cancel(txn, name, command.at_ms, by=command.by, reason=command.reason)
-    return Applied(resource=command.id, created=True)
 
 
 def end_drain(txn: Transaction, command: EndDrain) -> Outcome:

@@ -120,6 +120,7 @@ def open_window(txn: Transaction, lost_id: str, at_ms: int, *, needs_seal: bool 
         lease_s=max(info.lease_bound_s, window_s),
         epoch_floor=txn.next_epoch,
         needs_seal=needs_seal or (info.window is not None and info.window.needs_seal),
+        standby_epoch=info.standby_epoch,
     )
     txn.info = replace(info, window=window)
     for executor in sorted(txn.base.reservations):

@@ -1,6 +1,7 @@
 """Rules that store the records of scheduled jobs."""
 
 from collections.abc import Iterable
+from math import inf
 
 from coordinator.core.commands import Applied, Outcome, RecordJobs
 from coordinator.core.model.jobs import (
@@ -8,6 +9,7 @@ from coordinator.core.model.jobs import (
     JobRecord,
     JobRecords,
     latest_records,
+    with_recovered,
     with_report,
     without_abandoned,
 )
@@ -20,16 +22,29 @@ def record(txn: Transaction, command: RecordJobs) -> Outcome:
         if (shard := txn.shard(key)) is None:
             continue
         before = _records(txn, key)
-        after = with_report(before, report, shard, command.executor, command.at_ms)
+        if command.is_recovery:
+            after = with_recovered(before, report, command.at_ms)
+        else:
+            after = with_report(before, report, shard, command.executor, command.at_ms)
         if after != before:
             txn.jobs[key] = without_abandoned(after, command.jobs, command.at_ms)
     return Applied(count=len(txn.jobs))
 
 
-def restore(txn: Transaction, saved: Iterable[tuple[str, JobRecord]]) -> None:
-    """Add the records of a backup, except for jobs that have run since."""
+def restore(txn: Transaction, saved: Iterable[tuple[str, JobRecord]], saved_at_ms: int) -> None:
+    """Add the records of a backup, except for jobs that have run since.
+
+    A standby's own records come from earlier backups and from drills, so their due times do not
+    show which is right. It keeps one only for an attempt after the backup.
+    """
+    outdated_ms = saved_at_ms if txn.base.info.standby_epoch else -inf
     for key, old in saved:
-        records = latest_records([old, *_records(txn, key)])
+        kept = (
+            own
+            for own in _records(txn, key)
+            if own.job != old.job or own.attempted_ms > outdated_ms
+        )
+        records = latest_records([old, *kept])
         if txn.shard(key) is not None and len(records) <= 2 * JOBS_MAX:
             txn.jobs[key] = records
 

@@ -19,6 +19,7 @@ from coordinator.core.commands import (
     Refused,
     RestoreRecords,
     SetPolicy,
+    StartDrain,
     UnpinShard,
 )
 from coordinator.core.model.actions import Cordon, Drain, Target
@@ -26,7 +27,7 @@ from coordinator.core.model.events import EventKind
 from coordinator.core.model.policy import SHARDS_MAX
 from coordinator.core.model.shard import Cause, Fate, Shard, ShardState
 from coordinator.core.model.types import ClaimWindow, NamespaceKind
-from coordinator.core.rules import admin, jobs, shards
+from coordinator.core.rules import admin, jobs, shards, standby
 from coordinator.core.rules.memory_and_pins import imported_pin_conflict
 from coordinator.core.state.transaction import Transaction
 
@@ -65,6 +66,10 @@ def begin_restore(txn: Transaction, command: BeginRestore) -> None:
     name, by, at_ms = command.namespace, command.by, command.at_ms
     txn.emit(EventKind.RESTORE_STARTED, at_ms, by=by)
     admin.set_policy(txn, SetPolicy(namespace=name, policy=command.policy, by=by, at_ms=at_ms))
+    if command.makes_standby:
+        standby.become_standby(txn)
+        for target, drain in txn.base.drains.items():  # they may have continued in another cluster
+            txn.drains[target] = _as_restored(txn, drain, drain.serial)
     info = txn.info or txn.base.info
     if info.pause is None and command.pause and _is_current(txn, command.pause.until_ms):
         info = replace(info, pause=command.pause)
@@ -77,15 +82,44 @@ def begin_restore(txn: Transaction, command: BeginRestore) -> None:
 
 def restore_records(txn: Transaction, command: RestoreRecords) -> Outcome:
     """Add saved records. `max_shards` does not apply, because the shards existed before."""
-    txn.drains.update(_missing(txn, command.drains, txn.base.drains))
+    for target, drain in _missing(txn, command.drains, txn.base.drains).items():
+        if drain.is_restored:
+            _begin_drain(txn, drain, command.by)
+        else:  # an entry from before format 7
+            txn.drains[target] = drain
     txn.cordons.update(_missing(txn, command.cordons, txn.base.cordons))
     most = max(len(txn.drains) + len(txn.base.drains), len(txn.cordons) + len(txn.base.cordons))
     if most > admin.TARGETS_MAX:
         detail = f"a namespace has at most {admin.TARGETS_MAX} drains and as many cordons"
         return Refused(Reason.QUOTA_EXCEEDED, detail)
+    for row in command.shards if txn.base.info.standby_epoch else ():
+        standby.forget_failures(txn, row.key)
     outcome = _merge_shards(txn, command.shards, command.by, SHARDS_MAX)
-    jobs.restore(txn, command.jobs)
+    jobs.restore(txn, command.jobs, command.saved_at_ms)
     return outcome
+
+
+def _begin_drain(txn: Transaction, saved: Drain, by: str) -> None:
+    command = StartDrain(
+        namespace=txn.base.info.name,
+        id=saved.id,
+        kind=saved.kind,
+        target=saved.target,
+        reason=saved.reason,
+        by=by,
+        at_ms=txn.at_ms,
+    )
+    admin.begin_drain(txn, command, _as_restored(txn, saved))
+
+
+def _as_restored(txn: Transaction, drain: Drain, serial: int = 0) -> Drain:
+    """Return the drain without its progress, and with a new serial unless one is given.
+
+    A requested drain's serial is the revision, which the drains of one command would share.
+    Negative numbers leave room for all of them.
+    """
+    serial = serial or -(txn.base.revision * admin.TARGETS_MAX + len(txn.drains))
+    return replace(drain, moved=0, lost=0, finished_ms=None, serial=serial, is_restored=True)
 
 
 def end_restore(txn: Transaction, command: EndRestore) -> Outcome:

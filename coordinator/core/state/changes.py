@@ -31,6 +31,7 @@ class ChangeSet:
     cordons: dict[Target, Cordon | None] = field(default_factory=dict)
     reservations: dict[str, Reservation | None] = field(default_factory=dict)
     closed: list[tuple[str, str, CloseCause]] = field(default_factory=list)
+    clears_closed: bool = False
     memory: dict[str, int] = field(default_factory=dict)
     temporary: dict[str, bool] = field(default_factory=dict)
     drained: dict[str, DrainedShard] = field(default_factory=dict)

@@ -45,8 +45,11 @@ def effective_epoch(window: ClaimWindow | None, shard: Shard) -> int:
     An epoch issued during the window does not show who owned the shard last, so the epoch of the
     winning claim is used instead.
     """
-    is_new = window is not None and shard.epoch >= window.epoch_floor
-    return shard.claimed_epoch if is_new else shard.epoch
+    if window is None:
+        return shard.epoch
+    if shard.epoch < window.standby_epoch:
+        return 0
+    return shard.claimed_epoch if shard.epoch >= window.epoch_floor else shard.epoch
 
 
 def clock_epoch(at_ms: int) -> int:

@@ -205,6 +205,11 @@ class NamespaceState:
         return bool(self._owned)
 
     @property
+    def has_executors(self) -> bool:
+        """Whether any executor is registered, other than those whose removal has begun."""
+        return any(not (one.ending and one.evicted) for one in self.executors.values())
+
+    @property
     def has_limits(self) -> bool:
         """Whether any pool or ceiling restricts placement."""
         policy = self.info.policy
@@ -371,13 +376,7 @@ class NamespaceState:
                 self.temporary[key] = None
             else:
                 self.temporary.pop(key, None)
-        for executor, incarnation, cause in changes.closed:
-            self.closed[executor, incarnation] = cause
-            record = self.executors.get(executor)
-            if record and record.incarnation == incarnation and cause is not CloseCause.EVICTED:
-                self.departed.append((executor, record.profile.address))
-        while len(self.closed) > CLOSED_MAX:
-            del self.closed[next(iter(self.closed))]
+        self._commit_closed(changes)
         self.drained.update(changes.drained)
         merge(self.failure_marks, changes.failure_marks)
         rows = self._commit_shards(changes)
@@ -402,6 +401,17 @@ class NamespaceState:
         if changes.events:
             self.events.add(revision, changes.events)
         self.revision = revision
+
+    def _commit_closed(self, changes: ChangeSet) -> None:
+        if changes.clears_closed:
+            self.closed.clear()
+        for executor, incarnation, cause in changes.closed:
+            self.closed[executor, incarnation] = cause
+            record = self.executors.get(executor)
+            if record and record.incarnation == incarnation and cause is not CloseCause.EVICTED:
+                self.departed.append((executor, record.profile.address))
+        while len(self.closed) > CLOSED_MAX:
+            del self.closed[next(iter(self.closed))]
 
     def _commit_drains(self, drains: Mapping[Target, Drain | None]) -> None:
         for target, drain in drains.items():

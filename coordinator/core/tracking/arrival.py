@@ -25,17 +25,17 @@ class FirstArrival:
         self.needs_floor = False
         """Whether the leader must raise its epoch counter, because the executors come from a
         cluster that may have issued higher epochs."""
-        self._is_awaited = not namespace.executors
+        self._is_awaited = not namespace.has_executors
         self._turned_away_at = -inf
         self._lease_s = 0.0
 
     def observe(self, namespace: NamespaceState, now: float) -> None:
         """Note whether the namespace has executors now, and when the first of them joined."""
-        if namespace.executors:
+        if has_executors := namespace.has_executors:
             self._turned_away_at, self._lease_s = -inf, 0.0
             if self._is_awaited:
                 self.joined_at = now
-        self._is_awaited = not namespace.executors
+        self._is_awaited = not has_executors
 
     def earlier_lease(self, namespace: NamespaceState, heartbeat: Heartbeat) -> tuple[float, float]:
         """Return the start and length of the last lease that another cluster may have granted.
@@ -56,8 +56,11 @@ class FirstArrival:
 
 
 def was_restored(namespace: NamespaceState) -> bool:
-    """Whether the namespace was restored from a backup, according to its event log.
+    """Whether the namespace was restored from a backup.
 
-    The log drops old events. A namespace without executors has few new ones, so the event stays.
+    Before format 7, only the event log shows that. It drops old events, but a namespace without
+    executors has few new ones.
     """
+    if namespace.info.standby_epoch:
+        return True
     return any(event.kind is EventKind.RESTORE_ENDED for event in namespace.events.kept())

@@ -39,6 +39,8 @@ def validate_heartbeat(namespace: NamespaceState, soft: SoftState, heartbeat: He
     error = epoch_error(namespace, heartbeat)
     if error is not None:
         return error
+    if record is not None and record.evicted and record.ending and namespace.info.standby_epoch:
+        return RequiredAction.WAIT  # a restore is removing the record, after which it can claim
     if record is None or record.incarnation != heartbeat.incarnation:
         return _validate_unknown(namespace, soft, heartbeat)
     if record.evicted:

@@ -94,7 +94,7 @@ def marked_silent(namespace: NamespaceState) -> frozenset[str]:
 def window_timer(namespace: NamespaceState, window: ClaimWindow) -> Timer:
     """The timer of a claim window's current phase. The first executor starts it again."""
     wait = Wait.SEALED_WINDOW if window.is_sealed else Wait.WINDOW
-    return wait, (window.epoch_floor, bool(namespace.executors))
+    return wait, (window.epoch_floor, namespace.has_executors)
 
 
 def _running(namespace: NamespaceState) -> Iterator[Timer]:

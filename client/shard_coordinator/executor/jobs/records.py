@@ -167,9 +167,16 @@ class JobRecords:
             calls.jobs(self._profile.namespace, self._profile.name, request),
             self._clock(),
         )
-        response = decoded_answer(
-            call, await self._components.connection.once(call, timeout_s=_TIMEOUT_S)
-        )
+        try:
+            response = decoded_answer(
+                call, await self._components.connection.once(call, timeout_s=_TIMEOUT_S)
+            )
+        except errors.Recovering:
+            # In a claim window, nodes store records without confirming them. Send others next.
+            for record in batch:
+                if record.key != batch[-1].key:  # the batch may lack some of that shard's jobs
+                    self._unwritten[record.key] = self._unwritten.pop(record.key)
+            raise
         self._set_clock(response.now_ms, sent_at)
         self._resume(shards, response)
         self._confirm(batch)

@@ -17,6 +17,7 @@ from shard_coordinator.executor.jobs.definitions import Job
 from shard_coordinator.executor.jobs.dispatcher import Dispatcher
 from shard_coordinator.executor.jobs.edits import RestartEdits
 from shard_coordinator.executor.jobs.failure_reports import FailureReports
+from shard_coordinator.executor.jobs.kept_records import KeptRecords
 from shard_coordinator.executor.jobs.load import JobLoad
 from shard_coordinator.executor.jobs.metrics import RunCounts
 from shard_coordinator.executor.jobs.progress import CLOCK_SKEW_MS, ShardJob
@@ -81,7 +82,7 @@ class Scheduler:
             recorder=recorder,
         )
         self._edits: Final = RestartEdits()
-        self._cluster_id = ""
+        self._kept: Final = KeptRecords()
         self._leader = ("", 0)  # its cluster and term
 
     def register(self, job: Job) -> None:
@@ -124,13 +125,15 @@ class Scheduler:
 
     def start(self, run: ShardRun) -> None:
         """Read the records of a shard that has started."""
-        self._follow_cluster()
         self._tenants[run.key] = Tenant(run, [])
         self._records.read(run.handle)
 
     def resume(self, shard: Shard, records: dict[str, JobProgress], started_ms: int) -> None:
         """Plan a shard's jobs, given their records by name."""
         tenant, edits = self._tenants[shard.key], self._edits.take(shard.key, shard.epoch)
+        for later in self._kept.take_later(shard.key, records):
+            records[later.job] = later
+            self._records.write(later)
         for name, definition in self.jobs.items():
             job = ShardJob(definition, shard.key, records.get(name), started_ms, edits.get(name))
             job.is_edited = name in edits
@@ -156,8 +159,9 @@ class Scheduler:
         running = self._dispatcher.running
         if tasks := [running[job].task for job in tenant.jobs if job in running]:
             await asyncio.wait(tasks)
-        self._follow_cluster()
         self._forget(shard.key)
+        if self._components.runner.reconciler.assigned is None:
+            self._kept.keep(shard.key, [job.record for job in tenant.jobs if job.has_record])
         edits = {job.definition.name: job.edit for job in tenant.jobs if job.is_edited}
         self._edits.keep(shard.key, shard.epoch, edits)
         for job in tenant.jobs:
@@ -188,20 +192,20 @@ class Scheduler:
             self._leader,
             (Cursor.parse(response.cursor).cluster_id, response.term),
         )
+        if self._leader[0] != before[0]:
+            self._write_all()
         if self._leader != before and response.accepts_jobs:
             self._requests.repeat_reports()
             for job in all_jobs(self._tenants):
                 if not job.definition.is_stored:
                     self._records.write(job.record)
 
-    def _follow_cluster(self) -> None:
-        """Give all records to a cluster that has lost its state, or returned to an older one."""
-        cursor = self._components.runner.reconciler.cursor
-        if cursor is not None and cursor.cluster_id != self._cluster_id:
-            self._cluster_id = cursor.cluster_id
-            for job in all_jobs(self._tenants):
-                if job.has_record:
-                    self._records.write(job.record)
+    def _write_all(self) -> None:
+        """Give all records to another cluster, or to one that has returned to an older state."""
+        running = (job.record for job in all_jobs(self._tenants) if job.has_record)
+        for record in (*self._kept, *running):
+            self._records.write(record)
+            self._records.send_now()
 
     def follow_clock(self, step_ms: float) -> None:
         """Handle a response, in which the leader's clock has stepped by so much."""
@@ -249,8 +253,10 @@ class Scheduler:
 
     def _on_heartbeat(self) -> int:
         """Make the periodic checks, and return the number of runs that count as backlog."""
-        self._follow_cluster()
-        self._edits.prune(self._components.runner.reconciler.is_assigned)
+        reconciler = self._components.runner.reconciler
+        self._edits.prune(reconciler.is_assigned)
+        if reconciler.assigned is not None:
+            self._kept.prune(reconciler.is_assigned)
         self._load.follow_capacity(self._tenants.values())
         if self.late_s() < 1.0:
             return 0

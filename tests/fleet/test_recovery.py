@@ -1,0 +1,131 @@
+"""The procedures of docs/backup.md are safe in any sequence. `recovery.py` describes the fleet."""
+
+import asyncio
+
+import pytest
+
+from shard_coordinator import errors
+from tests.fleet.recovery import HOSTS, LEASE_S, NAMESPACE, Recovery
+
+
+@pytest.mark.parametrize(
+    "seed",
+    [
+        *(pytest.param(seed, marks=pytest.mark.long) for seed in range(6)),
+        *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(6, 60)),
+    ],
+)
+async def test_drawn_procedures_keep_one_owner_and_every_tenant_running(tmp_path, seed):
+    async with Recovery(tmp_path, seed) as recovery:
+        await recovery.play(moves=4)
+
+
+@pytest.mark.slow
+async def test_a_large_fleet_with_broken_tenants_switches_back_and_forth(tmp_path):
+    recovery = Recovery(tmp_path, tenants=1_500)
+    recovery.service.broken.update(recovery.service.tenants[10::20])
+    async with recovery:
+        for way in ("dns", "replaced", "dns"):
+            await recovery.operate()
+            await recovery.switch(way, is_planned=False)
+            await recovery.check()
+
+
+@pytest.mark.parametrize("way", ["dns", "replaced"])
+async def test_a_switch_back_is_like_the_first_switch(tmp_path, way):
+    async with Recovery(tmp_path) as recovery:
+        for _ in range(2):
+            starts = recovery.service.starts
+            await recovery.switch(way)
+            await recovery.check()
+            assert recovery.service.starts - starts == (0 if way == "dns" else 12)
+
+
+async def test_only_a_confirmed_restore_makes_the_former_main_a_standby(tmp_path):
+    def decline(_):
+        raise InterruptedError
+
+    async with Recovery(tmp_path) as recovery:
+        await recovery.switch("dns")
+        removed, operator = recovery.service.tenants.pop(), recovery.standby.operator()
+        await asyncio.sleep(3 * LEASE_S)
+        await recovery.save()
+        before = await operator.namespace(NAMESPACE)
+        listed = (await recovery.restore(dry_run=True)).differences
+        with pytest.raises(InterruptedError):
+            await recovery.restore(review=decline)
+        assert (await operator.namespace(NAMESPACE)).cursor == before.cursor
+        assert {one.change: one.count for one in listed if one.is_destructive} == {
+            "delete shards": 1,
+            "forget the unresponsive executors, and wait as a standby": 3,
+        }
+        assert any("a run since the backup repeats" in one.change for one in listed)
+
+        await recovery.restore()
+        after = await operator.namespace(NAMESPACE)
+        assert (after.executors, after.recovering, after.alarms) == (0, True, [])
+        with pytest.raises(errors.NotFound):
+            await operator.shard(NAMESPACE, removed)
+
+
+@pytest.mark.parametrize("situation", ["election", "one executor left", "own backup in a hold"])
+async def test_a_restore_makes_no_standby_of_a_namespace_in_use(tmp_path, situation):
+    async with Recovery(tmp_path) as recovery:
+        main, is_own = recovery.main, situation == "own backup in a hold"
+        if not is_own:
+            await recovery.standby.operator().save_backup(recovery.backup, force=True)
+        if situation == "election":
+            await main.elect()
+        else:
+            for name in HOSTS if is_own else HOSTS[1:]:
+                main.cut(name)
+            await asyncio.sleep(1.5 * LEASE_S)
+        owners = main.owners(NAMESPACE)
+        await main.operator().restore_backup(recovery.backup, replace=not is_own)
+        assert main.owners(NAMESPACE) == owners
+        assert not (await main.operator().namespace(NAMESPACE)).recovering
+
+
+async def test_a_fleet_that_restarts_after_a_switch_does_not_wait_for_a_lease(tmp_path):
+    async with Recovery(tmp_path) as recovery:
+        await recovery.switch("dns")
+        service = recovery.service
+        await service.stop(service.workers)
+        for host in HOSTS:
+            service.start(recovery.main, host)
+        await recovery.main.until(service.is_complete, within_s=0.9 * LEASE_S)
+
+
+@pytest.mark.parametrize("lost", ["cluster", "namespace"])
+async def test_workers_that_lost_their_leases_still_know_what_ran(tmp_path, monkeypatch, lost):
+    monkeypatch.setattr("shard_coordinator.executor.jobs.records._BATCH_MAX", 2)
+    async with Recovery(tmp_path) as recovery:
+        await recovery.check_that_jobs_run()
+        await asyncio.sleep(5)
+        if lost == "cluster":
+            recovery.main.down()
+            # The tenants of h0 go to workers that never ran them.
+            await recovery.standby.operator().drain_host(NAMESPACE, "h0", reason="test")
+        else:
+            await recovery.main.operator().delete_namespace(NAMESPACE, force=True)
+        await asyncio.sleep(1.5 * LEASE_S)
+        assert not recovery.service.running()
+        site = recovery.standby if lost == "cluster" else recovery.main
+        await site.operator().restore_backup(recovery.backup)
+        for worker in recovery.service.workers:
+            worker.dns.site = site
+        await site.until(recovery.service.is_complete, within_s=3 * LEASE_S)
+        await asyncio.sleep(3)
+        assert recovery.service.repeated_runs() == []
+
+
+async def test_a_restore_marks_a_removed_tenant_that_its_pin_would_start_again(tmp_path):
+    async with Recovery(tmp_path) as recovery:
+        operator = recovery.main.operator()
+        await operator.pin_shard(NAMESPACE, "t1", "h0", reason="test")
+        await recovery.save()
+        await operator.unpin_shard(NAMESPACE, "t1")
+        del recovery.service.tenants[1:3]
+        await recovery.main.until(lambda: len(recovery.main.owners(NAMESPACE)) == 10)
+        listed = (await operator.restore_backup(recovery.backup, dry_run=True)).differences
+        assert [one.items for one in listed if one.is_destructive] == [["t1"]]
