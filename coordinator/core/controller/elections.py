@@ -7,6 +7,7 @@ from coordinator.core.commands import Command, MarkSilent, Outcome
 from coordinator.core.controller.poison import fleet_id, schedule_retry
 from coordinator.core.model.types import Incarnation
 from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.tracking.failures.mass_failure import Responders
 from coordinator.core.tracking.soft_state import SoftState
 from coordinator.core.tracking.timers import NamespaceTimers, Wait, marked_silent, window_timer
 
@@ -50,8 +51,9 @@ def resume_timers(
         joins = [timers.since(Wait.FIRST_ASSIGNMENT, name, now) for name in soft.rollout.arrivals]
         soft.rollout.first_join_at, soft.rollout.last_join_at = min(joins), max(joins)
     if silent := marked_silent(namespace):
-        soft.mass_failure.known_live = namespace.executors.keys() - silent
-        soft.mass_failure.known_live_since = timers.since(Wait.SAME_SILENT, silent, now)
+        soft.mass_failure.inherited_responders = Responders(
+            namespace.executors.keys() - silent, timers.since(Wait.SAME_SILENT, silent, now)
+        )
 
 
 def _resume_leases(namespace: NamespaceState, soft: SoftState, timers: NamespaceTimers) -> None:

@@ -5,6 +5,7 @@ An unresponsive executor is failed over when replacement capacity has joined, or
 after its lease has expired.
 """
 
+from collections.abc import Sequence
 from math import fsum, inf
 
 from coordinator.core.commands import Command, Refused
@@ -12,6 +13,7 @@ from coordinator.core.controller.fleet import Fleet, build_fleet
 from coordinator.core.controller.mass_failure import proceed_command, summarize_liveness
 from coordinator.core.controller.messages import COORDINATOR
 from coordinator.core.model.policy import LeaseLoss, Policy
+from coordinator.core.model.types import Executor
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.capacity import has_known_capacities
 from coordinator.core.tracking.failures.mass_failure import FailoverHold
@@ -35,41 +37,54 @@ def plan_failover(
     if alarm is None or not alarm.is_holding or limit_s is None:
         soft.mass_failure.hold = None
         return []
-    if soft.mass_failure.hold is None:
-        soft.mass_failure.hold = FailoverHold(
-            since=now - max(0.0, (at_ms - alarm.since_ms) / 1000),
-            seen_live=soft.mass_failure.known_live,
-            returned_at=soft.mass_failure.known_live_since,
-        )
-        soft.mass_failure.known_live = set()
-    hold, fleet = soft.mass_failure.hold, build_fleet(namespace, soft, now)
-    # A new leader treats every executor as open for half a lease, even without a heartbeat.
-    live = {name for name, _ in soft.reports.sequences if name in fleet.open_executors}
-    if live - hold.seen_live:
-        hold.seen_live = live | (hold.seen_live & namespace.executors.keys())
-        hold.returned_at = now
+    age_s = max(0.0, (at_ms - alarm.since_ms) / 1000)
+    hold = soft.mass_failure.hold or soft.mass_failure.begin_hold(since=now - age_s)
+    fleet = build_fleet(namespace, soft, now)
     silent = summarize_liveness(namespace, soft, now).silent
+    hold.responders.add(namespace, _responding(soft, fleet), now)
     hold.released &= {record.id for record in silent}
-    hold.lacks_room = False
     if not silent or not fleet.open_executors:
+        hold.lacks_room = False
         return []
-    # When a partition heals, the first executor to return must not get the shards of all others.
-    is_over = now - hold.since >= limit_s and now - hold.returned_at >= policy.lease_ttl_s
+
+    is_over = hold.is_over(limit_s, policy.lease_ttl_s, now)
     replacements = _joined_capacity(soft, fleet, hold.since - 2.0 * policy.lease_ttl_s)
-    room = _spare_capacity(fleet) if has_known_capacities(namespace, soft) else inf
-    room -= fsum(fleet.loads[name] for name in hold.released)
-    for record in silent:
-        load, is_replaced = fleet.loads[record.id], hold.released_capacity < replacements
-        if record.id not in hold.released and (is_replaced or (is_over and load <= room)):
-            hold.released.add(record.id)
-            hold.released_capacity += record.profile.capacity if is_replaced else 0.0
-            room -= load
-    if len(hold.released) < len(silent):
-        hold.lacks_room = is_over
+    _release_replaced(hold, silent, replacements)
+    if is_over:
+        room = _spare_capacity(fleet) if has_known_capacities(namespace, soft) else inf
+        _release_fitting(hold, silent, fleet, room)
+    are_all_released = len(hold.released) == len(silent)
+    hold.lacks_room = is_over and not are_all_released
+    if not are_all_released:
         return []
+
     reason = f"held for {limit_s:g} s" if is_over else "replacement executors joined"
     command = proceed_command(namespace, soft, now, by=COORDINATOR, reason=reason, at_ms=at_ms)
     return [] if isinstance(command, Refused) else [command]
+
+
+def _responding(soft: SoftState, fleet: Fleet) -> set[str]:
+    """The open executors that this leader has heard from. At first, it treats all as open."""
+    return {name for name, _ in soft.reports.sequences if name in fleet.open_executors}
+
+
+def _release_replaced(hold: FailoverHold, silent: Sequence[Executor], capacity: float) -> None:
+    """Release executors until their capacity matches that of the replacements."""
+    for record in silent:
+        if record.id not in hold.released and hold.released_capacity < capacity:
+            hold.released.add(record.id)
+            hold.released_capacity += record.profile.capacity
+
+
+def _release_fitting(
+    hold: FailoverHold, silent: Sequence[Executor], fleet: Fleet, room: float
+) -> None:
+    """Release the executors whose load fits beside that of those already released."""
+    room -= fsum(fleet.loads[name] for name in hold.released)
+    for record in silent:
+        if record.id not in hold.released and fleet.loads[record.id] <= room:
+            hold.released.add(record.id)
+            room -= fleet.loads[record.id]
 
 
 def _joined_capacity(soft: SoftState, fleet: Fleet, since: float) -> float:

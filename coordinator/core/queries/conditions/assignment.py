@@ -40,7 +40,7 @@ def paused_failover(seen: Observation) -> Iterator[Finding]:
     left_s = (
         limit_s - (seen.at_ms - alarm.since_ms) / 1000
         if hold is None
-        else max(hold.since + limit_s, hold.returned_at + policy.lease_ttl_s) - seen.now
+        else max(hold.since + limit_s, hold.responders.grew_at + policy.lease_ttl_s) - seen.now
     )
     silent = soft.leases.silent(policy.lease_ttl_s, seen.now)
     executors = soft.roster.refreshed(namespace).executors

@@ -32,6 +32,21 @@ def is_mass_failure(silent: int, total: int, ratio: float, at_least: int = 3) ->
 
 
 @dataclass(slots=True)
+class Responders:
+    """The open executors that have responded during a hold."""
+
+    names: set[str] = field(default_factory=set)
+    grew_at: float = -inf
+    """When the last one was added."""
+
+    def add(self, namespace: NamespaceState, responding: set[str], now: float) -> None:
+        """Add those that respond now. If any is new, also drop those that have left."""
+        if responding - self.names:
+            self.names = responding | (self.names & namespace.executors.keys())
+            self.grew_at = now
+
+
+@dataclass(slots=True)
 class FailoverHold:
     """The progress of a hold that can end without an operator."""
 
@@ -40,13 +55,16 @@ class FailoverHold:
     """The released executors that are still silent."""
     released_capacity: float = 0.0
     """Total capacity of the executors released because replacements joined."""
-    seen_live: set[str] = field(default_factory=set)
-    """The open executors that have responded during the hold."""
-    returned_at: float = -inf
-    """When an executor was last added to `seen_live`. The hold's time is not over until a lease
-    later, or the first to return from a partition would get the shards of all others."""
+    responders: Responders = field(default_factory=Responders)
     lacks_room: bool = False
     """The time limit is over, but the live executors cannot take the remaining load."""
+
+    def is_over(self, limit_s: float, lease_s: float, now: float) -> bool:
+        """Whether the time limit has passed, and no executor has returned for a lease.
+
+        Otherwise, the first to return from a partition would get the shards of all others.
+        """
+        return now - self.since >= limit_s and now - self.responders.grew_at >= lease_s
 
 
 @dataclass(slots=True)
@@ -61,11 +79,15 @@ class MassFailureTracker:
     """When enough executors were responsive again."""
     sequence_when_given_up: dict[tuple[str, str], int | None] = field(default_factory=dict)
     """By (executor, incarnation). None if it had sent this leader no heartbeat."""
-    known_live: set[str] = field(default_factory=set)
-    """The executors that responded to earlier leaders, if those marked the others as silent.
-    The next hold starts with them as `seen_live`, so that an election does not prolong it."""
-    known_live_since: float = -inf
-    """The first `returned_at` of that hold."""
+    inherited_responders: Responders = field(default_factory=Responders)
+    """Those that responded to earlier leaders, if these marked the others as silent. The next hold
+    starts with them, so that an election does not prolong it."""
+
+    def begin_hold(self, since: float) -> FailoverHold:
+        """Start to follow a hold, which takes over the inherited responders."""
+        self.hold = FailoverHold(since, responders=self.inherited_responders)
+        self.inherited_responders = Responders(grew_at=self.hold.responders.grew_at)
+        return self.hold
 
     def record_given_up(self, namespace: NamespaceState) -> None:
         """Note the last heartbeat of each given-up executor, to detect its return."""
