@@ -11,6 +11,7 @@ from coordinator.consensus import ConsensusConfig, ConsensusError, force_new_clu
 from coordinator.core.commands import Applied, ForceNewCluster, RecoverCluster, Refused
 from coordinator.core.model.types import EPOCH_SHIFT_BITS
 from coordinator.core.state.claims import recovery_base
+from coordinator.core.state_machine import ClusterState
 from coordinator.runtime.clock import Clock
 from coordinator.store.codec import Formats
 from coordinator.store.store import StateMachine
@@ -50,7 +51,7 @@ def recover_from_journal(
         clock_base = clock.wall_ms() // 1000 << EPOCH_SHIFT_BITS
         command = ForceNewCluster(
             cluster_id=f"{rng.getrandbits(ID_BITS):032x}",
-            former_id=former_id,
+            former_id=_latest_id(machine.state, former_id),
             epoch_base=recovery_base(clock_base, machine.state.next_epoch),
             at_ms=clock.wall_ms(),
         )
@@ -64,6 +65,20 @@ def recover_from_journal(
         cluster_id_of=_cluster_id_of,
         rng=rng,
     )
+
+
+def _latest_id(state: ClusterState, former_id: str) -> str:
+    """Return the last ID that the cluster `former_id` had.
+
+    A recovery changes the part after the dot. A restarted survivor shows the ID in its snapshot,
+    which may be the one from before. With that ID, the command would count as a repeat of the
+    recovery, and would neither raise the epochs nor wait for the leases.
+    """
+    origin = former_id.partition(".")[0]
+    for known in (state.cluster_id, state.former_id):  # the second after an interrupted attempt
+        if known and known.partition(".")[0] == origin:
+            return known
+    return former_id
 
 
 def _cluster_id_of(outcome: object) -> str:

@@ -123,7 +123,8 @@ def _needs_conversion(disk: Disk, former_id: str) -> bool:
         raise ConsensusError(
             f"{disk.path}: belongs to no cluster yet; start without --force-new-cluster"
         )
-    if cluster_id != former_id:
+    # A restarted node may show its ID from before a recovery, which changed the part after the dot.
+    if cluster_id.partition(".")[0] != former_id.partition(".")[0]:
         raise ConsensusError(f"{disk.path}: belongs to cluster {cluster_id}, not {former_id}")
     if notes.get("admitted") != notes.get("nonce"):
         raise ConsensusError(

@@ -99,6 +99,11 @@ async def test_documented_forced_cluster_keeps_the_survivors_namespaces(tmp_path
         await until(nodes.replicas_are_equal, within_s=60.0)
         former_id = await nodes.cluster_id_of("n1")
         await nodes.kill_all()
+        # The survivor shows the ID even if it has restarted, and so has no state.
+        await nodes.start("n1")
+        await until(lambda: nodes.cluster_view("n1"))
+        assert await nodes.cluster_id_of("n1") == former_id
+        await nodes.terminate("n1")
         await nodes.start("n1", *options.replace("CLUSTER_ID", former_id).split())
         for name in ("n2", "n3"):
             shutil.rmtree(nodes.journal_dir(name))

@@ -171,7 +171,8 @@ def _respond(ctx: RequestContext[Any], status: Status, digest: str | None = None
     comparison = ctx.app.store.comparison
     peers = [_peer_view(peer, status, moved.get(peer.name), comparison) for peer in status.peers]
     response = ClusterResponse(
-        cluster_id=state.cluster_id,
+        # A restarted node applies nothing until it has a leader, but its journal has the ID.
+        cluster_id=state.cluster_id or status.cluster_id,
         node=status.name,
         leader=status.leader,
         leader_api=ctx.app.leader_url,
