@@ -139,12 +139,21 @@ class Reloader:
         return settings, validate(settings)
 
     def _apply(self, settings: Settings) -> None:
-        needs_restart = changed_sections(self._options.settings, settings) - RELOADABLE_SECTIONS
         set_up_logs(settings.log.level, settings.log.format, partial(_log_context, self._node))
         self._node.config_report.listed_peers = settings.node.peers
         log.info("reloaded log_level=%s", settings.log.level)
-        if needs_restart:
+        in_effect = self._options.settings
+        if settings.node.peers == self._members():
+            node = msgspec.structs.replace(in_effect.node, peers=settings.node.peers)
+            in_effect = msgspec.structs.replace(in_effect, node=node)
+        if needs_restart := changed_sections(in_effect, settings) - RELOADABLE_SECTIONS:
             log.warning("reload_needs_restart sections=%s", ",".join(sorted(needs_restart)))
+
+    def _members(self) -> dict[str, str]:
+        """Return the Raft addresses in use, which follow the changes of members."""
+        own = self._options.settings.node
+        peers = self._node.store.consensus.status().peers
+        return {own.name: own.peers[own.name]} | {peer.name: peer.address for peer in peers}
 
 
 def changed_sections(before: Settings, after: Settings) -> set[str]:

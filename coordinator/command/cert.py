@@ -93,7 +93,7 @@ def _issue(folder: Path, known: Sequence[str], arguments: argparse.Namespace) ->
 {"Register the node" if arguments.new else "Stop the old node, and register the new address"}:
   {shlex.join(["shardctl", "cluster", verb, node, "--raft", host.raft, "--api", host.url])}
 Make sure that its tokens.toml is current, copy its files to {host.name}, and start it.
-Then copy each other node's node.toml to its host. They need no restart.
+Then copy each other node's node.toml to its host, and reload it. They need no restart.
 """
 
 

@@ -116,6 +116,26 @@ async def test_one_to_five_nodes_and_back_stops_no_shard_and_fails_no_write(tmp_
         assert before.items() <= running_epochs().items()  # no epoch changed
 
 
+async def test_a_reload_of_peers_needs_a_restart_only_if_they_are_not_the_members(tmp_path):
+    async with Processes(tmp_path) as processes, contextlib.AsyncExitStack() as stack:
+        nodes = NodeProcesses(tmp_path, processes, has_journal=True)
+        stack.push_async_callback(nodes.close_connections)
+        added, unused = (nodes.raft_addresses.pop(name) for name in ("n2", "n3"))
+        await nodes.start("n1")
+        await nodes.wait_until_ready(["n1"])
+        await run_cluster_command(
+            nodes, "add-member", "n2", "--raft", added, "--api", nodes.api_urls["n2"]
+        )
+        for address, expected in [(added, "reloaded"), (unused, "reload_needs_restart")]:
+            nodes.raft_addresses["n2"] = address
+            nodes.write_config("n1")
+            nodes.send_signal("n1", signal.SIGHUP)
+            await nodes.wait_for_log("n1", expected)
+        _, after_first, after_second = nodes.read_log("n1").split("reloaded log_level")
+        assert "reload_needs_restart" not in after_first
+        assert "reload_needs_restart sections=node" in after_second
+
+
 async def test_a_cluster_rebuilt_from_a_lagging_node_keeps_all_shards_and_reuses_no_epoch(tmp_path):
     async with Processes(tmp_path) as processes, contextlib.AsyncExitStack() as stack:
         nodes = NodeProcesses(tmp_path, processes)
