@@ -17,8 +17,8 @@ from coordinator.core.model.types import Executor, TargetKind
 from coordinator.core.planner.cover import cover
 from coordinator.core.rules import admin
 from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.tracking.broken_links import RESPONSE_S, BrokenPairs, round_scale
 from coordinator.core.tracking.soft_state import SoftState
-from coordinator.core.tracking.traffic import RESPONSE_S, BrokenPairs, round_scale
 
 SETTLE_ROUNDS_MAX: Final = 3
 """The longest wait for the pairs to settle. Reports about busy workers may never end."""

@@ -20,6 +20,7 @@ from coordinator.core.planner import MoveBudget
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.arrival import FirstArrival
 from coordinator.core.tracking.balancer import BalancerState, BalanceSamples
+from coordinator.core.tracking.broken_links import BrokenPairs, round_scale
 from coordinator.core.tracking.claims import ClaimTracker
 from coordinator.core.tracking.drained import DrainedTracker
 from coordinator.core.tracking.failures.crashes import CrashTracker
@@ -42,7 +43,7 @@ from coordinator.core.tracking.roster import Roster
 from coordinator.core.tracking.starts import PendingStarts
 from coordinator.core.tracking.stats import LeaderStats
 from coordinator.core.tracking.strays import StrayTracker
-from coordinator.core.tracking.traffic import BrokenPairs, TrafficTracker, round_scale
+from coordinator.core.tracking.traffic import TrafficTracker
 from coordinator.core.tracking.unstarted import UnstartedShards
 from coordinator.core.tracking.urgency import UrgencyTracker
 from coordinator.core.tracking.work import WorkTracker
