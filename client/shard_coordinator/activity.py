@@ -67,6 +67,23 @@ class Use:
         """When a stop that waits for it should read `is_work` again."""
         return _REQUEST_CHECK_S
 
+    @property
+    def loses_work_if_interrupted(self) -> bool:
+        """Whether `interrupt` counts as an interruption of work."""
+        return self.is_work
+
+    @property
+    def is_finishing_message(self) -> bool:
+        """Whether it is work because of `finish_message`."""
+        return False
+
+    def finish_message(self, until: float) -> float | None:  # noqa: ARG002 - for subclasses
+        """Let a connection take no more messages. Further calls have no effect.
+
+        Its current message may become work, at most until that time. If so, return when it arrived.
+        """
+        return None
+
     def disconnect(self, now: float) -> None:
         """End a use that is not work. A stop calls this repeatedly until it has ended."""
 

@@ -6,7 +6,6 @@ A request whose shard runs here goes to `LocalShards.serve`. Any other goes thro
 """
 
 import asyncio
-import functools
 import logging
 import math
 from collections.abc import Awaitable, Callable
@@ -136,8 +135,7 @@ class Delivery:
             await worker.shards.serve(destination, self._app, scope, receive, send)
         else:
             await worker.shards.wait_for_turn()
-            application = functools.partial(self._app, scope, receive)
-            await worker.sessions.requests.track(scope, send, application)
+            await worker.sessions.requests.serve(self._app, scope, receive, send)
 
     async def _report_failed_owner(
         self, worker: Worker, scope: Scope, send: Send, error: OwnerError | OwnerLostError

@@ -5,11 +5,9 @@ import contextlib
 import enum
 import logging
 import math
-from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
-from shard_coordinator._support.clock import lease_now_s
-from shard_coordinator.activity import Activity, Use
+from shard_coordinator.activity import Use
 from shard_coordinator.asgi.counts import RequestCounts
 from shard_coordinator.asgi.messages import SERVICE_RESTART, App, Message, Progress, Scope, Send
 from shard_coordinator.asgi.responses import respond
@@ -20,7 +18,6 @@ from shard_coordinator.load import Busy
 _log: Final = logging.getLogger("client.asgi")
 
 LONG_POLL: Final = "shard_coordinator.long_poll"  # in the scope of a request that is not work
-_POLL_S: Final = 0.05
 
 
 class ResponseInterrupted(ConnectionAbortedError):  # noqa: N818 - names the event
@@ -116,12 +113,15 @@ class Exchange(Progress, Use):
 
     def disconnect(self, now: float) -> None:
         """End a request that is not work. A WebSocket's handler first gets time to notice."""
+        self._begin_close(now)
+        if self._state is not _State.CLOSING or now - self._closed_at >= CLEANUP_S:
+            self.interrupt()
+
+    def _begin_close(self, closed_at: float) -> None:
         if self._state is _State.RUNNING and self.is_open_websocket:
             self._state = _State.CLOSING
             self._closing = asyncio.create_task(self._close_websocket())
-            self._closed_at = now
-        if self._state is not _State.CLOSING or now - self._closed_at >= CLEANUP_S:
-            self.interrupt()
+            self._closed_at = closed_at
 
     def interrupt(self) -> None:
         """Cancel the handler, once."""
@@ -159,68 +159,17 @@ class Exchange(Progress, Use):
         elif self.first is None and LONG_POLL in scope:
             await respond(app, scope, self._send, 503, "The shard is moving.")
         else:
-            _log.warning("request_interrupted_by_shard_stop path=%r", scope["path"])
-            counts.errors["interrupted"] += 1
+            self._report_interruption(counts)
             if self.first is None:
                 await respond(app, scope, self._send, 504, "The shard stopped during the request.")
             elif not self.is_complete:
                 abort_response(scope)
                 raise ResponseInterrupted(f"the response to {self.what} was not finished in time")
 
+    def _report_interruption(self, counts: RequestCounts) -> None:
+        _log.warning("request_interrupted_by_shard_stop path=%r", self._scope["path"])
+        counts.errors["interrupted"] += 1
+
     async def _close_websocket(self) -> None:
         with contextlib.suppress(OSError, RuntimeError):  # the client closed it first
             await self._send({"type": "websocket.close", "code": SERVICE_RESTART})
-
-
-class OpenRequests:
-    """Requests that use no shard of this worker: those that it forwards, or those of sessions."""
-
-    def __init__(self, app: App, counts: RequestCounts) -> None:
-        self._counts: Final = counts
-        self.activity: Final = Activity(lease_now_s)
-        self._app: Final = app
-
-    def __len__(self) -> int:
-        return len(self.activity.requests())
-
-    async def track(
-        self, scope: Scope, send: Send, handler: Callable[[Send], Awaitable[None]]
-    ) -> None:
-        """Await `handler` until it returns or an exit ends it."""
-        exchange = Exchange(scope, send)
-        self.activity.begin(exchange)
-        try:
-            await handler(exchange.send)
-        except (Exception, asyncio.CancelledError) as error:
-            if not exchange.absorbs(error):
-                raise
-        finally:
-            self.activity.end(exchange)
-        if exchange.is_ending and not exchange.is_complete:
-            await exchange.finish(self._app, self._counts)
-
-    def disconnect(self, *, is_forwarding: bool = False) -> None:
-        """End the requests that are not work. Call this periodically during an exit."""
-        now = lease_now_s()
-        for exchange in self._exchanges():
-            # The owner runs the background tasks of a forwarded request without this worker.
-            if not exchange.is_work or (is_forwarding and exchange.is_complete):
-                exchange.disconnect(now)
-
-    async def finish(self, ends_at: float) -> None:
-        """Wait for the requests until `ends_at`, and then interrupt them."""
-        while len(self) and (now := lease_now_s()) < ends_at + CLEANUP_S:
-            self.disconnect()
-            if now >= ends_at:
-                for exchange in self._exchanges():
-                    exchange.interrupt()
-            await self.activity.wait_until_unused(_POLL_S)
-
-    async def wait_for_current(self, ends_at: float) -> None:
-        """Wait until `ends_at` for the requests that are open now, but not for later ones."""
-        current = set(self._exchanges())
-        while lease_now_s() < ends_at and not current.isdisjoint(self._exchanges()):
-            await self.activity.wait_until_unused(_POLL_S)
-
-    def _exchanges(self) -> list[Exchange]:
-        return [use for use in self.activity.requests() if isinstance(use, Exchange)]

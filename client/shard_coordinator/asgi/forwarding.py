@@ -4,7 +4,7 @@ import asyncio
 import functools
 from typing import Any, Final
 
-from shard_coordinator.asgi.exchange import LONG_POLL, OpenRequests, ResponseInterrupted
+from shard_coordinator.asgi.exchange import LONG_POLL, ResponseInterrupted
 from shard_coordinator.asgi.link.channels import Channel, Kind, Link
 from shard_coordinator.asgi.link.portable import plain_items, rebuild_error
 from shard_coordinator.asgi.messages import (
@@ -16,6 +16,7 @@ from shard_coordinator.asgi.messages import (
     Scope,
     Send,
 )
+from shard_coordinator.asgi.open_requests import OpenRequests
 from shard_coordinator.asgi.servers.aborts import abort_response
 from shard_coordinator.asgi.servers.body_limit import (
     CURRENT_LIMIT,

@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import functools
 import logging
 from typing import Any, Final, Protocol
 
@@ -72,8 +71,8 @@ async def serve_forwarded(worker: Owner, channel: Channel, payload: Any) -> None
             if worker.sessions.admit(control):
                 outcome = _EXITED
                 watch = channel.loop.call_later(_WATCH_CLIENT_S, request.watch_client)
-                application = functools.partial(worker.app, scope, request.receive)
-                await worker.sessions.requests.track(scope, request.send, application)
+                sessions = worker.sessions.requests
+                await sessions.serve(worker.app, scope, request.receive, request.send)
                 outcome = _DONE
         else:
             outcome = await _answer(worker, control)

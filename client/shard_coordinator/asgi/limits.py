@@ -10,6 +10,7 @@ from shard_coordinator.executor.executor import LEAVE_TIMEOUT_S
 FINISH_TIMEOUT_S: Final = 300.0
 _GET_S: Final = 8.25  # how long a GET may take if it delays a save at exit
 _GET_GRACE_S: Final = 3.0  # how much longer an older one may take
+MESSAGE_S: Final = _GET_S  # how long after its arrival a WebSocket's message may delay a stop
 _FOREVER_S: Final = 365 * 86_400.0  # replaces infinity, which JSON lacks
 
 

@@ -15,6 +15,7 @@ from shard_coordinator.asgi.messages import App, Receive, Scope, Send, with_head
 from shard_coordinator.asgi.rejection import OpenState, RejectedShard, as_rejection
 from shard_coordinator.asgi.responses import respond
 from shard_coordinator.asgi.servers.signals import let_children_be_terminated
+from shard_coordinator.asgi.socket_exchange import SocketExchange
 from shard_coordinator.asgi.stored import StoredKeys
 from shard_coordinator.executor.runs.threads import in_one_thread
 from shard_coordinator.load import LoadRecorder
@@ -91,7 +92,9 @@ class LocalShards:
         """Let the shards stop in spite of the requests up to that time that may never end."""
         for shard in self._states:
             for use, began_at in shard.activity.work().items():
-                if isinstance(use, Exchange) and began_at <= begun_by:
+                if isinstance(use, SocketExchange):
+                    use.stop_waiting_for_messages(begun_by)
+                elif isinstance(use, Exchange) and began_at <= begun_by:
                     use.stop_waiting_if_endless()
 
     def observe_threads(self) -> None:
@@ -140,7 +143,13 @@ class LocalShards:
             send = with_header(send, self.owner_header)
         # A copy, because some servers give all requests of a connection the same dict.
         scope["state"] = {**(scope.get("state") or {}), "shard": shard, "shard_state": state}
-        exchange = Exchange(scope, send, self.recorder.busy(shard) if self._uses_threads else None)
+        busy = self.recorder.busy(shard) if self._uses_threads else None
+        exchange: Exchange
+        if scope["type"] == "websocket":
+            exchange = SocketExchange(scope, receive, send, busy)
+            receive = exchange.receive
+        else:
+            exchange = Exchange(scope, send, busy)
         shard.activity.begin(exchange)
         try:
             if isinstance(state, _LOADS_PER_REQUEST):

@@ -23,7 +23,6 @@ from shard_coordinator._support.connection.environment import read_endpoints
 from shard_coordinator._support.private_folder import private_folder
 from shard_coordinator._support.user_code.callbacks import cancel_tasks
 from shard_coordinator.asgi.always import Always, start_all
-from shard_coordinator.asgi.exchange import OpenRequests
 from shard_coordinator.asgi.incoming import serve_forwarded
 from shard_coordinator.asgi.limits import TimeLimits
 from shard_coordinator.asgi.link.addresses import PeerAddress
@@ -35,6 +34,7 @@ from shard_coordinator.asgi.link.repair import LinkRepair
 from shard_coordinator.asgi.link.server import PeerServer
 from shard_coordinator.asgi.local import LocalShards
 from shard_coordinator.asgi.messages import App, Scope
+from shard_coordinator.asgi.open_requests import OpenRequests
 from shard_coordinator.asgi.readiness import NO_STORE, compare_with_peers, has_never_reached_store
 from shard_coordinator.asgi.servers.listeners import Listener, find_listeners
 from shard_coordinator.asgi.servers.signals import ExitSignals

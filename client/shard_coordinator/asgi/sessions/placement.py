@@ -14,9 +14,9 @@ from typing import Final, Protocol
 from shard_coordinator import errors
 from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator._support.user_code.callbacks import cancel_tasks
-from shard_coordinator.asgi.exchange import OpenRequests
 from shard_coordinator.asgi.link.control import Control
 from shard_coordinator.asgi.link.peers import PeerClient
+from shard_coordinator.asgi.open_requests import OpenRequests
 from shard_coordinator.asgi.sessions.ids import SessionId, tag_of
 from shard_coordinator.router import Router
 

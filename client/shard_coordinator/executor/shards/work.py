@@ -4,6 +4,10 @@ The stop begins at a moment without work. A shard in heavy use never has such a 
 requests are paused while all running work is recent. If that work outlasts the pause, the shard
 serves again. Only the time limit of a required move or of an exit closes a shard that has work.
 `TaskScope` decides how a shard's task ends.
+
+The stop's last wait is for the messages that WebSockets are handling. The shard is paused for that,
+but still owned, so a handler can do all that it could before. Slow messages give up the stop's
+turn, because an exit has no time to wait for one room after another.
 """
 
 import enum
@@ -60,6 +64,8 @@ class WorkWait:
         self._pause_again_at = -math.inf
         self._awaited: Mapping[object, float] = {}  # the work that must end before the next pause
         self._longest_s = 0.0  # the longest duration seen among that work
+        self._finishing: list[Use] = []  # the connections for whose messages the shard is paused
+        self._keeps_turn_until = -math.inf  # while it waits for them
         self._is_reported = False
         self.follow_task()
 
@@ -118,21 +124,33 @@ class WorkWait:
     def review(self, now: float, *, has_turn: bool) -> Step:
         """Return the next step of the stop, and pause or close its shard for that step."""
         self._ask_task_if_due(now)
+        waits_for_messages = self._waits_for_messages()  # first, because their time may run out
         activity, work = self._activity, self._activity.work()
         if not self._shard.may_act():
             if self._task is not None:
                 self._task.end()  # a task does not check `may_act`, so it cannot await its turn
             self._interrupt_late(work, now)  # the next owner does not wait for that turn either
             return Step.STOP
+        if waits_for_messages:
+            return Step.PAUSE if now < self._keeps_turn_until else Step.WAIT
         if not work:
+            if has_turn and self._pause_for_messages(now):
+                return Step.PAUSE
             return Step.STOP if not has_turn or activity.close_if_no_work() else Step.PAUSE
+        if self._finishing:  # a message has left longer work behind
+            self._end_pause()
+        return self._review_work(work, now, has_turn=has_turn)
+
+    def _review_work(self, work: Mapping[object, float], now: float, *, has_turn: bool) -> Step:
         if not self._is_reported and self.describe(now) is not None:
             self._is_reported = True
             self._waits.on_waiting()
         if now >= self._close_at(work):
             self._closed_at = min(self._closed_at, now)
-            activity.close()
-            return Step.STOP if self._interrupt_late(work, now) else Step.WAIT
+            self._activity.close()
+            if not self._interrupt_late(work, now):
+                return Step.WAIT
+            return Step.PAUSE if self._pause_for_messages(now) else Step.STOP
         if self._paused_until == NEVER:
             return self._pause_or_wait(work, now, has_turn=has_turn)
         if now < self._paused_until:
@@ -141,10 +159,30 @@ class WorkWait:
         self._end_pause()
         return Step.WAIT
 
+    def _pause_for_messages(self, now: float) -> bool:
+        """Let the connections take no more messages. Return whether any has one to finish."""
+        activity, arrivals = self._activity, {}
+        for use in activity.requests():
+            if isinstance(use, Use):
+                arrived_at = use.finish_message(until=self._interrupt_at(use, now))
+                if arrived_at is not None:
+                    arrivals[use] = arrived_at
+                    activity.begin(use)  # so that the work does not look as old as the connection
+        if arrivals:
+            self._finishing = list(arrivals)
+            self._keeps_turn_until = min(arrivals.values()) + _PAUSE_S
+            activity.pause_until(math.inf)
+        return bool(arrivals)
+
+    def _waits_for_messages(self) -> bool:
+        is_open = self._activity.is_open
+        return any(use.is_finishing_message and is_open(use) for use in self._finishing)
+
     def next_review_at(self, now: float) -> float:
         """Return when `review` may decide otherwise, if no work begins or ends before."""
         if not (work := self._activity.work()):
-            return NEVER
+            # A message's time may have run out since `review`.
+            return now + _PAUSE_S if self._finishing else NEVER
         times = [
             self._ask_at(),
             self._close_at(work),
@@ -183,7 +221,7 @@ class WorkWait:
         return Step.PAUSE
 
     def _end_pause(self) -> None:
-        self._paused_until = NEVER
+        self._paused_until, self._finishing = NEVER, []
         self._activity.pause_until(None)
         self._waits.on_reopen(self._shard.key)
 
@@ -192,7 +230,7 @@ class WorkWait:
 
         The coordinator withdraws a balancing move for which work is reported.
         """
-        if not (work := self._activity.work()):
+        if self._waits_for_messages() or not (work := self._activity.work()):
             return None
         oldest = min(work, key=work.__getitem__)
         began_at, waited_s = work[oldest], now - self._queued_at
@@ -289,7 +327,7 @@ class WorkWaits:
         """Cancel and count these requests or blocks."""
         for use in uses:
             if isinstance(use, Use):
-                if use.is_work and not use.is_counted:
+                if use.loses_work_if_interrupted and not use.is_counted:
                     use.is_counted = True
                     self.interrupted += 1
                 use.interrupt()

@@ -1,0 +1,81 @@
+"""Tracks the requests that no shard's stop would end, and ends them when the worker exits."""
+
+import asyncio
+import functools
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+from shard_coordinator._support.clock import lease_now_s
+from shard_coordinator.activity import Activity
+from shard_coordinator.asgi.counts import RequestCounts
+from shard_coordinator.asgi.exchange import Exchange
+from shard_coordinator.asgi.messages import App, Receive, Scope, Send
+from shard_coordinator.asgi.socket_exchange import SocketExchange
+from shard_coordinator.executor.deadlines import CLEANUP_S, NEVER
+
+_POLL_S: Final = 0.05
+
+
+class OpenRequests:
+    """Requests that use no shard of this worker: those that it forwards, or those of sessions."""
+
+    def __init__(self, app: App, counts: RequestCounts) -> None:
+        self._counts: Final = counts
+        self.activity: Final = Activity(lease_now_s)
+        self._app: Final = app
+
+    def __len__(self) -> int:
+        return len(self.activity.requests())
+
+    async def serve(self, app: App, scope: Scope, receive: Receive, send: Send) -> None:
+        """Run the application until it returns or an exit ends it."""
+        if scope["type"] == "websocket":
+            socket = SocketExchange(scope, receive, send)
+            await self._run(socket, functools.partial(app, scope, socket.receive))
+        else:
+            await self.track(scope, send, functools.partial(app, scope, receive))
+
+    async def track(
+        self, scope: Scope, send: Send, handler: Callable[[Send], Awaitable[None]]
+    ) -> None:
+        """Await `handler` until it returns or an exit ends it."""
+        await self._run(Exchange(scope, send), handler)
+
+    async def _run(self, exchange: Exchange, handler: Callable[[Send], Awaitable[None]]) -> None:
+        self.activity.begin(exchange)
+        try:
+            await handler(exchange.send)
+        except (Exception, asyncio.CancelledError) as error:
+            if not exchange.absorbs(error):
+                raise
+        finally:
+            self.activity.end(exchange)
+        if exchange.is_ending and not exchange.is_complete:
+            await exchange.finish(self._app, self._counts)
+
+    def disconnect(self, *, is_forwarding: bool = False) -> None:
+        """End the requests that are not work. Call this periodically during an exit."""
+        now = lease_now_s()
+        for exchange in self._exchanges():
+            exchange.finish_message(until=NEVER)
+            # The owner runs the background tasks of a forwarded request without this worker.
+            if not exchange.is_work or (is_forwarding and exchange.is_complete):
+                exchange.disconnect(now)
+
+    async def finish(self, ends_at: float) -> None:
+        """Wait for the requests until `ends_at`, and then interrupt them."""
+        while len(self) and (now := lease_now_s()) < ends_at + CLEANUP_S:
+            self.disconnect()
+            if now >= ends_at:
+                for exchange in self._exchanges():
+                    exchange.interrupt()
+            await self.activity.wait_until_unused(_POLL_S)
+
+    async def wait_for_current(self, ends_at: float) -> None:
+        """Wait until `ends_at` for the requests that are open now, but not for later ones."""
+        current = set(self._exchanges())
+        while lease_now_s() < ends_at and not current.isdisjoint(self._exchanges()):
+            await self.activity.wait_until_unused(_POLL_S)
+
+    def _exchanges(self) -> list[Exchange]:
+        return [use for use in self.activity.requests() if isinstance(use, Exchange)]

@@ -1,0 +1,81 @@
+"""Rooms with three kinds of WebSocket handler, for web servers in other processes.
+
+A message is "ID SECONDS", and is answered after that time. Each line of the file `journal` has a
+worker, a room, a step and the ID of a message or a socket.
+"""
+
+import asyncio
+import os
+import uuid
+from pathlib import Path
+
+from starlette.applications import Starlette
+from starlette.routing import WebSocketRoute
+from starlette.websockets import WebSocketDisconnect
+
+from shard_coordinator.asgi import ShardMiddleware
+
+WORKER = os.environ["SHARDCTL_WORKER_NAME"]
+
+
+def record(shard, step, name="-"):
+    with Path("journal").open("a") as journal:
+        journal.write(f"{WORKER} {shard.key} {step} {name}\n")
+
+
+async def read_messages(socket, respond):
+    while True:
+        name, seconds = (await socket.receive_text()).split()
+        record(socket.state.shard, "began", name)
+        await asyncio.sleep(float(seconds))
+        record(socket.state.shard, "finished", name)
+        await respond(name)
+
+
+async def receive_loop(socket):
+    await read_messages(socket, socket.send_text)
+
+
+async def only_send(socket):
+    await socket.receive_text()  # the subscription
+    while True:
+        await socket.send_text("news")
+        await asyncio.sleep(0.1)
+
+
+async def reader_and_writer(socket):
+    responses = asyncio.Queue()
+
+    async def write():
+        while True:
+            await socket.send_text(await responses.get())
+
+    async with asyncio.TaskGroup() as tasks:
+        tasks.create_task(read_messages(socket, responses.put))
+        tasks.create_task(write())
+
+
+async def serve(socket):
+    handlers = {"loop": receive_loop, "feed": only_send, "tasks": reader_and_writer}
+    shard, name = socket.state.shard, uuid.uuid4().hex
+    await socket.accept()
+    record(shard, "joined", name)
+    try:
+        await socket.send_text(WORKER)
+        await handlers[shard.key.partition("-")[0]](socket)
+    except* (WebSocketDisconnect, RuntimeError):  # some servers raise the latter at a late send
+        pass
+    await asyncio.sleep(0.01)
+    record(shard, "left", name)
+
+
+async def run_room(shard):
+    record(shard, "loaded")
+    yield
+    record(shard, "saved")
+
+
+app = Starlette(routes=[WebSocketRoute("/rooms/{room}", serve)])
+app.add_middleware(
+    ShardMiddleware, namespace="rooms", key="/rooms/{room}", state=run_room, ready_path="/ready"
+)
