@@ -284,6 +284,52 @@ async def test_a_failed_task_restarts_until_a_drain_would_ask_it(fails_after_s, 
         assert not await failed_stops(cluster)
 
 
+@pytest.mark.parametrize(
+    ("kind", "loops", "checks_for_stop"),
+    [
+        (KIND, 1, True),
+        ("task", 1, False),
+        ("task", 3, False),
+        ("owner", 3, False),
+        ("task", 1, True),
+    ],
+)
+@pytest.mark.parametrize("event", ["drain", "restart"])
+async def test_every_kind_of_task_restarts_once_beside_a_job(kind, loops, checks_for_stop, event):
+    runs, errors, log = [], [], []
+
+    async def export(shard):
+        if not log:
+            await shard.wanted_elsewhere()
+            errors.append(OSError("connection reset"))
+            await work(shard, log, 100)
+
+    async def consume(shard):
+        while not (checks_for_stop and shard.is_wanted_elsewhere):
+            await work(shard, [], 1.3)
+            if errors:
+                raise errors.pop()
+
+    async def run(shard):
+        runs.append("began")
+        async with asyncio.TaskGroup() as tasks:
+            for _ in range(loops):
+                tasks.create_task(consume(shard))
+
+    async with running(run, kind, job=export) as (cluster, a):
+        await cluster.advance(15)
+        first = a.owned("0")
+        if event == "drain":
+            await drain(cluster)
+        else:
+            a._components.runner.restart("0")
+        await cluster.advance(15)
+        assert (len(runs), log) == (2, [])
+        await cluster.advance(95)
+        assert (first.may_act(), log, interruptions(cluster)) == (False, ["done"], 0)
+        assert not await failed_stops(cluster)
+
+
 async def test_a_task_that_a_jobs_thread_has_asked_early_does_not_restart():
     runs = []
 

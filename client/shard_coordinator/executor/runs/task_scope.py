@@ -6,7 +6,7 @@ import threading
 from collections.abc import Coroutine
 from typing import Any
 
-from shard_coordinator.activity import ShardTaskScope, current_task
+from shard_coordinator.activity import ShardTaskScope, Use, current_task
 from shard_coordinator.executor.deadlines import CLEANUP_S, NEVER, StopLimits
 from shard_coordinator.executor.runs.members import Role
 from shard_coordinator.executor.runs.scope import Ending, M, Scope
@@ -76,9 +76,12 @@ class TaskScope(Scope[M], ShardTaskScope):
     def ask_if_due(self, *, is_urgent: bool) -> None:
         """Let a run add its own end to the work for which a queued stop waits."""
 
-    def is_request_delayed(self, *, is_urgent: bool) -> bool:  # noqa: ARG002 - for subclasses
-        """Whether the queued stop waits for other work before it asks the task to return."""
-        return False
+    def is_request_delayed(self, *, is_urgent: bool) -> bool:
+        """Whether the queued stop waits for other work before it ends the task."""
+        # A task that ends when it sees the stop would end again after each restart.
+        if is_urgent or self.was_told:
+            return False
+        return any(isinstance(use, Use) and use.needs_task for use in self.activity.work())
 
     @abc.abstractmethod
     def end(self) -> None:
