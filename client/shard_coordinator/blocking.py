@@ -36,7 +36,7 @@ from shard_coordinator.activity import Block
 from shard_coordinator.command.runner import STOP_TIMEOUT_S, Command, ProcessOptions
 from shard_coordinator.executor.executor import JobT, TaskT
 from shard_coordinator.executor.jobs.definitions import CronArgument, EveryArgument, ZoneArgument
-from shard_coordinator.executor.runs.generators import ShardGenerator
+from shard_coordinator.executor.runs.generators import ShardGeneratorT
 from shard_coordinator.executor.runs.tasks import ShardTask
 from shard_coordinator.protocol import RoutedExecutor
 from shard_coordinator.shard import Shard
@@ -504,7 +504,7 @@ class Executor(_Facade[shard_coordinator.Executor]):
             name=name,
         )
 
-    def shard(self, function: ShardGenerator) -> ShardGenerator:
+    def shard(self, function: ShardGeneratorT) -> ShardGeneratorT:
         """Register a generator that runs each shard; see `shard_coordinator.Executor.shard`."""
         return self._inner.shard(function)
 

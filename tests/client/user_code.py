@@ -5,8 +5,9 @@ It uses the kit's public API as a user would. mypy fails if a call is not accept
 """
 
 import asyncio
-from collections.abc import AsyncGenerator, Generator
-from typing import assert_type
+from collections.abc import AsyncGenerator, AsyncIterator, Generator, Iterator
+from dataclasses import dataclass
+from typing import Any, assert_type
 
 import shard_coordinator
 from shard_coordinator import (
@@ -20,6 +21,7 @@ from shard_coordinator import (
     Router,
     Shard,
     ShardParked,
+    SqlStore,
     Switchboard,
     blocking,
     shard_for,
@@ -170,3 +172,29 @@ def use_fences(shard: Shard) -> None:
     fence = SqlFence("pyformat")
     assert_type(fence.schema, str)
     assert_type(shard.lease_left_s, float)
+
+
+def use_iterators(executor: Executor, plain: blocking.Executor) -> None:
+    @executor.shard
+    async def run(_shard: Shard) -> AsyncIterator[None]:
+        yield
+
+    @plain.shard
+    def run_in_thread(_shard: Shard) -> Iterator[None]:
+        yield
+
+
+@dataclass
+class Poll:
+    votes: int = 0
+
+
+async def use_stores(shard: Shard, url: str, bare: SqlStore) -> None:
+    async with SqlStore(url, type=Poll).use(shard) as poll:
+        assert_type(poll.value, Poll)
+    assert_type(SqlStore(url, type=dict[int, Poll]), SqlStore[dict[int, Poll]])
+    untyped = SqlStore(url, default=[])
+    assert_type(untyped, SqlStore[Any])
+    assert_type(bare, SqlStore[Any])
+    async with SqlStore(url, type=Poll | None, default=None).use(shard) as optional:
+        optional.value = None

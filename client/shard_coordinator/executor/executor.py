@@ -60,7 +60,7 @@ from shard_coordinator.executor.loads.process_monitor import BacklogCallback
 from shard_coordinator.executor.loads.sampling import LoadsCallback
 from shard_coordinator.executor.runs.callbacks import ShardCallback
 from shard_coordinator.executor.runs.code import ShardCode
-from shard_coordinator.executor.runs.generators import ShardGenerator
+from shard_coordinator.executor.runs.generators import ShardGeneratorT
 from shard_coordinator.executor.runs.tasks import FINISH_TIMEOUT_S, ShardTask
 from shard_coordinator.executor.session.heartbeats import START_NODES
 from shard_coordinator.executor.session.loop_watchdog import LoopWatchdog
@@ -502,7 +502,7 @@ class Executor:
 
         return register
 
-    def shard(self, function: ShardGenerator) -> ShardGenerator:
+    def shard(self, function: ShardGeneratorT) -> ShardGeneratorT:
         """Register a generator that starts a shard, yields once, and then stops it.
 
             @executor.shard

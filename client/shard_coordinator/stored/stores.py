@@ -6,7 +6,7 @@ import functools
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass
-from typing import Any, Final, Generic, TypedDict, TypeVar, Unpack
+from typing import TYPE_CHECKING, Any, Final, Generic, TypedDict, TypeVar, Unpack, overload
 
 from shard_coordinator._support.parsing.keys import Key, key_text
 from shard_coordinator._support.store_reports import StoreReports
@@ -32,6 +32,12 @@ from shard_coordinator.stored.values import (
 )
 
 T = TypeVar("T")
+if TYPE_CHECKING:  # the default keeps a bare `SqlStore` valid, and `typing` has none before 3.13
+    import typing_extensions
+
+    _Value = typing_extensions.TypeVar("_Value", default=Any)
+else:
+    _Value = TypeVar("_Value")
 
 
 class LimitOptions(TypedDict, total=False):
@@ -271,7 +277,7 @@ def _require_functions(**functions: object) -> None:
             raise TypeError(f"`{name}` must be a function, got {type(function).__name__}")
 
 
-class SqlStore(Stored[Any]):
+class SqlStore(Stored[_Value]):
     """A `Stored` that keeps its values as JSON, in a fenced table that it creates.
 
     Args:
@@ -289,6 +295,34 @@ class SqlStore(Stored[Any]):
         **limits: `save_within_s`, `idle_s`, `max_keys`, `max_bytes` and `timeout_s`; see `Stored`.
 
     """
+
+    @overload
+    def __init__(
+        self,
+        url: str | os.PathLike[str],
+        *,
+        default: object = ...,
+        type: type[_Value],
+        keep_unknown: bool = ...,
+        encode: Callable[[Any], Any] | None = ...,
+        decode: Callable[[Any], Any] | None = ...,
+        table: str = ...,
+        **limits: Unpack[LimitOptions],
+    ) -> None: ...
+
+    @overload
+    def __init__(
+        self,
+        url: str | os.PathLike[str],
+        *,
+        default: object = ...,
+        type: object = ...,
+        keep_unknown: bool = ...,
+        encode: Callable[[Any], Any] | None = ...,
+        decode: Callable[[Any], Any] | None = ...,
+        table: str = ...,
+        **limits: Unpack[LimitOptions],
+    ) -> None: ...
 
     def __init__(
         self,

@@ -7,8 +7,8 @@ exit in the task that entered them.
 import asyncio
 import contextlib
 import logging
-from collections.abc import AsyncGenerator, Callable, Generator
-from typing import Any, Final
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
+from typing import Any, Final, TypeVar
 
 from shard_coordinator._support.store_reports import VALUE_LOST
 from shard_coordinator._support.user_code.pacing import paced
@@ -18,7 +18,8 @@ from shard_coordinator.executor.runs.scope import Scope
 from shard_coordinator.executor.runs.survivors import Survivors
 from shard_coordinator.shard import Shard
 
-ShardGenerator = Callable[[Shard], AsyncGenerator[None, None] | Generator[None, None, None]]
+ShardGenerator = Callable[[Shard], AsyncIterator[None] | Iterator[None]]
+ShardGeneratorT = TypeVar("ShardGeneratorT", bound=ShardGenerator)
 
 _log: Final = logging.getLogger("client.bodies")
 
