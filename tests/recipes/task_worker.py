@@ -1,6 +1,7 @@
 """Runs one example of docs/task-libraries.md against the server at `url`, and records its jobs."""
 
 import asyncio
+import contextlib
 import re
 import sys
 from pathlib import Path
@@ -19,6 +20,9 @@ async def main(title, name, endpoints, url, journal):
 
     async def handle(tenant, job):
         record("began", tenant, job)
+        with contextlib.suppress(FileNotFoundError):
+            Path(journal).with_name(f"slow-{tenant}").unlink()  # the test asks for one slow job
+            await asyncio.sleep(7)
         await asyncio.sleep(0.5)  # longer than the time between two chat messages
         record("done", tenant, job)
 

@@ -18,6 +18,7 @@ import re
 import aiohttp
 import pytest
 
+from tests.recipes.conftest import read_recipe
 from tests.waiting import until
 
 LIBRARIES = (
@@ -313,6 +314,7 @@ async def test_apscheduler_runs_in_every_worker_without_the_middleware(service):
     # Without the middleware, start the scheduler the ordinary way, in the lifespan of each worker.
     extra_source = (
         "import contextlib\napp = FastAPI(lifespan=contextlib.asynccontextmanager(schedule))"
+        "\napp.in_use = contextlib.nullcontext"  # a lifespan gets the application, not a shard
     )
     await service.run_recipe("APScheduler", has_middleware=False, extra_source=extra_source)
     await until(lambda: len(set(pids_of_job_runs(service))) == 3)
@@ -356,3 +358,46 @@ async def test_langgraph_threads_survive_a_scale_out_and_a_killed_worker(service
         assert (await service.operator.shard("agent", "a")).executor.endswith("-3")
         await service.kill_worker("w3")
         await take_two_turns_at_once()
+
+
+SLOW_WORK = """
+import asyncio, logging, time
+
+def work_in_thread():
+    logging.warning("work began")
+    time.sleep(12)
+    logging.warning("work ended")
+
+async def work():
+    logging.warning("work began")
+    await asyncio.sleep(12)
+    logging.warning("work ended")
+"""
+REPORT = 'logging.warning("report from %d", os.getpid())'
+
+
+@pytest.mark.parametrize(
+    ("title", "edits", "path"),
+    [
+        ("APScheduler", {REPORT: "await work()"}, "/"),
+        ("APScheduler", {REPORT: "work_in_thread()", "async def report": "def report"}, "/"),
+        (JOB, {"asyncio.sleep(1, result=number**2)": "work()"}, "/report?number=1"),
+        ("LangGraph", {"# call your model here": "\n    await work()"}, "/chat"),
+    ],
+)
+async def test_a_drain_ends_only_after_slow_work(service, title, edits, path):
+    source = read_recipe(title)
+    for old, new in edits.items():
+        source = source.replace(old, new)
+    namespace = re.search(r'namespace="(\w+)"', source)[1]
+    await service.run_source(SLOW_WORK + source, worker_count=1)
+    (owner,) = await service.operator.executors(namespace)
+    async with aiohttp.ClientSession(service.url) as http:
+        request = asyncio.create_task(http.post(path, json={"thread_id": "a", "text": "Hello"}))
+        await service.servers.wait_for_log("w0", "work began")
+        await service.add_worker()
+        drain = await service.operator.drain_executor(namespace, owner.executor, reason="test")
+        await service.operator.wait_drained(namespace, drain.id)
+        log = service.servers.read_log("w0")
+        assert log.count("work began") == log.count("work ended")
+        (await request).close()

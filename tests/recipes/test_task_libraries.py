@@ -126,8 +126,13 @@ async def test_tenants_move_at_a_drain_a_freeze_and_an_exit(title, inference, se
         await start("b")
         await until(have_both_joined, within_s=120)
 
+        slow = journal.with_name(f"slow-{TENANTS[0]}")
+        slow.touch()
+        await until(lambda: not slow.exists(), within_s=120)
         await operator.drain_executor("tenants", "a", reason="test")
         await wait_for_work_on("b")
+        done_by = [by for by, _ in jobs("done", TENANTS[0])]
+        assert done_by.index("b") == [by for by, _ in jobs("began", TENANTS[0])].count("a")
         for tenant in TENANTS:  # no job was skipped
             numbers = {number for _, number in jobs("began", tenant)}
             assert numbers == set(range(len(numbers)))
