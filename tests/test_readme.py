@@ -151,7 +151,7 @@ async def test_two_terminals_share_the_jobs_example_and_one_takes_over(tmp_path,
 
 
 @pytest.mark.long
-def test_the_web_example_keeps_a_board_in_one_worker_and_saves_it():
+def test_the_web_example_keeps_a_key_in_one_worker_and_saves_it():
     """`check_example` asserts that two requests reach one worker, and that Ctrl-C saves."""
     check_example(Path(sys.executable).parent)
 

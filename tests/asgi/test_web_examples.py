@@ -10,12 +10,15 @@ operator client of their coordinator node. `write_examples` saves a page's code 
 import asyncio
 import functools
 import os
+import re
 import signal
+import textwrap
 
 import pytest
 
 from shard_coordinator import Operator
 from tests.asgi.examples import read_saved_counts, write_examples
+from tests.docs.pages import ROOT
 from tests.ports import free_port
 from tests.rig.web_servers import Servers, wait_for_port
 from tests.waiting import until
@@ -113,3 +116,38 @@ async def test_the_first_service_survives_a_crash(servers: Servers, http):
     assert (await increment())["count"] == 2
     await servers.stop("a")
     assert read_saved_counts(servers.folder) == {"x": 2}
+
+
+SLOW_HANDLE = """
+import asyncio, logging
+
+async def handle(message):
+    logging.warning("began %s", message["id"])
+    await asyncio.sleep(float(message["text"]))
+"""
+
+
+@pytest.mark.parametrize(("is_protected", "seconds"), [(False, "3"), (True, "11")])
+async def test_the_chat_finishes_its_message_and_its_disconnect_in_a_drain(
+    servers: Servers, dev_node: Operator, http, is_protected, seconds
+):
+    section = (ROOT / "docs/web.md").read_text().partition("## WebSockets")[2]
+    source, protected = re.findall(r"(?s)```python\n(.*?)```", section)[:2]
+    step = textwrap.indent(protected if is_protected else "await handle(message)\n", " " * 12)
+    source = source.replace("receive_json()\n", f"receive_json()\n{step}")
+    (servers.folder / "chat.py").write_text(source + SLOW_HANDLE)
+    await servers.start_uvicorn("a", free_port(), "chat:app", SHARDCTL_WORKER_NAME="a")
+    async with http.ws_connect(f"{servers.urls['a']}/rooms/x?user=ann") as socket:
+        await servers.start_uvicorn("b", free_port(), "chat:app", SHARDCTL_WORKER_NAME="b")
+        for number in range(10):
+            await socket.send_json({"id": str(number), "text": seconds})
+        await servers.wait_for_log("a", "began 0")
+        await dev_node.drain_executor("chat", "a-0", reason="test")
+        answered = [message.json()["id"] async for message in socket]
+        assert socket.close_code == 1012
+    assert answered == re.findall(r"began (\d)", servers.read_log("a"))
+    assert len(answered) < 10
+    async with http.ws_connect(f"{servers.urls['b']}/rooms/x?user=bob") as socket:
+        await socket.send_json({"id": "last", "text": "0"})
+        assert await socket.receive_json() == {"id": "last", "users": ["bob"]}
+    assert "Traceback" not in servers.read_log("a")

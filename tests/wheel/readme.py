@@ -1,7 +1,4 @@
-"""Runs the web guide's whiteboard example and its test, with the programs in one `bin` folder.
-
-The example is a whiteboard behind the ASGI middleware. Its four code blocks install the package,
-define the application, run the server and try it with two requests.
+"""Runs the web guide's first service and its test, with the programs in one `bin` folder.
 
 The entry point is `check_example`. `tests/test_readme.py` passes it the `bin` folder of the
 development environment, and `python -m tests.wheel` that of a fresh install.
@@ -23,11 +20,12 @@ from tests.ports import free_port
 
 ROOT = Path(__file__).parents[2]
 WAIT_S = 90
-PLAN_SHARD = "13"  # shard_for("plan", 256)
-_EXAMPLE = (ROOT / "docs/web.md").read_text().partition("### Example: a whiteboard")[2]
-INSTALL_COMMAND, APP_SOURCE, SERVER_COMMAND, TRY_COMMANDS = re.findall(
-    r"```\w+\n(.*?)```", _EXAMPLE, re.DOTALL
-)[:4]
+_GUIDE = (ROOT / "docs/web.md").read_text()
+APP_SOURCE = re.findall(r"```python\n(.*?)```", _GUIDE, re.DOTALL)[0]
+INSTALL_COMMAND, SERVER_COMMAND, REQUEST_COMMAND = (
+    re.findall(rf"`({start}[^`]+)`", _GUIDE)[0]
+    for start in ("pip install ", "SHARDCTL_ENDPOINTS=", "curl ")
+)
 
 
 def install_arguments(url: str) -> list[str]:
@@ -69,7 +67,7 @@ class Terminal:
 
     @contextlib.contextmanager
     def running_server(self) -> Iterator[subprocess.Popen[bytes]]:
-        """Yield the server at once: the guide's commands wait. Its log is added to any error."""
+        """Yield the server before it listens. Its log is added to any error."""
         with tempfile.TemporaryFile("w+") as log:
             server = subprocess.Popen(
                 ["/usr/bin/env", *shlex.split(SERVER_COMMAND)],
@@ -91,16 +89,9 @@ class Terminal:
                 server.wait()
 
 
-def write_activate_script(folder: Path, bin_dir: Path) -> None:
-    """Make `source .venv/bin/activate` select `bin_dir`."""
-    (folder / ".venv/bin").mkdir(parents=True)
-    (folder / ".venv/bin/activate").write_text(f"PATH={shlex.quote(str(bin_dir))}:$PATH\n")
-
-
 def check_example(bin_dir: Path) -> None:
     with tempfile.TemporaryDirectory() as folder:
-        Path(folder, "boards.py").write_text(APP_SOURCE)
-        write_activate_script(Path(folder), bin_dir)
+        Path(folder, "app.py").write_text(APP_SOURCE)
         terminal = Terminal(folder, bin_dir)
         _check_one_worker_answers_and_ctrl_c_saves(terminal)
         _check_the_manuals_test_passes(terminal)
@@ -108,26 +99,24 @@ def check_example(bin_dir: Path) -> None:
 
 def _check_one_worker_answers_and_ctrl_c_saves(terminal: Terminal) -> None:
     with terminal.running_server() as server:
-        # The commands put two shapes on the board "plan", and then run shardctl.
-        result = terminal.run(TRY_COMMANDS)
+        request = f"{REQUEST_COMMAND} -sS --retry 60 --retry-delay 1 --retry-connrefused"
+        result = terminal.run(
+            f"{request}; {request}; shardctl --endpoints local:// -n counts shard list"
+        )
         assert result.returncode == 0, result.stderr
-        first, second = map(json.loads, re.findall(r'{"shapes".*?}', result.stdout))
-        assert first["shapes"] == 1
-        assert second == first | {"shapes": 2}  # the same worker
-        _, _, shardctl_output = result.stdout.rpartition("}")
-        assert re.search(rf"\n{PLAN_SHARD} +owned ", shardctl_output), shardctl_output
+        first, second = map(json.loads, re.findall(r'{"name".*?}', result.stdout))
+        assert first["count"] == 1
+        assert second == first | {"count": 2}  # the same worker
+        assert re.search(r"\n\d+ +owned ", result.stdout), result.stdout
         os.killpg(server.pid, signal.SIGINT)  # Ctrl-C
         assert server.wait(WAIT_S) == 0
-    with contextlib.closing(sqlite3.connect(terminal.folder / "boards.db")) as database:
+    with contextlib.closing(sqlite3.connect(terminal.folder / "counts.db")) as database:
         rows = database.execute("SELECT state_key, value FROM shard_state").fetchall()
-        assert rows == [("plan", '{"circle":{"x":1,"y":2},"square":{"x":3,"y":4}}')]
+        assert rows == [("acme", '{"count":2}')]
 
 
 def _check_the_manuals_test_passes(terminal: Terminal) -> None:
-    guide = (ROOT / "docs/web.md").read_text()
-    app_source = re.findall(r"```python\n(.*?)```", guide, re.DOTALL)[0]
-    (terminal.folder / "app.py").write_text(app_source)
-    _, _, section = guide.partition("## Test")
+    _, _, section = _GUIDE.partition("## Test")
     test_source = re.findall(r"```python\n(.*?)```", section, re.DOTALL)[0]
     (terminal.folder / "test_app.py").write_text(test_source)
     result = terminal.run("pytest test_app.py")
