@@ -20,17 +20,22 @@ HUNG_STOP_S: Final = 5.0
 HUNG_STOP: Final = "the shard's previous on_stop has not returned"
 # Number of shards whose released epoch is remembered, in case a node assigns that epoch again.
 RELEASED_MAX: Final = 65_536
+_NO_TIMER: Final = 0.0  # in the past, so that the reconciler wakes up and starts the timer
 
 
 class Phase(enum.Enum):
-    """The lifecycle phase of a local shard."""
+    """The lifecycle phase of a local shard.
 
-    PREPARING = enum.auto()
-    PREPARED = enum.auto()
-    STARTING = enum.auto()
+    A shard usually goes from STARTING to RUNNING to STOPPING, and is then forgotten. In a handoff
+    with `on_prepare`, PREPARING and PREPARED come first.
+    """
+
+    PREPARING = enum.auto()  # an error leads to FAILED
+    PREPARED = enum.auto()  # waits for the grant, and goes to STOPPING if none comes
+    STARTING = enum.auto()  # an error leads to BACKING_OFF, or after the last attempt to FAILED
     RUNNING = enum.auto()
-    STOPPING = enum.auto()
-    BACKING_OFF = enum.auto()  # waiting to retry a failed start
+    STOPPING = enum.auto()  # also while the stop is queued; if it is withdrawn, RUNNING again
+    BACKING_OFF = enum.auto()  # waits for the next STARTING
     FAILED = enum.auto()  # no more attempts for this epoch
 
 
@@ -46,41 +51,35 @@ class LocalShard:
     key: str
     epoch: int
     phase: Phase
+
+    # The callbacks that have succeeded. STOPPING can follow either.
+    was_prepared: bool = False
+    was_started: bool = False
+
+    # Why it may have another owner before its stop ends. These are never cleared.
     is_orphan: bool = False  # its incarnation has been closed
+    was_withheld: bool = False  # its release was overdue, so heartbeats no longer renew it
+    lost_lease: bool = False
+
+    # Why it must stop, even if it is still assigned here.
     is_revoked: bool = False  # lost ownership while starting, or while its stop was queued
     is_given_up: bool = False  # its task keeps failing, so its stop ends in FAILED
     must_restart: bool = False  # its settings have changed since its start began
-    was_prepared: bool = False
-    was_started: bool = False
-    attempts: int = 0
-    # BACKING_OFF: time of the next attempt. PREPARED and STOPPING: when to stop waiting.
-    retry_at: float = 0.0
-    was_withheld: bool = False  # its release was overdue, so heartbeats no longer renew it
-    lost_lease: bool = False  # stays true if the lease is regained
-    blocked_epoch: int = 0  # STOPPING: the assigned epoch that this stop delays
+
+    # Failures. FAILED reports the last one.
+    failed_starts: int = 0
     error: str = ""
     fence_epoch: int = 0  # of `error`
+
+    # When the phase's wait ends. Only PREPARED, BACKING_OFF and STOPPING have one: see
+    # `start_linger_timer`, `record_failed_start` and `start_hung_stop_timer`.
+    wait_ends_at: float = _NO_TIMER
+    blocked_epoch: int = 0  # the assignment for which the timer of a hung stop runs
 
     @property
     def is_running(self) -> bool:
         """Whether the shard started successfully and has not finished stopping."""
         return self.was_started and self.phase in _AFTER_START
-
-    def blocks(self, epoch: int) -> bool:
-        """Whether this shard's unfinished stop delays an assignment of `epoch`.
-
-        This applies only once its ownership has ended. The stop then delays a newer epoch, or the
-        same one if the lease was lost and regained.
-        """
-        has_ended = self.is_orphan or self.was_withheld or self.lost_lease
-        is_due = epoch >= self.epoch if self.lost_lease else epoch > self.epoch
-        return self.phase is Phase.STOPPING and has_ended and is_due
-
-    def has_hung(self, epoch: int, now: float, timeout_s: float) -> bool:
-        """Whether the stop has delayed `epoch` for `timeout_s`. The first call starts the timer."""
-        if self.blocked_epoch != epoch:
-            self.blocked_epoch, self.retry_at = epoch, now + timeout_s
-        return now >= self.retry_at
 
     @property
     def is_held(self) -> bool:
@@ -92,18 +91,50 @@ class LocalShard:
             return False
         return self.is_running or (self.phase is Phase.STARTING and not self.is_revoked)
 
-    def fail(self, error: str, now: float) -> bool:
-        """Record a failed start and return whether it will be retried."""
-        self.was_prepared = False  # a failed start also cleans up after `on_prepare`
-        self.attempts += 1
-        self.give_up(error)
-        if self.attempts < START_TRIES_MAX:
-            self.phase = Phase.BACKING_OFF
-            self.retry_at = now + START_RETRY_S * 4.0 ** (self.attempts - 1)
-        return self.phase is Phase.BACKING_OFF
+    @property
+    def may_be_reassigned(self) -> bool:
+        """Whether the coordinator may assign the shard again without waiting for its stop."""
+        return self.is_orphan or self.was_withheld or self.lost_lease
 
-    def give_up(self, error: str) -> None:
-        """Mark this epoch as permanently failed."""
+    def blocks(self, epoch: int) -> bool:
+        """Whether this shard's unfinished stop delays an assignment of `epoch`."""
+        if self.phase is not Phase.STOPPING or not self.may_be_reassigned:
+            return False
+        if self.lost_lease:  # a regained lease brings back the same epoch
+            return epoch >= self.epoch
+        return epoch > self.epoch
+
+    def is_wait_over(self, now: float) -> bool:
+        """Whether the timer of the current phase has expired."""
+        return now >= self.wait_ends_at
+
+    def start_hung_stop_timer(self, epoch: int, ends_at: float) -> None:
+        """Limit how long the stop may delay `epoch`, unless that timer already runs."""
+        if self.blocked_epoch != epoch:
+            self.blocked_epoch, self.wait_ends_at = epoch, ends_at
+
+    def start_linger_timer(self, now: float) -> None:
+        """Limit how long a prepared shard may be unassigned, unless that timer already runs."""
+        if self.wait_ends_at == _NO_TIMER:
+            self.wait_ends_at = now + PREPARED_LINGER_S
+
+    def cancel_linger_timer(self) -> None:
+        """Keep a prepared shard, because it is assigned again."""
+        self.wait_ends_at = _NO_TIMER
+
+    def record_failed_start(self, error: str, now: float) -> bool:
+        """Back off, or fail after the last attempt. Return whether the start will be retried."""
+        self.was_prepared = False  # a failed start also cleans up after `on_prepare`
+        self.failed_starts += 1
+        if self.failed_starts >= START_TRIES_MAX:
+            self.mark_failed(error)
+            return False
+        self.phase, self.error = Phase.BACKING_OFF, redacted(error)
+        self.wait_ends_at = now + START_RETRY_S * 4.0 ** (self.failed_starts - 1)
+        return True
+
+    def mark_failed(self, error: str) -> None:
+        """Make no more attempts for this epoch."""
         self.phase, self.error = Phase.FAILED, redacted(error)
 
 

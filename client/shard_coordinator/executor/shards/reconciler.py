@@ -142,7 +142,7 @@ class Reconciler:
         if self._assigned is None:
             return None
         waiting = (
-            shard.retry_at
+            shard.wait_ends_at
             for shard in filter(None, map(self._shards.get, self._unsettled))
             if (shard.phase is Phase.BACKING_OFF and self._may_begin(shard.key, shard.epoch))
             or (shard.phase is Phase.PREPARED and shard.key not in self._assigned.entries)
@@ -171,7 +171,7 @@ class Reconciler:
 
     def has_failed_before(self, key: str) -> bool:
         """Whether the start in progress follows a failed attempt."""
-        return self._shards[key].attempts > 0
+        return self._shards[key].failed_starts > 0
 
     def is_unwanted(self, key: str) -> bool:
         """Whether a shard would be stopped as soon as its start or prepare callback returns."""
@@ -324,13 +324,14 @@ class Reconciler:
             case Phase.STARTING if error is None:
                 shard.phase, shard.was_started = Phase.RUNNING, True
             case Phase.STARTING:
-                actions += [] if shard.fail(error or "", now) else self._ack_failed(shard)
+                will_retry = shard.record_failed_start(error or "", now)
+                actions += [] if will_retry else self._ack_failed(shard)
             case Phase.PREPARING if error is None:
                 shard.phase, shard.was_prepared = Phase.PREPARED, True
                 if self._assignment(key) == (shard.epoch, "prepare"):
                     actions.append(Acknowledge(Outcome.PREPARED, key, shard.epoch))
             case Phase.PREPARING:
-                shard.give_up(error or "")
+                shard.mark_failed(error or "")
                 actions += self._ack_failed(shard)
             case _:  # a stop counts as finished even if it raised
                 actions += self._stopped(shard)
@@ -346,7 +347,7 @@ class Reconciler:
     def _stopped(self, shard: LocalShard) -> list[Action]:
         assignment = self._assignment(shard.key)
         if shard.is_given_up and not shard.is_orphan and assignment == (shard.epoch, "run"):
-            shard.give_up(shard.error)
+            shard.mark_failed(shard.error)
             return []  # `_converge_failed` acknowledges it
         del self._shards[shard.key]
         may_run_again = self._assigned is None or assignment == (shard.epoch, "run")
@@ -385,7 +386,7 @@ class Reconciler:
         if shard is None:
             return self._assignment(key) is None or (self._is_leaving and self.is_assigned(key))
         if shard.phase is Phase.STOPPING:
-            return not (shard.is_orphan or shard.was_withheld or shard.lost_lease)
+            return not shard.may_be_reassigned
         if shard.phase is Phase.RUNNING:
             return not shard.must_restart
         return shard.phase is Phase.STARTING
@@ -478,7 +479,10 @@ class Reconciler:
     def _wait_for_callback(self, shard: LocalShard, now: float) -> list[Action]:
         """Wait for the callback, but fail an assignment that is blocked by a hung stop."""
         epoch = self._blocked_epoch(shard)
-        if epoch is None or not shard.has_hung(epoch, now, self._hung_stop_s):
+        if epoch is None:
+            return []
+        shard.start_hung_stop_timer(epoch, now + self._hung_stop_s)
+        if not shard.is_wait_over(now):
             return []
         self._released.release(shard.key, epoch)  # even if the stop returns later
         return [Acknowledge(Outcome.FAILED, shard.key, epoch, local_shard.HUNG_STOP)]
@@ -497,7 +501,7 @@ class Reconciler:
                 shard.phase, shard.epoch = Phase.STARTING, epoch
                 return [Start(shard.key, epoch)]
             case (epoch, "prepare"):
-                shard.retry_at = 0.0
+                shard.cancel_linger_timer()
                 # A handoff that was aborted in its warm-up starts again under the same epoch.
                 if epoch == shard.epoch and not is_new_set:
                     return []
@@ -511,9 +515,8 @@ class Reconciler:
     def _linger(self, shard: LocalShard, now: float) -> list[Action]:
         if self._assigned is None:
             return []
-        if shard.retry_at == 0.0:
-            shard.retry_at = now + local_shard.PREPARED_LINGER_S
-        return [] if now < shard.retry_at else self._stop(shard)
+        shard.start_linger_timer(now)
+        return self._stop(shard) if shard.is_wait_over(now) else []
 
     def _converge_failed(self, shard: LocalShard, now: float, *, is_new_set: bool) -> list[Action]:
         assignment = self._assignment(shard.key)
@@ -527,7 +530,7 @@ class Reconciler:
             return self._begin(shard.key, is_new_set=is_new_set)
         if shard.phase is Phase.FAILED:
             return self._ack_failed(shard) if is_new_set else []
-        if now < shard.retry_at or not is_same or not self._may_begin(shard.key, shard.epoch):
+        if not (shard.is_wait_over(now) and is_same and self._may_begin(shard.key, shard.epoch)):
             return []
         shard.phase, shard.is_revoked = Phase.STARTING, False
         shard.must_restart = False
