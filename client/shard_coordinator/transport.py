@@ -1,6 +1,7 @@
 """The `Transport` interface, which sends one HTTP request without retries, and its default."""
 
 import asyncio
+import contextlib
 import math
 import os
 import ssl
@@ -178,25 +179,40 @@ class AiohttpTransport:
         self, target: URL, send: Callable[[float], Awaitable[Response]], timeout_s: float
     ) -> Response:
         """Send a request, and repeat it once if another client certificate may be accepted."""
-        reloader, loop = self._reloader, asyncio.get_running_loop()
+        loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout_s
-        for _ in range(2):
-            used = reloader.current()
-            if used.chain is not None and self._connector is not None:
-                self._connector.close_outdated(target, reloader.is_outdated)
-            try:
-                response = await send(deadline - loop.time())
-            except TransportFailed as failure:
-                if isinstance(failure.__cause__, aiohttp.ClientConnectorCertificateError):
-                    reloader.reload()
-                elif failure.was_sent and not failure.has_timed_out:
-                    reloader.should_repeat(used, None)  # the caller decides on a retry
-                raise
-            if response.status < 400 and response.cluster_id:  # a public route names no cluster
-                reloader.observe_acceptance(used)
-            if not reloader.should_repeat(used, response.status):
-                break
+        if self._reloader.has_untried_certificate():
+            # A node rejects a certificate by closing the connection. The caller would take that
+            # for the node's failure, and could not know whether its request was processed.
+            probe = partial(self._send, "GET", target.with_path("/livez"), {}, None)
+            with contextlib.suppress(TransportFailed):
+                await self._try_current_files(target, probe, min(timeout_s / 2, CONNECT_TIMEOUT_S))
+        response, should_repeat = await self._try_current_files(
+            target, send, deadline - loop.time()
+        )
+        if should_repeat:
+            response, _ = await self._try_current_files(target, send, deadline - loop.time())
         return response
+
+    async def _try_current_files(
+        self, target: URL, send: Callable[[float], Awaitable[Response]], timeout_s: float
+    ) -> tuple[Response, bool]:
+        """Send a request and tell the reloader its result. Also return whether to repeat it."""
+        reloader = self._reloader
+        used = reloader.current()
+        if used.chain is not None and self._connector is not None:
+            self._connector.close_outdated(target, reloader.is_outdated)
+        try:
+            response = await send(timeout_s)
+        except TransportFailed as failure:
+            if isinstance(failure.__cause__, aiohttp.ClientConnectorCertificateError):
+                reloader.reload()
+            elif failure.was_sent and not failure.has_timed_out:
+                reloader.should_repeat(used, None)  # the caller decides on a retry
+            raise
+        if response.status < 400 and response.cluster_id:  # a public route names no cluster
+            reloader.observe_acceptance(used)
+        return response, reloader.should_repeat(used, response.status)
 
     async def _send(
         self,

@@ -71,6 +71,8 @@ class Server:
         self.context.load_cert_chain(folder / "localhost.pem", folder / "localhost.key")
 
     async def handle(self, request):
+        if request.path == "/livez":
+            return web.Response()
         certificate = request.get_extra_info("peercert")
         name = certificate["subjectAltName"][0][1] if certificate else "nobody"
         status = self.statuses.get(name, 200)
@@ -226,8 +228,7 @@ def test_a_rejected_certificate_gives_way_to_the_previous_one(old, new, run):
     async def scenario():
         async with serving(old, TlsFiles("ca", "cert", "key")) as server:
             assert await server.ask() == "a"
-            put_pair(new / "foreign")
-            await server.ask()  # the server closes the connection
+            put_pair(new / "foreign")  # the server closes such a connection
             assert await server.ask() == "a"
             put_pair(old / "unlisted")
             assert await server.ask() == "a"

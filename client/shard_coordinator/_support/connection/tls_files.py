@@ -122,6 +122,11 @@ class TlsReloader:
             return self._previous
         return self._newest
 
+    def has_untried_certificate(self) -> bool:
+        """Whether the current certificate replaces an accepted one, and is not yet accepted."""
+        is_newest = self.current() is self._newest
+        return is_newest and self._previous is not None and not self._was_accepted
+
     def is_outdated(self, context: ssl.SSLContext) -> bool:
         """Whether a connection with this context has presented another client certificate.
 
