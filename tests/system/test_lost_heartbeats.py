@@ -1,13 +1,15 @@
-"""Where the example file for HAProxy sends heartbeats after one was lost.
+"""Where the example files for proxies send heartbeats after one was lost.
 
-HAProxy is real. The nodes are stand-ins, which pass every check and lose heartbeats on request.
+The proxy is real, and is HAProxy by default. The nodes are stand-ins, which pass every check and
+lose heartbeats on request.
 """
 
 import asyncio
+import os
 import shutil
 import ssl
 from collections import Counter
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from functools import partial
 
 import aiohttp
@@ -16,14 +18,10 @@ from aiohttp import web
 
 from tests.api.nodes import cluster_settings
 from tests.ports import free_port
-from tests.rig.owner_proxy import HAPROXY
 from tests.system.proxies import configure_proxy, make_certificate
 from tests.waiting import until
 
-pytestmark = [
-    pytest.mark.long,
-    pytest.mark.skipif(not shutil.which(HAPROXY), reason="haproxy is not installed"),
-]
+pytestmark = pytest.mark.long
 
 FOLLOWERS = {"n2", "n3"}
 
@@ -40,10 +38,16 @@ class Site:
         if request.path == "/leader":
             self.checks[name] += 1
             return web.Response(status=200 if name == self.leader else 503)
+        if "X-Forwarded-By" in request.headers and name != self.leader:
+            return web.Response(status=503)
         if "lose" in request.query:
             self.losers.put_nowait(name)
             await asyncio.Future()
         return web.Response(text=name, status=int(request.query.get("status", 200)))
+
+    async def is_listening(self):
+        with suppress(aiohttp.ClientError):
+            return await self.heartbeat("first")
 
     async def elect(self, name):
         """Change the leader, and wait until two backends have each checked every node twice."""
@@ -66,7 +70,11 @@ class Site:
 
 
 @pytest.fixture
-async def site(tmp_path, processes):
+async def site(request, tmp_path, processes):
+    proxy = getattr(request, "param", "haproxy")
+    program = shutil.which(proxy, path=f"{os.environ['PATH']}:/usr/sbin")
+    if program is None:
+        pytest.skip(f"{proxy} is not installed")
     client_tls = ssl.create_default_context(cafile=make_certificate(tmp_path))
     node_tls = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     node_tls.load_cert_chain(tmp_path / "proxy.pem", tmp_path / "proxy.pem.key")
@@ -82,9 +90,11 @@ async def site(tmp_path, processes):
             stack.push_async_callback(runner.cleanup)
             host, port = one.api.bind.split(":")
             await web.TCPSite(runner, host, int(port), ssl_context=node_tls).start()
-        arguments = configure_proxy("haproxy", tmp_path, address, settings)
-        await processes.start("haproxy", [HAPROXY, *map(str, arguments)])
-        await site.elect("n1")
+        arguments = configure_proxy(proxy, tmp_path, address, settings)
+        await processes.start(proxy, [program, *map(str, arguments)])
+        await until(site.is_listening)
+        if proxy == "haproxy":
+            await site.elect("n1")
         yield site
 
 
@@ -113,3 +123,9 @@ async def test_a_new_leader_gets_heartbeats_at_once(site):
     assert await site.lose_heartbeat() == "n1"
     await site.elect("n2")
     assert await site.heartbeat() == "n2"
+
+
+@pytest.mark.parametrize("site", ["nginx"], indirect=True)
+async def test_nginx_avoids_a_node_that_lost_a_heartbeat_while_it_reaches_no_leader(site):
+    loser = await site.lose_heartbeat()
+    assert {await site.heartbeat() for _ in range(9)} == {"n1", "n2", "n3"} - {loser}
