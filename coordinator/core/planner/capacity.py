@@ -42,7 +42,7 @@ _SHARD_WORK: Final = 10
 
 
 class _Oversized(NamedTuple):
-    """Shards that cannot be separated, and that exceed the mark together."""
+    """Shards that cannot be separated, and that exceed a utilisation together."""
 
     executor: str | None
     keys: list[str]
@@ -53,6 +53,11 @@ def is_within(utilisation: float, mark: float) -> bool:
     return utilisation <= mark * _ROUNDING
 
 
+def level_for(mark: float, stop_gap: float) -> float:
+    """The highest utilisation that stays within the mark when urgent moves add their tolerance."""
+    return mark / (1.0 + stop_gap / 2)
+
+
 def executors_needed(
     scenario: Scenario, pool: str, options: PlanOptions, mark: float
 ) -> Incremental[int | None]:
@@ -60,18 +65,36 @@ def executors_needed(
 
     A shard that exceeds the mark by itself counts as one executor, and so do the shards pinned to
     one executor if they do. The mark then applies to the other executors.
+
+    The same holds just below the mark. The balancer leaves a few light shards beside a heavy one,
+    however many executors there are. If those take it past the mark, a search would keep adding
+    executors that do not help.
     """
     scenario = without_temporary_holds(scenario)
     oversized = _oversized(scenario, mark)
-    if not oversized:
-        return (yield from _search(scenario, pool, options, mark))
     if 2 * len(oversized) > scenario.shards + scenario.unplaced:
         return None  # the mark is probably in the wrong unit, which an autoscaler must not act on
-    rest = _without(scenario, oversized)
+    heavy = _oversized(scenario, level_for(mark, options.stop_gap))
+    if not heavy:
+        return (yield from _search(scenario, pool, options, mark))
+    rest = _without(scenario, heavy)
     if not rest.shards and not rest.waiting:
-        return len(oversized)
-    needed = yield from _search(rest, pool, options, mark)
-    return None if needed is None else needed + len(oversized)
+        needed = len(heavy)
+    elif (for_rest := (yield from _search(rest, pool, options, mark))) is not None:
+        needed = len(heavy) + for_rest
+    else:
+        return None
+    # The light shards beside the heavy ones may fit there, and nowhere else.
+    return min(needed, len(scenario.executors)) if _fits_now(scenario, mark) else needed
+
+
+def _fits_now(scenario: Scenario, mark: float) -> bool:
+    """Whether every shard is on an open executor that is within the mark."""
+    by_executor = scenario.holdings.by_executor
+    return not scenario.waiting and all(
+        one.is_open and is_within(by_executor[one.name].total / one.capacity, mark)
+        for one in scenario.executors
+    )
 
 
 def _search(

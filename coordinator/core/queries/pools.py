@@ -236,10 +236,12 @@ def _needed(
     ):
         needs.append(len(free) + 1)
     if mark is not None:
-        load = fsum(fleet.loads[executor.name] for executor in executors) + (
-            absent and absent * soft.loads.mean()
-        )
-        needs.append(_lower_bound(load, executors, mark) if shards else 0)
-        needs.append(_estimates(soft, mark).get(pool))
+        estimate = _estimates(soft, mark).get(pool)
+        needs.append(estimate)
+        # The total counts a huge shard as several executors, but the estimate can miss absent ones.
+        if estimate is None or absent:
+            load = fsum(fleet.loads[executor.name] for executor in executors)
+            load += absent and absent * soft.loads.mean()
+            needs.append(_lower_bound(load, executors, mark) if shards else 0)
         needs.append(_needed_while_full(soft, fleet, executors, mark))
     return max((need for need in needs if need is not None), default=None)

@@ -11,7 +11,7 @@ import pytest
 from coordinator.core.controller.balancing import capacity
 from coordinator.core.model.policy import BalancerMode, BalancerPolicy, BudgetScope, Policy
 from coordinator.core.model.pools import Pool
-from coordinator.core.planner import BlockedReason
+from coordinator.core.planner import BlockedReason, run_to_completion
 from coordinator.core.queries.pools import executors_needed
 from tests.core import command_builders as cmd
 from tests.core.controller.deploys import shut_down_gracefully
@@ -20,17 +20,20 @@ from tests.core.controller_world import World
 from tests.core.planner.fleets import read_loads
 
 HIGH = 0.75
+NEAR_HIGH = HIGH / 1.05
+"""The light shards that the balancer leaves beside a heavier shard can take it past the mark."""
+EMPTY_POOL = Pool(name="empty", prefixes=("none/",), zones=("eu",))
 WITH_AND_WITHOUT_LOW_MARK = pytest.mark.parametrize("low_mark", [0.65, None])
 
 
-def world_with(loads, executors, **balancer):
+def world_with(loads, executors, pools=(), **balancer):
     """A fleet that has had time to balance. Its budget and cooldown only make it faster."""
     fast = {"smoothing_horizon_s": 20.0, "interval_s": 2.0, "budget_window_s": 1.0}
     policy = BalancerPolicy(high_mark=HIGH, budget_scope=BudgetScope.TUNING, **fast, **balancer)
     world = World(
         executors=executors,
         shards=len(loads),
-        policy=Policy(balancer=policy),
+        policy=Policy(pools=pools, balancer=policy),
         load_of=lambda key: loads[int(key)],
     )
     return world.run_until_settled().run_for(seconds=35)
@@ -45,9 +48,9 @@ def hottest(world):
 
 
 def hottest_of_the_rest(world):
-    """The highest load among the executors that have no shard above the mark."""
+    """The highest load among the executors that have no shard near or above the mark."""
     loads = world.fleet_totals().loads
-    oversized = {owner for key, owner in world.owners.items() if world.load_of(key) > HIGH}
+    oversized = {owner for key, owner in world.owners.items() if world.load_of(key) > NEAR_HIGH}
     return round(max((loads[name] for name in loads.keys() - oversized), default=0.0), 6)
 
 
@@ -143,6 +146,38 @@ def test_a_shard_above_the_mark_hides_no_shortage(big, simulated_max, low_mark, 
     assert needed(world.run_for(seconds=10)) == 5
 
 
+@pytest.mark.parametrize("pools", [(), (EMPTY_POOL,)], ids=["no_pools", "pools"])
+@pytest.mark.parametrize("simulated_max", [0, capacity.SIMULATED_SHARDS_MAX])
+@pytest.mark.parametrize(
+    ("heavy", "pins"),
+    [([0.745], 0), ([2.5], 0), ([0.745], 1), ([0.37, 0.375], 2), ([0.3, 0.3, 0.3], 3)],
+)
+def test_following_the_advice_ends_the_alarm_beside_a_load_that_fills_an_executor(
+    heavy, pins, simulated_max, pools, monkeypatch
+):
+    monkeypatch.setattr(capacity, "SIMULATED_SHARDS_MAX", simulated_max)
+    world = world_with(heavy + [0.05] * 30 + [0.004] * 60, 3, pools)
+    for key in range(pins):
+        world.apply_command(cmd.pin(str(key), "e1"))
+    assert needed(world.run_for(seconds=20)) == 4
+    assert attention_by_hold(world)["too_few"]
+    resize(world, 4)
+    assert needed(world.run_for(seconds=20)) == 4
+    assert "too_few" not in attention_by_hold(world)
+
+
+def test_a_pin_may_be_removed_between_the_slices_of_an_estimate(monkeypatch):
+    monkeypatch.setattr(capacity, "SIMULATED_SHARDS_MAX", 0)
+    world = world_with([0.3] * 3, 3)
+    for key, owner in world.owners.items():
+        world.apply_command(cmd.pin(key, owner))
+    slices = capacity.update_capacity(world.namespace, world.soft_state, world.now)
+    next(slices)
+    world.apply_command(cmd.unpin("2"))
+    run_to_completion(slices)
+    assert needed(world) == 2
+
+
 def test_pinned_shards_above_the_mark_count_as_one_executor():
     world = world_with([0.4] * 3, 3)
     world.apply_command(cmd.pin("0", "e1"))
@@ -154,8 +189,7 @@ def test_pinned_shards_above_the_mark_count_as_one_executor():
 
 
 def test_each_pool_needs_its_own_executors():
-    pools = (Pool(name="empty", prefixes=("none/",), zones=("eu",)),)
-    policy = Policy(pools=pools, balancer=BalancerPolicy(high_mark=HIGH))
+    policy = Policy(pools=(EMPTY_POOL,), balancer=BalancerPolicy(high_mark=HIGH))
     world = World(executors=3, shards=4, policy=policy, load_of=lambda _: 0.4)
     # The total load of 1.6 fits under the mark on three executors, but no two shards share one.
     assert needed(world.run_until_settled().run_for(seconds=15)) == 4

@@ -52,3 +52,16 @@ def test_no_huge_fleet_is_simulated_if_most_executors_are_tiny():
     large, *others = fleet.executors
     executors = (large, *(replace(one, capacity=1e-6) for one in others))
     assert needed(Scenario(executors, fleet.holdings)) is None
+
+
+def test_shards_just_below_the_mark_do_not_suggest_a_wrong_unit():
+    assert needed(fleet_with_loads(a=[0.73, 0.73, 0.73])) == 3
+
+
+def test_light_shards_that_fit_beside_one_just_below_the_mark_need_no_executor():
+    assert needed(fleet_with_loads(a=[0.72, 0.02], b=[0.37, 0.37])) == 2
+
+
+def test_a_heavy_shard_gives_no_number_if_none_would_do_for_the_others():
+    options = replace(OPTIONS, quiet_mark=0.9)
+    assert needed(fleet_with_loads(a=[0.4, 0.4], b=[0.73]), options) is None

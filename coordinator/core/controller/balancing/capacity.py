@@ -3,6 +3,8 @@
 The metrics, the holds and the API all read this one estimate.
 """
 
+from collections import defaultdict
+from collections.abc import Mapping
 from dataclasses import replace
 from itertools import chain
 from math import fsum
@@ -13,7 +15,12 @@ from coordinator.core.controller.balancing.quiet import water_marks
 from coordinator.core.controller.fleet import build_fleet
 from coordinator.core.model.policy import BalancerPolicy
 from coordinator.core.planner import Incremental, PlanOptions, PlanShard, Scenario, by_pool
-from coordinator.core.planner.capacity import executors_for_capacity, executors_needed, is_within
+from coordinator.core.planner.capacity import (
+    executors_for_capacity,
+    executors_needed,
+    is_within,
+    level_for,
+)
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.balancer import CapacityEstimate
 from coordinator.core.tracking.soft_state import SoftState
@@ -23,6 +30,9 @@ SIMULATED_SHARDS_MAX: Final = 5_000
 
 WORK_PER_S: Final = 30_000
 """The average rate of work, which sets the time between estimates: about 1 % of a core."""
+
+_PIN_WORK: Final = 4
+"""Work (see planner/incremental.py) of reading one pinned shard's load."""
 
 
 def simulation_options(soft: SoftState, balancer: BalancerPolicy, now: float) -> PlanOptions:
@@ -48,7 +58,8 @@ def update_capacity(namespace: NamespaceState, soft: SoftState, now: float) -> I
     needed: dict[str, int | None] = {}
     work = 0
     if len(namespace.shards) > SIMULATED_SHARDS_MAX:
-        needed = _from_totals(namespace, soft, balancer.high_mark, now)
+        pinned = yield from _pinned_loads(namespace, soft)
+        needed = _from_totals(namespace, soft, pinned, balancer.high_mark, now)
     else:
         for done in _simulate(namespace, soft, balancer.high_mark, now, needed):
             work += done
@@ -89,13 +100,36 @@ def waiting_shards(namespace: NamespaceState, soft: SoftState) -> tuple[PlanShar
     return tuple(PlanShard(key, soft.load_of(namespace.shards[key], mean)) for key in keys)
 
 
+def _pinned_loads(namespace: NamespaceState, soft: SoftState) -> Incremental[dict[str, float]]:
+    """The load of the shards that are pinned to each executor."""
+    loads: dict[str, float] = defaultdict(float)
+    mean = soft.loads.mean()
+    for key in list(namespace.pinned):
+        shard = namespace.shards.get(key)  # it may have changed since the last slice
+        if shard is not None and shard.pin is not None:
+            loads[shard.pin] += soft.load_of(shard, mean)
+        yield _PIN_WORK
+    return loads
+
+
+def _dominant_loads(namespace: NamespaceState, soft: SoftState) -> dict[str, list[float]]:
+    """The loads of the last plan's dominant shards that are not pinned, by owner."""
+    plan = soft.stats.plan
+    loads: dict[str, list[float]] = defaultdict(list)
+    for dominant in plan.bound.dominant if plan and not soft.stats.is_by_count else ():
+        shard = namespace.shards.get(dominant.key)
+        if shard is not None and shard.executor is not None and shard.pin is None:
+            loads[shard.executor].append(dominant.load)
+    return loads
+
+
 def _from_totals(
-    namespace: NamespaceState, soft: SoftState, mark: float, now: float
+    namespace: NamespaceState, soft: SoftState, pinned: Mapping[str, float], mark: float, now: float
 ) -> dict[str, int | None]:
     """Allow for the tolerance of urgent moves, and correct the result by what the fleet shows."""
     fleet, plan = build_fleet(namespace, soft, now), soft.stats.plan
-    tolerance = 1.0 + namespace.info.policy.balancer.stop_gap / 2
-    dominant = plan.bound.dominant if plan and not soft.stats.is_by_count else ()
+    level = level_for(mark, namespace.info.policy.balancer.stop_gap)
+    dominant = _dominant_loads(namespace, soft)
     is_at_rest = plan is not None and not (plan.has_work or plan.held_back)
     # With limits, the pools' statuses count the shards that have no owner.
     absent = 0 if namespace.has_limits else namespace.unassigned_count + namespace.reserved_count
@@ -108,16 +142,23 @@ def _from_totals(
             continue
         largest = max(capacities, default=1.0)
         shards = sum(fleet.counts[one.name] for one in executors) + absent
-        oversized = [
-            one
-            for one in dominant
-            if namespace.pools.of_key(one.key) == pool and not is_within(one.load / largest, mark)
+        # As in the simulation, each of these loads takes one executor, which may exceed the mark.
+        heavy = [
+            (one.name, shard_load)
+            for one in executors
+            for shard_load in dominant.get(one.name, ())
+            if not is_within(shard_load / largest, level)
         ]
-        # Each oversized shard takes one executor, which stays above the mark.
-        load -= fsum(one.load for one in oversized)
-        size = len(oversized) + executors_for_capacity(load * tolerance / mark, capacities)
-        hot = sum(not is_within(fleet.loads[one.name] / one.capacity, mark) for one in executors)
-        if hot > len(oversized):
+        heavy += [
+            (one.name, pinned[one.name])
+            for one in executors
+            if not is_within(pinned.get(one.name, 0.0) / one.capacity, level)
+        ]
+        load -= fsum(heavy_load for _, heavy_load in heavy)
+        size = len(heavy) + executors_for_capacity(load / level, capacities)
+        owners = {name for name, _ in heavy}
+        others = (one for one in executors if one.name not in owners)
+        if any(not is_within(fleet.loads[one.name] / one.capacity, mark) for one in others):
             size = max(size, len(capacities) + 1) if is_at_rest else size
         elif not absent and len(capacities) == len(executors):
             size = min(size, len(capacities))
