@@ -21,6 +21,7 @@ from coordinator.core.planner import (
     ShardLoads,
     StopReason,
     WaterMarks,
+    find_evening_pools,
     find_shedding,
     plan_pass,
 )
@@ -48,6 +49,8 @@ class OurPlanner:
     """If set, two absolute loads between which an executor sheds load."""
     is_unfinished: bool = False
     """Whether the last pass used up its budget. The next then continues down to `stop_gap`."""
+    evening_pools: frozenset[str] = frozenset()
+    """What the last plan passes on to the next, within an urgent rebalance."""
 
     @classmethod
     def tight(cls) -> Self:
@@ -79,6 +82,8 @@ class OurPlanner:
         options = replace(options, quiet_mark=self.quiet_mark, marks=self.marks)
         executors = [PlanExecutor(name) for name in shards_by_executor]
         plan = plan_pass(executors, holdings, options)
+        if options.is_urgent:
+            self.evening_pools = find_evening_pools(executors, holdings, options, plan)
         if self.marks is not None:
             shedding = find_shedding(executors, holdings, self.marks)
             self.marks = replace(self.marks, shedding=shedding)
@@ -114,6 +119,8 @@ class OurBalancer(OurPlanner):
             options = PlanOptions(
                 is_urgent=True,
                 evens_counts=LEVEL.evens_counts,
+                count_gap=self.start_gap,
+                evening_pools=self.evening_pools if moved else frozenset(),
                 start_gap=0.0 if moved else self.start_gap,
                 stop_gap=self.stop_gap,
                 budget=DEFAULT_BALANCER_POLICY.max_in_flight,

@@ -12,6 +12,7 @@ from coordinator.core.planner.hash_baseline import (
     compute_hash_baseline,
     hash_baseline_incrementally,
 )
+from coordinator.core.planner.idle import find_evening_pools
 from coordinator.core.planner.incremental import Incremental, run_to_completion
 from coordinator.core.planner.marks import find_shedding
 from coordinator.core.planner.model import (
@@ -79,6 +80,7 @@ __all__ = [
     "best_possible",
     "by_pool",
     "compute_hash_baseline",
+    "find_evening_pools",
     "find_shedding",
     "fleet_stats",
     "hash_baseline_incrementally",

@@ -9,16 +9,20 @@ from bisect import bisect_left, insort
 from collections import defaultdict
 from collections.abc import Sequence
 from heapq import nlargest
+from math import fsum
 
 from coordinator.core.planner.incremental import EXECUTOR_WORK, Incremental
 from coordinator.core.planner.model import (
     Holdings,
     Move,
     MoveReason,
+    Plan,
     PlanExecutor,
     PlanOptions,
     PlanShard,
+    ShardLoads,
     UnusedShards,
+    by_pool,
 )
 from coordinator.core.planner.move_limits import RampUse
 from coordinator.core.planner.placement import IDLE_RATIO
@@ -37,7 +41,7 @@ def plan_idle_moves(
     """Plan moves that even out the open executors' shards per unit of capacity.
 
     A shard is idle only if no plan would move it for its load; otherwise the two could move it back
-    and forth forever. An urgent plan leaves no slack, once an executor is `start_gap` below its
+    and forth forever. An urgent plan leaves no slack, once an executor is `count_gap` below its
     share. It also moves the currently unused shards of quiet executors, whatever their mean load,
     and any shard of those in `options.spreading`.
     """
@@ -58,6 +62,37 @@ def plan_idle_moves(
     return tuple(moves)
 
 
+def find_evening_pools(
+    executors: Sequence[PlanExecutor], holdings: Holdings, options: PlanOptions, plan: Plan
+) -> frozenset[str]:
+    """Return the `evening_pools` for the urgent plan that follows this one.
+
+    One plan makes only a few moves. If each had to find an executor `count_gap` short, an added
+    executor would stay that far below its share.
+    """
+    targets = {move.target for move in plan.moves if move.reason is MoveReason.LEVEL_IDLE}
+    return options.evening_pools.union(
+        name
+        for name, pool in by_pool(executors).items()
+        if any(one.name in targets for one in pool) and _needs_even_counts(pool, holdings, options)
+    )
+
+
+def _needs_even_counts(
+    pool: Sequence[PlanExecutor], holdings: Holdings, options: PlanOptions
+) -> bool:
+    """Whether an urgent plan evens out the counts fully. The pool must have an open executor."""
+    if pool[0].pool in options.evening_pools:
+        return True
+    sizes = [
+        (len(holdings.by_executor.get(executor.name, ShardLoads()).keys), executor.capacity)
+        for executor in pool
+        if executor.is_open
+    ]
+    mean = sum(count for count, _ in sizes) / fsum(capacity for _, capacity in sizes)
+    return any(count / capacity < mean * (1.0 - options.count_gap) for count, capacity in sizes)
+
+
 class _IdleLeveller:
     """Chooses the next move of an idle shard among the executors that can receive shards."""
 
@@ -75,7 +110,9 @@ class _IdleLeveller:
         mean = sum(self._counts[index] for index in open_indexes) / capacity
         self._by_share = sorted((self._share(index), index) for index in open_indexes)
         self._least_share = 1.0 / max(state.capacities)  # that one shard adds to a target
-        is_filling = options.is_urgent and self._by_share[0][0] < mean * (1.0 - options.start_gap)
+        is_filling = options.is_urgent and _needs_even_counts(
+            state.executors, state.holdings, options
+        )
         ratio, slack = (1.0, 0.0) if is_filling else (_SLACK_RATIO, _SLACK_COUNT)
         self._count_limits = [mean * capacity * ratio + slack for capacity in state.capacities]
         self._hottest = max(state.utilisation(index) for index in open_indexes)

@@ -335,6 +335,10 @@ class PlanOptions:
     """If set, plan only for these full executors to shed these loads."""
     evens_counts: bool = False
     """An urgent plan also evens out shard counts, by moving idle shards."""
+    count_gap: float = 0.0
+    """It begins to do so if an executor lacks more than this fraction of its share of shards."""
+    evening_pools: frozenset[str] = frozenset()
+    """The pools in which it has begun, and so continues until the counts are even."""
     spreading: frozenset[str] = frozenset()
     """Executors that, while quiet, give up even their used shards to even out the counts."""
 

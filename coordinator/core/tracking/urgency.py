@@ -50,6 +50,10 @@ class UrgencyTracker:
     """Set while an urgent rebalance is in progress."""
     busy: frozenset[str] = frozenset()
     """The executors that have been above the default quiet mark during that rebalance."""
+    has_seen_full: bool = False
+    """Whether an executor has been full during that rebalance."""
+    evening_pools: frozenset[str] = frozenset()
+    """The pools whose shard counts that rebalance has begun to even out."""
     changed_at: float = -inf
     grown_at: float = -inf
     """When many shards were last added. They have no measured load at first."""
@@ -109,7 +113,7 @@ class UrgencyTracker:
         for executor in hot:
             self._progress[executor] = before.get(executor, 0.0) + elapsed_s / hot_s
         if max(self._progress.values(), default=0.0) >= 1.0:
-            self.start_levelling(now)
+            self.start_levelling()
 
     def record_shifts(self, shifts: dict[str, float], now: float) -> bool:
         """Note how far executors are from their means. Return whether they are shifting back."""
@@ -121,7 +125,15 @@ class UrgencyTracker:
             self._periodic_until = now + PERIODIC_S
         return is_back
 
-    def start_levelling(self, now: float) -> None:
-        """Level the fleet on fresh loads, because an executor is overloaded."""
-        self.trigger, self.changed_at = UrgencyTrigger.OVERLOAD, now
+    def start_levelling(self) -> None:
+        """Level the fleet on fresh loads, because an executor is overloaded.
+
+        A rebalance in progress keeps its trigger. The old executors stay hot during a slow
+        scale-out, which must still give the new ones their whole share.
+        """
+        self.trigger = self.trigger or UrgencyTrigger.OVERLOAD
         self._progress, self.wants_fresh_loads = {}, True
+
+    def end_rebalance(self) -> None:
+        """Forget the urgent rebalance, if one was in progress."""
+        self.trigger, self.has_seen_full, self.evening_pools = None, False, frozenset()

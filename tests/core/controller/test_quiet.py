@@ -123,7 +123,7 @@ def test_a_spike_moves_nothing_but_a_lasting_rise_does():
     world.run_for(seconds=20)
     assert world.shard_counts["e2"] == 0
     world.run_for(HOT_S + 30)
-    assert world.shard_counts["e2"] == 12
+    assert world.shard_counts["e2"] == 11  # within 10 % of an even load
 
 
 def test_without_a_declared_capacity_even_a_tiny_load_is_balanced():

@@ -185,3 +185,48 @@ def test_an_added_executor_is_filled_by_fresh_loads():
     world.add_executor("new").capacity = 25.0
     world.run_for(seconds=5)
     assert world.shard_counts["e1"] == 3  # by the smoothed loads, it would keep four
+
+
+def world_after_burst(capacity, **policy):
+    """Four executors have 40 shards of load 1 and 40 idle ones each. One on e1 has risen to 41."""
+    loads = {}
+    world = World(executors=4, shards=320, policy=balancer_policy(**policy), load_of=loads.get)
+    for executor in world.executors.values():
+        executor.capacity = capacity
+    world.run_until_settled()
+    for name in world.executors:
+        loads.update(zip(world.keys_owned_by(name), [1.0, 0.0] * 40, strict=True))
+    world.run_for(seconds=100)
+    loads[world.keys_owned_by("e1")[0]] = 41.0
+    world.soft_state.balancer.tuning_from = world.now + 3600  # put off fine tuning
+    return world, loads
+
+
+@pytest.mark.parametrize(
+    ("capacity", "policy", "tolerance"),
+    [(100.0, {}, 0.1), (80.0, {}, 0.05), (100.0, {"high_mark": 0.6, "low_mark": 0.5}, 0.05)],
+    ids=["hot", "full", "marks"],
+)
+def test_a_burst_moves_only_enough_shards_and_no_idle_ones(capacity, policy, tolerance):
+    world, loads = world_after_burst(capacity, **policy)
+    since = world.now
+    world.run_for(HOT_S + 60)
+    assert all(loads[key] for key in world.shards_moved_since(since))
+    load = sum(loads[key] for key in world.keys_owned_by("e1"))
+    assert load == pytest.approx(50 * (1 + tolerance), abs=1.1)
+    assert not world.soft_state.balancer.urgency.has_seen_full
+
+
+@pytest.mark.parametrize(("idle", "count"), [(10, 30), (60, 60)], ids=["14_percent", "50_percent"])
+def test_counts_are_evened_only_after_a_large_shortfall_and_then_fully(idle, count):
+    world = World(executors=1, shards=60 + idle, load_of=lambda key: float(int(key) < 60))
+    world.run_until_settled().run_for(seconds=30).add_executor("new")
+    world.run_for(seconds=40)
+    assert world.shard_counts["new"] == pytest.approx(count, abs=1)
+    assert not world.soft_state.balancer.urgency.evening_pools
+
+
+def test_a_slow_scale_out_continues_although_the_old_executor_stays_hot():
+    world = scaled_out_world(budget_scope=BudgetScope.ALL, budget_window_s=120.0)
+    world.run_for(HOT_S + 60)
+    assert world.soft_state.balancer.urgency.trigger == "fleet_change"

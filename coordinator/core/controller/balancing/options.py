@@ -11,6 +11,7 @@ from coordinator.core.controller.balancing.planner_input import PlannerInput
 from coordinator.core.controller.balancing.quiet import (
     find_busy,
     full_mark,
+    has_own_marks,
     quiet_mark,
     water_marks,
 )
@@ -22,7 +23,7 @@ from coordinator.core.planner import Incremental, PlanOptions, RampAllowance, Sh
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.decisions import PlanInputs
 from coordinator.core.tracking.in_flight import free_handoffs, is_fixed, recent_moves
-from coordinator.core.tracking.modes import Mode
+from coordinator.core.tracking.modes import RELIEVE, Mode
 from coordinator.core.tracking.soft_state import SoftState
 
 
@@ -57,7 +58,7 @@ def options_for(
     options = PlanOptions(
         is_urgent=mode.is_urgent,
         start_gap=start_gap,
-        stop_gap=0.0 if by_count and mode.is_urgent else policy.stop_gap,  # counts have no noise
+        stop_gap=_stop_gap(mode, soft, policy, by_count=by_count),
         budget=budget,
         per_executor=per_executor,
         load_cost=policy.load_cost,
@@ -67,8 +68,20 @@ def options_for(
         spreading=spreading,
         busy=state.urgency.busy if state.mode.is_urgent else frozenset(),
         evens_counts=mode.evens_counts and not awaits_deploy and policy.by is not BalanceBy.LOAD,
+        count_gap=0.0 if mode.restores_placement else policy.start_gap,
+        evening_pools=state.urgency.evening_pools,
     )
     return replace(options, quiet_mark=None, marks=None) if mode.restores_placement else options
+
+
+def _stop_gap(mode: Mode, soft: SoftState, policy: BalancerPolicy, *, by_count: bool) -> float:
+    if by_count and mode.is_urgent:
+        return 0.0  # counts have no noise
+    is_only_hot = mode is RELIEVE and not soft.balancer.urgency.has_seen_full
+    if is_only_hot and not has_own_marks(policy):
+        # A short sample shows which executor is hot, but is too noisy to level a fleet closely.
+        return policy.start_gap
+    return policy.stop_gap
 
 
 def inputs_for(

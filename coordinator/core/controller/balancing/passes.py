@@ -38,6 +38,7 @@ from coordinator.core.planner import (
     Plan,
     ShardHold,
     StopReason,
+    find_evening_pools,
     find_shedding,
     list_rejections,
     plan_incrementally,
@@ -228,7 +229,7 @@ def _pass(
     planned = yield from _first_plan(namespace, soft, snapshot, choice, now)
     if planned is None:
         if not choice.stopped:
-            soft.balancer.urgency.trigger = None
+            soft.balancer.urgency.end_rebalance()
         return BalancePass(at_ms, None, choice.why_not(TUNE))
     mode, inputs, plan = planned
     if mode is TUNE and not plan.has_work and namespace.cordons:
@@ -236,8 +237,7 @@ def _pass(
         plan = replace(plan, needs_uncordon=needs_uncordon)
     result = BalancePass(at_ms, plan, is_by_count=snapshot.is_by_count, mode=mode)
     if mode not in (REFILL, SHED):  # these only interrupt the rebalance in progress
-        soft.balancer.urgency.trigger, marks = mode.trigger, inputs.options.marks
-        soft.balancer.shedding = find_shedding(snapshot.executors, snapshot.holdings, marks)
+        _record_progress(soft, snapshot, mode, inputs, plan)
         rejected = list_rejections(inputs.executors, inputs.holdings, inputs.options, plan)
         result = replace(result, rejected=tuple(rejected))
         yield len(snapshot.executors) * EXECUTOR_WORK + SLICE_WORK // 2
@@ -249,6 +249,19 @@ def _pass(
     while by_executor:
         yield len(by_executor.popitem()[1].keys) // 2
     return result
+
+
+def _record_progress(
+    soft: SoftState, snapshot: PlannerInput, mode: Mode, inputs: PlanInputs, plan: Plan
+) -> None:
+    """Keep what the next pass needs to continue this one's work."""
+    urgency, options = soft.balancer.urgency, inputs.options
+    soft.balancer.shedding = find_shedding(snapshot.executors, snapshot.holdings, options.marks)
+    if mode is TUNE:
+        urgency.end_rebalance()
+        return
+    urgency.trigger = mode.trigger
+    urgency.evening_pools = find_evening_pools(inputs.executors, inputs.holdings, options, plan)
 
 
 def _first_plan(

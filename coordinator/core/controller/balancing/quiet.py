@@ -76,21 +76,20 @@ def find_busy(
 ) -> frozenset[str]:
     """The executors that an urgent rebalance levels fully, even below the default quiet mark.
 
-    After a change or an overload, recent load counts too, because means lag behind a rise. At other
-    times a brief spike must not start a rebalance.
+    After a change and during a rebalance, recent load counts too, because means lag behind a rise.
+    At other times a brief spike must not start a rebalance.
     """
     urgency = soft.balancer.urgency
     mark = quiet_mark(namespace, soft, balancer, by_count=snapshot.is_by_count)
     if mark is None or balancer.quiet_mark is not None:
         return frozenset()
     busy = set() if urgency.trigger is None else set(urgency.busy)
+    uses_recent = urgency.trigger is not None or urgency.has_changed(now)
     for executor in snapshot.executors:
         name, quiet_load = executor.name, mark * executor.capacity
         recent = soft.loads.recent(name)
         has_risen = (recent and recent.total > quiet_load) or is_saturated(namespace, soft, name)
-        if snapshot.holdings.by_executor[name].total > quiet_load or (
-            has_risen and urgency.has_changed(now)
-        ):
+        if snapshot.holdings.by_executor[name].total > quiet_load or (has_risen and uses_recent):
             busy.add(name)
     return frozenset(busy)
 

@@ -49,7 +49,9 @@ def observe(
     if due := {name for name in soft.overloads.due if _needs_levelling(balancer, soft, name)}:
         for name in due.intersection(find_relievable(balancer, snapshot.executors, recent)):
             soft.overloads.end_round(name)
-            urgency.start_levelling(now)
+            urgency.start_levelling()
+    if urgency.trigger is not None and soft.overloads.full:
+        urgency.has_seen_full = True
     has_empty = any(one.is_open and not by_executor[one.name].keys for one in snapshot.executors)
     if has_empty and urgency.has_changed(now) and _has_shifted(soft, snapshot, balancer):
         urgency.wants_fresh_loads = True
