@@ -236,6 +236,8 @@ class DrainView(Struct, frozen=True):
     shards_lost: int = 0  # shards whose state may be lost
     shards_starting: int = 0  # moved shards that are not yet confirmed to run
     shards_failing: int = 0  # moved shards that fail now, and did not before
+    shards_failed_once: int = 0  # moved shards whose single failure does not count
+    backed_off: list[str] | None = None  # up to 10 other executors; None from nodes before 0.11.0
 
 
 class DrainsPage(Struct, frozen=True):

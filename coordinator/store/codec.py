@@ -18,7 +18,12 @@ from coordinator.core import commands
 from coordinator.core.commands import Applied, Command, Entry, Once, Outcome, Refused
 from coordinator.core.model.actions import Cordon, Drain
 from coordinator.core.model.balance_series import BalancePoint
-from coordinator.core.model.drained import DRAIN_RESULTS_FORMAT, DrainedShard, FailureMark
+from coordinator.core.model.drained import (
+    DRAIN_RESULTS_FORMAT,
+    FAILED_PARTS_FORMAT,
+    DrainedShard,
+    FailureMark,
+)
 from coordinator.core.model.events import Event
 from coordinator.core.model.formats import FIRST_FORMAT
 from coordinator.core.model.jobs import JOBS_FORMAT, JobRecords
@@ -102,6 +107,7 @@ _COMMANDS: Final[dict[str, type[Command]]] = {
     "RecordFailedStops": commands.RecordFailedStops,
     "RecordJobs": commands.RecordJobs,
     "MarkFailures": commands.MarkFailures,
+    "MarkBackoffs": commands.MarkBackoffs,
 }
 """Commands by log tag. Tags are stored, so a tag stays the same when its class is renamed."""
 
@@ -220,7 +226,8 @@ FORMATS: Final = Formats(
     dict.fromkeys(_COMMANDS.values(), FORMAT)
     | dict.fromkeys(_FORMAT_2, 2)
     | dict.fromkeys(_FORMAT_3, 3)
-    | {commands.RecordJobs: JOBS_FORMAT, commands.MarkFailures: DRAIN_RESULTS_FORMAT},
+    | {commands.RecordJobs: JOBS_FORMAT, commands.MarkFailures: DRAIN_RESULTS_FORMAT}
+    | {commands.MarkBackoffs: FAILED_PARTS_FORMAT},
     added_fields.newest_format(Command),
 )
 """The codec of this version."""
@@ -398,8 +405,15 @@ def _parts(image: ClusterImage) -> Iterator[tuple[str, Any]]:
         yield from _lazy_parts("memory", iter(namespace.memory.items()))
         yield from _lazy_parts("temporary", iter(namespace.temporary))
         yield from _lazy_parts("jobs", iter(namespace.jobs.items()))
-        yield from _lazy_parts("drained", iter(namespace.drained.items()))
-        yield from _lazy_parts("failure_marks", iter(namespace.failure_marks.items()))
+        yield from _lazy_parts("drained", _drain_rows(namespace.drained))
+        yield from _lazy_parts("failure_marks", _drain_rows(namespace.failure_marks))
+
+
+def _drain_rows(records: Mapping[str, DrainedShard | FailureMark]) -> Iterator[tuple[str, Any]]:
+    """Omit the last field, which format 7 added, if it is empty. Older nodes compare the bytes."""
+    for key, record in records.items():
+        row = msgspec.structs.astuple(record)
+        yield key, row if row[-1] else row[:-1]
 
 
 def _lazy_parts(tag: str, records: Iterator[Any]) -> Iterator[tuple[str, Any]]:

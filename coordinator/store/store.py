@@ -21,6 +21,8 @@ from coordinator.core.commands import (
     ExpireActions,
     FinishOverdue,
     JoinExecutor,
+    MarkBackoffs,
+    MarkFailures,
     MoveMember,
     Once,
     Outcome,
@@ -29,6 +31,7 @@ from coordinator.core.commands import (
     Refused,
     ResumeBalancer,
 )
+from coordinator.core.model.drained import FAILED_PARTS_FORMAT
 from coordinator.core.state.prepared import SLICE_SHARDS
 from coordinator.core.state_machine import ClusterState
 from coordinator.runtime.gc_tuning import (
@@ -232,8 +235,11 @@ class ReplicatedStore:
             usable = self.consensus.format_for_all if entry.pins else self.state.format
             if usable < NAMED_PINS_FORMAT:
                 return await self._pin_expiry.run(entry)
-        if isinstance(entry, CloseIncarnation | FinishOverdue):  # their added fields are optional
+        if isinstance(entry, CloseIncarnation | FinishOverdue | MarkFailures):
+            # Their added fields are optional.
             entry = added_fields.limited_to(entry, self.consensus.format_for_all)
+        if isinstance(entry, MarkBackoffs) and self.consensus.format_for_all < FAILED_PARTS_FORMAT:
+            return Applied()  # until the upgrade is complete, an election forgets backoffs
         if isinstance(entry, JoinExecutor) and self.consensus.format_for_all < JOIN_FLOOR_FORMAT:
             entry = replace(entry, epoch_floor=0)
         if (

@@ -15,6 +15,7 @@ from hypothesis import strategies as st
 from coordinator.core import commands
 from coordinator.core.model.actions import Cordon, Drain
 from coordinator.core.model.balance_series import BalancePoint
+from coordinator.core.model.drained import BackoffMark
 from coordinator.core.model.events import StopFailure
 from coordinator.core.model.jobs import JobRecord
 from coordinator.core.model.policy import HandoffPolicy, Policy
@@ -208,6 +209,10 @@ def _draw_field(kind: type[commands.Command], name: str, pick: Pick) -> Any:  # 
             return ((pick(KEYS), JobRecord(pick(("sync", "old")), 9, pick((0, 5, 2**50)))),)
         case "failing" | "interrupted":
             return ((pick(KEYS), pick((0.0, 30.0) if name == "failing" else (False, True))),)
+        case "parts" if kind is commands.MarkFailures:
+            return pick(((), tuple((key, (("task", pick((1, 2))),)) for key in KEYS)))
+        case "marks" if kind is commands.MarkBackoffs:
+            return pick(((), (BackoffMark(pick(EXECUTORS), 10, pick((None, "sync"))),)))
         case "sizes":
             return ((pick(KEYS), pick((0, 3, 40))),)  # one shard and its memory
         case _:

@@ -2,6 +2,8 @@
 
 from dataclasses import replace
 
+from msgspec import structs
+
 from coordinator.core.model.reports import TaskFailures
 from coordinator.core.planner import run_to_completion
 from coordinator.core.queries.drains import drain_results
@@ -13,12 +15,20 @@ REPORTS = {
     "task": TaskFailures(count=2, for_s=1.0),
     "slow_task": TaskFailures(count=2, for_s=20.0, ran_s=20.0, did_work=False),
     "job": TaskFailures(count=2, for_s=1.0, is_scheduled=True),
+    "message": TaskFailures(count=1, for_s=20.0, running_s=20.0, did_work=False, needs_job=True),
+    "job_run": TaskFailures(count=1, for_s=1.0, is_scheduled=True),
     "interruption": TaskFailures(count=2, for_s=45.0, ran_s=30.0, running_s=15.0),
 }
 
 
 class TimedWorld(World):
     """Stamps commands with the world's time, as the API does."""
+
+    jobs = None
+    """What every executor reports on its jobs."""
+
+    def _next_heartbeat(self, executor):
+        return structs.replace(super()._next_heartbeat(executor), jobs=self.jobs or {})
 
     def apply_command(self, command):
         is_timed = hasattr(command, "at_ms")

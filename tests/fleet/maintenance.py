@@ -1,7 +1,8 @@
 """Follows the rolling maintenance of docs/draining.md on a drawn fleet, in virtual time.
 
 Two services share the hosts. The recipe is judged only by what their workers really run: a host has
-harmed tenants if one that worked there now fails elsewhere, or was never stopped.
+harmed tenants if one that worked there now fails elsewhere, or was never stopped. A bad update cuts
+each maintained host off from the database.
 """
 
 import asyncio
@@ -18,11 +19,12 @@ from tests.fleet.process import SwitchableTransport
 
 MAINTENANCE_S = 70
 FAULTS = ("outage", "outage", "lost_source", "lost_target", "blip", "slow_starts", "none")
+EVERYDAY = ("none", "messages", "streams", "jobs", "broken_report")
 
 
 async def drain_with_curl(cluster, host):
     """Repeat the request as the recipe does, and return whether it has succeeded."""
-    url = f"{cluster.url}/v1/hosts/{host}/drain?wait=60s"
+    url = f"{cluster.url}/v1/hosts/{host}/drain?wait=60s&strict=true"
     while True:
         with contextlib.suppress(TransportFailed):
             transport = cluster.transport()
@@ -36,7 +38,7 @@ async def drain_with_curl(cluster, host):
 async def drain_with_shardctl(cluster, host):
     session = Session(Settings(tuple(cluster.endpoints)), cluster.operator())
     await session.fetch(hosts.change(host, "drain"))
-    return await waits.wait_host_drained(session, host, timeout_s=600) == 0
+    return await waits.wait_host_drained(session, host, timeout_s=600, is_strict=True) == 0
 
 
 async def undrain(cluster, host):
@@ -57,10 +59,14 @@ class Service:
     """So many of the first tenants never work."""
     reconnecting: int = 0
     """So many of the last ones lose their connection every 25 s."""
+    everyday: str = "none"
+    """1 % of the `messages` raise, `streams` reconnect twice an hour, 2 % of the runs of `jobs`
+    fail, or a `broken_report` always does."""
 
     def __post_init__(self):
         self.working = {}  # the host of each tenant that is connected
         self.failed = set()  # the tenants whose last attempt to connect has failed
+        self.cut_off = set()  # the hosts that cannot reach the database
         self._workers = {}
 
     def launch(self, cluster, host, rng):
@@ -76,7 +82,7 @@ class Service:
 
         async def connection(shard):
             with shard.in_use() if self.shape == "block" else contextlib.nullcontext():
-                await self._connect(shard.key)
+                await self._connect(shard.key, host)
             if link.is_up:
                 self.working[shard.key] = host
             try:
@@ -88,9 +94,13 @@ class Service:
         async def task(shard):
             async with contextlib.asynccontextmanager(connection)(shard):
                 if int(shard.key) < self.tenants - self.reconnecting:
-                    await asyncio.Event().wait()
+                    await self._serve(shard, rng)
                 await asyncio.sleep(25)
                 raise ConnectionResetError("the server closed the connection")
+
+        async def report(_shard):
+            if self.everyday == "broken_report" or rng.random() < 0.02:
+                raise KeyError("a missing template")
 
         async def life():
             with contextlib.suppress(errors.ShardCoordinatorError):  # a killed one cannot leave
@@ -98,10 +108,25 @@ class Service:
                     await ended.wait()
 
         executor.shard(connection) if self.shape == "setup" else executor.task(task)
+        if self.everyday == "jobs":
+            executor.job(every=30, retries=0)(report)
+        elif self.everyday == "broken_report":
+            executor.job(every=3600)(report)
         self._workers[host] = link, ended, asyncio.create_task(life())
 
-    async def _connect(self, key):
-        if self.is_database_down or int(key) < self.broken:
+    async def _serve(self, shard, rng):
+        while self.everyday == "messages":
+            await asyncio.sleep(rng.expovariate(1 / 60))
+            with shard.in_use():
+                if rng.random() < 0.01:
+                    raise ValueError("a malformed message")
+        if self.everyday == "streams":
+            await asyncio.sleep(rng.expovariate(1 / 1800))
+            raise ConnectionResetError("the server closed the stream")
+        await asyncio.Event().wait()
+
+    async def _connect(self, key, host):
+        if self.is_database_down or host in self.cut_off or int(key) < self.broken:
             await asyncio.sleep(self.fail_s)
             self.failed.add(key)
             raise ConnectionError("cannot connect")
@@ -147,6 +172,16 @@ class Maintenance:
             for service in rng.sample(self.services, rng.randint(1, 2))
         ]
         self.has_elections = rng.random() < 0.5
+        for service in self.services:
+            service.everyday = rng.choice(EVERYDAY)
+        self.updated = []
+        self.bad_update_for = None
+        kind = rng.choice(["faults", "faults", "large", "bad_update"])
+        if kind == "large":
+            self.faults, self.services[0].tenants = [], 1000
+        elif kind == "bad_update":
+            self.faults, self.bad_update_for = [], rng.choice(self.services)
+            self.hosts = [f"h{number}" for number in range(rng.randint(4, 6))]
 
     def __repr__(self):
         return f"{self.drain.__name__}, {self.faults}, {self.services}, {self.has_elections=}"
@@ -164,6 +199,8 @@ class Maintenance:
         try:
             for host in self.hosts:
                 if not await self._maintain(host):
+                    if self.bad_update_for:
+                        await self._await_recovery(self.bad_update_for)
                     return host
             return None
         finally:
@@ -172,6 +209,17 @@ class Maintenance:
                 for host in self.hosts:
                     service.kill(host)
             await asyncio.gather(*(one.stop(host) for one in self.services for host in self.hosts))
+
+    async def _await_recovery(self, service):
+        """Every sound tenant comes to work by itself, and the first bad host can be drained."""
+        down = {str(key) for key in range(service.broken, service.tenants)}
+        self.has_elections = False
+        for _ in range(300):
+            if not (down := down - service.working.keys()):
+                break
+            await asyncio.sleep(1)
+        assert not down, f"{len(down)} tenants do not work: {self}"
+        assert await self.drain(self.cluster, self.updated[0]), self
 
     async def _elect(self):
         while self.has_elections:
@@ -186,12 +234,16 @@ class Maintenance:
             assert not any(one.working_on(host) for one in self.services), f"not empty: {self}"
             await asyncio.gather(*(service.stop(host) for service in self.services))
             await asyncio.sleep(MAINTENANCE_S)
+            self.updated.append(host)
+            if self.bad_update_for:
+                self.bad_update_for.cut_off.add(host)
             for service in self.services:
                 service.launch(self.cluster, host, self.rng)
             await asyncio.sleep(3)
             goes_on = await self.drain(self.cluster, host)
         harmed = [keys & one.failed for one, keys in worked if one.is_database_down]
-        assert goes_on != any([*lost, *harmed]), f"{host}: {goes_on=} {lost=} {harmed=}; {self}"
+        if not self.bad_update_for:
+            assert goes_on != any([*lost, *harmed]), f"{host}: {lost=} {harmed=}; {self}"
         if goes_on:
             await undrain(self.cluster, host)
         return goes_on

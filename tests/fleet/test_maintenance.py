@@ -22,12 +22,15 @@ def test_the_recipe_on_a_drawn_fleet(seed, caplog):
     async def main():
         async with LocalCluster(seed=seed, time_limit_s=86_400) as cluster:
             maintenance = Maintenance(cluster, seed)
-            return maintenance.faults, await maintenance.run()
+            return maintenance, await maintenance.run()
 
     with asyncio.Runner(loop_factory=LoopStartingAtZero) as runner:
-        faults, stopped_at = runner.run(main())
-    harmful = [host for fault, host, _ in faults if fault in ("outage", "lost_source")]
-    assert stopped_at == min(harmful, default=None)
+        maintenance, stopped_at = runner.run(main())
+    if maintenance.bad_update_for:
+        assert len(maintenance.updated) in (1, 2), maintenance
+    else:
+        harmful = [at for fault, at, _ in maintenance.faults if fault in ("outage", "lost_source")]
+        assert stopped_at == min(harmful, default=None)
 
 
 @pytest.mark.parametrize("tenants", [200, pytest.param(1000, marks=pytest.mark.slow)])

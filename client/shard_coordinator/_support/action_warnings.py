@@ -4,7 +4,7 @@ Both use the same words, so that `shardctl` can print each warning once.
 """
 
 import difflib
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Sequence
 from heapq import nlargest
 from typing import Final
 
@@ -64,3 +64,10 @@ def unreported_stops(
             " in the leader's log and `callback_failed` in the executors' logs"
         )
     ]
+
+
+def backed_off_executors(names: Sequence[str]) -> str:
+    """Say why a strict drain fails."""
+    if len(names) == 1:
+        return f"executor {names[0]} is backed off after failures: repair or drain it"
+    return f"executors {', '.join(names)} are backed off after failures: repair or drain them"

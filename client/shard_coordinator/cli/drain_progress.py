@@ -1,9 +1,11 @@
 """Decides when `--wait` for a drain ends: once the target is empty, and its shards work."""
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Final
 
+from shard_coordinator import errors
+from shard_coordinator._support.action_warnings import backed_off_executors
 from shard_coordinator.cli import awaited_work, hosts
 from shard_coordinator.cli import errors as cli_errors
 from shard_coordinator.cli.session import Session
@@ -19,18 +21,27 @@ _View = DrainView | hosts.HostSummary
 class DrainWait:
     """Decides from the polled views when a wait ends, and how."""
 
-    def __init__(self, timeout_s: float) -> None:
+    def __init__(self, timeout_s: float, *, is_strict: bool) -> None:
         self._clock = asyncio.get_running_loop().time
-        self._ends_at = self._clock() + timeout_s
+        self._deadline = self._settles_at = self._clock() + timeout_s
+        self._is_strict = is_strict
+        self._backoffs: list[str] = []
+        self._result = "pending"
         self.last: _View | None = None
 
     def update(self, view: _View) -> bool:
         """Take the latest view, and return whether the wait is over."""
-        self.last = view
-        if view.state != "drained" or view.result == "pending":
+        self.last, self._result = view, view.result
+        self._backoffs = [*_describe_backoffs(view)] if self._is_strict else []
+        if self._backoffs and view.result in ("starting", "ok"):
+            self._result = "failing"
+        if view.state != "drained" or self._result == "pending":
             return False
-        self._ends_at = min(self._ends_at, self._clock() + SETTLE_S)
-        return view.result not in ("starting", "failing") or self._clock() >= self._ends_at
+        if self._is_strict and self._result == "starting":
+            self._settles_at = self._deadline  # a failure after a slow start also gets time to end
+            return False
+        self._settles_at = min(self._settles_at, self._clock() + SETTLE_S)
+        return self._result not in ("starting", "failing") or self._clock() >= self._settles_at
 
     def finish(self, session: Session, status: int) -> int:
         """Print the warnings, and return the exit code that replaces `status`."""
@@ -38,11 +49,29 @@ class DrainWait:
             return status
         if view.result != "ok":
             session.warn(view.warnings)
+        session.warn(self._backoffs)
         if status != cli_errors.DONE:
             return status
         if view.result == "starting":
             session.warn([f"{view.shards_starting} moved shard(s) are still starting"])
-        return _EXIT_CODES.get(view.result, status)
+        return _EXIT_CODES.get(self._result, status)
+
+
+def _describe_backoffs(view: _View) -> Iterator[str]:
+    """Name the backed-off executors. Raises `Conflict` if the view cannot give a strict result."""
+    if isinstance(view, DrainView):
+        drains = {"": view}
+    else:
+        drains = {f"{part.namespace}: ": part.drain for part in view.namespaces if part.drain}
+    for prefix, drain in drains.items():
+        if drain.backed_off is None:
+            problem = "--strict needs release 0.11.0 or later on every node; the drain continues"
+            raise errors.Conflict(problem, reason="conflict")
+        if drain.result == "unknown":
+            problem = f"drain {drain.id} has no result for --strict; undrain its target and repeat"
+            raise errors.Conflict(problem, reason="conflict")
+        if drain.backed_off:
+            yield prefix + backed_off_executors(drain.backed_off)
 
 
 def describe_drain(view: _View, drains: Sequence[DrainView]) -> str:
@@ -50,6 +79,10 @@ def describe_drain(view: _View, drains: Sequence[DrainView]) -> str:
     notes = sorted({shard.reason for drain in drains for shard in drain.blocked})
     if view.shards_failing:
         notes.append(f"{view.shards_failing} failing")
+    if view.shards_failed_once:
+        notes.append(f"{view.shards_failed_once} failed once")
+    if names := sorted({name for drain in drains for name in drain.backed_off or ()}):
+        notes.append(f"{names[0]} backed off")
     if view.state == "drained" and view.shards_starting:
         notes.append(f"{view.shards_starting} starting")
     if view.state == "drained" and view.result == "unknown":

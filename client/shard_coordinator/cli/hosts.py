@@ -35,6 +35,7 @@ class HostSummary(Struct, frozen=True):
     shards_failing: int
     warnings: list[str]
     namespaces: list[HostInNamespace]
+    shards_failed_once: int = 0
 
 
 def show(host: str) -> Call[HostSummary]:

@@ -96,9 +96,20 @@ def timeout_option(function: F) -> F:
     )(function)
 
 
-async def wait_drained(session: Session, drain_id: str, timeout_s: float) -> int:
+def strict_option(function: F) -> F:
+    """Add `--strict` to a command that waits for a drain."""
+    return click.option(
+        "--strict",
+        is_flag=True,
+        help="Wait until the moved shards run, and fail if another executor is backed off.",
+    )(function)
+
+
+async def wait_drained(
+    session: Session, drain_id: str, timeout_s: float, *, is_strict: bool = False
+) -> int:
     """Wait for the result of a drain in the selected namespace."""
-    wait = DrainWait(timeout_s)
+    wait = DrainWait(timeout_s, is_strict=is_strict)
     period: Period | None = None
     names: set[str] = set()  # the target's executors, including those that have left since
     host = ""
@@ -121,7 +132,7 @@ async def wait_drained(session: Session, drain_id: str, timeout_s: float) -> int
         show(describe_drain(view, [view]), view.shards_moved, view.shards_moved + view.shards_left)
         return wait.update(view)
 
-    hint = _progress_hint(session, "drain", "wait", drain_id)
+    hint = _progress_hint(session, "drain", "wait", drain_id, *(["--strict"] if is_strict else []))
     status = await _poll_until_done(f"drain {drain_id}", poll, timeout_s, hint)
     status = wait.finish(session, status)
     if wait.last is not None and wait.last.result in ("ok", "starting", "failing"):
@@ -135,9 +146,11 @@ async def wait_drained(session: Session, drain_id: str, timeout_s: float) -> int
     )
 
 
-async def wait_host_drained(session: Session, host: str, timeout_s: float) -> int:
+async def wait_host_drained(
+    session: Session, host: str, timeout_s: float, *, is_strict: bool = False
+) -> int:
     """Wait for the result of a host's drains in all namespaces."""
-    wait, connection = DrainWait(timeout_s), session.operator.connection
+    wait, connection = DrainWait(timeout_s, is_strict=is_strict), session.operator.connection
     occupied: set[str] = set()  # the namespaces that had shards on the host at the last poll
 
     async def poll(show: ProgressCallback) -> bool:

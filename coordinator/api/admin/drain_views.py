@@ -22,6 +22,8 @@ SUGGESTIONS_MAX: Final = 3
 """In a list, only so many drains without executors get a similar name suggested. Each suggestion
 reads all hosts, and the older drains are mostly those of deleted machines."""
 
+_BACKED_OFF_MAX: Final = 10
+
 _VIEW_WORK: Final = 50
 """The cost of building one view, in the unit of `Incremental`."""
 
@@ -40,7 +42,7 @@ class DrainReader:
     ) -> None:
         self._namespace, self._soft = namespace, soft
         self._now, self._at_ms = ctx.app.clock.monotonic(), ctx.app.clock.wall_ms()
-        self._blocked = BlockedShards(namespace)
+        self._blocked = BlockedShards(namespace, soft)
         self._unreported_stops = unreported_stops(ctx)
         failing = () if soft is None else failing_in_flight(namespace, soft, self._at_ms)
         self._failures_fill_limit = len(failing) == namespace.info.policy.drain_in_flight
@@ -99,6 +101,8 @@ class DrainReader:
             shards_lost=result.lost,
             shards_starting=result.starting,
             shards_failing=result.failing,
+            shards_failed_once=result.failed_once,
+            backed_off=[*result.backed_off[:_BACKED_OFF_MAX]],
             blocked=[BlockedShard(key=key, reason=reason) for key, reason in blocked],
             shards_waiting=sum(work.key is not None for work in waiting),
             waiting=oldest(waiting),

@@ -83,7 +83,7 @@ async def start_drain(ctx: RequestContext[DrainRequest]) -> web.Response:
         warnings=[
             *no_executors(namespace, target),
             *unreported_stops(ctx),
-            *_other_expiry(existing, command, "drain"),
+            *other_expiry(existing, command, "drain"),
         ],
     )
 
@@ -143,7 +143,7 @@ async def start_cordon(ctx: RequestContext[CordonRequest]) -> web.Response:
     would = f"cordon {kind} {name}{_format_duration(ctx.body.expires_in_s)}"
     warnings = [
         *no_executors(ctx.namespace, (kind, name)),
-        *_other_expiry(existing, command, "cordon"),
+        *other_expiry(existing, command, "cordon"),
     ]
     return await submit_command(
         ctx,
@@ -216,9 +216,10 @@ def _replaces_expiry(
     return is_writable and existing is not None and existing.until_ms != until_ms
 
 
-def _other_expiry(
+def other_expiry(
     existing: Drain | Cordon | None, command: StartDrain | StartCordon, what: str
 ) -> Iterator[str]:
+    """Warn if the command asks for another expiry than the existing action has."""
     if existing is not None and existing.until_ms != command.until_ms:
         end = "never" if existing.until_ms is None else timestamp(existing.until_ms)
         result = (

@@ -12,8 +12,9 @@ from coordinator.api.http.problems import ApiError
 from coordinator.api.schemas.hosts import HostInNamespace, HostState, HostSummary
 from coordinator.core.model.types import TargetKind
 from coordinator.core.planner import Incremental
-from coordinator.core.queries.drains import DrainResult, Result, final_result
+from coordinator.core.queries.drains import DrainResult, Result, final_result, may_get_claims
 from coordinator.leader.plan_worker import run_cooperatively
+from shard_coordinator._support.action_warnings import backed_off_executors
 
 POLL_S: Final = 0.25
 """How often a waiting request reads the drains. The heartbeats that change them wake no watch."""
@@ -50,6 +51,9 @@ def _read(ctx: RequestContext[Any]) -> Incremental[HostReading]:
         is_involved = executors or (drain is not None and (drain.moved or namespace.info.window))
         if not is_involved or (leader_view := ctx.app.leader.view(name)) is None:
             continue
+        has_moved = drain is not None and drain.moved
+        if not (executors or has_moved or may_get_claims(*leader_view, ctx.app.clock.monotonic())):
+            continue
         if drain is not None:
             ((result, view),) = yield from DrainReader(ctx, *leader_view).read([drain])
             results.append(result)
@@ -77,12 +81,13 @@ def _summarize(host: str, parts: list[HostInNamespace], *, has_drain: bool) -> H
         shards_lost=sum(view.shards_lost for view in views),
         shards_starting=sum(view.shards_starting for view in views),
         shards_failing=sum(view.shards_failing for view in views),
+        shards_failed_once=sum(view.shards_failed_once for view in views),
         warnings=[f"{name}: {text}" for name, view in drains.items() for text in view.warnings],
         namespaces=parts,
     )
 
 
-async def respond_with_result(ctx: RequestContext[Any]) -> web.Response:
+async def respond_with_result(ctx: RequestContext[Any], *, is_strict: bool) -> web.Response:
     """Wait for up to `wait`. Respond 200 for a success and 202 for no result yet, or raise."""
     clock = ctx.app.clock
     deadline = ctx.received_at + ctx.wait_s
@@ -95,17 +100,27 @@ async def respond_with_result(ctx: RequestContext[Any]) -> web.Response:
             raise ApiError("conflict", detail)
         occupied = {part.namespace for part in summary.namespaces if part.shards}
         _require_drains(summary)
-        if left_s <= 0 or summary.result in ("ok", "lost", "unknown"):
+        backoffs = _describe_backoffs(summary) if is_strict else []
+        is_success = summary.result == "ok" and not backoffs
+        if left_s <= 0 or is_success or summary.result in ("lost", "unknown"):
             break
         with ctx.app.polls.slot():
             await asyncio.sleep(min(POLL_S, left_s))
-    finals = {final_result(result, clock.wall_ms()) for result in reading.results}
+    finals = {final_result(one, clock.wall_ms(), is_strict=is_strict) for one in reading.results}
     if finals & {"lost", "failing"}:
-        raise ApiError("drain_failed", "; ".join(summary.warnings[:_NAMED_MAX]))
+        raise ApiError("drain_failed", "; ".join([*backoffs, *summary.warnings][:_NAMED_MAX]))
     if "unknown" in finals:
         detail = "a drain began before the upgrade, and has no result; undrain the host and repeat"
         raise ApiError("conflict", detail)
     return ctx.respond(summary, 202 if "pending" in finals else 200)
+
+
+def _describe_backoffs(summary: HostSummary) -> list[str]:
+    return [
+        f"{part.namespace}: {backed_off_executors(part.drain.backed_off)}"
+        for part in summary.namespaces
+        if part.drain is not None and part.drain.backed_off
+    ]
 
 
 def _require_drains(summary: HostSummary) -> None:

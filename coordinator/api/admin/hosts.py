@@ -13,14 +13,15 @@ from typing import Any, Final
 from aiohttp import web
 
 from coordinator.api.admin.drain_checks import check_headroom, in_turn, is_retry
-from coordinator.api.admin.drains import build_drain
+from coordinator.api.admin.drains import build_drain, other_expiry
 from coordinator.api.admin.host_views import NAMESPACE_WORK, read_host, respond_with_result
 from coordinator.api.admin.route_table import RouteTable
 from coordinator.api.admin.submit import PredictedEffect, require_applied, submit_command
 from coordinator.api.dispatch.context import RequestContext
 from coordinator.api.dispatch.parameters import WAIT
-from coordinator.api.dispatch.route import LeaderForwarding
-from coordinator.api.http.problems import ApiError
+from coordinator.api.dispatch.route import LeaderForwarding, Parameter
+from coordinator.api.http.problems import ApiError, invalid
+from coordinator.api.http.query import boolean
 from coordinator.api.schemas.actions import ReasonRequest
 from coordinator.api.schemas.executors import DrainRequest
 from coordinator.api.schemas.hosts import HostSummary
@@ -31,12 +32,18 @@ from coordinator.core.planner import Incremental
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.leader.plan_worker import run_cooperatively
 from shard_coordinator._support.action_warnings import closest_host
+from shard_coordinator._support.plurals import counted
 
 routes: Final = RouteTable()
 
 _HOST: Final = "/v1/hosts/{host}"
 _WAIT: Final = replace(
     WAIT, description="How long to wait for the result: 0 to 300 s, such as 60s."
+)
+_STRICT: Final = Parameter(
+    "strict",
+    "With `wait`: succeed only once the moved shards run, and no other executor is backed off.",
+    kind="boolean",
 )
 _ERRORS: Final = ("host_not_found", "drain_failed", "too_many_waiters", "shutting_down")
 _COMMITS_AT_ONCE: Final = 50
@@ -49,7 +56,7 @@ _EXECUTOR_WORK: Final = 50
     "hosts.show",
     HostSummary,
     leader=LeaderForwarding.REQUIRED,
-    parameters=(_WAIT,),
+    parameters=(_WAIT, _STRICT),
     statuses=(200, 202),
     errors=(*_ERRORS, "conflict"),
 )
@@ -58,9 +65,10 @@ async def show_host(ctx: RequestContext[None]) -> web.Response:
 
     With `wait`, the status gives the result, as in the response to a drain.
     """
+    is_strict = _is_strict(ctx)
     await run_cooperatively(_require_known(ctx))
     if "wait" in ctx.query:
-        return await respond_with_result(ctx)
+        return await respond_with_result(ctx, is_strict=is_strict)
     return ctx.respond((await read_host(ctx)).summary)
 
 
@@ -68,7 +76,7 @@ async def show_host(ctx: RequestContext[None]) -> web.Response:
     f"{_HOST}/drain",
     "hosts.drain_everywhere",
     HostSummary,
-    parameters=(_WAIT,),
+    parameters=(_WAIT, _STRICT),
     statuses=(200, 202),
     errors=(*_ERRORS, "quota_exceeded", "would_overload"),
 )
@@ -79,6 +87,7 @@ async def drain_host(ctx: RequestContext[DrainRequest]) -> web.Response:
     repeat the request. With `wait`, a drain that has done harm gets `drain_failed`.
     """
     _ = ctx.wait_s  # an invalid one must start no drain
+    is_strict = _is_strict(ctx)
     await run_cooperatively(_require_known(ctx))
     target = (TargetKind.HOST, ctx.host)
     commands = [build_drain(ctx, namespace, target) for namespace in _namespaces(ctx)]
@@ -95,7 +104,7 @@ async def drain_host(ctx: RequestContext[DrainRequest]) -> web.Response:
 
     async def respond(_: Applied) -> web.Response:
         if "wait" in ctx.query:
-            return await respond_with_result(ctx)
+            return await respond_with_result(ctx, is_strict=is_strict)
         summary = (await read_host(ctx)).summary
         return ctx.respond(summary, 200 if summary.result == "ok" else 202)
 
@@ -106,6 +115,7 @@ async def drain_host(ctx: RequestContext[DrainRequest]) -> web.Response:
         would=f"drain host {ctx.host} in all namespaces",
         preview=preview,
         execute=partial(_commit_all, ctx, commands, partial(_check_all, ctx, commands)),
+        warnings=_expiry_warnings(ctx, commands),
     )
 
 
@@ -142,6 +152,25 @@ async def undrain_host(ctx: RequestContext[ReasonRequest]) -> web.Response:
         execute=partial(_commit_all, ctx, commands, None),
         warnings=warnings,
     )
+
+
+def _is_strict(ctx: RequestContext[Any]) -> bool:
+    is_strict = boolean(ctx.query, "strict")
+    if is_strict and "wait" not in ctx.query:
+        raise invalid("strict", "needs `wait`, as in ?wait=60s&strict=true")
+    return is_strict
+
+
+def _expiry_warnings(ctx: RequestContext[Any], commands: Sequence[StartDrain]) -> list[str]:
+    """Describe the first expiry that changes. A header has no room for those of all namespaces."""
+    changes = []
+    for command in commands:
+        drains = ctx.app.store.state.namespaces[command.namespace].drains
+        texts = other_expiry(drains.get((command.kind, command.target)), command, "drain")
+        changes += [f"{command.namespace}: {text}" for text in texts]
+    if len(changes) <= 1:
+        return changes
+    return [f"{changes[0]}, and that in {counted(len(changes) - 1, 'other namespace')}"]
 
 
 def _namespaces(ctx: RequestContext[Any]) -> list[NamespaceState]:

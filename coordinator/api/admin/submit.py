@@ -9,7 +9,7 @@ import msgspec
 from aiohttp import web
 
 from coordinator.api.dispatch.context import RequestContext
-from coordinator.api.http.problems import refused
+from coordinator.api.http.problems import ApiError, refused
 from coordinator.api.http.query import boolean, idempotency_key
 from coordinator.api.schemas.actions import DryRunResponse, HeadroomView
 from coordinator.core.commands import (
@@ -96,6 +96,8 @@ async def submit_command(
     entry = command if key is None else Once(key=key, digest=_request_digest(ctx), command=command)
     is_retry = key is not None and ctx.app.store.state.remembers(key)
     texts = [] if is_retry else [*filter(None, warnings)]  # A retry sees its own effect.
+    quoted = ",".join(quote(text, safe=" '():;") for text in texts)
+    headers = {"X-Warnings": quoted} if texts else {}
     if boolean(ctx.query, "dry_run"):
         applied = require_applied(command, ctx.app.store.check(entry))
         result = DryRunResponse(
@@ -111,9 +113,13 @@ async def submit_command(
     else:
         outcome = await (execute or ctx.app.store.execute)(entry)
         pending = respond(require_applied(command, outcome))
-        response = pending if isinstance(pending, web.Response) else await pending
-    if texts:
-        response.headers["X-Warnings"] = ",".join(quote(text, safe=" '():;") for text in texts)
+        try:
+            response = pending if isinstance(pending, web.Response) else await pending
+        except ApiError as error:
+            if error.reason == "drain_failed":  # the command is in effect nonetheless
+                error.headers |= headers
+            raise
+    response.headers.update(headers)
     return response
 
 

@@ -117,8 +117,9 @@ PROBLEMS: Final[Mapping[str, ProblemKind]] = {
     "drain_failed": ProblemKind(
         409,
         "The drain has harmed shards",
-        "Moved shards fail, or state may be lost. The drain stays in effect. Fix the cause before"
-        " you drain another host. GET /v1/hosts/{host} has the numbers.",
+        "Moved shards fail, state may be lost, or with `strict`, another executor is backed off."
+        " The drain stays in effect. Fix the cause before you drain another host."
+        " GET /v1/hosts/{host} has the numbers.",
     ),
     "incarnation_closed": ProblemKind(
         409,

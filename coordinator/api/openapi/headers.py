@@ -1,6 +1,6 @@
 """The response headers in the OpenAPI document, and the responses that can have each."""
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import Any, Final
 
 from coordinator.api.dispatch.parameters import NS
@@ -64,13 +64,14 @@ def success_headers(route: Route) -> dict[str, Any]:
     return _references(names)
 
 
-def error_headers(reasons: Iterable[str]) -> dict[str, Any]:
+def error_headers(reasons: Collection[str]) -> dict[str, Any]:
     """Return references to the headers that are special to errors with these reasons.
 
     Listing the common headers for each error too would make the document half as large again.
     """
     may_retry = any(PROBLEMS[reason].retry_after_s for reason in reasons)
-    return _references(["Retry-After"] if may_retry else [])
+    names = ["Retry-After"] if may_retry else []
+    return _references([*names, "X-Warnings"] if "drain_failed" in reasons else names)
 
 
 def _references(names: Iterable[str]) -> dict[str, Any]:

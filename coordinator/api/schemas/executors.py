@@ -154,7 +154,9 @@ class BlockedShard(Struct, frozen=True, kw_only=True):
     """A shard that a drain cannot move."""
 
     key: str  #: Shard key.
-    reason: str  #: `pinned`, `release_overdue`, `no_target`, or `no_room` under a pool or ceiling.
+    reason: str
+    """`pinned`, `release_overdue`, `no_target`, `not_listed` if no target's list of keys has it, or
+    `no_room` under a pool or ceiling."""
 
 
 DrainState = Literal["draining", "blocked", "drained"]
@@ -182,8 +184,10 @@ class DrainView(Struct, frozen=True, kw_only=True):
     shards_lost: int  #: Number of shards that did not stop cleanly, so their state may be lost.
     shards_starting: int  #: Number of moved shards that no regular heartbeat has confirmed to run.
     shards_failing: int
-    """Number of moved shards that fail now, or have no responsive owner. Shards that failed before
-    their move count neither as failing nor as starting."""
+    """Number of moved shards that fail now, or have no responsive owner. A task or job that failed
+    before its move does not count."""
+    shards_failed_once: int  #: Number of moved shards whose single failure does not count.
+    backed_off: list[str]  #: Up to 10 other executors that get no shards after failures.
     blocked: list[BlockedShard]  #: Up to 100 shards that cannot move.
     shards_waiting: int  #: Number of shards whose move waits for running work.
     waiting: list[AwaitedWork]  #: The work that it waits for: the 10 oldest. Needs a leader.

@@ -31,5 +31,6 @@ class HostSummary(Struct, frozen=True, kw_only=True):
     shards_lost: int  #: Number of shards whose state may be lost.
     shards_starting: int  #: Number of moved shards that are not yet confirmed to run.
     shards_failing: int  #: Number of moved shards that fail now.
+    shards_failed_once: int  #: Number of moved shards whose single failure does not count.
     warnings: list[str]  #: The drains' warnings, each after the name of its namespace.
     namespaces: list[HostInNamespace]  #: Those with executors on it, or with shards moved off it.

@@ -12,6 +12,7 @@ from coordinator.core.commands.admin import (
     EndDrain,
     ExpireActions,
     FinishDrains,
+    MarkBackoffs,
     MarkFailures,
     PauseBalancer,
     ResumeBalancer,
@@ -125,6 +126,7 @@ __all__ = [
     "ImportedShard",
     "InheritShards",
     "JoinExecutor",
+    "MarkBackoffs",
     "MarkFailures",
     "MarkOverdue",
     "MarkSilent",
@@ -212,6 +214,7 @@ NamespaceCommand = (
     | PauseBalancer
     | ResumeBalancer
     | FinishDrains
+    | MarkBackoffs
     | MarkFailures
     | ExpireActions
     | UndoAction

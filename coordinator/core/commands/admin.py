@@ -2,7 +2,12 @@
 
 from dataclasses import dataclass, field
 
-from coordinator.core.model.drained import DRAIN_RESULTS_FORMAT
+from coordinator.core.model.drained import (
+    DRAIN_RESULTS_FORMAT,
+    FAILED_PARTS_FORMAT,
+    BackoffMark,
+    FailedParts,
+)
 from coordinator.core.model.formats import since_format
 from coordinator.core.model.policy import Policy
 from coordinator.core.model.types import TargetKind
@@ -56,6 +61,19 @@ class MarkFailures:
     recovered: tuple[str, ...]
     interrupted: tuple[tuple[str, bool], ...]
     """By key, the new value of `DrainedShard.was_interrupted`."""
+    at_ms: int
+    parts: tuple[tuple[str, FailedParts], ...] = field(
+        default=(), metadata=since_format(FAILED_PARTS_FORMAT)
+    )
+    """For each key in `failing`, what fails."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MarkBackoffs:
+    """Replace `Namespace.backoff_marks`."""
+
+    namespace: str
+    marks: tuple[BackoffMark, ...]
     at_ms: int
 
 

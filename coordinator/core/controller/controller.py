@@ -22,6 +22,7 @@ from coordinator.core.commands import (
     RecordLoads,
     StartHandoffs,
 )
+from coordinator.core.controller.backoff_marks import plan_backoff_marks
 from coordinator.core.controller.balancing.passes import plan_balance
 from coordinator.core.controller.balancing.sampling import take_sample
 from coordinator.core.controller.blame import judge_failures
@@ -190,6 +191,7 @@ class Controller:
             return plan_balance(namespace, soft, now, at_ms), now
         planned = self._plan(namespace, soft, now, at_ms) + plan_memory(namespace, soft, now)
         planned = plan_failure_marks(namespace, soft, planned, now, at_ms) + planned
+        planned += plan_backoff_marks(namespace, soft, now, at_ms)
         next_wake = now if planned else self._next_wake(namespace, soft, now)
         soft.idle_revision = -1 if planned else namespace.revision
         soft.idle_until = min(next_wake, now + IDLE_S)

@@ -6,16 +6,25 @@ starts at once, as they do when a new executor is filled.
 
 Unlike balancing, a drain never raises its limit, which is high from the start. Twice as many starts
 at once would exceed the connections of a usual database, and the pace would notice only after they
-had failed. A shard that does fail stays in flight until it works. If a database refuses 24 of 64
-starts, the next round thus has the 40 that it can take, and if it refuses all, the drain waits.
+had failed. A shard whose failure counts against the drain stays in flight until it works. If a
+database refuses 24 of 64 starts, the next round thus has the 40 that it can take, and if it refuses
+all, the drain waits.
 """
 
+from collections import defaultdict
 from collections.abc import Iterator
 from itertools import chain, filterfalse, islice, takewhile
 from typing import Final
 
 from coordinator.core.commands import Command, StartHandoffs
-from coordinator.core.controller.failure_marks import age_s, is_failing
+from coordinator.core.controller.shard_failures import (
+    age_s,
+    are_many,
+    count_against,
+    failures_of,
+    with_marked,
+)
+from coordinator.core.model.drained import ONCE, REPEATED
 from coordinator.core.model.policy import EXECUTOR_LIMIT, TOTAL_LIMIT, Policy
 from coordinator.core.model.shard import Cause
 from coordinator.core.state.namespace import NamespaceState
@@ -34,26 +43,42 @@ EXAMINED_MAX: Final = 5_000
 def failing_in_flight(namespace: NamespaceState, soft: SoftState, at_ms: int) -> list[str]:
     """List up to `drain_in_flight` shards that drains wait for, as they fail after their move."""
     limit = namespace.info.policy.drain_in_flight
-    return [*islice(_failing_since_move(namespace, soft, at_ms), limit)]
+    failing, failed_once = dict[str, None](), defaultdict[int, list[str]](list)
+    for key, serial, count in _failures_since_move(namespace, soft, at_ms):
+        if count == REPEATED:
+            failing[key] = None
+        elif count == ONCE:
+            failed_once[serial].append(key)
+        if len(failing) == limit:
+            break
+    for serial, keys in failed_once.items():
+        if are_many(len(keys), namespace.drains[namespace.drain_targets[serial]].moved):
+            failing |= dict.fromkeys(keys)
+    return [*islice(failing, limit)]
 
 
-def _failing_since_move(namespace: NamespaceState, soft: SoftState, at_ms: int) -> Iterator[str]:
-    marks = namespace.failure_marks
+def _failures_since_move(
+    namespace: NamespaceState, soft: SoftState, at_ms: int
+) -> Iterator[tuple[str, int, int]]:
+    """Yield recently failed keys, with each drain that moved them and the count against it."""
+    marks, reported = namespace.failure_marks, soft.drained.reported
 
     def is_recent(since_ms: int) -> bool:
         return age_s(since_ms, at_ms) < START_TIMEOUT_S
 
     marked = takewhile(lambda key: is_recent(marks[key].since_ms), reversed(marks))
-    unmarked = filterfalse(marks.__contains__, reversed(soft.drained.reported))
-    for key in islice(chain(unmarked, marked), EXAMINED_MAX):
+    newest_first = chain(reversed(reported), filterfalse(reported.__contains__, marked))
+    for key in islice(newest_first, EXAMINED_MAX):
         record = namespace.drained_record(key)
         if record is None or not is_recent(record.moved_ms):
             continue
         shard = namespace.shards[key]
         if namespace.drains_with_results(shard.executor or ""):
             continue  # its new owner may be the cause, and that one's drain must not wait for it
-        if key in marks or is_failing(namespace, soft, shard, at_ms):
-            yield key
+        unmarked = failures_of(namespace, soft, shard, at_ms) if key in reported else {}
+        failures = with_marked(unmarked, marks.get(key))
+        for serial in filter(namespace.drain_targets.__contains__, record.moved_by):
+            yield key, serial, count_against(serial, record, failures)
 
 
 def awaits_reports(namespace: NamespaceState, soft: SoftState, now: float) -> bool:
@@ -78,7 +103,7 @@ def record_drain_moves(
         pace = soft.drain_pace = soft.drain_pace or MovePace()
         pace.expire(now)
         # A shard that fails before its move says nothing about the pace.
-        working = [shard.key for shard in shards if not is_failing(namespace, soft, shard, at_ms)]
+        working = [one.key for one in shards if not failures_of(namespace, soft, one, at_ms)]
         pace.record_moves(working, now)
     else:
         soft.drain_pace = None

@@ -1,7 +1,7 @@
 """Keeps a replicated mark on each shard that fails on a drained executor, or after leaving one.
 
-A shard that leaves with a mark was already broken, and does not count against the drain. One that
-gets its mark later stays in flight, and is part of the drain's result.
+The task or job that a mark names when its shard leaves was already broken, and does not count
+against the drain. One that is marked later is part of the drain's result.
 
 The executors' reports alone would not do. A new leader has none, and a failing shard that is tried
 on another executor is reported as starting. Both would make a bad result look good. A mark stays
@@ -14,12 +14,12 @@ from math import inf
 from typing import Final
 
 from coordinator.core.commands import Command, MarkFailures, StartHandoffs
-from coordinator.core.health.retries import PROOF_S, Standing
-from coordinator.core.health.verdict import Signal
-from coordinator.core.model.shard import Shard, ShardState
+from coordinator.core.controller.shard_failures import Failures, age_s, failures_of, with_marked
+from coordinator.core.health.retries import PROOF_S
+from coordinator.core.model.drained import REPEATED, TASK, FailedParts, FailureMark
+from coordinator.core.model.shard import Shard
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state.poison import failed_starts_of
-from coordinator.core.tracking.failures.tasks import HANG_MARGIN, FailureSeries
 from coordinator.core.tracking.soft_state import SoftState
 
 MARKED_MIN_S: Final = 10.0
@@ -28,60 +28,6 @@ MARKED_MIN_S: Final = 10.0
 SLICE_SHARDS: Final = 250
 SLICE_PAUSE_S: Final = 0.05
 REVIEW_INTERVAL_S: Final = 0.5
-
-
-def is_failing(namespace: NamespaceState, soft: SoftState, shard: Shard, at_ms: int) -> bool:
-    """Whether the shard is reported as failing, or has a mark and is not yet known to work."""
-    if shard.fate is not None:
-        return shard.is_auto_parked
-    if _has_reported_failure(namespace, soft, shard):
-        return True
-    mark = namespace.failure_marks.get(shard.key)
-    if mark is None:
-        return False
-    has_outlasted = age_s(shard.since_ms, at_ms) >= HANG_MARGIN * mark.attempt_s
-    # An owner that has stopped the shard for a move no longer reports its failures.
-    return not (shard.state is ShardState.OWNED and is_confirmed(soft, shard) and has_outlasted)
-
-
-def is_confirmed(soft: SoftState, shard: Shard) -> bool:
-    """Whether a regular heartbeat has confirmed the start of a drained or marked shard."""
-    owner, key = shard.executor, shard.key
-    if owner is None:
-        return False
-    return key not in soft.drained.unconfirmed(owner) and key not in soft.unstarted.keys(owner)
-
-
-def age_s(since_ms: int, at_ms: int) -> float:
-    """The seconds between two wall-clock times. A clock that is set back must not extend a wait."""
-    return abs(at_ms - since_ms) / 1000
-
-
-def _has_reported_failure(namespace: NamespaceState, soft: SoftState, shard: Shard) -> bool:
-    if shard.executor is None:
-        return shard.key in namespace.strikes.failed
-    series = soft.tasks.of_task_or_job(shard)
-    if (series and _is_harm(namespace, shard, series)) or soft.is_store_failing(shard.executor):
-        return True
-    known = soft.failures.get(shard.key)
-    if known is None or known.standing is Standing.WORKS:
-        return False
-    # It has failed on an earlier owner. Only after a failed start does a start show that it works.
-    return known.starts is None or known.works_since == inf
-
-
-def _is_harm(namespace: NamespaceState, shard: Shard, series: FailureSeries) -> bool:
-    """Whether these failures mean that the shard does not work.
-
-    A task without blocks that raises every 30 s may be waiting for a timeout, or working until its
-    connection drops. Its reports are the same. So such failures count only if they began with a
-    drain's move. Nor do they mark a shard as already broken, which would hide a real outage.
-    """
-    if not series.may_be_interruption:
-        return series.is_down
-    record = namespace.drained_record(shard.key)
-    is_new = record is not None and not record.was_interrupted
-    return is_new and (series.is_down or series.signal is Signal.INTERRUPTION)
 
 
 def plan_failure_marks(
@@ -93,16 +39,21 @@ def plan_failure_marks(
         return []
     departing = dict.fromkeys(_departing(namespace, planned))
     keys = departing | dict.fromkeys(_take_slice(namespace, soft, now))
-    failing, recovered, interrupted = [], [], []
+    failing, parts, recovered, interrupted = [], [], [], []
     for shard in filter(None, map(namespace.shards.get, keys)):
-        mark = marks.get(shard.key)
-        is_departing = shard.key in departing
-        if is_failing(namespace, soft, shard, at_ms) or (is_departing and _is_retried(soft, shard)):
-            attempt_s = _attempt_s(soft, shard)
-            if mark is None or attempt_s > mark.attempt_s:
+        mark, is_departing = marks.get(shard.key), shard.key in departing
+        failures = failures_of(namespace, soft, shard, at_ms)
+        if is_departing:
+            failures = _at_departure(soft, shard, failures)
+        elif mark is not None and age_s(mark.since_ms, at_ms) < MARKED_MIN_S:
+            failures = with_marked(failures, mark)
+        if failures:
+            attempt_s = max(_attempt_s(soft, shard), 0.0 if mark is None else mark.attempt_s)
+            failed_parts = tuple(sorted(failures.items()))
+            if is_departing or _is_outdated(mark, attempt_s, failed_parts):
                 failing.append((shard.key, attempt_s))
-            continue
-        if mark is not None and (is_departing or age_s(mark.since_ms, at_ms) >= MARKED_MIN_S):
+                parts.append((shard.key, failed_parts))
+        elif mark is not None:
             recovered.append(shard.key)
         if is_departing:
             series, record = soft.tasks.of_shard(shard), namespace.drained.get(shard.key)
@@ -112,6 +63,7 @@ def plan_failure_marks(
     command = MarkFailures(
         namespace=namespace.info.name,
         failing=tuple(failing),
+        parts=tuple(parts),
         recovered=tuple(recovered),
         interrupted=tuple(interrupted),
         at_ms=at_ms,
@@ -131,9 +83,16 @@ def _departing(namespace: NamespaceState, planned: list[Command]) -> Iterator[st
             yield move.key
 
 
-def _is_retried(soft: SoftState, shard: Shard) -> bool:
-    """Whether the shard is starting after a failed start. Its strikes outlast an election."""
-    return failed_starts_of(shard) > 0 and shard.key in soft.unstarted.keys(shard.executor or "")
+def _is_outdated(mark: FailureMark | None, attempt_s: float, parts: FailedParts) -> bool:
+    """A mark without parts is left as it is, because the cluster may be unable to store them."""
+    return mark is None or attempt_s > mark.attempt_s or mark.parts not in ((), parts)
+
+
+def _at_departure(soft: SoftState, shard: Shard, failures: Failures) -> Failures:
+    """Add a failed start after which the shard is starting. Its strikes outlast an election."""
+    count = min(failed_starts_of(shard), REPEATED)
+    is_retried = count > 0 and shard.key in soft.unstarted.keys(shard.executor or "")
+    return {TASK: count} | failures if is_retried else failures
 
 
 def _take_slice(namespace: NamespaceState, soft: SoftState, now: float) -> list[str]:

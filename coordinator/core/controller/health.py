@@ -83,7 +83,7 @@ def end_backoffs(namespace: NamespaceState, soft: SoftState, now: float) -> None
     for fault in BACKOFFS:
         for name, row in soft.exclusions.active(fault).items():
             new = [key for key, epoch in namespace.owned(name).items() if epoch > row.epoch]
-            works = any(_passes_probe(soft, namespace.shards[key], row.job) for key in new)
+            works = any(passes_probe(soft, namespace.shards[key], row.job) for key in new)
             row.works_since = min(row.works_since, now) if works else inf
             is_proven = soft.heard_at(name) - row.works_since >= row.proof_s
             is_overdue = now >= row.until + PROBE_WINDOW_PROOFS * row.proof_s
@@ -94,7 +94,8 @@ def end_backoffs(namespace: NamespaceState, soft: SoftState, now: float) -> None
                 row.incidents, row.proof_s = set(), PROOF_S
 
 
-def _passes_probe(soft: SoftState, shard: Shard, job: str | None) -> bool:
+def passes_probe(soft: SoftState, shard: Shard, job: str | None) -> bool:
+    """Whether the shard works, including the job for which its owner was backed off."""
     if job is not None and soft.job_failures.failure(shard.executor or "", job, shard.key):
         return False
     return is_working(soft, shard)

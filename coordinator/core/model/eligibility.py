@@ -7,7 +7,7 @@ and the rules use it again when a command is applied, so an outdated plan cannot
 from collections.abc import Collection, Container, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
-from functools import partial
+from functools import cached_property, partial
 from itertools import takewhile
 from math import inf
 from typing import NamedTuple
@@ -114,6 +114,13 @@ class Room:
         best = max(fits.values())
         return {pool: best if pool in self.limits.unrestricted else fits[pool] for pool in fits}
 
+    def holds_in_total(self, executors: Iterable[str], shards: int, memory: int) -> bool:
+        """Whether the executors together have room for so many more shards, with so much memory."""
+        usages = [*map(self.usage, executors)]
+        free_slots = sum(max(0, usage.max_shards - usage.shards) for usage in usages)
+        free_memory = sum(max(0, usage.largest_fit) for usage in usages)
+        return shards <= free_slots and memory <= free_memory
+
     def why_waiting(self, key: str, executors: Iterable[str]) -> Obstacle | None:
         """Return the obstacle of the executor that comes closest, or None if one is eligible."""
         found = {Obstacle.POOL}
@@ -167,13 +174,24 @@ class Eligible:
         """Yield the executors that may take the shard."""
         room, unlisted = self._room, self._unlisted.get(key, frozenset())
         pool = DEFAULT_POOL if room is None else room.limits.pools.of_key(key)
+        return takewhile(partial(self.allows, key), self.for_pool(pool, unlisted))
+
+    def for_pool(self, pool: str, unlisted: frozenset[str] = frozenset()) -> list[str]:
+        """List the executors that may run shards of the pool, those with the most room first."""
         if (names := self._ranked.get((pool, unlisted))) is None:
             names = [name for name in self._executors if name not in unlisted]
-            if room is not None:
+            if (room := self._room) is not None:
                 names = [name for name in names if room.serves(name, pool)]
                 names.sort(key=lambda name: -room.usage(name).largest_fit)
             self._ranked[pool, unlisted] = names
-        return takewhile(partial(self.allows, key), names)
+        return names
+
+    @cached_property
+    def takes_any_shard(self) -> bool:
+        """Whether `for_shard` finds an executor for every key, so that none needs to be tested."""
+        if self._unlisted or not self._executors:
+            return False
+        return self._room is None or min(self._room.largest_fits(self._executors).values()) == inf
 
     def allows(self, key: str, executor: str) -> bool:
         """Whether the executor may take the shard."""

@@ -6,6 +6,7 @@ from typing import Final
 
 from msgspec import Struct
 
+from coordinator.core.model.drained import FAILED_PARTS_FORMAT, BackoffMark
 from coordinator.core.model.formats import STANDBY_FORMAT, since_format
 from coordinator.core.model.policy import Policy
 from coordinator.core.model.shard import Cause
@@ -213,6 +214,9 @@ class Namespace:
     """Whether an unfinished restore keeps the claim window open."""
     import_wait_until_ms: int = field(default=0, metadata=since_format(2))
     """Until when imported shards wait for their owners to join."""
+    backoff_marks: tuple[BackoffMark, ...] = field(
+        default=(), metadata=since_format(FAILED_PARTS_FORMAT)
+    )
 
     @property
     def standby_epoch(self) -> int:

@@ -1,32 +1,38 @@
 """Finds the shards that a drain cannot move."""
 
 from collections.abc import Iterable
-from math import inf
+from dataclasses import replace
 from typing import Final
 
+from coordinator.core.model.eligibility import Eligible, Room
 from coordinator.core.model.shard import Shard
 from coordinator.core.model.types import Executor
 from coordinator.core.planner import Incremental
 from coordinator.core.state.namespace import NamespaceState
-from coordinator.core.state.room import accepting, current_room
+from coordinator.core.state.room import current_room
+from coordinator.core.tracking.soft_state import SoftState
 
 LISTED_MAX: Final = 100
 
-SLICE_SHARDS: Final = 1_000
-SHARD_WORK: Final = 5
+SLICE_SHARDS: Final = 500
+SHARD_WORK: Final = 10
 """The cost of examining one shard, in the unit of `Incremental`."""
 
 
 class BlockedShards:
     """Reads the possible targets once, for any number of drains."""
 
-    def __init__(self, namespace: NamespaceState) -> None:
+    def __init__(self, namespace: NamespaceState, soft: SoftState | None) -> None:
+        """Only a leader, which has `soft`, knows the lists of keys."""
         self._namespace = namespace
-        self._has_target = any(map(namespace.accepts, namespace.executors.values()))
-        room = current_room(namespace)
-        self._limits = None if room is None else room.limits
-        self._largest_fits = {} if room is None else room.largest_fits(accepting(namespace))
-        """By pool, the most memory for which a target has room; `inf` without a ceiling."""
+        targets = {name for name, one in namespace.executors.items() if namespace.accepts(one)}
+        unlisted = {} if soft is None else soft.key_lists.bans()
+        if (room := current_room(namespace)) is not None:
+            # Their usage is read now, because targets may leave between the slices.
+            room = Room(replace(room.limits, usage={name: room.usage(name) for name in targets}))
+        self._has_target = bool(targets)
+        self._listing = Eligible(None, targets, unlisted)
+        self._eligible = Eligible(room, targets, unlisted)
 
     def find(self, executors: Iterable[Executor]) -> Incremental[tuple[int, list[tuple[str, str]]]]:
         """Count the executors' blocked shards, and list the first keys with their reasons."""
@@ -46,14 +52,13 @@ class BlockedShards:
 
     def _keys_to_examine(self, executor: str) -> list[str]:
         namespace, owned = self._namespace, self._namespace.owned(executor).keys()
-        every_shard_fits = all(memory == inf for memory in self._largest_fits.values())
-        if self._has_target and every_shard_fits:
+        if self._eligible.takes_any_shard:
             return [*(owned & namespace.pinned.keys()) | (owned & namespace.in_flight.keys())]
         return [*owned]
 
     def reason(self, shard: Shard) -> str:
         """Return why a drain cannot move the shard, or "" if it can."""
-        key, limits = shard.key, self._limits
+        key = shard.key
         if shard.overdue:
             return "release_overdue"
         if key in self._namespace.in_flight:
@@ -62,6 +67,6 @@ class BlockedShards:
             return "pinned"
         if not self._has_target:
             return "no_target"
-        if limits and limits.memory_of(key) > self._largest_fits[limits.pools.of_key(key)]:
-            return "no_room"
-        return ""
+        if any(self._eligible.for_shard(key)):
+            return ""
+        return "no_room" if any(self._listing.for_shard(key)) else "not_listed"

@@ -1,13 +1,22 @@
 """Gives the result of drains: whether their targets are empty, and what became of the shards."""
 
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, Literal
 
+from coordinator.core.controller.backoff_marks import known_backoffs
 from coordinator.core.controller.drain_pace import awaits_reports
-from coordinator.core.controller.failure_marks import age_s, is_confirmed, is_failing
+from coordinator.core.controller.shard_failures import (
+    age_s,
+    are_many,
+    count_against,
+    failures_of,
+    is_confirmed,
+    with_marked,
+)
 from coordinator.core.model.actions import Drain
+from coordinator.core.model.drained import REPEATED, TASK
 from coordinator.core.model.shard import Shard
 from coordinator.core.planner import Incremental
 from coordinator.core.queries.logged_losses import LoggedLosses
@@ -29,20 +38,24 @@ _DRAIN_WORK: Final = 20
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DrainResult:
-    """One drain's result. Shards that failed before their move are neither starting nor failing."""
+    """One drain's result. A task or job that failed before its move does not count."""
 
     drain: Drain
     left: int
     is_drained: bool
     """Whether no shard is left, and the work that belongs to no shard has ended."""
     has_reports: bool
-    """False in a claim window, and while no leader has heard from the moved shards' owners."""
+    """False while shards may be claimed, or no leader has heard from the moved shards' owners."""
     lost: int
     starting: int
     failing: int
     """The moved shards that fail, or have no responsive owner."""
     failing_s: float
     """How long the oldest of their failures has lasted."""
+    failed_once: int
+    """The moved shards whose single failure does not count."""
+    backed_off: Sequence[str]
+    """The executors that get no shards after failures. A drained one is not among them."""
 
     @property
     def result(self) -> Result:
@@ -60,27 +73,56 @@ class DrainResult:
         return "starting" if self.starting else "ok"
 
 
-def final_result(result: DrainResult, at_ms: int) -> Result:
+def final_result(result: DrainResult, at_ms: int, *, is_strict: bool = False) -> Result:
     """The result for a caller that must now go on, stop, or ask again if it is `pending`.
 
-    Slow starts and short failures get time to end. After that, slow starts count as a success.
+    Slow starts and short failures get time to end. After that, slow starts count as a success. A
+    strict caller keeps waiting for them, and takes a backed-off executor as a failure.
     """
     finished_ms = result.drain.finished_ms
     has_settled = finished_ms is not None and age_s(finished_ms, at_ms) >= SETTLE_S
     if result.failing_s >= FAILING_MIN_S:
         return "failing"  # even while shards are left, because the drain may be waiting for these
-    if result.result in ("starting", "failing") and not has_settled:
-        return "pending"
-    return "ok" if result.result == "starting" else result.result
+    current = result.result
+    if is_strict and result.backed_off and current in ("starting", "ok"):
+        current = "failing"
+    if current == "starting":
+        return "ok" if has_settled and not is_strict else "pending"
+    return "pending" if current == "failing" and not has_settled else current
+
+
+def may_get_claims(namespace: NamespaceState, soft: SoftState | None, now: float) -> bool:
+    """Whether executors may run shards that they have not reported yet.
+
+    A restored namespace keeps its claim window until an executor joins, which may be never. One
+    that was running would have joined within a lease.
+    """
+    if (window := namespace.info.window) is None:
+        return False
+    if soft is None or namespace.has_executors:
+        return True
+    return now < soft.leases.lease_end(soft.claims.open_since(now), window.lease_s)
+
+
+@dataclass(slots=True)
+class _Failed:
+    """Some of a drain's failed shards."""
+
+    shards: int = 0
+    oldest_s: float = 0.0
+
+    def add(self, shards: int, oldest_s: float) -> None:
+        self.shards += shards
+        self.oldest_s = max(self.oldest_s, oldest_s)
 
 
 @dataclass(slots=True)
 class _Counts:
-    """The moved shards that are not known to work, by `Drain.serial`."""
+    """The shards that one drain has moved, and that are not known to work."""
 
-    starting: Counter[int] = field(default_factory=Counter)
-    failing: Counter[int] = field(default_factory=Counter)
-    failing_s: defaultdict[int, float] = field(default_factory=lambda: defaultdict(float))
+    starting: int = 0
+    failing: _Failed = field(default_factory=_Failed)
+    failed_once: _Failed = field(default_factory=_Failed)
 
 
 def drain_results(
@@ -95,17 +137,22 @@ def drain_results(
     The state may change between slices, so progress is read before harm. In the other order, the
     last shards could leave in between, and an empty target would be reported without their fate.
     """
-    progress, knows_owners = [], namespace.info.window is None
+    progress, knows_owners = [], not may_get_claims(namespace, soft, now)
     for asked in drains:
         current = namespace.drains.get((asked.kind, asked.target), asked)
         drain = current if current.id == asked.id else asked
         progress.append((drain, *_progress(namespace, soft, drain, now)))
         yield _DRAIN_WORK
     knows_health = soft is not None and not awaits_reports(namespace, soft, now)
-    counts = yield from _count_moved(namespace, soft, now, at_ms)
+    by_serial = yield from _count_moved(namespace, soft, now, at_ms)
+    backed_off = known_backoffs(namespace, soft, now)
     logged, results = LoggedLosses(namespace), []
     for drain, left, is_drained in progress:
         has_ended = bool(drain.serial) and drain.serial not in namespace.drain_targets
+        counts = by_serial[drain.serial]
+        if are_many(counts.failed_once.shards, drain.moved):
+            counts.failing.add(counts.failed_once.shards, counts.failed_once.oldest_s)
+            counts.failed_once = _Failed()
         results.append(
             DrainResult(
                 drain=drain,
@@ -113,9 +160,11 @@ def drain_results(
                 is_drained=is_drained and not has_ended,
                 has_reports=knows_owners and (knows_health or not drain.moved),
                 lost=drain.lost if drain.serial else logged.count(drain),
-                starting=counts.starting[drain.serial],
-                failing=counts.failing[drain.serial],
-                failing_s=counts.failing_s[drain.serial],
+                starting=counts.starting,
+                failing=counts.failing.shards,
+                failing_s=counts.failing.oldest_s,
+                failed_once=counts.failed_once.shards,
+                backed_off=backed_off,
             )
         )
         yield _DRAIN_WORK
@@ -136,8 +185,8 @@ def _progress(
 
 def _count_moved(
     namespace: NamespaceState, soft: SoftState | None, now: float, at_ms: int
-) -> Incremental[_Counts]:
-    counts, drained, marks = _Counts(), namespace.drained, namespace.failure_marks
+) -> Incremental[defaultdict[int, _Counts]]:
+    counts, drained = defaultdict[int, _Counts](_Counts), namespace.drained
     if not drained:
         return counts
     silent = set() if soft is None else soft.leases.silent(namespace.info.policy.lease_ttl_s, now)
@@ -146,16 +195,34 @@ def _count_moved(
     for start in range(0, len(keys), _SLICE_SHARDS):
         batch = keys[start : start + _SLICE_SHARDS]
         for shard in namespace.shards.get_all(filter(drained.__contains__, batch)):
-            serials, mark = drained[shard.key].moved_by, marks.get(shard.key)
-            if soft is None or is_failing(namespace, soft, shard, at_ms) or _is_down(shard, silent):
-                counts.failing.update(serials)
-                lasted_s = 0.0 if mark is None else age_s(mark.since_ms, at_ms)
-                for serial in serials:
-                    counts.failing_s[serial] = max(counts.failing_s[serial], lasted_s)
-            elif shard.fate is None and not is_confirmed(soft, shard):
-                counts.starting.update(serials)
+            _count_shard(counts, namespace, soft, shard, silent=silent, at_ms=at_ms)
         yield _SHARD_WORK * len(batch)
     return counts
+
+
+def _count_shard(
+    by_serial: defaultdict[int, _Counts],
+    namespace: NamespaceState,
+    soft: SoftState | None,
+    shard: Shard,
+    *,
+    silent: Collection[str],
+    at_ms: int,
+) -> None:
+    record, mark = namespace.drained[shard.key], namespace.failure_marks.get(shard.key)
+    marked = with_marked({}, mark)
+    failures = marked if soft is None else failures_of(namespace, soft, shard, at_ms)
+    if shard.is_auto_parked or _is_down(shard, silent):
+        failures = failures | {TASK: REPEATED}
+    is_starting = soft is not None and shard.fate is None and not is_confirmed(soft, shard)
+    for serial in record.moved_by:
+        counts, count = by_serial[serial], count_against(serial, record, failures)
+        if count:
+            is_marked = count_against(serial, record, marked) >= count
+            group = counts.failing if count == REPEATED else counts.failed_once
+            group.add(1, age_s(mark.since_ms, at_ms) if mark and is_marked else 0.0)
+        if is_starting and count < REPEATED and (serial, TASK) not in record.excused:
+            counts.starting += 1
 
 
 def _is_down(shard: Shard, silent: Collection[str]) -> bool:

@@ -1,7 +1,7 @@
 """Checks whether the remaining executors can take the load of those being drained.
 
 This uses executor totals rather than a placement, so it is cheap enough for every operator
-action.
+action. It ignores lists of keys, which can differ for a moment, and so must not refuse a drain.
 """
 
 from collections.abc import Collection
@@ -10,9 +10,11 @@ from math import fsum
 from typing import Final
 
 from coordinator.core.controller.fleet import Fleet, build_fleet
+from coordinator.core.model.eligibility import Eligible
 from coordinator.core.planner import by_pool
 from coordinator.core.queries.plurals import counted
 from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.state.room import room_among
 from coordinator.core.tracking.capacity import has_default_slots, has_known_capacities
 from coordinator.core.tracking.soft_state import SoftState
 
@@ -77,11 +79,12 @@ def headroom_without(
     """
     fleet = build_fleet(namespace, soft, now)
     whole = _headroom(namespace, soft, fleet, gone)
-    parts = []
+    remaining = fleet.open_executors.keys() - gone
+    eligible, parts = Eligible(room_among(namespace, remaining), remaining, unlisted={}), []
     for name, pool in by_pool(fleet.executors).items() if namespace.info.policy.pools else ():
         part = _headroom(namespace, soft, replace(fleet, executors=tuple(pool)), gone)
         if part.shards:
-            leaves_pool = not part.executors and name in namespace.pools.anywhere
+            leaves_pool = not part.executors and any(eligible.for_pool(name))
             parts.append(whole if leaves_pool else replace(part, pool=name))
     worst = max(parts, key=lambda part: (bool(part.overload), part.mean_after), default=whole)
     if worst.overload:
@@ -92,13 +95,9 @@ def headroom_without(
 def _lacks_room(fleet: Fleet, sources: list[str], targets: list[str]) -> bool:
     if fleet.room is None:
         return False
-    moving, left = [*map(fleet.room.usage, sources)], [*map(fleet.room.usage, targets)]
-    slots = sum(max(0, usage.max_shards - usage.shards) for usage in left)
-    memory = sum(max(0, usage.largest_fit) for usage in left)
-    return (
-        sum(map(fleet.counts.__getitem__, sources)) > slots
-        or sum(u.memory for u in moving) > memory
-    )
+    shards = sum(fleet.counts[name] for name in sources)
+    memory = sum(fleet.room.usage(name).memory for name in sources)
+    return not fleet.room.holds_in_total(targets, shards, memory)
 
 
 def _headroom(

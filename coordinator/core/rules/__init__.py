@@ -49,6 +49,7 @@ RULES: Final[dict[type[c.NamespaceCommand], Callable[[Transaction, Any], c.Outco
     c.EvictExecutor: executors.evict,
     c.CloseIncarnation: executors.close,
     c.ContinueRemoval: executors.continue_removal,
+    c.MarkBackoffs: drain_results.mark_backoffs,
     c.MarkFailures: drain_results.mark_failures,
     c.FinishDrains: expiry.finish_drains,
     c.ExpireActions: expiry.expire_actions,

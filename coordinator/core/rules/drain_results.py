@@ -6,9 +6,9 @@ from dataclasses import replace
 from functools import cache
 from typing import Final
 
-from coordinator.core.commands import Applied, MarkFailures, Outcome
+from coordinator.core.commands import Applied, MarkBackoffs, MarkFailures, Outcome
 from coordinator.core.model.actions import Drain
-from coordinator.core.model.drained import DrainedShard, FailureMark
+from coordinator.core.model.drained import DrainedShard, FailedParts, FailureMark
 from coordinator.core.model.shard import Cause
 from coordinator.core.state.transaction import Transaction
 
@@ -18,13 +18,21 @@ DRAINS_PER_SHARD_MAX: Final = 8
 _NO_RECORD: Final = DrainedShard()
 
 
+def mark_backoffs(txn: Transaction, command: MarkBackoffs) -> Outcome:
+    """Record which executors are backed off."""
+    txn.info = replace(txn.base.info, backoff_marks=command.marks)
+    return Applied()
+
+
 def mark_failures(txn: Transaction, command: MarkFailures) -> Outcome:
-    """Set and remove failure marks. An existing mark keeps its time."""
-    marks = txn.base.failure_marks
+    """Set and remove failure marks. An existing mark keeps its time, unless it gets worse."""
+    marks, parts_by_key = txn.base.failure_marks, dict(command.parts)
     for key, attempt_s in command.failing:
         if key in txn.base.shards:
-            since_ms = marks[key].since_ms if key in marks else command.at_ms
-            txn.failure_marks[key] = FailureMark(since_ms, attempt_s)
+            parts = parts_by_key.get(key, ())
+            keeps_time = key in marks and not _is_worse(parts, than=marks[key].parts)
+            since_ms = marks[key].since_ms if keeps_time else command.at_ms
+            txn.failure_marks[key] = FailureMark(since_ms, attempt_s, parts)
     for key in filter(marks.__contains__, command.recovered):
         txn.failure_marks[key] = None
     for key, was_interrupted in command.interrupted if txn.base.drain_targets else ():
@@ -32,6 +40,11 @@ def mark_failures(txn: Transaction, command: MarkFailures) -> Outcome:
             record = _record_of(txn, key)
             txn.drained[key] = record.replace(was_interrupted=was_interrupted)
     return Applied(count=len(txn.failure_marks))
+
+
+def _is_worse(parts: FailedParts, *, than: FailedParts) -> bool:
+    before = dict(than)
+    return any(count > before.get(part, 0) for part, count in parts)
 
 
 def record_effects(txn: Transaction) -> None:
@@ -46,11 +59,21 @@ def _record_moves(txn: Transaction) -> None:
         before = base.shards.get(key)
         if before is None or after is None or before.executor in (None, after.executor):
             continue
-        drains = drains_of(before.executor)
-        if drains and key not in base.failure_marks and after.cause is not Cause.FAILED:
-            record = _record_of(txn, key)
-            moved_by = _extended(record.moved_by, drains)
-            txn.drained[key] = record.replace(moved_by=moved_by, moved_ms=txn.at_ms)
+        drains, mark = drains_of(before.executor), base.failure_marks.get(key)
+        is_all_excused = after.cause is Cause.FAILED or (mark is not None and not mark.parts)
+        if drains and not is_all_excused:
+            failing = () if mark is None else mark.parts
+            txn.drained[key] = _moved(_record_of(txn, key), drains, failing, txn.at_ms)
+
+
+def _moved(
+    record: DrainedShard, drains: Sequence[Drain], failing: FailedParts, at_ms: int
+) -> DrainedShard:
+    moved_by = _extended(record.moved_by, drains)
+    kept = [(serial, part) for serial, part in record.excused if serial in moved_by]
+    new_serials = [serial for serial in moved_by if serial not in record.moved_by]
+    added = [(serial, part) for serial in new_serials for part, _ in failing]
+    return record.replace(moved_by=moved_by, moved_ms=at_ms, excused=(*kept, *added))
 
 
 def _record_losses(txn: Transaction) -> None:

@@ -378,7 +378,7 @@ class NamespaceState:
                 self.temporary.pop(key, None)
         self._commit_closed(changes)
         self.drained.update(changes.drained)
-        merge(self.failure_marks, changes.failure_marks)
+        self._commit_marks(changes.failure_marks)
         rows = self._commit_shards(changes)
         affected = changed_keys(rows)
         self.assignment_log.add(revision, affected)
@@ -412,6 +412,14 @@ class NamespaceState:
                 self.departed.append((executor, record.profile.address))
         while len(self.closed) > CLOSED_MAX:
             del self.closed[next(iter(self.closed))]
+
+    def _commit_marks(self, changed: Mapping[str, FailureMark | None]) -> None:
+        """Keep the marks in the order of their times."""
+        marks = self.failure_marks
+        for key, mark in changed.items():
+            if mark is not None and marks.get(key, mark).since_ms != mark.since_ms:
+                del marks[key]
+        merge(marks, changed)
 
     def _commit_drains(self, drains: Mapping[Target, Drain | None]) -> None:
         for target, drain in drains.items():

@@ -1,6 +1,6 @@
 """Reads pools, ceilings and their use from the replicated state, and describes obstacles."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from functools import cached_property
 from math import inf
@@ -13,6 +13,11 @@ from coordinator.core.state.namespace import NamespaceState
 def current_room(namespace: NamespaceState) -> Room | None:
     """Return a `Room` that is valid until the next commit, or None if there are no limits."""
     return Room(live_limits(namespace)) if namespace.has_limits else None
+
+
+def room_among(namespace: NamespaceState, executors: Iterable[str]) -> Room:
+    """Return the `Room` that there would be if only these executors accepted shards."""
+    return Room(replace(live_limits(namespace), unrestricted=_Unrestricted(namespace, executors)))
 
 
 def live_limits(namespace: NamespaceState, find: Callable[[str], Executor] | None = None) -> Limits:
@@ -70,13 +75,14 @@ class _LazyUsage(dict[str, Usage]):
 class _Unrestricted:
     """The `anywhere` pools in which no executor accepts shards."""
 
-    def __init__(self, namespace: NamespaceState) -> None:
-        self._namespace = namespace
+    def __init__(self, namespace: NamespaceState, executors: Iterable[str] | None = None) -> None:
+        self._namespace, self._executors = namespace, executors
 
     @cached_property
     def _occupied(self) -> set[str]:
         namespace = self._namespace
-        return {namespace.pool_of(namespace.executors[name]) for name in accepting(namespace)}
+        names = accepting(namespace) if self._executors is None else self._executors
+        return {namespace.pool_of(namespace.executors[name]) for name in names}
 
     def __contains__(self, pool: object) -> bool:
         return pool in self._namespace.pools.anywhere and pool not in self._occupied

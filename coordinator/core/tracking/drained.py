@@ -6,10 +6,10 @@ confirmed by the next regular heartbeat after it.
 """
 
 from collections.abc import Collection, Iterable
-from itertools import filterfalse
 from math import inf
 from typing import Final
 
+from coordinator.core.model.drained import FailureMark
 from coordinator.core.model.shard import Cause, Shard
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.heartbeat import Heartbeat
@@ -28,10 +28,12 @@ class DrainedTracker:
         self._unconfirmed: dict[str, dict[str, float]] = {}
         """By executor and key, when the shard was first reported as running; `inf` if not yet."""
         self.reported: dict[str, None] = {}
-        """The keys whose failure was reported, and that have no failure mark yet."""
+        """The keys whose failure was reported, and is not in their failure mark yet."""
         self.to_review: list[str] = []
         """The marked keys that the current search for recoveries has yet to read."""
         self.next_review_at = -inf
+        self.next_backoffs_at = -inf
+        """From when the marks of backed-off executors may be written again."""
 
     def unconfirmed(self, executor: str) -> Collection[str]:
         """The executor's unconfirmed keys. Before its first heartbeat, those are all of them."""
@@ -48,12 +50,13 @@ class DrainedTracker:
         elif after.cause is Cause.FAILED:
             self.reported[key] = None
 
-    def record_failures(self, executor: str, keys: Iterable[str]) -> None:
-        """Queue those of an executor's failing shards that need a mark."""
+    def record_failures(self, executor: str, keys: Iterable[str], kind: str) -> None:
+        """Queue those of an executor's failing shards that need a mark for a `TASK` or `JOB`."""
         namespace = self._namespace
         if not namespace.drains_with_results(executor):
             keys = filter(namespace.drained.__contains__, keys)
-        self.reported |= dict.fromkeys(filterfalse(namespace.failure_marks.__contains__, keys))
+        marks = namespace.failure_marks
+        self.reported |= dict.fromkeys(key for key in keys if not _covers(marks.get(key), kind))
 
     def record_starts(self, heartbeat: Heartbeat) -> None:
         """Note the starts that a heartbeat reports or confirms."""
@@ -83,3 +86,9 @@ class DrainedTracker:
     def forget(self, executor: str) -> None:
         """Drop the confirmations of an incarnation that has ended."""
         self._unconfirmed.pop(executor, None)
+
+
+def _covers(mark: FailureMark | None, kind: str) -> bool:
+    if mark is None:
+        return False
+    return not mark.parts or any(part.startswith(kind) for part, _ in mark.parts)

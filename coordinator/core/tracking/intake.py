@@ -4,6 +4,7 @@ from typing import Final
 
 from coordinator.core.commands import Reason, Refused
 from coordinator.core.commands.outcomes import incarnation_closed
+from coordinator.core.model.drained import JOB, TASK
 from coordinator.core.model.types import CloseCause
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.capacity import record_utilisation
@@ -127,10 +128,10 @@ def _record_drained(namespace: NamespaceState, soft: SoftState, heartbeat: Heart
     name = heartbeat.executor
     soft.drained.record_starts(heartbeat)
     if soft.is_store_failing(name):
-        soft.drained.record_failures(name, namespace.owned(name))
+        soft.drained.record_failures(name, namespace.owned(name), TASK)
     elif heartbeat.failing:
-        failing = soft.tasks.down(namespace, name) | soft.tasks.scheduled.get(name, {})
-        soft.drained.record_failures(name, failing)
+        soft.drained.record_failures(name, soft.tasks.down(namespace, name), TASK)
+        soft.drained.record_failures(name, soft.tasks.scheduled.get(name, ()), JOB)
 
 
 def _record_tasks(namespace: NamespaceState, soft: SoftState, heartbeat: Heartbeat) -> None:

@@ -7,6 +7,7 @@ import pytest
 from coordinator.api.admin import drain_checks
 from coordinator.api.app import APP_CONTEXT
 from coordinator.consensus import ConsensusNode, OutcomeUnknown, ProbeTimeout
+from coordinator.core.commands import Applied, MarkBackoffs, MarkFailures
 from tests.api.client import ready_node_and_client, wait_for_polls
 from tests.api.namespaces import build_shard_report, create_namespace_with_e1_and_e2
 from tests.waiting import until
@@ -91,7 +92,32 @@ async def test_bad_input_starts_no_drain(site):
     assert "did you mean 'h1'" in misspelt.body["detail"]
     assert (await site.api.post("/v1/hosts/h9/undrain")).status == 404
     assert (await site.api.post(f"{DRAIN}?wait=soon")).status == 422
+    assert (await site.api.post(f"{DRAIN}?strict=true")).status == 422
     assert site.drain_count == 1
+
+
+async def test_a_strict_request_names_a_backed_off_executor(site, monkeypatch):
+    monkeypatch.setattr("coordinator.core.queries.drains.SETTLE_S", 0.0)
+    monkeypatch.setattr("coordinator.core.queries.drains.known_backoffs", lambda *_: ["e1"])
+    api, drain = site.api, "/v1/hosts/h2/drain"
+    plain = await api.post(f"{drain}?wait=60s", {"expires_in_s": 3600})
+    assert (plain.status, plain.body["warnings"]) == (200, [])
+    await api.get_until(
+        "/v1/hosts/h2", lambda one: all(p["drain"]["finished_at"] for p in one["namespaces"])
+    )
+    strict = await api.post(f"{drain}?wait=0s&strict=true")
+    assert (strict.status, strict.body["reason"]) == (409, "drain_failed")
+    assert "executor e1 is backed off" in strict.body["detail"]
+    assert "replaces its expiry" in strict.headers["X-Warnings"]
+    assert (await api.get("/v1/hosts/h2?wait=0s&strict=true")).status == 409
+
+
+async def test_a_changed_expiry_gets_a_warning(site):
+    await site.api.post(f"{site.paths[0]}/hosts/h1/drain", {"expires_in_s": 3600})
+    assert "replaces its expiry (2" in (await site.api.post(DRAIN)).headers["X-Warnings"]
+    assert "X-Warnings" not in (await site.api.post(DRAIN)).headers
+    expiring = await site.api.post(DRAIN, {"expires_in_s": 60})
+    assert "2 other namespaces" in expiring.headers["X-Warnings"]
 
 
 async def test_a_host_whose_workers_are_gone_is_empty(site):
@@ -178,3 +204,15 @@ async def test_during_an_upgrade_only_the_drain_of_one_namespace_works(site, mon
         await site.release()
     response = await site.api.post(f"{DRAIN}?wait=60s")
     assert (response.status, response.body["reason"]) == (409, "conflict")
+
+
+async def test_marks_need_no_format_7_during_an_upgrade(site, monkeypatch):
+    monkeypatch.setattr(ConsensusNode, "format_for_all", 6)
+    store, origin = site.node.store, {"namespace": site.paths[0].rpartition("/")[2], "at_ms": 0}
+    parts = (("a", (("task", 2),)),)
+    failures = MarkFailures(
+        **origin, failing=(("a", 0.0),), parts=parts, recovered=(), interrupted=()
+    )
+    assert (await store.execute(failures)).count == 1
+    assert await store.execute(MarkBackoffs(**origin, marks=())) == Applied()
+    assert not store.state.namespaces[origin["namespace"]].failure_marks["a"].parts

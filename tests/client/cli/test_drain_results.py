@@ -8,9 +8,11 @@ import pytest
 from shard_coordinator import errors
 from shard_coordinator.cli import hosts, waits
 from shard_coordinator.cli.commands.executors import drain, undrain
+from shard_coordinator.cli.drain_progress import DrainWait, describe_drain
 from shard_coordinator.cli.invocation import Settings
 from shard_coordinator.cli.session import Session
 from shard_coordinator.testing import LocalCluster
+from shard_coordinator.views import DrainView
 from tests.fleet.maintenance import Service
 
 HOST = {"name": None, "name_option": None, "hostname": "h1", "zone": None, "reason": "test"}
@@ -53,6 +55,48 @@ async def test_the_exit_status(*, change, timeout_s, status, seconds, text, all_
         assert await undrain(session, **HOST, wait=True, **scope) == 0
         assert not await session.operator.drains("other")
         await asyncio.gather(*(one.stop(host) for one, host in workers))
+
+
+@pytest.mark.parametrize("all_namespaces", [False, True])
+@pytest.mark.parametrize(
+    ("change", "status", "text"),
+    [
+        ({"start_s": 80}, 0, "starting)"),
+        ({"start_s": 200}, 6, "timed out"),
+        ({"cut_off": {"h3"}}, 8, "executor h3 is backed off"),
+    ],
+)
+async def test_the_exit_status_with_strict(change, status, text, all_namespaces, capsys):
+    service = Service("test", "setup", tenants=8, fail_s=0.05)
+    async with LocalCluster(shard_count=8, policy={"initial_hold_s": 2}) as cluster:
+        for host in ("h1", "h2"):
+            service.launch(cluster, host, random.Random(host))
+        await asyncio.sleep(20)
+        vars(service).update(change)
+        service.launch(cluster, "h3", random.Random(0))
+        await asyncio.sleep(0.5)
+        session = Session(Settings(tuple(cluster.endpoints), "test"), cluster.operator())
+        options = OPTIONS | {"all_namespaces": all_namespaces, "wait": False, "timeout_s": 100}
+
+        assert await drain(session, **HOST, **options, strict=True) == status
+
+        assert text in capsys.readouterr().err
+        if status == 8:
+            assert await drain(session, **HOST | {"hostname": "h3"}, **options, strict=True) == 0
+        await asyncio.gather(*map(service.stop, ("h1", "h2", "h3")))
+
+
+@pytest.mark.parametrize(
+    ("fields", "error"), [({"result": "ok"}, "needs release"), ({"backed_off": []}, "no result")]
+)
+async def test_strict_refuses_the_result_of_an_older_node(fields, error):
+    with pytest.raises(errors.Conflict, match=error):
+        DrainWait(600, is_strict=True).update(DrainView("d-1", state="drained", **fields))
+
+
+def test_single_failures_are_mentioned():
+    view = DrainView("d-1", state="drained", result="ok", shards_failed_once=3)
+    assert describe_drain(view, [view]) == "drained (3 failed once)"
 
 
 @pytest.mark.parametrize("cause", ["no longer drained", "was deleted"])

@@ -11,7 +11,11 @@ from coordinator.core.controller.key_lists import listed_elsewhere
 from coordinator.core.health.retries import FailedShard
 from coordinator.core.model.reports import KeyListRecord
 from coordinator.core.model.types import ExecutorStatus
+from coordinator.core.planner import run_to_completion
+from coordinator.core.queries.blocked_shards import BlockedShards
+from coordinator.core.queries.headroom import headroom_without
 from tests.core.controller_world import World, fast_balancing_policy
+from tests.core.drains import begin_drain, drain_holds
 from tests.core.queries.world_queries import explain_shard
 
 
@@ -148,3 +152,16 @@ def test_a_key_that_runs_under_a_stale_list_can_move_to_another_stale_list(world
     world.lacks, world.stale = {"e3": {key}}, {"e1", "e2"}
     fleet = world.run_for(3).fleet_totals()
     assert (fleet.allows(key, "e2"), fleet.allows(key, "e3")) == (True, False)
+
+
+def test_a_drain_of_the_only_executor_that_lists_a_key_is_blocked_but_not_refused(world):
+    world.lacks = dict.fromkeys(["e2", "e3"], world.keys_owned_by("e1")[:1])
+    world.run_for(3)
+    assert not headroom_without(world.namespace, world.soft_state, {"e1"}, world.now).overload
+    assert "(not_listed)" in drain_holds(begin_drain(world).run_for(5))["drain_blocked"].message
+    search = BlockedShards(world.namespace, world.soft_state).find(
+        [world.namespace.executors["e1"]]
+    )
+    assert run_to_completion(search) == (1, [(*world.lacks["e2"], "not_listed")])
+    world.lacks = {}
+    assert world.run_for(6).shard_counts["e1"] == 0

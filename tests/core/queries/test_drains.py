@@ -19,6 +19,7 @@ from tests.core import command_builders as cmd
 from tests.core.builders import apply_ok, namespace_of, state_with
 from tests.core.drains import (
     REPORTS,
+    TimedWorld,
     begin_drain,
     break_shards,
     drain_holds,
@@ -219,6 +220,15 @@ def test_a_drain_from_before_format_6_has_no_result(world):
     assert final(world.run_for(6)) == "unknown"
 
 
+def test_a_claim_window_without_executors_delays_a_result_only_for_a_lease(monkeypatch):
+    monkeypatch.setattr("coordinator.core.controller.claim_window.was_restored", lambda _: True)
+    world = TimedWorld(executors=0, is_recovering=True)
+    world.apply_command(cmd.drain_with_result("h1", TargetKind.HOST))
+    assert (final(world.run_for(9)), final(world.run_for(3))) == ("pending", "ok")
+    world.add_executor("e1")
+    assert final(world.run_for(3)) == "pending"
+
+
 def failed_stop(key):
     stops = (commands.FailedStop(key, 1, StopFailure.ERROR, "disk full"),)
     return commands.RecordFailedStops(namespace=cmd.NS, executor="e1", stops=stops, at_ms=cmd.AT_MS)
@@ -284,5 +294,7 @@ def test_a_blocked_drain_is_a_hold_that_fails_no_check(reason, count):
     hold = drain_holds(world.run_for(33))["drain_blocked"]
     assert hold.message == f"The drain of executor e1 ({reason}) is blocked."
     assert not hold.needs_attention
-    search = BlockedShards(world.namespace).find([world.namespace.executors["e1"]])
+    search = BlockedShards(world.namespace, world.soft_state).find(
+        [world.namespace.executors["e1"]]
+    )
     assert run_to_completion(search) == (count, [(k, reason) for k in world.keys_owned_by("e1")])

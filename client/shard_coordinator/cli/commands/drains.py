@@ -28,6 +28,7 @@ async def show(session: Session, drain_id: str) -> None:
 @command(drain, "wait")
 @click.argument("drain_id")
 @waits.timeout_option
-async def wait(session: Session, drain_id: str, timeout_s: float) -> int:
+@waits.strict_option
+async def wait(session: Session, drain_id: str, timeout_s: float, *, strict: bool = False) -> int:
     """Wait until a drain has finished, and the moved shards run."""
-    return await waits.wait_drained(session, drain_id, timeout_s)
+    return await waits.wait_drained(session, drain_id, timeout_s, is_strict=strict)

@@ -136,6 +136,7 @@ def _check_scope(target: Target, *, all_namespaces: bool) -> None:
 @click.option("--force", is_flag=True, help="Drain even if it overloads other executors.")
 @prompts.yes_option
 @waits.wait_options
+@waits.strict_option
 async def drain(
     session: Session,
     *,
@@ -150,10 +151,12 @@ async def drain(
     yes: bool,
     wait: bool,
     timeout_s: float,
+    strict: bool = False,
 ) -> int:
     """Hand off all shards of an executor, host or zone and assign it no more."""
     target = _resolve_target(name, name_option, hostname, zone)
     _check_scope(target, all_namespaces=all_namespaces)
+    wait = wait or strict
     skip = yes or not force or session.is_dry_run
     prompts.confirm("A forced drain may overload the other executors.", target.name, skip=skip)
     if all_namespaces:
@@ -163,7 +166,7 @@ async def drain(
         message = f"{target.name} is being drained in all namespaces"
         if await session.change(everywhere, "host", message) is None or not wait:
             return 0
-        return await wait_host_drained(session, target.name, timeout_s)
+        return await wait_host_drained(session, target.name, timeout_s, is_strict=strict)
     build = _DRAIN_CALLS[target.kind]
     call = build(session.namespace, target.name, reason, force=force, expires_in_s=expires_in_s)
     result = await session.change(
@@ -174,7 +177,7 @@ async def drain(
         await hosts.mention_other_namespaces(session, target.name)
     if result is None or not wait:
         return 0
-    return await wait_drained(session, result.id, timeout_s)
+    return await wait_drained(session, result.id, timeout_s, is_strict=strict)
 
 
 @command(executor, "undrain", is_change=True)

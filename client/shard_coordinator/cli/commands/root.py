@@ -23,7 +23,7 @@ DISTRIBUTION = "shard-coordinator"
     context_settings={"help_option_names": ["-h", "--help"]},
     epilog="Exit status: 0 success, 1 refused, 2 usage error or not confirmed, 3 not found,"
     " 4 conflict, 5 unreachable or no quorum, 6 wait timed out, 7 finished but a stop failed,"
-    " 8 drained but moved shards fail,"
+    " 8 drained but moved shards fail (with --strict, also other executors),"
     " 130 interrupted.",
 )
 @click.option(

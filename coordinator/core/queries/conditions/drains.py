@@ -10,7 +10,6 @@ from coordinator.core.queries.blocked_shards import BlockedShards
 from coordinator.core.queries.conditions.model import Finding, Observation
 from coordinator.core.queries.shard_health import EXAMINED_MAX
 from coordinator.core.queries.traffic import list_names
-from coordinator.core.state.namespace import NamespaceState
 
 
 def stalled_drains(seen: Observation) -> Iterator[Finding]:
@@ -22,7 +21,7 @@ def stalled_drains(seen: Observation) -> Iterator[Finding]:
                 sources[target].append(record.id)
     if not sources or namespace.info.window is not None:
         return
-    if blocked := [*_describe_blocked(namespace, sources)]:
+    if blocked := [*_describe_blocked(seen, sources)]:
         yield Finding(f"The drain of {list_names(blocked)} is blocked.")
     failing = failing_in_flight(namespace, seen.soft, seen.at_ms)
     if len(failing) == namespace.info.policy.drain_in_flight:
@@ -31,9 +30,10 @@ def stalled_drains(seen: Observation) -> Iterator[Finding]:
         yield Finding(message, "moved_shards_fail")
 
 
-def _describe_blocked(namespace: NamespaceState, sources: dict[Target, list[str]]) -> Iterator[str]:
+def _describe_blocked(seen: Observation, sources: dict[Target, list[str]]) -> Iterator[str]:
     """Of a large drain, this reads only the handoffs and a sample of the other shards."""
-    blocked, sample_size = BlockedShards(namespace), 1 + EXAMINED_MAX // len(sources)
+    namespace, sample_size = seen.namespace, 1 + EXAMINED_MAX // len(sources)
+    blocked = BlockedShards(namespace, seen.soft)
     for (kind, name), executors in sources.items():
         keys = chain.from_iterable(map(namespace.owned, executors))
         shards = chain(*map(namespace.outgoing, executors), map(namespace.shards.__getitem__, keys))

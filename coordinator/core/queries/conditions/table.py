@@ -198,8 +198,8 @@ CONDITIONS: Final = (
         Severity.NOTICE,
         alert=None,
         remedies={
-            "drain_blocked": "Unpin its shards, or add an executor with room: see `{ctl} drain"
-            " list` and `drain show ID`.",
+            "drain_blocked": "Unpin its shards, or add an executor that may run them: see `{ctl}"
+            " drain list` and `drain show ID`.",
             "moved_shards_fail": "Fix the error in `{ctl} shard list --health failing`, or undrain."
             " Otherwise, the drain moves further shards every 5 minutes.",
         },
