@@ -14,7 +14,8 @@ from aiohttp import web
 
 from coordinator.api.admin.drain_checks import check_headroom, in_turn, is_retry
 from coordinator.api.admin.drains import build_drain, other_expiry
-from coordinator.api.admin.host_views import NAMESPACE_WORK, read_host, respond_with_result
+from coordinator.api.admin.host_views import NAMESPACE_WORK, read_host
+from coordinator.api.admin.host_waits import respond_with_result
 from coordinator.api.admin.route_table import RouteTable
 from coordinator.api.admin.submit import PredictedEffect, require_applied, submit_command
 from coordinator.api.dispatch.context import RequestContext

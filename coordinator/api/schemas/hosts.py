@@ -8,7 +8,6 @@ from coordinator.api.schemas.executors import DrainView
 from coordinator.core.queries.drains import Result
 
 HostState = Literal["active", "blocked", "draining", "drained"]
-"""A host has the first of these that any of its namespaces has."""
 
 
 class HostInNamespace(Struct, frozen=True, kw_only=True):

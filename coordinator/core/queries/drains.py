@@ -25,7 +25,6 @@ from coordinator.core.tracking.failures.tasks import FAILING_MIN_S
 from coordinator.core.tracking.soft_state import SoftState
 
 Result = Literal["pending", "lost", "failing", "unknown", "starting", "ok"]
-"""The first of these that applies is the result of a drain, or of several together."""
 
 SETTLE_S: Final = 60.0
 """How long after the target is empty its shards may take to work."""
@@ -73,19 +72,24 @@ class DrainResult:
         return "starting" if self.starting else "ok"
 
 
+def current_result(result: DrainResult, *, is_strict: bool) -> Result:
+    """The result now. For a strict caller, a backed-off executor is a failure."""
+    if is_strict and result.backed_off and result.result in ("starting", "ok"):
+        return "failing"
+    return result.result
+
+
 def final_result(result: DrainResult, at_ms: int, *, is_strict: bool = False) -> Result:
     """The result for a caller that must now go on, stop, or ask again if it is `pending`.
 
     Slow starts and short failures get time to end. After that, slow starts count as a success. A
-    strict caller keeps waiting for them, and takes a backed-off executor as a failure.
+    strict caller keeps waiting for them.
     """
     finished_ms = result.drain.finished_ms
     has_settled = finished_ms is not None and age_s(finished_ms, at_ms) >= SETTLE_S
     if result.failing_s >= FAILING_MIN_S:
         return "failing"  # even while shards are left, because the drain may be waiting for these
-    current = result.result
-    if is_strict and result.backed_off and current in ("starting", "ok"):
-        current = "failing"
+    current = current_result(result, is_strict=is_strict)
     if current == "starting":
         return "ok" if has_settled and not is_strict else "pending"
     return "pending" if current == "failing" and not has_settled else current
