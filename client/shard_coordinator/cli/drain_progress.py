@@ -6,6 +6,7 @@ from typing import Final
 
 from shard_coordinator import errors
 from shard_coordinator._support.action_warnings import backed_off_executors
+from shard_coordinator._support.plurals import counted
 from shard_coordinator.cli import awaited_work, hosts
 from shard_coordinator.cli import errors as cli_errors
 from shard_coordinator.cli.session import Session
@@ -53,7 +54,8 @@ class DrainWait:
         if status != cli_errors.DONE:
             return status
         if view.result == "starting":
-            session.warn([f"{view.shards_starting} moved shard(s) are still starting"])
+            verb = "is" if view.shards_starting == 1 else "are"
+            session.warn([f"{counted(view.shards_starting, 'moved shard')} {verb} still starting"])
         return _EXIT_CODES.get(self._result, status)
 
 

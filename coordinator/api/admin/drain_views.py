@@ -17,6 +17,7 @@ from coordinator.core.queries.drains import DrainResult, drain_results
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.soft_state import SoftState
 from coordinator.leader.plan_worker import run_cooperatively
+from shard_coordinator._support.plurals import counted
 
 SUGGESTIONS_MAX: Final = 3
 """In a list, only so many drains without executors get a similar name suggested. Each suggestion
@@ -67,13 +68,14 @@ class DrainReader:
             yield from no_executors(self._namespace, (drain.kind, drain.target), suggest=suggest)
         if result.lost:
             yield (
-                f"{result.lost} shard(s) did not stop cleanly, so state may be lost: see the"
-                " `stop_failed`, `executor_lost` and `shards_inherited` events"
+                f"{counted(result.lost, 'shard')} did not stop cleanly, so state may be lost: see"
+                " the `stop_failed`, `executor_lost` and `shards_inherited` events"
             )
         if result.failing:
+            verbs = "fails or has" if result.failing == 1 else "fail or have"
             yield (
-                f"{result.failing} moved shard(s) fail or have no responsive owner: see `shardctl"
-                f" -n {self._namespace.info.name} shard list --health failing`"
+                f"{counted(result.failing, 'moved shard')} {verbs} no responsive owner: see"
+                f" `shardctl -n {self._namespace.info.name} shard list --health failing`"
             )
         if result.left and self._failures_fill_limit:
             yield "the drain waits for moved shards that fail, for up to 5 minutes each"

@@ -138,8 +138,8 @@ async def undrain_host(ctx: RequestContext[ReasonRequest]) -> web.Response:
     warnings = [] if has_drain else [f"host {host} had no drain of its own"]
     if closed := [one.info.name for one in namespaces if _has_other_action(one, host)]:
         warnings.append(
-            f"another drain or cordon still covers executors on {host} in {len(closed)}"
-            f" namespace(s), such as {closed[0]}"
+            f"another drain or cordon still covers executors on {host} in"
+            f" {counted(len(closed), 'namespace')}, such as {closed[0]}"
         )
 
     async def respond(_: Applied) -> web.Response:

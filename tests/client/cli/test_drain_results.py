@@ -25,8 +25,8 @@ OPTIONS = {"expires_in_s": None, "force": False, "yes": False, "wait": True}
     [
         ({}, 600, 0, range(1, 6), "drained, 2 of 2 moved"),
         ({"start_s": 20}, 600, 0, range(20, 26), "(2 starting)"),
-        ({"start_s": 100}, 600, 0, range(60, 62), "2 moved shard(s) are still starting"),
-        ({"is_database_down": True}, 600, 8, range(60, 62), "2 moved shard(s) fail"),
+        ({"start_s": 100}, 600, 0, range(60, 62), "2 moved shards are still starting"),
+        ({"is_database_down": True}, 600, 8, range(60, 62), "2 moved shards fail"),
         ({"is_database_down": True}, 20, 8, range(19, 22), "(2 failing)"),
     ],
 )

@@ -140,7 +140,7 @@ async def test_a_drain_lists_its_failed_stops(shardctl, new_executor, operator, 
         async with new_executor("e2", host="h2"), new_executor("e3", host="h3"):
             result = await shardctl(f"executor drain {target} --reason r --wait")
             await shardctl("executor drain e2 --reason r --wait")
-            assert "2 shard(s) did not stop cleanly" in (await shardctl("status")).out
+            assert "2 shards did not stop cleanly" in (await shardctl("status")).out
             failed, clean = await operator.drains(namespace)
     assert result.status == cli_errors.STOP_FAILED
     assert (failed.state, clean.warnings) == ("drained", [])
@@ -163,7 +163,7 @@ async def test_a_drain_says_that_its_executor_ended_without_stopping_its_shards(
     drain = await operator.drain_host(namespace, "h", reason="r", force=True)
     await operator.evict_executor(namespace, "e1", reason="r", force=True)
     warnings = (await operator.drain(namespace, drain.id)).warnings
-    assert "1 shard(s) did not stop cleanly, so state may be lost" in warnings[0]
+    assert "1 shard did not stop cleanly, so state may be lost" in warnings[0]
 
 
 async def test_the_dashboards_url_names_the_namespace():
