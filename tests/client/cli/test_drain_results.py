@@ -57,6 +57,7 @@ async def test_the_exit_status(*, change, timeout_s, status, seconds, text, all_
         await asyncio.gather(*(one.stop(host) for one, host in workers))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("all_namespaces", [False, True])
 @pytest.mark.parametrize(
     ("change", "status", "text"),

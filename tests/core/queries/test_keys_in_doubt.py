@@ -4,7 +4,8 @@ import random
 
 import pytest
 
-from coordinator.core.model.types import ExecutorStatus
+from coordinator.core.health.retries import FailedShard
+from coordinator.core.model.types import CloseCause
 from coordinator.core.planner import run_to_completion
 from coordinator.core.queries import drains
 from tests.core import command_builders as cmd
@@ -30,9 +31,12 @@ def disturb(world, rng):
         )
 
     def restart():
-        executor.status, executor.back_within_s = ExecutorStatus.LEAVING, 4.0
-        if name in world.run_for(2.5).namespace.executors:
-            world.stop_and_leave(name)
+        world.crash(name)
+        world.apply_command(cmd.announce_leaving(name, back_within_s=5))
+        world.apply_command(cmd.close_incarnation(name, cause=CloseCause.LEFT, reserve_s=5))
+
+    def fail_on_an_earlier_owner():
+        world.soft_state.failures[keys[0]] = FailedShard(world.now, world.now)
 
     actions = [
         lambda: break_shards(world, keys, *names, how=rng.choice([*REPORTS])),
@@ -49,6 +53,7 @@ def disturb(world, rng):
         world.elect_leader,
         fail_store,
         restart,
+        fail_on_an_earlier_owner,
     ]
     rng.choice(actions)()
 
