@@ -7,8 +7,8 @@ starts at once, as they do when a new executor is filled.
 Unlike balancing, a drain never raises its limit, which is high from the start. Twice as many starts
 at once would exceed the connections of a usual database, and the pace would notice only after they
 had failed. A shard whose failure counts against the drain stays in flight until it works. If a
-database refuses 24 of 64 starts, the next round thus has the 40 that it can take, and if it refuses
-all, the drain waits.
+database refuses 24 of 64 starts, the second round thus has the 40 that it can take, and if it
+refuses all, the drain waits.
 """
 
 from collections import defaultdict

@@ -66,7 +66,7 @@ def results_on_leader_and_follower(world):
 
 @pytest.mark.parametrize("has_marks", [True, False])
 @pytest.mark.parametrize(
-    "seed", [*range(8), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(8, 40))]
+    "seed", [*range(10), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(10, 40))]
 )
 def test_no_shard_outside_the_groups_changes_a_result(seed, has_marks, monkeypatch):
     if not has_marks:  # as when they lag behind; otherwise they hide a forgotten group
