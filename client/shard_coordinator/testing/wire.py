@@ -87,14 +87,13 @@ class Wire:
         task = asyncio.create_task(self._exchange(self.connect, request), context=shared_context())
         self._in_flight[task] = executor
         try:
-            return await asyncio.shield(task)
-        except asyncio.CancelledError:
-            if not task.cancelled():
-                task.cancel()
-                raise
-            raise TransportFailed("connection lost (injected fault)", was_sent=True) from None
+            await asyncio.wait([task])  # raises only if the caller is cancelled
         finally:
+            task.cancel()
             del self._in_flight[task]
+        if task.cancelled():
+            raise TransportFailed("connection lost (injected fault)", was_sent=True)
+        return task.result()
 
     async def _exchange(
         self, connect: Callable[[], Awaitable[asyncio.Protocol]], request: bytes

@@ -383,3 +383,14 @@ def test_a_start_retry_due_within_a_rounding_error_runs_on_a_busy_loop():
             assert min(attempts[key] for key in keys) >= 3
 
     asyncio.run(main())
+
+
+async def test_a_request_can_be_cancelled_just_as_the_cluster_goes_down():
+    async with LocalCluster() as cluster:
+        cluster.wire.latency_s = 1.0
+        request = asyncio.create_task(cluster.operator().cluster())
+        await cluster.settle()
+        cluster.down()
+        request.cancel()
+        await asyncio.wait([request])
+        assert request.cancelled()
