@@ -24,7 +24,7 @@ class Site(LocalCluster):
     """A cluster with its own ID, on the wall clock of `beside`."""
 
     def __init__(self, number, beside):
-        super().__init__(seed=number, time_limit_s=10**5)
+        super().__init__(seed=number, time_limit_s=3_000)
         self._ids, self._beside = itertools.count(10**6 * number), beside
 
     async def _boot(self):

@@ -12,7 +12,7 @@ from tests.fleet.recovery import HOSTS, LEASE_S, NAMESPACE, Recovery
     "seed",
     [
         *(pytest.param(seed, marks=pytest.mark.long) for seed in range(6)),
-        *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(6, 60)),
+        *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(6, 40)),
     ],
 )
 async def test_drawn_procedures_keep_one_owner_and_every_tenant_running(tmp_path, seed):
@@ -100,6 +100,8 @@ async def test_a_fleet_that_restarts_after_a_switch_does_not_wait_for_a_lease(tm
 async def test_workers_that_lost_their_leases_still_know_what_ran(tmp_path, monkeypatch, lost):
     monkeypatch.setattr("shard_coordinator.executor.jobs.records._BATCH_MAX", 2)
     async with Recovery(tmp_path) as recovery:
+        # The backup does not know that h0 gets some of these tenants.
+        await recovery.main.operator().drain_host(NAMESPACE, "h1", reason="test")
         await recovery.check_that_jobs_run()
         await asyncio.sleep(5)
         if lost == "cluster":

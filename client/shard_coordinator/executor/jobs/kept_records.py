@@ -1,4 +1,4 @@
-"""Keeps the records of the shards that a lost lease has stopped.
+"""Keeps records of stopped shards, in case the cluster is lost before another owner has them.
 
 The next cluster may have only a backup's records, and would repeat the later runs. Simply writing
 the records again would be wrong in the same cluster: another owner may since have used up a retry
@@ -10,33 +10,38 @@ from typing import Final
 
 from shard_coordinator.protocol import JobProgress
 
+_KEEP_S: Final = 60.0  # for the next owner to start the shard and read its records
+
 
 class KeptRecords:
-    """Holds a shard's records until it starts here again, or is known to be elsewhere."""
+    """Holds a shard's records until it starts here again, or has been elsewhere for a while."""
 
     def __init__(self) -> None:
         self._by_key: Final[dict[str, list[JobProgress]]] = {}
+        self._stopped_at: Final[dict[str, float]] = {}
 
-    def keep(self, key: str, records: list[JobProgress]) -> None:
+    def keep(self, key: str, records: list[JobProgress], now: float) -> None:
         """Keep a stopped shard's records. It has none if it stopped before they were read."""
         if records:
-            self._by_key[key] = records
+            self._by_key[key], self._stopped_at[key] = records, now
 
     def __iter__(self) -> Iterator[JobProgress]:
         return (record for records in self._by_key.values() for record in records)
 
     def take_later(self, key: str, stored: Mapping[str, JobProgress]) -> list[JobProgress]:
         """Forget a shard's records, and return those with an attempt that the stored ones lack."""
+        self._stopped_at.pop(key, None)
         return [
             record
             for record in self._by_key.pop(key, ())
             if record.job in stored and _progress(record) > _progress(stored[record.job])
         ]
 
-    def prune(self, is_assigned: Callable[[str], bool]) -> None:
-        """Forget the shards that will not start here."""
-        for key in [key for key in self._by_key if not is_assigned(key)]:
-            del self._by_key[key]
+    def prune(self, is_assigned: Callable[[str], bool], now: float) -> None:
+        """Forget the shards that will not start here. Call this only while the cluster works."""
+        for key, stopped_at in list(self._stopped_at.items()):
+            if now - stopped_at > _KEEP_S and not is_assigned(key):
+                del self._by_key[key], self._stopped_at[key]
 
 
 def _progress(record: JobProgress) -> tuple[int, int]:

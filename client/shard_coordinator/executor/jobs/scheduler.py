@@ -160,8 +160,8 @@ class Scheduler:
         if tasks := [running[job].task for job in tenant.jobs if job in running]:
             await asyncio.wait(tasks)
         self._forget(shard.key)
-        if self._components.runner.reconciler.assigned is None:
-            self._kept.keep(shard.key, [job.record for job in tenant.jobs if job.has_record])
+        records = [job.record for job in tenant.jobs if job.has_record]
+        self._kept.keep(shard.key, records, self._clock())
         edits = {job.definition.name: job.edit for job in tenant.jobs if job.is_edited}
         self._edits.keep(shard.key, shard.epoch, edits)
         for job in tenant.jobs:
@@ -194,6 +194,8 @@ class Scheduler:
         )
         if self._leader[0] != before[0]:
             self._write_all()
+        elif (reconciler := self._components.runner.reconciler).assigned is not None:
+            self._kept.prune(reconciler.is_assigned, self._clock())
         if self._leader != before and response.accepts_jobs:
             self._requests.repeat_reports()
             for job in all_jobs(self._tenants):
@@ -253,10 +255,7 @@ class Scheduler:
 
     def _on_heartbeat(self) -> int:
         """Make the periodic checks, and return the number of runs that count as backlog."""
-        reconciler = self._components.runner.reconciler
-        self._edits.prune(reconciler.is_assigned)
-        if reconciler.assigned is not None:
-            self._kept.prune(reconciler.is_assigned)
+        self._edits.prune(self._components.runner.reconciler.is_assigned)
         self._load.follow_capacity(self._tenants.values())
         if self.late_s() < 1.0:
             return 0
