@@ -1,6 +1,8 @@
 """The procedures of docs/backup.md are safe in any sequence. `recovery.py` describes the fleet."""
 
 import asyncio
+import json
+from functools import partial
 
 import pytest
 
@@ -131,3 +133,25 @@ async def test_a_restore_marks_a_removed_tenant_that_its_pin_would_start_again(t
         await recovery.main.until(lambda: len(recovery.main.owners(NAMESPACE)) == 10)
         listed = (await operator.restore_backup(recovery.backup, dry_run=True)).differences
         assert [one.items for one in listed if one.is_destructive] == [["t1"]]
+
+
+@pytest.mark.parametrize(
+    ("situation", "status", "result"),
+    [("healthy", 200, "restored"), ("host is off", 200, "restored"), ("outage", 409, "failing")],
+)
+async def test_a_restored_drain_is_never_ok_but_stops_only_at_harm(
+    tmp_path, situation, status, result
+):
+    async with Recovery(tmp_path) as recovery:
+        operator, service = recovery.standby.operator(), recovery.service
+        await operator.drain_host(NAMESPACE, "h0", reason="test")
+        await operator.save_backup(recovery.backup, force=True)
+        if situation == "outage":
+            service.broken.update(service.tenants)
+        elif situation == "host is off":
+            await service.stop(service.workers[:1])
+        await recovery.main.operator().restore_backup(recovery.backup)
+        url = f"{recovery.main.url}/v1/hosts/h0"
+        get = partial(recovery.main.transport().request, "GET", headers={}, body=None, timeout_s=90)
+        assert (await get(f"{url}?wait=60s&strict=true")).status == status
+        assert json.loads((await get(url)).body)["result"] == result

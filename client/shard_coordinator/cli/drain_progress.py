@@ -34,7 +34,7 @@ class DrainWait:
         """Take the latest view, and return whether the wait is over."""
         self.last, self._result = view, view.result
         self._backoffs = [*_describe_backoffs(view)] if self._is_strict else []
-        if self._backoffs and view.result in ("starting", "ok"):
+        if self._backoffs and view.result in ("starting", "restored", "ok"):
             self._result = "failing"
         if view.state != "drained" or self._result == "pending":
             return False
@@ -89,6 +89,8 @@ def describe_drain(view: _View, drains: Sequence[DrainView]) -> str:
         notes.append(f"{view.shards_starting} starting")
     if view.state == "drained" and view.result == "unknown":
         notes.append("starts not checked: it began before all nodes ran 0.10.0")
+    if view.result == "restored":
+        notes.append("restored from a backup, so its earlier moves are not checked")
     waiting = sorted((work for one in drains for work in one.waiting), key=lambda w: -w.oldest_s)
     work = awaited_work.describe(waiting, sum(drain.shards_waiting for drain in drains))
     return view.state + (f" ({', '.join(notes)})" if notes else "") + work

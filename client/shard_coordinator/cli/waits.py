@@ -135,7 +135,7 @@ async def wait_drained(
     hint = _progress_hint(session, "drain", "wait", drain_id, *(["--strict"] if is_strict else []))
     status = await _poll_until_done(f"drain {drain_id}", poll, timeout_s, hint)
     status = wait.finish(session, status)
-    if wait.last is not None and wait.last.result in ("ok", "starting", "failing"):
+    if wait.last is not None and wait.last.result in ("ok", "restored", "starting", "failing"):
         return status
     # The events name the shards and their errors. With older nodes, they also decide the status.
     return await failed_stops.report(

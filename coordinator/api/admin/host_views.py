@@ -17,7 +17,7 @@ NAMESPACE_WORK: Final = 20
 """The cost of looking for a host in one namespace, in the unit of `Incremental`."""
 
 _STATE_ORDER: Final = ("blocked", "draining", "drained")
-RESULT_ORDER: Final = ("pending", "lost", "failing", "unknown", "starting", "ok")
+RESULT_ORDER: Final = ("pending", "lost", "failing", "unknown", "starting", "restored", "ok")
 """A host has the first state and the first result that any of its drains has."""
 
 
@@ -36,13 +36,14 @@ async def read_host(ctx: RequestContext[Any]) -> HostReading:
 
 
 def _read(ctx: RequestContext[Any]) -> Incremental[HostReading]:
-    target, has_drain = (TargetKind.HOST, ctx.host), False
+    target, all_drains = (TargetKind.HOST, ctx.host), list[Drain]()
     parts, results = list[HostInNamespace](), list[DrainResult]()
     for name, namespace in sorted(ctx.app.store.state.namespaces.items()):
         yield NAMESPACE_WORK
         drain, view = namespace.drains.get(target), None
         executors = [executor.id for executor in namespace.covered(target)]
-        has_drain |= drain is not None
+        if drain is not None:
+            all_drains.append(drain)
         if not _is_involved(ctx, namespace, drain, executors):
             continue
         if (leader_view := ctx.app.leader.view(name)) is None:
@@ -54,7 +55,7 @@ def _read(ctx: RequestContext[Any]) -> Incremental[HostReading]:
         parts.append(
             HostInNamespace(namespace=name, executors=executors, shards=shards, drain=view)
         )
-    return HostReading(_summarize(ctx.host, parts, has_drain=has_drain), results)
+    return HostReading(_summarize(ctx.host, parts, all_drains), results)
 
 
 def _is_involved(
@@ -69,14 +70,16 @@ def _is_involved(
     return leader_view is not None and may_get_claims(*leader_view, ctx.app.clock.monotonic())
 
 
-def _summarize(host: str, parts: list[HostInNamespace], *, has_drain: bool) -> HostSummary:
+def _summarize(host: str, parts: list[HostInNamespace], all_drains: list[Drain]) -> HostSummary:
     drains = {part.namespace: part.drain for part in parts if part.drain is not None}
     views = drains.values()
     state: HostState = "active"
     result: Result = "pending"
-    if has_drain and len(drains) == len(parts):
+    if all_drains and len(drains) == len(parts):
         state = min((one.state for one in views), key=_STATE_ORDER.index, default="drained")
-        result = min((one.result for one in views), key=RESULT_ORDER.index, default="ok")
+        # Before a restore, the host may have run shards of namespaces that are not among the parts.
+        at_best: Result = "restored" if any(one.is_restored for one in all_drains) else "ok"
+        result = min([at_best, *(one.result for one in views)], key=RESULT_ORDER.index)
     return HostSummary(
         host=host,
         state=state,

@@ -107,7 +107,7 @@ async def drain_host(ctx: RequestContext[DrainRequest]) -> web.Response:
         if "wait" in ctx.query:
             return await respond_with_result(ctx, is_strict=is_strict)
         summary = (await read_host(ctx)).summary
-        return ctx.respond(summary, 200 if summary.result == "ok" else 202)
+        return ctx.respond(summary, 200 if summary.result in ("ok", "restored") else 202)
 
     return await submit_command(
         ctx,

@@ -24,7 +24,7 @@ from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.failures.tasks import FAILING_MIN_S
 from coordinator.core.tracking.soft_state import SoftState
 
-Result = Literal["pending", "lost", "failing", "unknown", "starting", "ok"]
+Result = Literal["pending", "lost", "failing", "unknown", "starting", "restored", "ok"]
 
 SETTLE_S: Final = 60.0
 """How long after the target is empty its shards may take to work."""
@@ -69,14 +69,20 @@ class DrainResult:
             return "unknown"
         if not self.has_reports:
             return "pending"
-        return "starting" if self.starting else "ok"
+        if self.starting:
+            return "starting"
+        return "restored" if self.drain.is_restored else "ok"
 
 
 def current_result(result: DrainResult, *, is_strict: bool) -> Result:
-    """The result now. For a strict caller, a backed-off executor is a failure."""
-    if is_strict and result.backed_off and result.result in ("starting", "ok"):
+    """The result by which a wait goes on or ends. If it is strict, a backoff is a failure.
+
+    A restored drain is judged by what it has done since, or it would stop every maintenance.
+    """
+    current: Result = "ok" if result.result == "restored" else result.result
+    if is_strict and result.backed_off and current in ("starting", "ok"):
         return "failing"
-    return result.result
+    return current
 
 
 def final_result(result: DrainResult, at_ms: int, *, is_strict: bool = False) -> Result:
