@@ -16,7 +16,7 @@ from tests.sim.system.test_impaired_node import CLIENTS, congest, links_of
 pytestmark = pytest.mark.long
 
 LEASE_S = 10.0
-EVENT_AT_S = 18.0
+EVENT_AT_S = 21.0
 END_S = EVENT_AT_S + 15.0
 SAMPLE_S = 0.1
 ROUND_TRIPS_S = ((0.5, 0.8), (0.3, 0.5), (0.5, 0.8), (0.8, 2.0))
@@ -35,6 +35,9 @@ SCENES = {  # the number of nodes, the slow one, and the script
     "follower while the leader restarts": (3, "n3", [RESTART]),
     "follower of five while the leader freezes": (5, "n3", [FREEZE]),
 }
+DRAWS = [(scene, seed) for scene in SCENES for seed in range(len(ROUND_TRIPS_S))]
+# A deposed leader competes only if it asks for pre-votes before the others, which few seeds draw.
+DRAWS += [("leader", seed) for seed in range(4, 20, 2)]
 
 
 def fleet(script, **config):
@@ -82,8 +85,7 @@ def run_scene(scene, seed):
     return leaderless * SAMPLE_S, len(stops)
 
 
-@pytest.mark.parametrize("seed", range(len(ROUND_TRIPS_S)))
-@pytest.mark.parametrize("scene", SCENES)
+@pytest.mark.parametrize(("scene", "seed"), DRAWS)
 def test_a_healthy_majority_has_a_leader_within_a_lease_and_no_shard_stops(scene, seed):
     leaderless_s, stops = run_scene(scene, seed)
     assert leaderless_s < LEASE_S
@@ -99,3 +101,4 @@ def test_a_transfer_without_a_target_avoids_the_slow_follower(slow, fast):
     delay_suddenly(scenario, slow, 0.6, at_s=EVENT_AT_S - 5.0)
     samples = run_and_sample_leaders(scenario)
     assert set().union(*samples) == {"n1", fast}
+    assert samples.count(set()) <= 1  # a transfer to the slow one would end in another election
