@@ -13,14 +13,14 @@ fail on a socket that is still listed in the room, and cut the message of its se
 import asyncio
 import contextlib
 import math
-from collections.abc import Awaitable
-from typing import Final, TypeVar
+from typing import Final
 
 from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator.asgi.counts import RequestCounts
 from shard_coordinator.asgi.exchange import Exchange
 from shard_coordinator.asgi.limits import MESSAGE_S
 from shard_coordinator.asgi.messages import SERVICE_RESTART, App, Message, Receive, Scope, Send
+from shard_coordinator.asgi.socket_calls import CallTimeoutError, SocketCalls
 from shard_coordinator.executor.deadlines import CLEANUP_S, NEVER
 from shard_coordinator.load import Busy
 
@@ -28,43 +28,6 @@ _FLUSH_S: Final = 0.005  # for a writer task to send the last response, before t
 _CLOSE_S: Final = 0.05  # from the disconnect to the close, unless the handler returns earlier
 # During a stop. A send blocks if its client does not read, and under Granian once the server exits.
 _SEND_S: Final = CLEANUP_S / 2
-
-T = TypeVar("T")
-
-
-class _Calls:
-    """The calls of `receive` or `send` in progress, to which a stop can add a timeout."""
-
-    def __init__(self) -> None:
-        self._timeouts: Final[set[asyncio.Timeout]] = set()
-        self._timeout_s: float | None = None
-
-    def __len__(self) -> int:
-        return len(self._timeouts)
-
-    async def run(self, call: Awaitable[T]) -> T:
-        """Await the call. Raises `_CallTimeoutError` at the timeout."""
-        timeout = asyncio.timeout(self._timeout_s)
-        try:
-            async with timeout:
-                self._timeouts.add(timeout)
-                return await call
-        except TimeoutError:
-            if timeout.expired():
-                raise _CallTimeoutError("the WebSocket's shard is moving") from None
-            raise
-        finally:
-            self._timeouts.discard(timeout)
-
-    def limit(self, timeout_s: float) -> None:
-        """Set the timeout of the current and all later calls. Call this only once."""
-        self._timeout_s = timeout_s
-        for timeout in list(self._timeouts):
-            timeout.reschedule(asyncio.get_running_loop().time() + timeout_s)
-
-
-class _CallTimeoutError(ConnectionResetError):
-    """Frameworks treat it like any closed connection."""
 
 
 class SocketExchange(Exchange):
@@ -84,8 +47,8 @@ class SocketExchange(Exchange):
     ) -> None:
         super().__init__(scope, send, busy)
         self._receive: Final = receive
-        self._reads: Final = _Calls()
-        self._writes: Final = _Calls()
+        self._reads: Final = SocketCalls()
+        self._writes: Final = SocketCalls()
 
     @property
     def is_finishing_message(self) -> bool:
@@ -120,7 +83,7 @@ class SocketExchange(Exchange):
         if self._finish_by is None:
             self._message_at = None
         if self._finish_by is None or lease_now_s() < self._backlog_until:
-            with contextlib.suppress(_CallTimeoutError):
+            with contextlib.suppress(CallTimeoutError):
                 message = await self._reads.run(self._receive())
                 if self._disconnected_at == NEVER:
                     is_data = message["type"] == "websocket.receive"
@@ -143,8 +106,8 @@ class SocketExchange(Exchange):
             self._begin_close(self._disconnected_at)  # with the code that asks for a reconnect
             return
         try:
-            await self._writes.run(super().send(message))
-        except _CallTimeoutError:
+            await self._writes.run_eagerly(super().send(message))
+        except CallTimeoutError:
             self._begin_close(lease_now_s())
             raise
 
