@@ -7,7 +7,7 @@ starts at once, as they do when a new executor is filled.
 Unlike balancing, a drain never raises its limit, which is high from the start. Twice as many starts
 at once would exceed the connections of a usual database, and the pace would notice only after they
 had failed. A shard whose failure counts against the drain stays in flight until it works. If a
-database refuses 24 of 64 starts, the second round thus has the 40 that it can take, and if it
+database refuses 24 of 64 starts, the next round thus has the 40 that it can take, and if it
 refuses all, the drain waits.
 """
 
@@ -17,6 +17,7 @@ from itertools import chain, filterfalse, islice, takewhile
 from typing import Final
 
 from coordinator.core.commands import Command, StartHandoffs
+from coordinator.core.controller.failure_marks import MARKED_MIN_S
 from coordinator.core.controller.shard_failures import (
     age_s,
     are_many,
@@ -54,6 +55,10 @@ def failing_in_flight(namespace: NamespaceState, soft: SoftState, at_ms: int) ->
     for serial, keys in failed_once.items():
         if are_many(len(keys), namespace.drains[namespace.drain_targets[serial]].moved):
             failing |= dict.fromkeys(keys)
+        # Many failures among the latest moves show a full database, however many moved before.
+        latest = [k for k in keys if age_s(namespace.drained[k].moved_ms, at_ms) < MARKED_MIN_S]
+        if are_many(len(latest), limit):
+            failing |= dict.fromkeys(latest)
     return [*islice(failing, limit)]
 
 

@@ -90,9 +90,8 @@ def _is_outdated(mark: FailureMark | None, attempt_s: float, parts: FailedParts)
 
 def _at_departure(soft: SoftState, shard: Shard, failures: Failures) -> Failures:
     """Add a failed start after which the shard is starting. Its strikes outlast an election."""
-    count = min(failed_starts_of(shard), REPEATED)
-    is_retried = count > 0 and shard.key in soft.unstarted.keys(shard.executor or "")
-    return {TASK: count} | failures if is_retried else failures
+    is_starting = shard.key in soft.unstarted.keys(shard.executor or "")
+    return failures | {TASK: REPEATED} if is_starting and failed_starts_of(shard) else failures
 
 
 def _take_slice(namespace: NamespaceState, soft: SoftState, now: float) -> list[str]:

@@ -12,7 +12,7 @@ from math import inf
 from typing import Final
 
 from coordinator.core.health.jobs import FailedJob
-from coordinator.core.health.retries import FailedShard, Standing
+from coordinator.core.health.retries import Standing
 from coordinator.core.health.verdict import Signal
 from coordinator.core.model.drained import JOB, ONCE, REPEATED, TASK, DrainedShard, FailureMark
 from coordinator.core.model.shard import Shard, ShardState
@@ -86,9 +86,10 @@ def _is_among(part: str, parts: Collection[str]) -> bool:
 
 
 def _task_failures(namespace: NamespaceState, soft: SoftState, shard: Shard) -> int:
+    """A failed start counts in full: the shard does not run, and its database may be full."""
     known = soft.failures.get(shard.key)
     if shard.executor is None:
-        return _count_assignments(known) if shard.key in namespace.strikes.failed else 0
+        return REPEATED if shard.key in namespace.strikes.failed else 0
     if soft.is_store_failing(shard.executor):
         return REPEATED
     count, series = 0, soft.tasks.of_shard(shard)
@@ -97,16 +98,7 @@ def _task_failures(namespace: NamespaceState, soft: SoftState, shard: Shard) -> 
     if known is None or known.standing is Standing.WORKS:
         return count
     # It has failed on an earlier owner. Only after a failed start does a start show that it works.
-    if known.starts is None or known.works_since == inf:
-        count += _count_assignments(known)
-    return min(count, REPEATED)
-
-
-def _count_assignments(known: FailedShard | None) -> int:
-    """Count the failures that have ended assignments. A task is given up only after several."""
-    if known is None or known.starts is None:
-        return REPEATED
-    return ONCE if known.starts.first_epoch == known.last_epoch else REPEATED
+    return REPEATED if known.starts is None or known.works_since == inf else count
 
 
 def _is_harm(namespace: NamespaceState, shard: Shard, series: FailureSeries) -> bool:

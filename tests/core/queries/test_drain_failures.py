@@ -58,6 +58,13 @@ def test_single_failures_count_only_if_they_are_many(how, moved, failed, failing
         assert {result_of(world.run_for(0.5)).failing for _ in range(10)} == {failing}
 
 
+def test_single_failures_in_much_of_a_round_stay_in_flight_only_briefly():
+    world = drainable_world(shards=30, drain_in_flight=8)
+    break_shards(world, world.keys_owned_by("e1")[:2], "e2", "e3", how="message")
+    assert (in_flight(begin_drain(world).run_for(8)), result_of(world).failing) == (2, 0)
+    assert in_flight(world.run_for(8)) == 0
+
+
 def test_a_second_failure_gets_time_to_end_and_is_not_forgotten_in_a_move(world):
     key = world.keys_owned_by("e1")[0]
     break_shards(world, [key], "e2", "e3", how="message")
