@@ -8,6 +8,7 @@ from coordinator.core import commands
 from coordinator.core.commands import ImportedShard as Row
 from coordinator.core.commands import Reason
 from coordinator.core.model.actions import Drain
+from coordinator.core.model.drained import BackoffMark
 from coordinator.core.model.events import EventKind
 from coordinator.core.model.jobs import JobRecord
 from coordinator.core.model.types import TargetKind
@@ -106,10 +107,12 @@ def test_a_standby_forgets_the_failures_of_a_drill():
     marks = {"failing": (("0", 1.0),), "recovered": (), "interrupted": ()}
     apply_ok(state, commands.MarkFailures(namespace=NS, at_ms=1, **marks))
     apply_ok(state, cmd.park("2"))
+    apply_ok(state, commands.MarkBackoffs(namespace=NS, marks=(BackoffMark("e1", 10, None),)))
     make_standby(state)
     apply_ok(state, restore_command(*(Row(key=key, executor="saved") for key in "012")))
     assert [shard_record(state, key).imported_owner for key in "012"] == ["saved", "saved", None]
     assert not namespace_of(state).failure_marks
+    assert not namespace_of(state).info.backoff_marks
 
 
 def test_restored_drains_begin_like_requested_ones():

@@ -30,7 +30,7 @@ def become_standby(txn: Transaction) -> None:
         epoch_floor=txn.next_epoch,
         standby_epoch=txn.next_epoch,
     )
-    txn.info = replace(info, window=window, mass_failure=None)
+    txn.info = replace(info, window=window, mass_failure=None, backoff_marks=())
 
 
 def _remove_executors(txn: Transaction) -> None:
