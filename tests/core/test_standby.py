@@ -107,7 +107,9 @@ def test_a_standby_forgets_the_failures_of_a_drill():
     marks = {"failing": (("0", 1.0),), "recovered": (), "interrupted": ()}
     apply_ok(state, commands.MarkFailures(namespace=NS, at_ms=1, **marks))
     apply_ok(state, cmd.park("2"))
-    apply_ok(state, commands.MarkBackoffs(namespace=NS, marks=(BackoffMark("e1", 10, None),)))
+    apply_ok(
+        state, commands.MarkBackoffs(namespace=NS, at_ms=1, marks=(BackoffMark("e1", 10, None),))
+    )
     make_standby(state)
     apply_ok(state, restore_command(*(Row(key=key, executor="saved") for key in "012")))
     assert [shard_record(state, key).imported_owner for key in "012"] == ["saved", "saved", None]
