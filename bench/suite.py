@@ -2,8 +2,8 @@
 
 A run that fails or sees wrong behaviour leaves its tables unchanged, and the exit status is then 1.
 Each table of the web benchmark is a run of its own, such as `web-counter`. `web` names them all.
-The run `load` needs `--series`, `balance-spread` needs `--data`, and `balance` needs both. Each is
-skipped otherwise.
+The run `load` needs `--series`, `day-rules` needs `--days`, and those of `balance` need `--data`.
+Each is skipped otherwise.
 """
 
 import argparse
@@ -32,6 +32,8 @@ class Arguments(NamedTuple):
     quick: str
 
 
+_ONE_DAY: Final = "--heartbeat 10 --days=bench/data/azure_calls.csv.gz"
+
 ARGUMENTS_BY_BENCHMARK: Final = {
     "compare": Arguments(full="", quick="--rounds 1 --shards 100"),
     "load": Arguments(full="--series FILE", quick="step --seeds 0 --warm-up 30 --seconds 30"),
@@ -42,7 +44,14 @@ ARGUMENTS_BY_BENCHMARK: Final = {
         full="--real --plot docs/job-delay.svg",
         quick="step --real --seeds 0 --workers 2 --warm-up 5 --seconds 10",
     ),
-    "balance": Arguments(full="--data DIR --series FILE --plot docs/balance.svg", quick=""),
+    "day-rules": Arguments(full="rules --days DIR --plot docs/day.svg", quick="rules --hours 2"),
+    **{
+        f"day-{part}": Arguments(
+            full=f"{part} --hours 12 {_ONE_DAY}", quick=f"{part} --hours 2 {_ONE_DAY}"
+        )
+        for part in ("policies", "capacity", "autoscale")
+    },
+    "balance": Arguments(full="--data DIR --plot docs/balance.svg", quick=""),
     "balance-spread": Arguments(
         full="--spread --data DIR --solver-seconds 1", quick="--spread --solver-seconds 1"
     ),
@@ -130,10 +139,11 @@ def main(argv: Sequence[str]) -> int:
         "--data", type=Path, metavar="DIR", help="the key,load CSV files for balance"
     )
     parser.add_argument("--series", type=Path, metavar="FILE", help="the series to replay")
+    parser.add_argument("--days", type=Path, metavar="DIR", help="the recorded days")
     args = parser.parse_args(argv)
     if unknown := [name for name in args.names if not select_runs([name])]:
         parser.error(f"unknown benchmark: {', '.join(unknown)}")
-    paths = {"--data": args.data, "--series": args.series}
+    paths = {"--data": args.data, "--series": args.series, "--days": args.days}
     failed = []
     for name in select_runs(args.names) or all_names:
         has_succeeded = run_and_update_page(name, is_quick=args.quick, paths=paths)

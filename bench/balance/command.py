@@ -1,19 +1,19 @@
 """Compares how evenly several balancing methods spread real loads over executors.
 
 The methods are static hashing, the rules that Uber and Mergify published, and our balancer, each at
-several tolerances. One table uses constant loads, and the other replays changing ones. Both show
-the *excess* of the hottest executor over a lower bound, the number of moves and the moved load.
-Lower is better, and each rule's defaults are in bold.
+several tolerances, on constant loads. The table shows the *excess* of the hottest executor over a
+lower bound, the number of moves and the moved load. Lower is better, and each rule's defaults are
+in bold. `python -m bench day` compares the methods on changing loads.
 
 The results do not depend on the machine. By default, the loads come from the data files that ship
 with the project.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from bench.balance import replay, snapshots, solver, spread, tradeoff
+from bench.balance import snapshots, solver, spread, tradeoff
 from bench.balance.plot import draw_tradeoff
 from bench.cli import Result, make_parser, print_result
 from shard_coordinator.errors import BadFile
@@ -36,42 +36,18 @@ def read_snapshots(folder: Path | None) -> list[Snapshot]:
     return [snapshot for snapshot in candidates if snapshot.total_load > 0]
 
 
-def compare_tolerances(
-    load_snapshots: Sequence[Snapshot],
-    replays_by_source: Mapping[str, Mapping[str, replay.Replay]],
-    plot: Path | None,
-) -> Result:
-    """Return the tables of the trade-off, and draw it if `plot` is given."""
-    constant = tradeoff.score_snapshots(load_snapshots)
-    changing = {name: tradeoff.score_replays(own) for name, own in replays_by_source.items()}
-    tables = {"balance": tradeoff.snapshot_table(constant)}
-    if changing:
-        replays = {label: one for own in replays_by_source.values() for label, one in own.items()}
-        tables["replay"] = tradeoff.replay_table(replays, list(changing.values()))
+def compare_tolerances(load_snapshots: Sequence[Snapshot], plot: Path | None) -> Result:
+    """Return the table of the trade-off, and draw it if `plot` is given."""
+    scores = tradeoff.score_snapshots(load_snapshots)
     if plot is not None:
-        plot.write_text(draw_tradeoff(constant, changing), encoding="utf-8")
-    return Result(tables)
-
-
-def prepare_replays(calls: Mapping[str, replay.Series]) -> dict[str, dict[str, replay.Replay]]:
-    """Return the replays of the shipped flights and of these series, by source and label."""
-    by_source = {"Flights": replay.replays_of("Flights", replay.read_flights(), replay.HOUR_S)}
-    for name, series in calls.items():
-        replays = replay.replays_of(name, series, replay.CALLS_STEP_MINUTES * replay.MINUTE_S)
-        by_source.setdefault("Function calls", {}).update(replays)
-    return by_source
+        plot.write_text(draw_tradeoff(scores), encoding="utf-8")
+    return Result({"balance": tradeoff.snapshot_table(scores)})
 
 
 def main(argv: Sequence[str]) -> int:
     parser = make_parser("balance", __doc__)
     add = parser.add_argument
-    add("--data", type=Path, metavar="DIR", help="key,load CSV files; alone, it skips the replays")
-    add(
-        "--series",
-        type=Path,
-        metavar="FILE",
-        help="also replay this CSV file of key,mean_ms,cells_every_minute (minute:calls ...)",
-    )
+    add("--data", type=Path, metavar="DIR", help="a folder of key,load CSV files")
     add("--plot", type=Path, metavar="FILE", help="draw the trade-off into this SVG file")
     add_mode = parser.add_mutually_exclusive_group().add_argument
     add_mode("--cases", action="store_true", help="only list each snapshot, beside the solver")
@@ -79,8 +55,8 @@ def main(argv: Sequence[str]) -> int:
     add("--solver-seconds", type=int, default=2, help="per case; 0 compares with a lower bound")
     args = parser.parse_args(argv)
     uses_solver = args.cases or args.spread
-    if uses_solver and (args.series or args.plot):
-        parser.error("--cases and --spread take neither --series nor --plot")
+    if uses_solver and args.plot:
+        parser.error("--cases and --spread take no --plot")
     if args.plot and (args.plot.is_dir() or not args.plot.parent.is_dir()):
         parser.error(f"--plot must name a file in an existing folder, got {args.plot}")
     if args.solver_seconds < 0:
@@ -91,7 +67,6 @@ def main(argv: Sequence[str]) -> int:
         parser.error("OR-tools is missing: pip install '.[bench]', or pass --solver-seconds 0")
     try:
         load_snapshots = read_snapshots(args.data)
-        calls = replay.read_calls(args.series) if args.series else {}
     except (OSError, BadFile, ValueError) as error:
         parser.error(str(error))
     if not load_snapshots:
@@ -101,6 +76,5 @@ def main(argv: Sequence[str]) -> int:
     elif args.cases:
         result = Result({"balance": snapshots.compare(load_snapshots, args.solver_seconds)})
     else:
-        replays = prepare_replays(calls) if calls or not args.data else {}
-        result = compare_tolerances(load_snapshots, replays, args.plot)
+        result = compare_tolerances(load_snapshots, args.plot)
     return print_result(result, as_json=args.json)

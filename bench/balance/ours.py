@@ -98,7 +98,7 @@ class OurBalancer(OurPlanner):
 
     Urgent moves are due in the first pass, as after a change of the fleet, and while an executor
     is underused. The leader also makes them for a full executor, but these have no capacity, and
-    for one that turns hot, but only with a smoothing horizon of up to an hour.
+    for one that turns hot, but these loads are constant.
     """
 
     is_first_pass: bool = True

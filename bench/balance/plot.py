@@ -43,8 +43,8 @@ def _count_axis(values: Sequence[float]) -> _Axis:
     return _Axis([tick for tick in _ROUND_NUMBERS if low <= tick <= high], is_logarithmic=True)
 
 
-def draw_tradeoff(snapshots: Scores, replays: Mapping[str, Scores]) -> str:
-    """Draw two panels for the snapshots, and one for each group of replays."""
+def draw_tradeoff(snapshots: Scores) -> str:
+    """Draw one panel for the number of moves, and one for the moved load."""
     title = f"Constant loads, {len(snapshots[HASHING])} cases"
     moves = [float(median(score.move_count for score in snapshots[one])) for one in _DRAWN]
     loads = [100 * fmean(score.moved_ratio for score in snapshots[one]) for one in _DRAWN]
@@ -52,17 +52,11 @@ def draw_tradeoff(snapshots: Scores, replays: Mapping[str, Scores]) -> str:
         _panel(title, snapshots, "Moves (median, log scale)", moves, _count_axis(moves)),
         _panel(title, snapshots, "Moved load in % (mean)", loads, _percent_axis(loads)),
     ]
-    for name, scores in replays.items():
-        title = f"{name}, {len(scores[HASHING])} replays"
-        moves = [fmean(score.move_count for score in scores[one]) for one in _DRAWN]
-        panels.append(_panel(title, scores, "Moves (mean, log scale)", moves, _count_axis(moves)))
     parts = list(_legend())
     for index, panel in enumerate(panels):
-        row, column = divmod(index, 2)
-        x, y = column * _PANEL_WIDTH, _LEGEND_HEIGHT + row * _PANEL_HEIGHT
-        parts += [f'<g transform="translate({x} {y})">', *panel, "</g>"]
-    height = _LEGEND_HEIGHT + ceil(len(panels) / 2) * _PANEL_HEIGHT
-    return svg.image(2 * _PANEL_WIDTH, height, parts)
+        x = index * _PANEL_WIDTH
+        parts += [f'<g transform="translate({x} {_LEGEND_HEIGHT})">', *panel, "</g>"]
+    return svg.image(2 * _PANEL_WIDTH, _LEGEND_HEIGHT + _PANEL_HEIGHT, parts)
 
 
 def _legend() -> Iterator[str]:

@@ -1,10 +1,10 @@
-"""Runs each balancing rule at several tolerances, on snapshots and on replays.
+"""Runs each balancing rule at several tolerances, on snapshots of constant loads.
 
 Any rule balances better if it may move more. A comparison of defaults alone would therefore show
 mostly whose thresholds are tighter.
 """
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from statistics import fmean, median
 from typing import Final, NamedTuple
@@ -12,9 +12,18 @@ from typing import Final, NamedTuple
 from bench.balance.methods import Hashing, MergifyRule, Method, UberRule, run_until_stable
 from bench.balance.ours import OurBalancer, OurPlanner
 from bench.balance.placement import Placement, hottest_load_bound
-from bench.balance.replay import Replay, Score
 from tests.rig.load_snapshots import Snapshot, choose_executor_counts
 from tests.rig.results import Table, print_progress
+
+
+class Score(NamedTuple):
+    """The result of one method in one case. Lower is better."""
+
+    excess: float
+    """The fraction by which the hottest executor is above the lower bound."""
+    move_count: int
+    moved_ratio: float
+    """The moved load as a fraction of all load."""
 
 
 class Variant(NamedTuple):
@@ -73,17 +82,6 @@ def score_snapshots(snapshots: Sequence[Snapshot]) -> Scores:
     return scores
 
 
-def score_replays(replays: Mapping[str, Replay]) -> Scores:
-    """Play each replay with each variant. Under the other rules, a moved shard rests one step."""
-    scores: Scores = {variant: [] for variant in VARIANTS}
-    for label, replay in replays.items():
-        print_progress(label)
-        for variant, own in scores.items():
-            method = variant.create()
-            own.append(replay.score(method, has_cooldown=isinstance(method, OurPlanner)))
-    return scores
-
-
 def snapshot_table(scores: Scores) -> Table:
     """Summarise all cases. A few can have most of the moves, so the median is given too."""
     lines = []
@@ -99,18 +97,3 @@ def snapshot_table(scores: Scores) -> Table:
         )
     head = ["Excess: mean (worst)", "Moves: median (mean)", "Moved load: mean"]
     return Table([f"{len(scores[HASHING])} cases", *head], lines)
-
-
-def replay_table(replays: Mapping[str, Replay], groups: Sequence[Scores]) -> Table:
-    """Return a column per replay. `groups` has their scores, in the same order."""
-    rows = {one.label: [score for group in groups for score in group[one]] for one in VARIANTS}
-    rows["Ours, two marks"] = [
-        replay.score(OurBalancer(marks=replay.fixed_marks()), has_cooldown=True)
-        for replay in replays.values()
-    ]
-    lines = [[label, *map(_format_score, scores)] for label, scores in rows.items()]
-    return Table(["Excess (moves; moved load)", *replays], lines)
-
-
-def _format_score(score: Score) -> str:
-    return f"{100 * score.excess:.1f} % ({score.move_count:,}; {100 * score.moved_ratio:,.0f} %)"

@@ -16,7 +16,6 @@ from bench.balance import command, solver
 from bench.balance.methods import Hashing, MergifyRule, Method, UberRule, run_until_stable
 from bench.balance.ours import OurBalancer, OurPlanner
 from bench.balance.placement import Placement, hottest_load_bound
-from bench.balance.replay import HOUR_S, Replay, read_flights
 from bench.balance.tradeoff import VARIANTS
 from coordinator.core.model.policy import BalancerMode
 from coordinator.core.planner import WaterMarks
@@ -73,17 +72,6 @@ def test_the_shipped_policy_for_small_tenants_is_no_worse_than_mergifys_rule(exe
     near_the_best = 1.04 * hottest_load_bound(ours.load_by_key, executor_count)
     assert ours.hottest_load <= max(start_percent, near_the_best)
     assert ours.move_count <= 10
-
-
-@pytest.mark.long
-def test_eight_weeks_of_flights_stay_near_the_best_possible_with_few_moves():
-    # The excess is the fraction by which the hottest executor is above the bound.
-    replay = Replay(read_flights(), HOUR_S, horizon_steps=72)
-    uber = replay.score(UberRule(), has_cooldown=False)
-    ours = replay.score(OurPlanner(), has_cooldown=True)
-    assert ours.excess <= 0.06
-    assert ours.excess <= 0.9 * uber.excess
-    assert ours.move_count <= 20
 
 
 def test_the_command_compares_the_methods_on_a_users_own_files(tmp_path, capsys):
@@ -145,31 +133,6 @@ def test_the_command_reports_and_draws_the_tradeoff(tmp_path, capsys, shards):
         assert int(moved_load.split()[0]) == pytest.approx(percent, abs=0.7)
     radii = re.findall(r'<circle .* r="(.*?)"', plot.read_text())
     assert (len(radii), radii.count("6")) == (2 * (len(VARIANTS) - 1), 2 * 5)
-
-
-def test_the_command_replays_a_users_series_with_an_idle_beginning(tmp_path, capsys, monkeypatch):
-    monkeypatch.setattr(command.replay, "read_flights", lambda: [{"route": 1.0}] * 50)
-    (tmp_path / "one.csv").write_text("key,load\na,1\n")
-    series = tmp_path / "series.csv"
-    rows = "".join(f"s{n},{n},250:1 270:1\n" for n in range(20))
-    series.write_text(f"key,mean_ms,cells_every_minute\n{rows}")
-    assert command.main(["--data", str(tmp_path), "--series", str(series), "--json"]) == 0
-    table = json.loads(capsys.readouterr().out)["tables"]["replay"]
-    excess = {
-        line[0]: line[table["head"].index("Calls, 2 h")].split()[0] for line in table["lines"]
-    }
-    assert float(excess["**Ours: 0.2, 0.1**"]) < float(excess["Hashing"]) / 2
-
-
-@pytest.mark.parametrize(
-    ("cells", "message"),
-    [("300:x", "expected time:count"), ("3:1", "must be 240 to"), ("1700000000:1", "to 49999")],
-)
-def test_a_bad_series_is_a_usage_error(tmp_path, capsys, cells, message):
-    (tmp_path / "series.csv").write_text(f"key,mean_ms,cells_every_minute\na,1,{cells}\n")
-    with pytest.raises(SystemExit, match=r"^2$"):
-        command.main(["--series", str(tmp_path / "series.csv")])
-    assert message in capsys.readouterr().err
 
 
 @pytest.mark.skipif(not solver.is_installed(), reason="OR-tools is not installed")

@@ -9,7 +9,8 @@ from typing import NamedTuple
 
 import pytest
 
-from bench.balance.replay import DAY_H, HOUR_S, read_flights
+from bench.day.recording import HOUR_S
+from coordinator.demo.workload import read_series
 from tests.core.controller_world import TICK_S, World
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
@@ -30,7 +31,11 @@ class Day(NamedTuple):
 
 def read_day():
     """For each hour, the loads of the busiest routes, by shard key."""
-    hours = read_flights()[FIRST_HOUR : FIRST_HOUR + DAY_H]
+    series = read_series()
+    hours = [
+        {route: float(departures.get(hour, 0)) for route, departures in series.items()}
+        for hour in range(FIRST_HOUR, FIRST_HOUR + 24)
+    ]
     routes = sorted(hours[0], key=lambda route: -sum(hour[route] for hour in hours))[:SHARDS]
     return [{str(key): hour[route] for key, route in enumerate(routes)} for hour in hours]
 

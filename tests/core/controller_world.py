@@ -84,6 +84,9 @@ class World:
     the namespace starts with an open claim window. `controller` is None while there is no leader.
     """
 
+    steps_per_tick_max = 50
+    """More controller steps in one tick count as a busy loop."""
+
     def __init__(
         self,
         *,
@@ -343,7 +346,7 @@ class World:
             # An immediate wake-up without commands is the next slice of a pass.
             if not step.commands and step.wake_at > self.now:
                 break
-            assert steps < 50, f"a busy loop: {step.commands}"
+            assert steps < self.steps_per_tick_max, f"a busy loop: {step.commands}"
         self.steps += steps
         self.max_steps_per_tick = max(self.max_steps_per_tick, steps)
         self.wake_at = step.wake_at

@@ -1,0 +1,77 @@
+"""Reads a recorded day: the load of each shard in each step of time."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from math import fsum, inf
+from pathlib import Path
+from typing import Final, Self
+
+from shard_coordinator.errors import BadFile
+from shard_coordinator.transfer.sheet import Row, Sheet, read_sheet
+
+HOUR_S: Final = 3600
+DAY_S: Final = 24 * HOUR_S
+WARM_UP_S: Final = HOUR_S
+"""The beginning of a recording, which is played but not scored."""
+SAMPLE_S: Final = 10
+"""The time between two scored moments."""
+
+Loads = Mapping[str, float]
+
+
+@dataclass(frozen=True, slots=True)
+class Recording:
+    """The shards' loads over time. A shard's key is the index of its row in the file."""
+
+    name: str
+    step_s: int
+    steps: Sequence[Loads]
+
+    @property
+    def seconds(self) -> int:
+        return self.step_s * len(self.steps)
+
+    def loads_at(self, second: int) -> Loads:
+        return self.steps[second // self.step_s]
+
+    def scaled_to(self, mean_total: float) -> Self:
+        """Return the recording in a unit in which all shards together have this mean load."""
+        total = fsum(fsum(loads.values()) for loads in self.steps)
+        factor = mean_total * len(self.steps) / total
+        steps = [{key: load * factor for key, load in loads.items()} for loads in self.steps]
+        return replace(self, steps=steps)
+
+
+def read_recording(path: Path, hours: int) -> Recording:
+    """Read the first hours of a CSV file of key,step_s,loads. Raises BadFile or OSError."""
+    sheet = read_sheet(path, required=("step_s", "loads"))
+    if not sheet.rows:
+        raise BadFile(f"{sheet.name} has no rows; add one for each shard")
+    series = [_parse_loads(sheet, row) for row in sheet.rows]
+    step_s = sheet.number(sheet.rows[0], "step_s")
+    if step_s < SAMPLE_S or step_s % 1:
+        raise sheet.error(sheet.rows[0], f"step_s must be a whole number of at least {SAMPLE_S}")
+    for row, loads in zip(sheet.rows, series, strict=True):
+        if sheet.number(row, "step_s") != step_s or len(loads) != len(series[0]):
+            expected = f"a step_s of {step_s:g} and {len(series[0])} loads"
+            raise sheet.error(row, f"expected {expected}, as in the first row")
+    step_count = min(len(series[0]), int(hours * HOUR_S / step_s))
+    steps = [
+        {str(index): loads[step] for index, loads in enumerate(series)}
+        for step in range(step_count)
+    ]
+    recording = Recording(path.name.removesuffix(".gz").removesuffix(".csv"), int(step_s), steps)
+    scored = range(WARM_UP_S, recording.seconds, SAMPLE_S)
+    if not any(any(recording.loads_at(second).values()) for second in scored):
+        raise BadFile(f"{sheet.name} has no load after the first hour, which is only a warm-up")
+    return recording
+
+
+def _parse_loads(sheet: Sheet, row: Row) -> list[float]:
+    try:
+        loads = [float(text) for text in sheet.text(row, "loads").split()]
+    except ValueError as error:
+        raise sheet.error(row, f"loads must be numbers with spaces between them: {error}") from None
+    if not all(0.0 <= load < inf for load in loads):
+        raise sheet.error(row, "loads must be finite and not negative")
+    return loads
