@@ -45,11 +45,15 @@ class ConsensusChecker:
         """Indexes of the recovery entries, with which a new leader reports a possible loss."""
         self.lost_from: int | None = None
         """The first index of the latest loss of committed entries."""
+        self._last_lost: tuple[Any, bytes | None] | None = None
+        """The last entry of that loss, with the state hash after it."""
+        self._earlier_lost_from: int | None = None
 
     def record_majority_loss(self, index: int, term: int) -> None:
         """Forget what no surviving node knows: entries above `index` and terms above `term`."""
-        if max(self.entries) > index:
-            self.lost_from = index + 1
+        if (last := max(self.entries)) > index:
+            self._last_lost = (self.entries[last], self.hashes.get(last))
+            self._earlier_lost_from, self.lost_from = self.lost_from, index + 1
         self.entries = {i: entry for i, entry in self.entries.items() if i <= index}
         self.hashes = {i: digest for i, digest in self.hashes.items() if i <= index}
         self.recoveries = {i for i in self.recoveries if i <= index}
@@ -96,6 +100,9 @@ class ConsensusChecker:
         """Check that nodes at the same applied index have the same state."""
         if self.hashes.setdefault(index, digest) != digest:
             raise Violation(f"{node_id} holds another state than others at index {index}")
+        if (self.entries.get(index), digest) == self._last_lost:
+            # Nothing was lost after all: a snapshot was still on its way to this node.
+            self.lost_from, self._last_lost = self._earlier_lost_from, None
 
     def record_acknowledged(self, command: int, index: int) -> None:
         """Record a response that a command was applied at this index."""

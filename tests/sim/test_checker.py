@@ -63,3 +63,19 @@ def test_confirmed_leader_missing_an_acknowledged_entry_is_detected():
     checker = ConsensusChecker()
     with pytest.raises(Violation, match="8 was acknowledged"):
         checker.check_confirmation("n1.1", term=3, requested_s=1.0, acknowledged_index=8, applied=7)
+
+
+def test_a_loss_needs_no_report_only_if_all_of_it_arrives_after_all():
+    def apply(index):
+        checker.record_applied("n1.1", index, (b"\x01", index, 1))
+        checker.check_state_hash("n1.1", index, bytes([index]))
+
+    checker = ConsensusChecker()
+    apply(2)
+    apply(3)
+    checker.record_majority_loss(1, term=1)
+    apply(2)
+    with pytest.raises(Violation, match="loss of entry 2"):
+        checker.check_loss_reported("n1.1")
+    apply(3)
+    checker.check_loss_reported("n1.1")
