@@ -83,7 +83,7 @@ class Scheduler:
         )
         self._edits: Final = RestartEdits()
         self._kept: Final = KeptRecords()
-        self._leader = ("", 0)  # its cluster and term
+        self._cluster_id, self._term = "", 0  # of the last heartbeat response
 
     def register(self, job: Job) -> None:
         """Add a job, before `attach`."""
@@ -188,15 +188,15 @@ class Scheduler:
         """Fetch requested runs, and tell a new leader what only the last one knew."""
         if response.has_job_runs:
             self._records.send_now()
-        before, self._leader = (
-            self._leader,
-            (Cursor.parse(response.cursor).cluster_id, response.term),
-        )
-        if self._leader[0] != before[0]:
+        cluster_id = Cursor.parse(response.cursor).cluster_id
+        is_new_cluster = cluster_id != self._cluster_id
+        is_new_leader = is_new_cluster or response.term != self._term
+        self._cluster_id, self._term = cluster_id, response.term
+        if is_new_cluster:
             self._write_all()
         elif (reconciler := self._components.runner.reconciler).assigned is not None:
             self._kept.prune(reconciler.is_assigned, self._clock())
-        if self._leader != before and response.accepts_jobs:
+        if is_new_leader and response.accepts_jobs:
             self._requests.repeat_reports()
             for job in all_jobs(self._tenants):
                 if not job.definition.is_stored:
@@ -205,8 +205,10 @@ class Scheduler:
     def _write_all(self) -> None:
         """Give all records to another cluster, or to one that has returned to an older state."""
         running = (job.record for job in all_jobs(self._tenants) if job.has_record)
-        for record in (*self._kept, *running):
+        records = [*self._kept, *running]
+        for record in records:
             self._records.write(record)
+        if records:
             self._records.send_now()
 
     def follow_clock(self, step_ms: float) -> None:
