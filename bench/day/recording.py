@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Final, Self
 
 from shard_coordinator.errors import BadFile
-from shard_coordinator.transfer.sheet import Row, Sheet, read_sheet
+from shard_coordinator.transfer.sheet import NoHeaderError, Row, Sheet, read_sheet
 
 HOUR_S: Final = 3600
 DAY_S: Final = 24 * HOUR_S
@@ -44,7 +44,10 @@ class Recording:
 
 def read_recording(path: Path, hours: int) -> Recording:
     """Read the first hours of a CSV file of key,step_s,loads. Raises BadFile or OSError."""
-    sheet = read_sheet(path, required=("step_s", "loads"))
+    try:
+        sheet = read_sheet(path, required=("step_s", "loads"))
+    except NoHeaderError:
+        raise BadFile(f"{path.name} needs a header with the columns key,step_s,loads") from None
     if not sheet.rows:
         raise BadFile(f"{sheet.name} has no rows; add one for each shard")
     series = [_parse_loads(sheet, row) for row in sheet.rows]

@@ -88,7 +88,8 @@ def test_a_shipped_day_is_whole(path):
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("key,load\na,1\n", "no `loads` column"),
+        ("key,load\na,1\n", "needs a header with the columns key,step_s,loads"),
+        ("a,3600,1 1\n", "needs a header with the columns key,step_s,loads"),
         (HEADER, "has no rows"),
         (f"{HEADER}a,3600,1 x\n", "row 2: loads must be numbers"),
         (f"{HEADER}a,3600,1 nan\n", "row 2: loads must be finite"),
