@@ -327,9 +327,7 @@ class Connection:
             )
         except TransportFailed as failure:
             if failure.has_timed_out and is_cut_short:
-                # A short deadline proves no failure, so the node is not avoided. It may be frozen,
-                # though, and this client may never wait longer, so the next request tries another.
-                self._endpoints.observe_refusal(url)
+                self._endpoints.observe_short_timeout(url)
             else:
                 self._endpoints.observe_failure(url, self._monotonic())
             raise _transport_error(url, failure) from failure

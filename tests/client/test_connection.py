@@ -15,6 +15,7 @@ from aiohttp import web
 
 from shard_coordinator import calls, errors
 from shard_coordinator.connection import Connection
+from shard_coordinator.discovery import cluster_hash
 from shard_coordinator.transport import Response, TransportFailed
 from tests.client.scripted import never_respond, ok, problem, scripted_server
 from tests.client.transports import FirstEndpointRng, url_without_server
@@ -295,6 +296,38 @@ async def test_after_a_short_timeout_another_node_is_asked_and_may_name_the_same
         await connection.send(call, timeout_s=timeout_s)
     await connection.send(call, timeout_s=timeout_s)
     assert connection.leader == "http://n1"
+
+
+@pytest.mark.parametrize(("stays_cut_off", "last_node"), [(True, "n2"), (False, "n1")])
+async def test_after_a_short_timeout_writes_return_to_the_leader_only_if_it_responds(
+    stays_cut_off, last_node
+):
+    delays, cut_off, served = SkippedDelays(), set(), []
+    headers = {
+        "x-leader": "http://n1",
+        "x-members": "http://n1, http://n2",
+        "x-cluster-id": "ours",
+        "x-cluster-hash": cluster_hash("ours"),
+    }
+
+    class Nodes:
+        async def request(self, _method, url, *, timeout_s, **_):
+            if url.startswith(tuple(cut_off)):
+                await delays.sleep(timeout_s)
+                raise TransportFailed("no response", was_sent=True, has_timed_out=True)
+            served.append(url)
+            return Response(200, headers, b'{"namespaces": []}')
+
+    connection = connect("http://n1", "http://n2", delays=delays, transport=Nodes())
+    await connection.send(WRITE, timeout_s=0.5)
+    cut_off.add("http://n1")
+    with pytest.raises(errors.Unavailable):
+        await connection.send(WRITE, timeout_s=0.5)
+    if not stays_cut_off:
+        cut_off.clear()
+    for _ in range(4):
+        await connection.send(WRITE, timeout_s=0.5)
+    assert served[-1].startswith(f"http://{last_node}/v1/")
 
 
 async def test_a_write_with_a_lost_response_has_an_unknown_outcome():

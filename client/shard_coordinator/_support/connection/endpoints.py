@@ -298,12 +298,24 @@ class Endpoints:
         self._avoid_until.pop(leader, None)
         self._leader = leader
 
-    def observe_failure(self, url: str, now: float) -> None:
-        """Record a connection error or timeout."""
+    def observe_short_timeout(self, url: str) -> None:
+        """Record a timeout that was too short to prove a failure.
+
+        This client may never wait longer, so the next request tries another node. That one may
+        name `url` as the leader although this client cannot reach it, so a probe decides.
+        """
+        self._require_probe(url)
+        self.observe_refusal(url)
+
+    def _require_probe(self, url: str) -> None:
         self._answered_at.pop(url, None)
-        self.observe_lost_spare(url)
         if url in self._urls:
             self._failed.add(url)
+
+    def observe_failure(self, url: str, now: float) -> None:
+        """Record a connection error or timeout."""
+        self._require_probe(url)
+        self.observe_lost_spare(url)
         had_reads = url == self._queue[0]
         self._avoid(url, now + AVOID_S)
         if had_reads and (followers := sorted(self._connected - {self._leader})):
