@@ -12,8 +12,10 @@ import asyncio
 import pytest
 
 from shard_coordinator import errors
+from shard_coordinator.executor.key_lists.creation import create_shards
 from shard_coordinator.lookups import KEYS_MAX, PAUSE_S
 from shard_coordinator.testing import LocalCluster
+from shard_coordinator.transport import TransportFailed
 from tests.client.callback_log import noop
 
 MAX_SHARDS = 400
@@ -28,12 +30,15 @@ class LookupTransport:
         self.request_counts = {"single": 0, "batch": 0}
         self.lacks_batch_route = False
         self.batches_hang = False
+        self.batch_timeouts = 0
 
     async def request(self, method, url, **options):
         if url.endswith("/owner"):
             self.request_counts["single"] += 1
         elif url.endswith("/owners"):
             self.request_counts["batch"] += 1
+            if self.request_counts["batch"] <= self.batch_timeouts:
+                raise TransportFailed("no response", was_sent=True, has_timed_out=True)
             if self.batches_hang:
                 await asyncio.Event().wait()
             if self.lacks_batch_route:
@@ -128,3 +133,13 @@ async def test_a_cancelled_caller_does_not_affect_the_others(router):
     lookups.pop(1).cancel()
     owners = await asyncio.gather(*lookups)
     assert [owner.key for owner in owners] == ["a", "c"]
+
+
+@pytest.mark.parametrize(("timeouts", "created"), [(3, 300), (1000, 1)])
+async def test_a_key_list_sends_no_request_per_key_after_its_batches_time_out(
+    cluster, transport, router, timeouts, created
+):
+    transport.batch_timeouts = timeouts
+    await create_shards(router, [f"k{number}" for number in range(300)], lambda _: True)
+    assert transport.request_counts["single"] <= 1
+    assert len(cluster.owners()) == created

@@ -7,9 +7,9 @@ from itertools import islice
 from typing import Final
 
 from shard_coordinator import calls, errors
-from shard_coordinator.connection import Access, decoded_answer
+from shard_coordinator.connection import Access
 from shard_coordinator.lookups import KEYS_MAX
-from shard_coordinator.router import Router
+from shard_coordinator.router import LOOKUP_TIMEOUT_S, Router
 
 _REQUESTS_MAX: Final = 8  # at a time: about as many shards as the leader places in one step
 _TIMEOUT_S: Final = 2.0
@@ -29,6 +29,10 @@ async def create_shards(
         while not failed and (batch := list(islice(queue, KEYS_MAX))):
             try:
                 unowned.extend(await _look_up_together(router, batch))
+            except errors.Unavailable:
+                # A request for each key would open a connection for each, and the TLS handshakes
+                # would delay the heartbeats of a cluster that is slow already.
+                unowned.extend([*batch, *queue])
             except errors.ShardCoordinatorError:  # older nodes lack the route
                 failed.extend(batch)
 
@@ -48,8 +52,8 @@ async def create_shards(
 async def _look_up_together(router: Router, keys: list[str]) -> list[str]:
     """Return the keys that have no owner yet."""
     call = calls.owners(router._namespace, keys)  # noqa: SLF001 - part of the kit
-    response = await router._connection.once(call, timeout_s=_TIMEOUT_S)  # noqa: SLF001
-    owned = {owner.key for owner in decoded_answer(call, response).owners}
+    response = await router._connection.send(call, timeout_s=LOOKUP_TIMEOUT_S)  # noqa: SLF001
+    owned = {owner.key for owner in response.owners}
     return [key for key in keys if key not in owned]
 
 
