@@ -56,6 +56,7 @@ def measure(days: Sequence[Recording], args: argparse.Namespace) -> Table:
 
 def main(argv: Sequence[str]) -> int:
     parser = make_parser("day", __doc__)
+    parser.usage = "%(prog)s [PART] [options]"  # after --days, PART would be read as a path
     add = parser.add_argument
     add("part", nargs="?", choices=PARTS, default="rules", metavar="PART", help="listed above")
     add("--days", nargs="+", type=Path, metavar="PATH", help="other days: files, or their folder")
