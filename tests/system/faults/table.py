@@ -14,6 +14,7 @@ from functools import partial
 
 import aiohttp
 
+from coordinator.core.health.retries import PROOF_S
 from shard_coordinator import views
 from tests.ports import free_port
 from tests.rig.nodes import make_certificates
@@ -558,6 +559,10 @@ async def one_executor_cannot_start_shards(site):
     await site.start_fleet(2)
     site.set_behaviour("e3", Behaviour(failing_starts=KEYS))
     await site.start_executor("e3")
+    # The shards that return count as unowned until their proof ends. Only the shortened delay of
+    # this rig reports that, and the recording must not extend it.
+    await site.wait_for_series('kind="backed_off"')
+    await site.wait_for_scrapes(int(PROOF_S))
 
 
 @fault("ShardsWaiting", "Unassigned", warning="shard(s) wait")
