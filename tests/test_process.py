@@ -9,6 +9,7 @@ import json
 import os
 import signal
 import socket
+import subprocess
 import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
@@ -228,3 +229,29 @@ async def test_a_node_whose_log_is_not_read_serves_and_stops(tmp_path: Path) -> 
         finally:
             process.terminate()
         assert await process.wait() == 0
+
+
+STOPPED_DURING_A_LOOKUP = """
+import os, runpy, signal, socket, threading
+look_up = socket.getaddrinfo
+
+def stop_and_hang(host, *arguments, **options):
+    if host == "localhost":
+        os.kill(os.getpid(), signal.SIGTERM)
+        threading.Event().wait()
+    return look_up(host, *arguments, **options)
+
+socket.getaddrinfo = stop_and_hang
+runpy.run_module("coordinator", run_name="__main__")
+"""
+
+
+def test_a_node_exits_while_the_lookup_of_a_peer_hangs(tmp_path):
+    raft, api, lower, higher = free_ports(4)
+    peers = f', n0 = "localhost:{lower}", n2 = "localhost:{higher}" }}'
+    config = tmp_path / "n1.toml"
+    config.write_text(SETTINGS.format(raft=raft, api=api, level="info").replace(" }", peers))
+    command = [sys.executable, "-c", STOPPED_DURING_A_LOOKUP, "--config", str(config)]
+    node = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    assert node.returncode == 0, node.stderr
+    assert "node_stopped" in node.stderr

@@ -11,6 +11,7 @@ from coordinator.config.reachability import check_addresses
 from coordinator.config.settings import Settings
 from coordinator.logs import set_up_logs
 from coordinator.process import StartOptions, run
+from coordinator.runtime.event_loop import NodeLoop
 from coordinator.validation import validate
 
 
@@ -27,7 +28,7 @@ def main(arguments: argparse.Namespace) -> int:
         bootstrap=arguments.bootstrap,
         former_id=arguments.force_new_cluster,
     )
-    return uvloop.run(run(options))
+    return uvloop.run(run(options), loop_factory=NodeLoop)
 
 
 def _check(settings: Settings) -> int:
