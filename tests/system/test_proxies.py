@@ -186,7 +186,8 @@ async def test_shards_continue_without_a_quorum(site: Site, surviving_role):
         Router(namespace="jobs") as router,
     ):
         await router.lookup("a")
-        await until(executor.running)
+        await until(lambda: executor.running() and executor.lease_state is LeaseState.CONNECTED)
+        states.clear()  # on a busy machine, the lease can lapse during the start
         surviving = next(
             (node for node in site.nodes if node.consensus.status().role == surviving_role), None
         )
