@@ -34,6 +34,7 @@ UNEXPRESSIBLE_REJECTIONS: Final = (
     r"^confirm: must repeat",  # must match the path
     r"^idempotency key .* was already used",  # depends on earlier requests
     r"^wait: (must be at most 300 s|requires the `after`)",
+    r"^strict: needs `wait`",
     r"^after: is not a valid cursor",  # numbers above 2^53
     r"^page: (is|belongs) ",
     r"^executors(: |\[\d+\]: )",  # sums and ranges
