@@ -50,7 +50,7 @@ IMPORT_WHOLE_CORE = (
 
 
 def test_the_whole_core_loads_nothing_but_itself_msgspec_and_the_standard_library() -> None:
-    loaded = modules_loaded_by(IMPORT_WHOLE_CORE) - modules_loaded_by("import msgspec")
+    loaded = modules_loaded_by(IMPORT_WHOLE_CORE) - modules_loaded_by("import msgspec, pkgutil")
     not_standard = {name for name in loaded if name.split(".")[0] not in sys.stdlib_module_names}
     outside_the_core = {
         name for name in not_standard if name.split(".")[:2] != ["coordinator", "core"]
