@@ -42,15 +42,15 @@ def modules_loaded_by(statement: str) -> set[str]:
     return set(json.loads(result.stdout.splitlines()[-1]))
 
 
-IMPORT_WHOLE_CORE = (
-    "import coordinator.core, importlib, pkgutil\n"
-    "for module in pkgutil.walk_packages(coordinator.core.__path__, 'coordinator.core.'):\n"
-    "    importlib.import_module(module.name)"
+# The child does not list the modules itself, because importing `pkgutil` can load `threading`.
+IMPORT_WHOLE_CORE = "\n".join(
+    "import " + ".".join(file.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__")
+    for file in sorted((ROOT / "coordinator" / "core").rglob("*.py"))
 )
 
 
 def test_the_whole_core_loads_nothing_but_itself_msgspec_and_the_standard_library() -> None:
-    loaded = modules_loaded_by(IMPORT_WHOLE_CORE) - modules_loaded_by("import msgspec, pkgutil")
+    loaded = modules_loaded_by(IMPORT_WHOLE_CORE) - modules_loaded_by("import msgspec")
     not_standard = {name for name in loaded if name.split(".")[0] not in sys.stdlib_module_names}
     outside_the_core = {
         name for name in not_standard if name.split(".")[:2] != ["coordinator", "core"]
