@@ -1,7 +1,7 @@
 """The event loop of a node, whose DNS lookups do not delay its exit.
 
 A lookup cannot be cancelled, and both uvloop and asyncio wait for their threads at the exit. The
-name of a stopped container can take longer to fail than its engine gives a node to stop.
+lookup of a stopped peer can outlast a container's stop timeout, and the node is then killed.
 """
 
 import asyncio
@@ -14,7 +14,7 @@ import uvloop
 
 
 class NodeLoop(uvloop.Loop):
-    """Runs each lookup in a daemon thread. Its callers run one at a time for each host."""
+    """Runs each lookup in a daemon thread. Callers start one lookup at a time for each host."""
 
     async def getaddrinfo(self, *arguments: Any, **options: Any) -> Any:
         """Return the result of `socket.getaddrinfo`."""

@@ -559,8 +559,8 @@ async def one_executor_cannot_start_shards(site):
     await site.start_fleet(2)
     site.set_behaviour("e3", Behaviour(failing_starts=KEYS))
     await site.start_executor("e3")
-    # The shards that return count as unowned until their proof ends. Only the shortened delay of
-    # this rig reports that, and the recording must not extend it.
+    # A shard that failed on e3 counts as unassigned until it has run elsewhere for PROOF_S. This
+    # rig sets UNASSIGNED_S below that, so wait until the brief `unassigned` warning has ended.
     await site.wait_for_series('kind="backed_off"')
     await site.wait_for_scrapes(int(PROOF_S))
 
