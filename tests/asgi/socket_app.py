@@ -1,4 +1,4 @@
-"""Rooms with three kinds of WebSocket handler, for web servers in other processes.
+"""Rooms with four kinds of WebSocket handler, for web servers in other processes.
 
 A message is "ID SECONDS", and is answered after that time. Each line of the file `journal` has a
 worker, a room, a step and the ID of a message or a socket.
@@ -43,6 +43,14 @@ async def only_send(socket):
         await asyncio.sleep(0.1)
 
 
+async def fill_buffers(socket):
+    """Send to a client that does not read, and record when a send blocks."""
+    while True:
+        timer = asyncio.get_running_loop().call_later(1, record, socket.state.shard, "blocked")
+        await socket.send_text("x" * 100_000)
+        timer.cancel()
+
+
 async def reader_and_writer(socket):
     responses = asyncio.Queue()
 
@@ -56,7 +64,12 @@ async def reader_and_writer(socket):
 
 
 async def serve(socket):
-    handlers = {"loop": receive_loop, "feed": only_send, "tasks": reader_and_writer}
+    handlers = {
+        "loop": receive_loop,
+        "feed": only_send,
+        "tasks": reader_and_writer,
+        "full": fill_buffers,
+    }
     shard, name = socket.state.shard, uuid.uuid4().hex
     await socket.accept()
     record(shard, "joined", name)

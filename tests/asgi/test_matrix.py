@@ -48,6 +48,7 @@ class Server:
     command: str
     recycling_options: str = ""  # make it replace workers after some use
     reloading_options: str = ""  # needed for a reload by SIGHUP
+    websocket_options: str = ""  # the manual asks for them if the application has WebSockets
     recycles_by_memory: bool = False
     instances: int = 1  # server processes to start, to get two workers
     patient_options: str = ""  # keep its own limits from ending a scene on a busy machine
@@ -75,6 +76,7 @@ SERVERS = {
     "granian": Server(
         "granian --interface asgi --workers {workers} --port {port} --respawn-interval 0",
         recycling_options="--workers-max-rss 200 --rss-sample-interval 1",
+        websocket_options="--runtime-mode st",
         recycles_by_memory=True,
     ),
     "daphne": Server(

@@ -46,6 +46,7 @@ class SocketDeploy:
         port = free_port()
         argv = [
             *self.server.command.format(port=port, workers=1).split(),
+            *self.server.websocket_options.split(),
             "tests.asgi.socket_app:app",
         ]
         await self.servers.start(name, port, *argv, SHARDCTL_WORKER_NAME=name)
@@ -132,3 +133,14 @@ async def test_no_message_is_cut_in_a_deploy(servers, dev_node, http, server, se
     print(f"{server}: {dict(steps)}, longest pauses: {pauses_s}")  # noqa: T201
     assert len(deploy.routes) == 2 * len(ROOMS)
     assert (steps["finished"], steps["left"], steps["late"]) == (steps["began"], steps["joined"], 0)
+
+
+async def test_granian_saves_a_room_whose_client_does_not_read(servers, dev_node, http):
+    """In its default runtime mode, Granian 3.0.0 aborts if it stops during a send."""
+    journal = servers.folder / "journal"
+    await SocketDeploy(SERVERS["granian"], servers, dev_node, http, seed=0).start("web")
+    async with http.ws_connect(f"{servers.urls['web']}/rooms/full") as socket:
+        assert await socket.receive_str() == "web"
+        await until(lambda: "blocked" in journal.read_text(), within_s=60)
+        await servers.stop("web")
+    assert "web full saved" in journal.read_text()
