@@ -30,7 +30,8 @@ CONDITIONS: Final = (
         {
             "waiting": "Start replacements, wait for mass_failure_hold_s, or run `{proceed}`.",
             "lacks_room": "Start more executors, or accept the overload with `{proceed}`.",
-            "indefinite": "If the silent executors are dead, run `{proceed}`.",
+            "indefinite": "If the silent executors are dead, run `{proceed}`. If they are alive"
+            " with on_lease_loss=continue, that makes their shards run twice.",
         },
     ),
     Condition(
@@ -212,7 +213,9 @@ CONDITIONS: Final = (
         remedies={
             "restoring": "If `shardctl backup restore` was interrupted, run it again. To continue"
             " without the rest of the backup, run `{ctl} backup abandon`.",
-            "not_joined": "Start those executors, or import again with `--join-timeout 1s`.",
+            "not_joined": "Start each of them once the process that it replaces has stopped. After"
+            " the wait, other executors get the shards, which then run twice if an old process"
+            " still runs them. If none does, you can import again with `--join-timeout 1s`.",
         },
     ),
     Condition(
