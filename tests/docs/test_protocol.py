@@ -118,6 +118,8 @@ def test_json_examples_match_their_schemas():
         decoded = json.loads(msgspec.json.encode(msgspec.json.decode(example, type=schema)))
         # Decoding drops unknown fields, so each field of the example must survive the round trip.
         assert json.loads(example).items() <= decoded.items()
+        if schema is HeartbeatRequest:
+            assert json.loads(example).keys() >= {"host", "address"}
 
 
 def test_error_reasons_have_the_documented_status():

@@ -183,6 +183,8 @@ def _authorized_heartbeat(ctx: BaseContext, body: HeartbeatRequest) -> Heartbeat
     record = None if state is None else state.executors.get(executor)
     if record is None:
         executor_id(executor)
+    elif record.incarnation == body.incarnation:
+        body = _with_location(body, record.profile)
     capacity = 1.0 if body.capacity is UNSET else body.capacity
     if capacity > caller.capacity_max:
         raise ApiError(
@@ -207,6 +209,13 @@ def _authorized_heartbeat(ctx: BaseContext, body: HeartbeatRequest) -> Heartbeat
     )
     _copy_optional_fields(body, report)
     return report
+
+
+def _with_location(body: HeartbeatRequest, registered: ExecutorProfile) -> HeartbeatRequest:
+    """Keep a host or zone that the body omits. Its drain would otherwise miss the executor."""
+    if body.host == registered.host and body.zone == registered.zone:
+        return body
+    return replace(body, host=body.host or registered.host, zone=body.zone or registered.zone)
 
 
 def _copy_optional_fields(body: HeartbeatRequest, report: Heartbeat) -> None:

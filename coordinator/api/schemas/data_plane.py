@@ -42,9 +42,11 @@ class HeartbeatRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     joining: bool = False  #: True until this incarnation receives its first 200.
     predecessor_dead: Annotated[str, Meta(pattern=r"^[A-Za-z0-9-]{0,64}$(?!\n)")] = ""
     """An earlier incarnation with this name whose process has provably exited."""
-    host: HostName = ""  #: The machine's name, for host drains.
-    address: ShortText = ""  #: Where routers reach this executor.
-    zone: ShortText = ""  #: The executor's zone. Pools can select by it.
+    host: HostName = ""
+    """The machine's name, for host drains. If it is empty, the incarnation keeps its host."""
+    address: ShortText = ""  #: Where routers reach this executor. Send it in every heartbeat.
+    zone: ShortText = ""
+    """The executor's zone, for pools and drains. If it is empty, the incarnation keeps its zone."""
     capacity: Capacity | UnsetType = UNSET
     """The load this executor can carry. If omitted, its relative size is 1 with no load limit."""
     version: ShortText = ""  #: The executor's software version, used to detect deploys.

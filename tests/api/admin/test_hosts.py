@@ -61,6 +61,22 @@ async def test_only_an_empty_host_whose_shards_run_gets_200(site, monkeypatch):
     assert "another drain or cordon" in ended.headers["X-Warnings"]
 
 
+@pytest.mark.parametrize("kind", ["host", "zone"])
+async def test_a_heartbeat_that_omits_its_location_does_not_escape_a_drain(site, kind):
+    api, path = site.api, site.paths[0]
+
+    async def location_after(**body):
+        assert (await api.post(f"{path}/executors/e1/heartbeat", body)).status == 200
+        return (await api.get(f"{path}/executors/e1")).body[kind]
+
+    assert await location_after(incarnation="e1-a", sequence=2, **{kind: "new"}) == "new"
+    assert await location_after(incarnation="e1-a", sequence=3) == "new"
+    drain = await api.post(f"{path}/{kind}s/new/drain")
+    assert (drain.status, drain.body["shards_left"]) == (202, 1)
+    # The next process with that name may run elsewhere.
+    assert await location_after(incarnation="e1-b", sequence=1, joining=True) == ""
+
+
 async def test_failing_shards_fail_the_request(site, monkeypatch):
     monkeypatch.setattr("coordinator.core.queries.drains.SETTLE_S", 0.0)
     api, path = site.api, site.paths[0]
