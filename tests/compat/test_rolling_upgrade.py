@@ -37,6 +37,7 @@ NEWEST_FORMAT = {
     "0.8.0": 5,
     "0.9.0": 5,
     "0.10.0": 6,
+    "0.11.0": 7,
 }
 """The highest format that each release can read."""
 CURRENT_SERVER = ("-m", "tests.system.compacting")
@@ -75,7 +76,7 @@ async def make_leader(nodes: NodeProcesses, operator, name):
     await until(transferred)
 
 
-async def use_format(operator, number):
+async def use_format(operator, number, folder):
     """Make the cluster write entries of each format up to this one."""
     if number >= 2:
         await operator.change_policy("jobs", {"mass_failure_hold_s": 90})
@@ -88,6 +89,10 @@ async def use_format(operator, number):
         await operator.change_policy("jobs", {"balancer": {"max_in_flight": 32}})
     if number >= 6:
         await operator.drain_host("jobs", "unused", reason="test")
+    if number >= 7:
+        await operator.save_backup(folder / "backup")
+        await operator.undrain_host("jobs", "unused")
+        await operator.restore_backup(folder / "backup")
 
 
 async def write_until_snapshot(nodes: NodeProcesses, operator):
@@ -116,7 +121,7 @@ async def test_no_shard_stops_and_all_nodes_end_with_equal_state(
             await write_until_snapshot(nodes, operator)
             await clients.start(nodes.urls)
             await clients.wait_for_more_shards()
-            await use_format(operator, NEWEST_FORMAT[release_version])
+            await use_format(operator, NEWEST_FORMAT[release_version], tmp_path)
             cluster_id = (await operator.cluster()).cluster_id
 
             # Upgrade all nodes but the last. After each, both versions take a turn as leader.

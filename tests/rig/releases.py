@@ -15,6 +15,7 @@ RELEASE_COMMITS: Final = {
     "0.8.0": "ab0b6d28c1a73675d81f7c9c9b400e07a0229591",
     "0.9.0": "da855907230515a71cd5f6ba42b2b3c1e7c0bc35",
     "0.10.0": "e584f4fa8c4cda8b2a1da5dd1a089a5cc2ca3b6d",
+    "0.11.0": "47f3ece0566964777a2e3e05d59015a9de69a74a",
 }
 ROOT: Final = Path(__file__).parents[2]
 

@@ -15,6 +15,7 @@ from typing import get_args
 
 from coordinator.core import commands
 from coordinator.core.model.actions import Drain
+from coordinator.core.model.drained import ONCE, REPEATED, BackoffMark
 from coordinator.core.model.events import StopFailure
 from coordinator.core.model.jobs import JobRecord
 from coordinator.core.model.shard import Cause
@@ -82,6 +83,7 @@ def _scripted_history(state):
     yield from _format_3_history(state)
     yield from _format_4_history(state)
     yield from _format_6_history(state)
+    yield from _format_7_history(state)
 
 
 def _loss_of_many_shards():
@@ -221,6 +223,40 @@ def _format_6_history(state):
     jobs = (("0", JobRecord("sync", AT_MS + 9, AT_MS)),)
     yield commands.RestoreRecords(
         shards=(), drains=(drain,), cordons=(), jobs=jobs, by="", **common
+    )
+
+
+def _format_7_history(state):
+    """Cover failed parts and backoffs in a drain, then a standby that merges records of jobs."""
+    settings = {"kind": NamespaceKind.FIXED, "shard_count": 2, "policy": DEFAULT_POLICY}
+    action = {"kind": TargetKind.EXECUTOR, "target": "a", "reason": "", "by": ""}
+    for name in ("parts", "standby"):  # the restore clears some of this in the second
+        common = {"namespace": name, "at_ms": AT_MS}
+        yield commands.CreateNamespace(**settings, **common)
+        revision = state.namespaces[name].info.created_revision
+        yield commands.CloseWindow(created_revision=revision, **common)
+        for executor in "ab":
+            joining = {"incarnation": "first", "profile": join_command(executor).profile}
+            yield commands.JoinExecutor(executor=executor, **joining, **common)
+        yield commands.AssignShards(placements=(Placement("0", "a"),), cause=Cause.PLACED, **common)
+        yield commands.StartDrain(id="d", records_result=True, **action, **common)
+        marks = {"namespace": name, "failing": (("0", 2.0),), "recovered": (), "interrupted": ()}
+        for count in (ONCE, REPEATED):
+            parts = (("0", (("task", count),)),)
+            yield commands.MarkFailures(parts=parts, at_ms=AT_MS + count, **marks)
+        lost = {"executor": "a", "incarnation": "first", "cause": CloseCause.EXPIRED}
+        yield commands.CloseIncarnation(placements=(Placement("0", "b"),), **lost, **common)
+        yield commands.MarkBackoffs(marks=(BackoffMark("b", 30, "sync"),), **common)
+    yield commands.BeginRestore(pause=None, by="", makes_standby=True, **settings, **common)
+    # The backup replaces the record of "0". That of "1" has an attempt after the backup.
+    runs = tuple((str(key), JobRecord("sync", AT_MS + 60, AT_MS, AT_MS + key)) for key in (0, 1))
+    yield commands.RecordJobs(
+        executor="c", jobs=("sync",), records=runs, is_recovery=True, **common
+    )
+    drain = Drain(id="saved", since_ms=1, is_restored=True, **action | {"target": "c"})
+    jobs = tuple((key, JobRecord("sync", AT_MS, AT_MS - 60)) for key in "01")
+    yield commands.RestoreRecords(
+        shards=(), drains=(drain,), cordons=(), jobs=jobs, saved_at_ms=AT_MS, by="", **common
     )
 
 
