@@ -160,7 +160,7 @@ class ExecutorView(Struct, frozen=True):
     version: str = ""
     capacity: float = 1.0
     load: float | None = None  # sum of its shards' smoothed loads, in the unit of `capacity`
-    utilisation: float | None = None  # None if no capacity is declared
+    utilisation: float | None = None  # a mean over time; None if no capacity is declared
     shards: int = 0
     releasing: int = 0  # shards that it has been asked to stop
     heartbeat_age_s: float | None = None
@@ -188,6 +188,8 @@ class ExecutorView(Struct, frozen=True):
     restarts: int = 0  # processes of this name that ended without leaving, in the last 24 hours
     restarted_at: str | None = None
     problem: str = ""  # a warning that the executor itself reports
+    recent_load: float | None = None  # in its last few heartbeats
+    recent_utilisation: float | None = None
 
 
 class ReturningExecutor(Struct, frozen=True):

@@ -138,9 +138,9 @@ LEADER_GAUGES: Final[Definitions] = {
         "Age of the oldest open handoff under this leader, without its wait for running work",
         _BY_NAMESPACE,
     ),
-    "fleet_load_max": ("Utilisation of the hottest executor", _BY_NAMESPACE),
-    "fleet_load_mean": ("Total load divided by total capacity", _BY_NAMESPACE),
-    "fleet_load_min": ("Utilisation of the coldest executor", _BY_NAMESPACE),
+    "fleet_load_max": ("Utilisation of the hottest executor, as a mean over time", _BY_NAMESPACE),
+    "fleet_load_mean": ("Total load divided by total capacity, as a mean over time", _BY_NAMESPACE),
+    "fleet_load_min": ("Utilisation of the coldest executor, as a mean over time", _BY_NAMESPACE),
     "fleet_load_floor": (
         "Lower bound on fleet_load_max, from the last load-based plan",
         _BY_NAMESPACE,
@@ -161,7 +161,7 @@ LEADER_GAUGES: Final[Definitions] = {
         _BY_NAMESPACE,
     ),
     "fleet_static_hash_spread_ratio": (
-        "Latest estimate of the spread under static hashing",
+        "Latest estimate of the spread under static hashing, from mean loads, which hide bursts",
         ("namespace", "rule"),
     ),
     "hold": (
@@ -176,9 +176,13 @@ LEADER_GAUGES: Final[Definitions] = {
         ("namespace", "reason"),
     ),
     "executor_load": (
-        "Executor utilisation; absent if it is silent or none of its shards is measured",
+        (
+            "Executor utilisation, as a mean over `balancer.smoothing_horizon_s`; absent if it is"
+            " silent or none of its shards is measured"
+        ),
         _BY_EXECUTOR,
     ),
+    "executor_recent_load": ("Executor utilisation in its last few heartbeats", _BY_EXECUTOR),
     "executor_shards": ("Shards owned by the executor", _BY_EXECUTOR),
     "executor_heartbeat_age_seconds": ("Time since the executor's last heartbeat", _BY_EXECUTOR),
     "executor_loop_lag_seconds": ("Event loop lag, if the executor reports it", _BY_EXECUTOR),
@@ -207,7 +211,10 @@ NODE_COUNTERS: Final[Definitions] = {
 }
 
 LEADER_COUNTERS: Final[Definitions] = {
-    "moves": ("Shard moves started", ("namespace", "reason")),
+    "moves": (
+        "Handoffs that the leader started, which excludes failovers and `shard move`",
+        ("namespace", "reason"),
+    ),
     "moves_blocked": (
         "Balancing passes that could not relieve the hottest executor",
         ("namespace", "reason"),

@@ -8,28 +8,32 @@ from typing import Final
 from coordinator.core.controller.balancing.quiet import is_even_enough
 from coordinator.core.controller.fleet import Fleet, build_fleet, load_distribution
 from coordinator.core.controller.poison import count_suspected
+from coordinator.core.controller.required_moves import REQUIRED_CAUSES
 from coordinator.core.controller.strays import find_strays
 from coordinator.core.model.eligibility import Obstacle
-from coordinator.core.model.shard import ShardState
+from coordinator.core.model.shard import Cause, ShardState
 from coordinator.core.planner import BlockedReason
 from coordinator.core.queries.conditions.model import Severity
 from coordinator.core.queries.conditions.table import CONDITIONS
 from coordinator.core.queries.holds import list_holds
 from coordinator.core.queries.pools import executors_needed, pool_statuses
 from coordinator.core.queries.shard_health import namespace_health
+from coordinator.core.queries.status import recent_load
 from coordinator.core.queries.traffic import NAMES_MAX, list_names, unreachable_hosts
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.capacity import is_saturated
 from coordinator.core.tracking.heartbeat import ERROR_CAUSES
 from coordinator.core.tracking.soft_state import SoftState
-from coordinator.core.tracking.stats import vacant_count
+from coordinator.core.tracking.stats import HandoffEnd, vacant_count
 from coordinator.metrics.definitions import MetricFamilies
 
 NAMESPACES_MAX: Final = 100
-"""Namespaces with their own series (about 80 each). Bounds the cardinality in Prometheus."""
+"""Namespaces with their own series (about 100 each). Bounds the cardinality in Prometheus."""
 
 EXECUTORS_MAX: Final = 1_000
-"""Executors with their own series (5 each, or 22 for a web worker), across all namespaces."""
+"""Executors with their own series (6 each, or 23 for a web worker), across all namespaces."""
+
+_MOVE_CAUSES: Final = (Cause.BALANCE, Cause.RESTART, *REQUIRED_CAUSES)
 
 
 def listed_namespaces(namespaces: Mapping[str, NamespaceState]) -> list[str]:
@@ -220,17 +224,23 @@ def _add_leader_stats(families: MetricFamilies, name: str, soft: SoftState, now:
     families.add("lease_expirations", stats.expirations_total, name)
     families.add("executor_crashes", stats.crashes_total, name)
     families.add("task_failures", soft.tasks.failures_total, name)
-    families.add_by_label("moves", stats.moves_total, name)
-    families.add_by_label("shards_ended", stats.ended_total, name)
+    families.add_by_label("moves", _from_zero(_MOVE_CAUSES, stats.moves_total), name)
+    families.add_by_label("shards_ended", _from_zero(("idle", "finished"), stats.ended_total), name)
     families.add_by_label("stops_failed", stats.failed_stops_total, name)
     families.add("work_interrupted", stats.interrupted_total, name)
-    families.add_by_label("moves_blocked", stats.blocked, name)
+    families.add_by_label("moves_blocked", _from_zero(BlockedReason, stats.blocked), name)
     families.add_by_label("passes", stats.outcomes, name)
-    families.add_by_label("handoffs", {e.value: n for e, n in stats.handoff_ends.items()}, name)
+    ends = {end.value: stats.handoff_ends.get(end, 0) for end in HandoffEnd}
+    families.add_by_label("handoffs", ends, name)
     claims = {outcome.value: count for outcome, count in soft.claims.totals.items() if count}
     families.add_by_label("claims", claims, name)
     families.add_histogram("plan_seconds", stats.passes, name)
     families.add_histogram("handoff_seconds", stats.handoffs, name)
+
+
+def _from_zero(labels: Iterable[str], counts: dict[str, int]) -> dict[str, int]:
+    """Add the missing labels, because `increase` misses what a series' first sample has counted."""
+    return dict.fromkeys(labels, 0) | counts
 
 
 def _add_reachability(
@@ -278,6 +288,8 @@ def add_executors(families: MetricFamilies, view: LeaderView, listed: Iterable[s
             continue  # The load is unknown. A stale value or zero would mislead.
         load = fleet.loads[executor] / view.capacities[executor]
         families.add("executor_load", load, name, executor)
+        if (recent := recent_load(view.namespace, soft, executor, view.now)) is not None:
+            families.add("executor_recent_load", recent / view.capacities[executor], name, executor)
         if signals is not None and signals.event_loop_lag_s is not None:
             lag_s = signals.event_loop_lag_s
             families.add("executor_loop_lag_seconds", lag_s, name, executor)

@@ -25,7 +25,14 @@ FLAGS = {
     "claims_open", "balance_paused", "balance_blocked", "hold", "state_has_diverged",
     "state_is_outvoted",
 }  # fmt: skip
-LOADS = {"fleet_load_max", "fleet_load_mean", "fleet_load_min", "fleet_load_floor", "executor_load"}
+LOADS = {
+    "fleet_load_max",
+    "fleet_load_mean",
+    "fleet_load_min",
+    "fleet_load_floor",
+    "executor_load",
+    "executor_recent_load",
+}
 """These use the unit that executors report."""
 
 

@@ -65,6 +65,10 @@ def _utilisation(row: Row) -> object:
     return _percent("utilisation")(row) if row.get("has_capacity", True) else None
 
 
+def _recent(row: Row) -> object:
+    return _percent("recent_utilisation")(row) or row.get("recent_load")
+
+
 def _status(row: Row) -> object:
     flags = [flag for flag in ("silent", "backed_off", "cut_off") if row.get(flag)]
     return ",".join([row.get("status", ""), *flags])
@@ -153,6 +157,7 @@ EXECUTORS: Final = TableLayout(
         field_column("drain", wide=True),
         Column("CORDON", lambda row: (row.get("cordon") or {}).get("reason"), is_wide=True),
         field_column("incarnation", wide=True),
+        Column("RECENT", _recent, needs="load recent_load"),  # last, since scripts count columns
     ),
 )
 SHARDS: Final = TableLayout(

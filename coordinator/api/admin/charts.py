@@ -49,7 +49,7 @@ from coordinator.core.queries.shard_health import (
     health_of,
     namespace_health,
 )
-from coordinator.core.queries.status import current_baseline
+from coordinator.core.queries.status import current_baseline, recent_load
 from coordinator.core.queries.unclean_ends import restart_times, unclean_ends
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state.room import live_limits
@@ -246,6 +246,7 @@ def _build_columns(
         cells = _heaviest_cells(shards, inputs.holdings.holds, cells_max)
         usage = live_limits(namespace).usage[name]
         health = executor_health(namespace, soft, name, now) or Counter()
+        recent = recent_load(namespace, soft, name, now)
         column = ExecutorColumn(
             executor=name,
             host=executor.profile.host,
@@ -253,6 +254,7 @@ def _build_columns(
             capacity=member.capacity,
             load=shards.total,
             utilisation=shards.total / member.capacity,
+            recent_utilisation=None if recent is None else recent / member.capacity,
             shards=len(shards.keys),
             starting=health[Health.STARTING],
             failing=health[Health.FAILING],

@@ -1,4 +1,4 @@
-"""Refuses a drain that would overload the other executors.
+"""Refuses a drain that would overload the other executors, or warns of it.
 
 The check counts only committed drains. Requests that arrive together would each be granted the same
 spare capacity, so each holds a lock from its check until its commit.
@@ -12,7 +12,7 @@ from coordinator.api.dispatch.context import RequestContext
 from coordinator.api.http.problems import ApiError
 from coordinator.core.commands import Entry, Once, Outcome
 from coordinator.core.model.actions import Target
-from coordinator.core.queries.headroom import headroom_without
+from coordinator.core.queries.headroom import Headroom, headroom_without
 from coordinator.leader.shielded import run_shielded
 
 LOCK_TIMEOUT_S: Final = 5.0
@@ -23,13 +23,23 @@ def check_headroom(ctx: RequestContext[Any], name: str, target: Target) -> None:
 
     The check uses running totals, so it is cheap enough for every drain request.
     """
+    if not ctx.body.force and (room := _headroom(ctx, name, target)) and room.overload:
+        raise ApiError("would_overload", room.overload)
+
+
+def recent_overload(ctx: RequestContext[Any], name: str, target: Target) -> list[str]:
+    """Warn if the namespace's other executors cannot carry the load of the last few heartbeats."""
+    room = _headroom(ctx, name, target)
+    return [room.recent_overload] if room and room.recent_overload else []
+
+
+def _headroom(ctx: RequestContext[Any], name: str, target: Target) -> Headroom | None:
     view = ctx.app.leader.view(name)
-    if view is None or ctx.body.force or target in view[0].drains:
-        return  # Repeating an active drain moves no further shards.
+    if view is None or target in view[0].drains:
+        return None  # Repeating an active drain moves no further shards.
     namespace, soft = view
     drained = {executor.id for executor in namespace.covered(target)}
-    if overload := headroom_without(namespace, soft, drained, ctx.app.clock.monotonic()).overload:
-        raise ApiError("would_overload", overload)
+    return headroom_without(namespace, soft, drained, ctx.app.clock.monotonic())
 
 
 async def in_turn(

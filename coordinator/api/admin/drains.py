@@ -12,7 +12,7 @@ from typing import Any, Final
 from aiohttp import web
 
 from coordinator.api.admin.action_warnings import no_executors, unreported_stops
-from coordinator.api.admin.drain_checks import commit_drain
+from coordinator.api.admin.drain_checks import commit_drain, recent_overload
 from coordinator.api.admin.drain_views import drain_views
 from coordinator.api.admin.executors import NO_EXECUTOR, cordon_view, respond_executor
 from coordinator.api.admin.previews import preview_checked_drain
@@ -64,12 +64,15 @@ async def start_drain(ctx: RequestContext[DrainRequest]) -> web.Response:
 
     The response is 202 while shards or work remain. Poll the drain until its `result` is `ok`.
     """
-    namespace = ctx.namespace
     kind, name = target = _target(ctx)
+    overload = recent_overload(ctx, ctx.namespace_name, target)
+    await asyncio.sleep(0)  # that has read the whole fleet, and the check reads it again
+    namespace = ctx.namespace
     existing, command = namespace.drains.get(target), build_drain(ctx, namespace, target)
 
     async def respond(applied: Applied) -> web.Response:
         view = await _find_drain(ctx, applied.resource)
+        view.warnings.extend(overload)
         return ctx.respond(view, 200 if view.state == "drained" else 202)
 
     would = f"drain {kind} {name}{_format_duration(ctx.body.expires_in_s)}"
@@ -83,6 +86,7 @@ async def start_drain(ctx: RequestContext[DrainRequest]) -> web.Response:
         warnings=[
             *no_executors(namespace, target),
             *unreported_stops(ctx),
+            *overload,
             *other_expiry(existing, command, "drain"),
         ],
     )

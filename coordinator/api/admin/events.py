@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from aiohttp import web
 
-from coordinator.api.admin.drain_checks import commit_drain
+from coordinator.api.admin.drain_checks import commit_drain, recent_overload
 from coordinator.api.admin.previews import preview_checked_drain
 from coordinator.api.admin.route_table import RouteTable
 from coordinator.api.admin.submit import action_fields, submit_command
@@ -122,9 +122,11 @@ async def undo(ctx: RequestContext[UndoRequest]) -> web.Response:
     event = _find_event(ctx)
     command = UndoAction(**action_fields(ctx), event=event.id)
     preview = execute = None
+    warnings = []
     drain = event.former.drain if event.former else None
     if drain and (drain.kind, drain.target) not in ctx.namespace.drains:  # The undo restarts it.
         target = (drain.kind, drain.target)
+        warnings = recent_overload(ctx, ctx.namespace_name, target)
         preview = partial(preview_checked_drain, ctx, target)
         if isinstance(ctx.app.store.check(command), Applied):  # Other errors take precedence.
             execute = partial(commit_drain, ctx, target)
@@ -137,7 +139,7 @@ async def undo(ctx: RequestContext[UndoRequest]) -> web.Response:
 
     would = f"undo {_describe(event)}"
     return await submit_command(
-        ctx, command, respond, would=would, preview=preview, execute=execute
+        ctx, command, respond, would=would, preview=preview, execute=execute, warnings=warnings
     )
 
 

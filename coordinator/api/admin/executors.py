@@ -186,6 +186,7 @@ def _executor_view(
     owned = namespace.owned(executor.id)
     usage = live_limits(namespace, lambda _: executor).usage[executor.id]
     health = None if soft is None else executor_health(namespace, soft, executor.id, now)
+    recent, has_capacity = (stats.recent_load, stats.has_capacity) if stats else (None, False)
     return ExecutorView(
         executor=executor.id,
         status=shown_status(namespace, soft, executor, now),
@@ -201,7 +202,11 @@ def _executor_view(
         memory=usage.memory,
         capacity=profile.capacity,
         load=stats.load if stats else None,
-        utilisation=stats.load / profile.capacity if stats and stats.has_capacity else None,
+        utilisation=stats.load / profile.capacity if stats and has_capacity else None,
+        recent_load=recent,
+        recent_utilisation=recent / profile.capacity
+        if recent is not None and has_capacity
+        else None,
         silent=stats.is_silent if stats else None,
         backed_off=stats.backoff if stats else None,
         cut_off=executor.id in soft.cut_off if soft else None,

@@ -1,6 +1,7 @@
 """Waits for the result of a host's drains, and turns it into a response."""
 
 import asyncio
+from collections.abc import Iterable
 from typing import Any, Final
 
 from aiohttp import web
@@ -24,9 +25,12 @@ _ORDER_AT_TIMEOUT: Final = ("lost", "failing", "unknown", "pending", "ok")
 _NAMED_MAX: Final = 10
 
 
-async def respond_with_result(ctx: RequestContext[Any], *, is_strict: bool) -> web.Response:
+async def respond_with_result(
+    ctx: RequestContext[Any], *, is_strict: bool, warnings: Iterable[str] = ()
+) -> web.Response:
     """Wait for up to `wait`. Respond 200 for a success and 202 for no result yet, or raise."""
     summary, result = await _wait_for_result(ctx, is_strict=is_strict)
+    summary.warnings.extend(warnings)
     if result in ("lost", "failing"):
         backoffs = _describe_backoffs(summary) if is_strict else []
         raise ApiError("drain_failed", "; ".join([*backoffs, *summary.warnings][:_NAMED_MAX]))

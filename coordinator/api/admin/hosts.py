@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from aiohttp import web
 
-from coordinator.api.admin.drain_checks import check_headroom, in_turn, is_retry
+from coordinator.api.admin.drain_checks import check_headroom, in_turn, is_retry, recent_overload
 from coordinator.api.admin.drains import build_drain, other_expiry
 from coordinator.api.admin.host_views import NAMESPACE_WORK, read_host
 from coordinator.api.admin.host_waits import respond_with_result
@@ -90,6 +90,7 @@ async def drain_host(ctx: RequestContext[DrainRequest]) -> web.Response:
     _ = ctx.wait_s  # an invalid one must start no drain
     is_strict = _is_strict(ctx)
     await run_cooperatively(_require_known(ctx))
+    overload = await run_cooperatively(_overload_warnings(ctx))
     target = (TargetKind.HOST, ctx.host)
     commands = [build_drain(ctx, namespace, target) for namespace in _namespaces(ctx)]
     if not all(command.records_result for command in commands):
@@ -105,8 +106,9 @@ async def drain_host(ctx: RequestContext[DrainRequest]) -> web.Response:
 
     async def respond(_: Applied) -> web.Response:
         if "wait" in ctx.query:
-            return await respond_with_result(ctx, is_strict=is_strict)
+            return await respond_with_result(ctx, is_strict=is_strict, warnings=overload)
         summary = (await read_host(ctx)).summary
+        summary.warnings.extend(overload)
         return ctx.respond(summary, 200 if summary.result in ("ok", "restored") else 202)
 
     return await submit_command(
@@ -116,7 +118,7 @@ async def drain_host(ctx: RequestContext[DrainRequest]) -> web.Response:
         would=f"drain host {ctx.host} in all namespaces",
         preview=preview,
         execute=partial(_commit_all, ctx, commands, partial(_check_all, ctx, commands)),
-        warnings=_expiry_warnings(ctx, commands),
+        warnings=[*overload, *_expiry_warnings(ctx, commands)],
     )
 
 
@@ -172,6 +174,19 @@ def _expiry_warnings(ctx: RequestContext[Any], commands: Sequence[StartDrain]) -
     if len(changes) <= 1:
         return changes
     return [f"{changes[0]}, and that in {counted(len(changes) - 1, 'other namespace')}"]
+
+
+def _overload_warnings(ctx: RequestContext[Any]) -> Incremental[list[str]]:
+    """Describe the first namespace that its recent loads would overload, and count the others."""
+    target, texts = (TargetKind.HOST, ctx.host), []
+    for namespace in _namespaces(ctx):
+        if namespace.covered(target):
+            name = namespace.info.name
+            texts += [f"{name}: {text}" for text in recent_overload(ctx, name, target)]
+        yield NAMESPACE_WORK + _EXECUTOR_WORK * len(namespace.executors)
+    if len(texts) <= 1:
+        return texts
+    return [texts[0], f"the drain also overloads {counted(len(texts) - 1, 'other namespace')}"]
 
 
 def _namespaces(ctx: RequestContext[Any]) -> list[NamespaceState]:

@@ -31,7 +31,7 @@ class ExecutorShare(Struct, frozen=True, kw_only=True):
     executor: str  #: Executor name.
     load: float  #: Total smoothed load of its shards.
     share: float  #: Its fraction of the namespace's load, from 0 to 1.
-    utilisation: float  #: Load divided by capacity.
+    utilisation: float  #: Load divided by capacity, as a mean over `balancer.smoothing_horizon_s`.
     has_capacity: bool  #: False if capacity is undeclared. Utilisation then equals load.
     shards: int  #: Number of shards it owns.
 

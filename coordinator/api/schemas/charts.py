@@ -19,7 +19,8 @@ class ExecutorColumn(Struct, frozen=True, kw_only=True):
     status: SchedulingStatus  #: Only `active` executors receive new shards.
     capacity: float  #: The load it can carry; 1 if undeclared.
     load: float  #: Total smoothed load of its shards.
-    utilisation: float  #: Load divided by capacity.
+    utilisation: float  #: Load divided by capacity, as a mean over `balancer.smoothing_horizon_s`.
+    recent_utilisation: float | None  #: The same in its last few heartbeats; null if unknown.
     has_capacity: bool  #: False if capacity is undeclared. Utilisation then equals load.
     shards: int  #: Number of its shards.
     starting: int  #: How many of those that it owns have not started.
@@ -82,7 +83,7 @@ class PlacementResponse(Struct, frozen=True, kw_only=True):
     spread: float  #: Standard deviation of executor utilisation, divided by the mean.
     best_possible: float  #: Lower bound on the spread of any placement of these shards.
     best_possible_hottest: float  #: Lower bound on the highest utilisation.
-    static_hash_hottest: float | None  #: Highest utilisation under static hashing, last computed.
+    static_hash_hottest: float | None  #: Highest utilisation under static hashing; hides bursts.
     start_gap: float  #: The utilisation gap that starts a pass, as a fraction of the mean.
     high_mark: float | None  #: The policy's `balancer.high_mark`.
     low_mark: float | None  #: The policy's `balancer.low_mark`.
@@ -113,7 +114,7 @@ class PlacementResponse(Struct, frozen=True, kw_only=True):
 
 
 class SeriesPoint(Struct, frozen=True, kw_only=True):
-    """Executor utilisation at one time."""
+    """Executor utilisation at one time, from the shards' mean loads, which hide bursts."""
 
     at: str  #: When the sample was taken.
     hottest: float  #: Highest executor utilisation.

@@ -87,8 +87,10 @@ class ExecutorView(Struct, frozen=True, kw_only=True):
     max_memory: int | None  #: Its memory ceiling: the lower of its own and the policy's.
     memory: int  #: Total memory of its shards, including incoming ones.
     capacity: float  #: The load it can carry; 1 if undeclared.
-    load: float | None  #: Total smoothed load of its shards, in capacity units.
-    utilisation: float | None  #: Load divided by capacity; null if capacity is undeclared.
+    load: float | None  #: Its shards' load, as a mean over `balancer.smoothing_horizon_s`.
+    utilisation: float | None  #: That mean divided by capacity; null if capacity is undeclared.
+    recent_load: float | None  #: Load in its last few heartbeats; null if silent or unmeasured.
+    recent_utilisation: float | None  #: Recent load divided by capacity, if both are known.
     silent: bool | None  #: Whether it has sent no heartbeat for half a lease.
     backed_off: str | None  #: Why it receives no shards for now: `failed_starts` or `crashes`.
     cut_off: bool | None  #: Whether it gets no shards because it cannot reach workers or its store.

@@ -40,6 +40,8 @@ class Headroom:
     """The current mean utilisation of the remaining and the drained executors."""
     mean_after: float
     """The remaining executors' mean utilisation after this and earlier drains; 0 if none remain."""
+    recent_after: float
+    """Likewise, with the loads of the last few heartbeats instead of the smoothed ones."""
     mark: float | None
     """The highest acceptable mean; None if capacities are not declared in the unit of loads."""
     lacks_room: bool = False
@@ -52,6 +54,18 @@ class Headroom:
         """Why the drain would overload the fleet; empty if it would not."""
         reason = self._reason()
         return f"in pool {self.pool!r}, {reason}" if reason and self.pool else reason
+
+    @property
+    def recent_overload(self) -> str:
+        """A warning if the recent loads would not fit. They may be a burst, so it is no refusal."""
+        if not self.shards or self.mark is None or self.recent_after <= self.mark:
+            return ""
+        pool = f" of pool {self.pool!r}" if self.pool else ""
+        return (
+            f"at the recent loads, the drain brings the"
+            f" {counted(self.executors, 'remaining executor')}{pool} to {self.recent_after:.0%} of"
+            f" their capacity, above {self.mark:.0%}; if that load lasts, add executors or undrain"
+        )
 
     def _reason(self) -> str:
         if not self.shards:
@@ -86,7 +100,11 @@ def headroom_without(
         if part.shards:
             leaves_pool = not part.executors and any(eligible.for_pool(name))
             parts.append(whole if leaves_pool else replace(part, pool=name))
-    worst = max(parts, key=lambda part: (bool(part.overload), part.mean_after), default=whole)
+    worst = max(
+        parts,
+        key=lambda part: (bool(part.overload), bool(part.recent_overload), part.mean_after),
+        default=whole,
+    )
     if worst.overload:
         return worst
     return replace(worst, shards=whole.shards, load=whole.load, pinned=whole.pinned)
@@ -114,6 +132,9 @@ def _headroom(
         if e.name not in gone and namespace.is_draining(namespace.executors[e.name])
     ]
     pending = fsum(fleet.loads[name] for name in earlier)
+    # Recent totals would count a shard twice, or not at all, for some seconds after it has moved.
+    sharing = filter(namespace.owned, (*earlier, *(e.name for e in (*left, *draining))))
+    excess = fsum(soft.loads.shift(name).excess for name in sharing)
     capacity = fsum(executor.capacity for executor in left)
     before = capacity + fsum(executor.capacity for executor in draining)
     hottest = max(
@@ -138,6 +159,7 @@ def _headroom(
         capacity=capacity,
         mean_before=(carried + load) / before if before else 0.0,
         mean_after=(carried + pending + load) / capacity if capacity else 0.0,
+        recent_after=(carried + pending + load + excess) / capacity if capacity else 0.0,
         mark=high_mark if high_mark is not None else FULL if is_absolute else None,
         lacks_room=_lacks_room(fleet, earlier + [e.name for e in draining], [e.name for e in left]),
     )

@@ -38,6 +38,7 @@ class ExecutorStats:
 
     load: float
     """Smoothed load, in the unit of capacity. A shard in a handoff counts toward its target."""
+    recent_load: float | None
     shard_count: int
     """Owned shards, including those being handed off."""
     incoming_count: int
@@ -118,6 +119,7 @@ def _executor_stats(
 ) -> ExecutorStats:
     return ExecutorStats(
         load=load,
+        recent_load=recent_load(namespace, soft, executor, now),
         shard_count=len(namespace.owned(executor)),
         incoming_count=len(namespace.incoming(executor)),
         heartbeat_age_s=soft.leases.silent_for(executor, now),
@@ -126,6 +128,18 @@ def _executor_stats(
         is_silent=soft.leases.is_silent(executor, namespace.info.policy.lease_ttl_s, now),
         backoff=backoff,
     )
+
+
+def recent_load(
+    namespace: NamespaceState, soft: SoftState, executor: str, now: float
+) -> float | None:
+    """An executor's load in its last few heartbeats. None if it is silent or reports no load."""
+    if soft.leases.is_silent(executor, namespace.info.policy.lease_ttl_s, now):
+        return None
+    if not namespace.owned(executor):  # the tracker still has its last report with a shard
+        return 0.0
+    recent = soft.loads.recent(executor)
+    return None if recent is None else recent.total
 
 
 def shard_stats(soft: SoftState, key: str, now: float) -> ShardStats:

@@ -9,6 +9,7 @@ import pytest
 
 from coordinator.core.controller.controller import Controller
 from coordinator.core.queries.headroom import Headroom, headroom_without
+from coordinator.core.queries.status import recent_load
 from coordinator.core.state_machine import ClusterState
 from tests.core import command_builders as cmd
 from tests.core.builders import (
@@ -145,3 +146,23 @@ def test_only_shards_both_on_and_pinned_to_the_drained_executor_count_as_pinned(
     apply_ok(state, cmd.pin("2", "e2"))
     apply_ok(state, cmd.move_shard("1", target="e1"))
     assert predict_drain(state, "e1").pinned == 1
+
+
+def test_a_recent_rise_gives_a_warning_but_no_refusal() -> None:
+    state = state_with(executors=3, shards=2)
+    namespace = namespace_of(state)
+    soft = Controller(state, now=0.0).soft_state(namespace, now=0.0)
+    soft.reports.declared_capacity.update(namespace.executors)
+    for executor, record in namespace.executors.items():
+        soft.leases.renew(executor, record.incarnation, ttl_s=10.0, received_at=NOW)
+        owned = list(namespace.owned(executor))
+        for at in range(2, 101, 2):
+            soft.loads.record_loads(executor, dict.fromkeys(owned, 0.9 * (at > 60)), owned, at)
+    result = headroom_without(namespace, soft, {"e1", "e3"}, NOW)
+    assert result.overload == ""
+    assert result.recent_after == pytest.approx(1.8, abs=0.1)
+    assert "of their capacity, above 100%" in result.recent_overload
+    assert headroom_without(namespace, soft, {"e1"}, NOW).recent_overload == ""
+    assert recent_load(namespace, soft, "e1", NOW) == pytest.approx(0.9, abs=0.01)
+    assert recent_load(namespace, soft, "e3", NOW) == 0
+    assert recent_load(namespace, soft, "e1", NOW + 60) is None

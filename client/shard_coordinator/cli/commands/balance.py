@@ -21,6 +21,7 @@ from shard_coordinator.operator import CALCULATION_TIMEOUT_S
 
 _WIDTH_MAX: Final = 100
 _LAST_MOVES_SHOWN: Final = 10
+_MEANS_NOTE: Final = "loads are means over time: they hide bursts, in the figures for hashing too"
 _NO_BREAK_SPACE: Final = "\N{NO-BREAK SPACE}"
 
 CAPACITY = TableLayout(
@@ -137,6 +138,8 @@ async def status(session: Session) -> None:
         rows = [["DOMINANT-SHARD", "LOAD"]]
         rows += [[str(row["key"]), f"{row['load']:.4g}"] for row in dominant]
         print_data("\n" + output.align_columns(rows))
+    if view.get("mean"):
+        print_status(_MEANS_NOTE)
 
 
 def _wrap(label: str, text: str) -> str:
@@ -250,6 +253,8 @@ async def capacity(session: Session, executors: str | None) -> None:
     hidden = ("table", "zone_loss") if estimate.has_capacity else ("table", "zone_loss", "capacity")
     session.print_item(body, "needed", without=hidden)
     session.print_list(body, CAPACITY, before="\n")
+    if estimate.demand:
+        print_status(_MEANS_NOTE)
     if (loss := estimate.zone_loss) is not None:
         limit = "no capacity is declared" if loss.mark is None else f"limit {loss.mark:g}"
         print_data(

@@ -76,9 +76,15 @@ def _resolve_target(
 @click.option("--host", "--hostname", "host", metavar="HOST", help="Only executors on this host.")
 @click.option("--status", help="Only this status: active, cordoned, draining or drained.")
 async def list_(session: Session, host: str | None, status: str | None) -> None:
-    """List the executors of the namespace."""
+    """List the executors of the namespace.
+
+    LOAD and USED are means over balancer.smoothing_horizon_s, an hour by default. RECENT is the
+    utilisation in the last few heartbeats, or the load if no capacity is declared.
+    """
     call = calls.executors(session.namespace, host=host, status=status)
     page = await session.show_list(call, output.EXECUTORS)
+    if session.is_table and session.settings.has_header and any(e.load for e in page.executors):
+        print_status("LOAD and USED are means over time; RECENT covers the last few heartbeats")
     for returning in page.returning:
         print_status(
             f"{returning.executor} is restarting: "
