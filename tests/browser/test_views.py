@@ -78,7 +78,7 @@ async def open_dashboard(open_tab: OpenTab, url: str, **options) -> Tab:
 
 
 async def read_bar_widths(tab: Tab) -> list[str]:
-    return await tab.page.locator("#executors .bar:visible > span").evaluate_all(
+    return await tab.page.locator("#executors .mean .bar:visible > span").evaluate_all(
         "bars => bars.map(bar => bar.style.width)"
     )
 
@@ -134,7 +134,7 @@ async def test_bars_are_scaled_to_capacity(
     name = namespace_name(ns_path)
     tab = await open_dashboard(open_tab, f"{api.base_url}/#ns={name}")
     assert await read_bar_widths(tab) == widths
-    assert await tab.page.locator("#executors .meter.bad").count() == warnings
+    assert await tab.page.locator("#executors .mean.bad").count() == warnings
 
 
 # Reads a pixel in the middle of the last of the four columns, that of the drained executor.
@@ -229,7 +229,7 @@ async def test_no_value_needs_sideways_scrolling(
         label = await tab.page.locator("#executors .meter").first.evaluate(
             "cell => getComputedStyle(cell, '::before').content"
         )
-        assert "Utilisation" in label
+        assert "Recent utilisation" in label
     await save_screenshot(tab.page, f"views-{width}")
     await tab.page.click("#heaviest button:has-text('tenant/')")
     await tab.page.wait_for_selector("#detail[open] .facts")

@@ -11,13 +11,14 @@ const TOP = 12;
 const BOTTOM = 24;
 const MOVES_HEIGHT = 38; // px
 const BAR_WIDTH = 6; // px
+const LABEL_WIDTH = 64; // px
 
 let width = 1000; // follows the displayed width, so that text is not scaled
 const SPAN_MIN_MS = 120000; // lets a new cluster's short history fill the chart
 const GAP_MS = 150000; // a longer gap between points breaks the line
 
 const LINES = [
-  ["static_hash", "Static hash", "utilisation of the hottest executor under static hashing"],
+  ["static_hash", "Static hash", "utilisation of the hottest executor under static hashing, without bursts"],
   ["best_possible", "Best possible", "lower bound for the hottest executor"],
   ["coldest", "Coldest", "utilisation of the coldest executor"],
   ["mean", "Mean", "total load divided by total capacity"],
@@ -31,6 +32,8 @@ export class Chart {
   #readout = byId("chart-readout");
   #points = [];
   #moves = [];
+  #movesKnownFromMs = Infinity;
+  #hasOlder = false;
   #crashes = [];
   #thresholds = {};
   #isByCount = false;
@@ -67,7 +70,8 @@ export class Chart {
   }
 
   /** Replace the data. `points` are sorted by time, `moves` are `{ms, count}`, and `crashes` have `ms`. */
-  show({ points, moves, crashes, isByCount }, thresholds, nowMs) {
+  show({ points, moves, movesKnownFromMs, hasOlder, crashes, isByCount }, thresholds, nowMs) {
+    [this.#movesKnownFromMs, this.#hasOlder] = [movesKnownFromMs, hasOlder];
     this.#isByCount = isByCount;
     [this.#points, this.#moves, this.#crashes] = [points, moves, crashes];
     [this.#thresholds, this.#nowMs] = [thresholds, nowMs];
@@ -91,16 +95,20 @@ export class Chart {
     const crashes = this.#crashes.filter((crash) => crash.ms >= fromMs && crash.ms <= this.#nowMs);
     setVisible(byId("chart-crashes"), crashes.length > 0);
     setText(byId("chart-crashes").lastChild, crashes.length);
+    const knownMs = Math.min(this.#movesKnownFromMs, this.#nowMs);
+    const unknown = visible[0]?.ms < knownMs ? ` Moves before ${formatTime(new Date(knownMs))} are unknown.` : "";
+    setVisible(byId("chart-older"), Boolean(unknown) && this.#hasOlder);
     const upper = axisMax(visible, this.#thresholds);
     const x = (ms) => LEFT + ((ms - fromMs) / spanMs) * (width - LEFT - RIGHT);
     const y = (value) => TOP + (1 - value / upper) * (HEIGHT - TOP - BOTTOM);
     this.#svg.replaceChildren(
       svg("title", { id: "chart-title" }, this.#isByCount ? "Shards over time" : "Load over time"),
-      svg("desc", { id: "chart-text" }, describe(visible, this.#moves, fromMs) + describeCrashes(crashes)),
+      svg("desc", { id: "chart-text" }, describe(visible, this.#moves, fromMs) + unknown + describeCrashes(crashes)),
       ...drawGrid(upper, fromMs, spanMs, x, y),
       ...drawThresholds(this.#thresholds, newest, x, y, fromMs, this.#nowMs),
       ...LINES.map(([name]) => svg("path", { class: `line ${name}`, d: linePath(visible, name, x, y, upper) })),
       ...crashes.map((crash) => drawCrash(crash, x)),
+      ...(unknown ? [drawUnknownMoves(x(knownMs), unknown)] : []),
       ...drawMoves(this.#moves, fromMs, spanMs, x),
       svg("g", { id: "chart-cursor" }),
       ...(newest?.hottest ? [] : [svg("text", { class: "axis", x: width / 2, y: HEIGHT / 2,
@@ -276,6 +284,15 @@ function drawMoves(moves, fromMs, spanMs, x) {
     svg("text", { class: "axis", x: LEFT - 8, y: HEIGHT + MOVES_HEIGHT, "text-anchor": "end" }, "moves"),
     ...bars,
   ];
+}
+
+function drawUnknownMoves(right, title) {
+  const label = svg("text", { class: "axis", x: (LEFT + right) / 2, y: HEIGHT + MOVES_HEIGHT - 11,
+    "text-anchor": "middle" }, "unknown");
+  return svg("g", { class: "unknown-moves" },
+    svg("title", {}, title),
+    svg("rect", { x: LEFT, y: HEIGHT + 7, width: right - LEFT, height: MOVES_HEIGHT - 7 }),
+    right - LEFT >= LABEL_WIDTH ? label : null);
 }
 
 function nearest(points, ms) {

@@ -1,5 +1,6 @@
 // The dialog that describes one shard, executor or job, and offers `shardctl` commands to copy.
 
+import { writeAddress } from "./address.js";
 import {
   formatCount, formatDuration, formatEventWord, formatInteger, formatNumber, formatPlacedWork, formatTime, formatUse, formatWork,
   humanize, shellQuote,
@@ -24,12 +25,21 @@ export class Detail {
     this.#dialog.addEventListener("click", (event) => {
       if (event.target === this.#dialog) this.#dialog.close();
     });
+    this.#dialog.addEventListener("close", () => {
+      if (!this.#dialog.open) writeAddress(namespace());
+    });
+  }
+
+  close() {
+    this.#dialog.close();
   }
 
   /** Show the dialog. `kind` is "shard", "executor" or "job". */
   async open(kind, name) {
     if (!name) return;
     const namespace = this.#namespace();
+    writeAddress(namespace, kind, name);
+    const link = el("section", { id: "detail-link" }, el("h3", {}, "Link"), renderCopyable(location.href));
     setText(byId("detail-title"), `${TITLES[kind]} ${name}`);
     byId("detail-body").replaceChildren(el("p", { class: "quiet" }, "Loading…"));
     if (!this.#dialog.open) this.#dialog.showModal();
@@ -38,7 +48,7 @@ export class Detail {
       const pool = this.#hasPools() ? body.pool : null;
       const render = { shard: renderShard, executor: renderExecutor, job: renderJob }[kind];
       const parts = render(body, { pool, open: this.open.bind(this) });
-      byId("detail-body").replaceChildren(...parts, ...renderCommands(kind, namespace, name, body.jobs));
+      byId("detail-body").replaceChildren(...parts, ...renderCommands(kind, namespace, name, body.jobs), link);
     } catch (error) {
       byId("detail-body").replaceChildren(el("p", { role: "alert" }, error.message));
     }
@@ -72,7 +82,7 @@ function renderShard(shard, { pool, open }) {
         `${shard.last_error.error} (on ${shard.last_error.executor} at ${formatTime(new Date(shard.last_error.at))})`],
       ["Next owner", shard.next],
       ["Waiting for", shard.waiting && formatWork(shard.waiting)],
-      ["Load", shard.load === null ? "not measured" : formatNumber(shard.load)],
+      ["Mean load", shard.load === null ? "not measured" : formatNumber(shard.load)],
       ["Memory", shard.memory && formatInteger(shard.memory)],
       ["Epoch", shard.epoch],
       ["Pinned to", shard.pinned],
@@ -106,8 +116,10 @@ function renderExecutor(executor, { pool }) {
       ["Pool", pool],
       ["Address", executor.address],
       ["Version", executor.version],
-      ["Utilisation", executor.utilisation === null ? null : formatNumber(executor.utilisation)],
-      ["Load", executor.load === null ? "unknown"
+      ["Recent utilisation", executor.recent_utilisation == null ? null : formatNumber(executor.recent_utilisation)],
+      ["Mean utilisation", executor.utilisation === null ? null : formatNumber(executor.utilisation)],
+      ["Recent load", executor.recent_load == null ? null : formatNumber(executor.recent_load)],
+      ["Mean load", executor.load === null ? "unknown"
         : executor.utilisation === null ? formatNumber(executor.load)
         : `${formatNumber(executor.load)} of ${formatNumber(executor.capacity)}`],
       ["Shards", formatCount(executor.shards, "shard") +
@@ -157,10 +169,10 @@ function renderCommands(kind, namespace, name, jobs = []) {
     job: [`job list ${quoted}`],
   };
   const lines = commands[kind].map((command) => `shardctl -n ${shellQuote(namespace)} ${command}`);
-  return [el("section", {}, el("h3", {}, "Commands"), ...lines.map(renderCommand))];
+  return [el("section", {}, el("h3", {}, "Commands"), ...lines.map(renderCopyable))];
 }
 
-function renderCommand(line) {
+function renderCopyable(line) {
   const button = el("button", { type: "button", "aria-label": `Copy: ${line}` }, "Copy");
   button.addEventListener("click", async () => {
     try {

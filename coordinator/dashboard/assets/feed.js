@@ -5,6 +5,7 @@
 // page holds only one long poll.
 
 import { ApiError, PAGE_URL } from "./api.js";
+import { EVENTS_PAGE, EventLog } from "./events.js";
 import { paths } from "./paths.js";
 
 const REFRESH_MS = 2000;
@@ -14,7 +15,6 @@ const NAMESPACES_MS = 10000;
 const PEERS_MS = 5000;
 const JOBS_PAUSE_RATIO = 20; // to the time of the last response, for which the leader read every shard
 const WAIT_S = 25;
-const EVENTS_KEPT = 1000; // one page, about 0.5 MB
 const CALCULATE_MS = 20000; // plans and capacity tables occupy a thread on the leader
 const AUTO_CALCULATE_SHARDS_MAX = 20000; // above this, calculate only on request
 const CUT_OFF_S = 3; // two election timeouts; after that a node's state may be stale
@@ -33,6 +33,7 @@ export class Feed {
   #namespacesAt = 0;
   #peersAt = -Infinity;
   #since = "";
+  #log = new EventLog();
 
   /** `emit(topic, value)` receives each update. */
   constructor(api, emit) {
@@ -43,7 +44,22 @@ export class Feed {
 
   follow(namespace) {
     this.#namespace = namespace;
+    this.#log = new EventLog();
+    this.#emit("events", this.#log);
     this.#restart();
+  }
+
+  /** Load one more page of events, if there is one. */
+  async loadOlderEvents() {
+    const [log, signal] = [this.#log, this.#controller.signal];
+    if (log.olderUntil === null) return;
+    try {
+      const { body } = await this.#api.get(paths.olderEvents(this.#namespace, EVENTS_PAGE, log.olderUntil), { signal });
+      log.addOlder(body);
+      this.#emit("events", this.#log);
+    } catch (error) {
+      if (!signal.aborted) this.#emit("error", error);
+    }
   }
 
   /** Schedule the next refresh. */
@@ -71,23 +87,22 @@ export class Feed {
   }
 
   async #pollEvents(signal) {
-    let events = [];
-    let cursor = "";
     while (!signal.aborted) {
       try {
+        const { cursor } = this.#log;
         const path = cursor
           ? paths.newEvents(this.#namespace, cursor, WAIT_S)
-          : paths.events(this.#namespace, EVENTS_KEPT);
+          : paths.events(this.#namespace, EVENTS_PAGE);
         const { body } = await this.#api.get(path, { waitS: cursor ? WAIT_S : 0, signal });
         if (signal.aborted) return;
         if (body === null) continue;
-        cursor = body.cursor;
-        events = body.missed ? body.events : [...events, ...body.events].slice(-EVENTS_KEPT);
-        this.#emit("events", events);
+        if (body.missed) this.#log = new EventLog();
+        else this.#log.addNewer(body);
+        this.#emit("events", this.#log);
         if (body.events.length > 0) this.scheduleRefresh();
       } catch (error) {
         if (signal.aborted) return;
-        if (error instanceof ApiError && error.status === 422) cursor = "";
+        if (error instanceof ApiError && [404, 422].includes(error.status)) this.#log = new EventLog();
         await sleep(1000 * Math.max(1, error.retryAfterS ?? 1), signal);
       }
     }

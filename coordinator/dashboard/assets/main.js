@@ -1,5 +1,6 @@
 // Entry point. Connects the data feed to the views, and shows connection status and data age.
 
+import { readAddress, writeAddress } from "./address.js";
 import { Api, ApiError, PAGE_URL, UnreachableError } from "./api.js";
 import { Chart } from "./chart.js";
 import { asCounts, hasLoads } from "./counts.js";
@@ -25,8 +26,8 @@ const HISTORY_MS = 13 * 3600000;
 const REPORT_KEPT_MS = 60000; // behind a load balancer, a node responds only now and then
 
 const state = {
-  points: new Map(), counts: new Map(), crashes: [], events: [], placement: null, cluster: null, reports: new Map(),
-  updatedAt: 0, leaderContactAt: 0, error: null,
+  points: new Map(), counts: new Map(), crashes: [], log: null, placement: null, cluster: null, reports: new Map(),
+  updatedAt: 0, leaderContactAt: 0, error: null, namespace: null,
 };
 
 const api = new Api(login);
@@ -36,7 +37,7 @@ const chart = new Chart();
 const map = new PlacementMap(open);
 const executors = new ExecutorsTable(open);
 const heaviest = new HeaviestTable(open);
-const events = new EventsTable(open);
+const events = new EventsTable(open, () => feed.loadOlderEvents());
 
 const handlers = {
   cluster(cluster) {
@@ -74,9 +75,9 @@ const handlers = {
     addPoints(state.counts, counts);
     drawChart();
   },
-  events(all) {
-    state.events = all;
-    events.show(all);
+  events(log) {
+    state.log = log;
+    events.show(log);
     showLastMove();
     drawChart();
   },
@@ -103,7 +104,7 @@ api.onSwitch = () => feed.scheduleRefresh();
 // Namespace selection
 
 function namespace() {
-  return new URLSearchParams(location.hash.slice(1)).get("ns") ?? "";
+  return readAddress().namespace;
 }
 
 function showNamespaces(namespaces) {
@@ -117,7 +118,7 @@ function showNamespaces(namespaces) {
   setVisible(select.parentElement, names.length > 0);
   setVisible(byId("fleet"), names.length > 0);
   if (names.length > 0 && !names.includes(namespace())) {
-    history.replaceState(null, "", `#ns=${encodeURIComponent(busiest(namespaces).namespace)}`);
+    writeAddress(busiest(namespaces).namespace);
     switchNamespace();
   }
   select.value = namespace();
@@ -128,10 +129,18 @@ function busiest(namespaces) {
   return [...namespaces].sort((a, b) => b.executors - a.executors || b.shards - a.shards)[0];
 }
 
+function followAddress() {
+  const { kind, name } = readAddress();
+  if (namespace() !== state.namespace) switchNamespace();
+  if (kind) detail.open(kind, name);
+  else detail.close();
+}
+
 function switchNamespace() {
   state.points.clear();
   state.counts.clear();
-  Object.assign(state, { crashes: [], events: [], placement: null });
+  Object.assign(state, { crashes: [], placement: null, namespace: namespace() });
+  byId("namespace").value = namespace();
   showJobs([], open);
   document.title = namespace() ? `${namespace()} – Shard Coordinator` : "Shard Coordinator";
   feed.follow(namespace());
@@ -154,11 +163,13 @@ function drawChart() {
   const nowMs = Math.max(Date.parse(state.placement?.at ?? 0) || 0, ...shownSeries().keys());
   const points = [...shownSeries()].filter(([ms]) => ms > nowMs - HISTORY_MS).sort(([a], [b]) => a - b)
     .map(([ms, point]) => ({ ...point, ms }));
-  const moves = state.events.filter((event) => MOVES.has(event.kind))
+  const moves = state.log.events.filter((event) => MOVES.has(event.kind))
     .map((event) => ({ ms: Date.parse(event.at), count: event.count }));
   const { high_mark: high, low_mark: low, quiet_mark: quiet, start_gap: startGap } = state.placement ?? {};
   const isByCount = Boolean(state.placement?.isByCount);
-  chart.show({ points, moves, crashes: state.crashes, isByCount }, { high, low, quiet, startGap }, nowMs || Date.now());
+  const { movesKnownFromMs, olderUntil } = state.log;
+  const data = { points, moves, movesKnownFromMs, hasOlder: olderUntil !== null, crashes: state.crashes, isByCount };
+  chart.show(data, { high, low, quiet, startGap }, nowMs || Date.now());
 }
 
 function showTiles(placement) {
@@ -205,7 +216,7 @@ function showHolds(holds) {
 }
 
 function showLastMove() {
-  const last = state.events.findLast((event) => event.kind === "handoff_finished" || event.kind === "handoff_started");
+  const last = state.log.events.findLast((event) => event.kind === "handoff_finished" || event.kind === "handoff_started");
   if (!last) {
     setText(byId("tile-move"), "–");
     setText(byId("tile-move-more"), "none recorded");
@@ -321,7 +332,8 @@ byId("login").addEventListener("cancel", (event) => event.preventDefault());
 byId("namespace").addEventListener("change", (event) => {
   location.hash = `ns=${encodeURIComponent(event.target.value)}`;
 });
-addEventListener("hashchange", switchNamespace);
+addEventListener("hashchange", followAddress);
+byId("chart-older").addEventListener("click", () => feed.loadOlderEvents());
 byId("chart-table").addEventListener("toggle", () => chart.draw());
 for (const button of document.querySelectorAll("[data-minutes]")) {
   button.addEventListener("click", () => {
@@ -343,4 +355,4 @@ for (const button of document.querySelectorAll("[data-calculate]")) {
   });
 }
 setInterval(() => { showLastMove(); showStatus(); }, 1000);
-switchNamespace();
+followAddress();

@@ -9,6 +9,7 @@ import { hasPools } from "./pools.js";
 
 const PAGE_SIZE = 25;
 const EVENTS_SHOWN = 40;
+const EVENTS_ADDED = 200;
 
 /** An executor's most serious health problem, or else its status. */
 export function displayStatus(executor) {
@@ -35,6 +36,8 @@ export class ExecutorsTable {
   show(placement) {
     this.#rows = [...placement.executors].sort((a, b) => b.utilisation - a.utilisation);
     this.highMark = placement.high_mark ?? 1;
+    const hasCapacity = placement.executors.some((executor) => executor.has_capacity);
+    setText(byId("executors-recent"), hasCapacity ? "Recent utilisation" : "Recent load");
     this.hasPools = hasPools(placement);
     this.hasMemory = placement.executors.some((executor) => executor.max_memory);
     this.hasTraffic = placement.executors.some((executor) => executor.traffic);
@@ -72,19 +75,21 @@ export class ExecutorsTable {
   }
 
   #createRow() {
-    const row = blankRow("name", "", "", "", "meter", ...Array(10).fill("number"));
+    const row = blankRow("name", "", "", "", "meter recent", "meter mean", ...Array(10).fill("number"));
     row.cells[0].append(el("button", {
       type: "button", class: "link", onclick: () => this.#open("executor", row.dataset.executor),
     }));
     row.cells[3].append(el("span", { class: "badge" }));
-    for (const cell of [row.cells[4], row.cells[5]]) cell.toggleAttribute("data-loads");
-    row.cells[4].append(el("span", { class: "bar", "aria-hidden": "true" }, el("span")), el("span"));
+    for (const cell of [...row.cells].slice(4, 7)) cell.toggleAttribute("data-loads");
+    for (const cell of row.querySelectorAll(".meter")) {
+      cell.append(el("span", { class: "bar", "aria-hidden": "true" }, el("span")), el("span"));
+    }
     return row;
   }
 
   #updateRow(row, executor) {
     row.dataset.executor = executor.executor;
-    const [name, host, pool, status, utilisation, load, shards, memory, heartbeat, restarts, ...traffic] = row.cells;
+    const [name, host, pool, status, recent, mean, load, shards, memory, heartbeat, restarts, ...traffic] = row.cells;
     setText(name.firstChild, executor.executor);
     setText(host, executor.host || "–");
     setVisible(pool, this.hasPools);
@@ -93,12 +98,8 @@ export class ExecutorsTable {
     const state = displayStatus(executor);
     setText(badge, humanize(state));
     badge.className = `badge ${state}`;
-    const [bar, value] = utilisation.children;
-    // A full bar is the capacity. A high mark above 1 is in units of load and stands in for it.
-    setVisible(bar, executor.has_capacity);
-    setWidth(bar.firstChild, executor.utilisation / Math.max(1, this.highMark));
-    utilisation.classList.toggle("bad", executor.has_capacity && executor.utilisation > this.highMark);
-    setText(value, executor.has_capacity ? formatNumber(executor.utilisation) : "–");
+    showMeter(recent, executor.recent_utilisation ?? null, executor.has_capacity, this.highMark);
+    showMeter(mean, executor.has_capacity ? executor.utilisation : null, executor.has_capacity, this.highMark);
     setText(load, formatNumber(executor.load));
     showShards(shards, executor);
     setVisible(memory, this.hasMemory);
@@ -110,6 +111,15 @@ export class ExecutorsTable {
     for (const cell of traffic) setVisible(cell, this.hasTraffic);
     showTraffic(traffic, executor.traffic, this.hasUnsavedHold);
   }
+}
+
+// A full bar is the capacity. A high mark above 1 is in units of load and stands in for it.
+function showMeter(cell, utilisation, hasCapacity, highMark) {
+  const [bar, value] = cell.children;
+  setVisible(bar, hasCapacity && utilisation !== null);
+  setWidth(bar.firstChild, utilisation / Math.max(1, highMark));
+  cell.classList.toggle("bad", hasCapacity && utilisation > highMark);
+  setText(value, formatNumber(utilisation));
 }
 
 function showTraffic([local, forwarded, errors, keys, unsaved], traffic, hasUnsavedHold) {
@@ -136,16 +146,24 @@ function showUse(cell, used, ceiling) {
 
 export class EventsTable {
   #open;
+  #log;
+  #limit = EVENTS_SHOWN;
 
-  constructor(open) {
+  constructor(open, loadOlder) {
     this.#open = open;
-    byId("events-kind").addEventListener("change", () => this.show(this.events));
+    byId("events-kind").addEventListener("change", () => this.show(this.#log));
+    byId("events-older").addEventListener("click", () => {
+      this.#limit += EVENTS_ADDED;
+      this.show(this.#log);
+      if (byId("events").rows.length < this.#limit) loadOlder();
+    });
   }
 
-  show(events) {
-    this.events = events;
-    const filter = EVENT_FILTERS[byId("events-kind").value];
-    const matches = events.filter(filter).slice(-EVENTS_SHOWN).reverse();
+  show(log) {
+    if (log !== this.#log) [this.#log, this.#limit] = [log, EVENTS_SHOWN];
+    const all = log.events.filter(EVENT_FILTERS[byId("events-kind").value]);
+    const matches = all.slice(-this.#limit).reverse();
+    setVisible(byId("events-older"), all.length > matches.length || log.olderUntil !== null);
     renderList(byId("events"), matches, () => this.#createRow(), (row, event) => this.#updateRow(row, event));
     setVisible(byId("events-none"), matches.length === 0);
   }
