@@ -173,10 +173,10 @@ def _verifier(trusted: str, host: str | None, advice: str) -> _Verifier:
     """Trust every certificate in the file `trusted`, or the system's CAs if it is empty."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = host is not None
-    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     if trusted:
         _load_ca(context, trusted)
     else:
+        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
         context.load_default_certs()
     return _Verifier(context, host, advice)
 
@@ -200,6 +200,8 @@ def _read_expiry_s(client: ssl.SSLContext, server: ssl.SSLContext) -> float:
 
 
 def _load_ca(context: ssl.SSLContext, path: str) -> None:
+    """Trust every certificate in the file, including an intermediate CA without its root."""
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     try:
         context.load_verify_locations(path)
     except (OSError, ssl.SSLError) as error:

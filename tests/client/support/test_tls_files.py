@@ -8,6 +8,7 @@ import asyncio
 import contextlib
 import itertools
 import os
+import re
 import shutil
 import ssl
 from pathlib import Path
@@ -194,7 +195,9 @@ def test_a_replaced_link_is_followed(old, new):
     Path("data").unlink()
     Path("data").symlink_to(new)
     reloader.reload()
-    assert reloader.current().cas == (new / "ca.pem").read_bytes()
+    assert reloader.current().context.get_ca_certs(binary_form=True) == [
+        ssl.PEM_cert_to_DER_cert((new / "ca.pem").read_text())
+    ]
 
 
 async def test_a_pipe_is_read_once(old):
@@ -236,6 +239,30 @@ def test_a_rejected_certificate_gives_way_to_the_previous_one(old, new, run):
             assert await server.ask() == "unlisted"
 
     run(scenario())
+
+
+@pytest.mark.parametrize(
+    "rewrite",
+    [
+        pytest.param(lambda text: text, id="appended"),
+        pytest.param(lambda text: "\ufeff" + text.replace("\n", "\r\n"), id="Windows"),
+        pytest.param(lambda text: f"# Zürich\n{text}\n{text}", id="comment and duplicates"),
+        pytest.param(lambda text: re.sub(r"([\w+/]{32})(?=.)", "\\1\n", text), id="shorter lines"),
+    ],
+)
+async def test_the_previous_certificate_stays_when_a_ca_is_added(old, new, rewrite, tmp_path):
+    async with serving(old, TlsFiles("ca", "cert", "key")) as server:
+        assert await server.ask() == "a"
+        both = (old / "ca.pem").read_text() + (new / "ca.pem").read_text()
+        (tmp_path / "bundle").write_bytes(rewrite(both).encode())
+        put("ca", tmp_path / "bundle")
+        put_pair(new / "foreign")
+        assert await server.ask() == "a"
+        server.present(new)
+        assert await server.ask(reconnect=True) == "a"
+
+        put("ca", old / "ca.pem")
+        assert "not trusted" in await server.ask(reconnect=True)
 
 
 async def test_the_previous_certificate_does_not_bring_back_a_removed_ca(old, new):

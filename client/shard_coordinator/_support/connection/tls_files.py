@@ -8,6 +8,9 @@ when those in use have failed. A change of the CAs closes no connection. And a n
 certificate that the nodes reject gives way to the previous one.
 """
 
+import base64
+import codecs
+import contextlib
 import functools
 import logging
 import math
@@ -34,6 +37,9 @@ _UNAUTHORIZED: Final = 401
 _DOUBTFUL: Final = frozenset({None, 403, 429})
 _PEM_BOUNDARY: Final = re.compile(rb"^-.*", re.MULTILINE)
 _PEM_END: Final = re.compile(rb"-----END [A-Z0-9 ]+-----")
+_PEM_CERTIFICATE: Final = re.compile(
+    rb"^-----BEGIN [A-Z0-9 ]*CERTIFICATE-----([^-]*)", re.MULTILINE
+)
 
 
 class _Stamp(NamedTuple):
@@ -61,7 +67,8 @@ class LoadedTls(NamedTuple):
     """A context, and the content of the files from which it was made."""
 
     context: ssl.SSLContext
-    cas: bytes | None
+    cas: set[bytes]
+    """Each certificate that the context trusts, in Base64. It grows with the context."""
     chain: bytes | None
 
 
@@ -108,7 +115,7 @@ class TlsReloader:
         self._refused_stamps: list[_Stamp | None] = []
         self._retry_refused_at = -math.inf
         self._was_accepted = False  # the certificate of `_newest`
-        self._previous: LoadedTls | None = None  # an accepted certificate, with the same CAs
+        self._previous: LoadedTls | None = None  # an accepted certificate, with no removed CA
         self._use_previous_until = -math.inf
         self._chains: Final = WeakKeyDictionary({self._newest.context: self._newest.chain})
 
@@ -181,8 +188,10 @@ class TlsReloader:
             if self._was_accepted:
                 self._previous = self._newest
             self._was_accepted, self._use_previous_until = False, -math.inf
-        if loaded.cas != self._newest.cas:
-            self._previous = None  # its context may trust a CA that was removed
+        if self._previous is not None and self._previous.cas <= loaded.cas:
+            _add_cas(self._previous, loaded.cas)
+        else:
+            self._previous = None  # its context trusts a CA that was removed
         self._newest = loaded
         self._chains[loaded.context] = loaded.chain
         _log.info("tls_files_read files=%s", self._paths)
@@ -209,10 +218,21 @@ def _system_files(_ca_file: str | None) -> TlsFiles:
 
 def _load(paths: _Paths, password: str | None) -> LoadedTls:
     context = ssl.create_default_context(cafile=paths.ca_file)
+    if paths.ca_file is not None:
+        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # the CA may be an intermediate
     if paths.certificate is not None:
         context.load_cert_chain(paths.certificate, paths.key, password)
-    cas = _content(paths.ca_file or paths.system_ca_file)
+    bundle = (_content(paths.ca_file or paths.system_ca_file) or b"").replace(codecs.BOM_UTF8, b"")
+    cas = {b"".join(block.split()) for block in _PEM_CERTIFICATE.findall(bundle)}
     return LoadedTls(context, cas, _content(paths.certificate))
+
+
+def _add_cas(loaded: LoadedTls, cas: set[bytes]) -> None:
+    """Extend a context that cannot be loaded again, because its key file has been replaced."""
+    for ca in cas - loaded.cas:
+        loaded.cas.add(ca)
+        with contextlib.suppress(ssl.SSLError, ValueError):  # the system's file is not validated
+            loaded.context.load_verify_locations(cadata=base64.b64decode(ca))
 
 
 def _load_changed(paths: _Paths) -> LoadedTls:
