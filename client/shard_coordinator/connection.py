@@ -113,6 +113,8 @@ class Connection:
         self.quorum_at = -math.inf  # the latest time at which a response shows that a node led
         self.on_old_read: Callable[[float], object] = lambda _age_s: None
         """Called when a read is served by a node without a leader, because no other was found."""
+        self.on_partial_read: Callable[[list[str]], object] = lambda _warnings: None
+        """Called when a read lacks the leader's data, because the leader was not reached."""
         self._next_search_at = -math.inf
 
     async def __aenter__(self) -> Self:
@@ -233,6 +235,10 @@ class Connection:
         if is_poll:
             self._discovery.end_poll(url)
         if not response.is_leaderless:
+            if is_read and self._may_use_certificate and response.warnings:  # it was not forwarded
+                if complete := await self._read_elsewhere(call, sent_at, timeout_s):
+                    return complete
+                self.on_partial_read(response.warnings)
             return self._checked(url, call, response)
         self._endpoints.observe_refusal(url)
         if is_read and (_is_success(response) or response.status == _NOT_FOUND):

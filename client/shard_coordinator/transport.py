@@ -56,7 +56,7 @@ class Response:
 
     @property
     def warnings(self) -> list[str]:
-        """How the effect of an action differs from the request."""
+        """How the effect of an action differs from the request, or what a read lacks."""
         return [unquote(text) for text in self.headers.get("x-warnings", "").split(",") if text]
 
     @property

@@ -48,7 +48,7 @@ class Session:
     _warnings: set[str] = field(default_factory=set)
 
     def warn_of_next_old_read(self) -> None:
-        """Print one warning if a later read comes from a node without a leader."""
+        """Print one warning if a later read comes from a node without the leader's data."""
         connection = self.operator.connection
 
         def warn(age_s: float) -> None:
@@ -57,6 +57,7 @@ class Session:
             print_warnings([f"found no node that has a leader; this data is {age}"])
 
         connection.on_old_read = warn
+        connection.on_partial_read = self.warn
 
     def warn(self, warnings: Iterable[str]) -> None:
         """Print the warnings that this command has not printed yet."""

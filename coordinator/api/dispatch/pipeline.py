@@ -39,6 +39,11 @@ log = logs.LimitedLogger("coordinator.api", logs.RATE_LIMITER)
 
 REQUEST_ID: Final = web.RequestKey("request_id", str)
 EXTRA_TIMEOUT_S: Final = web.RequestKey("extra_timeout_s", float)
+_WARNING: Final = web.RequestKey("warning", str)
+_NOT_FORWARDED: Final = (
+    "this response lacks health and loads: a follower cannot forward a request with a client"
+    " certificate; connect to the leader"
+)
 _TRACE_PARENT: Final = re.compile(r"[0-9a-f]{2}-([0-9a-f]{32})-[0-9a-f]{16}-[0-9a-f]{2}")
 _FLEET: Final = frozenset({"executor", "router"})
 _CONSENSUS_ERRORS: Final = (NotLeader, OutcomeUnknown, Overloaded, ProbeTimeout, TooLarge)
@@ -185,6 +190,8 @@ class Pipeline:
         response.headers[ID_HEADER] = request[REQUEST_ID]
         if self._app.access.is_authenticated(request):
             response.headers.update(self._app.cluster_headers)
+            if _WARNING in request:
+                response.headers["X-Warnings"] = request[_WARNING]
             if self._app.leader_url is None and "X-Revision" not in response.headers:
                 # A 404 or a list of namespaces can be as outdated as a read of a namespace.
                 age_s = self._app.recent_status().leader_contact_age_s
@@ -264,6 +271,10 @@ class Pipeline:
             if url is None:
                 raise ApiError("no_leader", "this node knows of no leader with a quorum")
             return await self._forward(request, url, payload)
+        if url is not None and self._app.access.uses_certificate(request):
+            # A refusal would fail the clients that know only this node and need only its copy.
+            request[_WARNING] = _NOT_FORWARDED
+            return None
         return None if url is None else await self._try_forward(request, url)
 
     async def _retry_on_leader(

@@ -4,7 +4,7 @@ from collections.abc import Collection, Iterable
 from typing import Any, Final
 
 from coordinator.api.dispatch.parameters import NS
-from coordinator.api.dispatch.route import Route
+from coordinator.api.dispatch.route import LeaderForwarding, Route
 from coordinator.api.http.problems import PROBLEMS
 from coordinator.api.openapi.components import typed_schema
 
@@ -38,8 +38,8 @@ HEADERS: Final = {
     **_FRESHNESS,
     "X-Warnings": _header(
         "string",
-        "How the action's effect differs from the request: percent-encoded sentences, separated by"
-        " commas.",
+        "How an action's effect differs from the request, or what a read lacks: percent-encoded"
+        " sentences, separated by commas.",
     ),
     "ETag": _header("string", "The version. That of a namespace is its policy's, for `If-Match`."),
     "X-Cluster-Hash": _header(
@@ -54,7 +54,7 @@ def success_headers(route: Route) -> dict[str, Any]:
     names = [*_COMMON]
     if route.path.startswith(NS) and (route.method == "GET" or route.audience != "executor"):
         names += _FRESHNESS
-    if route.is_action:
+    if route.is_action or route.leader is LeaderForwarding.PREFERRED:
         names.append("X-Warnings")
     is_namespace = route.path == NS and route.method != "DELETE"
     if is_namespace or route.operation_id.startswith("dashboard."):

@@ -15,6 +15,7 @@ import logging
 import shutil
 import socket
 import ssl
+import subprocess
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -28,7 +29,8 @@ from coordinator.api.auth.tls import read_tls
 from coordinator.api.server import listener, throttle
 from coordinator.api.server.throttle import HANDSHAKES_MAX
 from coordinator.node import Node, StartError
-from shard_coordinator import Operator, errors
+from shard_coordinator import Operator, TlsFiles, errors
+from shard_coordinator.transport import AiohttpTransport, TransportFailed
 from tests.api.nodes import running_nodes
 from tests.api.raw_http import send_and_read_until_closed
 from tests.api.scraping import Metrics
@@ -303,6 +305,76 @@ def test_tokens_are_forwarded_but_certificates_are_not(folder: Path):
             assert leader.store.state.namespaces["jobs"].info.pause is None
 
     uvloop.run(scenario())
+
+
+@pytest.mark.parametrize("reaches_leader", [True, False])
+async def test_a_read_with_a_certificate_has_the_leaders_data_or_a_warning(folder, reaches_leader):
+    class Firewall(AiohttpTransport):
+        async def request(self, method, url, **options):
+            if not (reaches_leader or url.startswith(follower)):
+                raise TransportFailed("no route", was_sent=False)
+            return await super().request(method, url, **options)
+
+    (folder / "tokens.toml").write_text('[certificates]\n"boss.example" = { role = "operator" }\n')
+    settings = tls_cluster_settings(folder, 3, f'api_client_ca = "{folder}/ca.pem"')
+    tls, warnings = client_context(folder, "boss.example"), []
+    async with running_nodes(*settings) as nodes:
+        await wait_for_jobs_namespace(*nodes)
+        follower = next(node for node in nodes if not node.leader.is_leading).settings.api_url
+        async with Operator(follower, tls=tls) as operator:
+            await operator.create_namespace("one", kind="fixed", shard_count=1)
+        await until(lambda: all("one" in node.store.state.namespaces for node in nodes))
+        async with Operator(follower, tls=tls, transport=Firewall(tls)) as operator:
+            operator.connection.on_partial_read = warnings.extend
+            with idle_time():
+                shard = await operator.shard("one", 0)
+    assert bool(shard.why_here) == reaches_leader
+    assert len(warnings) == (not reaches_leader)
+
+
+def make_intermediate_ca(folder: Path, root: Path) -> None:
+    """Write `ca.pem` and `ca.key` into `folder`. The root CA is created at its first use."""
+    request = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -out ca.pem"
+    options = "-keyout ca.key -addext keyUsage=critical,keyCertSign"
+    signed = ["-CA", root / "ca.pem", "-CAkey", root / "ca.key"]
+    for path, issuer in ((root, []), (folder, signed)):
+        if not path.exists():
+            path.mkdir()
+            command = [*request.split(), *options.split(), "-subj", f"/CN={path.name}", *issuer]
+            subprocess.run(command, cwd=path, check=True, capture_output=True)
+
+
+async def test_an_intermediate_ca_is_trusted_without_its_root_or_its_siblings(tmp_path):
+    ours, sibling = tmp_path / "ours", tmp_path / "sibling"
+    for one in (ours, sibling):
+        make_intermediate_ca(one, tmp_path / "root")
+        make_certificates(one, "localhost", "boss.example")
+        with (one / "boss.example.pem").open("a") as chain:
+            chain.write((one / "ca.pem").read_text())
+    tokens = write_tokens_file(ours, boss={"role": "operator"})
+    with tokens.path.open("a") as file:
+        file.write('[certificates]\n"boss.example" = { role = "operator" }\n')
+
+    async def get_status(node, issuer, **headers):
+        pair = (issuer / "boss.example.pem", issuer / "boss.example.key")
+        transport = AiohttpTransport(TlsFiles(ours / "ca.pem", *pair))
+        url = f"{node.settings.api_url}/v1/namespaces/jobs/balance"
+        try:
+            sent = transport.request("GET", url, headers=headers, body=None, timeout_s=PATIENCE_S)
+            return (await sent).status
+        except TransportFailed:
+            return None
+        finally:
+            await transport.close()
+
+    settings = tls_cluster_settings(ours, 3, f'api_client_ca = "{ours}/ca.pem"')
+    async with running_nodes(*settings) as nodes:
+        await wait_for_jobs_namespace(*nodes)
+        follower, _, leader = sorted(nodes, key=lambda node: node.leader.is_leading)
+        assert await get_status(leader, ours) == 200
+        assert await get_status(leader, sibling) is None
+        # The follower verifies the leader against `api_ca`.
+        assert await get_status(follower, ours, **tokens.bearer("boss")) == 200
 
 
 @pytest.mark.parametrize(("days", "is_near_expiry"), [(30, False), (3, True)])
