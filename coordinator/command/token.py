@@ -6,17 +6,29 @@ those.
 
 import argparse
 import os
+import re
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from coordinator.api.auth.permissions import Role
-from coordinator.api.auth.tokens import TokenFileError, generate_token, hash_token, parse_tokens
+from coordinator.api.auth.tokens import (
+    TokenFileError,
+    generate_token,
+    hash_token,
+    parse_tokens,
+    read_tokens,
+)
+from shard_coordinator._support.atomic_file import replace_file
 from shard_coordinator._support.parsing.values import (
     expand_home,
     normalize_choice,
+)
+
+_TOKENS_HEADER: Final = re.compile(
+    r"""^\ufeff?[ \t]*\[[ \t"']*tokens[ \t"']*\].*\n""", re.MULTILINE
 )
 
 
@@ -31,6 +43,7 @@ def main(argv: Sequence[str], now: datetime | None = None) -> int:
         parser.error(f"--days {arguments.days} is out of range")
     try:
         parse_tokens(f"[tokens]\n{line}\n")
+        edited = {path: _with_entry(path, arguments.label, line) for path in arguments.add_to}
     except TokenFileError as error:
         parser.error(str(error))
     if arguments.out is None:
@@ -41,6 +54,8 @@ def main(argv: Sequence[str], now: datetime | None = None) -> int:
     elif problem := _write_token(arguments.out, token):
         sys.stderr.write(f"shard-coordinator: {problem}\n")
         return 1
+    if edited:
+        return _write_files(edited, line)
     sys.stderr.write("Add this line under [tokens] in security.tokens_file on every node:\n")
     sys.stdout.write(f"{line}\n")
     return 0
@@ -85,6 +100,15 @@ def _parser() -> argparse.ArgumentParser:
         metavar="FILE",
         help="write the token to this new file instead of printing it",
     )
+    new.add_argument(
+        "--add-to",
+        type=expand_home,
+        nargs="+",
+        action="extend",
+        default=[],
+        metavar="FILE",
+        help="add the entry to these token files instead of printing it",
+    )
     return parser
 
 
@@ -128,3 +152,38 @@ def _write_token(path: str, token: str) -> str | None:
         Path(path).unlink(missing_ok=True)
         return f"{path} cannot be written: {error.strerror}"
     return None
+
+
+def _with_entry(path: str, label: str, line: str) -> str:
+    """Return a token file's text with the line under `[tokens]`, or raise `TokenFileError`."""
+    if label in read_tokens(path).labels:
+        raise TokenFileError((f"{path} already has the label {label!r}; choose another",))
+    text = Path(path).read_bytes().decode()
+    newline = "\r\n" if "\r\n" in text else "\n"
+    if not text.endswith("\n"):
+        text += newline
+    if header := _TOKENS_HEADER.search(text):
+        text = f"{text[: header.end()]}{line}{newline}{text[header.end() :]}"
+    else:
+        text += f"[tokens]{newline}{line}{newline}"
+    try:
+        parse_tokens(text)
+    except TokenFileError as error:
+        problem = f"with the entry, {path} would be invalid ({error}); omit --add-to, and edit it"
+        raise TokenFileError((problem,)) from None
+    return text
+
+
+def _write_files(texts: Mapping[str, str], line: str) -> int:
+    """Write each token file that can be written, and return the exit status."""
+    status = 0
+    for path, text in texts.items():
+        try:
+            replace_file(path, [text.encode()], keep_access=True)
+        except OSError as error:
+            problem = f"{path} cannot be written: {error.strerror}"
+            sys.stderr.write(f"shard-coordinator: {problem}. Add this under [tokens]:\n{line}\n")
+            status = 1
+        else:
+            sys.stderr.write(f"Added the entry to {path}\n")
+    return status

@@ -5,6 +5,7 @@ the token's role and limits but not the secret. `find_token(secret, now_ms)` loo
 node does.
 """
 
+import errno
 import json
 import os
 import stat
@@ -155,3 +156,66 @@ def test_an_impossible_lifetime_is_a_usage_error(days, capsys):
     with pytest.raises(SystemExit, match="2"):
         main(["new", "--label", "a", "--role", "viewer", "--days", days])
     assert "is out of range" in capsys.readouterr().err
+
+
+CERTIFICATES = '[certificates]\n"a.example" = { role = "router" }\n'
+SAMPLE = (ROOT / "configs" / "tokens.toml").read_text()
+
+
+def add_token(folder, *texts):
+    """Write the token files 0, 1 and so on, add a token to them, and return the exit status."""
+    paths = [folder / str(number) for number in range(len(texts))]
+    for path, text in zip(paths, texts, strict=True):
+        path.write_bytes(text.encode())
+        path.chmod(0o640)
+    options = ["--role", "viewer", "--label", "new", "--out", str(folder / "secret")]
+    return main(["new", *options, "--add-to", *map(str, paths)])
+
+
+def test_the_entry_is_added_wherever_a_file_has_its_tokens(tmp_path):
+    texts = [
+        SAMPLE,
+        CERTIFICATES,
+        f"# see [tokens]\n[tokens]\n{CERTIFICATES}",
+        f"\ufeff[ tokens ]  # ours\n{CERTIFICATES}".replace("\n", "\r\n"),
+        f"{CERTIFICATES}[tokens]",
+        f'[tokens.old]\nrole = "viewer"\nsha256 = "{"0" * 64}"',
+    ]
+    assert add_token(tmp_path, *texts) == 0
+    for number, text in enumerate(texts):
+        path = tmp_path / str(number)
+        store = read_tokens(str(path))
+        assert store.find_token((tmp_path / "secret").read_text().strip(), NOW_MS)
+        assert store.labels == parse_tokens(text).labels | {"new"}
+        assert stat.S_IMODE(path.stat().st_mode) == 0o640
+
+
+@pytest.mark.parametrize(
+    ("text", "error"),
+    [
+        (SAMPLE.replace('"wall"', "new"), "already has the label"),
+        ("[node]\n", "node: unknown"),
+        ("tokens = {}\n", "omit --add-to"),
+    ],
+    ids=["label", "other_file", "inline_table"],
+)
+def test_nothing_is_written_if_one_file_cannot_take_the_entry(tmp_path, capsys, text, error):
+    with pytest.raises(SystemExit, match="2"):
+        add_token(tmp_path, SAMPLE, text)
+    assert error in capsys.readouterr().err
+    assert [path.read_text() for path in sorted(tmp_path.iterdir())] == [SAMPLE, text]
+
+
+def test_a_full_disk_keeps_the_file_and_prints_the_entry(tmp_path, capsys, monkeypatch):
+    def fail(_descriptor):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    monkeypatch.setattr(os, "fsync", fail)
+    assert add_token(tmp_path, SAMPLE) == 1
+    assert (tmp_path / "0").read_text() == SAMPLE
+    assert '"new" = {' in capsys.readouterr().err
+
+
+def test_a_printed_entry_can_be_appended_to_the_sample(capsys):
+    token, line = create_token(capsys, "--role", "viewer", "--label", "new")
+    assert parse_tokens(SAMPLE + line).find_token(token, NOW_MS)

@@ -7,14 +7,23 @@ from collections.abc import Iterable
 from pathlib import Path
 
 
-def replace_file(path: str | os.PathLike[str], chunks: Iterable[bytes]) -> None:
-    """Write a file with mode 0600. After an error or a crash, the previous file is intact."""
+def replace_file(
+    path: str | os.PathLike[str], chunks: Iterable[bytes], *, keep_access: bool = False
+) -> None:
+    """Write a file. After an error or a crash, the previous file is intact.
+
+    It gets mode 0600, or with `keep_access` the previous file's mode, owner and group.
+    """
     target = Path(path).resolve()
     if target.exists() and not target.is_file():
         raise OSError(f"{path} is not a regular file")
     handle, temporary = tempfile.mkstemp(prefix=f".{target.name}.", dir=target.parent)
     try:
         with os.fdopen(handle, "wb") as file:
+            if keep_access:
+                previous = target.stat()
+                os.fchown(handle, previous.st_uid, previous.st_gid)
+                os.fchmod(handle, previous.st_mode & 0o777)
             file.writelines(chunks)
             file.flush()
             os.fsync(file.fileno())  # otherwise a power loss could leave an empty file
