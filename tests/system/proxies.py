@@ -17,6 +17,7 @@ def make_certificate(folder):
         "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=test"
         " -keyout proxy.pem.key -out proxy.pem -addext keyUsage=keyCertSign,digitalSignature"
         " -addext subjectAltName=IP:127.0.0.1,DNS:n1.example,DNS:n2.example,DNS:n3.example"
+        ",DNS:shards.example"
     )
     subprocess.run(command.split(), cwd=folder, check=True, capture_output=True)
     return str(shutil.copy(folder / "proxy.pem", folder / "api-ca.pem"))
@@ -36,6 +37,8 @@ def configure_proxy(proxy, folder, listen_address, settings):
     for old, new in (addresses | {"*:443": listen_address}).items():
         assert old in text
         text = text.replace(old, new)
+    # HAProxy 3.3 and newer do this by default, so an older one shows the same faults.
+    text = text.replace("default-server ", "default-server sni req.hdr(host),field(1,:) ")
     path = folder / example.name
     path.write_text(text)
     if proxy == "haproxy":

@@ -1,8 +1,8 @@
 """Tests the example configurations in configs/proxy with real nginx and HAProxy.
 
 Only addresses and paths are replaced. The `site` fixture puts three in-process nodes behind the
-proxy, under the path prefix /shards. Clients are created without endpoints or a token, because the
-fixture sets those in the environment.
+proxy, under the path prefix /shards. Their certificates come from the manual's commands. Clients
+are created without endpoints or a token, because the fixture sets those in the environment.
 """
 
 import asyncio
@@ -19,6 +19,7 @@ from urllib.parse import urljoin
 
 import aiohttp
 import pytest
+from msgspec.structs import replace
 
 from coordinator.api.dispatch.pipeline import Pipeline
 from coordinator.api.server.throttle import STRIKES_MAX
@@ -33,6 +34,7 @@ from tests.client.cli_run import run_shardctl
 from tests.ports import free_port
 from tests.rig.deployed_nodes import DeployedNodes
 from tests.rig.owner_proxy import HAPROXY
+from tests.system.doc_scripts import documented_script, run_script
 from tests.system.proxies import configure_proxy, make_certificate
 from tests.waiting import until
 
@@ -54,22 +56,43 @@ def new_executor(**options):
     )
 
 
-@pytest.fixture(params=["nginx", "haproxy"])
-async def site(request, tmp_path, monkeypatch):
+@pytest.fixture(scope="module", params=["nginx", "haproxy"])
+def proxy(request):
+    return request.param
+
+
+@pytest.fixture(scope="module")
+def cluster_folder(proxy, tmp_path_factory):
+    script = documented_script("deployment.md", "TLS and tokens", containing=" init ")
+    script = f"{script.strip()} --name 127.0.0.1\n"  # where the nodes reach each other
+    if proxy == "nginx":
+        script += documented_script("deployment.md", "Behind a proxy", containing="cert renew")
+    folder = tmp_path_factory.mktemp(proxy)
+    with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
+        runner.run(run_script(script, folder))
+    return folder / "cluster"
+
+
+def with_certificate(settings, cluster_folder):
+    files = {"api_ca": "api-ca.pem", "api_certificate": "api.pem", "api_key": "api.key"}
+    paths = {key: str(cluster_folder / settings.node.name / name) for key, name in files.items()}
+    return replace(settings, security=replace(settings.security, **paths))
+
+
+@pytest.fixture
+async def site(proxy, cluster_folder, tmp_path, monkeypatch):
     """Three nodes behind a proxy. Clients find it through the environment."""
-    program = shutil.which(request.param, path=f"{os.environ['PATH']}:/usr/sbin")
+    program = shutil.which(proxy, path=f"{os.environ['PATH']}:/usr/sbin")
     if program is None:
-        pytest.skip(f"{request.param} is not installed")
-    ca_file = make_certificate(tmp_path)  # self-signed, and used by the proxy and the nodes
+        pytest.skip(f"{proxy} is not installed")
+    make_certificate(tmp_path)
+    ca_file = str(tmp_path / "proxy.pem")  # self-signed
+    shutil.copy(cluster_folder / "clients" / "api-ca.pem", tmp_path)
     tokens = write_tokens_file(tmp_path, admin={"role": "operator"})
     # The first key belongs to [api]. The tokens' settings begin the section [security].
-    extra_toml = f"""trusted_proxies = ["127.0.0.1"]
-        {tokens.settings_toml}
-        api_ca = "{ca_file}"
-        api_certificate = "{ca_file}"
-        api_key = "{tmp_path}/proxy.pem.key"
-    """
+    extra_toml = f'trusted_proxies = ["127.0.0.1"]\n{tokens.settings_toml}'
     settings = cluster_settings(count=3, extra_toml=extra_toml)
+    settings = [with_certificate(one, cluster_folder) for one in settings]
     address, tls = f"127.0.0.1:{free_port()}", ssl.create_default_context(cafile=ca_file)
     url = f"https://{address}/shards"
     monkeypatch.setenv("SHARDCTL_ENDPOINTS", url)
@@ -89,7 +112,7 @@ async def site(request, tmp_path, monkeypatch):
 
     async with running_nodes(*settings) as nodes:
         await until(lambda: all(node.store.state.cluster_id for node in nodes))
-        arguments = configure_proxy(request.param, tmp_path, address, settings)
+        arguments = configure_proxy(proxy, tmp_path, address, settings)
         with subprocess.Popen([program, *arguments]) as process:  # noqa: ASYNC220 - returns at once
             try:
                 await until(is_ready)
@@ -118,6 +141,23 @@ async def test_the_kit_and_the_dashboard_work_under_a_prefix(site: Site):
         for asset in assets:
             async with session.head(urljoin(str(page.url), asset)) as response:
                 assert response.status == 200
+
+
+@pytest.mark.parametrize("stopped", [1, 2, 3])
+async def test_the_other_two_nodes_serve_when_one_stops(site: Site, stopped):
+    reached = set()
+
+    async def has_reached_both():
+        with suppress(errors.Unavailable):
+            reached.add((await operator.cluster()).node)
+        return len(reached) == 2
+
+    async with Operator() as operator, Router(namespace="jobs") as router:
+        await site.nodes[stopped - 1].stop()
+        await until(has_reached_both, within_s=30)
+        async with new_executor() as executor:
+            await router.lookup("a")
+            await until(lambda: "a" in executor.running())
 
 
 async def test_heartbeats_go_straight_to_each_leader_and_count_as_no_errors(site: Site):
@@ -207,7 +247,7 @@ async def test_haproxy_ends_a_request_that_waits_at_a_frozen_node(tmp_path, proc
     shutil.copy(nodes.ca_file, tmp_path / "api-ca.pem")
     settings = [load_settings(nodes.write_config(name), {}) for name in nodes.names]
     *options, file = configure_proxy("haproxy", tmp_path, address, settings)
-    file.write_text(re.sub(r"verifyhost \S+", "verifyhost localhost", file.read_text()))
+    file.write_text(re.sub(r"n\d\.example", "localhost", file.read_text()))
     reached = set()
 
     async def request():
