@@ -115,11 +115,12 @@ def plan_view(
     by_count: bool,
 ) -> PlanResponse:
     """Describe a plan and the moves that the planner rejected."""
+    widest = max(plan.least_gaps.values(), default=0.0)
     return PlanResponse(
         by="count" if by_count else "load",
         urgent=options.is_urgent,
-        start_gap=options.start_gap,
-        stop_gap=options.stop_gap,
+        start_gap=max(options.start_gap, widest),
+        stop_gap=max(options.stop_gap, widest),
         budget=options.budget,
         moves=len(plan.moves),
         moved=[_move_view(move) for move in plan.moves[:LISTED_MAX]],
@@ -127,7 +128,7 @@ def plan_view(
         held_back=len(plan.held_back),
         rejected=[_rejection_view(rejection) for rejection in rejections],
         stopped=plan.stop.value,
-        stopped_why=messages.STOPS[plan.stop],
+        stopped_why=messages.describe_stop(plan),
         blocked=plan.blocked.reason.value if plan.blocked else None,
         blocked_why=describe_blocked(plan),
         skipped=skipped or None,

@@ -33,6 +33,7 @@ from coordinator.api.schemas.charts import (
 )
 from coordinator.core.controller import messages
 from coordinator.core.controller.balancing.decide import decide, read_facts
+from coordinator.core.controller.balancing.least_gap import least_gaps
 from coordinator.core.controller.balancing.planner_input import PlannerInput, with_tried_shards
 from coordinator.core.controller.balancing.sampling import BOUND_MAX
 from coordinator.core.controller.health import backed_off
@@ -164,6 +165,7 @@ def _build_placement(
     plan = soft.balancer.last_pass.plan if soft.balancer.last_pass else None
     choice = decide(namespace, soft, now, at_ms, facts)
     skipped = choice.why_not(soft.balancer.mode)
+    widened = least_gaps(soft.balancer.mode, namespace, soft, inputs, now)
     reserved = namespace.reserved_count
     unassigned = namespace.unassigned_count + reserved
     owned = sum(len(namespace.owned(name)) for name in namespace.executors)
@@ -181,7 +183,7 @@ def _build_placement(
         best_possible=bound.spread,
         best_possible_hottest=bound.max,
         static_hash_hottest=hashed.modulo.hottest_utilisation if hashed else None,
-        start_gap=policy.start_gap,
+        start_gap=max([policy.start_gap, *widened.values()]),
         high_mark=policy.high_mark,
         low_mark=policy.low_mark,
         quiet_mark=policy.quiet_mark,

@@ -7,6 +7,7 @@ from math import ceil
 from typing import Final
 
 from aiohttp import web
+from msgspec import UNSET
 
 from coordinator.api.admin.balance_views import (
     capacity_row,
@@ -35,6 +36,7 @@ from coordinator.api.schemas.plans import (
 from coordinator.config.policy import PolicyFields, contradictions, merged
 from coordinator.core.controller.balancing.capacity import simulation_options, update_capacity
 from coordinator.core.controller.balancing.decide import decide, read_facts
+from coordinator.core.controller.balancing.least_gap import least_gaps
 from coordinator.core.controller.balancing.options import inputs_for, options_for
 from coordinator.core.controller.balancing.quiet import find_busy
 from coordinator.core.controller.fleet import build_fleet, is_by_count
@@ -101,7 +103,7 @@ async def show_plan(ctx: RequestContext[None]) -> web.Response:
         for mode in ((TUNE,) if gaps else (*choice.urgent, TUNE))
     }
     if gaps is not None:
-        options = replace(by_mode[TUNE].options, start_gap=gaps[0], stop_gap=gaps[1])
+        options = replace(by_mode[TUNE].options, start_gap=gaps[0], stop_gap=gaps[1], least_gaps={})
         by_mode[TUNE] = replace(by_mode[TUNE], options=options)
     has_moves = has_balancing_moves(namespace, soft, now)
     awaiting_moves = [mode for mode in by_mode if has_moves and soft.balancer.has_begun(mode)]
@@ -150,6 +152,10 @@ async def simulate_fleet(ctx: RequestContext[WhatIfRequest]) -> web.Response:
     balancer, now = policy.balancer, ctx.app.clock.monotonic()
     options_in = partial(options_for, by_count=by_count, policy=balancer)
     tuning = without_limits(options_in(TUNE, namespace, soft, now), current.shards)
+    is_same_fleet = not removed and body.executors in (None, len(current.open_executors))
+    if is_same_fleet and not _sets_gaps(body):
+        widened = least_gaps(TUNE, namespace, soft, inputs, now, policy=balancer)
+        tuning = replace(tuning, least_gaps=widened)
     urgent = replace(
         without_limits(options_in(LEVEL, namespace, soft, now), current.shards),
         start_gap=balancer.start_gap,
@@ -291,6 +297,11 @@ async def show_decision(ctx: RequestContext[None]) -> web.Response:
         replayed=replayed,
     )
     return ctx.respond_read(response, namespace)
+
+
+def _sets_gaps(body: WhatIfRequest) -> bool:
+    given = body.policy.balancer
+    return given is not UNSET and (given.start_gap, given.stop_gap) != (UNSET, UNSET)
 
 
 def _waiting_keys(namespace: NamespaceState) -> list[str]:

@@ -5,11 +5,13 @@ from typing import Final
 
 from coordinator.core.model.events import EventKind
 from coordinator.core.model.policy import InitialPlacement
+from coordinator.core.model.pools import DEFAULT_POOL
 from coordinator.core.model.shard import Cause, Shard
 from coordinator.core.planner import (
     BlockedReason,
     Move,
     MoveReason,
+    Plan,
     Rejection,
     RejectionRule,
     StopReason,
@@ -44,6 +46,10 @@ SKIPS: Final[Mapping[str, str]] = {
     "tasks_failing": "most tasks are failing",
     "starts_failing": "shards fail to start, and no start has succeeded since",
 }
+
+RESAMPLING: Final = (
+    "fine tuning takes a new sample of the loads, as is usual after a relief or a change of load"
+)
 
 BLOCKS: Final[Mapping[str, str]] = {
     BlockedReason.FLOOR: "its shards are too heavy for any move to help; use larger executors",
@@ -117,6 +123,21 @@ def _format_weights(before: float, after: float) -> tuple[str, str]:
     """
     digits = next((n for n in range(3, 7) if f"{before:.{n}g}" != f"{after:.{n}g}"), 3)
     return f"{before:.{digits}g}", f"{after:.{digits}g}"
+
+
+def describe_least_gaps(gaps: Mapping[str, float]) -> str:
+    """Say how far recent moves have widened the gaps of these pools."""
+    sizes = ", ".join(
+        f"{gap:.0%} of the mean load" + ("" if pool == DEFAULT_POOL else f" in pool {pool!r}")
+        for pool, gap in sorted(gaps.items())
+    )
+    return f"recent moves have widened the gap that is worth a move to {sizes}"
+
+
+def describe_stop(plan: Plan) -> str:
+    """Say why a plan has no further moves."""
+    why = STOPS[plan.stop]
+    return f"{why}; {describe_least_gaps(plan.least_gaps)}" if plan.least_gaps else why
 
 
 def describe_move(move: Move) -> str:

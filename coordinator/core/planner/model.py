@@ -249,8 +249,10 @@ class Plan:
     bound: ImbalanceBound
     # Moves deferred by a handoff or ramp limit. The next pass plans them afresh.
     held_back: tuple[Move, ...] = ()
-    # By pool, the score that a step of fine tuning had to exceed, in `WorkingState.unit`.
+    # By pool, the score that a step had to exceed, in `WorkingState.unit`.
     thresholds: Mapping[str, float] = field(default_factory=dict)
+    # Those of `PlanOptions.least_gaps` that raised a threshold.
+    least_gaps: Mapping[str, float] = field(default_factory=dict)
     # A cordoned executor could take load. The pass sets this, since the planner knows no cordons.
     needs_uncordon: bool = False
 
@@ -317,6 +319,8 @@ class PlanOptions:
     """Maximum handoffs per executor, including those in progress."""
     ramps: Mapping[str, RampAllowance] = field(default_factory=dict)
     """Limits for new executors, by name."""
+    least_gaps: Mapping[str, float] = field(default_factory=dict)
+    """By pool: every step must gain as much as closing such a gap would."""
     load_cost: float = 1.0
     """Extra cost, in moves, of moving as much load as a mean executor has."""
     cold: int = 8
@@ -341,6 +345,11 @@ class PlanOptions:
     """The pools in which it has begun, and so continues until the counts are even."""
     spreading: frozenset[str] = frozenset()
     """Executors that, while quiet, give up even their used shards to even out the counts."""
+
+    def least_gap(self, pool: str) -> float:
+        """The pool's least gap; 0 unless it is wider than `stop_gap`."""
+        gap = self.least_gaps.get(pool, 0.0)
+        return gap if gap > self.stop_gap else 0.0
 
     def is_quiet(self, executor: str, utilisation: float) -> bool:
         """Whether the executor keeps its load at this utilisation."""

@@ -50,6 +50,7 @@ def plan_each_pool(
         bound=_combine([(plan.bound, plan.before.total) for plan in plans], pools, capacities),
         held_back=tuple(move for plan in plans for move in plan.held_back),
         thresholds={pool: score for plan in plans for pool, score in plan.thresholds.items()},
+        least_gaps={pool: gap for plan in plans for pool, gap in plan.least_gaps.items()},
     )
 
 

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from itertools import accumulate
 
 from coordinator.core.planner.incremental import Incremental
-from coordinator.core.planner.model import PlanShard
+from coordinator.core.planner.model import FleetStats, ImbalanceBound, PlanShard
 from coordinator.core.planner.working_state import MovableShards, WorkingState
 
 # Shards tried on each side of the ideal load when the nearest are banned or too large. Shards
@@ -319,6 +319,16 @@ def score_threshold(gap: float, typical: float) -> float:
     ideal = gap / 2.0
     shard = min(ideal, typical)
     return max(2.0 * shard * (gap - shard), _ROUNDING_SCORE)
+
+
+def dominance(bound: ImbalanceBound, fleet: FleetStats) -> float:
+    """Return the lowest possible peak as a multiple of the mean; 1 without a dominant shard.
+
+    A move gains in proportion to the difference between its two executors. Beside a dominant shard,
+    that difference stays large whatever moves. Under a fixed threshold, even its lightest
+    neighbours would therefore move, although the peak hardly falls.
+    """
+    return bound.max / fleet.mean if bound.max > fleet.mean > 0.0 else 1.0
 
 
 def typical_shard(state: WorkingState) -> Incremental[float]:

@@ -2,7 +2,8 @@
 
 Routine balancing (fine tuning) makes a move only if that move alone is worth its cost. An urgent
 plan instead moves as many light shards as it takes to bring every executor close to the ideal
-utilisation (`ImbalanceBound.level`, "the level" below).
+utilisation (`ImbalanceBound.level`, "the level" below). Only a least gap makes it weigh each
+move as fine tuning does.
 
 No move raises the utilisation of the hottest executor.
 """
@@ -28,9 +29,12 @@ from coordinator.core.planner.move_limits import MoveLimiter
 from coordinator.core.planner.steps import (
     CostModel,
     Step,
+    dominance,
     make_pair,
     preferred_step,
+    score_threshold,
     sparing_connections,
+    typical_shard,
 )
 from coordinator.core.planner.working_state import MovableShards, WorkingState
 
@@ -58,9 +62,16 @@ def plan_urgent(
     # The loads of an idle fleet decay until their squares, and so `unit`, round to zero.
     if not ((is_hot or is_cold) and state.sources and state.unit > 0.0):
         return Plan((), StopReason.LEVEL, None, before, before, bound)
-    search = _Search(state, bound, options)
+    pool, threshold = state.executors[0].pool, 0.0
+    if least_gap := options.least_gap(pool):
+        typical = yield from typical_shard(state)
+        threshold = dominance(bound, before) * score_threshold(least_gap, typical)
+    search = _Search(state, bound, options, threshold * state.unit)
     stop = yield from metered(state, search.run())
-    return Plan(tuple(search.admission.moves), stop, None, before, state.stats(), bound)
+    plan = Plan(tuple(search.admission.moves), stop, None, before, state.stats(), bound)
+    if not least_gap:
+        return plan
+    return replace(plan, thresholds={pool: threshold}, least_gaps={pool: least_gap})
 
 
 def unmoved_load(executors: Iterable[PlanExecutor], holdings: Holdings) -> float:
@@ -98,19 +109,23 @@ def _participants(executors: list[PlanExecutor], holdings: Holdings) -> list[Pla
 class _Search:
     """Moves shards from the hottest executors to the coldest ones that can accept a handoff."""
 
-    def __init__(self, state: WorkingState, bound: ImbalanceBound, options: PlanOptions) -> None:
+    def __init__(
+        self, state: WorkingState, bound: ImbalanceBound, options: PlanOptions, score_min: float
+    ) -> None:
         state.min_load = _unmoved_load(state)
         self.admission = MoveLimiter(state, options.per_executor, options.ramps, state.unit)
         self._state = state
         self._bound = bound
         self._options = options
+        self._score_min = score_min
         self._tolerance = options.stop_gap / 2.0
         self._costs = CostModel(state.load_mean, options.load_cost, options.cold)
         self._is_limited = False
 
     def run(self) -> Generator[None, None, StopReason]:
         """Admit steps until none is left. Pauses after each source that it tries."""
-        clearing = self._clearing_steps()
+        # Clearing steps gain nothing by themselves, so none reaches a least gap.
+        clearing = [] if self._score_min else self._clearing_steps()
         if clearing:
             # Nothing else moves in this plan: it would refill the executor that is being cleared.
             allows = self._state.allows
@@ -154,7 +169,8 @@ class _Search:
 
         def find(shards: MovableShards) -> Step | None:
             index = bisect_right(shards.loads, limit) - 1
-            return None if index < 0 else self._build_move(source, target, shards, index)
+            step = None if index < 0 else self._build_move(source, target, shards, index)
+            return step if step and step.score >= self._score_min else None
 
         step = find(state.movable(source))
         return step is not None and self._admit(sparing_connections(state, step, find))
@@ -192,7 +208,9 @@ class _Search:
         capacity = state.capacities[step.source]
         target_after = (state.loads[step.target] + step.transfer) / state.capacities[step.target]
         relief = min(step.transfer / capacity, state.utilisation(step.source) - target_after)
-        if relief <= ROUNDING_RATIO * state.utilisation(step.source):
+        if step.score < self._score_min or relief <= ROUNDING_RATIO * state.utilisation(
+            step.source
+        ):
             return False
         return relief >= min(step.shard.load / capacity / 2.0, self._tolerance * self._bound.level)
 

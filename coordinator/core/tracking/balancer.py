@@ -8,6 +8,7 @@ from typing import Final
 from coordinator.core.model.balance_series import RecentPoints
 from coordinator.core.planner import HashBaseline, Incremental, MoveBudget, Plan, Rejection
 from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.tracking.churn import Churn, PendingMove
 from coordinator.core.tracking.decisions import DecisionLog, PlanInputs
 from coordinator.core.tracking.modes import BY_TRIGGER, REFILL, TUNE, Mode
 from coordinator.core.tracking.pace import MovePace
@@ -40,6 +41,8 @@ class BalancePass:
     is_by_count: bool = False
     """The plan weighs every shard as 1, so its figures are shard counts."""
     mode: Mode = TUNE
+    churn: Mapping[str, PendingMove] = field(default_factory=dict)
+    """The moves that widen the least gap if they take place, by key."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,6 +74,8 @@ class BalancerState:
     next_pass_at: float
     tuning_from: float
     """When the smoothed loads are based on enough reports for fine tuning."""
+    is_resampling: bool = False
+    """Whether `tuning_from` was last set because recent loads replaced the smoothed ones."""
     running_pass: Incremental[BalancePass] | None = None
     """The pass in progress, which advances one slice per step."""
     began_with_moves: bool = False
@@ -88,6 +93,7 @@ class BalancerState:
     shedding: frozenset[str] = frozenset()
     """The executors that have passed the high water mark and are not yet down to the low one."""
     cooldown_until: dict[str, float] = field(default_factory=dict)
+    churn: Churn = field(default_factory=Churn)
     decisions: DecisionLog = field(default_factory=DecisionLog)
 
     @property

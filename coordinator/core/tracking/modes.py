@@ -15,17 +15,19 @@ class Mode(NamedTuple):
     """The water marks and the default quiet mark apply."""
     evens_counts: bool = False
     runs_in_deploy: bool = False
+    follows_load: bool = False
+    """It answers a change of load, so its moves widen the least gap."""
     sheds: bool = False
     """Instead of levelling, it makes the few moves that give full executors time again."""
     restores_placement: bool = False
     """It moves only displaced shards, but does so in a dry run and despite any mark or cooldown."""
 
 
-TUNE: Final = Mode(None, is_urgent=False)
+TUNE: Final = Mode(None, is_urgent=False, follows_load=True)
 LEVEL: Final = Mode(UrgencyTrigger.FLEET_CHANGE, evens_counts=True)
-RELIEVE: Final = Mode(UrgencyTrigger.OVERLOAD, runs_in_deploy=True)
+RELIEVE: Final = Mode(UrgencyTrigger.OVERLOAD, runs_in_deploy=True, follows_load=True)
 OPERATOR: Final = Mode(UrgencyTrigger.OPERATOR, runs_in_deploy=True, uses_marks=False)
-SHED: Final = Mode(UrgencyTrigger.OVERLOAD, runs_in_deploy=True, sheds=True)
+SHED: Final = Mode(UrgencyTrigger.OVERLOAD, runs_in_deploy=True, follows_load=True, sheds=True)
 REFILL: Final = Mode(None, evens_counts=True, restores_placement=True)
 
 BY_TRIGGER: Final = {mode.trigger: mode for mode in (TUNE, LEVEL, RELIEVE, OPERATOR)}

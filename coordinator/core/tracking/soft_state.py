@@ -189,6 +189,7 @@ class SoftState:
         """Let fine tuning wait after loads were replaced, because short samples are noisy."""
         pause_s = min(_sample_s(namespace.info.policy), at_most_s)
         self.balancer.tuning_from = max(self.balancer.tuning_from, now + pause_s)
+        self.balancer.is_resampling = True
 
     def record_stall(self, gap_s: float) -> None:
         """Extend the timers by a period in which the leader could not receive heartbeats."""
@@ -233,6 +234,7 @@ class SoftState:
             # Like a new leader, collect loads before changing a recovered placement.
             self.balancer.next_pass_at = now + namespace.info.policy.lease_ttl_s
             self.balancer.tuning_from = now + _tuning_delay_s(namespace)
+            self.balancer.is_resampling = False
             self.balancer.urgency = UrgencyTracker()
 
     def stop_running_work(self) -> None:

@@ -83,19 +83,19 @@ class UrgencyTracker:
         """Whether the fleet changed recently."""
         return now - self.changed_at < CHANGE_WINDOW_S
 
-    def find_hot(self, excess: Mapping[str, float], gap: float) -> list[str]:
-        """The executors whose average excess is above `gap`.
+    def find_hot(self, excess: Mapping[str, float], gaps: Mapping[str, float]) -> list[str]:
+        """The executors whose average excess is above their gap.
 
         `excess` is each one's recent load over the best possible, minus 1. Averaging keeps noise
         from interrupting a wait. Clamping keeps a tall spike from counting as a long one.
         """
         before = self._excess
         self._excess = {
-            name: EXCESS_WEIGHT * min(max(0.0, value), 2.0 * gap)
+            name: EXCESS_WEIGHT * min(max(0.0, value), 2.0 * gaps[name])
             + (1.0 - EXCESS_WEIGHT) * before.get(name, 0.0)
             for name, value in excess.items()
         }
-        return [name for name, average in self._excess.items() if average > gap]
+        return [name for name, average in self._excess.items() if average > gaps[name]]
 
     def observe_hot(self, hot: Iterable[str], now: float, gap_max_s: float) -> None:
         """Advance the waits of the hot executors.

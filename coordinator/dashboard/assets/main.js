@@ -194,7 +194,8 @@ function showTiles(placement) {
   setText(byId("tile-spread-more"),
     placement.isByCount ? "of shard counts" : `best possible ${formatPercent(placement.best_possible)}`);
   const held = placement.skipped ?? placement.blocked;
-  const label = placement.mode === "on" && placement.skipped ? "waiting" : humanize(placement.mode);
+  const isWaiting = placement.skipped && placement.skipped !== "listening"; // that pauses only fine tuning
+  const label = placement.mode === "on" && isWaiting ? "waiting" : humanize(placement.mode);
   setText(byId("tile-balancer"), placement.pause ? "paused" : placement.blocked ? "blocked" : label);
   const why = placement.pause
     ? `by ${placement.pause.by || "unknown"}${placement.pause.reason ? `: ${placement.pause.reason}` : ""}`

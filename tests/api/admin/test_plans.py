@@ -24,6 +24,7 @@ from coordinator.runtime.clock import SystemClock
 from tests.api.client import ApiClient
 from tests.api.namespaces import (
     create_uneven_namespace,
+    namespace_name,
     report_lasting_event_loop_lag,
     skip_balancer_warm_up,
 )
@@ -70,6 +71,29 @@ async def test_a_stricter_preset_lowers_the_stop_gap_and_plans_no_greater_spread
     assert plans["tight"]["stop_gap"] < plans["level"]["stop_gap"] < plans["default"]["stop_gap"]
     assert plans["tight"]["after"]["spread"] <= plans["default"]["after"]["spread"]
     assert (await api.get(f"{ns_path}/balance/plan?level=odd")).reason == "invalid"
+
+
+async def test_previews_use_the_widened_gap_unless_they_set_gaps_or_change_the_fleet(
+    api: ApiClient, node: Node, monkeypatch
+):
+    monkeypatch.setattr("coordinator.core.tracking.urgency.CHANGE_WINDOW_S", -1.0)
+    ns_path = await create_uneven_namespace(api, start_gap=2.0)
+    _, soft = node.leader.view(namespace_name(ns_path))
+    soft.balancer.churn.add("default", 1.0, SystemClock().monotonic())
+
+    async def what_if(**body):
+        return (await api.post(f"{ns_path}/balance/what-if", body)).body["plan"]
+
+    for plan in ((await api.get(f"{ns_path}/balance/plan")).body, await what_if()):
+        assert (plan["moves"], round(plan["start_gap"]), round(plan["stop_gap"])) == (0, 6, 6)
+        assert "recent moves have widened the gap" in plan["stopped_why"]
+    for plan in (
+        (await api.get(f"{ns_path}/balance/plan?level=level")).body,
+        await what_if(policy={"balancer": {"stop_gap": 0.1}}),
+        await what_if(executors=4),
+    ):
+        assert plan["moves"] > 0
+        assert plan["stop_gap"] <= 0.1
 
 
 async def test_a_plan_names_the_rule_that_keeps_a_shard_from_moving(api: ApiClient):

@@ -22,6 +22,8 @@ from shard_coordinator.operator import CALCULATION_TIMEOUT_S
 _WIDTH_MAX: Final = 100
 _LAST_MOVES_SHOWN: Final = 10
 _MEANS_NOTE: Final = "loads are means over time: they hide bursts, in the figures for hashing too"
+_ORDINARY_HOLDS: Final = ("listening", "recent_moves")
+"""These reasons have the kind `skipped`, although balancing continues."""
 _NO_BREAK_SPACE: Final = "\N{NO-BREAK SPACE}"
 
 CAPACITY = TableLayout(
@@ -121,13 +123,16 @@ async def status(session: Session) -> None:
         return
     view = msgspec.json.decode(body)
     moves = (view.get("last_pass") or {}).pop("moved", [])
-    lists = ("executors", "dominant", "holds")
-    fields = output.format_item(msgspec.json.encode(view), "mode", "table", without=lists)
+    hidden = ["executors", "dominant", "holds"]
+    if view.get("skipped") == "listening" and "holds" in view:
+        hidden += ["skipped", "skipped_why"]  # only fine tuning waits, as its hold says
+    fields = output.format_item(msgspec.json.encode(view), "mode", "table", without=hidden)
     for line in fields.splitlines():
         value = line.split(maxsplit=1)[-1]
         print_data(_wrap(line.removesuffix(value), value))
     for hold in view.get("holds", []):
-        print_data("\n" + _wrap("HOLD    ", f"{hold['kind']}: {hold['message']}"))
+        kind = "" if hold["reason"] in _ORDINARY_HOLDS else f"{hold['kind']}: "
+        print_data("\n" + _wrap("HOLD    ", kind + hold["message"]))
         print_data(_wrap("REMEDY  ", hold["remedy"]))
     session.print_list(body, output.SHARES, before="\n")
     shown = moves if session.settings.output == "wide" else moves[:_LAST_MOVES_SHOWN]

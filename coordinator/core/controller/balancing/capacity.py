@@ -131,6 +131,7 @@ def _from_totals(
     level = level_for(mark, namespace.info.policy.balancer.stop_gap)
     dominant = _dominant_loads(namespace, soft)
     is_at_rest = plan is not None and not (plan.has_work or plan.held_back)
+    widened = plan.least_gaps if plan else {}  # these pools may have moves left
     # With limits, the pools' statuses count the shards that have no owner.
     absent = 0 if namespace.has_limits else namespace.unassigned_count + namespace.reserved_count
     needed: dict[str, int | None] = {}
@@ -159,7 +160,7 @@ def _from_totals(
         owners = {name for name, _ in heavy}
         others = (one for one in executors if one.name not in owners)
         if any(not is_within(fleet.loads[one.name] / one.capacity, mark) for one in others):
-            size = max(size, len(capacities) + 1) if is_at_rest else size
+            size = max(size, len(capacities) + 1) if is_at_rest and pool not in widened else size
         elif not absent and len(capacities) == len(executors):
             size = min(size, len(capacities))
         needed[pool] = size if size <= max(shards, len(capacities)) else None

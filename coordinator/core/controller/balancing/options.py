@@ -6,6 +6,7 @@ from dataclasses import replace
 from itertools import filterfalse
 from math import fsum
 
+from coordinator.core.controller.balancing.least_gap import least_gaps
 from coordinator.core.controller.balancing.obstacles import applies
 from coordinator.core.controller.balancing.planner_input import PlannerInput
 from coordinator.core.controller.balancing.quiet import (
@@ -89,7 +90,11 @@ def inputs_for(
 ) -> Incremental[PlanInputs]:
     """The whole input of a plan in this mode."""
     options = options_for(mode, namespace, soft, now, by_count=snapshot.is_by_count)
-    options = replace(options, ramps=_ramps(snapshot, fill_limits(namespace, soft, now)))
+    options = replace(
+        options,
+        ramps=_ramps(snapshot, fill_limits(namespace, soft, now)),
+        least_gaps=least_gaps(mode, namespace, soft, snapshot, now),
+    )
     holdings, restart = snapshot.holdings, soft.rollout.restart
     executors = close_unfit_targets(mode, soft, snapshot.executors, now)
     if not mode.is_urgent:

@@ -21,6 +21,7 @@ from coordinator.core.controller.balancing.decide import (
     why_stopped,
 )
 from coordinator.core.controller.balancing.effects import measure_effects
+from coordinator.core.controller.balancing.least_gap import weigh_moves
 from coordinator.core.controller.balancing.options import inputs_for
 from coordinator.core.controller.balancing.planner_input import PlannerInput, build_planner_input
 from coordinator.core.controller.balancing.probes import plan_probe
@@ -80,6 +81,7 @@ def plan_balance(
             return []
         soft.balancer.next_pass_at = now + namespace.info.policy.balancer.interval_s
         soft.balancer.expire_cooldowns(now)
+        soft.balancer.churn.count_ended_moves(namespace, now)
         _review_pace(namespace, soft, now)
         soft.exclusions.forget_old(now)
         soft.forget_retired(namespace)
@@ -166,6 +168,7 @@ def _finish_pass(
     )
     if not plan.moves or is_dry:
         return []
+    soft.balancer.churn.pending.update(result.churn)
     if result.mode is SHED:
         record_relief(namespace, soft, plan, now)
     shards = namespace.shards
@@ -236,6 +239,8 @@ def _pass(
         needs_uncordon = yield from _needs_uncordon(namespace, inputs, plan)
         plan = replace(plan, needs_uncordon=needs_uncordon)
     result = BalancePass(at_ms, plan, is_by_count=snapshot.is_by_count, mode=mode)
+    if plan.moves and mode.follows_load and not snapshot.is_by_count:
+        result = replace(result, churn=weigh_moves(inputs, plan.moves))
     if mode not in (REFILL, SHED):  # these only interrupt the rebalance in progress
         _record_progress(soft, snapshot, mode, inputs, plan)
         rejected = list_rejections(inputs.executors, inputs.holdings, inputs.options, plan)

@@ -64,6 +64,11 @@ class PlannerInput:
     tried: Collection[str] = ()
     """The failed shards that `holdings` leaves out."""
 
+    @property
+    def loads(self) -> dict[str, float]:
+        """Each executor's total."""
+        return {name: held.total for name, held in self.holdings.by_executor.items()}
+
     def weighted(self) -> "PlannerInput":
         """The input to plan on: when balancing by count, every shard weighs 1."""
         if not self.is_by_count:

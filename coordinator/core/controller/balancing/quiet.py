@@ -6,7 +6,7 @@ from typing import Final
 from coordinator.core.controller.balancing.planner_input import PlannerInput
 from coordinator.core.controller.fleet import Fleet, counts_shards
 from coordinator.core.model.policy import BalancerPolicy
-from coordinator.core.planner import BlockedReason, Plan, WaterMarks
+from coordinator.core.planner import BlockedReason, Plan, PlanExecutor, WaterMarks
 from coordinator.core.planner.relief import TARGET_MAX
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.capacity import has_known_capacities, is_saturated
@@ -60,11 +60,13 @@ def full_mark(
 def has_nearly_full(namespace: NamespaceState, soft: SoftState, fleet: Fleet) -> bool:
     """Whether any executor's smoothed or recent load is above the `full_mark`."""
     mark = full_mark(namespace, soft, namespace.info.policy.balancer, by_count=fleet.is_by_count)
-    for executor in fleet.executors:
-        rise = max(0.0, soft.loads.shift(executor.name).excess)
-        if fleet.loads[executor.name] + rise > mark * executor.capacity:
-            return True
-    return False
+    return any(is_above(soft, one, fleet.loads[one.name], mark) for one in fleet.executors)
+
+
+def is_above(soft: SoftState, executor: PlanExecutor, smoothed: float, mark: float) -> bool:
+    """Whether the executor's smoothed or recent load is above this utilisation."""
+    rise = max(0.0, soft.loads.shift(executor.name).excess)
+    return smoothed + rise > mark * executor.capacity
 
 
 def find_busy(

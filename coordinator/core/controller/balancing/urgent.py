@@ -4,6 +4,7 @@ from collections.abc import Sequence
 from math import fsum
 from typing import Final
 
+from coordinator.core.controller.balancing.least_gap import least_gaps
 from coordinator.core.controller.balancing.planner_input import PlannerInput
 from coordinator.core.controller.balancing.quiet import find_busy, has_own_marks, start_mark
 from coordinator.core.model.policy import BalancerPolicy
@@ -11,6 +12,7 @@ from coordinator.core.planner import Incremental, PlanExecutor, by_pool
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.capacity import is_saturated
 from coordinator.core.tracking.loads.tracker import RECENT_S, RecentLoad
+from coordinator.core.tracking.modes import TUNE
 from coordinator.core.tracking.overload import WAIT_MAX_S
 from coordinator.core.tracking.soft_state import SoftState
 from coordinator.core.tracking.urgency import UrgencyTrigger
@@ -45,7 +47,8 @@ def observe(
     urgency.changed_at = max(urgency.changed_at, now - abs(at_ms - joined_ms) / 1000)
     recent = {name: _recent(soft, snapshot, name) for name in by_executor}
     urgency.busy = find_busy(namespace, soft, balancer, snapshot, now)
-    urgency.observe_hot(_find_hot(namespace, soft, snapshot, recent), now, 2 * balancer.interval_s)
+    hot = _find_hot(namespace, soft, snapshot, recent, now)
+    urgency.observe_hot(hot, now, 2 * balancer.interval_s)
     if due := {name for name in soft.overloads.due if _needs_levelling(balancer, soft, name)}:
         for name in due.intersection(find_relievable(balancer, snapshot.executors, recent)):
             soft.overloads.end_round(name)
@@ -109,6 +112,7 @@ def _find_hot(
     soft: SoftState,
     snapshot: PlannerInput,
     recent: dict[str, RecentLoad],
+    now: float,
 ) -> list[str]:
     """List the executors whose recent load is far above the best possible."""
     balancer, executors = namespace.info.policy.balancer, snapshot.executors
@@ -126,7 +130,9 @@ def _find_hot(
         and best.get(executor.pool)
         and recent[executor.name].total > mark * executor.capacity
     }
-    return soft.balancer.urgency.find_hot(excess, balancer.start_gap)
+    widened = least_gaps(TUNE, namespace, soft, snapshot, now)
+    gaps = {one.name: max(balancer.start_gap, widened.get(one.pool, 0.0)) for one in executors}
+    return soft.balancer.urgency.find_hot(excess, gaps)
 
 
 def _utilisation_floors(

@@ -11,6 +11,7 @@ from coordinator.core.controller.balancing.decide import (
     decide,
     why_stopped,
 )
+from coordinator.core.controller.balancing.least_gap import least_gaps
 from coordinator.core.controller.balancing.quiet import has_nearly_full
 from coordinator.core.controller.balancing.relief import expects_relief, is_filled_by_one_shard
 from coordinator.core.controller.balancing.urgent import find_relievable
@@ -54,6 +55,20 @@ def why_idle(namespace: NamespaceState, soft: SoftState, now: float, at_ms: int)
     return (_dry_run(namespace) or reason) if reason in ("", STALE_DATA, LISTENING) else reason
 
 
+def is_resampling(soft: SoftState, reason: str) -> bool:
+    """Whether this result of `why_idle` is only fine tuning's ordinary pause, as after a relief."""
+    return reason == LISTENING and soft.balancer.is_resampling
+
+
+def current_least_gaps(
+    namespace: NamespaceState, soft: SoftState, fleet: Fleet, reason: str, now: float
+) -> dict[str, float]:
+    """The least gaps to show, by pool, given the result of `why_idle`."""
+    if reason and not is_resampling(soft, reason):
+        return {}
+    return least_gaps(soft.balancer.mode, namespace, soft, fleet, now)
+
+
 def _dry_run(namespace: NamespaceState) -> str:
     return "dry_run" if namespace.info.policy.balancer.mode is BalancerMode.DRY_RUN else ""
 
@@ -63,6 +78,12 @@ def skipped(seen: Observation) -> Iterator[Finding]:
     namespace, soft = seen.namespace, seen.soft
     reason = why_idle(namespace, soft, seen.now, seen.at_ms)
     if reason in OUTAGE_SKIPS:  # these are conditions of their own
+        return
+    if gaps := current_least_gaps(namespace, soft, seen.fleet, reason, seen.now):
+        message = f"Balancing is on, but {messages.describe_least_gaps(gaps)}."
+        yield Finding(message, "recent_moves", Severity.INFO)
+    if is_resampling(soft, reason):
+        yield Finding(f"Urgent moves continue while {messages.RESAMPLING}.", reason, Severity.INFO)
         return
     if reason:
         message = f"Balancing is skipped: {messages.SKIPS[reason]}."

@@ -280,6 +280,9 @@ CONDITIONS: Final = (
             "restarting": "It ends by itself, soon after the last executor has joined.",
             "stale_data": "Report load from every executor, or run `{set} balancer.by=count`.",
             "listening": "It ends by itself. To balance at once, run `{ctl} balance now`.",
+            "recent_moves": "No action is needed: the gap narrows as moves become rarer, and"
+            " does not apply to full or added executors. To level the load once, run `{ctl}"
+            " balance now`.",
             "quiet": "No action is needed: moves start when load rises. To level it anyway, run"
             " `{set} balancer.quiet_mark=0.001`.",
             "nothing_worth_it": "No action is needed while the executors keep up with their work.",
