@@ -68,6 +68,7 @@ def unreported_stops(
 
 def backed_off_executors(names: Sequence[str]) -> str:
     """Say why a strict drain fails."""
+    state = "backed off or cut off after failures (see `shardctl cluster check`)"
     if len(names) == 1:
-        return f"executor {names[0]} is backed off after failures: repair or drain it"
-    return f"executors {', '.join(names)} are backed off after failures: repair or drain them"
+        return f"executor {names[0]} is {state}: repair or drain it"
+    return f"executors {', '.join(names)} are {state}: repair or drain them"

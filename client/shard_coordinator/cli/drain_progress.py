@@ -2,17 +2,17 @@
 
 import asyncio
 from collections.abc import Iterator, Sequence
+from functools import partial
 from typing import Final
 
 from shard_coordinator import errors
 from shard_coordinator._support.action_warnings import backed_off_executors
+from shard_coordinator._support.drain_waits import SETTLE_S, wait_result
 from shard_coordinator._support.plurals import counted
 from shard_coordinator.cli import awaited_work, hosts
 from shard_coordinator.cli import errors as cli_errors
 from shard_coordinator.cli.session import Session
 from shard_coordinator.views import DrainView
-
-SETTLE_S: Final = 60.0  # how long to wait for the moved shards once the target is empty
 
 _EXIT_CODES: Final = {"lost": cli_errors.STOP_FAILED, "failing": cli_errors.SHARDS_FAIL}
 
@@ -32,17 +32,19 @@ class DrainWait:
 
     def update(self, view: _View) -> bool:
         """Take the latest view, and return whether the wait is over."""
-        self.last, self._result = view, view.result
+        self.last = view
         self._backoffs = [*_describe_backoffs(view)] if self._is_strict else []
-        if self._backoffs and view.result in ("starting", "restored", "ok"):
-            self._result = "failing"
-        if view.state != "drained" or self._result == "pending":
+        if view.state != "drained" or view.result == "pending":
             return False
-        if self._is_strict and self._result == "starting":
+        decide = partial(
+            wait_result, view.result, is_strict=self._is_strict, has_backoffs=bool(self._backoffs)
+        )
+        if decide(has_settled=True) == "pending":
             self._settles_at = self._deadline  # a failure after a slow start also gets time to end
-            return False
-        self._settles_at = min(self._settles_at, self._clock() + SETTLE_S)
-        return self._result not in ("starting", "failing") or self._clock() >= self._settles_at
+        else:
+            self._settles_at = min(self._settles_at, self._clock() + SETTLE_S)
+        self._result = decide(has_settled=self._clock() >= self._settles_at)
+        return self._result != "pending"
 
     def finish(self, session: Session, status: int) -> int:
         """Print the warnings, and return the exit code that replaces `status`."""
@@ -51,21 +53,32 @@ class DrainWait:
         if view.result != "ok":
             session.warn(view.warnings)
         session.warn(self._backoffs)
-        if status != cli_errors.DONE:
-            return status
         if view.result == "starting":
-            verb = "is" if view.shards_starting == 1 else "are"
-            session.warn([f"{counted(view.shards_starting, 'moved shard')} {verb} still starting"])
+            session.warn([*_describe_starts(view)])
         return _EXIT_CODES.get(self._result, status)
+
+
+def _drains_by_prefix(view: _View) -> dict[str, DrainView]:
+    """The view's drains, by the text with which a warning about each begins."""
+    if isinstance(view, DrainView):
+        return {"": view}
+    return {f"{part.namespace}: ": part.drain for part in view.namespaces if part.drain}
+
+
+def _describe_starts(view: _View) -> Iterator[str]:
+    for prefix, drain in _drains_by_prefix(view).items():
+        if count := drain.shards_starting:
+            verb = "is" if count == 1 else "are"
+            text = f"{prefix}{counted(count, 'moved shard')} {verb} still starting"
+            more = ", ..." if count > len(drain.starting) else ""
+            yield (
+                f"{text}: {', '.join(map(repr, drain.starting))}{more}" if drain.starting else text
+            )
 
 
 def _describe_backoffs(view: _View) -> Iterator[str]:
     """Name the backed-off executors. Raises `Conflict` if the view cannot give a strict result."""
-    if isinstance(view, DrainView):
-        drains = {"": view}
-    else:
-        drains = {f"{part.namespace}: ": part.drain for part in view.namespaces if part.drain}
-    for prefix, drain in drains.items():
+    for prefix, drain in _drains_by_prefix(view).items():
         if drain.backed_off is None:
             problem = "--strict needs release 0.11.0 or later on every node; the drain continues"
             raise errors.Conflict(problem, reason="conflict")
@@ -84,7 +97,7 @@ def describe_drain(view: _View, drains: Sequence[DrainView]) -> str:
     if view.shards_failed_once:
         notes.append(f"{view.shards_failed_once} failed once")
     if names := sorted({name for drain in drains for name in drain.backed_off or ()}):
-        notes.append(f"{names[0]} backed off")
+        notes.append(f"{names[0]} backed off or cut off")
     if view.state == "drained" and view.shards_starting:
         notes.append(f"{view.shards_starting} starting")
     if view.state == "drained" and view.result == "unknown":

@@ -101,7 +101,7 @@ def strict_option(function: F) -> F:
     return click.option(
         "--strict",
         is_flag=True,
-        help="Wait until the moved shards run, and fail if another executor is backed off.",
+        help="Wait until the moved shards run. Fail if another executor is backed off or cut off.",
     )(function)
 
 

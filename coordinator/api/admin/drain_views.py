@@ -102,6 +102,7 @@ class DrainReader:
             shards_moved=drain.moved,
             shards_lost=result.lost,
             shards_starting=result.starting,
+            starting=[*result.starting_keys],
             shards_failing=result.failing,
             shards_failed_once=result.failed_once,
             backed_off=[*result.backed_off[:_BACKED_OFF_MAX]],

@@ -17,7 +17,7 @@ NAMESPACE_WORK: Final = 20
 """The cost of looking for a host in one namespace, in the unit of `Incremental`."""
 
 _STATE_ORDER: Final = ("blocked", "draining", "drained")
-RESULT_ORDER: Final = ("pending", "lost", "failing", "unknown", "starting", "restored", "ok")
+_RESULT_ORDER: Final = ("pending", "lost", "failing", "unknown", "starting", "restored", "ok")
 """A host has the first state and the first result that any of its drains has."""
 
 
@@ -79,7 +79,7 @@ def _summarize(host: str, parts: list[HostInNamespace], all_drains: list[Drain])
         state = min((one.state for one in views), key=_STATE_ORDER.index, default="drained")
         # Before a restore, the host may have run shards of namespaces that are not among the parts.
         at_best: Result = "restored" if any(one.is_restored for one in all_drains) else "ok"
-        result = min([at_best, *(one.result for one in views)], key=RESULT_ORDER.index)
+        result = min([at_best, *(one.result for one in views)], key=_RESULT_ORDER.index)
     return HostSummary(
         host=host,
         state=state,

@@ -6,18 +6,18 @@ from typing import Any, Final
 
 from aiohttp import web
 
-from coordinator.api.admin.host_views import RESULT_ORDER, read_host
+from coordinator.api.admin.host_views import read_host
 from coordinator.api.dispatch.context import RequestContext
 from coordinator.api.http.problems import ApiError
 from coordinator.api.schemas.hosts import HostSummary
-from coordinator.core.queries.drains import Result, current_result, final_result
+from coordinator.core.controller.shard_failures import age_s
+from coordinator.core.queries.drains import DrainResult
+from coordinator.core.tracking.failures.tasks import FAILING_MIN_S
 from shard_coordinator._support.action_warnings import backed_off_executors
+from shard_coordinator._support.drain_waits import SETTLE_S, wait_result
 
 POLL_S: Final = 0.25
 """How often a waiting request reads the drains. The heartbeats that change them wake no watch."""
-
-_CONCLUSIVE: Final = ("ok", "lost", "unknown")
-"""The results that a longer wait would not improve."""
 
 _ORDER_AT_TIMEOUT: Final = ("lost", "failing", "unknown", "pending", "ok")
 """Once the time is up, harm in one namespace is reported although another has no result yet."""
@@ -40,9 +40,7 @@ async def respond_with_result(
     return ctx.respond(summary, 200 if result == "ok" else 202)
 
 
-async def _wait_for_result(
-    ctx: RequestContext[Any], *, is_strict: bool
-) -> tuple[HostSummary, Result]:
+async def _wait_for_result(ctx: RequestContext[Any], *, is_strict: bool) -> tuple[HostSummary, str]:
     clock, deadline = ctx.app.clock, ctx.received_at + ctx.wait_s
     occupied = set[str]()  # the namespaces that had shards on the host at the last reading
     while True:
@@ -51,15 +49,34 @@ async def _wait_for_result(
         _require_namespaces(summary, occupied)
         _require_drains(summary)
         occupied = {part.namespace for part in summary.namespaces if part.shards}
-        results = [current_result(drain, is_strict=is_strict) for drain in drains]
-        result: Result = min(results, key=RESULT_ORDER.index, default="ok")
-        if result in _CONCLUSIVE:
+        has_backoffs = any(drain.backed_off for drain in drains)
+        result = wait_result(
+            summary.result, is_strict=is_strict, has_backoffs=has_backoffs, has_settled=False
+        )
+        if result != "pending":
             return summary, result
         if (left_s := deadline - clock.monotonic()) <= 0:
             finals = [final_result(drain, clock.wall_ms(), is_strict=is_strict) for drain in drains]
             return summary, min(finals, key=_ORDER_AT_TIMEOUT.index)
         with ctx.app.polls.slot():
             await asyncio.sleep(min(POLL_S, left_s))
+
+
+def final_result(result: DrainResult, at_ms: int, *, is_strict: bool = False) -> str:
+    """One drain's result at the end of a request's wait.
+
+    A lasting failure counts even while shards are left. The drain may be waiting for it, and the
+    caller would go on repeating its request. `shardctl` ends such a wait with its own timeout.
+    """
+    if result.failing_s >= FAILING_MIN_S:
+        return "failing"
+    finished_ms = result.drain.finished_ms
+    return wait_result(
+        result.result,
+        is_strict=is_strict,
+        has_backoffs=bool(result.backed_off),
+        has_settled=finished_ms is not None and age_s(finished_ms, at_ms) >= SETTLE_S,
+    )
 
 
 def _describe_backoffs(summary: HostSummary) -> list[str]:

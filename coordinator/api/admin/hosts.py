@@ -43,7 +43,8 @@ _WAIT: Final = replace(
 )
 _STRICT: Final = Parameter(
     "strict",
-    "With `wait`: succeed only once the moved shards run, and no other executor is backed off.",
+    "With `wait`: succeed only once the moved shards run, and no other executor is backed off"
+    " or cut off.",
     kind="boolean",
 )
 _ERRORS: Final = ("host_not_found", "drain_failed", "too_many_waiters", "shutting_down")

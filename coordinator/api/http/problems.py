@@ -117,7 +117,8 @@ PROBLEMS: Final[Mapping[str, ProblemKind]] = {
     "drain_failed": ProblemKind(
         409,
         "The drain has harmed shards",
-        "Moved shards fail, state may be lost, or with `strict`, another executor is backed off."
+        "Moved shards fail, state may be lost, or with `strict`, another executor is backed off"
+        " or cut off."
         " The drain stays in effect. Fix the cause before you drain another host."
         " GET /v1/hosts/{host} has the numbers.",
     ),

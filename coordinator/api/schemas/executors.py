@@ -186,11 +186,12 @@ class DrainView(Struct, frozen=True, kw_only=True):
     shards_moved: int  #: Number of shards moved so far.
     shards_lost: int  #: Number of shards that did not stop cleanly, so their state may be lost.
     shards_starting: int  #: Number of moved shards that no regular heartbeat has confirmed to run.
+    starting: list[str]  #: The keys of up to 10 of the shards in `shards_starting`.
     shards_failing: int
     """Number of moved shards that fail now, or have no responsive owner. A task or job that failed
     before its move does not count."""
     shards_failed_once: int  #: Number of moved shards whose single failure does not count.
-    backed_off: list[str]  #: Up to 10 other executors that get no shards after failures.
+    backed_off: list[str]  #: Up to 10 other executors that are backed off or cut off.
     blocked: list[BlockedShard]  #: Up to 100 shards that cannot move.
     shards_waiting: int  #: Number of shards whose move waits for running work.
     waiting: list[AwaitedWork]  #: The work that it waits for: the 10 oldest. Needs a leader.

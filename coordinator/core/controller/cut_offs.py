@@ -59,6 +59,13 @@ def plan_cut_offs(
     return ends + starts[: max(0, admin.TARGETS_MAX - len(cordons))]
 
 
+def known_cut_offs(namespace: NamespaceState) -> list[str]:
+    """Name the workers that are cut off, unless an operator has taken them out of service."""
+    names = (cordon.target for cordon in namespace.cordons.values() if cordon.is_automatic)
+    records = filter(None, map(namespace.executors.get, names))
+    return [record.id for record in records if not _is_closed(namespace, record)]
+
+
 def must_be_emptied(soft: SoftState, executor: str) -> bool:
     """Whether its shards are better off elsewhere. Not so once all stores work, or all fail."""
     row = soft.cut_off.get(executor)

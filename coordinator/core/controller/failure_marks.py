@@ -16,11 +16,12 @@ from typing import Final
 from coordinator.core.commands import Command, MarkFailures, StartHandoffs
 from coordinator.core.controller.shard_failures import Failures, age_s, failures_of, with_marked
 from coordinator.core.health.retries import PROOF_S
-from coordinator.core.model.drained import REPEATED, TASK, FailedParts, FailureMark
+from coordinator.core.model.drained import HUNG, REPEATED, TASK, FailedParts, FailureMark
 from coordinator.core.model.shard import Shard
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state.poison import failed_starts_of
 from coordinator.core.tracking.soft_state import SoftState
+from coordinator.core.tracking.starts import START_TIMEOUT_S
 
 MARKED_MIN_S: Final = 10.0
 """A retry may succeed at once, while the database is still too busy for more starts."""
@@ -44,7 +45,7 @@ def plan_failure_marks(
         mark, is_departing = marks.get(shard.key), shard.key in departing
         failures = failures_of(namespace, soft, shard, at_ms)
         if is_departing:
-            failures = _at_departure(soft, shard, failures)
+            failures = _at_departure(soft, shard, failures, at_ms)
         elif mark is not None and age_s(mark.since_ms, at_ms) < MARKED_MIN_S:
             failures = with_marked(failures, mark)
         if failures:
@@ -88,10 +89,15 @@ def _is_outdated(mark: FailureMark | None, attempt_s: float, parts: FailedParts)
     return mark is None or attempt_s > mark.attempt_s or mark.parts not in ((), parts)
 
 
-def _at_departure(soft: SoftState, shard: Shard, failures: Failures) -> Failures:
-    """Add a failed start after which the shard is starting. Its strikes outlast an election."""
-    is_starting = shard.key in soft.unstarted.keys(shard.executor or "")
-    return failures | {TASK: REPEATED} if is_starting and failed_starts_of(shard) else failures
+def _at_departure(soft: SoftState, shard: Shard, failures: Failures, at_ms: int) -> Failures:
+    """Add a start that follows a failed one, or hangs. A new leader can tell both."""
+    if shard.key not in soft.unstarted.keys(shard.executor or ""):
+        return failures
+    if failed_starts_of(shard):
+        return failures | {TASK: REPEATED}
+    since_ms = soft.unstarted.since_ms(shard)
+    has_hung = since_ms is not None and age_s(since_ms, at_ms) >= START_TIMEOUT_S
+    return {TASK: HUNG} | failures if has_hung else failures
 
 
 def _take_slice(namespace: NamespaceState, soft: SoftState, now: float) -> list[str]:

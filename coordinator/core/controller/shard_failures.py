@@ -22,7 +22,7 @@ from coordinator.core.tracking.failures.tasks import HANG_MARGIN, FailureSeries
 from coordinator.core.tracking.soft_state import SoftState
 
 Failures = dict[str, int]
-"""`ONCE` or `REPEATED` for each part that has failed since it last worked."""
+"""`HUNG`, `ONCE` or `REPEATED` for each part that has hung or failed since it last worked."""
 
 _SOME_JOB: Final = JOB + UNNAMED
 

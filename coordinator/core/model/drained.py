@@ -12,11 +12,13 @@ TASK: Final = "task"
 JOB: Final = "job/"
 """With a job's name after it, that job as a part of a shard."""
 
+HUNG: Final = 0
+"""A start that has neither ended nor failed. It excuses the task, but counts against no drain."""
 ONCE: Final = 1
 REPEATED: Final = 2
 
 FailedParts = tuple[tuple[str, int], ...]
-"""Sorted parts of a shard, each with `ONCE` or `REPEATED`."""
+"""Sorted parts of a shard, each with `HUNG`, `ONCE` or `REPEATED`."""
 
 
 class DrainedShard(Struct, frozen=True, gc=False, array_like=True):

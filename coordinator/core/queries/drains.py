@@ -3,9 +3,11 @@
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from heapq import nsmallest
 from typing import Final, Literal
 
 from coordinator.core.controller.backoff_marks import known_backoffs
+from coordinator.core.controller.cut_offs import known_cut_offs
 from coordinator.core.controller.drain_pace import awaits_reports
 from coordinator.core.controller.shard_failures import (
     age_s,
@@ -21,14 +23,11 @@ from coordinator.core.model.shard import Shard
 from coordinator.core.planner import Incremental
 from coordinator.core.queries.logged_losses import LoggedLosses
 from coordinator.core.state.namespace import NamespaceState
-from coordinator.core.tracking.failures.tasks import FAILING_MIN_S
 from coordinator.core.tracking.soft_state import SoftState
 
 Result = Literal["pending", "lost", "failing", "unknown", "starting", "restored", "ok"]
 
-SETTLE_S: Final = 60.0
-"""How long after the target is empty its shards may take to work."""
-
+_NAMED_MAX: Final = 10
 _SLICE_SHARDS: Final = 500
 _SHARD_WORK: Final = 10
 _DRAIN_WORK: Final = 20
@@ -47,6 +46,8 @@ class DrainResult:
     """False while shards may be claimed, or no leader has heard from the moved shards' owners."""
     lost: int
     starting: int
+    starting_keys: Sequence[str]
+    """The first few of the shards that are starting."""
     failing: int
     """The moved shards that fail, or have no responsive owner."""
     failing_s: float
@@ -54,7 +55,7 @@ class DrainResult:
     failed_once: int
     """The moved shards whose single failure does not count."""
     backed_off: Sequence[str]
-    """The executors that get no shards after failures. A drained one is not among them."""
+    """The executors that are backed off or cut off. A drained one is not among them."""
 
     @property
     def result(self) -> Result:
@@ -72,33 +73,6 @@ class DrainResult:
         if self.starting:
             return "starting"
         return "restored" if self.drain.is_restored else "ok"
-
-
-def current_result(result: DrainResult, *, is_strict: bool) -> Result:
-    """The result by which a wait goes on or ends. If it is strict, a backoff is a failure.
-
-    A restored drain is judged by what it has done since, or it would stop every maintenance.
-    """
-    current: Result = "ok" if result.result == "restored" else result.result
-    if is_strict and result.backed_off and current in ("starting", "ok"):
-        return "failing"
-    return current
-
-
-def final_result(result: DrainResult, at_ms: int, *, is_strict: bool = False) -> Result:
-    """The result for a caller that must now go on, stop, or ask again if it is `pending`.
-
-    Slow starts and short failures get time to end. After that, slow starts count as a success. A
-    strict caller keeps waiting for them.
-    """
-    finished_ms = result.drain.finished_ms
-    has_settled = finished_ms is not None and age_s(finished_ms, at_ms) >= SETTLE_S
-    if result.failing_s >= FAILING_MIN_S:
-        return "failing"  # even while shards are left, because the drain may be waiting for these
-    current = current_result(result, is_strict=is_strict)
-    if current == "starting":
-        return "ok" if has_settled and not is_strict else "pending"
-    return "pending" if current == "failing" and not has_settled else current
 
 
 def may_get_claims(namespace: NamespaceState, soft: SoftState | None, now: float) -> bool:
@@ -130,7 +104,7 @@ class _Failed:
 class _Counts:
     """The shards that one drain has moved, and that are not known to work."""
 
-    starting: int = 0
+    starting: list[str] = field(default_factory=list)
     failing: _Failed = field(default_factory=_Failed)
     failed_once: _Failed = field(default_factory=_Failed)
 
@@ -155,7 +129,7 @@ def drain_results(
         yield _DRAIN_WORK
     knows_health = soft is not None and not awaits_reports(namespace, soft, now)
     by_serial = yield from _count_moved(namespace, soft, now, at_ms)
-    backed_off = known_backoffs(namespace, soft, now)
+    backed_off = sorted({*known_backoffs(namespace, soft, now), *known_cut_offs(namespace)})
     logged, results = LoggedLosses(namespace), []
     for drain, left, is_drained in progress:
         has_ended = bool(drain.serial) and drain.serial not in namespace.drain_targets
@@ -170,7 +144,8 @@ def drain_results(
                 is_drained=is_drained and not has_ended,
                 has_reports=knows_owners and (knows_health or not drain.moved),
                 lost=drain.lost if drain.serial else logged.count(drain),
-                starting=counts.starting,
+                starting=len(counts.starting),
+                starting_keys=nsmallest(_NAMED_MAX, counts.starting),
                 failing=counts.failing.shards,
                 failing_s=counts.failing.oldest_s,
                 failed_once=counts.failed_once.shards,
@@ -232,7 +207,7 @@ def _count_shard(
             group = counts.failing if count == REPEATED else counts.failed_once
             group.add(1, age_s(mark.since_ms, at_ms) if mark and is_marked else 0.0)
         if is_starting and count < REPEATED and (serial, TASK) not in record.excused:
-            counts.starting += 1
+            counts.starting.append(shard.key)
 
 
 def _is_down(shard: Shard, silent: Collection[str]) -> bool:

@@ -78,7 +78,7 @@ async def test_a_heartbeat_that_omits_its_location_does_not_escape_a_drain(site,
 
 
 async def test_failing_shards_fail_the_request(site, monkeypatch):
-    monkeypatch.setattr("coordinator.core.queries.drains.SETTLE_S", 0.0)
+    monkeypatch.setattr("coordinator.api.admin.host_waits.SETTLE_S", 0.0)
     api, path = site.api, site.paths[0]
     await api.post(DRAIN)
     await site.release()
@@ -113,7 +113,7 @@ async def test_bad_input_starts_no_drain(site):
 
 
 async def test_a_strict_request_names_a_backed_off_executor(site, monkeypatch):
-    monkeypatch.setattr("coordinator.core.queries.drains.SETTLE_S", 0.0)
+    monkeypatch.setattr("coordinator.api.admin.host_waits.SETTLE_S", 0.0)
     monkeypatch.setattr("coordinator.core.queries.drains.known_backoffs", lambda *_: ["e1"])
     api, drain = site.api, "/v1/hosts/h2/drain"
     plain = await api.post(f"{drain}?wait=60s", {"expires_in_s": 3600})

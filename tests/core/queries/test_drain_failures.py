@@ -3,16 +3,19 @@
 import msgspec
 import pytest
 
+from coordinator.api.admin.host_waits import final_result
 from coordinator.core import commands
 from coordinator.core.controller.drain_pace import failing_in_flight
 from coordinator.core.health.exclusions import Fault
 from coordinator.core.model.jobs import JobRecord
 from coordinator.core.model.reports import JobFailure, JobReport, TaskFailures
+from coordinator.core.model.types import TargetKind
 from coordinator.core.planner import run_to_completion
-from coordinator.core.queries.drains import final_result
 from coordinator.store import added_fields
 from coordinator.store.codec import encode_snapshot, read_snapshot
 from tests.core import command_builders as cmd
+from tests.core.controller.test_cut_offs import block
+from tests.core.controller.test_store_cut_offs import set_failing, set_working, stored_world
 from tests.core.drains import (
     begin_drain,
     break_shards,
@@ -136,6 +139,65 @@ def test_a_strict_drain_waits_for_slow_starts(world):
     assert strict(begin_drain(world).run_for(65)) == "pending"
     world.executors["e2"].starts_slowly = set()
     assert strict(world.run_for(6)) == "ok"
+
+
+def hang_on_e1(world, seconds):
+    """Return a key whose start hangs on every executor, and has done so on e1 for this long."""
+    key = world.keys_owned_by("e2")[0]
+    for executor in world.executors.values():
+        executor.starts_slowly = {key}
+    world.apply_command(cmd.move_shard(key, "e1"))
+    world.run_for(seconds)
+    return key
+
+
+@pytest.mark.parametrize("is_leader_new", [False, True])
+def test_a_start_that_already_hung_delays_no_host_until_it_has_worked(world, is_leader_new):
+    key = hang_on_e1(world, 305)
+    for _ in range(3):
+        if is_leader_new:
+            restart_leader(world)
+        owner = world.owners[key]
+        assert strict(begin_drain(world, owner).run_for(15)) == "ok"
+        world.apply_command(cmd.undrain(owner))
+        world.run_for(15)
+    world.executors[world.owners[key]].starts_slowly = set()
+    begin_drain(world.run_for(10), world.owners[key])
+    assert strict(world.run_for(15)) == "pending"
+
+
+def test_a_shorter_start_is_awaited_and_named_and_never_counts_as_failing(world):
+    key = hang_on_e1(world, 280)
+    assert strict(begin_drain(world).run_for(305)) == "pending"
+    begin_drain(world, world.owners[key]).run_for(15)
+    results = [(one.result, one.starting_keys) for one in run_to_completion(read_results(world))]
+    assert results == [("starting", [key]), ("ok", [])]
+
+
+@pytest.mark.parametrize("ending", ["repair", "drain", "cordon", "exit"])
+def test_a_worker_without_its_store_fails_a_strict_drain_while_it_is_in_service(ending):
+    world = stored_world()
+    set_failing(world, ["c0"])
+    begin_drain(world.run_for(25), "a0").run_for(65)
+    assert (strict(world), result_of(world).result) == ("failing", "ok")
+    restart_leader(world)
+    assert {tuple(result_of(world.run_for(1)).backed_off) for _ in range(20)} == {("c0",)}
+    if ending == "repair":
+        set_working(world, ["c0"])
+    elif ending == "exit":
+        world.partition("c0")
+    else:
+        world.apply_command(
+            cmd.drain("c0") if ending == "drain" else cmd.cordon("c", TargetKind.HOST)
+        )
+    assert strict(world.run_for(25)) == "ok"
+
+
+def test_a_worker_that_no_other_reaches_fails_a_strict_drain():
+    world = stored_world()
+    block(world, ["a0", "a1", "b0", "b1", "c1"], ["c0"])
+    begin_drain(world.run_for(25), "a0").run_for(65)
+    assert (strict(world), result_of(world).backed_off) == ("failing", ["c0"])
 
 
 @pytest.fixture

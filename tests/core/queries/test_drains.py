@@ -4,6 +4,7 @@ from dataclasses import replace
 
 import pytest
 
+from coordinator.api.admin.host_waits import final_result
 from coordinator.core import commands
 from coordinator.core.controller.drain_pace import failing_in_flight
 from coordinator.core.model.events import StopFailure
@@ -11,7 +12,7 @@ from coordinator.core.model.reports import TrafficReport
 from coordinator.core.model.types import CloseCause, NamespaceKind, TargetKind
 from coordinator.core.planner import run_to_completion
 from coordinator.core.queries.blocked_shards import BlockedShards
-from coordinator.core.queries.drains import drain_results, final_result
+from coordinator.core.queries.drains import drain_results
 from coordinator.core.rules.drain_results import DRAINS_PER_SHARD_MAX
 from coordinator.core.tracking.intake import record_heartbeat
 from coordinator.store.codec import encode_snapshot, read_snapshot
