@@ -72,18 +72,6 @@ class Use:
         """Whether `interrupt` counts as an interruption of work."""
         return self.is_work
 
-    @property
-    def is_finishing_message(self) -> bool:
-        """Whether it is work because of `finish_message`."""
-        return False
-
-    def finish_message(self, until: float) -> float | None:  # noqa: ARG002 - for subclasses
-        """Let a connection take no more messages. Further calls have no effect.
-
-        Its current message may become work, at most until that time. If so, return when it arrived.
-        """
-        return None
-
     def disconnect(self, now: float) -> None:
         """End a use that is not work. A stop calls this repeatedly until it has ended."""
 
@@ -202,6 +190,7 @@ class Activity:
         "finished_at",
         "has_block_failed",
         "has_only_refused",
+        "holds_messages",
         "is_kept",
         "is_wanted",
         "last_worker",
@@ -222,6 +211,8 @@ class Activity:
         """Whether every request so far ended in a client error. None before the first."""
         self.is_wanted = False
         """Whether the shard has to stop here, now or when its work has ended."""
+        self.holds_messages = False
+        """Whether a stop holds the further messages of its WebSockets, so that new ones wait."""
         self.blocks_done, self.block_done_at = 0, -math.inf
         """How many `in_use` blocks have succeeded since a run last failed, and when one did."""
         self.has_block_failed = False

@@ -1,16 +1,19 @@
-"""Rooms with four kinds of WebSocket handler, for web servers in other processes.
+"""Rooms with several kinds of WebSocket handler, for web servers in other processes.
 
 A message is "ID SECONDS", and is answered after that time. Each line of the file `journal` has a
-worker, a room, a step and the ID of a message or a socket.
+worker, a shard, a step and the ID of a message or a socket, or the time of a save.
 """
 
 import asyncio
+import contextlib
 import os
+import time
 import uuid
 from pathlib import Path
 
 from starlette.applications import Starlette
-from starlette.routing import WebSocketRoute
+from starlette.responses import Response
+from starlette.routing import Route, WebSocketRoute
 from starlette.websockets import WebSocketDisconnect
 
 from shard_coordinator.asgi import ShardMiddleware
@@ -75,20 +78,51 @@ async def serve(socket):
     record(shard, "joined", name)
     try:
         await socket.send_text(WORKER)
-        await handlers[shard.key.partition("-")[0]](socket)
+        await handlers[socket.path_params["room"].partition("-")[0]](socket)
     except* (WebSocketDisconnect, RuntimeError):  # some servers raise the latter at a late send
         pass
     await asyncio.sleep(0.01)
     record(shard, "left", name)
 
 
-async def run_room(shard):
+async def subscribe(socket):
+    """Wait for news that never comes."""
+    await socket.accept()
+    await socket.receive_text()
+    await asyncio.Event().wait()
+
+
+async def announce_departure(socket):
+    members = socket.state.shard_state
+    await socket.accept()
+    members.append(socket)
+    await socket.receive()
+    members.remove(socket)
+    with contextlib.suppress(WebSocketDisconnect, RuntimeError):
+        for member in list(members):
+            await member.send_text("left")
+
+
+async def run_shard(shard):
     record(shard, "loaded")
-    yield
-    record(shard, "saved")
+    yield []
+    await asyncio.sleep(0.05)
+    record(shard, "saved", time.time())
 
 
-app = Starlette(routes=[WebSocketRoute("/rooms/{room}", serve)])
+app = Starlette(
+    routes=[
+        WebSocketRoute("/rooms/{room}", serve),
+        WebSocketRoute("/rooms/{room}/news", subscribe),
+        WebSocketRoute("/rooms/{room}/members", announce_departure),
+        Route("/rooms/{room}", Response(WORKER)),
+    ]
+)
 app.add_middleware(
-    ShardMiddleware, namespace="rooms", key="/rooms/{room}", state=run_room, ready_path="/ready"
+    ShardMiddleware,
+    namespace="rooms",
+    key="/rooms/{room}",
+    shard_count=int(os.environ["ROOM_SHARDS"]),
+    state=run_shard,
+    ready_path="/ready",
 )

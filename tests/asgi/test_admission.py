@@ -23,7 +23,7 @@ async def test_a_waiting_request_is_admitted_only_if_no_stop_has_begun(is_grante
         concurrency=1,
         recorder=LoadRecorder(),
     )
-    admission = asyncio.create_task(shards.admit(shard))
+    admission = asyncio.create_task(shards.admit(shard, {"type": "http"}))
     await asyncio.sleep(0)
     assert not admission.done()
     shard_state.is_granted = is_granted

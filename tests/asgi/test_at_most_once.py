@@ -58,7 +58,7 @@ class Pair:
             lifespan={},
             executor=SimpleNamespace(owned=lambda key: key),
             shards=SimpleNamespace(
-                admit=lambda _: asyncio.sleep(0, self.admits),
+                admit=lambda *_: asyncio.sleep(0, self.admits),
                 wait_for_turn=lambda: asyncio.sleep(0),
                 serve=lambda _shard, app, *call: app(*call),
             ),
@@ -226,7 +226,7 @@ async def test_a_request_that_waited_for_its_key_is_checked_again_before_it_runs
 ):
     """`admit` can wait, and a stop can begin meanwhile."""
 
-    async def refuse_a_few_times(_shard):
+    async def refuse_a_few_times(_shard, _scope):
         workers.events.append("refused" if workers.events.count("refused") < 3 else "admitted")
         return workers.events[-1] == "admitted"
 

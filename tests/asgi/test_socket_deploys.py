@@ -1,12 +1,16 @@
 """No WebSocket's message is cut while the servers of `socket_app.py` are replaced.
 
-Each room has a client on each server, so one is local and the others are forwarded. `pytest -s`
-prints the longest pause of each kind of room: the time from a close until the next connection.
+Each room has a client on each server, so one is local and the others are forwarded. The seed also
+draws a large room and the shards with frequent subscribers. Each shard has another key that gets
+plain requests. Those clients use a server that owns nothing and stays, so only moves affect them.
+
+`pytest -s` prints the times. A room's pause lasts from a close until the next connection.
 """
 
 import asyncio
 import contextlib
 import random
+import statistics
 import time
 import uuid
 from collections import Counter, defaultdict
@@ -14,6 +18,7 @@ from collections import Counter, defaultdict
 import aiohttp
 import pytest
 
+from shard_coordinator import shard_for
 from tests.asgi.test_matrix import SERVERS
 from tests.ports import free_port
 from tests.waiting import until
@@ -28,6 +33,13 @@ ROOMS = {
     "tasks-slow": (2, 3),
     "feed": (0, 0),
 }
+SHARDS = 48
+KILLED_AFTER_S = 10  # by `docker stop`
+CONNECTION_ERRORS = (aiohttp.ClientError, ConnectionError, aiohttp.WSMessageTypeError)
+
+
+def key_per_shard(prefix):
+    return {shard_for(f"{prefix}{n}", SHARDS): f"{prefix}{n}" for n in range(50 * SHARDS)}
 
 
 class SocketDeploy:
@@ -36,6 +48,9 @@ class SocketDeploy:
         self.seed, self.rng = seed, random.Random(seed)
         self.accepting = ["old0", "old1"]  # by the number of the client
         self.owners, self.routes, self.pauses_s = {}, set(), defaultdict(float)
+        self.signalled_at, self.exits_s = {}, []
+        self.waits_s, self.statuses, self.key_owners = defaultdict(float), Counter(), {}
+        self.members = self.notices = 0
 
     async def start(self, name):
         async def is_ready():
@@ -49,16 +64,16 @@ class SocketDeploy:
             *self.server.websocket_options.split(),
             "tests.asgi.socket_app:app",
         ]
-        await self.servers.start(name, port, *argv, SHARDCTL_WORKER_NAME=name)
+        await self.servers.start(
+            name, port, *argv, SHARDCTL_WORKER_NAME=name, ROOM_SHARDS=str(SHARDS)
+        )
         await until(is_ready, within_s=90)
 
     async def run_client(self, room, number):
         rng, closed_at = random.Random(f"{self.seed} {room} {number}"), None
         while True:
             via = self.accepting[number]
-            with contextlib.suppress(
-                aiohttp.ClientError, ConnectionError, aiohttp.WSMessageTypeError
-            ):
+            with contextlib.suppress(*CONNECTION_ERRORS):
                 async with self.http.ws_connect(f"{self.servers.urls[via]}/rooms/{room}") as socket:
                     owner = self.owners[room, number] = await socket.receive_str()
                     self.routes.add((room, owner == via))
@@ -77,9 +92,53 @@ class SocketDeploy:
             while await socket.receive_str() != name:
                 pass
 
+    def url(self, path):
+        return f"{self.servers.urls['front']}/rooms/{path}"
+
+    async def read(self, key):
+        while True:
+            began_at = time.monotonic()
+            async with self.http.get(self.url(key)) as response:
+                self.statuses[response.status] += 1
+                self.key_owners[key] = await response.text()
+            self.waits_s[key] = max(self.waits_s[key], time.monotonic() - began_at)
+            await asyncio.sleep(0.5)
+
+    async def subscribe(self, key):
+        with contextlib.suppress(*CONNECTION_ERRORS):
+            async with self.http.ws_connect(self.url(f"{key}/news")) as socket:
+                await socket.send_str("subscribe")
+                await socket.receive()
+
+    async def add_subscribers(self, key):
+        rng = random.Random(f"{self.seed} {key}")
+        async with asyncio.TaskGroup() as tasks:
+            while True:
+                await asyncio.sleep(rng.expovariate(1 / 3))
+                tasks.create_task(self.subscribe(key))
+
+    async def listen(self, socket):
+        async with socket:
+            async for _ in socket:
+                self.notices += 1
+
+    async def add_bystanders(self, tasks):
+        """Start the large room, the subscribers and the plain requests, and return their tasks."""
+        self.members = self.rng.randrange(200, 400)
+        url = self.url(f"large{self.seed}/members")
+        members = [await self.http.ws_connect(url) for _ in range(self.members)]
+        subscribed = self.rng.sample(sorted(key_per_shard("user").values()), SHARDS * 2 // 3)
+        clients = [
+            *map(self.listen, members),
+            *map(self.add_subscribers, subscribed),
+            *map(self.read, key_per_shard("reader").values()),
+        ]
+        return [*map(tasks.create_task, clients)]
+
     async def wait_for_clients(self, *, without=None):
         def are_served():
-            return len(self.owners) == 2 * len(ROOMS) and without not in self.owners.values()
+            owners = [*self.owners.values(), *self.key_owners.values()]
+            return len(owners) == 2 * len(ROOMS) + SHARDS and without not in owners
 
         await until(are_served, within_s=60)
 
@@ -91,8 +150,31 @@ class SocketDeploy:
         if drains:
             await self.operator.drain_executor("rooms", f"{old}-0", reason="test")
             await self.wait_for_clients(without=old)
+        self.signalled_at[old] = time.time()
         await self.servers.stop(old)
+        self.exits_s.append(time.time() - self.signalled_at[old])
         await self.wait_for_clients(without=old)
+
+    def describe(self, journal):
+        late_saves = sum(
+            step == "saved" and float(at) > self.signalled_at[worker] + KILLED_AFTER_S
+            for worker, _, step, at in map(str.split, journal.read_text().splitlines())
+            if worker in self.signalled_at
+        )
+        waits_s, pauses_s = self.waits_s.values(), {r: round(self.pauses_s[r], 2) for r in ROOMS}
+        return (
+            f"exit: {max(self.exits_s):.1f} s; saves after {KILLED_AFTER_S} s: {late_saves};"
+            f" other keys' longest waits: median {statistics.median(waits_s):.1f} s,"
+            f" at most {max(waits_s):.1f} s; {self.members} members got {self.notices} notices;"
+            f" rooms' longest pauses: {pauses_s}"
+        )
+
+
+@pytest.fixture
+async def http():
+    connector = aiohttp.TCPConnector(limit=0, force_close=True)
+    async with aiohttp.ClientSession(connector=connector) as session:
+        yield session
 
 
 def count_steps(journal):
@@ -105,6 +187,7 @@ def count_steps(journal):
             del owners[room]
         else:
             steps[step if owners.get(room) == worker else "late"] += 1
+    steps["unsaved"] = len(owners)
     return steps
 
 
@@ -118,19 +201,24 @@ def count_steps(journal):
 )
 async def test_no_message_is_cut_in_a_deploy(servers, dev_node, http, server, seed):
     deploy = SocketDeploy(SERVERS[server], servers, dev_node, http, seed)
-    await asyncio.gather(*map(deploy.start, deploy.accepting))
+    await asyncio.gather(*map(deploy.start, [*deploy.accepting, "front"]))
+    await dev_node.drain_executor("rooms", "front-0", reason="test")
     async with asyncio.TaskGroup() as tasks:
         clients = [tasks.create_task(deploy.run_client(room, n)) for room in ROOMS for n in (0, 1)]
-        await deploy.wait_for_clients()
+        bystanders = await deploy.add_bystanders(tasks)
+        await deploy.wait_for_clients(without="front")
+        deploy.waits_s.clear()  # of the first starts
         drained = deploy.rng.randrange(2)
         for number in range(2):
             await deploy.replace(number, drains=number == drained)
+        for bystander in bystanders:
+            bystander.cancel()
         await asyncio.gather(*map(servers.stop, deploy.accepting))
         for client in clients:
             client.cancel()
     steps = count_steps(servers.folder / "journal")
-    pauses_s = {room: round(deploy.pauses_s[room], 2) for room in ROOMS}
-    print(f"{server}: {dict(steps)}, longest pauses: {pauses_s}")  # noqa: T201
+    print(f"{server}: {dict(steps)}; {deploy.describe(servers.folder / 'journal')}")  # noqa: T201
+    assert (deploy.notices, steps["unsaved"], set(deploy.statuses)) == (0, 0, {200})
     assert len(deploy.routes) == 2 * len(ROOMS)
     assert (steps["finished"], steps["left"], steps["late"]) == (steps["began"], steps["joined"], 0)
 
@@ -143,4 +231,4 @@ async def test_granian_saves_a_room_whose_client_does_not_read(servers, dev_node
         assert await socket.receive_str() == "web"
         await until(lambda: "blocked" in journal.read_text(), within_s=60)
         await servers.stop("web")
-    assert "web full saved" in journal.read_text()
+    assert f"web {shard_for('full', SHARDS)} saved" in journal.read_text()

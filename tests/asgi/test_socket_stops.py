@@ -2,12 +2,16 @@
 
 import asyncio
 import contextlib
+import functools
 import math
+import re
+from pathlib import Path
 
 import pytest
 from starlette.websockets import WebSocket, WebSocketDisconnect
 
 from shard_coordinator import Executor, LeaseLost, LoadRecorder
+from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator.asgi import open_requests
 from shard_coordinator.asgi.counts import RequestCounts
 from shard_coordinator.asgi.local import LocalShards
@@ -18,6 +22,8 @@ from tests.client.executor.test_self_stopping import interruptions, move_for_bal
 
 class Client:
     """A socket whose server, like some real ones, sends the handler no disconnect after a close."""
+
+    has_left = False
 
     def __init__(self, serve, handler, texts):
         self.received, self._unread = [], asyncio.Queue()
@@ -37,6 +43,8 @@ class Client:
         self._unread.put_nowait({"type": "websocket.receive", "text": text})
 
     async def _deliver(self, message):
+        if self.has_left:
+            raise ConnectionResetError
         if message["type"] != "websocket.accept":
             self.received.append(message.get("text") or message["code"])
 
@@ -44,6 +52,7 @@ class Client:
 class Rooms:
     def __init__(self, cluster, options):
         self.cluster, self.log, self.clients = cluster, [], []
+        self.tasks, self.longest_pause_s = [], 0
         self.shards = LocalShards(self.state, 1, LoadRecorder())
         options = {"finish_timeout_s": 300} | options
         self.executor = Executor(cluster.endpoints, namespace="test", name="a", **options)
@@ -68,6 +77,30 @@ class Rooms:
         except WebSocketDisconnect as closed:
             await asyncio.sleep(0.001)
             self.log.append(closed.code)
+
+    def send_requests(self, every_s, handle):
+        """Send requests until the shard has stopped. `longest_pause_s` has their longest wait."""
+        shard = self.executor.owned("0")
+
+        async def request():
+            sent_at = self.cluster.now()
+            while shard in self.shards.running():
+                if self.executor.owned("0") is shard:
+                    scope = {"type": "http", "method": "POST", "path": "/other"}
+                    await self.shards.serve(shard, lambda *_: handle(), scope, None, None)
+                    return
+                await asyncio.sleep(0.05)
+                self.longest_pause_s = max(self.longest_pause_s, self.cluster.now() - sent_at)
+
+        self.repeat(every_s, lambda: self.tasks.append(asyncio.create_task(request())))
+
+    def repeat(self, every_s, act):
+        async def loop():
+            while True:
+                act()
+                await asyncio.sleep(every_s)
+
+        self.tasks.append(asyncio.create_task(loop()))
 
     async def stop(self, event="restart"):
         """Return the seconds until the room was saved."""
@@ -99,7 +132,16 @@ async def open_rooms(count=1, **options):
         async with rooms.executor:
             await cluster.until(lambda: len(rooms.shards.running()) == count)
             async with new_executor(cluster, "b", forever):
-                yield rooms
+                try:
+                    yield rooms
+                finally:
+                    for task in rooms.tasks:
+                        task.cancel()
+
+
+async def subscribe(socket):
+    await socket.receive_text()
+    await forever(socket)
 
 
 @pytest.mark.parametrize("event", ["balance", "restart", "drain", "park", "exit"])
@@ -157,6 +199,22 @@ async def test_a_handler_that_only_sends_has_limited_time(age_s, finish_s, wait_
         assert (client.received[-1], rooms.shards.counts.errors) == (1012, {})
 
 
+async def test_the_manuals_subscription_delays_nothing(caplog):
+    async def send_news(socket, topic):
+        await socket.send_text(topic)
+        await forever(socket)
+
+    manual = (Path(__file__).parents[2] / "docs/web.md").read_text()
+    names = {"asyncio": asyncio, "WebSocket": WebSocket, "send_news": send_news}
+    source = re.search(r"(?s)async def subscribe.*?(?=```)", manual)[0]
+    exec(source.replace("await socket.accept()", ""), names)  # noqa: S102 - the manual
+    async with open_rooms() as rooms:
+        client = rooms.connect(names["subscribe"], "sports")
+        assert await rooms.stop() < 0.04
+        assert client.received == ["sports", 1012]
+    assert "interrupted" not in caplog.text
+
+
 async def test_only_a_cancellation_during_a_message_is_logged_and_counted(caplog):
     async def ignore_disconnect(socket):
         await rooms.echo(socket)
@@ -173,12 +231,115 @@ async def test_only_a_cancellation_during_a_message_is_logged_and_counted(caplog
     assert caplog.text.count("request_interrupted_by_shard_stop") == 1
 
 
-async def test_a_message_cannot_delay_a_save_once_long_polls_are_ended():
+@pytest.mark.parametrize(("messages_s", "exit_s"), [(5, 5.5), (math.inf, 9.3)])
+async def test_subscribers_leave_an_exit_time_to_save_and_log_one_line(caplog, messages_s, exit_s):
+    async with open_rooms(24, max_concurrent_callbacks=2) as rooms:
+        for key in map(str, range(24)):
+            rooms.connect(forever, key=key)
+            rooms.connect(subscribe, "news", key=key)
+            rooms.connect(rooms.echo, key=key)
+        rooms.executor._components.end_messages_at(lease_now_s() + messages_s)
+        assert await rooms.stop("exit") < exit_s
+        assert (rooms.log.count("saved"), rooms.log.count(1012)) == (24, 24)
+    assert caplog.text.count("request_interrupted_by_shard_stop") == 1
+
+
+async def test_a_slow_room_does_not_wait_for_its_turn_to_hold_messages_at_an_exit():
+    async with open_rooms(6, max_concurrent_callbacks=1) as rooms:
+        for key in "01234":
+            rooms.connect(forever, key=key)  # each takes a turn of a second
+        client = rooms.connect(rooms.echo, "2", "8", key="5")
+        assert await rooms.stop("exit") < 7
+        assert client.received == ["2", 1012]
+
+
+@pytest.mark.parametrize("request_s", [0.8, 3])
+async def test_requests_beside_a_subscriber_leave_an_exit_time_to_save(request_s):
     async with open_rooms() as rooms:
+        rooms.connect(subscribe, "news")
+        later = asyncio.get_running_loop().call_later
+        later(2, rooms.send_requests, 0.1, lambda: asyncio.sleep(request_s))
+        rooms.executor._components.end_messages_at(lease_now_s() + 8.25)
+        assert await rooms.stop("exit") < 8.7
+
+
+@pytest.mark.parametrize(
+    ("event", "request_s"),
+    [("balance", 0.15), ("exit", 0.01), ("drain", 0.01), ("drain", 0.5), ("drain", 2)],
+)
+async def test_requests_do_not_wait_for_a_message(event, request_s):
+    async with open_rooms() as rooms:
+        client = rooms.connect(rooms.echo, *["8"] * 9)
+        rooms.send_requests(0.1, lambda: asyncio.sleep(request_s))
+        await rooms.stop(event)
+        assert client.received == ["8", 1012]
+        assert rooms.longest_pause_s < request_s + 0.4
+
+
+async def test_a_long_request_ends_the_hold():
+    async with open_rooms() as rooms:
+        rooms.connect(rooms.echo, "2")
+        client, later = rooms.connect(rooms.echo), asyncio.get_running_loop().call_later
+        later(1, client.send, "0")
+        later(1, rooms.send_requests, 1000, lambda: asyncio.sleep(30))
+        later(8, lambda: rooms.log.extend(client.received))
+        await rooms.stop()
+        assert rooms.log == ["0", 1012, 1012, "saved"]
+
+
+async def test_a_room_moves_although_its_requests_wait_for_messages():
+    async def ask_device():
+        expected = len(device.received) + 1
+        device.send("0")
+        while len(device.received) < expected:  # noqa: ASYNC110 - virtual time
+            await asyncio.sleep(0.05)
+
+    async with open_rooms() as rooms:
+        rooms.connect(rooms.echo, *["3"] * 100)
+        device = rooms.connect(rooms.echo)
+        rooms.send_requests(0.7, ask_device)
+        assert await rooms.stop() < 30
+        assert not rooms.shards.counts.errors
+
+
+async def test_uploads_lose_nothing_beside_a_slow_message_and_do_not_prolong_the_stop():
+    sent, stored = [], []
+
+    async def collect(socket):
+        await socket.send_text(await socket.receive_text())
+        async for text in socket.iter_text():
+            await asyncio.sleep(0.03)
+            stored.append(text)
+
+    def upload(client):
+        if 1012 not in client.received:
+            sent.append(str(len(sent)))
+            for _ in range(2):
+                client.send(sent[-1])
+
+    async with open_rooms() as rooms:
+        for _ in range(7):
+            rooms.repeat(0.07, functools.partial(upload, rooms.connect(collect, "hello")))
+            await asyncio.sleep(0.08)
+        rooms.connect(rooms.echo, "3")
+        assert await rooms.stop() < 3.3
+        assert sorted(stored) == sorted(sent * 2)
+
+
+@pytest.mark.parametrize("earlier", [[], ["0"], ["2"] * 2, ["ping"] * 3 + ["0"] * 2])
+async def test_other_sockets_with_unanswered_messages_begin_none_during_a_stop(earlier):
+    async def handle(socket):
+        async for text in socket.iter_text():
+            rooms.log.append(text)
+            await (socket.send_text("pong") if text == "ping" else asyncio.sleep(float(text)))
+
+    async with open_rooms() as rooms:
+        client = rooms.connect(handle, *earlier)
+        await asyncio.sleep(5)
         rooms.connect(rooms.echo, "8")
-        end = rooms.shards.stop_waiting_for_endless_requests
-        asyncio.get_running_loop().call_later(2, end, math.inf)
-        assert await rooms.stop() < 3.5
+        asyncio.get_running_loop().call_later(7, client.send, "5")
+        await rooms.stop()
+        assert rooms.log == [*earlier, 1012, "saved"]
 
 
 async def test_messages_without_responses_are_handled_if_they_have_arrived():
@@ -214,7 +375,10 @@ async def test_a_writer_task_sends_the_last_response_and_the_close_asks_to_recon
         assert client.received == ["a", 1012]
 
 
-async def test_broadcasts_do_not_fail_on_the_sockets_that_the_stop_closes():
+@pytest.mark.parametrize(
+    ("message_s", "clean_up_s", "ends"), [(0.003, 0, 3), (3, 0.1, 3), (3, 0.5, 1)]
+)
+async def test_members_get_the_last_broadcast_and_no_notice(message_s, clean_up_s, ends):
     members = []
 
     async def broadcast(text):
@@ -225,9 +389,9 @@ async def test_broadcasts_do_not_fail_on_the_sockets_that_the_stop_closes():
     async def chat(socket):
         members.append(socket)
         async for text in socket.iter_text():
-            await asyncio.sleep(0.003)
+            await asyncio.sleep(message_s)
             await broadcast(text)
-        await asyncio.sleep(0.01)
+        await asyncio.sleep(clean_up_s)
         members.remove(socket)
         await broadcast("left")
 
@@ -235,7 +399,29 @@ async def test_broadcasts_do_not_fail_on_the_sockets_that_the_stop_closes():
         for texts in ([], [], ["hello"]):
             rooms.connect(chat, *texts)
         await rooms.stop()
-        assert rooms.log == ["hello", "left", "left", "left", "saved"]
+        assert rooms.log == ["hello", *["left"] * ends, "saved"]
+        assert [client.received for client in rooms.clients] == [["hello", 1012]] * 3
+
+
+async def test_a_client_that_leaves_behind_a_held_message_cuts_no_broadcast():
+    members = []
+
+    async def chat(socket):
+        members.append(socket)
+        async for text in socket.iter_text():
+            await asyncio.sleep(3)
+            for member in members:
+                await member.send_text(text)
+
+    def leave():
+        leaver.send("bye")
+        leaver.has_left = True
+
+    async with open_rooms() as rooms:
+        leaver, client = rooms.connect(chat), rooms.connect(chat, "hello")
+        asyncio.get_running_loop().call_later(1, leave)
+        await rooms.stop()
+        assert client.received == ["hello", 1012]
 
 
 async def test_a_last_message_may_begin_long_work_during_which_the_room_serves():
@@ -251,7 +437,7 @@ async def test_a_last_message_may_begin_long_work_during_which_the_room_serves()
     async with open_rooms() as rooms:
         client = rooms.connect(export, "a", "b")
         await rooms.stop()
-        assert (client.received, rooms.log) == (["a", 1012], ["paused", "serves", "saved"])
+        assert (client.received, rooms.log) == (["a", 1012], ["serves", "serves", "saved"])
 
 
 async def test_a_message_finishes_beside_work_that_is_out_of_time():
@@ -266,22 +452,37 @@ async def test_a_message_finishes_beside_work_that_is_out_of_time():
         assert client.received == [*["3"] * 4, 1012]
 
 
-async def test_a_room_serves_again_if_its_move_is_withdrawn():
+async def test_held_messages_and_new_sockets_wait_until_the_move_is_withdrawn():
+    async def poll(socket):
+        while True:
+            with contextlib.suppress(TimeoutError):
+                await socket.send_text(await asyncio.wait_for(socket.receive_text(), 0.1))
+
+    async def admits():
+        return [await rooms.shards.admit(shard, {"type": kind}) for kind in ("http", "websocket")]
+
     async with open_rooms() as rooms:
-        client, operator = rooms.connect(rooms.echo, "8"), rooms.cluster.operator()
+        shard, operator = rooms.executor.owned("0"), rooms.cluster.operator()
+        slow, quick = rooms.connect(rooms.echo, "8", "1"), rooms.connect(poll)
         await operator.drain_executor("test", "a", reason="test")
-        await rooms.cluster.until(lambda: not rooms.executor.owned("0"))
+        await rooms.cluster.until(lambda: shard.is_wanted_elsewhere)
+        for text in "abc":
+            await asyncio.sleep(0.5)
+            quick.send(text)
+        assert (quick.received, await admits()) == ([], [True, False])
         await operator.undrain_executor("test", "a")
-        await client.task
-        assert (client.received, rooms.log) == (["8", 1012], [1012])
-        assert rooms.executor.owned("0")
+        await asyncio.sleep(30)
+        assert (slow.received, quick.received) == (["8", "1"], [*"abc"])
+        assert (rooms.log, await admits()) == ([], [True, True])
 
 
 async def test_a_sticky_sessions_message_finishes_at_an_exit():
     async with open_rooms() as rooms:
         sessions = open_requests.OpenRequests(None, RequestCounts())
         client = Client(sessions.serve, rooms.echo, ["3", "3"])
+        idle = Client(sessions.serve, rooms.echo, [])
         await asyncio.sleep(1)
+        asyncio.get_running_loop().call_later(0.5, rooms.log.append, "soon")
         await sessions.finish(math.inf)
-        await client.task
-        assert (client.received, rooms.log) == (["3", 1012], [1012])
+        await asyncio.gather(client.task, idle.task)
+        assert (client.received, rooms.log) == (["3", 1012], [1012, "soon", 1012])

@@ -189,7 +189,7 @@ class Worker:
     def owned(self, key: object) -> object:
         return key if key == OWNED else None
 
-    async def admit(self, _shard: object) -> bool:
+    async def admit(self, _shard: object, _scope: object) -> bool:
         return True
 
     async def wait_for_turn(self) -> None:

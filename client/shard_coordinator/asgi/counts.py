@@ -3,6 +3,8 @@
 from collections import Counter
 from dataclasses import dataclass, field
 
+from shard_coordinator._support.log_throttle import LogThrottle
+
 
 @dataclass(slots=True)
 class RequestCounts:
@@ -12,3 +14,5 @@ class RequestCounts:
     forwarded: int = 0
     wait_s: float = 0.0
     errors: Counter[str] = field(default_factory=Counter)
+    socket_log_throttle: LogThrottle = field(default_factory=lambda: LogThrottle(60.0))
+    """For interrupted WebSockets, of which one stop can count hundreds."""

@@ -70,7 +70,7 @@ class Delivery:
         """Run the request here, or forward it, or respond with an error."""
         if isinstance(key, str) and worker.executor is not None:
             shard = worker.executor.owned(key)
-            if shard is not None and await worker.shards.admit(shard):
+            if shard is not None and await worker.shards.admit(shard, scope):
                 worker.counts.local += 1
                 await worker.shards.serve(shard, self._app, scope, receive, send)
                 return
@@ -103,7 +103,7 @@ class Delivery:
                     worker.counts.forwarded += 1
                     return
             _check_test_has_coordinator(worker, scope)
-            destination = await self._retry(worker, key, forward_on_link)
+            destination = await self._retry(worker, key, scope, forward_on_link)
         except (OwnerError, OwnerLostError) as error:
             worker.counts.forwarded += 1
             await self._report_failed_owner(worker, scope, send, error)
@@ -157,6 +157,7 @@ class Delivery:
         self,
         worker: Worker,
         key: str | SessionId,
+        scope: Scope,
         forward_on_link: Callable[[Link, str], Awaitable[None]],
     ) -> Shard | Destination:
         """Forward the request, or return its shard (for a session, `HERE`) once it can run here."""
@@ -178,7 +179,7 @@ class Delivery:
                 try:
                     if isinstance(key, SessionId):
                         return await worker.sessions.deliver(key, forward_to_address)
-                    return await self._attempt(worker, key, forward_to_address)
+                    return await self._attempt(worker, key, scope, forward_to_address)
                 except (errors.Unavailable, errors.RateLimited) as error:
                     if isinstance(error, errors.RateLimited):
                         if not _expects_room(error):
@@ -225,7 +226,7 @@ class Delivery:
         return cause, 503, "The shard is unavailable."
 
     async def _attempt(
-        self, worker: Worker, key: str, forward_to_address: Forward
+        self, worker: Worker, key: str, scope: Scope, forward_to_address: Forward
     ) -> Shard | Destination:
         """Return the shard if it runs here. Otherwise forward the request, and return `FORWARDED`.
 
@@ -253,7 +254,7 @@ class Delivery:
         )
         if shard is None:
             return Destination.FORWARDED
-        if not await worker.shards.admit(shard):
+        if not await worker.shards.admit(shard, scope):
             raise errors.Unassigned("the shard stopped before the request could begin")
         return shard
 

@@ -159,16 +159,13 @@ class Exchange(Progress, Use):
         elif self.first is None and LONG_POLL in scope:
             await respond(app, scope, self._send, 503, "The shard is moving.")
         else:
-            self._report_interruption(counts)
+            _log.warning("request_interrupted_by_shard_stop path=%r", scope["path"])
+            counts.errors["interrupted"] += 1
             if self.first is None:
                 await respond(app, scope, self._send, 504, "The shard stopped during the request.")
             elif not self.is_complete:
                 abort_response(scope)
                 raise ResponseInterrupted(f"the response to {self.what} was not finished in time")
-
-    def _report_interruption(self, counts: RequestCounts) -> None:
-        _log.warning("request_interrupted_by_shard_stop path=%r", self._scope["path"])
-        counts.errors["interrupted"] += 1
 
     async def _close_websocket(self) -> None:
         with contextlib.suppress(OSError, RuntimeError):  # the client closed it first

@@ -61,7 +61,7 @@ async def serve_forwarded(worker: Owner, channel: Channel, payload: Any) -> None
             shard = None if worker.executor is None else worker.executor.owned(key)
             if shard is None:
                 shard = await _arrival(worker, key)
-            if shard is not None and await shards.admit(shard):
+            if shard is not None and await shards.admit(shard, scope):
                 outcome = _EXITED
                 watch = channel.loop.call_later(_WATCH_CLIENT_S, request.watch_client)
                 await shards.serve(shard, worker.app, scope, request.receive, request.send)

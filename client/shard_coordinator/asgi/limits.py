@@ -4,13 +4,12 @@ import math
 from dataclasses import dataclass
 from typing import Final, Self
 
-from shard_coordinator.executor.deadlines import EXIT_SHARE
+from shard_coordinator.executor.deadlines import EXIT_SHARE, MESSAGE_S, NEVER
 from shard_coordinator.executor.executor import LEAVE_TIMEOUT_S
 
 FINISH_TIMEOUT_S: Final = 300.0
-_GET_S: Final = 8.25  # how long a GET may take if it delays a save at exit
+_GET_S: Final = MESSAGE_S  # how long a GET may take if it delays a save at exit
 _GET_GRACE_S: Final = 3.0  # how much longer an older one may take
-MESSAGE_S: Final = _GET_S  # how long after its arrival a WebSocket's message may delay a stop
 _FOREVER_S: Final = 365 * 86_400.0  # replaces infinity, which JSON lacks
 
 
@@ -43,6 +42,10 @@ class TimeLimits:
         leave_s = max(LEAVE_TIMEOUT_S, work_s / EXIT_SHARE)
         return cls(finish_s, leave_s, finish_s, presumes_long_polls)
 
+    def save_at(self, exit_began_at: float) -> float:
+        """Return when an exit stops waiting for all GETs and messages that may never end."""
+        return exit_began_at + _GET_S if self.presumes_long_polls else NEVER
+
     def endless_if_begun_by(self, exit_began_at: float, now: float) -> float:
         """Return the time by which a GET must have begun for an exit to take it for a long poll.
 
@@ -51,6 +54,6 @@ class TimeLimits:
         """
         if not self.presumes_long_polls or now < exit_began_at + _GET_GRACE_S:
             return -math.inf
-        if now >= exit_began_at + _GET_S:
+        if now >= self.save_at(exit_began_at):
             return math.inf
         return now - _GET_S

@@ -29,6 +29,7 @@ _Measure = Callable[[Any], Awaitable[None]]
 KEYS_BEFORE_WARNING: Final = 2_000
 _LOADS_PER_REQUEST: Final = (RejectedShard, StoredKeys)
 _SLICE_S: Final = 0.02  # how long new requests may occupy one iteration of the event loop
+_HANDSHAKE_RETRY_S: Final = 0.25
 _THREAD_SHARE_MIN: Final = 0.1  # of the process's CPU
 
 
@@ -92,9 +93,7 @@ class LocalShards:
         """Let the shards stop in spite of the requests up to that time that may never end."""
         for shard in self._states:
             for use, began_at in shard.activity.work().items():
-                if isinstance(use, SocketExchange):
-                    use.stop_waiting_for_messages(begun_by)
-                elif isinstance(use, Exchange) and began_at <= begun_by:
+                if isinstance(use, Exchange) and began_at <= begun_by:
                     use.stop_waiting_if_endless()
 
     def observe_threads(self) -> None:
@@ -108,12 +107,18 @@ class LocalShards:
         if total_s > 0.05:  # enough work to tell
             self._cpu_s, self._uses_threads = now, total_s - loop_s > total_s * _THREAD_SHARE_MIN
 
-    async def admit(self, shard: Shard) -> bool:
-        """Wait until a request for a running shard may begin. Return whether it still runs."""
-        if time.monotonic() < self._slice_ends_at:
-            return True
-        await self.wait_for_turn()
-        return shard.may_act() and not shard.activity.is_closed
+    async def admit(self, shard: Shard, scope: Scope) -> bool:
+        """Wait until a request for a running shard may begin. If False, route it again."""
+        activity = shard.activity
+        if time.monotonic() >= self._slice_ends_at:
+            await self.wait_for_turn()
+            if not shard.may_act() or activity.is_closed:
+                return False
+        if activity.holds_messages and scope["type"] == "websocket":
+            # It would be closed without a response, and lose what its client had sent.
+            await asyncio.sleep(_HANDSHAKE_RETRY_S)
+            return False
+        return True
 
     async def wait_for_turn(self) -> None:
         """Wait until a request may begin.

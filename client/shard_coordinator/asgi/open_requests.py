@@ -12,6 +12,7 @@ from shard_coordinator.asgi.exchange import Exchange
 from shard_coordinator.asgi.messages import App, Receive, Scope, Send
 from shard_coordinator.asgi.socket_exchange import SocketExchange
 from shard_coordinator.executor.deadlines import CLEANUP_S, NEVER
+from shard_coordinator.executor.shards.message_hold import MessageHold
 
 _POLL_S: Final = 0.05
 
@@ -19,10 +20,12 @@ _POLL_S: Final = 0.05
 class OpenRequests:
     """Requests that use no shard of this worker: those that it forwards, or those of sessions."""
 
-    def __init__(self, app: App, counts: RequestCounts) -> None:
+    def __init__(self, outer_app: App, counts: RequestCounts) -> None:
+        """`outer_app` only supplies the CORS headers of error responses."""
         self._counts: Final = counts
         self.activity: Final = Activity(lease_now_s)
-        self._app: Final = app
+        self._outer_app: Final = outer_app
+        self._hold: Final = MessageHold(self.activity)
 
     def __len__(self) -> int:
         return len(self.activity.requests())
@@ -51,13 +54,19 @@ class OpenRequests:
         finally:
             self.activity.end(exchange)
         if exchange.is_ending and not exchange.is_complete:
-            await exchange.finish(self._app, self._counts)
+            await exchange.finish(self._outer_app, self._counts)
 
-    def disconnect(self, *, is_forwarding: bool = False) -> None:
-        """End the requests that are not work. Call this periodically during an exit."""
+    def end_connections(self, *, is_forwarding: bool = False) -> None:
+        """End the requests that are not work. Call this periodically during an exit.
+
+        WebSockets first finish their messages. Sessions share no state that must move with them, so
+        they wait only briefly for each other.
+        """
         now = lease_now_s()
+        self._hold.update(now, until=NEVER)
         for exchange in self._exchanges():
-            exchange.finish_message(until=NEVER)
+            if isinstance(exchange, SocketExchange) and self._hold.keeps_open(exchange, now):
+                continue
             # The owner runs the background tasks of a forwarded request without this worker.
             if not exchange.is_work or (is_forwarding and exchange.is_complete):
                 exchange.disconnect(now)
@@ -65,7 +74,7 @@ class OpenRequests:
     async def finish(self, ends_at: float) -> None:
         """Wait for the requests until `ends_at`, and then interrupt them."""
         while len(self) and (now := lease_now_s()) < ends_at + CLEANUP_S:
-            self.disconnect()
+            self.end_connections()
             if now >= ends_at:
                 for exchange in self._exchanges():
                     exchange.interrupt()

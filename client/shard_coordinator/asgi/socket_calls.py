@@ -41,11 +41,13 @@ class SocketCalls:
             return
         await self.run(_resume(call, awaited))
 
-    def limit(self, timeout_s: float) -> None:
-        """Set the timeout of the current and all later calls. Call this only once."""
+    def limit(self, timeout_s: float | None) -> None:
+        """Set the timeout of the current and all later calls. None removes it."""
         self._timeout_s = timeout_s
-        for timeout in list(self._timeouts):
-            timeout.reschedule(asyncio.get_running_loop().time() + timeout_s)
+        ends_at = None if timeout_s is None else asyncio.get_running_loop().time() + timeout_s
+        for timeout in self._timeouts:
+            if not timeout.expired():
+                timeout.reschedule(ends_at)
 
 
 class CallTimeoutError(ConnectionResetError):

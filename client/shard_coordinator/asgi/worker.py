@@ -343,8 +343,8 @@ class Worker:
                 self._leave()
             if self._should_leave.is_set():  # the server is waiting for its responses to end
                 self._stop_server_if_due()
-                self.relays.disconnect(is_forwarding=True)
-                self.sessions.requests.disconnect()
+                self.relays.end_connections(is_forwarding=True)
+                self.sessions.requests.end_connections()
                 begun_by = self._settings.limits.endless_if_begun_by(self._left_at, lease_now_s())
                 self.shards.stop_waiting_for_endless_requests(begun_by)
 
@@ -457,7 +457,8 @@ class Worker:
             traffic=self._traffic,
             **options,
         )
-        executor._components.connect_kept_keys(self._is_kept)  # noqa: SLF001 - part of the kit
+        components = executor._components  # noqa: SLF001 - part of the kit
+        components.connect_kept_keys(self._is_kept)
         executor.shard(self.shards.run_shard)
         if header := self._settings.owner_header:
             self.shards.owner_header = header.lower().encode(), quote(self.name).encode()
@@ -466,6 +467,7 @@ class Worker:
                 self.executor, self.switchboard = executor, Switchboard(executor, self.router)
                 self._is_member = True
                 await self._should_leave.wait()
+                components.end_messages_at(limits.save_at(self._left_at))
                 if not self._signals.is_holding:
                     with contextlib.suppress(TimeoutError):
                         await asyncio.wait_for(self._is_stopped.wait(), _LAST_REQUESTS_S)

@@ -90,6 +90,10 @@ class Components:
         """Let a list of keys or the middleware name the shards that must not end when idle."""
         self.runner.is_kept = is_kept
 
+    def end_messages_at(self, at: float) -> None:
+        """Let no WebSocket's message delay a stop beyond that time."""
+        self.runner.waits.messages_end_at = at
+
     def connect_watchdog(self, watchdog: LoopWatchdog) -> None:
         """Report what the watchdog finds. It is created once the event loop runs."""
         self.runner.loop_notice = watchdog.notice

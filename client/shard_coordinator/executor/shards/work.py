@@ -5,9 +5,9 @@ requests are paused while all running work is recent. If that work outlasts the 
 serves again. Only the time limit of a required move or of an exit closes a shard that has work.
 `TaskScope` decides how a shard's task ends.
 
-The stop's last wait is for the messages that WebSockets are handling. The shard is paused for that,
-but still owned, so a handler can do all that it could before. Slow messages give up the stop's
-turn, because an exit has no time to wait for one room after another.
+At that moment, a `MessageHold` lets the shard's WebSockets finish their messages. If one is slow,
+the shard serves requests again, and the stop gives up its turn, because an exit has no time to wait
+for one room after another. The stop then needs a second moment without work.
 """
 
 import enum
@@ -23,6 +23,7 @@ from shard_coordinator.activity import Activity, Use
 from shard_coordinator.executor.deadlines import (
     CLEANUP_S,
     LONG_WORK_S,
+    MESSAGE_S,
     NEVER,
     SOON_S,
     Deadlines,
@@ -30,6 +31,7 @@ from shard_coordinator.executor.deadlines import (
     stop_deadlines,
 )
 from shard_coordinator.executor.runs.task_scope import TaskScope
+from shard_coordinator.executor.shards.message_hold import MessageHold, Socket
 from shard_coordinator.protocol import Work
 from shard_coordinator.shard import Shard, lease_ends_at
 
@@ -39,6 +41,8 @@ _PAUSE_S: Final = 0.25
 _PAUSE_MAX_S: Final = 5.0  # for a shard whose requests overlap and take about this long
 # Balancing gives a task time for one block of each worker, which shows their length, and the next.
 _BALANCE_WAIT_S: Final = 2 * SOON_S
+_FAILED_HOLDS_MAX: Final = 2
+_NOTICE_S: Final = 0.25  # what remains of `CLEANUP_S` at an exit, after the longest hold
 _WHAT_MAX: Final = 128
 
 
@@ -64,8 +68,8 @@ class WorkWait:
         self._pause_again_at = -math.inf
         self._awaited: Mapping[object, float] = {}  # the work that must end before the next pause
         self._longest_s = 0.0  # the longest duration seen among that work
-        self._finishing: list[Use] = []  # the connections for whose messages the shard is paused
-        self._keeps_turn_until = -math.inf  # while it waits for them
+        self._hold: Final = MessageHold(shard.activity)
+        self._failed_holds = 0  # those that other work has outlasted
         self._is_reported = False
         self.follow_task()
 
@@ -88,6 +92,7 @@ class WorkWait:
         self._waits.forget(self._shard)
         if self._task is not None:
             self._task.set_move_queued(is_queued=False)
+        self._hold.release()
         self._end_pause()
 
     def admits_restart(self, now: float) -> bool:
@@ -124,22 +129,26 @@ class WorkWait:
     def review(self, now: float, *, has_turn: bool) -> Step:
         """Return the next step of the stop, and pause or close its shard for that step."""
         self._ask_task_if_due(now)
-        waits_for_messages = self._waits_for_messages()  # first, because their time may run out
+        if self._hold.is_active:
+            self._hold_messages(now)
         activity, work = self._activity, self._activity.work()
         if not self._shard.may_act():
             if self._task is not None:
                 self._task.end()  # a task does not check `may_act`, so it cannot await its turn
             self._interrupt_late(work, now)  # the next owner does not wait for that turn either
             return Step.STOP
-        if waits_for_messages:
-            return Step.PAUSE if now < self._keeps_turn_until else Step.WAIT
+        if not work and not self._hold.is_active and (has_turn or self._must_hold_early(now)):
+            self._hold_messages(now)
+        if now < self._hold.finished_at:
+            return self._wait_for_messages(work, now)
         if not work:
-            if has_turn and self._pause_for_messages(now):
-                return Step.PAUSE
             return Step.STOP if not has_turn or activity.close_if_no_work() else Step.PAUSE
-        if self._finishing:  # a message has left longer work behind
-            self._end_pause()
-        return self._review_work(work, now, has_turn=has_turn)
+        step = self._review_work(work, now, has_turn=has_turn)
+        if step is Step.WAIT and now >= self._hold.finished_at + _PAUSE_MAX_S:
+            self._failed_holds += self._hold.is_active
+            # If the work is part of a message, the socket's next one would only begin more.
+            self._hold.release(only_idle=True)
+        return step
 
     def _review_work(self, work: Mapping[object, float], now: float, *, has_turn: bool) -> Step:
         if not self._is_reported and self.describe(now) is not None:
@@ -150,7 +159,8 @@ class WorkWait:
             self._activity.close()
             if not self._interrupt_late(work, now):
                 return Step.WAIT
-            return Step.PAUSE if self._pause_for_messages(now) else Step.STOP
+            self._hold_messages(now)
+            return Step.PAUSE if now < self._hold.finished_at else Step.STOP
         if self._paused_until == NEVER:
             return self._pause_or_wait(work, now, has_turn=has_turn)
         if now < self._paused_until:
@@ -159,31 +169,40 @@ class WorkWait:
         self._end_pause()
         return Step.WAIT
 
-    def _pause_for_messages(self, now: float) -> bool:
-        """Let the connections take no more messages. Return whether any has one to finish."""
-        activity, arrivals = self._activity, {}
-        for use in activity.requests():
-            if isinstance(use, Use):
-                arrived_at = use.finish_message(until=self._interrupt_at(use, now))
-                if arrived_at is not None:
-                    arrivals[use] = arrived_at
-                    activity.begin(use)  # so that the work does not look as old as the connection
-        if arrivals:
-            self._finishing = list(arrivals)
-            self._keeps_turn_until = min(arrivals.values()) + _PAUSE_S
-            activity.pause_until(math.inf)
-        return bool(arrivals)
+    def _must_hold_early(self, now: float) -> bool:
+        """Whether the wait for a turn and that for a message would add up during an exit."""
+        return self._waits.limits.exit_began_at < NEVER and self._hold.has_slow_message(now)
 
-    def _waits_for_messages(self) -> bool:
-        is_open = self._activity.is_open
-        return any(use.is_finishing_message and is_open(use) for use in self._finishing)
+    def _hold_messages(self, now: float) -> None:
+        interrupt_at = self._interrupt_at(None, min(now, self._hold.began_at))
+        self._hold.update(now, until=min(interrupt_at, self._waits.messages_end_at))
+
+    def _wait_for_messages(self, work: Mapping[object, float], now: float) -> Step:
+        others = {use: at for use, at in work.items() if not isinstance(use, Socket)}
+        if now >= self._close_at(others):
+            # Only a pause follows for now, because a message may still begin a block.
+            self._closed_at = min(self._closed_at, now)
+        is_brief = self._hold.is_brief(now)
+        if is_brief or not self._has_time_for_requests(now):
+            self._paused_until = now + _PAUSE_S  # for the work that the messages leave behind
+            self._activity.pause_until(math.inf)
+        elif self._paused_until < NEVER:
+            self._end_pause()
+        self._awaited, self._pause_again_at = {}, -math.inf
+        return Step.PAUSE if is_brief else Step.WAIT
+
+    def _has_time_for_requests(self, now: float) -> bool:
+        # Requests that wait for a socket's next message would outlast every hold.
+        if self._failed_holds >= _FAILED_HOLDS_MAX:
+            return False
+        return now < min(self._closed_at, self._waits.messages_end_at - LONG_WORK_S)
 
     def next_review_at(self, now: float) -> float:
         """Return when `review` may decide otherwise, if no work begins or ends before."""
         if not (work := self._activity.work()):
-            # A message's time may have run out since `review`.
-            return now + _PAUSE_S if self._finishing else NEVER
+            return self._hold.next_update_at(now)
         times = [
+            self._hold.next_update_at(now),
             self._ask_at(),
             self._close_at(work),
             self._paused_until,
@@ -221,7 +240,7 @@ class WorkWait:
         return Step.PAUSE
 
     def _end_pause(self) -> None:
-        self._paused_until, self._finishing = NEVER, []
+        self._paused_until = NEVER
         self._activity.pause_until(None)
         self._waits.on_reopen(self._shard.key)
 
@@ -230,7 +249,7 @@ class WorkWait:
 
         The coordinator withdraws a balancing move for which work is reported.
         """
-        if self._waits_for_messages() or not (work := self._activity.work()):
+        if self._hold.is_active or not (work := self._activity.work()):
             return None
         oldest = min(work, key=work.__getitem__)
         began_at, waited_s = work[oldest], now - self._queued_at
@@ -254,6 +273,8 @@ class WorkWait:
         self._required_at = min(self._required_at, began_at)
         overdue_at = began_at if is_overdue else NEVER
         while uses := [use for use in activity.awaited_requests() if isinstance(use, Use)]:
+            if self._hold.is_active:  # the end of the lease can begin a stop during its hold
+                self._hold_messages(activity.clock())
             now, work = activity.clock(), activity.work()
             latest_at = max(work.values(), default=NEVER)
             deadlines = self._deadlines(work_began_at=latest_at, overdue_at=overdue_at)
@@ -272,10 +293,25 @@ class WorkWait:
                 use.disconnect(now)
             if now >= interrupted_at:
                 self._waits.interrupt(uses)
+            elif now >= self._notice_by():
+                sockets = (use for use in connections if isinstance(use, Socket))
+                self._waits.interrupt(socket for socket in sockets if socket.has_missed_close)
             next_at = interrupt_at if interrupted_at == NEVER else interrupted_at + CLEANUP_S
             wait_s = min(next_at - now, *(use.changes_in_s for use in uses))
             await activity.wait_for_change(uses, wait_s)
         return True
+
+    def _notice_by(self) -> float:
+        """Return when an exit cancels the handlers that have not noticed their socket's close.
+
+        One that only sends may never do so. A further second for each turn of stops, after the wait
+        for its message, would leave no time to save before Docker kills the process.
+        """
+        if self._waits.limits.exit_began_at == NEVER:
+            return NEVER
+        held_at = self._hold.began_at
+        ends_at = min(held_at + MESSAGE_S, self._waits.messages_end_at)
+        return max(held_at + CLEANUP_S, ends_at + _NOTICE_S)
 
 
 class WorkWaits:
@@ -292,6 +328,8 @@ class WorkWaits:
             raise ValueError(f"finish_timeout_s must be 0 or more seconds, got {limit_s!r}")
         self.is_enabled = self._is_limit_given = limit_s is not None
         self.limits = StopLimits(finish_s=limit_s or 0.0)
+        self.messages_end_at = NEVER
+        """When an exit must save, whatever WebSockets are doing."""
         self.interrupted = 0
         """The requests and blocks that were interrupted, and that no heartbeat has reported yet."""
         self.on_reopen: Final = on_reopen
