@@ -354,12 +354,13 @@ async def test_messages_without_responses_are_handled_if_they_have_arrived():
         assert rooms.log == [*"abc", "saved"]
 
 
-async def test_a_writer_task_sends_the_last_response_and_the_close_asks_to_reconnect():
+@pytest.mark.parametrize("is_sticky", [False, True])
+async def test_a_writer_task_sends_the_last_response_and_the_close_asks_to_reconnect(is_sticky):
     responses = asyncio.Queue()
 
     async def write(socket):
         while True:
-            await socket.send_text(await asyncio.wait_for(responses.get(), 60))
+            await socket.send_text(await asyncio.sleep(0.003, await responses.get()))
 
     async def read(socket):
         writer = asyncio.create_task(write(socket))
@@ -370,8 +371,14 @@ async def test_a_writer_task_sends_the_last_response_and_the_close_asks_to_recon
         await socket.close()
 
     async with open_rooms() as rooms:
-        client = rooms.connect(read, "a", "b")
-        await rooms.stop()
+        if is_sticky:
+            sessions = open_requests.OpenRequests(None, RequestCounts())
+            client = Client(sessions.serve, read, "ab")
+            await asyncio.sleep(2.001)  # so that a check follows the message at once
+            await asyncio.gather(sessions.finish(math.inf), client.task)
+        else:
+            client = rooms.connect(read, "a", "b")
+            await rooms.stop()
         assert client.received == ["a", 1012]
 
 
