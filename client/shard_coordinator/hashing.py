@@ -2,7 +2,7 @@
 
 It is the BLAKE2s digest of the key's UTF-8 bytes, read as a big-endian integer, modulo n. The
 coordinator's `initial_placement: hash` uses the same function, so a statically hashed fleet can
-adopt the coordinator without moving shards.
+adopt the coordinator without moving shards, if all its old processes stop first.
 
 The coordinator and the routers sort executor names as text, so `worker-10` comes before `worker-2`.
 A fleet of more than ten processes that uses the hash as a process number must pad its names, as in

@@ -19,6 +19,7 @@ from coordinator.core.model.actions import Cordon, Drain
 from coordinator.core.model.policy import InitialPlacement, Policy
 from coordinator.core.model.shard import Cause, ShardState
 from coordinator.core.model.types import NamespaceKind, Pause, TargetKind
+from coordinator.core.queries.holds import remedy
 from coordinator.core.rules import admin
 from coordinator.store.codec import FORMATS, NotReadableYetError
 from tests.core import command_builders as cmd
@@ -79,6 +80,7 @@ def test_shards_wait_for_their_owner_until_the_deadline(placement):
     assert world.run_for(seconds=10).owners == expected | {"late": None, "never": None}
     assert shard_record(world.state, "a").cause is Cause.IMPORTED
     assert import_hold_reasons(world) == ["not_joined"]
+    assert "run twice if an old process still runs them" in remedy(NS, "not_joined")
     assert (
         explain_shard(world, "late").stays
         == "it waits for e3 to join, until the import's join timeout"

@@ -58,7 +58,8 @@ def fenced_out(token: Owned, highest: int) -> FencedOut:
     return FencedOut(
         f"shard {token.namespace}/{token.key} is at epoch {highest}:"
         f" the write with epoch {token.epoch} was rejected. If the shard has no newer owner, the"
-        f" store was used with another cluster: run `shardctl cluster raise-epoch-floor {highest}`",
+        f" store was used with another cluster: run `shardctl cluster raise-epoch-floor {highest}`"
+        " once that cluster's executors have stopped, or their shards run twice",
         epoch=token.epoch,
         highest=highest,
     )

@@ -24,7 +24,10 @@ async def status(session: Session) -> None:
 async def proceed(session: Session, *, reason: str, yes: bool) -> None:
     """Fail over the unresponsive executors, for this outage only."""
     skip = yes or session.is_dry_run
-    warning = f"All shards of the unresponsive executors in {session.namespace} will move."
+    warning = (
+        f"All shards of the unresponsive executors in {session.namespace} will move. With"
+        " on_lease_loss=continue, those of an executor that is still alive will run twice."
+    )
     confirm(warning, session.namespace, skip=skip)
     call = calls.proceed_mass_failure(session.namespace, reason)
     await session.change(call, "state", _describe_result)
