@@ -13,7 +13,7 @@ from coordinator.api.http.problems import ApiError, refused
 from coordinator.api.schemas.jobs import JobProgress, JobsRequest, JobsResponse, RequestedRun
 from coordinator.core.commands import Applied, RecordJobs, Refused
 from coordinator.core.model.formats import STANDBY_FORMAT
-from coordinator.core.model.jobs import JOBS_FORMAT
+from coordinator.core.model.jobs import JOBS_FORMAT, repeats_failed_run
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.job_runs import Run, RunRequests
 
@@ -63,13 +63,18 @@ def _exchange_runs(
 
 
 def _command(ctx: RequestContext[JobsRequest]) -> RecordJobs:
-    body = ctx.body
+    body, stored, at_ms = ctx.body, ctx.namespace.jobs, ctx.app.clock.wall_ms()
+    reports = (one.keyed_record() for one in body.records if one.job in body.stored_jobs)
     return RecordJobs(
         namespace=ctx.namespace_name,
         executor=ctx.executor,
         jobs=body.stored_jobs,
-        records=tuple(one.keyed_record() for one in body.records if one.job in body.stored_jobs),
-        at_ms=ctx.app.clock.wall_ms(),
+        records=tuple(
+            (key, report)
+            for key, report in reports
+            if not repeats_failed_run(stored.get(key, ()), report, at_ms)
+        ),
+        at_ms=at_ms,
     )
 
 

@@ -82,6 +82,20 @@ def with_report(
     return records
 
 
+def repeats_failed_run(records: JobRecords, report: JobRecord, at_ms: int) -> bool:
+    """Whether the report still owes a due time whose retries a later attempt has used up.
+
+    After a restore, an executor sends the records of shards that it once ran, until they are
+    confirmed. By then it may own such a shard again, and `with_report` believes an owner.
+    """
+    return any(
+        (old.job, old.due_ms) == (report.job, report.due_ms)
+        and report.attempted_ms < old.error_ms <= at_ms
+        and report.next_ms <= old.error_ms < old.next_ms
+        for old in records
+    )
+
+
 def with_recovered(records: JobRecords, report: JobRecord, at_ms: int) -> JobRecords:
     """Add a record from another cluster, unless a later run or attempt is known."""
     if report.due_ms > at_ms + CLOCK_SKEW_MS:

@@ -3,7 +3,13 @@
 import pytest
 
 from coordinator.core import commands
-from coordinator.core.model.jobs import CLOCK_SKEW_MS, JOBS_MAX, UNLISTED_MS, JobRecord
+from coordinator.core.model.jobs import (
+    CLOCK_SKEW_MS,
+    JOBS_MAX,
+    UNLISTED_MS,
+    JobRecord,
+    repeats_failed_run,
+)
 from coordinator.core.tracking.jobs import JobTracker
 from coordinator.store.codec import encode_snapshot, read_snapshot
 from tests.core import builders as build
@@ -39,6 +45,21 @@ def test_a_late_report_does_not_undo_a_run_and_no_report_takes_a_revision(state)
     assert report(state, "e1", ran(10)) == (ran(20),)
     assert report(state, "e1", ran(20, error="down")) == (ran(20, error="down"),)
     assert namespace_of(state).revision == revision
+
+
+@pytest.mark.parametrize(
+    ("record", "at_ms", "is_outdated"),
+    [
+        pytest.param(JobRecord("sync", 60), 90, True, id="from before the attempt"),
+        pytest.param(JobRecord("mail", 60), 90, False, id="another job"),
+        pytest.param(JobRecord("sync", 60, error_ms=80), 90, False, id="a later attempt"),
+        pytest.param(JobRecord("sync", 999), 90, False, id="turned off"),
+        pytest.param(JobRecord("sync", 60), 50, False, id="clock set back"),
+    ],
+)
+def test_only_an_older_record_repeats_a_failed_run(record, at_ms, is_outdated):
+    given_up = JobRecord("sync", next_ms=120, error="down", error_ms=61)
+    assert repeats_failed_run((given_up,), record, at_ms) == is_outdated
 
 
 def test_the_owner_replaces_a_record_from_the_future(state):

@@ -39,7 +39,7 @@ class KeptRecords:
         return [
             record
             for record in self._by_key.pop(key).records
-            if record.job in stored and _progress(record) > _progress(stored[record.job])
+            if record.job in stored and attempt_order(record) > attempt_order(stored[record.job])
         ]
 
     def prune(self, is_assigned: Callable[[str], bool], now: float) -> None:
@@ -49,5 +49,6 @@ class KeptRecords:
                 del self._by_key[key]
 
 
-def _progress(record: JobProgress) -> tuple[int, int]:
+def attempt_order(record: JobProgress) -> tuple[int, int]:
+    """Order the records of a job by their last success, and then by their last attempt."""
     return record.due_ms, max(record.error_ms, record.began_ms + record.duration_ms)

@@ -12,6 +12,7 @@ from shard_coordinator import calls, errors
 from shard_coordinator._support.connection.retry import full_jitter_s
 from shard_coordinator.connection import decoded_answer
 from shard_coordinator.executor.components import Components
+from shard_coordinator.executor.jobs.kept_records import attempt_order
 from shard_coordinator.executor.session.profile import ExecutorProfile
 from shard_coordinator.protocol import JobProgress, JobsAnswer, JobsRequest, RequestedRun
 from shard_coordinator.shard import Shard
@@ -212,7 +213,7 @@ class JobRecords:
         for shard in filter(self._unread.__contains__, shards):
             # The shard may have returned before its own last records were written.
             known = [*by_key.get(shard.key, ()), *self._unwritten.get(shard.key, {}).values()]
-            latest = {one.job: one for one in sorted(known, key=lambda one: one.due_ms)}
+            latest = {one.job: one for one in sorted(known, key=attempt_order)}
             started_ms = int(1000 * self._unread.pop(shard) + self._offset_ms)
             self._reader.resume(shard, latest, started_ms)
 
