@@ -597,6 +597,7 @@ class Operator:
         namespaces: Sequence[str] = (),
         dry_run: bool = False,
         replace: bool = False,
+        require_standby: bool = False,
         review: Callable[[list[Difference]], object] | None = None,
         on_progress: Callable[[Progress], object] | None = None,
     ) -> BackupSummary:
@@ -604,7 +605,8 @@ class Operator:
 
         With `replace`, also remove the operator actions that the backup lacks, and such shards if
         their namespace has no executors. `review` gets the differences before any change, and may
-        raise to prevent them. Raises `BadFile` before any change if the file is damaged.
+        raise to prevent them. Raises `BadFile` before any change if the file is damaged. With
+        `require_standby`, raises `Conflict` unless every namespace becomes a standby.
         """
         only = as_list(namespaces, "namespaces")
         backup, summary = await asyncio.to_thread(
@@ -615,6 +617,7 @@ class Operator:
             backup,
             dry_run=dry_run,
             replace=replace,
+            require_standby=require_standby,
             review=review,
             on_progress=on_progress,
         )

@@ -10,7 +10,9 @@ import itertools
 import random
 from collections import Counter, defaultdict
 
-from shard_coordinator import Executor, Router
+from coordinator.core.model.formats import STANDBY_FORMAT
+from coordinator.store.codec import FORMATS
+from shard_coordinator import Executor, Router, errors
 from shard_coordinator.testing import LocalCluster
 from shard_coordinator.transport import TransportFailed
 
@@ -30,6 +32,15 @@ class Site(LocalCluster):
     async def _boot(self):
         self._clock = (self._beside or self)._clock
         await super()._boot()
+
+    @contextlib.contextmanager
+    def without_one_node(self):
+        """Act as an upgraded cluster that cannot begin to use the format of standbys."""
+        self._node.consensus.format_for_all = STANDBY_FORMAT - 1
+        try:
+            yield
+        finally:
+            self._node.consensus.format_for_all = FORMATS.newest
 
     def wall_s(self):
         return self._clock.wall_ms() / 1000
@@ -57,7 +68,7 @@ class Service:
     def __init__(self, tenants, rng):
         self.tenants, self.rng = list(tenants), rng
         self.broken, self.failing_jobs = set(), set()
-        self.workers = []
+        self.workers, self.continues = [], False
         self.holders, self.fence = defaultdict(dict), Counter()
         self.starts, self.runs, self.violations = 0, Counter(), []
 
@@ -70,7 +81,8 @@ class Service:
         await asyncio.gather(*(worker.stop() for worker in workers))
 
     def owners(self, key):
-        return [name for shard, name in self.holders[key].items() if shard.lease_left_s > 0]
+        holders = self.holders[key].items()
+        return [name for shard, name in holders if self.continues or shard.lease_left_s > 0]
 
     def running(self):
         return {key: name for key in self.holders for name in self.owners(key)}
@@ -142,16 +154,18 @@ class Worker:
 class Recovery(contextlib.AsyncExitStack):
     """Has the `main` cluster with a running `service`, and a `standby` with the first backup."""
 
-    def __init__(self, folder, seed=0, tenants=12):
+    def __init__(self, folder, seed=0, tenants=12, on_lease_loss="stop"):
         super().__init__()
+        self._policy = {"on_lease_loss": on_lease_loss}
         self.rng, self.backup = random.Random(seed), folder / "backup"
         self.service = Service((f"t{number}" for number in range(tenants)), self.rng)
         self.service.failing_jobs.add("t2")
+        self.service.continues = on_lease_loss == "continue"
         self.main, self._numbers = None, itertools.count(1)
 
     async def __aenter__(self):
         self.main = await self.new_site()
-        await self.main.operator().create_namespace(NAMESPACE)
+        await self.main.operator().create_namespace(NAMESPACE, policy=self._policy)
         self.standby = await self.new_site()
         for host in HOSTS:
             self.service.start(self.main, host)
@@ -211,16 +225,50 @@ class Recovery(contextlib.AsyncExitStack):
         if self.rng.random() < 0.5:  # or the main cluster is lost before the last step
             await self.keep_current()
 
-    async def switch(self, way, *, is_planned=True):
+    async def make_standby(self, *, lacks_node):
+        """Restore before a switch, and do what a refusal says."""
+        if lacks_node:
+            with self.standby.without_one_node(), contextlib.suppress(errors.Conflict):
+                await self.restore(require_standby=True)
+                return
+        try:
+            await self.restore(require_standby=True)
+        except errors.Conflict as refusal:
+            if "mass-failure proceed" not in refusal.detail:
+                raise
+            operator = self.standby.operator()
+            await asyncio.sleep(1.5 * LEASE_S)
+            if (await operator.namespace(NAMESPACE)).alarms:
+                await operator.proceed_mass_failure(NAMESPACE, reason="they have stopped")
+                await asyncio.sleep(1)
+            await self.restore(require_standby=True)
+
+    @contextlib.asynccontextmanager
+    async def fleet_cut_off(self):
+        """Begin a hold. After the block, offer the held shards a new worker, and end the outage."""
+        service, fleet = self.service, list(self.service.workers)
+        for worker in fleet:
+            worker.dns.site = None
+        await asyncio.sleep(2 * LEASE_S)
+        yield
+        service.start(self.main, "spare")
+        await asyncio.sleep(9 * LEASE_S)
+        for worker in fleet:
+            worker.dns.site = self.main
+        await asyncio.sleep(2 * LEASE_S)
+        await service.stop(service.workers[-1:])
+
+    async def switch(self, way, *, is_planned=True, lacks_node=False):
         if way == "stopped first":
             await self.service.stop(self.service.workers)
         if is_planned:
-            await self.keep_current()
+            await self.save()
+            await self.make_standby(lacks_node=lacks_node)
             self.main.down()
         else:
             self.main.down()
             await asyncio.sleep(self.rng.choice((0, 0, 40)))
-            await self.restore()
+            await self.make_standby(lacks_node=lacks_node)
         self.main, self.standby = self.standby, self.main
         await self._move_workers(way, knows_runs=is_planned and way == "stopped first")
         self.standby.up()
@@ -239,6 +287,8 @@ class Recovery(contextlib.AsyncExitStack):
         service, former = self.service, list(self.service.workers)
         suffix = self.rng.choice(("", f"-{next(self._numbers)}"))
         self._router_dns.site = self.main
+        if service.continues and way != "dns":
+            await service.stop(former)
         for number, host in enumerate(HOSTS):
             await asyncio.sleep(self.rng.uniform(0, 1))
             if way == "dns":
@@ -290,7 +340,8 @@ class Recovery(contextlib.AsyncExitStack):
             elif step == "loss":
                 await self.lose_all_nodes(way)
             else:
-                await self.switch(way, is_planned=step == "switch")
+                lacks_node = self.rng.random() < 0.4
+                await self.switch(way, is_planned=step == "switch", lacks_node=lacks_node)
             moves -= step not in ("backup", "drill")
             await self.check()
         await self.check_that_jobs_run()

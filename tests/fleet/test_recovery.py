@@ -18,7 +18,7 @@ from tests.fleet.recovery import HOSTS, LEASE_S, NAMESPACE, Recovery
     ],
 )
 async def test_drawn_procedures_keep_one_owner_and_every_tenant_running(tmp_path, seed):
-    async with Recovery(tmp_path, seed) as recovery:
+    async with Recovery(tmp_path, seed, on_lease_loss=("stop", "continue")[seed % 2]) as recovery:
         await recovery.play(moves=4)
 
 
@@ -86,6 +86,88 @@ async def test_a_restore_makes_no_standby_of_a_namespace_in_use(tmp_path, situat
         await main.operator().restore_backup(recovery.backup, replace=not is_own)
         assert main.owners(NAMESPACE) == owners
         assert not (await main.operator().namespace(NAMESPACE)).recovering
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "saved",
+    [{}, {"on_lease_loss": "stop"}, {"lease_ttl_s": 60, "heartbeat_interval_s": 20}],
+    ids=["same policy", "stop", "longer lease"],
+)
+async def test_its_own_backup_never_ends_the_hold_of_a_fleet_that_continues(tmp_path, saved):
+    async with Recovery(tmp_path, on_lease_loss="continue") as recovery:
+        operator, service = recovery.main.operator(), recovery.service
+        policy = (await operator.namespace(NAMESPACE)).policy
+        if saved:
+            await operator.change_policy(NAMESPACE, saved)
+        await operator.pin_shard(NAMESPACE, "t1", "h0", reason="test")
+        await operator.drain_host(NAMESPACE, "h1", reason="test")
+        await recovery.save()
+        await operator.undrain_host(NAMESPACE, "h1")
+        live = {name: getattr(policy, name) for name in saved}
+        await operator.change_policy(NAMESPACE, {**live, "max_shards": 99})
+        await operator.pin_shard(NAMESPACE, "t1", "h1", reason="test")
+        await asyncio.sleep(saved.get("lease_ttl_s", LEASE_S))
+
+        async with recovery.fleet_cut_off():
+            listed = (await operator.restore_backup(recovery.backup, replace=True)).differences
+            assert service.is_complete()
+        await recovery.check()
+        assert (await operator.namespace(NAMESPACE)).policy == policy
+        assert "mass-failure proceed" in listed[-1].items[0]
+        assert ([*saved] in [one.items for one in listed]) == bool(saved)
+
+        await operator.restore_backup(recovery.backup, replace=True)
+        restored = (await operator.namespace(NAMESPACE)).policy
+        assert {name: getattr(restored, name) for name in saved} == saved
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("way", ["dns", "replaced"])
+@pytest.mark.parametrize("is_planned", [True, False], ids=["new backup", "own backup"])
+async def test_a_fleet_that_continues_switches_back(tmp_path, way, is_planned):
+    async with Recovery(tmp_path, on_lease_loss="continue") as recovery:
+        await recovery.switch(way)
+        await recovery.switch(way, is_planned=is_planned)
+        await recovery.check()
+
+
+async def test_a_switch_back_waits_for_a_missing_node(tmp_path):
+    async with Recovery(tmp_path) as recovery:
+        await recovery.switch("replaced")
+        await recovery.save()
+        operator = recovery.standby.operator()
+        await operator.change_policy(NAMESPACE, {"max_shards": 99})
+        with recovery.standby.without_one_node(), pytest.raises(errors.Conflict):
+            await recovery.restore(require_standby=True)
+        assert (await operator.namespace(NAMESPACE)).policy.max_shards == 99
+        await recovery.switch("replaced", lacks_node=True)
+        await recovery.check()
+
+
+async def test_a_node_that_is_lost_during_the_restore_stops_the_switch(tmp_path):
+    async with Recovery(tmp_path) as recovery:
+        await recovery.switch("dns")
+        with pytest.raises(errors.Conflict, match="may be no standby"):
+            await recovery.restore(
+                require_standby=True,
+                review=lambda _: recovery.enter_context(recovery.standby.without_one_node()),
+            )
+
+
+@pytest.mark.parametrize(("lease_s", "replace"), [(45, False), (45, True), (400, True)])
+async def test_a_restore_waits_for_a_new_leader_only_to_make_a_standby(tmp_path, lease_s, replace):
+    async with Recovery(tmp_path, tenants=3) as recovery:
+        main, operator = recovery.main, recovery.main.operator()
+        await operator.change_policy(NAMESPACE, {"lease_ttl_s": lease_s})
+        await recovery.save()
+        for worker in recovery.service.workers:
+            worker.dns.site = None
+        await main.elect()
+        began_at = main.now()
+        await operator.restore_backup(recovery.backup, replace=replace)
+        assert main.now() - began_at == pytest.approx(lease_s / 2 if replace else 0, abs=5)
+        assert (await operator.namespace(NAMESPACE)).executors == (0 if replace else 3)
 
 
 async def test_a_fleet_that_restarts_after_a_switch_does_not_wait_for_a_lease(tmp_path):

@@ -17,6 +17,7 @@ from shard_coordinator import calls, errors, views
 from shard_coordinator._support.parsing.keys import key_text
 from shard_coordinator.calls import Call
 from shard_coordinator.protocol import decoded, encoded
+from shard_coordinator.transfer import standby
 from shard_coordinator.transfer.differences import Contents, Removals, differences, removals
 from shard_coordinator.transfer.records import (
     Backup,
@@ -41,6 +42,7 @@ total loss, its parked shards would start meanwhile."""
 READ_ATTEMPTS: Final = 3  # a leader change ends a paged read
 EPOCH_TIMEOUT_S: Final = 120.0  # raising the floor may give every running shard a new epoch
 BEGIN_TIMEOUT_S: Final = 120.0  # a standby first frees the shards of its former executors
+BEGIN_PAUSE_S: Final = 2.0
 EPOCHS_PER_SECOND: Final = 1 << 20
 EPOCH_MARGIN: Final = 1 << 26  # as in a recovery of the nodes
 _JOBS_REPEAT: Final = (
@@ -68,9 +70,12 @@ class _SavedJobs(msgspec.Struct, frozen=True):
 class _Plan(NamedTuple):
     """How to restore one namespace."""
 
+    copy: Backup
     begin: Call[None]
     removals: Removals
     differences: list[Difference]
+    lease_s: float = 0.0  # before the restore
+    why_no_standby: str = ""
 
 
 async def fetch_backup(send: Send, path: str = "/v1/backup", **query: str) -> Backup:
@@ -98,16 +103,18 @@ async def restore(
     *,
     dry_run: bool,
     replace: bool = False,
+    require_standby: bool = False,
     review: Callable[[list[Difference]], object] | None = None,
     on_progress: Callable[[Progress], object] | None = None,
 ) -> list[Difference]:
     """Check that the cluster accepts every namespace, restore them, and return what changed."""
-    copies = backup.by_namespace()
-    is_same = (await send(calls.cluster())).cluster_id == backup.cluster_id
-    plans = {
-        name: await _plan(send, name, copy, is_same=is_same, replace=replace, dry_run=dry_run)
-        for name, copy in copies.items()
-    }
+    cluster = await send(calls.cluster())
+    is_same = cluster.cluster_id == backup.cluster_id
+    plans: dict[str, _Plan] = {}
+    for name, copy in backup.by_namespace().items():
+        plans[name] = await _plan(send, name, copy, cluster, replace=replace, dry_run=dry_run)
+        if require_standby and (why := plans[name].why_no_standby):
+            raise errors.Conflict(f"{name} cannot become a standby: {why}", reason="conflict")
     changes = [difference for plan in plans.values() for difference in plan.differences]
     if not is_same:
         changes.append(_only("*", "raise all epochs above those of the saved cluster"))
@@ -128,56 +135,109 @@ async def restore(
     for name, plan in plans.items():
         if plan.removals.pauses:  # otherwise the saved pause would not apply
             await send(calls.balance_verb(name, "resume", reason=reason, expires_in_s=None))
-        await send(plan.begin, BEGIN_TIMEOUT_S)
+        await _send_begin(send, plan.begin, plan.lease_s)
     for name, plan in plans.items():
-        await _require_policy(send, name, copies[name])
+        await _require_policy(send, name, plan.copy)
         await _remove(send, name, plan.removals, reason)
-        for body in (bytes(part.records) for part in copies[name].parts if part.records):
+        for body in (bytes(part.records) for part in plan.copy.parts if part.records):
             count = len(decoded(body, Records).shards)
             report(Progress(applied, count, total))
             await send(_restore_call("POST", name, body))
             applied += count
             report(Progress(applied, 0, total))
         await send(end_restore(name))
+    if require_standby:
+        await _require_no_executors(send, plans)
     return changes
 
 
+async def _require_no_executors(send: Send, names: Iterable[str]) -> None:
+    """An executor may have responded, or a node may have stopped, since the dry run."""
+    for name in names:
+        if (await send(calls.namespace(name))).executors:
+            detail = f"{name} was restored, but has executors and may be no standby"
+            raise errors.Conflict(f"{detail}; repeat the restore", reason="conflict")
+
+
 async def _plan(
-    send: Send, name: str, copy: Backup, *, is_same: bool, replace: bool, dry_run: bool
+    send: Send, name: str, copy: Backup, cluster: views.ClusterView, *, replace: bool, dry_run: bool
 ) -> _Plan:
     """Check that the cluster accepts a namespace, and compare it with the existing one."""
-    begin, check = await _check_begin(send, name, copy, replace=replace)
+    is_same = cluster.cluster_id == copy.cluster_id
+    why_stay, lease_s = "", 0.0
+    kept_fields: list[str] = []
+    with contextlib.suppress(errors.NotFound):
+        view = await send(calls.namespace(name))
+        lease_s = view.policy.lease_ttl_s
+        if is_same:
+            why_stay = standby.why_executors_stay(view, copy, replace=replace)
+            copy, kept_fields = standby.preserve_hold(view, copy)
+    begin = _restore_call("PUT", name, bytes(copy.parts[0].settings))
+    begin, check = await _check_begin(
+        send, begin, lease_s, replace=replace, keeps_executors=bool(why_stay)
+    )
     if check.creates:
-        return _Plan(begin, Removals(), [_only(name, "create the namespace"), *_jobs(name, copy)])
+        changes = [_only(name, "create the namespace"), *_jobs(name, copy)]
+        return _Plan(copy, begin, Removals(), changes)
     becomes_standby = check.shards is not None  # never on nodes before 0.11.0
-    # A plain restore of a cluster's own backup must not end a mass-failure hold.
-    if becomes_standby and is_same and not replace:
-        begin, becomes_standby = begin.with_query(keep_executors="true"), False
-    view = await send(calls.namespace(name))
+    why_not = "" if becomes_standby else why_stay or standby.why_nodes_make_none(cluster)
+    view = await send(calls.namespace(name))  # the check may have taken half a lease
     keeps_shards = bool(view.executors) and (is_same or not becomes_standby)
     removed, changes = await _compare(
         send, view, copy, replace=replace, dry_run=dry_run, keeps_shards=keeps_shards
     )
+    if kept_fields:
+        change = "keep these policy fields, because failover is paused; restore again afterwards"
+        changes.append(
+            Difference(name, change, len(kept_fields), kept_fields, is_destructive=False)
+        )
     if view.executors and becomes_standby:
         change = "forget the unresponsive executors, and wait as a standby"
         changes.append(Difference(name, change, view.executors, [], is_destructive=True))
-    elif view.executors and not is_same:
-        changes.append(_only(name, "keep the executors that have joined, so this is no standby"))
-    return _Plan(begin, removed, changes if is_same else changes + _jobs(name, copy))
+    elif view.executors and (not is_same or (replace and standby.is_held(view))):
+        change = "keep the executors that have joined, so this is no standby"
+        changes.append(Difference(name, change, 0, [why_not], is_destructive=False))
+    if not is_same:
+        changes += _jobs(name, copy)
+    return _Plan(copy, begin, removed, changes, lease_s, why_not)
 
 
 async def _check_begin(
-    send: Send, name: str, copy: Backup, *, replace: bool
+    send: Send, begin: Call[None], lease_s: float, *, replace: bool, keeps_executors: bool
 ) -> tuple[Call[None], views.DryRunAnswer]:
-    """Return the request that begins a namespace's restore, and the response to its dry run."""
-    begin = _restore_call("PUT", name, bytes(copy.parts[0].settings))
+    """Return `begin` with the parameters that it needs, and the response to its dry run."""
+    if keeps_executors:
+        keeping = begin.with_query(keep_executors="true")
+        # A node before 0.11.0 rejects that. No leader makes a standby while it is a member.
+        with contextlib.suppress(errors.Invalid):
+            return await _check_pins(send, keeping, lease_s, replace=replace)
+    return await _check_pins(send, begin, lease_s, replace=replace)
+
+
+async def _check_pins(
+    send: Send, begin: Call[None], lease_s: float, *, replace: bool
+) -> tuple[Call[None], views.DryRunAnswer]:
     try:
-        return begin, await send(calls.dry_run(begin))
+        return begin, await _send_begin(send, calls.dry_run(begin), lease_s)
     except errors.Conflict as error:
         if not replace or error.reason != "conflict":
             raise
     begin = begin.with_query(unpin="true")  # Release 0.2.0 rejects it, and never needs it.
-    return begin, await send(calls.dry_run(begin))
+    return begin, await _send_begin(send, calls.dry_run(begin), lease_s)
+
+
+async def _send_begin(send: Send, call: Call[T], lease_s: float) -> T:
+    """Wait for a new leader, which needs half a lease to tell that the executors are silent.
+
+    A longer timeout would not be enough, because the connection's retry budget ends first.
+    """
+    now = asyncio.get_running_loop().time
+    deadline = now() + lease_s
+    while now() < deadline:
+        with contextlib.suppress(errors.Recovering):
+            return await send(call, BEGIN_TIMEOUT_S)
+        await asyncio.sleep(BEGIN_PAUSE_S)
+    return await send(call, BEGIN_TIMEOUT_S)
 
 
 async def _compare(

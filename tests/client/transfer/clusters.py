@@ -39,5 +39,5 @@ async def restore_with_hook(operator, path, *, before_request, replace=False):
 
 
 def is_write(call):
-    """Whether a request changes the cluster. Here only dry runs have a query string."""
-    return call.method != "GET" and not call.query
+    """Whether a request changes the cluster."""
+    return call.method != "GET" and "dry_run" not in dict(call.query)

@@ -68,9 +68,20 @@ async def verify(session: Session, *, file: Path) -> None:
     help="Also remove the pins, parks, drains, cordons and pause that the backup lacks, and such"
     " shards if their namespace has no executors.",
 )
+@click.option(
+    "--require-standby",
+    is_flag=True,
+    help="Fail unless every namespace becomes a standby. Use it before a switch.",
+)
 @yes_option
 async def restore(
-    session: Session, *, file: Path, only: tuple[str, ...], replace: bool, yes: bool
+    session: Session,
+    *,
+    file: Path,
+    only: tuple[str, ...],
+    replace: bool,
+    require_standby: bool,
+    yes: bool,
 ) -> None:
     """Restore all namespaces of a backup. Safe to repeat after an interruption.
 
@@ -89,6 +100,7 @@ async def restore(
             namespaces=only,
             dry_run=session.is_dry_run,
             replace=replace,
+            require_standby=require_standby,
             on_progress=on_progress,
         )
         try:
