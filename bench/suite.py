@@ -32,7 +32,7 @@ class Arguments(NamedTuple):
     quick: str
 
 
-_ONE_DAY: Final = "--heartbeat 10 --days=bench/data/azure_calls.csv.gz"
+_ONE_DAY: Final = "--draws 1 --heartbeat 10 --days=bench/data/azure_calls.csv.gz"
 
 ARGUMENTS_BY_BENCHMARK: Final = {
     "compare": Arguments(full="", quick="--rounds 1 --shards 100"),
@@ -44,12 +44,19 @@ ARGUMENTS_BY_BENCHMARK: Final = {
         full="--real --plot docs/job-delay.svg",
         quick="step --real --seeds 0 --workers 2 --warm-up 5 --seconds 10",
     ),
-    "day-rules": Arguments(full="rules --days DIR --plot docs/day.svg", quick="rules --hours 2"),
+    "day-rules": Arguments(
+        full="rules --heartbeat 10 --days DIR --plot docs/day.svg",
+        quick="rules --hours 2 --draws 1",
+    ),
+    "day-policies": Arguments(
+        full="policies --heartbeat 10 --plot docs/horizons.svg",
+        quick=f"policies --hours 2 {_ONE_DAY}",
+    ),
     **{
         f"day-{part}": Arguments(
-            full=f"{part} --hours 12 {_ONE_DAY}", quick=f"{part} --hours 2 {_ONE_DAY}"
+            full=f"{part} --hours {hours} {_ONE_DAY}", quick=f"{part} --hours 2 {_ONE_DAY}"
         )
-        for part in ("policies", "capacity", "autoscale")
+        for part, hours in (("capacity", 24), ("autoscale", 8))
     },
     "balance": Arguments(full="--data DIR --plot docs/balance.svg", quick=""),
     "balance-spread": Arguments(

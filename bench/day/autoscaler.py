@@ -30,10 +30,10 @@ CPU_TARGET: Final = HIGH_MARK * THRESHOLD
 class Autoscaler:
     """Follows a wanted number of executors at the pace that the settings allow."""
 
-    def __init__(self, size: int) -> None:
+    def __init__(self, size: int, window_s: int) -> None:
         self.size = size
         self._changed_at = 0
-        self._recommended: deque[int] = deque(maxlen=STABILISATION_S // POLL_S)
+        self._recommended: deque[int] = deque(maxlen=ceil(window_s / POLL_S))
 
     def poll(self, wanted: float, second: int) -> None:
         """Update `size`."""
@@ -54,10 +54,16 @@ def _allowed_size(wanted: float) -> int:
     return min(SIZE_MAX, max(SIZE_MIN, ceil(wanted)))
 
 
-def play_autoscaled(day: Recording, heartbeat_s: int, *, by_cpu: bool) -> Score:
-    """Scale by `executors_needed`, or by mean CPU use. Our balancer places the shards in both."""
+def play_autoscaled(
+    day: Recording, heartbeat_s: int, *, by_cpu: bool, window_s: int | None = None
+) -> Score:
+    """Scale by `executors_needed`, or by mean CPU use. Our balancer places the shards in both.
+
+    `window_s` replaces the file's stabilisation window.
+    """
     policy = make_policy(BalancerPolicy(high_mark=HIGH_MARK), heartbeat_s)
-    scaler = Autoscaler(_allowed_size(fsum(day.steps[0].values()) / CPU_TARGET))
+    size = _allowed_size(fsum(day.steps[0].values()) / CPU_TARGET)
+    scaler = Autoscaler(size, window_s or STABILISATION_S)
     score, fleet = Score(), DayFleet(day.steps[0], policy, scaler.size, has_capacity=True)
     metrics: deque[int] = deque(maxlen=METRIC_WINDOW_S // POLL_S)
     for second in range(0, day.seconds, heartbeat_s):

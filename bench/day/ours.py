@@ -52,9 +52,10 @@ class DayFleet(World):
             self._loads = loads
             self._measure()
 
-    def advance(self) -> int:
-        """Play one heartbeat interval, and return how many shards got another owner."""
-        controller, moves = self.controller, 0
+    def advance(self) -> list[float]:
+        """Play one heartbeat interval, and return the load of each shard that has moved."""
+        controller = self.controller
+        moved: list[float] = []
         if controller is None:
             raise RuntimeError("the fleet has no leader")
         self.now += self.namespace.info.policy.heartbeat_interval_s
@@ -68,10 +69,11 @@ class DayFleet(World):
                 self._follow_assignments(executor)
             self._run_leader(controller)
             before, self._placement = self._placement, self.owners
-            moves += sum(owner not in (None, before[key]) for key, owner in self._placement.items())
+            owners = self._placement.items()
+            moved += [self._loads[key] for key, owner in owners if owner not in (None, before[key])]
             self._measure()
         self.command_log.clear()
-        return moves
+        return moved
 
     def apply_command(self, command: Command) -> Outcome:
         """Skip the check of all invariants, which would take most of the time."""

@@ -4,6 +4,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from math import fsum, inf
 from pathlib import Path
+from random import Random
 from typing import Final, Self
 
 from shard_coordinator.errors import BadFile
@@ -31,6 +32,11 @@ class Recording:
     def seconds(self) -> int:
         return self.step_s * len(self.steps)
 
+    @property
+    def has_scored_load(self) -> bool:
+        scored = range(WARM_UP_S, self.seconds, SAMPLE_S)
+        return any(any(self.loads_at(second).values()) for second in scored)
+
     def loads_at(self, second: int) -> Loads:
         return self.steps[second // self.step_s]
 
@@ -40,6 +46,19 @@ class Recording:
         factor = mean_total * len(self.steps) / total
         steps = [{key: load * factor for key, load in loads.items()} for loads in self.steps]
         return replace(self, steps=steps)
+
+    def draw(self, number: int) -> Self:
+        """Draw 0 is the recording. Any other has nine tenths of its rows, in another order.
+
+        A single move changes the rest of a run, so one run says little about a rule.
+        """
+        if not number:
+            return self
+        keys = list(self.steps[0])
+        kept = Random(number).sample(keys, len(keys) - len(keys) // 10)
+        steps = [{str(row): loads[key] for row, key in enumerate(kept)} for loads in self.steps]
+        drawn = replace(self, steps=steps)
+        return drawn if drawn.has_scored_load else self
 
 
 def read_recording(path: Path, hours: int) -> Recording:
@@ -64,8 +83,7 @@ def read_recording(path: Path, hours: int) -> Recording:
         for step in range(step_count)
     ]
     recording = Recording(path.name.removesuffix(".gz").removesuffix(".csv"), int(step_s), steps)
-    scored = range(WARM_UP_S, recording.seconds, SAMPLE_S)
-    if not any(any(recording.loads_at(second).values()) for second in scored):
+    if not recording.has_scored_load:
         raise BadFile(f"{sheet.name} has no load after the first hour, which is only a warm-up")
     return recording
 

@@ -58,7 +58,7 @@ def play_rule(day: Recording, rule: Rule, size: int, *, has_capacity: bool) -> S
             if not moved:
                 break
             cooldown_until.update(dict.fromkeys(moved, second + rule.cooldown_s))
-        score.record_moves(second, placement.move_count)
+            score.record_moves(second, (loads[key] for key in moved))
         owners = placement.owner_by_key
     return score
 

@@ -1,7 +1,7 @@
 """Judges each moment of a day by the load of that moment."""
 
 from collections import defaultdict
-from collections.abc import Collection, Hashable, Mapping
+from collections.abc import Collection, Hashable, Iterable, Mapping
 from dataclasses import dataclass, field
 from math import fsum
 from typing import TypeVar
@@ -27,7 +27,7 @@ def served_loads(loads: Loads, owners: Mapping[str, Owner]) -> Loads:
 
 @dataclass(slots=True)
 class Score:
-    """One run after its warm-up. Each list has an entry for every `SAMPLE_S`."""
+    """One run after its warm-up. The first three lists have an entry for every `SAMPLE_S`."""
 
     hottest: list[float] = field(default_factory=list)
     means: list[float] = field(default_factory=list)
@@ -35,7 +35,8 @@ class Score:
     demand: float = 0.0
     unmet_demand: float = 0.0
     """The part of `demand` above a capacity of 1 per executor."""
-    moves: int = 0
+    moved_loads: list[float] = field(default_factory=list)
+    """For each move, the load of its shard at that moment."""
 
     def record_demand(self, second: int, demands: Collection[float], size: int) -> None:
         """Sample a fleet of `size` executors, if that is due. Empty ones need no entry."""
@@ -47,9 +48,13 @@ class Score:
         self.demand += fsum(demands)
         self.unmet_demand += fsum(max(0.0, demand - 1.0) for demand in demands)
 
-    def record_moves(self, second: int, count: int) -> None:
+    def record_moves(self, second: int, loads: Iterable[float]) -> None:
         if second >= WARM_UP_S:
-            self.moves += count
+            self.moved_loads += loads
+
+    @property
+    def moves(self) -> int:
+        return len(self.moved_loads)
 
     @property
     def hottest_ratio(self) -> float:
@@ -63,3 +68,8 @@ class Score:
     @property
     def moves_per_day(self) -> float:
         return self.moves * DAY_S / (len(self.hottest) * SAMPLE_S)
+
+    @property
+    def moved_load_per_day(self) -> float:
+        """As a multiple of the mean load of the whole fleet."""
+        return fsum(self.moved_loads) * DAY_S / (self.demand * SAMPLE_S)

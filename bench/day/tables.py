@@ -1,6 +1,6 @@
 """Runs the compared systems on each day, and formats their scores."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from statistics import fmean
 from typing import Final
 
@@ -21,25 +21,24 @@ from coordinator.core.model.policy import BalancerPolicy
 from tests.rig.results import Table, print_progress
 
 Systems = Mapping[str, Rule | BalancerPolicy]
-Scores = dict[str, list[Score]]
-"""For each system, its score on each day."""
+Draws = Sequence[Recording]
+"""The draws of one day. The first is the recording itself."""
+Scores = dict[str, list[list[Score]]]
+"""For each system and day, the score of each draw."""
 
 HASHED, OURS = "Hashing", "**Ours**"
-RULES: Final[Systems] = {
-    HASHED: HASHING,
-    OURS: BalancerPolicy(),
+OTHER_RULES: Final[Systems] = {
     "**Uber, 1 min**": UBER,
     "Uber, 5 min": UBER._replace(horizon_s=300),
     "Uber, 15 min": UBER._replace(horizon_s=900),
     "Mergify, 15 min": MERGIFY._replace(horizon_s=900),
     "**Mergify, 1 h**": MERGIFY,
 }
+RULES: Final[Systems] = {HASHED: HASHING, OURS: BalancerPolicy(), **OTHER_RULES}
 POLICIES: Final[Systems] = {
+    "Ours, 5 min": BalancerPolicy(smoothing_horizon_s=300.0),
     "**Ours, 1 h**": BalancerPolicy(),
     "Ours, 2 h": BalancerPolicy(smoothing_horizon_s=7200.0),
-    "Ours, 5 min, both gaps 0.3": BalancerPolicy(
-        smoothing_horizon_s=300.0, start_gap=0.3, stop_gap=0.3
-    ),
 }
 WITH_CAPACITY: Final[Systems] = {
     HASHED: HASHING,
@@ -56,7 +55,7 @@ AUTOSCALED_DEMAND: Final = 6.0
 
 
 def play_days(
-    days: Sequence[Recording],
+    days: Sequence[Draws],
     systems: Systems,
     size: int,
     heartbeat_s: int,
@@ -64,48 +63,76 @@ def play_days(
 ) -> Scores:
     """Play each day under each system. Executors have a capacity only with a `utilisation`."""
     scores: Scores = {label: [] for label in systems}
-    has_capacity = utilisation is not None
-    for recorded in days:
-        day = recorded.scaled_to(size * (utilisation or MEAN_LOAD))
+    for draws in days:
         for label, system in systems.items():
-            print_progress(f"{day.name}: {label.strip('*')}")
-            if isinstance(system, Rule):
-                scores[label].append(play_rule(day, system, size, has_capacity=has_capacity))
-            else:
-                policy = make_policy(system, heartbeat_s)
-                scores[label].append(play_ours(day, policy, size, has_capacity=has_capacity))
+            print_progress(f"{draws[0].name}: {label.strip('*')}")
+            runs = [_play(day, system, size, heartbeat_s, utilisation) for day in draws]
+            scores[label].append(runs)
     return scores
 
 
-def balance_table(days: Sequence[Recording], scores: Scores, size: int) -> Table:
-    lines = [["Lower bound", *(f"{lowest_hottest_ratio(day, size):.2f}" for day in days)]]
-    for label, own in scores.items():
-        lines.append([label, *(f"{one.hottest_ratio:.2f} ({_moves(one)})" for one in own)])
-    return Table(["Hottest ÷ mean (moves a day)", *(day.name for day in days)], lines)
+def _play(
+    day: Recording,
+    system: Rule | BalancerPolicy,
+    size: int,
+    heartbeat_s: int,
+    utilisation: float | None,
+) -> Score:
+    day, has_capacity = day.scaled_to(size * (utilisation or MEAN_LOAD)), utilisation is not None
+    if isinstance(system, Rule):
+        return play_rule(day, system, size, has_capacity=has_capacity)
+    return play_ours(day, make_policy(system, heartbeat_s), size, has_capacity=has_capacity)
 
 
-def capacity_table(days: Sequence[Recording], scores: Scores) -> Table:
-    lines = [
-        [label, *(f"{_unmet(one)} ({_moves(one)})" for one in own)] for label, own in scores.items()
-    ]
-    return Table(["Demand above capacity (moves a day)", *(day.name for day in days)], lines)
+def lower_bound(draws: Draws, size: int) -> float:
+    return fmean(lowest_hottest_ratio(day, size) for day in draws)
 
 
-def compare_autoscalers(days: Sequence[Recording], heartbeat_s: int) -> Table:
+def balance_table(days: Sequence[Draws], scores: Scores, size: int) -> Table:
+    bounds = ["Lower bound", *(f"{lower_bound(draws, size):.2f}" for draws in days)]
+    return Table(_head("Hottest ÷ mean", days), [bounds, *_lines(scores, _hottest)])
+
+
+def capacity_table(days: Sequence[Draws], scores: Scores) -> Table:
+    return Table(_head("Demand above capacity", days), _lines(scores, _unmet))
+
+
+def compare_autoscalers(days: Sequence[Draws], heartbeat_s: int, window_s: int | None) -> Table:
     lines = []
-    for day in days:
+    for draws in days:
         for label, by_cpu in (("`executors_needed`", False), ("Mean CPU use", True)):
-            print_progress(f"{day.name}: {label}")
-            score = play_autoscaled(day.scaled_to(AUTOSCALED_DEMAND), heartbeat_s, by_cpu=by_cpu)
-            sizes = f"{fmean(score.sizes):.1f} ({min(score.sizes)} to {max(score.sizes)})"
-            lines.append([day.name, label, sizes, _unmet(score), _moves(score)])
-    head = ["Day", "Scaled by", "Executors: mean (range)", "Demand above capacity", "Moves a day"]
-    return Table(head, lines)
+            print_progress(f"{draws[0].name}: {label}")
+            scaled = (day.scaled_to(AUTOSCALED_DEMAND) for day in draws)
+            runs = [
+                play_autoscaled(day, heartbeat_s, by_cpu=by_cpu, window_s=window_s)
+                for day in scaled
+            ]
+            sizes = [size for run in runs for size in run.sizes]
+            executors = f"{fmean(sizes):.1f} ({min(sizes)} to {max(sizes)})"
+            lines.append([draws[0].name, label, executors, _unmet(runs), _cost(runs)])
+    head = ["Day", "Scaled by", "Executors: mean (range)", "Demand above capacity"]
+    return Table([*head, "Moves; moved load"], lines)
 
 
-def _moves(score: Score) -> str:
-    return f"{score.moves_per_day:,.0f}"
+def _head(figure: str, days: Sequence[Draws]) -> list[str]:
+    return [f"{figure} (moves; moved load)", *(draws[0].name for draws in days)]
 
 
-def _unmet(score: Score) -> str:
-    return f"{100 * score.unmet_ratio:.1f} %"
+def _lines(scores: Scores, figure: Callable[[Sequence[Score]], str]) -> list[list[str]]:
+    return [
+        [label, *(f"{figure(runs)} ({_cost(runs)})" for runs in by_day)]
+        for label, by_day in scores.items()
+    ]
+
+
+def _hottest(runs: Sequence[Score]) -> str:
+    return f"{fmean(run.hottest_ratio for run in runs):.2f}"
+
+
+def _unmet(runs: Sequence[Score]) -> str:
+    return f"{100 * fmean(run.unmet_ratio for run in runs):.1f} %"
+
+
+def _cost(runs: Sequence[Score]) -> str:
+    moves = fmean(run.moves_per_day for run in runs)
+    return f"{moves:,.0f}; {fmean(run.moved_load_per_day for run in runs):.1f}"

@@ -19,7 +19,7 @@ def run_part(tmp_path, capsys, part, loads, *options):
     """Play 70 minutes of constant loads on two executors, and return the table's lines."""
     rows = "".join(f"s{key},600,{f'{load} ' * 7}\n" for key, load in enumerate(loads))
     (tmp_path / "steady.csv").write_text(HEADER + rows)
-    options = ["--executors=2", "--heartbeat=10", "--json", *options]
+    options = ["--executors=2", "--heartbeat=10", "--draws=1", "--json", *options]
     assert command.main([part, "--days", str(tmp_path), *options]) == 0
     return json.loads(capsys.readouterr().out)["tables"][f"day-{part}"]["lines"]
 
@@ -28,7 +28,7 @@ def run_part(tmp_path, capsys, part, loads, *options):
 def test_the_command_reports_and_draws_the_balance(tmp_path, capsys):
     plot = tmp_path / "day.svg"
     cells = dict(run_part(tmp_path, capsys, "rules", [9, 1, 1, 1], "--plot", str(plot)))
-    assert (cells["Lower bound"], cells[tables.OURS]) == ("1.50", "1.50 (0)")
+    assert (cells["Lower bound"], cells[tables.OURS]) == ("1.50", "1.50 (0; 0.0)")
     hashed, ours, mean = map(int, re.findall(r'points="\d+,(\d+)"', plot.read_text()))
     assert hashed < ours < mean  # y grows downwards
 
@@ -36,7 +36,7 @@ def test_the_command_reports_and_draws_the_balance(tmp_path, capsys):
 @pytest.mark.long
 def test_the_command_reports_the_demand_above_capacity(tmp_path, capsys):
     cells = dict(run_part(tmp_path, capsys, "capacity", [1.2, 0.2, 0.2], "--busy=80"))
-    assert cells[tables.OURS] == "12.5 % (0)"
+    assert cells[tables.OURS] == "12.5 % (0; 0.0)"
 
 
 @pytest.mark.long
@@ -53,11 +53,41 @@ def test_an_autoscaled_fleet_shrinks_and_its_moves_count():
     assert score.moves in (2, 3)  # the first shard may go to the executor that stops next
 
 
+@pytest.mark.parametrize(("window_s", "size"), [(1, 2), (3600, 4)])
+def test_the_autoscaler_shrinks_only_after_its_window(window_s, size):
+    scaler = autoscaler.Autoscaler(4, window_s)
+    for second in range(0, 900, autoscaler.POLL_S):
+        scaler.poll(2 if second else 4, second)
+    assert scaler.size == size
+
+
 def test_a_moment_is_judged_before_the_rule_has_seen_its_load():
     idle, busy = dict.fromkeys("01234567", 0.0), dict.fromkeys("01234567", 1.0)
     score = play_rule(Recording("", 3600, [idle, busy]), UBER, 8, has_capacity=False)
     assert score.hottest[0] > score.hottest[-1] == 1.0
     assert score.moves_per_day == 24 * score.moves > 0
+    assert score.moved_load_per_day == score.moves_per_day / 8
+
+
+def test_a_draw_has_nine_tenths_of_the_rows_in_another_order():
+    day = Recording("", 3600, [{str(row): float(row) for row in range(20)}] * 2)
+    loads = list(day.draw(1).steps[1].values())
+    assert len(set(loads)) == 18
+    assert loads != sorted(loads)
+    assert day.draw(0) == day != day.draw(1) == day.draw(1) != day.draw(2)
+
+
+def test_a_draw_keeps_the_only_row_with_load():
+    day = Recording("", 3600, [dict.fromkeys("123456789", 0.0) | {"0": 1.0}] * 2)
+    assert all(day.draw(number).has_scored_load for number in range(50))
+
+
+@pytest.mark.long
+def test_the_plot_of_policies_has_a_dot_for_each_horizon_of_each_rule(tmp_path, capsys):
+    plot = tmp_path / "horizons.svg"
+    lines = run_part(tmp_path, capsys, "policies", [9, 1, 1], "--draws=2", "--plot", str(plot))
+    assert [label for label, _ in lines[1:]] == list(tables.POLICIES)
+    assert plot.read_text().count("<circle") == 2 * len(tables.POLICIES | tables.OTHER_RULES)
 
 
 def test_an_overloaded_executor_reports_only_what_it_serves():
