@@ -2,7 +2,12 @@
 #
 # Severity "page": users are affected now or within minutes. Severity "ticket": act within days.
 # Leader-only series are aggregated over all nodes, so the rules keep working after an election.
-# A rule that reads `hold` fires for exactly what `shardctl cluster check` prints.
+# A rule that reads `hold` fires for what `shardctl cluster check` prints.
+#
+# The rules with subqueries outlast a lull, a missed scrape and an election, which would reset `for`.
+# Such a rule fires once its fault was seen in over 60 of the last 80 steps: with [20m:15s], in 15 of
+# the last 20 minutes. It ends when the fault has been absent for the range of `last_over_time`. If you
+# rename one, also rename it in its `ALERTS` selector. tests/metrics/rule_text.py generates them.
 #
 # A rate stays high for its whole window after a fault. So that a repaired fault fires nothing, `for`
 # is longer than the window, or the rule also needs an error in the last minute. (`irate` stands in
@@ -43,43 +48,67 @@ groups:
           summary: "The leader changed {{ $value | humanize }} times in 15 minutes."
           runbook: docs/runbook.md#shardcoordinatorleaderflapping
       - alert: ShardCoordinatorPeerUnlinked
-        expr: shard_coordinator_raft_peers_connected < shard_coordinator_raft_members - 1
-        for: 5m
+        # Waits 5 min.
+        expr: |-
+          (shard_coordinator_raft_peers_connected < shard_coordinator_raft_members - 1)
+            and count_over_time((shard_coordinator_raft_peers_connected < shard_coordinator_raft_members - 1)[400s:5s]) > 60
+          or last_over_time((shard_coordinator_raft_peers_connected < shard_coordinator_raft_members - 1)[5m:5s])
+            and on (job, cluster, instance) ALERTS{alertname="ShardCoordinatorPeerUnlinked",alertstate="firing"}
         labels: { severity: ticket }
         annotations:
           summary: "{{ $labels.instance }} is disconnected from another node."
           runbook: docs/runbook.md#shardcoordinatorpeerunlinked
       - alert: ShardCoordinatorNodeBehind
-        expr: shard_coordinator_raft_leader_contact_seconds > 10
-        for: 1m
+        # Waits 1 min.
+        expr: |-
+          (shard_coordinator_raft_leader_contact_seconds > 10)
+            and count_over_time((shard_coordinator_raft_leader_contact_seconds > 10)[80s:1s]) > 60
+          or last_over_time((shard_coordinator_raft_leader_contact_seconds > 10)[5m:5s])
+            and on (job, cluster, instance) ALERTS{alertname="ShardCoordinatorNodeBehind",alertstate="firing"}
         labels: { severity: ticket }
         annotations:
           summary: "{{ $labels.instance }} has had no contact with the leader for {{ $value | humanizeDuration }}. Its local reads are stale."
           runbook: docs/runbook.md#shardcoordinatornodebehind
       - alert: ShardCoordinatorQuarantined
-        expr: shard_coordinator_raft_is_quarantined == 1
-        for: 2m
+        # Waits 2 min.
+        expr: |-
+          (shard_coordinator_raft_is_quarantined == 1)
+            and count_over_time((shard_coordinator_raft_is_quarantined == 1)[160s:2s]) > 60
+          or last_over_time((shard_coordinator_raft_is_quarantined == 1)[5m:5s])
+            and on (job, cluster, instance) ALERTS{alertname="ShardCoordinatorQuarantined",alertstate="firing"}
         labels: { severity: ticket }
         annotations:
           summary: "{{ $labels.instance }} restarted without its state and has not rejoined."
           runbook: docs/runbook.md#shardcoordinatorquarantined
       - alert: ShardCoordinatorDiskFault
-        expr: shard_coordinator_raft_disk_fault == 1
-        for: 1m
+        # Waits 1 min.
+        expr: |-
+          (shard_coordinator_raft_disk_fault == 1)
+            and count_over_time((shard_coordinator_raft_disk_fault == 1)[80s:1s]) > 60
+          or last_over_time((shard_coordinator_raft_disk_fault == 1)[2m:2s])
+            and on (job, cluster, instance) ALERTS{alertname="ShardCoordinatorDiskFault",alertstate="firing"}
         labels: { severity: page }
         annotations:
           summary: "{{ $labels.instance }} cannot write its journal, or the journal is missing."
           runbook: docs/runbook.md#shardcoordinatordiskfault
       - alert: ShardCoordinatorDiverged
-        expr: shard_coordinator_state_has_diverged == 1 or shard_coordinator_state_is_outvoted == 1
-        for: 1m
+        # Waits 1 min.
+        expr: |-
+          ((shard_coordinator_state_has_diverged == 1 or shard_coordinator_state_is_outvoted == 1) * 1)
+            and count_over_time(((shard_coordinator_state_has_diverged == 1 or shard_coordinator_state_is_outvoted == 1) * 1)[80s:1s]) > 60
+          or last_over_time(((shard_coordinator_state_has_diverged == 1 or shard_coordinator_state_is_outvoted == 1) * 1)[2m:2s])
+            and on (job, cluster, instance) ALERTS{alertname="ShardCoordinatorDiverged",alertstate="firing"}
         labels: { severity: page }
         annotations:
           summary: "{{ $labels.instance }} and another node have different states. They may name different owners."
           runbook: docs/runbook.md#shardcoordinatordiverged
       - alert: ShardCoordinatorCertificateEnds
-        expr: shard_coordinator_raft_certificate_left_seconds < 7 * 86400 or shard_coordinator_api_certificate_left_seconds < 7 * 86400
-        for: 10m
+        # Waits 10 min.
+        expr: |-
+          ((shard_coordinator_raft_certificate_left_seconds < 7 * 86400 or shard_coordinator_api_certificate_left_seconds < 7 * 86400) * 1)
+            and count_over_time(((shard_coordinator_raft_certificate_left_seconds < 7 * 86400 or shard_coordinator_api_certificate_left_seconds < 7 * 86400) * 1)[800s:10s]) > 60
+          or last_over_time(((shard_coordinator_raft_certificate_left_seconds < 7 * 86400 or shard_coordinator_api_certificate_left_seconds < 7 * 86400) * 1)[5m:5s])
+            and on (job, cluster, instance) ALERTS{alertname="ShardCoordinatorCertificateEnds",alertstate="firing"}
         labels: { severity: ticket }
         annotations:
           summary: "A TLS certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}."
@@ -94,8 +123,8 @@ groups:
       - alert: ShardCoordinatorCpuHeadroomLow
         # Any node can become the leader, so the lowest limit counts.
         expr: >-
-          max by (job, cluster) (rate(process_cpu_seconds_total[5m]) and on (job, cluster, instance) shard_coordinator_cpu_limit_cores)
-          / min by (job, cluster) (shard_coordinator_cpu_limit_cores) > 0.7
+          max by (job, cluster) (rate(process_cpu_seconds_total[5m]) and on (job, cluster, instance) last_over_time(shard_coordinator_cpu_limit_cores[2m]))
+          / min by (job, cluster) (last_over_time(shard_coordinator_cpu_limit_cores[2m])) > 0.7
         for: 10m
         labels: { severity: ticket }
         annotations:
@@ -116,20 +145,28 @@ groups:
           summary: "Commit latency on {{ $labels.instance }} is {{ $value | humanizeDuration }} (p99)."
           runbook: docs/runbook.md#shardcoordinatorcommitsslow
       - alert: ShardCoordinatorNearLimit
-        expr: shard_coordinator_watch_waiters / shard_coordinator_watch_waiters_max > 0.8 or shard_coordinator_http_connections / shard_coordinator_http_connections_max > 0.8 or (process_open_fds / process_max_fds > 0.8 and on (job, cluster, instance) shard_coordinator_build_info)
-        for: 5m
+        # Waits 5 min.
+        expr: |-
+          (shard_coordinator_watch_waiters / shard_coordinator_watch_waiters_max > 0.8 or shard_coordinator_http_connections / shard_coordinator_http_connections_max > 0.8 or (process_open_fds / process_max_fds > 0.8 and on (job, cluster, instance) shard_coordinator_build_info))
+            and count_over_time((shard_coordinator_watch_waiters / shard_coordinator_watch_waiters_max > 0.8 or shard_coordinator_http_connections / shard_coordinator_http_connections_max > 0.8 or (process_open_fds / process_max_fds > 0.8 and on (job, cluster, instance) shard_coordinator_build_info))[400s:5s]) > 60
+          or last_over_time((shard_coordinator_watch_waiters / shard_coordinator_watch_waiters_max > 0.8 or shard_coordinator_http_connections / shard_coordinator_http_connections_max > 0.8 or (process_open_fds / process_max_fds > 0.8 and on (job, cluster, instance) shard_coordinator_build_info))[5m:5s])
+            and on (job, cluster, instance) ALERTS{alertname="ShardCoordinatorNearLimit",alertstate="firing"}
         labels: { severity: ticket }
         annotations:
           summary: "{{ $labels.instance }} is at {{ $value | humanizePercentage }} of its connection, long poll or open file limit."
           runbook: docs/runbook.md#shardcoordinatornearlimit
       - alert: ShardCoordinatorRequestsFailing
-        # For a load balancer's checks, a 503 is an ordinary response.
+        # A 503 is an ordinary response to a load balancer's check, and for a shard without an owner.
         expr: >-
-          sum by (job, cluster, instance) (rate(shard_coordinator_http_requests_total{code=~"5..",route!~"/leader|/readyz"}[5m]))
-          / sum by (job, cluster, instance) (rate(shard_coordinator_http_requests_total{route!~"/leader|/readyz"}[5m])) > 0.02
+          sum by (job, cluster, instance) (
+            rate(shard_coordinator_http_requests_total{code=~"5..",route!~"/leader|/readyz"}[5m])
+            unless last_over_time(shard_coordinator_http_requests_total{code="503",route=~".*/owner"}[5m])
+          ) / sum by (job, cluster, instance) (rate(shard_coordinator_http_requests_total{route!~"/leader|/readyz"}[5m])) > 0.02
           and sum by (job, cluster, instance) (
-            rate(shard_coordinator_http_requests_total{code=~"5..",route!~"/leader|/readyz"}[1m])
-            or irate(shard_coordinator_http_requests_total{code=~"5..",route!~"/leader|/readyz"}[2m])
+            (
+              rate(shard_coordinator_http_requests_total{code=~"5..",route!~"/leader|/readyz"}[1m])
+              or irate(shard_coordinator_http_requests_total{code=~"5..",route!~"/leader|/readyz"}[2m])
+            ) unless last_over_time(shard_coordinator_http_requests_total{code="503",route=~".*/owner"}[5m])
           ) > 0
         for: 3m
         labels: { severity: page }
@@ -157,15 +194,19 @@ groups:
           summary: "{{ $labels.instance }} logged {{ $value | humanize }} errors in 15 minutes."
           runbook: docs/runbook.md#shardcoordinatorerrorslogged
       - alert: ShardCoordinatorVersionsMixed
-        expr: count by (job, cluster) (count by (job, cluster, version) (shard_coordinator_build_info)) > 1
+        expr: count by (job, cluster) (count by (job, cluster, version) (last_over_time(shard_coordinator_build_info[2m]))) > 1
         for: 2h
         labels: { severity: ticket }
         annotations:
           summary: "Nodes have run different versions for 2 hours. Finish or roll back the upgrade."
           runbook: docs/runbook.md#shardcoordinatorversionsmixed
       - alert: ShardCoordinatorSeriesLeftOut
-        expr: max by (job, cluster) (shard_coordinator_namespaces_unlisted) > 0 or max by (job, cluster, namespace) (shard_coordinator_executors_unlisted) > 0
-        for: 15m
+        # Waits 15 min.
+        expr: |-
+          (max by (job, cluster) (shard_coordinator_namespaces_unlisted) > 0 or max by (job, cluster, namespace) (shard_coordinator_executors_unlisted) > 0)
+            and count_over_time((max by (job, cluster) (shard_coordinator_namespaces_unlisted) > 0 or max by (job, cluster, namespace) (shard_coordinator_executors_unlisted) > 0)[20m:15s]) > 60
+          or last_over_time((max by (job, cluster) (shard_coordinator_namespaces_unlisted) > 0 or max by (job, cluster, namespace) (shard_coordinator_executors_unlisted) > 0)[5m:5s])
+            and on (job, cluster, namespace) ALERTS{alertname="ShardCoordinatorSeriesLeftOut",alertstate="firing"}
         labels: { severity: ticket }
         annotations:
           summary: "{{ $value | humanize }} namespaces or executors exceed the series limit and have no metrics."
@@ -174,109 +215,151 @@ groups:
   - name: shard-coordinator shards
     rules:
       - alert: ShardCoordinatorDoubleOwned
-        expr: max by (job, cluster, namespace) (shard_coordinator_shards_double_owned) > 0
+        expr: |-
+          last_over_time((max by (job, cluster, namespace) (shard_coordinator_shards_double_owned) > 0)[90s:1s])
         labels: { severity: page }
         annotations:
           summary: "Two live executors in {{ $labels.namespace }} report holding the same shard."
           runbook: docs/runbook.md#shardcoordinatordoubleowned
       - alert: ShardCoordinatorStopFailed
-        # The second term covers a new leader, whose first sample may already be above zero.
-        expr: >-
-          sum by (job, cluster, namespace) (
-            increase(shard_coordinator_stops_failed_total[15m]) > 0
-            or (shard_coordinator_stops_failed_total unless shard_coordinator_stops_failed_total offset 15m) > 0
-          )
+        expr: |-
+          last_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="stop_failed"}) == 1 or sum by (job, cluster, namespace) (increase(shard_coordinator_stops_failed_total[15m])) > 0)[90s:1s])
         labels: { severity: page }
         annotations:
           summary: "Shards in {{ $labels.namespace }} stopped without a complete save, so state may be lost."
           runbook: docs/runbook.md#shardcoordinatorstopfailed
       - alert: ShardCoordinatorHeldAstray
-        expr: max by (job, cluster, namespace) (shard_coordinator_hold{kind="stray"}) == 1
-        for: 2m
+        # Waits 2 min.
+        expr: |-
+          (max by (job, cluster, namespace) (shard_coordinator_hold{kind="stray"}) == 1)
+            and count_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="stray"}) == 1)[160s:2s]) > 60
+          or last_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="stray"}) == 1)[5m:5s])
+            and on (job, cluster, namespace) ALERTS{alertname="ShardCoordinatorHeldAstray",alertstate="firing"}
         labels: { severity: ticket }
         annotations:
           summary: "An executor in {{ $labels.namespace }} is running a shard that it does not own."
           runbook: docs/runbook.md#shardcoordinatorheldastray
       - alert: ShardCoordinatorUnassigned
-        expr: max by (job, cluster, namespace) (shard_coordinator_hold{kind="unassigned"}) == 1
-        for: 1m
+        # Waits 1 min.
+        expr: |-
+          (max by (job, cluster, namespace) (shard_coordinator_hold{kind="unassigned"} unless shard_coordinator_hold_affects_few == 1) == 1)
+            and count_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="unassigned"}) == 1)[80s:1s]) > 60
+          or last_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="unassigned"} unless shard_coordinator_hold_affects_few == 1) == 1)[2m:2s])
+            and on (job, cluster, namespace) ALERTS{alertname="ShardCoordinatorUnassigned",alertstate="firing"}
         labels: { severity: page }
         annotations:
-          summary: "Shards in {{ $labels.namespace }} have no owner. `shardctl cluster check` says how many."
+          summary: "Shards in {{ $labels.namespace }} have no owner. `shardctl cluster check` says why."
           runbook: docs/runbook.md#shardcoordinatorunassigned
+      - alert: ShardCoordinatorImportUnmatched
+        # Waits 1 min.
+        expr: |-
+          (max by (job, cluster, namespace) (shard_coordinator_hold{kind="import_unmatched"}) == 1)
+            and count_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="import_unmatched"}) == 1)[80s:1s]) > 60
+          or last_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="import_unmatched"}) == 1)[5m:5s])
+            and on (job, cluster, namespace) ALERTS{alertname="ShardCoordinatorImportUnmatched",alertstate="firing"}
+        labels: { severity: ticket }
+        annotations:
+          summary: "Executors in {{ $labels.namespace }} may have wrong names: they have no imported shard, while imported shards wait for other names."
+          runbook: docs/runbook.md#shardcoordinatorimportunmatched
       - alert: ShardCoordinatorShardsFailing
-        expr: max by (job, cluster, namespace) (shard_coordinator_hold{kind="failing"}) == 1
-        for: 1m
+        # Waits 1 min.
+        expr: |-
+          (max by (job, cluster, namespace) (shard_coordinator_hold{kind="failing"} unless shard_coordinator_hold_affects_few == 1) == 1)
+            and count_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="failing"}) == 1)[80s:1s]) > 60
+          or last_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="failing"} unless shard_coordinator_hold_affects_few == 1) == 1)[2m:2s])
+            and on (job, cluster, namespace) ALERTS{alertname="ShardCoordinatorShardsFailing",alertstate="firing"}
         labels: { severity: page }
         annotations:
           summary: "Tasks or jobs in {{ $labels.namespace }} keep failing. `shardctl shard list --health failing` shows their errors."
           runbook: docs/runbook.md#shardcoordinatorshardsfailing
       - alert: ShardCoordinatorJobsFailing
-        expr: max by (job, cluster, namespace) (shard_coordinator_hold{kind="jobs_failing"}) == 1
-        for: 5m
+        # Waits 5 min.
+        expr: |-
+          (max by (job, cluster, namespace) (shard_coordinator_hold{kind="jobs_failing"}) == 1)
+            and count_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="jobs_failing"}) == 1)[400s:5s]) > 60
+          or last_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="jobs_failing"}) == 1)[5m:5s])
+            and on (job, cluster, namespace) ALERTS{alertname="ShardCoordinatorJobsFailing",alertstate="firing"}
         labels: { severity: ticket }
         annotations:
           summary: "A scheduled job in {{ $labels.namespace }} keeps failing for a few shards. `shardctl cluster check` names it."
           runbook: docs/runbook.md#shardcoordinatorjobsfailing
       - alert: ShardCoordinatorWorkRunsLong
-        expr: max by (job, cluster, namespace) (shard_coordinator_hold{kind="long_job"}) == 1
+        expr: |-
+          last_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="long_job"}) == 1)[5m:5s])
         labels: { severity: ticket }
         annotations:
           summary: "A job or a block in {{ $labels.namespace }} has run for over 15 minutes, and may hang."
           runbook: docs/runbook.md#shardcoordinatorworkrunslong
       - alert: ShardCoordinatorStartSlow
-        expr: max by (job, cluster, namespace) (shard_coordinator_hold{kind="slow_start"}) == 1
+        expr: |-
+          last_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="slow_start"}) == 1)[5m:5s])
         labels: { severity: ticket }
         annotations:
           summary: "A shard in {{ $labels.namespace }} has been starting for over 5 minutes."
           runbook: docs/runbook.md#shardcoordinatorstartslow
       - alert: ShardCoordinatorJobsLate
-        expr: max by (job, cluster, namespace) (shard_coordinator_hold{kind="jobs_late"}) == 1
-        for: 5m
+        # Waits 5 min.
+        expr: |-
+          (max by (job, cluster, namespace) (shard_coordinator_hold{kind="jobs_late"}) == 1)
+            and count_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="jobs_late"}) == 1)[400s:5s]) > 60
+          or last_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="jobs_late"}) == 1)[5m:5s])
+            and on (job, cluster, namespace) ALERTS{alertname="ShardCoordinatorJobsLate",alertstate="firing"}
         labels: { severity: ticket }
         annotations:
           summary: "Scheduled jobs in {{ $labels.namespace }} are over 5 minutes late."
           runbook: docs/runbook.md#shardcoordinatorjobslate
       - alert: ShardCoordinatorExecutorWarning
-        expr: max by (job, cluster, namespace) (shard_coordinator_hold{kind="executor_warning"}) == 1
-        for: 5m
+        # Waits 5 min.
+        expr: |-
+          (max by (job, cluster, namespace) (shard_coordinator_hold{kind="executor_warning"}) == 1)
+            and count_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="executor_warning"}) == 1)[400s:5s]) > 60
+          or last_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="executor_warning"}) == 1)[5m:5s])
+            and on (job, cluster, namespace) ALERTS{alertname="ShardCoordinatorExecutorWarning",alertstate="firing"}
         labels: { severity: ticket }
         annotations:
           summary: "An executor in {{ $labels.namespace }} reports a problem. `shardctl cluster check` quotes it."
           runbook: docs/runbook.md#shardcoordinatorexecutorwarning
       - alert: ShardCoordinatorMassFailure
-        expr: max by (job, cluster, namespace) (shard_coordinator_mass_failure) == 1
+        expr: |-
+          last_over_time((max by (job, cluster, namespace) (shard_coordinator_mass_failure) == 1)[90s:1s])
         labels: { severity: page }
         annotations:
           summary: "Many executors in {{ $labels.namespace }} are unresponsive, and failover is held. Run `shardctl cluster check`."
           runbook: docs/runbook.md#shardcoordinatormassfailure
       - alert: ShardCoordinatorExecutorsLost
-        expr: max by (job, cluster, namespace) (shard_coordinator_hold{kind="executors_lost"}) == 1
+        expr: |-
+          last_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="executors_lost"}) == 1)[5m:5s])
         labels: { severity: ticket }
         annotations:
           summary: "Executors in {{ $labels.namespace }} keep crashing or losing their leases. `shardctl cluster check` names them."
           runbook: docs/runbook.md#shardcoordinatorexecutorslost
       - alert: ShardCoordinatorHeartbeatsLate
-        expr: min by (job, cluster, namespace) (shard_coordinator_lease_left_min_ratio) < 0.4
-        for: 2m
+        # Waits 2 min.
+        expr: |-
+          (min by (job, cluster, namespace) (shard_coordinator_lease_left_min_ratio) < 0.4)
+            and count_over_time((min by (job, cluster, namespace) (shard_coordinator_lease_left_min_ratio) < 0.4)[160s:2s]) > 60
+          or last_over_time((min by (job, cluster, namespace) (shard_coordinator_lease_left_min_ratio) < 0.4)[5m:5s])
+            and on (job, cluster, namespace) ALERTS{alertname="ShardCoordinatorHeartbeatsLate",alertstate="firing"}
         labels: { severity: ticket }
         annotations:
           summary: "An executor in {{ $labels.namespace }} has less than 40% of its lease left."
           runbook: docs/runbook.md#shardcoordinatorheartbeatslate
       - alert: ShardCoordinatorHandoffStuck
-        expr: max by (job, cluster, namespace) (shard_coordinator_hold{kind="handoff_stuck"}) == 1
+        expr: |-
+          last_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="handoff_stuck"}) == 1)[5m:5s])
         labels: { severity: ticket }
         annotations:
           summary: "A handoff in {{ $labels.namespace }} is stuck. `shardctl shard list --state releasing` shows it."
           runbook: docs/runbook.md#shardcoordinatorhandoffstuck
       - alert: ShardCoordinatorPoison
-        expr: max by (job, cluster, namespace) (shard_coordinator_hold{kind="parked"}) == 1
+        expr: |-
+          last_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="parked"}) == 1 or count_over_time((max by (job, cluster, namespace) (shard_coordinator_hold_affects_few) == 1)[400s:5s]) > 60)[5m:5s])
         labels: { severity: ticket }
         annotations:
-          summary: "Some shards in {{ $labels.namespace }} fail on any executor, and are retried. `shardctl shard list --health failing` shows their errors."
+          summary: "Some shards in {{ $labels.namespace }} keep failing while others work, and are retried. `shardctl shard list --health failing` shows their errors."
           runbook: docs/runbook.md#shardcoordinatorpoison
       - alert: ShardCoordinatorDrainLeftOver
-        expr: max by (job, cluster, namespace) (shard_coordinator_drains) > 0
+        expr: max by (job, cluster, namespace) (last_over_time(shard_coordinator_drains[2m])) > 0
         for: 24h
         labels: { severity: ticket }
         annotations:
@@ -286,8 +369,8 @@ groups:
   - name: shard-coordinator web workers
     rules:
       - alert: ShardCoordinatorWorkersUnreachable
-        # The minute covers the time in which a new leader confirms the workers' reports.
-        expr: max by (job, cluster, namespace, host, addresses, from_hosts) (max_over_time(shard_coordinator_workers_unreachable[1m])) > 0
+        expr: |-
+          last_over_time((max by (job, cluster, namespace, host, addresses, from_hosts) (shard_coordinator_workers_unreachable) > 0)[90s:1s])
         labels: { severity: page }
         annotations:
           summary: "Workers of {{ $labels.namespace }} on {{ $labels.from_hosts }} cannot connect to {{ $labels.host }} at {{ $labels.addresses }}, although its workers are running. Allow TCP to these addresses in the firewalls at both ends, inbound and outbound, and check the routes. Workers that were cut off return by themselves."
@@ -305,14 +388,19 @@ groups:
           summary: "{{ $value | humanizePercentage }} of keyed requests in {{ $labels.namespace }} fail in the middleware: {{ $labels.cause }}. `shardctl executor list -o wide` shows the workers."
           runbook: docs/runbook.md#shardcoordinatorworkerrequestsfailing
       - alert: ShardCoordinatorStoreFailing
-        expr: max by (job, cluster, namespace) (shard_coordinator_hold{kind="store_failing"}) == 1
-        for: 1m
+        # Waits 1 min.
+        expr: |-
+          (max by (job, cluster, namespace) (shard_coordinator_hold{kind="store_failing"}) == 1)
+            and count_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="store_failing"}) == 1)[80s:1s]) > 60
+          or last_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="store_failing"}) == 1)[2m:2s])
+            and on (job, cluster, namespace) ALERTS{alertname="ShardCoordinatorStoreFailing",alertstate="firing"}
         labels: { severity: page }
         annotations:
           summary: "Workers in {{ $labels.namespace }} cannot use their database. `shardctl cluster check` names them and the error."
           runbook: docs/runbook.md#shardcoordinatorstorefailing
       - alert: ShardCoordinatorChangesUnsaved
-        expr: max by (job, cluster, namespace, executor) (shard_coordinator_worker_unsaved_seconds) >= 60
+        expr: |-
+          last_over_time((max by (job, cluster, namespace, executor) (shard_coordinator_worker_unsaved_seconds) >= 60)[90s:1s])
         labels: { severity: page }
         annotations:
           summary: "{{ $labels.executor }} in {{ $labels.namespace }} has had an unsaved change for {{ $value | humanizeDuration }}. Repair its database. Do not restart it first, or the change is lost."
@@ -321,77 +409,117 @@ groups:
   - name: shard-coordinator balance
     rules:
       - alert: ShardCoordinatorStartsFailing
-        expr: max by (job, cluster, namespace) (shard_coordinator_hold{kind="starts_failing"}) == 1
-        for: 5m
+        # Waits 5 min.
+        expr: |-
+          (max by (job, cluster, namespace) (shard_coordinator_hold{kind="starts_failing"}) == 1)
+            and count_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="starts_failing"}) == 1)[400s:5s]) > 60
+          or last_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="starts_failing"}) == 1)[5m:5s])
+            and on (job, cluster, namespace) ALERTS{alertname="ShardCoordinatorStartsFailing",alertstate="firing"}
         labels: { severity: ticket }
         annotations:
           summary: "Shards in {{ $labels.namespace }} fail to start, and balancing is stopped."
           runbook: docs/runbook.md#shardcoordinatorstartsfailing
       - alert: ShardCoordinatorExecutorBackedOff
-        expr: max by (job, cluster, namespace) (shard_coordinator_hold{kind="backed_off"}) == 1
-        for: 10m
+        # Waits 10 min.
+        expr: |-
+          (max by (job, cluster, namespace) (shard_coordinator_hold{kind="backed_off"}) == 1)
+            and count_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="backed_off"}) == 1)[800s:10s]) > 60
+          or last_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="backed_off"}) == 1)[5m:5s])
+            and on (job, cluster, namespace) ALERTS{alertname="ShardCoordinatorExecutorBackedOff",alertstate="firing"}
         labels: { severity: ticket }
         annotations:
           summary: "An executor in {{ $labels.namespace }} receives no shards after failed starts, failing tasks or crashes."
           runbook: docs/runbook.md#shardcoordinatorexecutorbackedoff
       - alert: ShardCoordinatorShardsWaiting
-        expr: max by (job, cluster, namespace, reason) (shard_coordinator_shards_waiting) > 0
-        for: 2m
+        # Waits 2 min.
+        expr: |-
+          (max by (job, cluster, namespace, reason) (shard_coordinator_shards_waiting) > 0)
+            and count_over_time((max by (job, cluster, namespace, reason) (shard_coordinator_shards_waiting) > 0)[160s:2s]) > 60
+          or last_over_time((max by (job, cluster, namespace, reason) (shard_coordinator_shards_waiting) > 0)[5m:5s])
+            and on (job, cluster, namespace, reason) ALERTS{alertname="ShardCoordinatorShardsWaiting",alertstate="firing"}
         labels: { severity: ticket }
         annotations:
           summary: "{{ $value | humanize }} shards in {{ $labels.namespace }} fit on no executor ({{ $labels.reason }})."
           runbook: docs/runbook.md#shardcoordinatorshardswaiting
       - alert: ShardCoordinatorShardsMisplaced
-        expr: max by (job, cluster, namespace) (shard_coordinator_hold{kind="misplaced"}) == 1
-        for: 15m
+        # Waits 15 min.
+        expr: |-
+          (max by (job, cluster, namespace) (shard_coordinator_hold{kind="misplaced"}) == 1)
+            and count_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="misplaced"}) == 1)[20m:15s]) > 60
+          or last_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="misplaced"}) == 1)[5m:5s])
+            and on (job, cluster, namespace) ALERTS{alertname="ShardCoordinatorShardsMisplaced",alertstate="firing"}
         labels: { severity: ticket }
         annotations:
           summary: "Shards in {{ $labels.namespace }} run outside their pool or above a ceiling."
           runbook: docs/runbook.md#shardcoordinatorshardsmisplaced
       - alert: ShardCoordinatorBalanceSkipped
-        expr: max by (job, cluster, namespace) (shard_coordinator_hold{kind="skipped"}) == 1
-        for: 15m
+        # Waits 15 min.
+        expr: |-
+          (max by (job, cluster, namespace) (shard_coordinator_hold{kind="skipped"}) == 1)
+            and count_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="skipped"}) == 1)[20m:15s]) > 60
+          or last_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="skipped"}) == 1)[5m:5s])
+            and on (job, cluster, namespace) ALERTS{alertname="ShardCoordinatorBalanceSkipped",alertstate="firing"}
         labels: { severity: ticket }
         annotations:
           summary: "Balancing of {{ $labels.namespace }} has been skipped for 15 minutes."
           runbook: docs/runbook.md#shardcoordinatorbalanceskipped
       - alert: ShardCoordinatorBlockedByFloor
-        expr: max by (job, cluster, namespace) (shard_coordinator_balance_blocked{reason="floor"}) == 1
-        for: 15m
+        # Waits 15 min.
+        expr: |-
+          (max by (job, cluster, namespace) (shard_coordinator_balance_blocked{reason="floor"}) == 1)
+            and count_over_time((max by (job, cluster, namespace) (shard_coordinator_balance_blocked{reason="floor"}) == 1)[20m:15s]) > 60
+          or last_over_time((max by (job, cluster, namespace) (shard_coordinator_balance_blocked{reason="floor"}) == 1)[5m:5s])
+            and on (job, cluster, namespace) ALERTS{alertname="ShardCoordinatorBlockedByFloor",alertstate="firing"}
         labels: { severity: ticket }
         annotations:
           summary: "The hottest executor in {{ $labels.namespace }} has a shard that would make any other executor as hot. More executors of the same size will not relieve it."
           runbook: docs/runbook.md#shardcoordinatorblockedbyfloor
       - alert: ShardCoordinatorBlocked
-        expr: max by (job, cluster, namespace, reason) (shard_coordinator_balance_blocked{reason=~"pinned|no_target|stale_data|ceiling"}) == 1
-        for: 30m
+        # Waits 30 min.
+        expr: |-
+          (max by (job, cluster, namespace, reason) (shard_coordinator_balance_blocked{reason=~"pinned|no_target|stale_data|ceiling"}) == 1)
+            and count_over_time((max by (job, cluster, namespace, reason) (shard_coordinator_balance_blocked{reason=~"pinned|no_target|stale_data|ceiling"}) == 1)[40m:30s]) > 60
+          or last_over_time((max by (job, cluster, namespace, reason) (shard_coordinator_balance_blocked{reason=~"pinned|no_target|stale_data|ceiling"}) == 1)[5m:5s])
+            and on (job, cluster, namespace, reason) ALERTS{alertname="ShardCoordinatorBlocked",alertstate="firing"}
         labels: { severity: ticket }
         annotations:
           summary: "No move can relieve the hottest executor in {{ $labels.namespace }}: {{ $labels.reason }}."
           runbook: docs/runbook.md#shardcoordinatorblocked
       - alert: ShardCoordinatorCapacityShort
-        expr: max by (job, cluster, namespace) (shard_coordinator_hold{kind="capacity"}) == 1
-        for: 15m
+        # Waits 15 min.
+        expr: |-
+          (max by (job, cluster, namespace) (shard_coordinator_hold{kind="capacity"}) == 1)
+            and count_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="capacity"}) == 1)[20m:15s]) > 60
+          or last_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="capacity"}) == 1)[5m:5s])
+            and on (job, cluster, namespace) ALERTS{alertname="ShardCoordinatorCapacityShort",alertstate="firing"}
         labels: { severity: ticket }
         annotations:
           summary: "{{ $labels.namespace }} needs more executors to stay under its high mark and ceilings. `shardctl balance capacity` says how many."
           runbook: docs/runbook.md#shardcoordinatorcapacityshort
       - alert: ShardCoordinatorExecutorsSaturated
-        expr: max by (job, cluster, namespace) (shard_coordinator_hold{kind="saturated"}) == 1
-        for: 15m
+        # Waits 15 min.
+        expr: |-
+          (max by (job, cluster, namespace) (shard_coordinator_hold{kind="saturated"}) == 1)
+            and count_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="saturated"}) == 1)[20m:15s]) > 60
+          or last_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="saturated"}) == 1)[5m:5s])
+            and on (job, cluster, namespace) ALERTS{alertname="ShardCoordinatorExecutorsSaturated",alertstate="firing"}
         labels: { severity: ticket }
         annotations:
           summary: "Executors in {{ $labels.namespace }} are saturated. Demand may exceed the reported load."
           runbook: docs/runbook.md#shardcoordinatorexecutorssaturated
       - alert: ShardCoordinatorUneven
-        expr: max by (job, cluster, namespace) (shard_coordinator_fleet_spread_gap_ratio) > 0.3 unless max by (job, cluster, namespace) (shard_coordinator_balance_paused) == 1
-        for: 2h
+        # Waits 120 min.
+        expr: |-
+          (max by (job, cluster, namespace) (shard_coordinator_fleet_spread_gap_ratio) > 0.3 unless max by (job, cluster, namespace) (shard_coordinator_balance_paused) == 1)
+            and count_over_time((max by (job, cluster, namespace) (shard_coordinator_fleet_spread_gap_ratio) > 0.3 unless max by (job, cluster, namespace) (shard_coordinator_balance_paused) == 1)[160m:2m]) > 60
+          or last_over_time((max by (job, cluster, namespace) (shard_coordinator_fleet_spread_gap_ratio) > 0.3 unless max by (job, cluster, namespace) (shard_coordinator_balance_paused) == 1)[5m:5s])
+            and on (job, cluster, namespace) ALERTS{alertname="ShardCoordinatorUneven",alertstate="firing"}
         labels: { severity: ticket }
         annotations:
           summary: "The load spread in {{ $labels.namespace }} exceeds the best possible by {{ $value | humanizePercentage }} of the mean load."
           runbook: docs/runbook.md#shardcoordinatoruneven
       - alert: ShardCoordinatorPauseLeftOver
-        expr: max by (job, cluster, namespace) (shard_coordinator_balance_paused) == 1
+        expr: max by (job, cluster, namespace) (last_over_time(shard_coordinator_balance_paused[2m])) == 1
         for: 8h
         labels: { severity: ticket }
         annotations:

@@ -168,6 +168,10 @@ LEADER_GAUGES: Final[Definitions] = {
         "1 while `shardctl cluster check` prints a hold of this kind",
         ("namespace", "kind"),
     ),
+    "hold_affects_few": (
+        "1 while a `failing` or `unassigned` hold concerns too few shards for a page",
+        ("namespace", "kind"),
+    ),
     "balance_blocked": (
         (
             "1 while no move can relieve the hottest executor; for `floor` and `capacity`,"

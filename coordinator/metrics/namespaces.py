@@ -133,6 +133,9 @@ def add_holds(families: MetricFamilies, view: LeaderView, now: float, at_ms: int
     families.add_by_label(
         "hold", {row.kind: row.kind in active for row in CONDITIONS}, view.namespace.info.name
     )
+    widespread = {hold.kind for hold in holds if not hold.affects_few}
+    few = {kind: kind in active - widespread for kind in ("failing", "unassigned")}
+    families.add_by_label("hold_affects_few", few, view.namespace.info.name)
 
 
 def add_health(families: MetricFamilies, view: LeaderView, at_ms: int) -> None:

@@ -27,6 +27,8 @@ _NEAR_LIMIT_SHARE: Final = 0.8
 _LEADERSHIPS: Final = 3
 _CHECK_ROUTES: Final = ("/leader", "/readyz")
 """For a load balancer's checks, a 503 is an ordinary response."""
+_NO_OWNER: Final = ("/v1/namespaces/{namespace}/shards/{key}/owner", 503)
+"""A shard without an owner is no fault of the node. The namespace's conditions cover it."""
 
 
 class _Totals(NamedTuple):
@@ -104,7 +106,9 @@ def _read_totals(stats: NodeStats) -> _Totals:
         commits=sum(stats.commits.counts),
         slow_commits=_count_above(stats.commits, _SLOW_COMMIT_S),
         requests=sum(count for _, count in responses),
-        failed_requests=sum(count for (_, code), count in responses if code >= 500),
+        failed_requests=sum(
+            count for key, count in responses if key[1] >= 500 and key != _NO_OWNER
+        ),
         heartbeats=sum(count for _, count in heartbeats),
         refused_heartbeats=sum(count for code, count in heartbeats if 400 <= code < 500),
         turned_away=stats.rejected.total(),

@@ -22,7 +22,7 @@ class Scenario:
     """Series that make an alert fire at an exact time."""
 
     fires_after_minutes: int
-    """The rule's `for` duration, plus the time needed to compute a rate."""
+    """The rule's wait, plus the time needed to compute a rate."""
     constant: dict[str, float] = field(default_factory=dict)
     """The value of each series that does not change."""
     increase_per_minute: dict[str, float] = field(default_factory=dict)
@@ -179,6 +179,7 @@ SCENARIOS: Final = {
     ),
     "HeldAstray": hold("stray", fires_after_minutes=2),
     "Unassigned": hold("unassigned", fires_after_minutes=1),
+    "ImportUnmatched": hold("import_unmatched", fires_after_minutes=1),
     "ShardsFailing": hold("failing", fires_after_minutes=1),
     "JobsFailing": hold("jobs_failing", fires_after_minutes=5),
     "WorkRunsLong": hold("long_job", fires_after_minutes=0),

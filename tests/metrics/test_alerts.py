@@ -5,6 +5,7 @@ rules` evaluates them. In its notation, "1x9" is the value 1 followed by nine mo
 5 per sample, and "stale" ends a series.
 """
 
+import json
 import re
 from pathlib import Path
 from typing import Any
@@ -22,6 +23,7 @@ from tests.metrics.promtool import (
     assert_rule_tests_pass,
     needs_promtool,
 )
+from tests.metrics.rule_text import GENERATED
 from tests.metrics.scenarios import SCENARIOS, Scenario
 
 
@@ -41,8 +43,10 @@ def test_referenced_label_values_exist() -> None:
         "state": {"active"},
         "outcome": {"ok", *(reason.value for reason in Reason)},
         "job": {".*shard-coordinator"},
-        "code": {"5.."},
-        "route": {"/leader", "/readyz"},
+        "code": {"5..", "503"},
+        "route": {"/leader", "/readyz", ".*/owner"},
+        "alertname": {ALERT_PREFIX + alert for alert in RULES},
+        "alertstate": {"firing"},
         "level": {"error", "critical"},
     }
     text = " ".join(rule["expr"] for rule in RULES.values())
@@ -82,7 +86,7 @@ def test_promtool_accepts_the_rules_and_configuration() -> None:
 
 def step_minutes(scenario: Scenario) -> int:
     """Minutes between evaluations. Long scenarios use larger steps to keep promtool fast."""
-    return 1 if scenario.fires_after_minutes < 60 else 10
+    return 1 if scenario.fires_after_minutes < 60 else 5
 
 
 def input_series(scenario: Scenario) -> list[dict[str, str]]:
@@ -120,7 +124,7 @@ def expectations(alert: str, scenario: Scenario) -> list[dict[str, Any]]:
 
 
 @needs_promtool
-@pytest.mark.parametrize("step", [1, 10])
+@pytest.mark.parametrize("step", [1, 5])
 def test_alerts_fire_on_time_and_not_earlier(tmp_path: Path, step: int) -> None:
     suite = {
         "rule_files": [str(ALERTS_FILE)],
@@ -244,4 +248,63 @@ def test_cpu_headroom_counts_only_the_nodes(tmp_path: Path, node_share, fires) -
         "input_series": [{"series": name, "values": values} for name, values in series.items()],
         "promql_expr_test": [check],
     }
+    assert_rule_tests_pass(tmp_path, {"rule_files": [str(ALERTS_FILE)], "tests": [test]})
+
+
+def assert_fires_as_drawn(folder: Path, alert: str, scrapes: str, states: str, scrape_s: int):
+    """A scrape is "x" with the fault and "-" without data. A state is "!" while the alert fires."""
+    inputs = [
+        {"series": name, "values": " ".join(str(n) if c == "x" else "stale" for c in scrapes)}
+        for name, n in SCENARIOS[alert].constant.items()
+    ]
+    checks = [
+        {
+            "expr": 'count(ALERTS{alertstate="firing"})',
+            "eval_time": f"{index * scrape_s}s",
+            "exp_samples": [{"labels": "{}", "value": 1}] * (state == "!"),
+        }
+        for index, state in enumerate(states)
+    ]
+    rules = folder / "rule.yml"
+    rules.write_text(json.dumps({"groups": [{"name": alert, "rules": [RULES[alert]]}]}))
+    test = {"interval": f"{scrape_s}s", "input_series": inputs, "promql_expr_test": checks}
+    suite = {"rule_files": [str(rules)], "evaluation_interval": "15s", "tests": [test]}
+    assert_rule_tests_pass(folder, suite)
+
+
+@needs_promtool
+@pytest.mark.parametrize(
+    ("scrape_s", "scrapes", "states"),
+    [
+        (15, "xxxx--------", "............"),  # a gap does not prolong a short fault
+        (15, "x-x-x-x-x-x-", "............"),
+        (15, "xx-xxx", ".....!"),  # nor does it restart the wait
+        (15, "xxxxx-------xx---------", "....!!!!!!!!!!!!!!!!!!."),
+        (60, "x---", "...."),
+        (60, "xx-x---", ".!!!!!."),
+    ],
+)
+def test_a_gap_neither_starts_nor_ends_a_page(tmp_path: Path, scrape_s, scrapes, states):
+    assert_fires_as_drawn(tmp_path, "ShardsFailing", scrapes, states, scrape_s)
+
+
+@needs_promtool
+@pytest.mark.long
+@pytest.mark.parametrize("alert", [alert for alert in GENERATED if SCENARIOS[alert].constant])
+def test_every_generated_alert_outlasts_a_gap(tmp_path: Path, alert):
+    minutes = SCENARIOS[alert].fires_after_minutes
+    assert_fires_as_drawn(tmp_path, alert, "x" * minutes + "x-x", "." * minutes + "!!!", 60)
+
+
+@needs_promtool
+@pytest.mark.parametrize(("code", "pages"), [(503, False), (500, True)])
+def test_a_lookup_without_an_owner_is_no_fault_of_the_node(tmp_path: Path, code, pages):
+    series = f'{PREFIX}http_requests_total{{route="/shards/{{key}}/owner",code="{code}"}}'
+    check = {
+        "expr": f'count(ALERTS{{alertname="{ALERT_PREFIX}RequestsFailing"}})',
+        "eval_time": "5m",
+        "exp_samples": [{"labels": "{}", "value": 1}] * pages,
+    }
+    inputs = [{"series": series, "values": "0+60x5"}]
+    test = {"interval": "1m", "input_series": inputs, "promql_expr_test": [check]}
     assert_rule_tests_pass(tmp_path, {"rule_files": [str(ALERTS_FILE)], "tests": [test]})

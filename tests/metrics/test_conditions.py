@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.core.queries.conditions import balancing, executors
+from coordinator.core.queries.conditions import executors
 from coordinator.core.queries.conditions.table import CONDITIONS
-from coordinator.metrics.definitions import PREFIX
 from tests.metrics.configs import ALERT_PREFIX, ALERTS_FILE, CONFIGS, RULES
+from tests.metrics.rule_text import GENERATED, with_generated_rules
 
 PAGE = CONFIGS.parent / "docs" / "reference" / "operations.md"
 HEADER = "| Kind | Meaning | Highest severity | Alert |\n|---|---|---|---|\n"
@@ -22,37 +22,21 @@ def assert_file_has(path: Path, text: str) -> None:
         assert path.read_text() == text, "run `make rewrite`"
 
 
-def with_rule(text: str, condition) -> str:
-    """Replace the lines between the name and the annotations of the condition's alert."""
-    alert = condition.alert
-    pattern = rf"alert: {ALERT_PREFIX}{alert.name}\n(?P<expr>.*?)( +for: \w+\n)? +labels: .*?\n"
-    rule = re.search(pattern, text, re.DOTALL)
-    lines = rule["expr"]
-    if alert.reads_hold:
-        series = f'{PREFIX}hold{{kind="{condition.kind}"}}'
-        lines = f"        expr: max by (job, cluster, namespace) ({series}) == 1\n"
-    if alert.for_minutes:
-        lines += f"        for: {alert.for_minutes}m\n"
-    lines += f"        labels: {{ severity: {alert.severity} }}\n"
-    return text[: rule.start("expr")] + lines + text[rule.end() :]
+def test_the_generated_rules_are_current():
+    assert_file_has(ALERTS_FILE, with_generated_rules(ALERTS_FILE.read_text()))
 
 
-def test_the_alerts_of_conditions_are_those_of_the_table():
-    text = ALERTS_FILE.read_text()
-    for condition in CONDITIONS:
-        if condition.alert:
-            text = with_rule(text, condition)
-    assert_file_has(ALERTS_FILE, text)
+def test_the_other_alerts_of_conditions_follow_the_table():
+    for alert in (row.alert for row in CONDITIONS if row.alert and row.alert.name not in GENERATED):
+        assert RULES[alert.name]["for"] == f"{alert.for_minutes}m"
+        assert RULES[alert.name]["labels"] == {"severity": alert.severity}
 
 
 @pytest.mark.parametrize(
     ("alert", "term"),
     [
-        ("ChangesUnsaved", f">= {executors.UNSAVED_S:g}"),
-        ("StopFailed", f"[{executors.RECENT_MINUTES}m]"),
         ("WorkerRequestsFailing", f"> {executors.FAILED_SHARE:g}"),
         ("WorkerRequestsFailing", f'"{"|".join(executors.CLIENT_ERRORS)}"'),
-        ("Blocked", f'"{"|".join(balancing.LASTING_BLOCKS)}"'),
     ],
 )
 def test_an_alert_that_reads_other_series_has_the_threshold_of_the_check(alert, term):

@@ -23,7 +23,7 @@ COUNTS = {
 FLAGS = {
     "raft_is_leader", "raft_has_quorum", "raft_is_quarantined", "raft_disk_fault", "mass_failure",
     "claims_open", "balance_paused", "balance_blocked", "hold", "state_has_diverged",
-    "state_is_outvoted",
+    "state_is_outvoted", "hold_affects_few",
 }  # fmt: skip
 LOADS = {
     "fleet_load_max",

@@ -66,3 +66,9 @@ def test_a_slow_disk_that_is_rarely_used_gets_a_notice_for_a_minute():
     assert node.stats.notices == ["its disk takes over 0.25 s to sync the journal"]
     node.run(1)
     assert node.stats.notices == []
+
+
+@pytest.mark.parametrize(("code", "warns"), [(503, False), (500, True)])
+def test_a_lookup_without_an_owner_is_no_fault_of_the_node(code, warns):
+    responses = {("/v1/namespaces/{namespace}/shards/{key}/owner", code): 50}
+    assert bool(Node().run(PERIODS, lambda stats: stats.responses.update(responses))) is warns

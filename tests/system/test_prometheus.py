@@ -6,6 +6,7 @@ named here without their prefix `ShardCoordinator`.
 
 import asyncio
 import json
+import re
 import shutil
 from pathlib import Path
 
@@ -33,7 +34,7 @@ WITHIN_S = 120.0
 
 
 class Prometheus:
-    """A Prometheus server with the shipped alert rules, their `for` delays set to zero."""
+    """A Prometheus server with the shipped alert rules, which fire and end without delay."""
 
     def __init__(self, folder: Path, targets: list[str]) -> None:
         (port,) = free_ports(1)
@@ -42,6 +43,8 @@ class Prometheus:
         for group in rules["groups"]:
             for rule in group["rules"]:
                 rule["for"] = "0s"
+                expr = re.sub(r"\[\w+:\w+\]", "[2s:1s]", rule["expr"])
+                rule["expr"] = expr.replace("]) > 60", "]) > 0")
         (folder / "alerts.yml").write_text(yaml.safe_dump(rules))
         settings = yaml.safe_load((CONFIGS / "prometheus.yml").read_text())
         settings["global"] = {"scrape_interval": "1s", "evaluation_interval": "1s"}

@@ -24,6 +24,7 @@ class NamespaceHold:
     message: str
     severity: Severity
     retry_in_s: float | None
+    affects_few: bool
 
     @property
     def needs_attention(self) -> bool:
@@ -54,6 +55,7 @@ def list_holds(
             message=finding.message,
             severity=finding.severity or condition.severity,
             retry_in_s=finding.retry_in_s,
+            affects_few=finding.affects_few,
         )
         for condition in CONDITIONS
         for finding in condition.detect(seen)

@@ -1,16 +1,19 @@
-"""Shards that always fail do not page for ever, and hide no new fault."""
+"""Which holds page. Shards that always fail do not page for ever, and hide no new fault."""
 
 from dataclasses import replace
 
 import pytest
 
+from coordinator.core import commands
+from coordinator.core.model.types import NamespaceKind
 from coordinator.core.queries.conditions import blame
 from coordinator.core.queries.conditions.model import Severity
 from coordinator.core.queries.conditions.table import CONDITIONS
 from tests.core.controller.test_poison import has_parked_shard, make_poisonous, supervised_world
 from tests.core.controller.test_task_failures import ERROR, TaskWorld
-from tests.core.controller_world import fast_balancing_policy
+from tests.core.controller_world import World, fast_balancing_policy
 from tests.core.queries.world_queries import current_holds
+from tests.core.test_transfer import COMMON_FIELDS, import_command
 
 PAGING = {row.kind for row in CONDITIONS if row.alert and row.alert.severity == "page"}
 IN_STARTS_AND_TASKS = pytest.mark.parametrize("place", ["start", "task"])
@@ -110,3 +113,39 @@ def test_a_host_whose_shards_have_moved_away_is_named_with_its_error():
     world.run_until(lambda w: w.backed_off and not w.keys_owned_by("e1"), within_s=40)
     (hold,) = (hold for hold in current_holds(world) if hold.kind == "backed_off")
     assert hold.message.endswith(f"Last error there: {ERROR}.")
+
+
+@pytest.mark.parametrize(
+    ("failing", "shards", "are_few"),
+    [(1, 2, True), (3, 20, True), (4, 40, False), (2, 8, False), (1, 1, False)],
+)
+def test_a_few_failing_shards_fail_the_check_but_do_not_page(failing, shards, are_few):
+    world = TaskWorld(executors=1, shards=shards, policy=fast_balancing_policy())
+    break_shards(world, failing, "task")
+    world.run_until(lambda w: "failing" in printed(w), within_s=60)
+    (hold,) = (hold for hold in current_holds(world) if hold.kind == "failing")
+    assert (hold.severity, hold.affects_few) == (Severity.WARNING, are_few)
+
+
+@pytest.mark.parametrize(
+    ("owners", "kinds"),
+    [
+        (["w1", "w2"], {"unassigned", "import_unmatched"}),
+        (["w1", "w2", None, None], {"import_unmatched"}),  # new tenants run
+        (["e1", "w2"], {"import_unmatched"}),
+        (["e1", "e2", "e3", None], set()),  # half adopted
+        (["e1"], set()),  # e2 is a spare, and nothing waits
+    ],
+)
+def test_executors_with_other_names_than_the_import_are_reported(owners, kinds):
+    def reported():
+        return {hold.kind for hold in current_holds(world) if hold.reason == "import_unmatched"}
+
+    world = World(executors=2, shards=0, kind=NamespaceKind.OPEN)
+    world.apply_command(commands.PauseBalancer(**COMMON_FIELDS, reason="test"))
+    rows = [commands.ImportedShard(key=str(n), executor=name) for n, name in enumerate(owners)]
+    world.apply_command(import_command(*rows))
+    world.run_for(seconds=30)
+    assert reported() == set()
+    world.run_for(seconds=40)
+    assert reported() == kinds

@@ -14,7 +14,7 @@ from coordinator.consensus.storage.disk import DiskUnwritable
 from coordinator.consensus.storage.sqlite import JournalFile
 from coordinator.core.commands import StartCordon
 from coordinator.core.controller.balancing import passes
-from coordinator.core.queries.conditions import assignment, balancing, executors
+from coordinator.core.queries.conditions import assignment, balancing, executors, imports
 from coordinator.core.rules import RULES
 from coordinator.leader import divergence
 from coordinator.metrics import collector, definitions
@@ -25,6 +25,7 @@ def shorten_delays():
     symptoms.PERIOD_S, symptoms.PERIODS = 2.0, 3
     assignment.UNASSIGNED_S = assignment.HANDOFF_STUCK_S = executors.UNSAVED_S = 8.0
     executors.SLOW_START_S = 8
+    imports.JOINED_MS = 8_000
     balancing.BRIEF_MS = 5000
     divergence.INTERVAL_S, divergence.RETRY_S, divergence.POLL_S = 3.0, 1.0, 0.5
 

@@ -15,7 +15,7 @@ from functools import partial
 import aiohttp
 
 from coordinator.core.health.retries import PROOF_S
-from shard_coordinator import views
+from shard_coordinator import ShardRecord, views
 from tests.ports import free_port
 from tests.rig.nodes import make_certificates
 from tests.system.faults.executor import Behaviour
@@ -572,6 +572,16 @@ async def ceiling_leaves_no_room(site):
     await site.wait_for_check("have no owner")
     yield
     await site.start_executor("e3")
+
+
+@fault("Unassigned", "ImportUnmatched", warning="have no imported shard: e1")
+async def executor_joins_under_a_wrong_name(site):
+    await site.create_namespace()
+    rows = [ShardRecord(key=key, executor="e2") for key in KEYS]
+    await site.operator.import_shards(NAMESPACE, rows, join_timeout_s=3600)
+    await site.start_executor("e1")
+    yield
+    await site.start_executor("e2")
 
 
 @fault("ShardsMisplaced", warning="run outside their pool", minutes=16)

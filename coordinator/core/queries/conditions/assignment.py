@@ -8,6 +8,8 @@ from typing import Final
 from coordinator.core.controller.failover import hold_limit_s
 from coordinator.core.controller.imported import awaited_executors
 from coordinator.core.model.shard import Cause
+from coordinator.core.queries.conditions.blame import are_few
+from coordinator.core.queries.conditions.imports import unmatched_executors
 from coordinator.core.queries.conditions.model import Finding, Observation, Severity
 from coordinator.core.queries.shard_health import (
     EXAMINED_MAX,
@@ -59,13 +61,18 @@ def paused_failover(seen: Observation) -> Iterator[Finding]:
 def unassigned(seen: Observation) -> Iterator[Finding]:
     """Shards that have had no owner for long."""
     namespace = seen.namespace
-    keys = _waiting_keys(seen) or _unstartable_keys(seen)
+    if not any(seen.fleet.counts.values()) and any(unmatched_executors(seen)):
+        message = "No shard runs, because no executor has a name for which imported shards wait."
+        yield Finding(message, "import_unmatched")
+    waiting = _waiting_keys(seen)
+    keys = waiting or _unstartable_keys(seen)
     if not keys:
         return
     message = f"{len(keys)} shard(s) have no owner, such as {next(iter(keys))!r}."
     causes = (namespace.shards[key].cause for key in islice(keys, EXAMINED_MAX))
     if namespace.executors or Cause.LOST in causes:
-        yield Finding(message)
+        others_start = not waiting and not seen.soft.failures.unexplained()
+        yield Finding(message, affects_few=others_start and are_few(seen, len(keys)))
     else:  # a new namespace, or a nightly job whose executors have left
         yield Finding(f"{message} No executor is running.", "not_running", Severity.NOTICE)
 

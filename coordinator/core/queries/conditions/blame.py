@@ -34,8 +34,8 @@ RESTARTS_MIN: Final = 3
 def failing_shards(seen: Observation) -> Iterator[Finding]:
     """Tasks that keep failing for an unknown reason, or a task or job that fails for many shards.
 
-    This pages. A few shards that are known to be broken are left out, so that the page ends, and
-    the next fault pages again.
+    This pages, unless they are few. A few shards that are known to be broken are left out, so that
+    the page ends, and the next fault pages again.
     """
     namespace, soft = seen.namespace, seen.soft
     # A suspect's attempt on another executor may take minutes to fail.
@@ -55,9 +55,24 @@ def failing_shards(seen: Observation) -> Iterator[Finding]:
     elif len(broken) > max(1, LARGE_SHARE * total):
         sentences.append(f"{len(broken)} of {total} shards are broken.")
     if sentences:
-        yield Finding(" ".join(sentences))
+        yield Finding(" ".join(sentences), affects_few=are_few(seen, len(shards), new))
     if message := describe_failing_jobs(seen, is_widespread=True):
         yield Finding(message, "job_widespread")
+
+
+def are_few(seen: Observation, failing: int, newly_broken: int = 0) -> bool:
+    """Whether nobody would be paged if so many failing shards turned out to be broken.
+
+    Shards that are not meant to run now do not count as working.
+    """
+    namespace, down = seen.namespace, failing + len(seen.blamed)
+    retried = len(namespace.strikes.failed) + len(namespace.strikes.auto_parked)
+    total = sum(seen.fleet.counts.values()) + retried
+    return (
+        failing + newly_broken <= max(FEW_SHARDS, FEW_SHARDS_RATIO * total)
+        and down <= max(1, LARGE_SHARE * total)
+        and down < total
+    )
 
 
 def _keeps_failing(soft: SoftState, shard: Shard) -> bool:

@@ -49,6 +49,8 @@ class Finding(NamedTuple):
     """Set if this occurrence is less severe than its condition."""
     retry_in_s: float | None = None
     """Seconds until the leader acts by itself, if that is scheduled."""
+    affects_few: bool = False
+    """Whether only a few shards fail while others work. That opens a ticket instead of a page."""
 
 
 class Alert(NamedTuple):

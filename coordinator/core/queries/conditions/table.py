@@ -13,6 +13,7 @@ from coordinator.core.queries.conditions import (
     drains,
     executors,
     failed_jobs,
+    imports,
 )
 from coordinator.core.queries.conditions.model import Alert, Condition, Severity
 
@@ -51,7 +52,7 @@ CONDITIONS: Final = (
         "failing",
         blame.failing_shards,
         Severity.WARNING,
-        Alert("ShardsFailing", "page", for_minutes=1),
+        Alert("ShardsFailing", "page", for_minutes=1, reads_hold=False),
         {"failing": _FIX_TASK, "tasks_failing": _FIX_TASK, "job_widespread": _FIX_JOB},
     ),
     Condition(
@@ -176,7 +177,7 @@ CONDITIONS: Final = (
         "unassigned",
         assignment.unassigned,
         Severity.WARNING,
-        Alert("Unassigned", "page", for_minutes=1),
+        Alert("Unassigned", "page", for_minutes=1, reads_hold=False),
         {
             "unassigned": "Start, undrain or uncordon executors. `{ctl} shard show KEY` gives the"
             " reason.",
@@ -216,6 +217,17 @@ CONDITIONS: Final = (
             "not_joined": "Start each of them once the process that it replaces has stopped. After"
             " the wait, other executors get the shards, which then run twice if an old process"
             " still runs them. If none does, you can import again with `--join-timeout 1s`.",
+        },
+    ),
+    Condition(
+        "import_unmatched",
+        imports.unmatched_executors,
+        Severity.NOTICE,
+        Alert("ImportUnmatched", "ticket", for_minutes=1),
+        {
+            "import_unmatched": "If a name in `{ctl} executor list` is wrong, restart that executor"
+            " under its imported name. First stop the old process of that name, or its shards run"
+            " twice."
         },
     ),
     Condition(
@@ -321,7 +333,7 @@ CONDITIONS: Final = (
         "parked",
         blame.broken_shards,
         Severity.WARNING,
-        Alert("Poison", "ticket"),
+        Alert("Poison", "ticket", reads_hold=False),
         {
             "poison": "See `{ctl} shard list --health failing`, and fix the cause."
             " To retry at once, run `{ctl} shard undrain KEY`."
