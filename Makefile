@@ -3,7 +3,10 @@ PYTHON ?= python3
 VENV   := .venv
 BIN    := $(VENV)/bin
 ARGS   ?=
-PYTEST := $(BIN)/python -m pytest
+TEST_SEED ?= 0
+PYTHONHASHSEED ?= $(TEST_SEED)
+SEEDED := env TEST_SEED=$(TEST_SEED) PYTHONHASHSEED=$(PYTHONHASHSEED)
+PYTEST := $(SEEDED) $(BIN)/python -m pytest
 INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check --editable
 # $(call environment,FOLDER) creates an environment apart from .venv, and installs the requirements that follow it.
 environment = { test -x $(1)/bin/uv || { $(PYTHON) -m venv $(1) && $(1)/bin/python -m pip install --quiet --disable-pip-version-check uv; }; } \
@@ -55,7 +58,7 @@ test-slow: setup ## run the longest fault tests and all fleet scenarios (ARGS="-
 	@$(PYTEST) -m slow --numprocesses 2 $(addprefix --ignore=tests/,compat client/fencing browser installed recipes) $(ARGS)
 
 gate-%: setup ## run a stage of .ci/run: ownership, growth, databases, processes or upgrade
-	@$(BIN)/python -m tests.gate $* $(ARGS)
+	@$(SEEDED) $(BIN)/python -m tests.gate $* $(ARGS)
 
 # A part of `test-all` is a target, or the slow tests of one folder. It leaves a file when it passes.
 SLOW_FOLDERS := client core fleet planted system

@@ -12,6 +12,7 @@ from hypothesis import settings
 
 from shard_coordinator._support.clock import override_clock
 from shard_coordinator.testing.virtual_time import VirtualTime
+from tests.seeds import how_to_repeat, seed_test, set_start_time
 from tests.skips import fail_unless_expected
 
 # A fixed seed makes failures reproducible, if the same tests are selected: Hypothesis also draws
@@ -70,6 +71,8 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.TestReport]:
     report = yield
+    if report.failed:
+        report.sections.append(("Seeds", how_to_repeat(report.nodeid)))
     if os.environ.get("FAIL_ON_SKIP"):
         fail_unless_expected(report)
     return report
@@ -101,9 +104,17 @@ def _interruptible() -> Iterator[None]:
     signal.signal(signal.SIGINT, before)
 
 
+@pytest.fixture(autouse=True)
+def _seeded() -> Iterator[None]:
+    with pytest.MonkeyPatch.context() as patch:  # a test may undo its own `monkeypatch`
+        seed_test(patch)
+        yield
+
+
 @pytest.fixture
 async def virtual_time() -> AsyncIterator[VirtualTime]:
     """Run the test's event loop on virtual time. A stuck test fails after 600 virtual seconds."""
+    set_start_time()
     clock = VirtualTime.shared(asyncio.get_running_loop(), limit_s=600.0)
     yield clock
     if clock.give_back():  # returns the loop to real time
