@@ -234,8 +234,7 @@ class Recovery(contextlib.AsyncExitStack):
         try:
             await self.restore(require_standby=True)
         except errors.Conflict as refusal:
-            if "mass-failure proceed" not in refusal.detail:
-                raise
+            assert "mass-failure proceed" in refusal.detail  # noqa: PT017 - most restores succeed
             operator = self.standby.operator()
             await asyncio.sleep(1.5 * LEASE_S)
             if (await operator.namespace(NAMESPACE)).alarms:

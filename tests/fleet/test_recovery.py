@@ -205,6 +205,24 @@ async def test_workers_that_lost_their_leases_still_know_what_ran(tmp_path, monk
         assert recovery.service.repeated_runs() == []
 
 
+async def test_an_earlier_owner_that_gets_a_shard_back_repeats_no_failed_run(tmp_path):
+    async with Recovery(tmp_path) as recovery:
+        service, standby = recovery.service, recovery.standby
+        service.failing_jobs.update(service.tenants)
+        # h1 keeps its records from before the failed runs, and gets every tenant in the standby.
+        await recovery.main.operator().drain_host(NAMESPACE, "h1", reason="test")
+        for host in ("h0", "h2"):
+            await standby.operator().drain_host(NAMESPACE, host, reason="test")
+        await recovery.check_that_jobs_run()
+        recovery.main.down()
+        await asyncio.sleep(1.5 * LEASE_S)
+        for worker in service.workers:
+            worker.dns.site = standby
+        await standby.until(lambda: [*service.running().values()] == 12 * ["h1"])
+        await asyncio.sleep(3)
+        assert service.repeated_runs() == []
+
+
 async def test_a_restore_marks_a_removed_tenant_that_its_pin_would_start_again(tmp_path):
     async with Recovery(tmp_path) as recovery:
         operator = recovery.main.operator()
