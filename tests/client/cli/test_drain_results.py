@@ -63,7 +63,7 @@ async def test_the_exit_status(*, change, timeout_s, status, seconds, text, all_
     ("change", "status", "text"),
     [
         ({"start_s": 80}, 0, "starting)"),
-        ({"start_s": 200}, 6, "timed out"),
+        ({"start_s": 200}, 6, "still starting: '"),
         ({"cut_off": {"h3"}}, 8, "executor h3 is backed off"),
     ],
 )
@@ -85,6 +85,51 @@ async def test_the_exit_status_with_strict(change, status, text, all_namespaces,
         if status == 8:
             assert await drain(session, **HOST | {"hostname": "h3"}, **options, strict=True) == 0
         await asyncio.gather(*map(service.stop, ("h1", "h2", "h3")))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_strict", [False, True])
+@pytest.mark.parametrize(
+    ("fault", "plain", "strict"),
+    [
+        ("none", (0, 200), (0, 200)),
+        ("slow_starts", (0, 200), (6, 202)),
+        ("bad_host", (0, 200), (8, 409)),
+        ("outage", (8, 409), (8, 409)),
+        ("outage_with_shards_left", (6, 409), (6, 409)),
+        ("pin", (6, 202), (6, 202)),
+        ("kill", (7, 409), (7, 409)),
+    ],
+)
+async def test_the_command_and_the_request_agree(fault, plain, strict, is_strict):
+    service = Service("test", "setup", tenants=8, fail_s=0.05)
+    policy = {"initial_hold_s": 2, "drain_in_flight": 1 if fault.endswith("left") else 64}
+    async with LocalCluster(shard_count=8, policy=policy) as cluster:
+        session = Session(Settings(tuple(cluster.endpoints)), cluster.operator())
+        for host in ("h1", "h2"):
+            service.launch(cluster, host, random.Random(host))
+        await asyncio.sleep(20)
+        service.is_database_down = fault.startswith("outage")
+        if fault == "slow_starts":
+            service.start_s = 200
+        elif fault == "bad_host":
+            service.cut_off = {"h3"}
+        elif fault == "pin":
+            await session.operator.pin_shard("test", min(service.working_on("h1")), "h1", reason="")
+        elif fault == "kill":
+            service.kill("h1")
+        service.launch(cluster, "h3", random.Random(0))
+        await asyncio.sleep(0.5)
+        await session.fetch(hosts.change("h1", "drain"))
+        url = f"{cluster.url}/v1/hosts/h1?wait=75s&strict={str(is_strict).lower()}"
+
+        status, response = await asyncio.gather(
+            waits.wait_host_drained(session, "h1", 75, is_strict=is_strict),
+            cluster.transport().request("GET", url, headers={}, body=None, timeout_s=120),
+        )
+
+        await asyncio.gather(*map(service.stop, ("h1", "h2", "h3")))
+    assert (status, response.status) == (strict if is_strict else plain)
 
 
 @pytest.mark.parametrize(
