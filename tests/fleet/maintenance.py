@@ -1,8 +1,8 @@
 """Follows the rolling maintenance of docs/draining.md on a drawn fleet, in virtual time.
 
-Two services share the hosts. The recipe is judged only by what their workers really run: a host has
-harmed tenants if one that worked there now fails elsewhere, or was never stopped. A bad update cuts
-each maintained host off from the database.
+Two or three services share the hosts. The recipe is judged only by what their workers really run: a
+host has harmed tenants if one that worked there now fails elsewhere, or was never stopped. A bad
+update cuts each maintained host off from the database, or a web worker from the others.
 """
 
 import asyncio
@@ -14,6 +14,7 @@ from shard_coordinator import Executor, errors
 from shard_coordinator.cli import hosts, waits
 from shard_coordinator.cli.invocation import Settings
 from shard_coordinator.cli.session import Session
+from shard_coordinator.traffic import Traffic
 from shard_coordinator.transport import TransportFailed
 from tests.fleet.process import SwitchableTransport
 
@@ -78,6 +79,7 @@ class Service:
             host=host,
             transport=link,
             rng=random.Random(rng.random()),
+            traffic=self._traffic_of(host),
         )
 
         async def connection(shard):
@@ -113,6 +115,9 @@ class Service:
         elif self.everyday == "broken_report":
             executor.job(every=3600)(report)
         self._workers[host] = link, ended, asyncio.create_task(life())
+
+    def _traffic_of(self, _host):
+        return None
 
     async def _serve(self, shard, rng):
         while self.everyday == "messages":
@@ -150,6 +155,37 @@ class Service:
         await life
 
 
+@dataclass
+class WebService(Service):
+    """Its workers report as the middleware does. A shard starts even where its requests fail."""
+
+    cut_off_from: str = "store"
+    """Or from `peers`."""
+
+    def _traffic_of(self, host):
+        now, worked_at, failing_since = asyncio.get_running_loop().time, None, {}
+
+        def report():
+            nonlocal worked_at, failing_since
+            failing = sorted(self.cut_off - {host}) if self.cut_off_from == "peers" else []
+            if self.is_database_down or (self.cut_off_from == "store" and host in self.cut_off):
+                failing.append("store")
+            else:
+                worked_at = now()
+            failing_since = {name: failing_since.get(name, now()) for name in failing}
+            ages = {name: now() - since for name, since in failing_since.items()}
+            return Traffic(
+                store_worked_s=None if worked_at is None else now() - worked_at,
+                store_failing_s=ages.pop("store", None),
+                unreachable=ages,
+            )
+
+        return report
+
+    async def _connect(self, _key, _host):
+        await asyncio.sleep(self.start_s)
+
+
 class Maintenance:
     def __init__(self, cluster, seed):
         self.cluster, self.rng = cluster, random.Random(seed)
@@ -182,6 +218,21 @@ class Maintenance:
         elif kind == "bad_update":
             self.faults, self.bad_update_for = [], rng.choice(self.services)
             self.hosts = [f"h{number}" for number in range(rng.randint(4, 6))]
+        self.worker_start_s = 3
+        self._draw_web_service(random.Random(f"web {seed}"))
+
+    def _draw_web_service(self, rng):
+        """It gets no outage, which would stop its tenants with or without a drain."""
+        if rng.random() < 0.5:
+            return
+        web = WebService("shop", "setup", 32, 0, cut_off_from=rng.choice(["store", "peers"]))
+        self.services.append(web)
+        self.worker_start_s = rng.choice([3, 25])
+        if self.bad_update_for:
+            self.bad_update_for = web
+        else:
+            fault = rng.choice(["blip", "lost_target", "slow_starts"])
+            self.faults.append((fault, rng.choice(self.hosts), web))
 
     def __repr__(self):
         return f"{self.drain.__name__}, {self.faults}, {self.services}, {self.has_elections=}"
@@ -215,7 +266,8 @@ class Maintenance:
         down = {str(key) for key in range(service.broken, service.tenants)}
         self.has_elections = False
         for _ in range(300):
-            if not (down := down - service.working.keys()):
+            down -= {key for key, host in service.working.items() if host not in service.cut_off}
+            if not down:
                 break
             await asyncio.sleep(1)
         assert not down, f"{len(down)} tenants do not work: {self}"
@@ -239,7 +291,7 @@ class Maintenance:
                 self.bad_update_for.cut_off.add(host)
             for service in self.services:
                 service.launch(self.cluster, host, self.rng)
-            await asyncio.sleep(3)
+            await asyncio.sleep(self.worker_start_s)
             goes_on = await self.drain(self.cluster, host)
         harmed = [keys & one.failed for one, keys in worked if one.is_database_down]
         if not self.bad_update_for:
