@@ -47,6 +47,11 @@ class JobRecord(Struct, frozen=True, gc=False, array_like=True):
         return self.error_ms > self.began_ms + self.duration_ms
 
     @property
+    def has_only_schedule_error(self) -> bool:
+        """Whether the error is not a run's. The kit's `record_errors` defines this format."""
+        return self.error.startswith("schedule: ") and " | last run: " not in self.error
+
+    @property
     def attempted_ms(self) -> int:
         """When the last attempt ended, whether or not it succeeded."""
         return max(self.error_ms, self.began_ms + self.duration_ms)
@@ -83,15 +88,17 @@ def with_report(
 
 
 def repeats_failed_run(records: JobRecords, report: JobRecord, at_ms: int) -> bool:
-    """Whether the report still owes a due time whose retries a later attempt has used up.
+    """Whether the report still owes a due time, and lacks a failed attempt at it.
 
     After a restore, an executor sends the records of shards that it once ran, until they are
-    confirmed. By then it may own such a shard again, and `with_report` believes an owner.
+    confirmed. By then it may own such a shard again, and `with_report` believes an owner. The
+    run would get its retries again. An owner does clear the error of a schedule that works again.
     """
     return any(
         (old.job, old.due_ms) == (report.job, report.due_ms)
         and report.attempted_ms < old.error_ms <= at_ms
-        and report.next_ms <= old.error_ms < old.next_ms
+        and report.next_ms <= old.error_ms
+        and not old.has_only_schedule_error
         for old in records
     )
 

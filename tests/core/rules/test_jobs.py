@@ -62,6 +62,20 @@ def test_only_an_older_record_repeats_a_failed_run(record, at_ms, is_outdated):
     assert repeats_failed_run((given_up,), record, at_ms) == is_outdated
 
 
+@pytest.mark.parametrize("next_ms", [60, 120])
+@pytest.mark.parametrize(
+    ("error", "is_outdated"),
+    [
+        ("OSError: down (attempt 2 of 4)", True),
+        ("schedule: KeyError: 'acme' | last run: OSError: down (attempt 2 of 4)", True),
+        ("schedule: KeyError: 'acme'", False),
+    ],
+)
+def test_a_report_may_clear_only_the_error_of_a_schedule(next_ms, error, is_outdated):
+    failed = JobRecord("sync", next_ms, error=error, error_ms=61)
+    assert repeats_failed_run((failed,), JobRecord("sync", 60), 90) == is_outdated
+
+
 def test_the_owner_replaces_a_record_from_the_future(state):
     report(state, "e1", ran(AT_MS + CLOCK_SKEW_MS + 1))
     assert report(state, "e1", ran(20)) == (ran(20),)

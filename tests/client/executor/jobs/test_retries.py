@@ -7,6 +7,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from shard_coordinator import Stored
+from shard_coordinator.transport import TransportFailed
 from tests.client.executor.jobs.site import DAY, HOUR
 
 DAILY = {"cron": "1 8 * * *"}  # it is 8:00
@@ -77,6 +78,38 @@ async def test_a_crash_grants_no_further_attempt(site):
     await site.cluster.advance(60)
     await site.cluster.run_jobs(HOUR / 4)  # attempts are at most 5 minutes apart
     assert (site.cluster.owners(), len(site.begun["0"])) == ({"0": "b"}, 3)
+
+
+@pytest.mark.parametrize("retries", [0, 3])
+@pytest.mark.parametrize("batch", [2, 1], ids=["sent", "still_queued"])
+async def test_an_old_record_for_a_new_cluster_grants_no_further_attempt(
+    site, monkeypatch, retries, batch
+):
+    monkeypatch.setattr("shard_coordinator.executor.jobs.records._BATCH_MAX", batch)
+    cluster, deliver = site.cluster, site.cluster.wire.request
+
+    async def refuse_records_of_a(method, url, *rest):
+        if url.endswith("/a/jobs"):
+            raise TransportFailed("refused", was_sent=False)
+        return await deliver(method, url, *rest)
+
+    site.fails = lambda _, key: key == "1"
+    await site.start("a", schedule=DAILY | {"retries": retries})
+    await site.declare(2)
+    await site.start("b", schedule=DAILY | {"retries": retries})
+    await cluster.advance(50)
+    for key in "01":
+        await cluster.move(key, to="b")
+    await cluster.until(lambda: site.begun["1"])
+
+    # "a" has kept records from before the failure. They arrive when it owns the shard again.
+    cluster.wire.request = refuse_records_of_a
+    await cluster.forget()
+    await cluster.advance(15)
+    await cluster.move("1", to="a")
+    cluster.wire.request = deliver
+    await cluster.run_jobs(HOUR / 4)
+    assert len(site.begun["1"]) == retries + 1
 
 
 async def test_a_run_that_an_exit_cuts_short_is_repeated_even_without_retries(site):
