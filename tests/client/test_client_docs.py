@@ -46,7 +46,9 @@ def run_block(name, /, **variables):
 
 def test_every_code_block_is_tested():
     assert PAGE.count("```") == 2 * (len(PYTHON_BLOCKS) + len(SHELL_BLOCKS))
-    assert set(PYTHON_BLOCKS) == {
+    # tests/docs/test_adoption.py runs these.
+    elsewhere = {"placement", "worker", "move-back", "check-back", "unpin", "clean-up"}
+    assert set(PYTHON_BLOCKS) - elsewhere == {
         "task",
         "loading",
         "thread",
@@ -59,7 +61,7 @@ def test_every_code_block_is_tested():
         "test",
         "fallback",
     }
-    assert set(SHELL_BLOCKS) == {"create", "first-day", "look", "switch-on"}
+    assert set(SHELL_BLOCKS) - elsewhere == {"create", "first-day", "look", "switch-on"}
 
 
 class FakeJobQueue:

@@ -58,7 +58,10 @@ async def test_dry_run_reports_and_changes_nothing(
         assert (await shardctl(f"shard import {shards_csv} --dry-run")).err.splitlines() == [
             "would import 3 shards: 2 new, 1 with a preferred owner, 1 pinned, 0 parked",
             "warning: 1 already run elsewhere and stay there",
-            "not joined yet: e2; unassigned shards wait up to 600 s for them",
+            (
+                "not joined yet: e2; unassigned shards wait up to 600 s for them, and then go to"
+                " other executors, even if an old process still runs them"
+            ),
         ]
         assert (await operator.namespace(namespace)).shards == 1
 

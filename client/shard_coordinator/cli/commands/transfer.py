@@ -179,7 +179,8 @@ async def import_(session: Session, *, file: BinaryIO, join_timeout: float) -> N
     if report.absent_executors:
         print_status(
             f"not joined yet: {_names(report.absent_executors)};"
-            f" unassigned shards wait up to {join_timeout:g} s for them"
+            f" unassigned shards wait up to {join_timeout:g} s for them, and then go to other"
+            " executors, even if an old process still runs them"
         )
     if not session.is_table:
         session.print_item(encoded(report), "created")
