@@ -51,7 +51,7 @@ groups:
         # Waits 5 min.
         expr: |-
           (shard_coordinator_raft_peers_connected < shard_coordinator_raft_members - 1)
-            and count_over_time((shard_coordinator_raft_peers_connected < shard_coordinator_raft_members - 1)[400s:5s]) > 60
+            and (count_over_time((shard_coordinator_raft_peers_connected < shard_coordinator_raft_members - 1)[400s:5s]) > 60)
           or last_over_time((shard_coordinator_raft_peers_connected < shard_coordinator_raft_members - 1)[5m:5s])
             and on (job, cluster, instance) ALERTS{alertname="ShardCoordinatorPeerUnlinked",alertstate="firing"}
         labels: { severity: ticket }
@@ -62,7 +62,7 @@ groups:
         # Waits 1 min.
         expr: |-
           (shard_coordinator_raft_leader_contact_seconds > 10)
-            and count_over_time((shard_coordinator_raft_leader_contact_seconds > 10)[80s:1s]) > 60
+            and (count_over_time((shard_coordinator_raft_leader_contact_seconds > 10)[80s:1s]) > 60)
           or last_over_time((shard_coordinator_raft_leader_contact_seconds > 10)[5m:5s])
             and on (job, cluster, instance) ALERTS{alertname="ShardCoordinatorNodeBehind",alertstate="firing"}
         labels: { severity: ticket }
@@ -73,7 +73,7 @@ groups:
         # Waits 2 min.
         expr: |-
           (shard_coordinator_raft_is_quarantined == 1)
-            and count_over_time((shard_coordinator_raft_is_quarantined == 1)[160s:2s]) > 60
+            and (count_over_time((shard_coordinator_raft_is_quarantined == 1)[160s:2s]) > 60)
           or last_over_time((shard_coordinator_raft_is_quarantined == 1)[5m:5s])
             and on (job, cluster, instance) ALERTS{alertname="ShardCoordinatorQuarantined",alertstate="firing"}
         labels: { severity: ticket }
@@ -84,8 +84,8 @@ groups:
         # Waits 1 min.
         expr: |-
           (shard_coordinator_raft_disk_fault == 1)
-            and count_over_time((shard_coordinator_raft_disk_fault == 1)[80s:1s]) > 60
-          or last_over_time((shard_coordinator_raft_disk_fault == 1)[2m:2s])
+            and (count_over_time((shard_coordinator_raft_disk_fault == 1)[80s:1s]) > 60)
+          or last_over_time((shard_coordinator_raft_disk_fault == 1)[90s:1s])
             and on (job, cluster, instance) ALERTS{alertname="ShardCoordinatorDiskFault",alertstate="firing"}
         labels: { severity: page }
         annotations:
@@ -95,8 +95,8 @@ groups:
         # Waits 1 min.
         expr: |-
           ((shard_coordinator_state_has_diverged == 1 or shard_coordinator_state_is_outvoted == 1) * 1)
-            and count_over_time(((shard_coordinator_state_has_diverged == 1 or shard_coordinator_state_is_outvoted == 1) * 1)[80s:1s]) > 60
-          or last_over_time(((shard_coordinator_state_has_diverged == 1 or shard_coordinator_state_is_outvoted == 1) * 1)[2m:2s])
+            and (count_over_time(((shard_coordinator_state_has_diverged == 1 or shard_coordinator_state_is_outvoted == 1) * 1)[80s:1s]) > 60)
+          or last_over_time(((shard_coordinator_state_has_diverged == 1 or shard_coordinator_state_is_outvoted == 1) * 1)[90s:1s])
             and on (job, cluster, instance) ALERTS{alertname="ShardCoordinatorDiverged",alertstate="firing"}
         labels: { severity: page }
         annotations:
@@ -106,7 +106,7 @@ groups:
         # Waits 10 min.
         expr: |-
           ((shard_coordinator_raft_certificate_left_seconds < 7 * 86400 or shard_coordinator_api_certificate_left_seconds < 7 * 86400) * 1)
-            and count_over_time(((shard_coordinator_raft_certificate_left_seconds < 7 * 86400 or shard_coordinator_api_certificate_left_seconds < 7 * 86400) * 1)[800s:10s]) > 60
+            and (count_over_time(((shard_coordinator_raft_certificate_left_seconds < 7 * 86400 or shard_coordinator_api_certificate_left_seconds < 7 * 86400) * 1)[800s:10s]) > 60)
           or last_over_time(((shard_coordinator_raft_certificate_left_seconds < 7 * 86400 or shard_coordinator_api_certificate_left_seconds < 7 * 86400) * 1)[5m:5s])
             and on (job, cluster, instance) ALERTS{alertname="ShardCoordinatorCertificateEnds",alertstate="firing"}
         labels: { severity: ticket }
@@ -148,7 +148,7 @@ groups:
         # Waits 5 min.
         expr: |-
           (shard_coordinator_watch_waiters / shard_coordinator_watch_waiters_max > 0.8 or shard_coordinator_http_connections / shard_coordinator_http_connections_max > 0.8 or (process_open_fds / process_max_fds > 0.8 and on (job, cluster, instance) shard_coordinator_build_info))
-            and count_over_time((shard_coordinator_watch_waiters / shard_coordinator_watch_waiters_max > 0.8 or shard_coordinator_http_connections / shard_coordinator_http_connections_max > 0.8 or (process_open_fds / process_max_fds > 0.8 and on (job, cluster, instance) shard_coordinator_build_info))[400s:5s]) > 60
+            and (count_over_time((shard_coordinator_watch_waiters / shard_coordinator_watch_waiters_max > 0.8 or shard_coordinator_http_connections / shard_coordinator_http_connections_max > 0.8 or (process_open_fds / process_max_fds > 0.8 and on (job, cluster, instance) shard_coordinator_build_info))[400s:5s]) > 60)
           or last_over_time((shard_coordinator_watch_waiters / shard_coordinator_watch_waiters_max > 0.8 or shard_coordinator_http_connections / shard_coordinator_http_connections_max > 0.8 or (process_open_fds / process_max_fds > 0.8 and on (job, cluster, instance) shard_coordinator_build_info))[5m:5s])
             and on (job, cluster, instance) ALERTS{alertname="ShardCoordinatorNearLimit",alertstate="firing"}
         labels: { severity: ticket }
@@ -204,7 +204,7 @@ groups:
         # Waits 15 min.
         expr: |-
           (max by (job, cluster) (shard_coordinator_namespaces_unlisted) > 0 or max by (job, cluster, namespace) (shard_coordinator_executors_unlisted) > 0)
-            and count_over_time((max by (job, cluster) (shard_coordinator_namespaces_unlisted) > 0 or max by (job, cluster, namespace) (shard_coordinator_executors_unlisted) > 0)[20m:15s]) > 60
+            and (count_over_time((max by (job, cluster) (shard_coordinator_namespaces_unlisted) > 0 or max by (job, cluster, namespace) (shard_coordinator_executors_unlisted) > 0)[20m:15s]) > 60)
           or last_over_time((max by (job, cluster) (shard_coordinator_namespaces_unlisted) > 0 or max by (job, cluster, namespace) (shard_coordinator_executors_unlisted) > 0)[5m:5s])
             and on (job, cluster, namespace) ALERTS{alertname="ShardCoordinatorSeriesLeftOut",alertstate="firing"}
         labels: { severity: ticket }
@@ -232,7 +232,7 @@ groups:
         # Waits 2 min.
         expr: |-
           (max by (job, cluster, namespace) (shard_coordinator_hold{kind="stray"}) == 1)
-            and count_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="stray"}) == 1)[160s:2s]) > 60
+            and (count_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="stray"}) == 1)[160s:2s]) > 60)
           or last_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="stray"}) == 1)[5m:5s])
             and on (job, cluster, namespace) ALERTS{alertname="ShardCoordinatorHeldAstray",alertstate="firing"}
         labels: { severity: ticket }
@@ -243,9 +243,12 @@ groups:
         # Waits 1 min.
         expr: |-
           (max by (job, cluster, namespace) (shard_coordinator_hold{kind="unassigned"} unless shard_coordinator_hold_affects_few == 1) == 1)
-            and count_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="unassigned"}) == 1)[80s:1s]) > 60
-          or last_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="unassigned"} unless shard_coordinator_hold_affects_few == 1) == 1)[2m:2s])
+            and (count_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="unassigned"}) == 1)[80s:1s]) > 60)
+          or last_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="unassigned"} unless shard_coordinator_hold_affects_few == 1) == 1)[90s:1s])
             and on (job, cluster, namespace) ALERTS{alertname="ShardCoordinatorUnassigned",alertstate="firing"}
+          or last_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="unassigned"} unless shard_coordinator_hold_affects_few == 1) == 1)[5m:5s])
+            and on (job, cluster, namespace) ALERTS{alertname="ShardCoordinatorUnassigned",alertstate="firing"}
+            and on (job, cluster) changes(shard_coordinator_raft_term[5m]) > 0
         labels: { severity: page }
         annotations:
           summary: "Shards in {{ $labels.namespace }} have no owner. `shardctl cluster check` says why."
@@ -254,7 +257,7 @@ groups:
         # Waits 1 min.
         expr: |-
           (max by (job, cluster, namespace) (shard_coordinator_hold{kind="import_unmatched"}) == 1)
-            and count_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="import_unmatched"}) == 1)[80s:1s]) > 60
+            and (count_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="import_unmatched"}) == 1)[80s:1s]) > 60)
           or last_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="import_unmatched"}) == 1)[5m:5s])
             and on (job, cluster, namespace) ALERTS{alertname="ShardCoordinatorImportUnmatched",alertstate="firing"}
         labels: { severity: ticket }
@@ -265,9 +268,12 @@ groups:
         # Waits 1 min.
         expr: |-
           (max by (job, cluster, namespace) (shard_coordinator_hold{kind="failing"} unless shard_coordinator_hold_affects_few == 1) == 1)
-            and count_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="failing"}) == 1)[80s:1s]) > 60
-          or last_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="failing"} unless shard_coordinator_hold_affects_few == 1) == 1)[2m:2s])
+            and (count_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="failing"}) == 1)[80s:1s]) > 60)
+          or last_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="failing"} unless shard_coordinator_hold_affects_few == 1) == 1)[90s:1s])
             and on (job, cluster, namespace) ALERTS{alertname="ShardCoordinatorShardsFailing",alertstate="firing"}
+          or last_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="failing"} unless shard_coordinator_hold_affects_few == 1) == 1)[5m:5s])
+            and on (job, cluster, namespace) ALERTS{alertname="ShardCoordinatorShardsFailing",alertstate="firing"}
+            and on (job, cluster) changes(shard_coordinator_raft_term[5m]) > 0
         labels: { severity: page }
         annotations:
           summary: "Tasks or jobs in {{ $labels.namespace }} keep failing. `shardctl shard list --health failing` shows their errors."
@@ -276,7 +282,7 @@ groups:
         # Waits 5 min.
         expr: |-
           (max by (job, cluster, namespace) (shard_coordinator_hold{kind="jobs_failing"}) == 1)
-            and count_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="jobs_failing"}) == 1)[400s:5s]) > 60
+            and (count_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="jobs_failing"}) == 1)[400s:5s]) > 60)
           or last_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="jobs_failing"}) == 1)[5m:5s])
             and on (job, cluster, namespace) ALERTS{alertname="ShardCoordinatorJobsFailing",alertstate="firing"}
         labels: { severity: ticket }
@@ -301,7 +307,7 @@ groups:
         # Waits 5 min.
         expr: |-
           (max by (job, cluster, namespace) (shard_coordinator_hold{kind="jobs_late"}) == 1)
-            and count_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="jobs_late"}) == 1)[400s:5s]) > 60
+            and (count_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="jobs_late"}) == 1)[400s:5s]) > 60)
           or last_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="jobs_late"}) == 1)[5m:5s])
             and on (job, cluster, namespace) ALERTS{alertname="ShardCoordinatorJobsLate",alertstate="firing"}
         labels: { severity: ticket }
@@ -312,7 +318,7 @@ groups:
         # Waits 5 min.
         expr: |-
           (max by (job, cluster, namespace) (shard_coordinator_hold{kind="executor_warning"}) == 1)
-            and count_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="executor_warning"}) == 1)[400s:5s]) > 60
+            and (count_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="executor_warning"}) == 1)[400s:5s]) > 60)
           or last_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="executor_warning"}) == 1)[5m:5s])
             and on (job, cluster, namespace) ALERTS{alertname="ShardCoordinatorExecutorWarning",alertstate="firing"}
         labels: { severity: ticket }
@@ -337,7 +343,7 @@ groups:
         # Waits 2 min.
         expr: |-
           (min by (job, cluster, namespace) (shard_coordinator_lease_left_min_ratio) < 0.4)
-            and count_over_time((min by (job, cluster, namespace) (shard_coordinator_lease_left_min_ratio) < 0.4)[160s:2s]) > 60
+            and (count_over_time((min by (job, cluster, namespace) (shard_coordinator_lease_left_min_ratio) < 0.4)[160s:2s]) > 60)
           or last_over_time((min by (job, cluster, namespace) (shard_coordinator_lease_left_min_ratio) < 0.4)[5m:5s])
             and on (job, cluster, namespace) ALERTS{alertname="ShardCoordinatorHeartbeatsLate",alertstate="firing"}
         labels: { severity: ticket }
@@ -353,7 +359,10 @@ groups:
           runbook: docs/runbook.md#shardcoordinatorhandoffstuck
       - alert: ShardCoordinatorPoison
         expr: |-
-          last_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="parked"}) == 1 or count_over_time((max by (job, cluster, namespace) (shard_coordinator_hold_affects_few) == 1)[400s:5s]) > 60)[5m:5s])
+          (max by (job, cluster, namespace) (shard_coordinator_hold{kind="parked"}) == 1 or max by (job, cluster, namespace) (shard_coordinator_hold_affects_few) == 1)
+            and (max by (job, cluster, namespace) (shard_coordinator_hold{kind="parked"}) == 1 or count_over_time((max by (job, cluster, namespace) (shard_coordinator_hold_affects_few) == 1)[400s:5s]) > 60)
+          or last_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="parked"}) == 1 or max by (job, cluster, namespace) (shard_coordinator_hold_affects_few) == 1)[5m:5s])
+            and on (job, cluster, namespace) ALERTS{alertname="ShardCoordinatorPoison",alertstate="firing"}
         labels: { severity: ticket }
         annotations:
           summary: "Some shards in {{ $labels.namespace }} keep failing while others work, and are retried. `shardctl shard list --health failing` shows their errors."
@@ -391,9 +400,12 @@ groups:
         # Waits 1 min.
         expr: |-
           (max by (job, cluster, namespace) (shard_coordinator_hold{kind="store_failing"}) == 1)
-            and count_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="store_failing"}) == 1)[80s:1s]) > 60
-          or last_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="store_failing"}) == 1)[2m:2s])
+            and (count_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="store_failing"}) == 1)[80s:1s]) > 60)
+          or last_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="store_failing"}) == 1)[90s:1s])
             and on (job, cluster, namespace) ALERTS{alertname="ShardCoordinatorStoreFailing",alertstate="firing"}
+          or last_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="store_failing"}) == 1)[5m:5s])
+            and on (job, cluster, namespace) ALERTS{alertname="ShardCoordinatorStoreFailing",alertstate="firing"}
+            and on (job, cluster) changes(shard_coordinator_raft_term[5m]) > 0
         labels: { severity: page }
         annotations:
           summary: "Workers in {{ $labels.namespace }} cannot use their database. `shardctl cluster check` names them and the error."
@@ -412,7 +424,7 @@ groups:
         # Waits 5 min.
         expr: |-
           (max by (job, cluster, namespace) (shard_coordinator_hold{kind="starts_failing"}) == 1)
-            and count_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="starts_failing"}) == 1)[400s:5s]) > 60
+            and (count_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="starts_failing"}) == 1)[400s:5s]) > 60)
           or last_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="starts_failing"}) == 1)[5m:5s])
             and on (job, cluster, namespace) ALERTS{alertname="ShardCoordinatorStartsFailing",alertstate="firing"}
         labels: { severity: ticket }
@@ -423,7 +435,7 @@ groups:
         # Waits 10 min.
         expr: |-
           (max by (job, cluster, namespace) (shard_coordinator_hold{kind="backed_off"}) == 1)
-            and count_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="backed_off"}) == 1)[800s:10s]) > 60
+            and (count_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="backed_off"}) == 1)[800s:10s]) > 60)
           or last_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="backed_off"}) == 1)[5m:5s])
             and on (job, cluster, namespace) ALERTS{alertname="ShardCoordinatorExecutorBackedOff",alertstate="firing"}
         labels: { severity: ticket }
@@ -434,7 +446,7 @@ groups:
         # Waits 2 min.
         expr: |-
           (max by (job, cluster, namespace, reason) (shard_coordinator_shards_waiting) > 0)
-            and count_over_time((max by (job, cluster, namespace, reason) (shard_coordinator_shards_waiting) > 0)[160s:2s]) > 60
+            and (count_over_time((max by (job, cluster, namespace, reason) (shard_coordinator_shards_waiting) > 0)[160s:2s]) > 60)
           or last_over_time((max by (job, cluster, namespace, reason) (shard_coordinator_shards_waiting) > 0)[5m:5s])
             and on (job, cluster, namespace, reason) ALERTS{alertname="ShardCoordinatorShardsWaiting",alertstate="firing"}
         labels: { severity: ticket }
@@ -445,7 +457,7 @@ groups:
         # Waits 15 min.
         expr: |-
           (max by (job, cluster, namespace) (shard_coordinator_hold{kind="misplaced"}) == 1)
-            and count_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="misplaced"}) == 1)[20m:15s]) > 60
+            and (count_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="misplaced"}) == 1)[20m:15s]) > 60)
           or last_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="misplaced"}) == 1)[5m:5s])
             and on (job, cluster, namespace) ALERTS{alertname="ShardCoordinatorShardsMisplaced",alertstate="firing"}
         labels: { severity: ticket }
@@ -456,7 +468,7 @@ groups:
         # Waits 15 min.
         expr: |-
           (max by (job, cluster, namespace) (shard_coordinator_hold{kind="skipped"}) == 1)
-            and count_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="skipped"}) == 1)[20m:15s]) > 60
+            and (count_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="skipped"}) == 1)[20m:15s]) > 60)
           or last_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="skipped"}) == 1)[5m:5s])
             and on (job, cluster, namespace) ALERTS{alertname="ShardCoordinatorBalanceSkipped",alertstate="firing"}
         labels: { severity: ticket }
@@ -467,7 +479,7 @@ groups:
         # Waits 15 min.
         expr: |-
           (max by (job, cluster, namespace) (shard_coordinator_balance_blocked{reason="floor"}) == 1)
-            and count_over_time((max by (job, cluster, namespace) (shard_coordinator_balance_blocked{reason="floor"}) == 1)[20m:15s]) > 60
+            and (count_over_time((max by (job, cluster, namespace) (shard_coordinator_balance_blocked{reason="floor"}) == 1)[20m:15s]) > 60)
           or last_over_time((max by (job, cluster, namespace) (shard_coordinator_balance_blocked{reason="floor"}) == 1)[5m:5s])
             and on (job, cluster, namespace) ALERTS{alertname="ShardCoordinatorBlockedByFloor",alertstate="firing"}
         labels: { severity: ticket }
@@ -478,7 +490,7 @@ groups:
         # Waits 30 min.
         expr: |-
           (max by (job, cluster, namespace, reason) (shard_coordinator_balance_blocked{reason=~"pinned|no_target|stale_data|ceiling"}) == 1)
-            and count_over_time((max by (job, cluster, namespace, reason) (shard_coordinator_balance_blocked{reason=~"pinned|no_target|stale_data|ceiling"}) == 1)[40m:30s]) > 60
+            and (count_over_time((max by (job, cluster, namespace, reason) (shard_coordinator_balance_blocked{reason=~"pinned|no_target|stale_data|ceiling"}) == 1)[40m:30s]) > 60)
           or last_over_time((max by (job, cluster, namespace, reason) (shard_coordinator_balance_blocked{reason=~"pinned|no_target|stale_data|ceiling"}) == 1)[5m:5s])
             and on (job, cluster, namespace, reason) ALERTS{alertname="ShardCoordinatorBlocked",alertstate="firing"}
         labels: { severity: ticket }
@@ -489,7 +501,7 @@ groups:
         # Waits 15 min.
         expr: |-
           (max by (job, cluster, namespace) (shard_coordinator_hold{kind="capacity"}) == 1)
-            and count_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="capacity"}) == 1)[20m:15s]) > 60
+            and (count_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="capacity"}) == 1)[20m:15s]) > 60)
           or last_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="capacity"}) == 1)[5m:5s])
             and on (job, cluster, namespace) ALERTS{alertname="ShardCoordinatorCapacityShort",alertstate="firing"}
         labels: { severity: ticket }
@@ -500,7 +512,7 @@ groups:
         # Waits 15 min.
         expr: |-
           (max by (job, cluster, namespace) (shard_coordinator_hold{kind="saturated"}) == 1)
-            and count_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="saturated"}) == 1)[20m:15s]) > 60
+            and (count_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="saturated"}) == 1)[20m:15s]) > 60)
           or last_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="saturated"}) == 1)[5m:5s])
             and on (job, cluster, namespace) ALERTS{alertname="ShardCoordinatorExecutorsSaturated",alertstate="firing"}
         labels: { severity: ticket }
@@ -511,7 +523,7 @@ groups:
         # Waits 120 min.
         expr: |-
           (max by (job, cluster, namespace) (shard_coordinator_fleet_spread_gap_ratio) > 0.3 unless max by (job, cluster, namespace) (shard_coordinator_balance_paused) == 1)
-            and count_over_time((max by (job, cluster, namespace) (shard_coordinator_fleet_spread_gap_ratio) > 0.3 unless max by (job, cluster, namespace) (shard_coordinator_balance_paused) == 1)[160m:2m]) > 60
+            and (count_over_time((max by (job, cluster, namespace) (shard_coordinator_fleet_spread_gap_ratio) > 0.3 unless max by (job, cluster, namespace) (shard_coordinator_balance_paused) == 1)[160m:2m]) > 60)
           or last_over_time((max by (job, cluster, namespace) (shard_coordinator_fleet_spread_gap_ratio) > 0.3 unless max by (job, cluster, namespace) (shard_coordinator_balance_paused) == 1)[5m:5s])
             and on (job, cluster, namespace) ALERTS{alertname="ShardCoordinatorUneven",alertstate="firing"}
         labels: { severity: ticket }

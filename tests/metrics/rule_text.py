@@ -26,6 +26,8 @@ class Fault(NamedTuple):
     """What tells its alerts apart, besides the cluster."""
     timed_by: str = ""
     """An expression that also covers the fault's early stage, which counts towards the wait."""
+    starts_if: str = ""
+    """Replaces the wait."""
 
 
 def of_node(expr: str) -> Fault:
@@ -56,6 +58,8 @@ def duration(seconds: int) -> str:
     return f"{seconds}s" if seconds % 60 else f"{seconds // 60}m"
 
 
+PARKED, FEW_FAIL = hold("parked").expr, of_namespace("hold_affects_few", "== 1").expr
+
 # Of the conditions whose alert reads more than `hold`.
 FAULTS = {
     "MassFailure": of_namespace("mass_failure", "== 1"),
@@ -64,9 +68,7 @@ FAULTS = {
     ),
     "ShardsFailing": widespread_hold("failing"),
     "Unassigned": widespread_hold("unassigned"),
-    "Poison": Fault(
-        f"{hold('parked').expr} or {has_lasted(of_namespace('hold_affects_few', '== 1').expr, 5)}"
-    ),
+    "Poison": Fault(f"{PARKED} or {FEW_FAIL}", starts_if=f"{PARKED} or {has_lasted(FEW_FAIL, 5)}"),
     "ChangesUnsaved": of_namespace(
         "worker_unsaved_seconds", f">= {executors.UNSAVED_S:g}", "executor"
     ),
@@ -127,18 +129,19 @@ GENERATED = OTHER_ALERTS | {
 
 def expression(name: str, severity: str, minutes: int, fault: Fault) -> list[str]:
     """The lines of a rule's expression."""
-    # A new leader takes over a minute to confirm some of the faults for which a page waits.
-    gap = "5m:5s" if severity == "ticket" else "2m:2s" if minutes else "90s:1s"
-    was_seen = f"last_over_time(({fault.expr})[{gap}])"
-    if not minutes:
-        return [was_seen]
-    fires = f'ALERTS{{alertname="{ALERT_PREFIX}{name}",alertstate="firing"}}'
-    return [
-        f"({fault.expr})",
-        f"  and {has_lasted(fault.timed_by or fault.expr, minutes)}",
-        f"or {was_seen}",
-        f"  and on (job, cluster, {fault.labels}) {fires}",
-    ]
+    in_long_gap = f"last_over_time(({fault.expr})[5m:5s])"
+    in_gap = in_long_gap if severity == "ticket" else f"last_over_time(({fault.expr})[90s:1s])"
+    if not (minutes or fault.starts_if):
+        return [in_gap]
+    alerts = f'ALERTS{{alertname="{ALERT_PREFIX}{name}",alertstate="firing"}}'
+    while_firing = f"  and on (job, cluster, {fault.labels}) {alerts}"
+    starts_if = fault.starts_if or has_lasted(fault.timed_by or fault.expr, minutes)
+    lines = [f"({fault.expr})", f"  and ({starts_if})", f"or {in_gap}", while_firing]
+    if severity == "page" and fault.labels == "namespace":
+        # A new leader can take minutes to see the fault again, as with starts that time out.
+        after_election = f"  and on (job, cluster) changes({P}raft_term[5m]) > 0"
+        lines += [f"or {in_long_gap}", while_firing, after_election]
+    return lines
 
 
 def with_generated_rules(text: str) -> str:

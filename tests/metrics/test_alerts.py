@@ -279,7 +279,7 @@ def assert_fires_as_drawn(folder: Path, alert: str, scrapes: str, states: str, s
         (15, "xxxx--------", "............"),  # a gap does not prolong a short fault
         (15, "x-x-x-x-x-x-", "............"),
         (15, "xx-xxx", ".....!"),  # nor does it restart the wait
-        (15, "xxxxx-------xx---------", "....!!!!!!!!!!!!!!!!!!."),
+        (15, "xxxxx-----xx-------", "....!!!!!!!!!!!!!!."),
         (60, "x---", "...."),
         (60, "xx-x---", ".!!!!!."),
     ],

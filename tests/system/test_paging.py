@@ -163,7 +163,10 @@ ROWS = {
     "outage of the only tenant": Row(fail(1), "ShardsFailing", 105, {"tenants": 1, "size": 2}),
     "a third of the tenants fail": Row(fail(7), "ShardsFailing", 105),
     "every job fails": Row(fail(20), "ShardsFailing", 120, {"place": "job"}),
-    "no start works": Row(no_start_works, "Unassigned", 180, {"place": "start"}),
+    "no start works": Row(no_start_works, "Unassigned", 210, {"place": "start"}),
+    "no start works on the only worker": Row(
+        no_start_works, "Unassigned", 210, SMALL | {"size": 1}
+    ),
     "no worker is left": Row(all_leave, "Unassigned", 150),
     "every worker is silent": Row(cut(4), "MassFailure", 30),
     "a save fails": Row(save_fails, "StopFailed", 15, SMALL),
@@ -173,7 +176,7 @@ ROWS = {
     "three tokens are revoked": Row(fail(3), "Poison", 345),
     "a tenant fails on the only worker": Row(fail(1), "Poison", 345, {"size": 1}),
     "one start times out": Row(
-        broken_tenant_signs_up, "Poison", 345, {"size": 8, "place": "start"}
+        broken_tenant_signs_up, "Poison", 450, {"size": 8, "place": "start"}
     ),
     "one job fails": Row(fail(1), "JobsFailing", 360, {"place": "job"}),
     "overload with lulls": Row(overload(busy_s=540, calm_s=60), "ExecutorsSaturated", 1020, SMALL),
@@ -213,8 +216,8 @@ async def test_who_is_alerted(tmp_path, row, has_elections):
         async def elect():
             for instance, wait_s in (("n2", 43), ("n3", due_s - 19)):
                 await asyncio.sleep(wait_s)
-                await cluster.elect(4)  # one scrape finds no leader
                 recording.instance = instance
+                await cluster.elect(4)  # one scrape finds no leader
 
         await fleet.begin()
         async with asyncio.TaskGroup() as tasks:

@@ -149,3 +149,12 @@ def test_executors_with_other_names_than_the_import_are_reported(owners, kinds):
     assert reported() == set()
     world.run_for(seconds=40)
     assert reported() == kinds
+
+
+def test_a_task_that_is_given_up_during_an_election_does_not_count_as_unassigned():
+    world = TaskWorld(executors=2, shards=1, policy=fast_balancing_policy())
+    break_shards(world, 1, "task")
+    world.run_until(lambda w: w.namespace.strikes.failed, within_s=600)
+    world.elect_leader()
+    for holds in samples(world.run_for(50), 60):
+        assert "unassigned" not in holds

@@ -7,6 +7,7 @@ from typing import Final
 
 from coordinator.core.controller.failover import hold_limit_s
 from coordinator.core.controller.imported import awaited_executors
+from coordinator.core.health.verdict import Signal
 from coordinator.core.model.shard import Cause
 from coordinator.core.queries.conditions.blame import are_few
 from coordinator.core.queries.conditions.imports import unmatched_executors
@@ -89,6 +90,7 @@ def _waiting_keys(seen: Observation) -> Collection[str]:
 def _unstartable_keys(seen: Observation) -> list[str]:
     """Shards whose starts fail through no fault of their own, even if a retry has an owner now."""
     namespace, blamed = seen.namespace, seen.blamed
+    has_failing_tasks = bool(seen.soft.tasks.executors)
     return [
         key
         for key, known in seen.soft.failures.items()
@@ -98,7 +100,14 @@ def _unstartable_keys(seen: Observation) -> list[str]:
         and (
             key in namespace.strikes.failed or key in namespace.shards
         )  # the first lookup is faster
+        and not (has_failing_tasks and _task_fails(seen, key))
     ]
+
+
+def _task_fails(seen: Observation, key: str) -> bool:
+    """Then it has started. A new leader takes a task that was given up for a failed start."""
+    series = seen.soft.tasks.of_shard(seen.namespace.shards[key])
+    return series is not None and series.signal is Signal.TASK
 
 
 def stuck_handoff(seen: Observation) -> Iterator[Finding]:

@@ -5,7 +5,7 @@ from itertools import islice
 from typing import Final
 
 from coordinator.core.controller.imported import awaited_executors
-from coordinator.core.model.shard import Cause
+from coordinator.core.model.shard import Cause, Shard
 from coordinator.core.queries.conditions.model import Finding, Observation
 from coordinator.core.queries.traffic import list_names
 from coordinator.core.state.namespace import NamespaceState
@@ -26,7 +26,7 @@ def unmatched_executors(seen: Observation) -> Iterator[Finding]:
         name
         for name in seen.fleet.open_executors
         if seen.at_ms - namespace.executors[name].joined_at_ms >= JOINED_MS
-        and _has_only_new_shards(namespace, name)
+        and not _may_be_imported(namespace, name)
     ]:
         yield Finding(
             f"Executors have joined, but have no imported shard: {list_names(names)}."
@@ -34,9 +34,12 @@ def unmatched_executors(seen: Observation) -> Iterator[Finding]:
         )
 
 
-def _has_only_new_shards(namespace: NamespaceState, executor: str) -> bool:
+def _may_be_imported(namespace: NamespaceState, executor: str) -> bool:
     shards = namespace.shards.get_all(islice(namespace.owned(executor), OWNED_EXAMINED_MAX))
-    are_new = (
-        shard.cause is Cause.PLACED and not (shard.previous or shard.pin) for shard in shards
-    )
-    return executor not in namespace.imported and all(are_new)
+    return executor in namespace.imported or not all(map(_goes_to_any_name, shards))
+
+
+def _goes_to_any_name(shard: Shard) -> bool:
+    """Whether the owner got it as a new shard or by balancing, as one with a wrong name would."""
+    is_new = shard.cause is Cause.PLACED and not (shard.previous or shard.pin)
+    return is_new or shard.cause is Cause.BALANCE
