@@ -8,7 +8,7 @@ from msgspec import convert
 from msgspec.structs import asdict
 
 from coordinator.api.dispatch.context import RequestContext
-from coordinator.api.handlers.executors import check_host_scope
+from coordinator.api.handlers.executor_access import check_host_scope
 from coordinator.api.http.problems import ApiError, refused
 from coordinator.api.schemas.jobs import JobProgress, JobsRequest, JobsResponse, RequestedRun
 from coordinator.core.commands import Applied, RecordJobs, Refused

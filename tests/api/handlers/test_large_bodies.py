@@ -9,7 +9,7 @@ import pytest
 
 from coordinator.api.admin import declarations
 from coordinator.api.app import APP_CONTEXT
-from coordinator.api.handlers import executors, large_heartbeats
+from coordinator.api.handlers import acknowledgements, heartbeats, large_heartbeats
 from coordinator.api.http import sliced_decoding
 from coordinator.consensus import NotLeader
 from coordinator.core.commands import Acknowledge, DeclareShards
@@ -25,8 +25,8 @@ HELD = {key: {"epoch": 1} for key in KEYS}
 @pytest.fixture(autouse=True)
 def _small_steps(monkeypatch):
     monkeypatch.setattr(sliced_decoding, "SLICE_BYTES", 1000)
-    monkeypatch.setattr(executors, "SLICE_BYTES", 1000)
-    monkeypatch.setattr(executors, "ACKS_PER_ENTRY", 100)
+    monkeypatch.setattr(heartbeats, "SLICE_BYTES", 1000)
+    monkeypatch.setattr(acknowledgements, "ACKS_PER_ENTRY", 100)
     monkeypatch.setattr(large_heartbeats, "STRAYS_MAX", 10)
     monkeypatch.setattr(declarations, "BATCH_KEYS", 100)
 

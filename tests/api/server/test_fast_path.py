@@ -18,7 +18,7 @@ import msgspec
 import pytest
 
 from coordinator.api.app import APP_CONTEXT
-from coordinator.api.handlers import executors
+from coordinator.api.handlers import assignments, heartbeats
 from coordinator.node import Node
 from tests.api.client import (
     ApiClient,
@@ -165,9 +165,9 @@ async def test_large_fleet_batch_delay_is_a_fraction_of_the_interval(
     ns_path = await create_namespace_with_owned_shard(api)
     policy = {"lease_ttl_s": 60.0, "heartbeat_interval_s": interval_s}
     assert (await api.request("PATCH", ns_path, {"policy": policy})).status == 200
-    monkeypatch.setattr(executors, "LARGE_FLEET", 1 if is_large else 2)  # e1 is the only executor
+    monkeypatch.setattr(heartbeats, "LARGE_FLEET", 1 if is_large else 2)  # e1 is the only executor
     path = {"namespace": namespace_name(ns_path), "executor": "e1"}
-    assert executors.batch_delay_s(node.app[APP_CONTEXT], path) == pytest.approx(delay_s)
+    assert heartbeats.batch_delay_s(node.app[APP_CONTEXT], path) == pytest.approx(delay_s)
 
 
 async def test_only_authorized_requests_are_accepted_and_denials_count_once(
@@ -226,7 +226,7 @@ async def test_many_assignments_fall_back_with_the_same_response(
     fast_path_counts.clear()
     fast = await api.get(path)
     # e1 has two shards, which is now more than the fast path will list.
-    monkeypatch.setattr(executors, "FAST_SHARDS_MAX", 1)
+    monkeypatch.setattr(assignments, "FAST_SHARDS_MAX", 1)
     ordinary = await api.get(path)
     assert fast_path_counts == {"accepted": 1, "declined": 1}
     assert [entry["key"] for entry in ordinary.body["assignments"]] == ["7", "8"]

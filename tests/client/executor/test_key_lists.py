@@ -7,7 +7,7 @@ import sqlite3
 import pytest
 from msgspec.structs import replace
 
-from coordinator.api.handlers import executors as handlers
+from coordinator.api.handlers import heartbeats as handlers
 from shard_coordinator import Executor
 from shard_coordinator.executor.key_lists import listing, reports
 from shard_coordinator.executor.key_lists.holds import is_mass_removal

@@ -61,7 +61,7 @@ async def test_rejected_polls_are_repeated_less_often_in_a_large_fleet(
     It chooses the pause so that the whole fleet sends `REJECTED_POLLS_PER_S`, but keeps it between
     1 s and half of the lease. The test lowers that rate instead of running a large fleet.
     """
-    monkeypatch.setattr("coordinator.api.handlers.executors.REJECTED_POLLS_PER_S", polls_per_s)
+    monkeypatch.setattr("coordinator.api.handlers.assignments.REJECTED_POLLS_PER_S", polls_per_s)
     times, build_poll = [], calls.assignments
 
     def record_time(*args, **options):

@@ -1,0 +1,134 @@
+"""The handler for an executor's acknowledgements."""
+
+from collections.abc import Collection, Iterator
+from typing import Final
+
+from aiohttp import web
+from msgspec import UNSET
+
+from coordinator.api.dispatch.context import RequestContext
+from coordinator.api.handlers.executor_access import check_host_scope
+from coordinator.api.http.problems import refused
+from coordinator.api.http.query import check_keys
+from coordinator.api.schemas.data_plane import (
+    AcksRequest,
+    ClaimRecord,
+    CursorResponse,
+)
+from coordinator.core.commands import Acknowledge, EndShards, FailedStop, RecordFailedStops, Refused
+from coordinator.core.model.events import EVENTS_PER_KIND_MAX
+from coordinator.core.model.types import (
+    Claim,
+)
+from coordinator.core.rules.retirement import is_kept
+
+ACKS_PER_ENTRY: Final = 1_000
+"""The most claims of each kind in one log entry. A request has room for 40,000."""
+
+
+async def acks(ctx: RequestContext[AcksRequest]) -> web.Response:
+    """Commit the shards that an executor has released, prepared, failed to start or given up."""
+    body, namespace = ctx.body, ctx.namespace
+    check_host_scope(ctx.caller, namespace, ctx.executor, body.incarnation)
+    check_keys("released", [claim.key for claim in body.released])
+    check_keys("prepared", [claim.key for claim in body.prepared])
+    check_keys("failed", [claim.key for claim in body.failed])
+    check_keys("idle", [claim.key for claim in body.idle])
+    check_keys("finished", [claim.key for claim in body.finished])
+    check_keys("failed_stops", [stop.key for stop in body.failed_stops])
+    reports, name = ctx.app.leader.shard_reports, ctx.namespace_name
+    for failures in (body.failed, body.failed_stops):
+        reports.record_fences(name, ((f.key, f.fence_epoch, f.error) for f in failures))
+    # First, so that whoever sees a release also sees its failure.
+    are_recorded = await _record_failed_stops(ctx)
+    ends_shards = bool(body.idle or body.finished)
+    if body.released or body.prepared or body.failed or not (ends_shards or body.failed_stops):
+        for batch in _batches(body.released, body.prepared, body.failed):
+            await _acknowledge(ctx, batch)
+    kept: list[str] = []
+    for batch in _batches(body.finished, body.idle):
+        kept += await _end_shards(ctx, body.finished[batch], is_idle=False)
+        kept += await _end_idle_shards(ctx, body.idle[batch])
+    cursor = ctx.cursor_of(ctx.namespace)
+    return ctx.respond(
+        CursorResponse(
+            cursor=cursor,
+            kept=kept if ends_shards else UNSET,
+            repeat_failed_stops=UNSET if are_recorded else True,
+        )
+    )
+
+
+def _batches(*lists: Collection[object]) -> Iterator[slice]:
+    """Yield the slices that cover the longest list, and at least one."""
+    for start in range(0, max(1, *map(len, lists)), ACKS_PER_ENTRY):
+        yield slice(start, start + ACKS_PER_ENTRY)
+
+
+async def _acknowledge(ctx: RequestContext[AcksRequest], batch: slice) -> None:
+    body, name = ctx.body, ctx.namespace_name
+    if failed := body.failed[batch]:
+        errors = ((f.key, f.epoch, f.error) for f in failed)
+        ctx.app.leader.shard_reports.record_start_errors(name, ctx.executor, errors)
+    command = Acknowledge(
+        namespace=name,
+        executor=ctx.executor,
+        incarnation=body.incarnation,
+        released=tuple(Claim(claim.key, claim.epoch) for claim in body.released[batch]),
+        prepared=tuple(Claim(claim.key, claim.epoch) for claim in body.prepared[batch]),
+        failed=tuple(Claim(claim.key, claim.epoch) for claim in failed),
+        at_ms=ctx.app.clock.wall_ms(),
+    )
+    outcome = await ctx.app.store.execute(command)
+    if isinstance(outcome, Refused):
+        raise refused(outcome)
+
+
+async def _record_failed_stops(ctx: RequestContext[AcksRequest]) -> bool:
+    are_recorded = True
+    stops = [FailedStop(s.key, s.epoch, s.cause, s.error) for s in ctx.body.failed_stops]
+    for at in range(0, len(stops), EVENTS_PER_KIND_MAX):  # a merged event would not name the shards
+        are_recorded &= await ctx.app.leader.shard_reports.record_failed_stops(
+            RecordFailedStops(
+                namespace=ctx.namespace_name,
+                executor=ctx.executor,
+                stops=tuple(stops[at : at + EVENTS_PER_KIND_MAX]),
+                at_ms=ctx.app.clock.wall_ms(),
+            ),
+            is_repeat=ctx.body.is_repeat,
+        )
+    return are_recorded
+
+
+async def _end_idle_shards(
+    ctx: RequestContext[AcksRequest], claims: list[ClaimRecord]
+) -> list[str]:
+    namespace = ctx.namespace
+    if namespace.info.policy.idle_shard_ttl_s is not None:
+        return await _end_shards(ctx, claims, is_idle=True)
+    # The executor has its own timeout. The rule for idle shards needs the policy's, so the
+    # temporary ones end as finished.
+    temporary = [claim for claim in claims if claim.key in namespace.temporary]
+    declared = [claim.key for claim in claims if claim.key not in namespace.temporary]
+    return declared + await _end_shards(ctx, temporary, is_idle=False)
+
+
+async def _end_shards(
+    ctx: RequestContext[AcksRequest], claims: list[ClaimRecord], *, is_idle: bool
+) -> list[str]:
+    """Begin to retire shards, and return the keys of those that are exempt."""
+    if not claims:
+        return []
+    command = EndShards(
+        namespace=ctx.namespace_name,
+        executor=ctx.executor,
+        incarnation=ctx.body.incarnation,
+        claims=tuple(Claim(claim.key, claim.epoch) for claim in claims),
+        is_idle=is_idle,
+        at_ms=ctx.app.clock.wall_ms(),
+    )
+    outcome = await ctx.app.leader.shard_reports.end_shards(command)
+    if isinstance(outcome, Refused):
+        raise refused(outcome)
+    namespace = ctx.namespace
+    return [claim.key for claim in claims if is_kept(namespace, claim.key, is_idle=is_idle)]
