@@ -21,8 +21,8 @@ from coordinator.core.controller.failure_marks import MARKED_MIN_S
 from coordinator.core.controller.shard_failures import (
     age_s,
     are_many,
-    count_against,
     failures_of,
+    severity_against,
     with_marked,
 )
 from coordinator.core.model.drained import ONCE, REPEATED
@@ -45,10 +45,10 @@ def failing_in_flight(namespace: NamespaceState, soft: SoftState, at_ms: int) ->
     """List up to `drain_in_flight` shards that drains wait for, as they fail after their move."""
     limit = namespace.info.policy.drain_in_flight
     failing, failed_once = dict[str, None](), defaultdict[int, list[str]](list)
-    for key, serial, count in _failures_since_move(namespace, soft, at_ms):
-        if count == REPEATED:
+    for key, serial, severity in _failures_since_move(namespace, soft, at_ms):
+        if severity == REPEATED:
             failing[key] = None
-        elif count == ONCE:
+        elif severity == ONCE:
             failed_once[serial].append(key)
         if len(failing) == limit:
             break
@@ -65,7 +65,7 @@ def failing_in_flight(namespace: NamespaceState, soft: SoftState, at_ms: int) ->
 def _failures_since_move(
     namespace: NamespaceState, soft: SoftState, at_ms: int
 ) -> Iterator[tuple[str, int, int]]:
-    """Yield recently failed keys, with each drain that moved them and the count against it."""
+    """Yield recently failed keys, with each drain that moved them and the severity against it."""
     marks, reported = namespace.failure_marks, soft.drained.reported
 
     def is_recent(since_ms: int) -> bool:
@@ -83,7 +83,7 @@ def _failures_since_move(
         unmarked = failures_of(namespace, soft, shard, at_ms) if key in reported else {}
         failures = with_marked(unmarked, marks.get(key))
         for serial in filter(namespace.drain_targets.__contains__, record.moved_by):
-            yield key, serial, count_against(serial, record, failures)
+            yield key, serial, severity_against(serial, record, failures)
 
 
 def awaits_reports(namespace: NamespaceState, soft: SoftState, now: float) -> bool:

@@ -22,7 +22,7 @@ from coordinator.core.tracking.failures.tasks import HANG_MARGIN, FailureSeries
 from coordinator.core.tracking.soft_state import SoftState
 
 Failures = dict[str, int]
-"""`HUNG`, `ONCE` or `REPEATED` for each part that has hung or failed since it last worked."""
+"""The severity of each part that has hung or failed since it last worked."""
 
 _SOME_JOB: Final = JOB + UNNAMED
 
@@ -32,8 +32,8 @@ def failures_of(namespace: NamespaceState, soft: SoftState, shard: Shard, at_ms:
     if shard.fate is not None:
         return {TASK: REPEATED} if shard.is_auto_parked else {}
     reported = _job_failures(namespace, soft, shard)
-    if count := _task_failures(namespace, soft, shard):
-        reported[TASK] = count
+    if severity := _task_severity(namespace, soft, shard):
+        reported[TASK] = severity
     mark = namespace.failure_marks.get(shard.key)
     if mark is None:
         return reported
@@ -46,16 +46,16 @@ def failures_of(namespace: NamespaceState, soft: SoftState, shard: Shard, at_ms:
 
 
 def with_marked(failures: Failures, mark: FailureMark | None) -> Failures:
-    """Add a mark's failures. The higher count holds, because a new owner counts from 1 again."""
+    """Add a mark's failures. The higher severity holds, because a new owner knows of none."""
     if mark is None:
         return failures
     if not mark.parts:
         return failures or {TASK: REPEATED}
-    return failures | {part: max(count, failures.get(part, 0)) for part, count in mark.parts}
+    return failures | {part: max(marked, failures.get(part, 0)) for part, marked in mark.parts}
 
 
-def count_against(serial: int, record: DrainedShard, failures: Failures) -> int:
-    """How often the worst part that this drain does not excuse has failed: 0 to `REPEATED`."""
+def severity_against(serial: int, record: DrainedShard, failures: Failures) -> int:
+    """The highest severity among the parts that this drain does not excuse, or 0."""
     excused = [part for drain, part in record.excused if drain == serial]
     return max((failures[part] for part in failures if not _is_among(part, excused)), default=0)
 
@@ -85,20 +85,20 @@ def _is_among(part: str, parts: Collection[str]) -> bool:
     return part in parts or (part != TASK and _SOME_JOB in parts)
 
 
-def _task_failures(namespace: NamespaceState, soft: SoftState, shard: Shard) -> int:
-    """A failed start counts in full: the shard does not run, and its database may be full."""
+def _task_severity(namespace: NamespaceState, soft: SoftState, shard: Shard) -> int:
+    """One failed start is severe: the shard does not run, and its database may be full."""
     known = soft.failures.get(shard.key)
     if shard.executor is None:
         return REPEATED if shard.key in namespace.strikes.failed else 0
     if soft.is_store_failing(shard.executor):
         return REPEATED
-    count, series = 0, soft.tasks.of_shard(shard)
+    severity, series = 0, soft.tasks.of_shard(shard)
     if series is not None and _is_harm(namespace, shard, series):
-        count = REPEATED if series.is_recurring and not series.may_be_interruption else ONCE
+        severity = REPEATED if series.is_recurring and not series.may_be_interruption else ONCE
     if known is None or known.standing is Standing.WORKS:
-        return count
+        return severity
     # It has failed on an earlier owner. Only after a failed start does a start show that it works.
-    return REPEATED if known.starts is None or known.works_since == inf else count
+    return REPEATED if known.starts is None or known.works_since == inf else severity
 
 
 def _is_harm(namespace: NamespaceState, shard: Shard, series: FailureSeries) -> bool:
@@ -123,16 +123,16 @@ def _job_failures(namespace: NamespaceState, soft: SoftState, shard: Shard) -> F
     failures = {}
     for name, job in jobs.items():
         if key in job.failures:
-            failures[JOB + name] = _count_runs(job.failures[key])
+            failures[JOB + name] = _job_severity(job.failures[key])
         elif job.failing > len(job.failures) and name in _recorded_as_failing(namespace, soft, key):
             failures[JOB + name] = ONCE
     if len(failures) > 1 or series is soft.tasks.of_shard(shard):
         return failures
     # The series belongs to the only job that fails, and has its exact count.
-    return {next(iter(failures), _SOME_JOB): min(series.count, REPEATED)}
+    return {next(iter(failures), _SOME_JOB): REPEATED if series.count > 1 else ONCE}
 
 
-def _count_runs(failed: FailedJob) -> int:
+def _job_severity(failed: FailedJob) -> int:
     if failed.last_at is None:
         return ONCE
     return REPEATED if failed.is_inherited or failed.last_at > failed.first_at else ONCE

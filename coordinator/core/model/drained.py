@@ -12,13 +12,16 @@ TASK: Final = "task"
 JOB: Final = "job/"
 """With a job's name after it, that job as a part of a shard."""
 
+# The severities of a part's failure, in ascending order. The numbers are stored.
 HUNG: Final = 0
 """A start that has neither ended nor failed. It excuses the task, but counts against no drain."""
 ONCE: Final = 1
+"""A failure that may be chance. It stops a drain only if many shards have one."""
 REPEATED: Final = 2
+"""The part does not work: it has failed again, or its start or its store has failed."""
 
 FailedParts = tuple[tuple[str, int], ...]
-"""Sorted parts of a shard, each with `HUNG`, `ONCE` or `REPEATED`."""
+"""Sorted parts of a shard, each with its severity."""
 
 
 class DrainedShard(Struct, frozen=True, gc=False, array_like=True):

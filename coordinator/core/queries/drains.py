@@ -12,9 +12,9 @@ from coordinator.core.controller.drain_pace import awaits_reports
 from coordinator.core.controller.shard_failures import (
     age_s,
     are_many,
-    count_against,
     failures_of,
     is_confirmed,
+    severity_against,
     with_marked,
 )
 from coordinator.core.model.actions import Drain
@@ -201,12 +201,12 @@ def _count_shard(
         failures = failures | {TASK: REPEATED}
     is_starting = soft is not None and shard.fate is None and not is_confirmed(soft, shard)
     for serial in record.moved_by:
-        counts, count = by_serial[serial], count_against(serial, record, failures)
-        if count:
-            is_marked = count_against(serial, record, marked) >= count
-            group = counts.failing if count == REPEATED else counts.failed_once
+        counts, severity = by_serial[serial], severity_against(serial, record, failures)
+        if severity:
+            is_marked = severity_against(serial, record, marked) >= severity
+            group = counts.failing if severity == REPEATED else counts.failed_once
             group.add(1, age_s(mark.since_ms, at_ms) if mark and is_marked else 0.0)
-        if is_starting and count < REPEATED and (serial, TASK) not in record.excused:
+        if is_starting and severity < REPEATED and (serial, TASK) not in record.excused:
             counts.starting.append(shard.key)
 
 

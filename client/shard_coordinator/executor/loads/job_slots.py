@@ -49,6 +49,8 @@ class JobSlots:
         if self._term not in (0, response.term):  # a new leader has not heard from all peers yet
             self._leader_knows_at = now + response.lease_ttl_s
         self._term, self._is_leader_older = response.term, not response.accepts_jobs
-        if response.wants_cpu_loads or now >= self._leader_knows_at:
-            self._do_peers_differ = response.wants_cpu_loads
+        # The flag is named for what a `LoadRecorder` does about such a peer.
+        has_peer_without_ratio = response.wants_cpu_loads
+        if has_peer_without_ratio or now >= self._leader_knows_at:
+            self._do_peers_differ = has_peer_without_ratio
         return self.is_capacity != was_capacity

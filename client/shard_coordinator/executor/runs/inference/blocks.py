@@ -59,8 +59,18 @@ class Blocks:
     def admits(self, block: Block, *, is_closed: bool) -> bool:
         """Whether a block may begin although the run should end."""
         others = [other for other in self.open() if other is not block and other.is_work]
-        if any(other in block.enclosing or self._refusal_would_cancel(other) for other in others):
+        if self._is_needed_by(block, others):
             return True
+        return self._is_probably_needed(block, others, is_closed=is_closed)
+
+    def _is_needed_by(self, block: Block, others: list[Block]) -> bool:
+        """Whether a refusal is known to keep one of the others from finishing."""
+        return any(
+            other in block.enclosing or self._refusal_would_cancel(other) for other in others
+        )
+
+    def _is_probably_needed(self, block: Block, others: list[Block], *, is_closed: bool) -> bool:
+        """Estimate from earlier blocks whether a refusal would lose or delay work."""
         is_helper = self._is_from_helper(block)
         if is_closed:  # the time for new work is over
             batches = (other for other in others if not self._is_from_helper(other))
