@@ -81,6 +81,8 @@ async def test_previews_use_the_widened_gap_unless_they_set_gaps_or_change_the_f
     _, soft = node.leader.view(namespace_name(ns_path))
     soft.balancer.churn.add("default", 1.0, SystemClock().monotonic())
 
+    assert round((await api.get(f"{ns_path}/balance/placement")).body["start_gap"]) == 6
+
     async def what_if(**body):
         return (await api.post(f"{ns_path}/balance/what-if", body)).body["plan"]
 

@@ -10,9 +10,13 @@ exit `status`, stdout (`out`, `lines`, `rows` of words, `json`) and stderr (`err
 creates a real executor there.
 """
 
+from math import inf
+from unittest.mock import patch
+
 import aiohttp
 import pytest
 
+from coordinator.runtime.clock import SystemClock
 from shard_coordinator.cli import errors as cli_errors
 from tests.waiting import until
 
@@ -41,6 +45,23 @@ async def test_balance_now_needs_the_balancer_on_and_supports_dry_run_and_wait(
         assert result.json["urgent"] is None
         assert result.json["by"] == "count"
         assert f'fleet_load_floor{{namespace="{namespace}"' not in await read_metrics(cluster)
+
+
+async def test_the_status_after_bursts_names_the_gap_and_nothing_skipped(
+    shardctl, new_executor, cluster, operator, namespace
+):
+    async def is_explained():
+        _, soft = cluster.nodes["n1"].leader.view(namespace)
+        soft.balancer.tuning_from, soft.balancer.is_resampling = inf, True
+        soft.balancer.churn.add("default", 1.0, SystemClock().monotonic())
+        text = " ".join((await shardctl("balance status")).out.split())
+        return "a move to 60%" in text and "usual after a relief" in text and "skipped" not in text
+
+    await operator.change_policy(namespace, {"balancer": {"mode": "on", "interval_s": 0.1}})
+    with patch("coordinator.core.tracking.urgency.CHANGE_WINDOW_S", 0.0):
+        async with new_executor("e1", capacity=100.0, loads=lambda: {"a": 1.0}):
+            await operator.declare_shards(namespace, ["a"])
+            await until(is_explained, within_s=40)
 
 
 @pytest.mark.long

@@ -138,10 +138,11 @@ def test_a_nearly_full_executor_ends_the_gap_in_a_pool_that_has_room(settings):
 
 @pytest.mark.parametrize(("load", "is_hot"), [(14, False), (19, True)])
 def test_a_hot_executor_must_exceed_the_least_gap(load, is_hot):
-    world = uneven_world()
+    world = uneven_world(smoothing_horizon_s=3600.0)
     world.soft_state.balancer.tuning_from = world.now + 3600
     set_loads(world, e1=load, e2=20 - load)
     assert (world.run_for(HOT_S + 40).shard_counts["e1"] < 10) == is_hot
+    assert world.soft_state.balancer.is_resampling == is_hot
 
 
 def test_balance_now_ignores_the_gap_and_does_not_widen_it():
