@@ -16,10 +16,10 @@ from coordinator.api.admin.pools import pool_views
 from coordinator.api.admin.route_table import RouteTable
 from coordinator.api.admin.traffic import traffic_view
 from coordinator.api.dispatch.context import AppContext, RequestContext, timestamp
-from coordinator.api.dispatch.parameters import NS
-from coordinator.api.dispatch.route import LeaderForwarding, Parameter
+from coordinator.api.dispatch.parameters import NS, time_parameter
+from coordinator.api.dispatch.route import LeaderForwarding
 from coordinator.api.http.encoding import JSON, encode
-from coordinator.api.http.query import INSTANT_PATTERN, instant_ms
+from coordinator.api.http.query import instant_ms
 from coordinator.api.schemas.charts import (
     Cell,
     CrashPoint,
@@ -98,7 +98,7 @@ async def show_placement(ctx: RequestContext[None]) -> web.Response:
     "pictures.series",
     SeriesResponse,
     leader=LeaderForwarding.PREFERRED,
-    parameters=(Parameter("since", "Return points after this time.", pattern=INSTANT_PATTERN),),
+    parameters=(time_parameter("since", "Return points after this time."),),
 )
 async def show_series(ctx: RequestContext[None]) -> web.Response:
     """Show utilisation over the last 12 hours."""

@@ -9,7 +9,7 @@ from aiohttp import web
 
 from coordinator.api.admin.route_table import RouteTable
 from coordinator.api.dispatch.context import AppContext, RequestContext, timestamp
-from coordinator.api.dispatch.parameters import NS
+from coordinator.api.dispatch.parameters import NS, page_parameter
 from coordinator.api.dispatch.route import LIST_BYTES, LeaderForwarding, Parameter
 from coordinator.api.http.paged_reads import TOKEN_PATTERN
 from coordinator.api.http.problems import ApiError
@@ -42,7 +42,7 @@ _paged = partial(
     response=BackupPage,
     leader=LeaderForwarding.REQUIRED,
     parameters=(
-        Parameter("page", "`next_page` from the previous response.", pattern=TOKEN_PATTERN),
+        page_parameter(TOKEN_PATTERN),
         Parameter("partial", "Also read a namespace that is only partly restored.", kind="boolean"),
     ),
     errors=("conflict", "rate_limited", "recovering"),

@@ -85,7 +85,10 @@ _LEVEL: Final = Parameter(
     choices=tuple(LEVELS),
 )
 _SIZES: Final = Parameter(
-    "executors", "Fleet sizes to simulate, such as 8 or 8-16.", pattern=r"[0-9]{1,5}(-[0-9]{1,5})?"
+    "executors",
+    "Fleet sizes to simulate, such as 8 or 8-16.",
+    pattern=r"[0-9]{1,5}(-[0-9]{1,5})?",
+    pattern_error="is not a number or a range, such as 8 or 8-16",
 )
 _simulation = partial(routes.read, leader=LeaderForwarding.REQUIRED, errors=("rate_limited",))
 

@@ -17,10 +17,16 @@ from coordinator.api.admin.job_views import jobs_of_shard
 from coordinator.api.admin.leader_state import soft_state_if_leader
 from coordinator.api.admin.route_table import RouteTable
 from coordinator.api.dispatch.context import RequestContext, timestamp
-from coordinator.api.dispatch.parameters import BY_EXECUTOR, NS, SHARD
+from coordinator.api.dispatch.parameters import (
+    BY_EXECUTOR,
+    NS,
+    SHARD,
+    page_parameter,
+    time_parameter,
+)
 from coordinator.api.dispatch.route import LeaderForwarding, Parameter
 from coordinator.api.http.problems import ApiError, invalid
-from coordinator.api.http.query import INSTANT_PATTERN, optional_instant_ms
+from coordinator.api.http.query import optional_instant_ms
 from coordinator.api.schemas.shards import (
     PastOwner,
     RejectedExecutor,
@@ -60,7 +66,7 @@ CLOCK_SKEW_MS: Final = 5_000  # How far `at` may be ahead of this node's clock.
         Parameter("health", "Filter by health.", choices=tuple(map(str, Health))),
         Parameter("sort", "Sort by key (default) or by descending load.", choices=("key", "load")),
         Parameter("limit", f"Page size. Default: {PAGE_DEFAULT}.", "integer", upper=PAGE_MAX),
-        Parameter("page", "`next_page` from the previous response.", pattern=PAGE_PATTERN),
+        page_parameter(PAGE_PATTERN),
     ),
 )
 async def list_shards(ctx: RequestContext[None]) -> web.Response:
@@ -159,7 +165,7 @@ def _matching(ctx: RequestContext[None], shards: Iterable[Shard | None]) -> list
     ShardView,
     leader=LeaderForwarding.PREFERRED,
     errors=NO_SHARD,
-    parameters=(Parameter("at", "Also show the owner at this time.", pattern=INSTANT_PATTERN),),
+    parameters=(time_parameter("at", "Also show the owner at this time."),),
 )
 async def show_shard(ctx: RequestContext[None]) -> web.Response:
     """Show a shard and explain its placement."""

@@ -47,7 +47,7 @@ class Parameter:
     pattern: str = ""
     """A regular expression that the whole value must match, if set."""
     pattern_error: str = ""
-    """The message for a mismatch, if the pattern itself is too hard to read."""
+    """What the error says after a value that does not match. Required with `pattern`."""
     upper: int = 0
     """The maximum of an integer. The minimum is 1."""
     may_be_empty: bool = False
@@ -64,7 +64,7 @@ class Parameter:
         if self.kind == "integer" and not self._is_in_range(text):
             return f"must be a number from 1 to {self.upper}"
         if self.pattern and not re.fullmatch(self.pattern, text):
-            return f"{text[:200]!r} {self.pattern_error or f'does not match {self.pattern}'}"
+            return f"{text[:200]!r} {self.pattern_error}"
         return ""
 
     def _is_in_range(self, text: str) -> bool:

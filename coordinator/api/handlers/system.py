@@ -32,6 +32,11 @@ async def readyz(ctx: RequestContext[None]) -> web.Response:
     if not app.has_joined and app.leader_url not in {None, app.settings.api_url}:
         is_behind = await consensus.confirm_current() is False
     status = consensus.status()
+    if status.leader is None:
+        # The node is not ready in any case, and a member that is down may be the reason.
+        has_links = all(peer.connected for peer in status.peers)
+    else:
+        has_links = app.has_joined or not status.missing_links
     checks = {
         "leader known": status.leader is not None,
         "caught up": app.store.state.cluster_id is not None
@@ -41,7 +46,7 @@ async def readyz(ctx: RequestContext[None]) -> web.Response:
         "state not outvoted": not app.store.comparison.is_outvoted,
         "disk writable": status.disk_fault is None,
         "not stopping": not app.store.watches.is_closed,
-        "peers connected": app.has_joined or not status.missing_links,
+        "peers connected": has_links,
     }
     app.has_joined |= all(checks.values())
     return _health_response(ctx, checks)

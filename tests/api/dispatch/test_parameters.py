@@ -9,7 +9,7 @@ from urllib.parse import quote
 
 import pytest
 
-from coordinator.api.dispatch.parameters import CURSOR_PATTERN
+from coordinator.api.dispatch.parameters import AFTER, CURSOR_PATTERN
 from coordinator.api.dispatch.route import KEY_IN_QUERY, Parameter, Route
 from coordinator.api.routes import ROUTES
 from tests.api.client import ApiClient
@@ -77,6 +77,7 @@ def test_documented_constraints_agree_with_the_validation(route: Route, paramete
     if "pattern" in schema:
         assert not re.search(schema["pattern"], INVALID_FOR_EVERY_PARAMETER)
         assert parameter.error_for(INVALID_FOR_EVERY_PARAMETER) != ""
+        assert parameter.pattern_error, "say in words what the pattern accepts"
     for choice in schema.get("enum", ()):
         assert parameter.error_for(choice) == ""
     if "maximum" in schema:
@@ -90,6 +91,12 @@ def test_documented_constraints_agree_with_the_validation(route: Route, paramete
 @pytest.mark.parametrize("text", ["", "c:1", "a cluster:9007199254740991", "\u00e4:0"])
 def test_valid_cursors_match_the_pattern(text: str):
     assert re.fullmatch(CURSOR_PATTERN, text)
+
+
+def test_the_error_for_a_wrong_cursor_says_what_to_pass():
+    assert AFTER.error_for("42") == (
+        "'42' is not a cursor; pass the whole `cursor` of the last response, or omit `after`"
+    )
 
 
 def test_every_link_supplies_its_targets_parameters():

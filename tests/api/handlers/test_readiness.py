@@ -95,6 +95,18 @@ async def test_a_rolling_update_that_waits_for_readiness_keeps_the_quorum(pods):
     await wait_until_ready(n0)
 
 
+async def test_a_new_cluster_that_lacks_a_node_reports_unconnected_peers(tmp_path, monkeypatch):
+    pods = Pods(tmp_path, StubDns(monkeypatch))
+    pods.dns.records.update({f"n{number}.test": "127.0.0.1" for number in range(3)})
+    async with pods.stacks[0], pods.stacks[1], pods.stacks[2]:
+        for number in range(2):
+            client = await pods.restart_at(number, ip="127.0.0.1")
+            assert "peers connected" in await failing_checks(client)
+        await until(lambda: any(peer.connected for peer in pods.nodes[1].consensus.status().peers))
+        assert "peers connected" in await failing_checks(client)
+        await wait_until_ready(await pods.restart_at(number=2, ip="127.0.0.1"))
+
+
 async def test_a_member_that_is_down_does_not_prevent_readiness(pods):
     await pods.stop(number=2)
     await wait_until_ready(await pods.restart_at(number=1, ip="127.0.0.1"))
