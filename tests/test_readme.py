@@ -1,14 +1,10 @@
-"""Runs the examples of the README, the guides that it leads to and the curl tour on real nodes.
-
-The tour walks through the HTTP API with curl: two executors join, a shard moves from e1 to e2, and
-the host of e2 is drained.
+"""Runs the examples of the README and the guides that it leads to on real nodes.
 
 The last tests check the make targets, and the Python version that the README names.
 """
 
 import asyncio
 import contextlib
-import json
 import os
 import re
 import shutil
@@ -22,7 +18,6 @@ import pytest
 
 from tests.asgi.examples import write_examples
 from tests.docs.shell import WAIT_S, open_shell, transcripts, write_node_configs
-from tests.rig.nodes import running_nodes
 from tests.waiting import until
 from tests.wheel.readme import check_example
 
@@ -33,13 +28,6 @@ README = (ROOT / "README.md").read_text()
 def section_to_try(page, heading="Try it"):
     text = (ROOT / page).read_text()
     return re.search(rf"^## {heading}.*?(?=^## |\Z)", text, re.DOTALL | re.MULTILINE)[0]
-
-
-TOUR = "\n".join(
-    re.findall(
-        r"(?s)```bash\n(.*?)```", section_to_try("docs/reference/protocol.md", "Follow a handoff")
-    )
-)
 
 
 @pytest.mark.long
@@ -56,51 +44,6 @@ async def test_the_readme_moves_a_tenant_looks_it_up_and_drains_its_host(tmp_pat
     finally:
         for pid_file in folder.glob("*/pid"):
             os.kill(int(pid_file.read_text()), signal.SIGINT)
-
-
-@pytest.fixture
-async def cluster(tmp_path):
-    async with running_nodes(tmp_path) as nodes:
-        yield nodes
-
-
-@pytest.mark.long
-async def test_the_http_tour_moves_a_shard_and_drains_its_owner_through_any_node(cluster):
-    for number, url in enumerate(cluster.urls):
-        # Each node in turn serves the whole tour, leader or not.
-        text = TOUR.replace("/namespaces/tour", f"/namespaces/tour-{number}")
-        process = await asyncio.create_subprocess_exec(
-            *("/bin/bash", "-euo", "pipefail", "-c", text),
-            env={**os.environ, "API": url},
-            stdout=asyncio.subprocess.PIPE,
-            stderr=asyncio.subprocess.PIPE,
-        )
-        async with asyncio.timeout(50):
-            output, errors = await process.communicate()
-        assert process.returncode == 0, errors.decode()
-        responses = [json.loads(line) for line in output.splitlines() if line]
-        # An error response has both of these fields.
-        problems = [
-            response for response in responses if "reason" in response and "status" in response
-        ]
-        assert problems == []
-        # Only the lookups, before and after the move, respond with an owner's address.
-        lookups = [response for response in responses if "address" in response]
-        assert [lookup["executor"] for lookup in lookups] == ["e1", "e2"]
-        # The routing table's update announces the move.
-        (delta,) = [response for response in responses if response.get("kind") == "delta"]
-        # The tour's shard has the key "orders".
-        assert delta["moving"] == {"orders": "e2"}
-        # The assignments ask e1 to run the shard and to release it, and after the drain ask e2 to
-        # release it.
-        states = [
-            response["assignments"][0]["state"]
-            for response in responses
-            if response.get("assignments")
-        ]
-        assert states == ["run", "release", "release"]
-        (drain,) = responses[-1]["drains"]
-        assert (drain["state"], drain["shards_moved"]) == ("drained", 1)
 
 
 @pytest.mark.long

@@ -58,6 +58,7 @@ plugins:
 nav:
   - Home: README.md
   - Get started:
+      - docs/http-tutorial.md
       - docs/tutorial.md
       - docs/install.md
       - docs/concepts.md

@@ -40,8 +40,8 @@ def transcripts(text):
     return parse_transcript("".join(re.findall(r"```console\n(.*?)```", text, re.DOTALL)))
 
 
-def write_node_configs(folder):
-    """Copy the three nodes' settings, with free ports. Return a function that maps a text's too."""
+def free_port_mapper():
+    """Return a function that replaces the three nodes' ports in a text with free ones."""
     ports = {}
     for api in (7070, 7170, 7270):
         ports[api] = free_port_pair()
@@ -50,6 +50,12 @@ def write_node_configs(folder):
     def on_free_ports(text):
         return re.sub(r"(?<=:)7[012]7[01]\b", lambda match: str(ports[int(match[0])]), text)
 
+    return on_free_ports
+
+
+def write_node_configs(folder):
+    """Copy the three nodes' settings, with free ports. Return a function that maps a text's too."""
+    on_free_ports = free_port_mapper()
     (folder / "configs").mkdir()
     for path in (ROOT / "configs").glob("node-?.toml"):
         (folder / "configs" / path.name).write_text(on_free_ports(path.read_text()))
@@ -79,15 +85,15 @@ class Shell:
             return masked(expected) <= masked(self.lines()[first:])
 
         async def repeat():
-            return await self._exit_status(command) == 0 and is_printed()
+            return await self.exit_status(command) == 0 and is_printed()
 
         if REPEATABLE.match(command):
             await until(repeat, WAIT_S)
         else:
-            assert await self._exit_status(command) == 0
+            assert await self.exit_status(command) == 0
             await until(is_printed, WAIT_S)
 
-    async def _exit_status(self, command):
+    async def exit_status(self, command):
         first = len(self.lines())
         self._process.stdin.write(f'{command}\necho "{END} $?"\n'.encode())
         (line,) = await until(lambda: [x for x in self.lines()[first:] if END in x], WAIT_S)
