@@ -40,7 +40,8 @@ To override a key, set `SHARD_COORDINATOR__SECTION__KEY`, for example
 ## Node settings
 
 [node-1.toml](../configs/node-1.toml) explains each of these keys. Changes need a restart, except
-for `[log]` and the contents of certificate and token files.
+for `[log]`, the contents of certificate and token files, and a `node.peers` that lists the current
+members. A [reload](deployment.md#on-machines) applies those.
 
 | Key | Type | Default |
 |---|---|---|

@@ -114,6 +114,22 @@ async def test_nothing_starts_while_continued(fake):
         assert executor.running() == {"a": 5}
 
 
+@pytest.mark.parametrize("begins_at_s", [4.1, 4.5, 5.0, 5.5, 5.9])
+@pytest.mark.parametrize(("outage_s", "is_stopped"), [(6.0, False), (9.0, True)])
+async def test_the_default_lease_outlasts_the_documented_outage(
+    fake, callback_log, begins_at_s, outage_s, is_stopped
+):
+    """docs/failures.md promises 6 s, wherever the outage begins between two heartbeats."""
+    fake.on_lease_loss, fake.heartbeat_interval_s = "stop", 2.0
+    async with fake.new_executor(callback_log, leave_timeout_s=0.2):
+        await asyncio.sleep(begins_at_s)
+        fake.is_down = True
+        await asyncio.sleep(outage_s)
+        fake.is_down = False
+        await asyncio.sleep(LEASE_TTL_S)
+        assert ("stop" in callback_log.names_for("a")) == is_stopped
+
+
 async def test_shards_stop_in_an_outage_under_the_stop_policy(fake, callback_log):
     fake.on_lease_loss = "stop"
     async with fake.new_executor(callback_log, leave_timeout_s=0.2) as executor:
