@@ -326,6 +326,68 @@ async def test_uploads_lose_nothing_beside_a_slow_message_and_do_not_prolong_the
         assert sorted(stored) == sorted(sent * 2)
 
 
+@pytest.mark.parametrize("kind", ["flushes", "gets news", "begins late", "is rare"])
+async def test_an_irregular_upload_loses_nothing_beside_a_subscriber(kind):
+    sent, stored = [], []
+
+    async def send_news(socket):
+        with contextlib.suppress(WebSocketDisconnect):
+            while kind == "gets news":
+                await socket.send_text(await asyncio.sleep(0.113, "news"))
+
+    async def collect(socket):
+        rooms.tasks.append(asyncio.create_task(send_news(socket)))
+        async for text in socket.iter_text():
+            stored.append(text)
+            if kind == "flushes" and len(stored) % 50 == 0:
+                await asyncio.sleep(0.7)
+
+    def upload():
+        if 1012 not in client.received:
+            sent.append(str(len(sent)))
+            client.send(sent[-1])
+
+    async with open_rooms() as rooms:
+        client, later = rooms.connect(collect), asyncio.get_running_loop().call_later
+        later(4 * (kind == "begins late"), rooms.repeat, 2 if kind == "is rare" else 0.05, upload)
+        await asyncio.sleep(3)
+        rooms.connect(subscribe, "news")
+        await rooms.stop()
+        assert stored == sent != []
+
+
+async def test_a_slow_message_of_an_upload_finishes():
+    async def collect(socket):
+        async for text in socket.iter_text():
+            rooms.log.append(await asyncio.sleep(float(text), text))
+
+    async with open_rooms() as rooms:
+        client = rooms.connect(collect, *"000")
+        rooms.connect(subscribe, "news")
+        asyncio.get_running_loop().call_later(7, client.send, "5")
+        await rooms.stop()
+        assert rooms.log == [*"0005", "saved"]
+
+
+async def test_late_notices_let_other_tasks_run():
+    members = []
+
+    async def chat(socket):
+        members.append(socket)
+        await socket.receive()
+        if socket is members[0]:
+            await asyncio.sleep(0.3)
+            asyncio.get_running_loop().call_soon(rooms.log.append, "other task")
+            await members[1].send_text("left")
+            rooms.log.append("told")
+
+    async with open_rooms() as rooms:
+        for _ in range(2):
+            rooms.connect(chat)
+        await rooms.stop()
+        assert rooms.log == ["other task", "told", "saved"]
+
+
 @pytest.mark.parametrize("earlier", [[], ["0"], ["2"] * 2, ["ping"] * 3 + ["0"] * 2])
 async def test_other_sockets_with_unanswered_messages_begin_none_during_a_stop(earlier):
     async def handle(socket):
@@ -382,10 +444,8 @@ async def test_a_writer_task_sends_the_last_response_and_the_close_asks_to_recon
         assert client.received == ["a", 1012]
 
 
-@pytest.mark.parametrize(
-    ("message_s", "clean_up_s", "ends"), [(0.003, 0, 3), (3, 0.1, 3), (3, 0.5, 1)]
-)
-async def test_members_get_the_last_broadcast_and_no_notice(message_s, clean_up_s, ends):
+@pytest.mark.parametrize(("message_s", "clean_up_s"), [(0.003, 0), (3, 0.1), (3, 0.5)])
+async def test_members_get_the_last_broadcast_and_no_notice(message_s, clean_up_s):
     members = []
 
     async def broadcast(text):
@@ -406,7 +466,7 @@ async def test_members_get_the_last_broadcast_and_no_notice(message_s, clean_up_
         for texts in ([], [], ["hello"]):
             rooms.connect(chat, *texts)
         await rooms.stop()
-        assert rooms.log == ["hello", *["left"] * ends, "saved"]
+        assert rooms.log == ["hello", "left", "left", "left", "saved"]
         assert [client.received for client in rooms.clients] == [["hello", 1012]] * 3
 
 
@@ -473,12 +533,14 @@ async def test_held_messages_and_new_sockets_wait_until_the_move_is_withdrawn():
         slow, quick = rooms.connect(rooms.echo, "8", "1"), rooms.connect(poll)
         await operator.drain_executor("test", "a", reason="test")
         await rooms.cluster.until(lambda: shard.is_wanted_elsewhere)
-        for text in "abc":
+        for text in "ab":
             await asyncio.sleep(0.5)
             quick.send(text)
         assert (quick.received, await admits()) == ([], [True, False])
         await operator.undrain_executor("test", "a")
         await asyncio.sleep(30)
+        quick.send("c")
+        await asyncio.sleep(1)
         assert (slow.received, quick.received) == (["8", "1"], [*"abc"])
         assert (rooms.log, await admits()) == ([], [True, True])
 

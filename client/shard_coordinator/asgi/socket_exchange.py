@@ -1,11 +1,7 @@
 """One WebSocket during a stop: its further messages are held, and then it is closed.
 
 A handler is *in a message* from the `receive` that returns one until it calls `receive` again.
-`MessageHold` decides how long a stop waits for that.
-
-A held message is dropped at the close, and its client resends it because it got no response. The
-client of an *upload* gets no responses, and cannot know what to resend. Its messages are therefore
-not held, and the handler also gets those that are on their way at the close.
+`MessageHold` decides how long a stop waits for that, and `SocketTraffic` exempts uploads.
 """
 
 import asyncio
@@ -14,13 +10,14 @@ import contextvars
 import enum
 import logging
 from collections.abc import Callable
-from typing import Final
+from typing import Any, Final
 
 from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator.asgi.counts import RequestCounts
 from shard_coordinator.asgi.exchange import Exchange
 from shard_coordinator.asgi.messages import SERVICE_RESTART, App, Message, Receive, Scope, Send
 from shard_coordinator.asgi.socket_calls import CallTimeoutError, SocketCalls
+from shard_coordinator.asgi.socket_traffic import SocketTraffic
 from shard_coordinator.executor.deadlines import CLEANUP_S, QUICK_MESSAGE_S
 from shard_coordinator.executor.shards.message_hold import Socket
 from shard_coordinator.load import Busy
@@ -30,7 +27,7 @@ _log: Final = logging.getLogger("client.asgi")
 # During a stop. A send blocks if its client does not read, and under Granian once the server exits.
 _SEND_S: Final = CLEANUP_S / 2
 _IN_TRANSIT_S: Final = 0.05  # how long a closed upload waits for one more message
-_DISCARD_S: Final = 0.25  # see `_discards`
+_UNPACED_S: Final = 0.25  # for clean-ups, before their sends let other tasks run
 
 _handled_socket: Final = contextvars.ContextVar["SocketExchange"]("handled_socket")
 
@@ -49,42 +46,13 @@ _HOLDING: Final = (Phase.FINISHING, Phase.HELD)
 _ENDING: Final = (Phase.CLOSED, Phase.CLEANING_UP)
 
 
-class _Traffic:
-    """What a handler has received, and whether it responds."""
-
-    def __init__(self) -> None:
-        self.message_at: float | None = None
-        self.unanswered = 0  # the messages since the last send
-        self._received = 0
-        self._last_began_at = self._last_ended_at = 0.0
-
-    def is_upload(self, now: float) -> bool:
-        """Whether the socket mostly carries quick messages that get no response."""
-        if self._last_ended_at - self._last_began_at >= QUICK_MESSAGE_S:
-            return False
-        if self.unanswered == 1 and now - self._last_ended_at >= QUICK_MESSAGE_S:
-            return False  # such as a token
-        return self.unanswered > self._received / 2
-
-    def begin_message(self, now: float) -> None:
-        """Record that the handler gets a message."""
-        self.message_at = now
-        self._received += 1
-        self.unanswered += 1
-
-    def end_message(self, now: float) -> None:
-        """Record that the handler asks for the next one."""
-        if self.message_at is not None:
-            self._last_began_at, self._last_ended_at = self.message_at, now
-            self.message_at = None
-
-
 class SocketExchange(Exchange, Socket):
     """A WebSocket whose handler runs in this worker."""
 
     phase = Phase.SERVING
-    _released: asyncio.Event  # while `_HOLDING`
+    _released: asyncio.Future[None]  # while `_HOLDING`
     _on_finished: Callable[[], object]  # while `FINISHING`
+    _read_ahead: asyncio.Future[Message] | None = None
 
     def __init__(
         self, scope: Scope, receive: Receive, send: Send, busy: Busy | None = None
@@ -93,8 +61,8 @@ class SocketExchange(Exchange, Socket):
         self._receive: Final = receive
         self._reads: Final = SocketCalls()
         self._writes: Final = SocketCalls()
-        self._traffic: Final = _Traffic()
-        self._held: Final[list[Message]] = []  # at most one for each task that receives
+        self._traffic: Final = SocketTraffic()
+        self._held: Final[list[Message]] = []  # they outlast a timeout around `receive`
         _handled_socket.set(self)
 
     @property
@@ -135,28 +103,54 @@ class SocketExchange(Exchange, Socket):
     async def _next_message(self) -> Message | None:
         while self.phase not in _ENDING or self._is_finishing_upload:
             if not self._held:
-                message = await self._receive()
-                if message["type"] != "websocket.receive":
-                    return None if self.phase in _ENDING else message
-                self._held.append(message)  # it must outlast a timeout of the caller
-            elif self.phase in _HOLDING and not self._traffic.is_upload(lease_now_s()):
-                await self._released.wait()
+                self._held.append(await self._read())
+            elif self._held[0]["type"] != "websocket.receive":
+                return None if self.phase in _ENDING else self._held.pop(0)
+            elif self.phase in _HOLDING and not self._is_upload:
+                await self._wait_while_held()
             else:
                 self._traffic.begin_message(lease_now_s())
                 return self._held.pop(0)
         return None
 
+    async def _read(self) -> Message:
+        while (read_ahead := self._read_ahead) is not None:
+            if read_ahead.done():
+                self._read_ahead = None
+                return read_ahead.result()
+            await asyncio.wait({read_ahead})
+        return await self._receive()
+
+    async def _wait_while_held(self) -> None:
+        """Wait for the release, or for a further message that could show an upload."""
+        if not self._traffic.may_be_upload or self._held[-1]["type"] != "websocket.receive":
+            await asyncio.wait({self._released})
+        elif self._read_ahead is None:
+            # In a task, because a release that cancelled the server's call could lose its message.
+            read_ahead = self._read_ahead = asyncio.ensure_future(self._receive())
+            self._task.add_done_callback(lambda _: read_ahead.cancel())
+        elif self._read_ahead.done():
+            self._held.append(await self._read())
+        else:
+            events: set[asyncio.Future[Any]] = {self._released, self._read_ahead}
+            await asyncio.wait(events, return_when=asyncio.FIRST_COMPLETED)
+
+    @property
+    def _is_upload(self) -> bool:
+        return self._traffic.is_upload(lease_now_s(), len(self._held))
+
     @property
     def _is_finishing_upload(self) -> bool:
-        now = lease_now_s()
-        has_time = now + QUICK_MESSAGE_S < self._closed_at + CLEANUP_S
-        return self.phase is Phase.CLOSED and self._traffic.is_upload(now) and has_time
+        has_time = lease_now_s() + QUICK_MESSAGE_S < self._closed_at + CLEANUP_S
+        return self.phase is Phase.CLOSED and self._is_upload and has_time
 
     async def send(self, message: Message) -> None:
         """Pass a message of the application to the server."""
         if self.phase not in _ENDING:
-            self._traffic.unanswered = 0
+            self._traffic.record_send(lease_now_s())
         elif self._discards(message):
+            if lease_now_s() >= self._closed_at + _UNPACED_S:
+                await asyncio.sleep(0)
             return
         elif _handled_socket.get(None) is self:
             self.phase = Phase.CLEANING_UP  # by the error below
@@ -176,22 +170,22 @@ class SocketExchange(Exchange, Socket):
         """Whether a send after the close is dropped, instead of raising an error.
 
         A clean-up that tells the other members does not expect all of them to be gone, and an error
-        would skip its remaining steps. But even dropped notices would block the worker in a large
-        room, so the errors begin after a moment.
+        would skip its remaining steps. If it catches the errors, its framework raises the later
+        ones itself, and the notices of a large room would block the worker until its lease is over.
         """
         sender = _handled_socket.get(None)
         if sender is None or sender.phase is not Phase.CLEANING_UP:
             return False
         if sender is self:
             return bool(message["type"] == "websocket.close")
-        return lease_now_s() < self._closed_at + _DISCARD_S
+        return not sender._task.done()  # noqa: SLF001 - the same class
 
     def hold(self, on_finished: Callable[[], object] | None) -> None:
         """Hold further messages. With a callback, the current one is work until it ends."""
         if self.phase in _ENDING:
             return
         if self.phase is Phase.SERVING:
-            self._released = asyncio.Event()
+            self._released = asyncio.get_running_loop().create_future()
             self._writes.limit(_SEND_S)
         self.phase = Phase.HELD
         if on_finished is not None:
@@ -202,7 +196,7 @@ class SocketExchange(Exchange, Socket):
         if self.phase in _HOLDING:
             self.phase = Phase.SERVING
             self._writes.limit(None)
-            self._released.set()
+            self._released.set_result(None)
 
     def _begin_close(self, closed_at: float) -> None:
         super()._begin_close(closed_at)

@@ -123,7 +123,7 @@ class MessageHold:
 
 
 def _is_awaited(message_at: float, held_at: float, now: float) -> bool:
-    if now >= min(message_at, held_at) + MESSAGE_S:
+    if now >= message_at + MESSAGE_S or message_at >= held_at + MESSAGE_S:
         return False
     # Only uploads begin messages during a hold. Several may never be idle at the same moment, and
     # a quick message can end after the close.
