@@ -58,7 +58,7 @@ async def test_a_dry_run_shows_moved_load_and_remaining_headroom(
         await until(lambda: len(first.running()) + len(second.running()) == 2)
         preview = await shardctl("executor drain e1 --reason x --dry-run")
         assert (preview.status, preview.out) == (0, "")
-        assert re.search(r"would drain executor e1.* \(\d shards\), load \d", preview.err)
+        assert re.search(r"would drain executor e1.* \(\d shards?\), load \d", preview.err)
         assert "remaining executors: 1 (capacity 1); mean utilisation" in preview.err
         assert await operator.drains(namespace) == []
         moved = await shardctl("shard move a --to e2 --dry-run")
