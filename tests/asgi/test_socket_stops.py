@@ -15,6 +15,7 @@ from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator.asgi import open_requests
 from shard_coordinator.asgi.counts import RequestCounts
 from shard_coordinator.asgi.local import LocalShards
+from shard_coordinator.asgi.socket_clean_ups import CleanUps
 from shard_coordinator.testing import LocalCluster
 from tests.client.executor.test_run_ends import forever, new_executor
 from tests.client.executor.test_self_stopping import interruptions, move_for_balance, reported_work
@@ -54,6 +55,7 @@ class Rooms:
         self.cluster, self.log, self.clients = cluster, [], []
         self.tasks, self.longest_pause_s = [], 0
         self.shards = LocalShards(self.state, 1, LoadRecorder())
+        self.is_exiting, self.shards.is_exiting = False, lambda: self.is_exiting
         options = {"finish_timeout_s": 300} | options
         self.executor = Executor(cluster.endpoints, namespace="test", name="a", **options)
         self.executor.shard(self.shards.run_shard)
@@ -369,23 +371,67 @@ async def test_a_slow_message_of_an_upload_finishes():
         assert rooms.log == [*"0005", "saved"]
 
 
-async def test_late_notices_let_other_tasks_run():
+@pytest.mark.parametrize(
+    ("is_exiting", "code", "notices"),
+    [(True, 1012, []), (True, 1000, ["left"]), (False, 1012, ["left"])],
+)
+async def test_nobody_is_told_of_members_that_the_exiting_server_closes(is_exiting, code, notices):
     members = []
 
     async def chat(socket):
         members.append(socket)
-        await socket.receive()
-        if socket is members[0]:
-            await asyncio.sleep(0.3)
-            asyncio.get_running_loop().call_soon(rooms.log.append, "other task")
-            await members[1].send_text("left")
-            rooms.log.append("told")
+        assert (await socket.receive())["code"] in {code, 1012}
+        await members[1].send_text("left")
 
     async with open_rooms() as rooms:
-        for _ in range(2):
-            rooms.connect(chat)
+        rooms.is_exiting = is_exiting
+        local, forwarded = rooms.connect(chat), rooms.connect(chat)
+        await asyncio.sleep(1)
+        local._unread.put_nowait({"type": "websocket.disconnect", "code": code})
         await rooms.stop()
-        assert rooms.log == ["other task", "told", "saved"]
+        assert forwarded.received == [*notices, 1012]
+
+
+@pytest.mark.parametrize(("size", "all_end"), [(200, True), (400, False)])
+async def test_only_a_large_rooms_notices_are_cut_short(size, all_end):
+    large, small = [], []
+
+    async def chat(members, socket):
+        members.append(socket)
+        await socket.receive()
+        members.remove(socket)
+        for member in members:
+            with contextlib.suppress(Exception):
+                await member.send_text("left")
+        rooms.log.append("large" if members is large else "small")
+
+    async with open_rooms() as rooms:
+        for members in [large] * size + [small] * 5:
+            rooms.connect(functools.partial(chat, members))
+        assert await rooms.stop() < 0.04
+        assert (large, rooms.log.count("small")) == ([], 5)
+        assert (rooms.log.count("large") == size) == all_end
+
+
+async def test_a_handlers_second_begins_with_its_turn(monkeypatch):
+    monkeypatch.setattr(CleanUps, "wait_for_turn", lambda _: asyncio.sleep(3))
+    async with open_rooms() as rooms:
+        rooms.connect(rooms.echo)
+        await rooms.stop()
+        assert rooms.log == [1012, "saved"]
+
+
+async def test_other_tasks_run_between_the_clean_ups_of_a_large_room():
+    async def handle(socket):
+        await socket.receive()
+        rooms.log.append("left")
+        asyncio.get_running_loop().call_soon(rooms.log.append, "other task")
+
+    async with open_rooms() as rooms:
+        for _ in range(300):
+            rooms.connect(handle)
+        await rooms.stop()
+        assert (rooms.log.index("other task"), rooms.log.count("left")) == (200, 300)
 
 
 @pytest.mark.parametrize("earlier", [[], ["0"], ["2"] * 2, ["ping"] * 3 + ["0"] * 2])

@@ -15,6 +15,7 @@ from shard_coordinator.asgi.messages import App, Receive, Scope, Send, with_head
 from shard_coordinator.asgi.rejection import OpenState, RejectedShard, as_rejection
 from shard_coordinator.asgi.responses import respond
 from shard_coordinator.asgi.servers.signals import let_children_be_terminated
+from shard_coordinator.asgi.socket_clean_ups import CleanUps
 from shard_coordinator.asgi.socket_exchange import SocketExchange
 from shard_coordinator.asgi.stored import StoredKeys
 from shard_coordinator.executor.runs.threads import in_one_thread
@@ -47,8 +48,10 @@ class LocalShards:
         self.counts: Final = RequestCounts() if self.stored is None else self.stored.counts
         self.owner_header: tuple[bytes, bytes] | None = None
         """Added to every response."""
+        self.is_exiting: Callable[[], bool] = bool
+        """Whether the worker has begun to exit."""
         self._open_state: Final = _as_context_manager(state, concurrency)
-        self._states: Final[dict[Shard, tuple[object, _Measure]]] = {}
+        self._states: Final[dict[Shard, tuple[object, _Measure, CleanUps]]] = {}
         self._warns_at = KEYS_BEFORE_WARNING
         self._uses_threads = False
         self._cpu_s = (0.0, 0.0)
@@ -65,7 +68,7 @@ class LocalShards:
                 if as_rejection(error) is None:
                     raise
                 state = await stack.enter_async_context(RejectedShard(shard, self._open_state))
-            self._states[shard] = state, self.recorder.measurer(shard)
+            self._states[shard] = state, self.recorder.measurer(shard), CleanUps(self.is_exiting)
             try:
                 yield
             finally:
@@ -143,7 +146,7 @@ class LocalShards:
             self.counts.errors["shard_failed"] += 1
             await respond(app, scope, send, 503, "The shard has failed.")
             return
-        state, measure = entry
+        state, measure, clean_ups = entry
         if self.owner_header is not None:
             send = with_header(send, self.owner_header)
         # A copy, because some servers give all requests of a connection the same dict.
@@ -151,7 +154,7 @@ class LocalShards:
         busy = self.recorder.busy(shard) if self._uses_threads else None
         exchange: Exchange
         if scope["type"] == "websocket":
-            exchange = SocketExchange(scope, receive, send, busy)
+            exchange = SocketExchange(scope, receive, send, clean_ups, busy)
             receive = exchange.receive
         else:
             exchange = Exchange(scope, send, busy)

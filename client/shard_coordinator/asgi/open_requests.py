@@ -10,6 +10,7 @@ from shard_coordinator.activity import Activity
 from shard_coordinator.asgi.counts import RequestCounts
 from shard_coordinator.asgi.exchange import Exchange
 from shard_coordinator.asgi.messages import App, Receive, Scope, Send
+from shard_coordinator.asgi.socket_clean_ups import CleanUps
 from shard_coordinator.asgi.socket_exchange import SocketExchange
 from shard_coordinator.executor.deadlines import CLEANUP_S, NEVER
 from shard_coordinator.executor.shards.message_hold import MessageHold
@@ -25,6 +26,7 @@ class OpenRequests:
         self._counts: Final = counts
         self.activity: Final = Activity(lease_now_s)
         self._outer_app: Final = outer_app
+        self._clean_ups: Final = CleanUps()
         self._hold: Final = MessageHold(self.activity)
 
     def __len__(self) -> int:
@@ -33,7 +35,7 @@ class OpenRequests:
     async def serve(self, app: App, scope: Scope, receive: Receive, send: Send) -> None:
         """Run the application until it returns or an exit ends it."""
         if scope["type"] == "websocket":
-            socket = SocketExchange(scope, receive, send)
+            socket = SocketExchange(scope, receive, send, self._clean_ups)
             await self._run(socket, functools.partial(app, scope, socket.receive))
         else:
             await self.track(scope, send, functools.partial(app, scope, receive))

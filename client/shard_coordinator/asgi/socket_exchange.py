@@ -17,6 +17,7 @@ from shard_coordinator.asgi.counts import RequestCounts
 from shard_coordinator.asgi.exchange import Exchange
 from shard_coordinator.asgi.messages import SERVICE_RESTART, App, Message, Receive, Scope, Send
 from shard_coordinator.asgi.socket_calls import CallTimeoutError, SocketCalls
+from shard_coordinator.asgi.socket_clean_ups import CleanUps
 from shard_coordinator.asgi.socket_traffic import SocketTraffic
 from shard_coordinator.executor.deadlines import CLEANUP_S, QUICK_MESSAGE_S
 from shard_coordinator.executor.shards.message_hold import Socket
@@ -27,7 +28,6 @@ _log: Final = logging.getLogger("client.asgi")
 # During a stop. A send blocks if its client does not read, and under Granian once the server exits.
 _SEND_S: Final = CLEANUP_S / 2
 _IN_TRANSIT_S: Final = 0.05  # how long a closed upload waits for one more message
-_UNPACED_S: Final = 0.25  # for clean-ups, before their sends let other tasks run
 
 _handled_socket: Final = contextvars.ContextVar["SocketExchange"]("handled_socket")
 
@@ -39,11 +39,12 @@ class Phase(enum.Enum):
     FINISHING = enum.auto()  # further messages are held, and the current one is work
     HELD = enum.auto()  # the handler is in no message for which the stop would wait
     CLOSED = enum.auto()  # the client is being told to reconnect
-    CLEANING_UP = enum.auto()  # the handler knows that too
+    QUEUED = enum.auto()  # the handler waits for its turn to get the disconnect
+    CLEANING_UP = enum.auto()  # the handler knows of the close
 
 
 _HOLDING: Final = (Phase.FINISHING, Phase.HELD)
-_ENDING: Final = (Phase.CLOSED, Phase.CLEANING_UP)
+_ENDING: Final = (Phase.CLOSED, Phase.QUEUED, Phase.CLEANING_UP)
 
 
 class SocketExchange(Exchange, Socket):
@@ -52,13 +53,20 @@ class SocketExchange(Exchange, Socket):
     phase = Phase.SERVING
     _released: asyncio.Future[None]  # while `_HOLDING`
     _on_finished: Callable[[], object]  # while `FINISHING`
+    _notices_sent = 0
     _read_ahead: asyncio.Future[Message] | None = None
 
     def __init__(
-        self, scope: Scope, receive: Receive, send: Send, busy: Busy | None = None
+        self,
+        scope: Scope,
+        receive: Receive,
+        send: Send,
+        clean_ups: CleanUps,
+        busy: Busy | None = None,
     ) -> None:
         super().__init__(scope, send, busy)
         self._receive: Final = receive
+        self._clean_ups: Final = clean_ups
         self._reads: Final = SocketCalls()
         self._writes: Final = SocketCalls()
         self._traffic: Final = SocketTraffic()
@@ -81,6 +89,11 @@ class SocketExchange(Exchange, Socket):
         return self.message_at is not None or self.is_work
 
     @property
+    def is_queued(self) -> bool:
+        """Whether the handler waits for its turn to get the disconnect."""
+        return self.phase is Phase.QUEUED
+
+    @property
     def has_missed_close(self) -> bool:
         """Whether a stop has closed it, and the handler is not about to notice that."""
         if self.phase is not Phase.CLOSED or self._reads:
@@ -97,7 +110,12 @@ class SocketExchange(Exchange, Socket):
         with contextlib.suppress(CallTimeoutError):
             if (message := await self._reads.run(self._next_message())) is not None:
                 return message
-        self.phase = Phase.CLEANING_UP
+        if self.phase is not Phase.CLEANING_UP:
+            self.phase = Phase.QUEUED
+            try:
+                await self._clean_ups.wait_for_turn()
+            finally:
+                self.phase = Phase.CLEANING_UP
         return {"type": "websocket.disconnect", "code": SERVICE_RESTART, "reason": ""}
 
     async def _next_message(self) -> Message | None:
@@ -105,7 +123,10 @@ class SocketExchange(Exchange, Socket):
             if not self._held:
                 self._held.append(await self._read())
             elif self._held[0]["type"] != "websocket.receive":
-                return None if self.phase in _ENDING else self._held.pop(0)
+                is_restart = (
+                    self._held[0].get("code") == SERVICE_RESTART and self._clean_ups.is_exiting()
+                )
+                return None if is_restart or self.phase in _ENDING else self._held.pop(0)
             elif self.phase in _HOLDING and not self._is_upload:
                 await self._wait_while_held()
             else:
@@ -146,13 +167,13 @@ class SocketExchange(Exchange, Socket):
 
     async def send(self, message: Message) -> None:
         """Pass a message of the application to the server."""
-        if self.phase not in _ENDING:
-            self._traffic.record_send(lease_now_s())
-        elif self._discards(message):
-            if lease_now_s() >= self._closed_at + _UNPACED_S:
-                await asyncio.sleep(0)
+        sender, is_closed = _handled_socket.get(None), self.phase in _ENDING
+        is_stopping = is_closed or self._clean_ups.is_exiting()
+        if is_stopping and sender is not None and sender.drops(message, to=self):
             return
-        elif _handled_socket.get(None) is self:
+        if not is_closed:
+            self._traffic.record_send(lease_now_s())
+        elif sender is self:
             self.phase = Phase.CLEANING_UP  # by the error below
         try:
             await self._writes.run_eagerly(super().send(message))
@@ -162,23 +183,26 @@ class SocketExchange(Exchange, Socket):
         except (OSError, RuntimeError):
             # The client has left, but its disconnect waits behind a held message. So the socket is
             # still listed in its room, and the error would cut every broadcast.
-            is_broadcast = _handled_socket.get(None) is not self
-            if not (self.phase in _HOLDING and self._held and is_broadcast):
+            if not (self.phase in _HOLDING and self._held and sender is not self):
                 raise
 
-    def _discards(self, message: Message) -> bool:
-        """Whether a send after the close is dropped, instead of raising an error.
-
-        A clean-up that tells the other members does not expect all of them to be gone, and an error
-        would skip its remaining steps. If it catches the errors, its framework raises the later
-        ones itself, and the notices of a large room would block the worker until its lease is over.
-        """
-        sender = _handled_socket.get(None)
-        if sender is None or sender.phase is not Phase.CLEANING_UP:
+    def drops(self, message: Message, *, to: "SocketExchange") -> bool:
+        """Whether this handler sends the message in its clean-up. Cancels one that sends many."""
+        if self._task.done() or not (self.phase is Phase.CLEANING_UP or self._is_cancelled):
             return False
-        if sender is self:
+        if to is self:  # its writer task must not take a message for delivered
             return bool(message["type"] == "websocket.close")
-        return not sender._task.done()  # noqa: SLF001 - the same class
+        self._notices_sent += 1
+        if not self._clean_ups.admit_notice(self._notices_sent):
+            raise asyncio.CancelledError
+        return True
+
+    def absorbs(self, error: BaseException) -> bool:
+        """Whether the stop caused the handler's exception. Call this only once."""
+        if super().absorbs(error):
+            return True
+        is_from_drops = self._notices_sent > 0 and not self._task.cancelling()
+        return is_from_drops and isinstance(error, asyncio.CancelledError)
 
     def hold(self, on_finished: Callable[[], object] | None) -> None:
         """Hold further messages. With a callback, the current one is work until it ends."""
@@ -197,6 +221,12 @@ class SocketExchange(Exchange, Socket):
             self.phase = Phase.SERVING
             self._writes.limit(None)
             self._released.set_result(None)
+
+    def disconnect(self, now: float) -> None:
+        """Close the socket, and cancel a handler that has had time to notice."""
+        if self.is_queued:
+            self._closed_at = now
+        super().disconnect(now)
 
     def _begin_close(self, closed_at: float) -> None:
         super()._begin_close(closed_at)

@@ -124,6 +124,7 @@ class Worker:
         self._left_at = math.inf
         self._is_stopped: Final = asyncio.Event()
         self._should_leave: Final = asyncio.Event()
+        shards.is_exiting = self._should_leave.is_set
         self._resources: Final = contextlib.AsyncExitStack()
         self._resources.push_async_callback(self.peers.close)
         self._resources.push_async_callback(self._repair.close)

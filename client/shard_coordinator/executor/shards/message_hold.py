@@ -33,6 +33,11 @@ class Socket(Use):
 
     @property
     @abc.abstractmethod
+    def is_queued(self) -> bool:
+        """Whether the handler waits for its turn to get the disconnect."""
+
+    @property
+    @abc.abstractmethod
     def has_missed_close(self) -> bool:
         """Whether a stop has closed it, and the handler is not about to notice that."""
 

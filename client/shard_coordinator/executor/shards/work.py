@@ -272,6 +272,7 @@ class WorkWait:
         self._ask_task_if_due(began_at)  # an overdue stop begins without a `review`
         self._required_at = min(self._required_at, began_at)
         overdue_at = began_at if is_overdue else NEVER
+        told_at = began_at  # when the last handler got its disconnect
         while uses := [use for use in activity.awaited_requests() if isinstance(use, Use)]:
             if self._hold.is_active:  # the end of the lease can begin a stop during its hold
                 self._hold_messages(activity.clock())
@@ -279,8 +280,11 @@ class WorkWait:
             latest_at = max(work.values(), default=NEVER)
             deadlines = self._deadlines(work_began_at=latest_at, overdue_at=overdue_at)
             interrupt_at = deadlines.interrupt_at if work else began_at
+            sockets = [use for use in uses if isinstance(use, Socket)]
+            if any(socket.is_queued for socket in sockets):
+                told_at = now
             if connections := [use for use in uses if use not in work]:
-                interrupt_at = max(interrupt_at, min(began_at + CLEANUP_S, deadlines.save_at))
+                interrupt_at = max(interrupt_at, min(told_at + CLEANUP_S, deadlines.save_at))
             if now >= interrupt_at:
                 interrupted_at = min(interrupted_at, now)
             if now >= interrupted_at + CLEANUP_S:
@@ -294,7 +298,6 @@ class WorkWait:
             if now >= interrupted_at:
                 self._waits.interrupt(uses)
             elif now >= self._notice_by():
-                sockets = (use for use in connections if isinstance(use, Socket))
                 self._waits.interrupt(socket for socket in sockets if socket.has_missed_close)
             next_at = interrupt_at if interrupted_at == NEVER else interrupted_at + CLEANUP_S
             wait_s = min(next_at - now, *(use.changes_in_s for use in uses))
