@@ -105,7 +105,7 @@ test-installed: setup ## run the deployments under systemd, Docker and Podman (n
 
 # Chainlit needs an older mcp than the other recipes. Status 5 means that ARGS selected no test.
 CHAINLIT_TESTS := $(foreach name,keeps_its_count breaks_without_the_middleware,'tests/recipes/test_frameworks.py::test_a_session_$(name)[Chainlit]')
-test-recipes: ## run docs/recipes.md with the real libraries and their clients (needs chromium)
+test-recipes: ## run docs/web/recipes.md with the real libraries and their clients (needs chromium)
 	@$(call environment,build/recipes) '.[server,cli,dev,recipes]'
 	@for file in tests/recipes/older/*.txt; do build/recipes/bin/uv pip install --quiet --python build/recipes \
 	  --target build/recipes/older/$$(basename $$file .txt) --requirement $$file || exit 1; done

@@ -50,9 +50,9 @@ async def test_the_readme_moves_a_tenant_looks_it_up_and_drains_its_host(tmp_pat
 @pytest.mark.usefixtures("shard_node")
 @pytest.mark.parametrize(("signum", "status"), [(signal.SIGINT, 0), (signal.SIGKILL, -9)])
 async def test_two_terminals_share_the_jobs_example_and_one_takes_over(tmp_path, signum, status):
-    write_examples("docs/jobs.md", tmp_path)
+    write_examples("docs/workers/jobs.md", tmp_path)
     (tmp_path / ".venv").symlink_to(sys.prefix)
-    section = section_to_try("docs/jobs.md")
+    section = section_to_try("docs/workers/jobs.md")
     command = re.search(r"```bash\n(.*?)```", section, re.DOTALL)[1].split()
     processes = []
 
@@ -113,7 +113,7 @@ async def test_the_task_and_command_examples_run_word_for_word_and_ctrl_c_frees_
     for program in ("python", "shard-coordinator", "shardctl"):
         (tmp_path / ".venv/bin" / program).symlink_to(Path(sys.executable).with_name(program))
     tasks = section_to_try("docs/tutorial.md", "Balance by CPU use")
-    section = on_free_ports(tasks + section_to_try("docs/commands.md"))
+    section = on_free_ports(tasks + section_to_try("docs/workers/commands.md"))
     start_nodes = re.search(r"```bash\n(.*?)```", section, re.DOTALL)[1]
     nodes = await asyncio.create_subprocess_exec(
         *start_nodes.split(),

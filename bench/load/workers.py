@@ -115,7 +115,7 @@ class App:
 
 
 async def run_kit(app: App, ports: list[str]) -> None:
-    """The worker of docs/tasks.md."""
+    """The worker of docs/workers/tasks.md."""
     scene = app.jobs.scene
     executor = Executor(
         [f"127.0.0.1:{port}" for port in ports],

@@ -207,7 +207,7 @@ def sharded_tenants() -> FastAPI:
 
 
 def stored_app(default: object, shard_count: int | None = SHARD_COUNT) -> FastAPI:
-    """Return an application without routes, whose state is set up as in docs/web.md."""
+    """Return an application without routes, whose state is set up as in docs/web/web.md."""
     app, store = FastAPI(), SqlStore(os.environ["STORE_URL"], default=default)
     app.add_middleware(
         ShardMiddleware,

@@ -1,4 +1,4 @@
-"""A counter per name. docs/web-deployment.md runs it on three hosts."""
+"""A counter per name. docs/web/web-deployment.md runs it on three hosts."""
 
 # ruff: noqa: INP001 - it is copied to the hosts, and is no part of a package
 

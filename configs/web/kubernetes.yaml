@@ -1,4 +1,4 @@
-# The web service of docs/web-deployment.md, in the Kubernetes namespace of the nodes.
+# The web service of docs/web/web-deployment.md, in the Kubernetes namespace of the nodes.
 apiVersion: apps/v1
 kind: Deployment
 metadata:

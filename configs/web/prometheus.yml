@@ -1,4 +1,4 @@
-# Scrapes the nodes of docs/web-deployment.md, which also export the metrics of the web workers.
+# Scrapes the nodes of docs/web/web-deployment.md, which also export the metrics of the web workers.
 global:
   scrape_interval: 15s
   evaluation_interval: 15s

@@ -1,4 +1,4 @@
-# Three nodes and two workers on one machine. See docs/worker-deployment.md.
+# Three nodes and two workers on one machine. See docs/workers/worker-deployment.md.
 # The nodes have no TLS or tokens, so no port is published.
 name: tenants
 

@@ -1,4 +1,4 @@
-# The workers of docs/worker-deployment.md, in the Kubernetes namespace of the nodes.
+# The workers of docs/workers/worker-deployment.md, in the Kubernetes namespace of the nodes.
 apiVersion: apps/v1
 kind: Deployment
 metadata:

@@ -1,4 +1,4 @@
-"""The worker of docs/worker-deployment.md. Replace its tenants and its job with your own."""
+"""The worker of docs/workers/worker-deployment.md. Replace its tenants and job with your own."""
 
 # ruff: noqa: INP001 - it is copied to the hosts, and is no part of a package
 

@@ -1,4 +1,4 @@
-"""The route table, from which the server, the OpenAPI document and docs/api.md are built.
+"""The route table, from which the server, the OpenAPI document and docs/reference/api.md are built.
 
 Operator routes are declared next to their handlers in `admin`. The executor and router routes are
 the busiest, so they come first.

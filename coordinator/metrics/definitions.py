@@ -1,7 +1,7 @@
 """The name, help text and labels of every metric, and the Prometheus families built from them.
 
 Units are seconds, bytes and ratios. Every label has a bounded set of values, so a shard key is
-never a label. `make rewrite` copies the help texts to docs/metrics.md.
+never a label. `make rewrite` copies the help texts to docs/reference/metrics.md.
 """
 
 from collections.abc import Iterator, Mapping, Sequence

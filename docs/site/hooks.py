@@ -42,10 +42,7 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
     """Replace the files of docs/ with the pages of the repository and all that they link to."""
     site = Files(file for file in files if file.src_dir != config.docs_dir)  # the theme's files
     listed = [ROOT / uri for uri in _listed_pages(config.nav)]
-    unlisted = [path for path in sorted(ROOT.glob("docs/**/*.md")) if path not in listed]
-    if unlisted:
-        config.nav.append({"More": [_uri(path) for path in unlisted]})
-    pending = listed + unlisted
+    pending = listed.copy()
     while pending:
         path = pending.pop()
         # MkDocs reports the links to files that we leave out.

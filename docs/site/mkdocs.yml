@@ -54,67 +54,69 @@ plugins:
             show_signature_annotations: true
             show_source: false
 
-# A page that is missing here appears under "More".
+# A test compares this with docs/README.md.
 nav:
   - Home: README.md
+  - Contents: docs/README.md
   - Get started:
       - docs/http-tutorial.md
       - docs/tutorial.md
       - docs/install.md
       - docs/concepts.md
       - docs/guarantees.md
-  - Write a service:
-      - docs/client.md
-      - docs/jobs.md
-      - docs/tasks.md
-      - docs/keys.md
-      - docs/frameworks.md
-      - docs/task-libraries.md
-      - docs/queue-consumer.md
-      - docs/commands.md
-      - docs/serving.md
-      - docs/load.md
-      - docs/running-work.md
-      - docs/web.md
-      - docs/stored.md
-      - docs/recipes.md
-      - docs/fencing.md
-      - docs/testing.md
-      - docs/adoption.md
+  - Use the coordinator:
       - docs/protocol.md
-  - Run a cluster:
-      - docs/deployment.md
-      - docs/worker-deployment.md
-      - docs/web-deployment.md
-      - docs/security.md
-      - docs/backup.md
-      - docs/upgrade.md
-      - docs/runbook.md
-  - Operate a fleet:
+      - docs/fencing.md
+      - docs/adoption.md
       - docs/draining.md
       - docs/operations.md
       - docs/balancing.md
       - docs/failures.md
       - docs/placement.md
+  - Run a cluster:
+      - docs/deployment.md
+      - docs/security.md
+      - docs/backup.md
+      - docs/upgrade.md
+      - docs/runbook.md
+  - Write workers:
+      - docs/workers/client.md
+      - docs/workers/jobs.md
+      - docs/workers/tasks.md
+      - docs/workers/keys.md
+      - docs/workers/commands.md
+      - docs/workers/serving.md
+      - docs/workers/load.md
+      - docs/workers/running-work.md
+      - docs/workers/frameworks.md
+      - docs/workers/task-libraries.md
+      - docs/workers/queue-consumer.md
+      - docs/workers/testing.md
+      - docs/workers/worker-deployment.md
+      - docs/workers/kit.md
+      - docs/workers/inferred-stops.md
+      - docs/workers/hooks.md
+  - Write a web service:
+      - docs/web/web.md
+      - docs/web/stored.md
+      - docs/web/recipes.md
+      - docs/web/web-deployment.md
+      - docs/web/middleware.md
+      - docs/web/stored-reference.md
   - Reference:
-      - docs/api.md
-      - docs/cli.md
-      - docs/configuration.md
-      - docs/metrics.md
-      - docs/reference/limits.md
+      - docs/reference/api.md
       - docs/reference/protocol.md
-      - docs/reference/kit.md
-      - docs/reference/inferred-stops.md
-      - docs/reference/hooks.md
-      - docs/reference/middleware.md
-      - docs/reference/stored.md
-      - docs/reference/local.md
-      - docs/reference/cluster.md
+      - docs/reference/cli.md
+      - docs/reference/configuration.md
+      - docs/reference/metrics.md
       - docs/reference/operations.md
+      - docs/reference/cluster.md
+      - docs/reference/local.md
+      - docs/reference/limits.md
+      - docs/reference/python.md
       - bench/README.md
       - CHANGELOG.md
   - Python reference:
-      - docs/python.md
       - shard_coordinator: client/shard_coordinator/__init__.py
       - asgi: client/shard_coordinator/asgi/__init__.py
       - stored: client/shard_coordinator/stored/__init__.py
@@ -127,13 +129,12 @@ nav:
       - views: client/shard_coordinator/views.py
   - Change the code:
       - docs/contributing.md
-      - docs/releasing.md
-      - Design:
-          - docs/design/overview.md
-          - docs/design/ownership.md
-          - docs/design/balancing.md
-          - docs/design/scaling.md
-          - docs/design/consensus.md
-          - docs/design/http.md
-          - docs/design/client.md
-          - docs/design/dashboard.md
+      - docs/design/releasing.md
+      - docs/design/overview.md
+      - docs/design/ownership.md
+      - docs/design/balancing.md
+      - docs/design/scaling.md
+      - docs/design/consensus.md
+      - docs/design/http.md
+      - docs/design/client.md
+      - docs/design/dashboard.md

@@ -1,6 +1,6 @@
 """Extracts the `ShardMiddleware` examples from the manual, and reads what they save.
 
-The tests of docs/web.md run these examples of the kit's ASGI middleware.
+The tests of docs/web/web.md run these examples of the kit's ASGI middleware.
 """
 
 import contextlib
@@ -19,7 +19,7 @@ def write_examples(page, folder):
 
 
 def read_saved_counts(folder):
-    """Return the request count of each key, as `app.py` of docs/web.md saved it in SQLite."""
+    """Return the request count of each key, as `app.py` of docs/web/web.md saved it in SQLite."""
     with contextlib.closing(sqlite3.connect(folder / "counts.db")) as database:
         rows = database.execute("SELECT state_key, value FROM shard_state")
         return {key: json.loads(value)["count"] for key, value in rows}

@@ -425,6 +425,6 @@ async def test_clients_are_no_worse_off_than_without_the_middleware(
 
 
 def test_the_manual_lists_the_same_differences():
-    section = (ROOT / "docs/web.md").read_text().partition("\n| Worse with the middleware |")[2]
+    section = (ROOT / "docs/web/web.md").read_text().partition("\n| Worse with the middleware |")[2]
     rows = section.partition("\n\n")[0].splitlines()[2:]
     assert [row.split("|")[1].strip() for row in rows] == [one.name for one in DIFFERENCES]

@@ -1,4 +1,4 @@
-"""The first service of docs/web.md, `app.py`, under real uvicorn processes.
+"""The first service of docs/web/web.md, `app.py`, under real uvicorn processes.
 
 The example counts requests per key. `POST /count/KEY` returns the count and, as "worker", the PID
 of the worker process. It saves the counts to `counts.db`.
@@ -83,7 +83,7 @@ class Traffic:
 
 
 def test_the_first_service_adds_at_most_ten_lines(tmp_path):
-    write_examples("docs/web.md", tmp_path)
+    write_examples("docs/web/web.md", tmp_path)
     lines = (tmp_path / "app.py").read_text().splitlines()
     # The page marks each line that sharding adds to a plain application with "# +".
     assert len([line for line in lines if "# +" in line]) <= 10
@@ -93,7 +93,7 @@ def test_the_first_service_adds_at_most_ten_lines(tmp_path):
 async def test_no_request_fails_during_a_scale_out_drain_restart_and_election(
     servers: Servers, http
 ):
-    write_examples("docs/web.md", servers.folder)
+    write_examples("docs/web/web.md", servers.folder)
     nodes = Nodes(servers.folder, servers.processes)
     ports = {"a": free_port(), "b": free_port()}
     traffic = Traffic(http)
@@ -166,7 +166,7 @@ def write_token_files(folder, roles):
 
 
 async def test_workers_read_tokens_and_the_ca_from_the_environment(servers: Servers, http):
-    write_examples("docs/web.md", servers.folder)
+    write_examples("docs/web/web.md", servers.folder)
     write_token_files(servers.folder, roles=["executor", "router"])
     extra = '[namespaces.counts]\nkind = "open"\npolicy = { lease_ttl_s = 5, initial_hold_s = 0 }\n'
     nodes = Nodes(

@@ -1,6 +1,6 @@
 """A rolling restart by the manual loses no job, and the jobs' keys keep serving.
 
-Two uvicorn processes serve `exports.py` of docs/web.md. Each is drained, restarted and undrained
+Two uvicorn servers run `exports.py` of docs/web/web.md. Each is drained, restarted and undrained
 while twenty jobs run. A job prints a line when it is done.
 """
 
@@ -23,7 +23,7 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 async def test_a_rolling_restart_loses_no_job(
     servers: Servers, dev_node: Operator, http, job_s, record_property
 ):
-    write_examples("docs/web.md", servers.folder)
+    write_examples("docs/web/web.md", servers.folder)
     ports = {name: free_port() for name in "ab"}
     latencies_s = []
 

@@ -216,8 +216,8 @@ async def test_a_save_that_times_out_gives_503_with_its_cause(
 
 @pytest.fixture
 def example(tmp_path, monkeypatch):
-    """Return a function that runs one file of docs/stored.md, and returns its globals."""
-    write_examples("docs/stored.md", tmp_path)
+    """Return a function that runs one file of docs/web/stored.md, and returns its globals."""
+    write_examples("docs/web/stored.md", tmp_path)
     monkeypatch.chdir(tmp_path)
     return runpy.run_path
 

@@ -1,4 +1,4 @@
-"""The examples of docs/web.md for FastAPI, Django and Flask, under real web servers.
+"""The examples of docs/web/web.md for FastAPI, Django and Flask, under real web servers.
 
 Each example counts requests per key. `/count/KEY` returns the count and, as "worker", the PID of
 the worker process. The Flask example ships with the kit, and has `/counters/KEY` instead.
@@ -28,7 +28,7 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(240)]
 
 @pytest.mark.usefixtures("dev_node")
 async def test_django_forwards_to_the_owner_and_takes_over_when_it_exits(servers: Servers, http):
-    write_examples("docs/web.md", servers.folder)
+    write_examples("docs/web/web.md", servers.folder)
     (servers.folder / "settings.py").write_text(
         'SECRET_KEY = "test"\nROOT_URLCONF = "urls"\nALLOWED_HOSTS = ["127.0.0.1"]\n'
     )
@@ -101,7 +101,7 @@ async def test_flask_under_gunicorn_routes_to_the_owner_and_survives_a_workers_e
 
 @pytest.mark.usefixtures("dev_node")
 async def test_the_first_service_survives_a_crash(servers: Servers, http):
-    write_examples("docs/web.md", servers.folder)
+    write_examples("docs/web/web.md", servers.folder)
     await servers.start_uvicorn("a", free_port(), "app:app", workers=2)
 
     async def increment():
@@ -131,7 +131,7 @@ async def handle(message):
 async def test_the_chat_finishes_its_message_and_its_disconnect_in_a_drain(
     servers: Servers, dev_node: Operator, http, is_protected, seconds
 ):
-    section = (ROOT / "docs/web.md").read_text().partition("## WebSockets")[2]
+    section = (ROOT / "docs/web/web.md").read_text().partition("## WebSockets")[2]
     source, protected = re.findall(r"(?s)```python\n(.*?)```", section)[:2]
     step = textwrap.indent(protected if is_protected else "await handle(message)\n", " " * 12)
     source = source.replace("receive_json()\n", f"receive_json()\n{step}")

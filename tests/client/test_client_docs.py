@@ -32,7 +32,14 @@ from tests.client import cli_run
 from tests.client.callback_log import noop
 
 DOCS = Path(__file__).parents[2] / "docs"
-GUIDES = ("client.md", "tasks.md", "serving.md", "load.md", "testing.md", "adoption.md")
+GUIDES = (
+    "workers/client.md",
+    "workers/tasks.md",
+    "workers/serving.md",
+    "workers/load.md",
+    "workers/testing.md",
+    "adoption.md",
+)
 PAGE = "".join((DOCS / name).read_text() for name in GUIDES)
 PYTHON_BLOCKS = dict(re.findall(r"```python (\S+)\n(.*?)```", PAGE, re.DOTALL))
 SHELL_BLOCKS = dict(re.findall(r"```bash (\S+)\n(.*?)```", PAGE, re.DOTALL))
@@ -409,7 +416,7 @@ async def test_the_commands_do_what_the_guide_says(cluster, operator, tmp_path, 
 
 
 def test_the_documented_lease_states_and_errors_exist():
-    reference = (Path(__file__).parents[2] / "docs/reference/kit.md").read_text()
+    reference = (Path(__file__).parents[2] / "docs/workers/kit.md").read_text()
     for word in ("SUSPENDED", "LOST", "CONTINUED"):
         assert word in reference
         assert LeaseState[word]

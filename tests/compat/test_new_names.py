@@ -1,6 +1,6 @@
 """No name becomes public by accident, because a public name must be kept once it is released.
 
-The public modules are those of docs/python.md. Each of their names without an underscore must be in
+docs/reference/python.md lists the public modules. Their names without an underscore must be in
 a release's `kit.json`, in `public-names.txt`, or in the list of internal names.
 
 Names are written without `shard_coordinator.`: `testing`, `testing.freeze`, `Shard.key`,
@@ -21,7 +21,9 @@ from tests.rig.releases import ROOT
 
 PUBLIC_LIST = "tests/compat/public-names.txt"
 INTERNAL_LIST = "docs/site/internal-names.txt"
-MODULES = re.findall(r"^\| \[`([\w.]+)`\]", (ROOT / "docs/python.md").read_text(), re.MULTILINE)
+MODULES = re.findall(
+    r"^\| \[`([\w.]+)`\]", (ROOT / "docs/reference/python.md").read_text(), re.MULTILINE
+)
 
 
 def read_list(path):

@@ -1,4 +1,4 @@
-"""Generates docs/cli.md from the help texts and checks that it is current.
+"""Generates docs/reference/cli.md from the help texts and checks that it is current.
 
 The page has one table row per command, with its usage and its summary. `shardctl` is built with
 click and `shard-coordinator` with argparse, so each has its own code for those rows. A command or
@@ -21,13 +21,13 @@ from tests.docs.parsers import (
     subcommands_of,
 )
 
-PAGE = ROOT / "docs" / "cli.md"
+PAGE = ROOT / "docs" / "reference/cli.md"
 INTRODUCTION = """# Command-line reference
 
 <!-- Generated from the help texts by `make rewrite`. -->
 
 This page lists every command with its required arguments. `COMMAND --help` explains its options,
-and [operations](operations.md) has examples.
+and [operations](../operations.md) has examples.
 
 ## shardctl
 

@@ -20,7 +20,7 @@ def section(page, title):
 
 
 def test_the_reference_lists_the_executor_options_that_are_passed_and_refused():
-    text = section("reference/middleware.md", "Executor options")
+    text = section("web/middleware.md", "Executor options")
     passed = set(re.findall(r"`([a-z_]+)`", text.partition("Any other option")[0]))
     assert passed == ExecutorOptions.__annotations__.keys()
 

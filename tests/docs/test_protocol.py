@@ -83,7 +83,7 @@ def test_absent_response_fields_mean_what_openapi_says():
 
 
 @pytest.mark.parametrize(
-    "text", [TEXT, (ROOT / "docs/api.md").read_text()], ids=["protocol", "api"]
+    "text", [TEXT, (ROOT / "docs/reference/api.md").read_text()], ids=["protocol", "api"]
 )
 def test_openapi_has_every_header_on_the_page(text):
     named = set(re.findall(r"`(X-[\w-]+)`", text))

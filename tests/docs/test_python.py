@@ -10,8 +10,8 @@ from shard_coordinator import Executor
 from tests.docs.pages import ROOT
 
 ROWS = re.findall(
-    r"^\| \[`([\w.]+)`\]\(\.\./(\S+)\) \| (.+?) \|",
-    (ROOT / "docs/python.md").read_text(),
+    r"^\| \[`([\w.]+)`\]\(\.\./\.\./(\S+)\) \| (.+?) \|",
+    (ROOT / "docs/reference/python.md").read_text(),
     re.MULTILINE,
 )
 

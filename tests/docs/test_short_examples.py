@@ -47,7 +47,7 @@ async def shell(tmp_path):
 
 
 async def test_the_api_example_creates_a_namespace_and_previews_a_drain(shell):
-    create, drain, _generate_client = commands("api.md")
+    create, drain, _generate_client = commands("reference/api.md")
     for command in (create, drain):
         await shell.run(f"{command} --silent --fail")
     await wait_for_output(shell, '"shard_count":16')
@@ -96,7 +96,7 @@ async def test_the_protocol_example_runs_the_javascript_executor_and_router(shel
 async def test_the_routing_guide_starts_a_server_that_names_itself(shell, tmp_path):
     source = "from tests.asgi.routed_app import create_app\napp = create_app()\n"
     (tmp_path / "app.py").write_text(source)
-    export, start = commands("web-deployment.md")[-2:]
+    export, start = commands("web/web-deployment.md")[-2:]
     port = free_port()
     await shell.run(f"shardctl namespace create rooms\n{export}")
     await shell.run(f"{start} --host 127.0.0.1 --port {port} &")  # the last values count
@@ -108,9 +108,9 @@ async def test_the_routing_guide_starts_a_server_that_names_itself(shell, tmp_pa
 
 @pytest.mark.usefixtures("shard_node")
 async def test_the_recipes_command_starts_three_workers(tmp_path):
-    write_examples("docs/web.md", tmp_path)
+    write_examples("docs/web/web.md", tmp_path)
     (tmp_path / "app.py").rename(tmp_path / "service.py")
-    (start,) = commands("recipes.md")
+    (start,) = commands("web/recipes.md")
     variables = {"SHARDCTL_LOCAL_DIR": os.environ["SHARDCTL_LOCAL_DIR"], "TMPDIR": str(tmp_path)}
     async with open_shell(tmp_path, **variables) as shell:
         await shell.run(f"{start} --port {free_port()} &")

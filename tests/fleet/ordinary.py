@@ -1,4 +1,4 @@
-"""The ordinary fleet: tenants from a table, run by the worker of docs/tasks.md.
+"""The ordinary fleet: tenants from a table, run by the worker of docs/workers/tasks.md.
 
 Most tenants do one short job every 10 s, and a few of those cause most of the load. Others work off
 a backlog, always fail, or keep losing their connection. The worker has default settings. Every

@@ -25,7 +25,7 @@ class Project:
     def up(self):
         program = PROGRAMS[self._engine]
         self.machine.execute(
-            documented_script("worker-deployment.md", "Run the workers", containing=program)
+            documented_script("workers/worker-deployment.md", "Run the workers", containing=program)
         )
 
     def compose(self, arguments):

@@ -40,7 +40,7 @@ sed -i '/asyncio.run(main())/i\\
 def host(machine):
     machine.execute(PREPARE + ADD_CHILD)
     machine.execute(
-        documented_script("worker-deployment.md", "Run the workers", containing="systemctl")
+        documented_script("workers/worker-deployment.md", "Run the workers", containing="systemctl")
     )
     yield machine
     machine.execute("systemctl stop 'tenants@*'")

@@ -1,4 +1,4 @@
-"""docs/metrics.md matches the metric definitions. `make rewrite` regenerates it."""
+"""docs/reference/metrics.md matches the metric definitions. `make rewrite` regenerates it."""
 
 import os
 from pathlib import Path
@@ -12,7 +12,7 @@ from coordinator.metrics.definitions import (
 )
 from coordinator.metrics.namespaces import EXECUTORS_MAX, NAMESPACES_MAX
 
-PAGE = Path(__file__).parents[2] / "docs" / "metrics.md"
+PAGE = Path(__file__).parents[2] / "docs" / "reference/metrics.md"
 SCOPES = {"": "", "leader only": ", leader only", "leader only, resets each term": ", per term"}
 """A help text may end in "; SCOPE". Metrics of each scope get a table of their own, and this maps
 the scope to the ending of that table's title."""

@@ -1,4 +1,4 @@
-"""Runs a block of docs/recipes.md in several uvicorn processes, behind a load balancer.
+"""Runs a block of docs/web/recipes.md in several uvicorn processes, behind a load balancer.
 
 A *recipe* is the Python block under one heading of that page: an application plus the lines that
 add the sharding middleware. The `servers` fixture, from tests/asgi, starts a development node and
@@ -36,7 +36,7 @@ NO_TELEMETRY = {
 
 
 def read_recipe(title):
-    section = (ROOT / "docs/recipes.md").read_text().partition(f"\n## {title}\n")[2]
+    section = (ROOT / "docs/web/recipes.md").read_text().partition(f"\n## {title}\n")[2]
     return re.search(r"```python\n(.*?)```", section, re.DOTALL)[1]
 
 

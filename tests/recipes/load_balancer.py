@@ -1,6 +1,6 @@
 """A round-robin HTTP load balancer without sticky sessions.
 
-The tests of the example applications in docs/recipes.md put it in front of several web workers, so
+The tests of the examples in docs/web/recipes.md put it in front of several web workers, so
 that consecutive requests of one client reach different workers.
 """
 

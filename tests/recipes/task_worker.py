@@ -1,4 +1,4 @@
-"""Runs one example of docs/task-libraries.md against the server at `url`, and records its jobs."""
+"""Runs one example of docs/workers/task-libraries.md against `url`, and records its jobs."""
 
 import asyncio
 import contextlib
@@ -9,7 +9,7 @@ from pathlib import Path
 from shard_coordinator import Executor
 from tests.client.executor.inference import switch_off_inference
 
-PAGE = Path(__file__).parents[2] / "docs/task-libraries.md"
+PAGE = Path(__file__).parents[2] / "docs/workers/task-libraries.md"
 TENANTS = ("1", "2")
 
 

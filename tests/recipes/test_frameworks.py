@@ -1,4 +1,4 @@
-"""Each framework in the table of docs/recipes.md works on two workers, but only with `Sticky`.
+"""Each framework in the table of docs/web/recipes.md works on two workers, but only with `Sticky`.
 
 Every application counts per session. The table supplies the expression that creates `app`. A
 `…_counter` function opens a session, and yields a function that increments and returns its count.
@@ -24,7 +24,7 @@ pytestmark = [
 ]
 
 TITLE = "Frameworks that need only a cookie"
-SECTION = (ROOT / "docs/recipes.md").read_text().partition(TITLE)[2].partition("\n## ")[0]
+SECTION = (ROOT / "docs/web/recipes.md").read_text().partition(TITLE)[2].partition("\n## ")[0]
 TABLE = dict(re.findall(r"^\| ([\w ]+) \| (`.*?) \|", SECTION, re.MULTILINE))
 
 DJANGO = """

@@ -73,7 +73,7 @@ run_worker = lambda *arguments: asyncio.run(main(*arguments))
 
 @pytest.mark.parametrize("source", [None, BESIDE_A_BLOCKED_TASK], ids=["guide", "blocked task"])
 async def test_a_plain_task_runs_moves_and_exits(servers, source):
-    page = (ROOT / "docs/tasks.md").read_text()
+    page = (ROOT / "docs/workers/tasks.md").read_text()
     example = source or re.search(r"```python thread\n(.*?)```", page, re.DOTALL)[1]
     journal, processes = servers.folder / "journal", servers.processes
     journal.touch()

@@ -1,4 +1,4 @@
-"""The recipes of docs/recipes.md work through a scale-out, and fail without the middleware.
+"""The recipes of docs/web/recipes.md work through a scale-out, and fail without the middleware.
 
 A recipe adds the sharding middleware to an application built on a third-party library.
 `service.run_recipe(title)` runs it in the uvicorn workers "w0" to "w2", behind a round-robin load

@@ -1,4 +1,4 @@
-"""With the setting of docs/commands.md, RedBeat goes on after its replica is killed."""
+"""With the setting of docs/workers/commands.md, RedBeat goes on after its replica is killed."""
 
 import re
 import sys
@@ -15,7 +15,7 @@ from tests.waiting import until
 @pytest.mark.timeout(300)
 async def test_the_next_replica_does_not_wait_for_redbeats_lock(servers):
     pytest.importorskip("redbeat", reason="run `make test-recipes`")
-    setting = re.search(r"`(redbeat_.*?)`", (ROOT / "docs/commands.md").read_text())[1]
+    setting = re.search(r"`(redbeat_.*?)`", (ROOT / "docs/workers/commands.md").read_text())[1]
     ticks = servers.folder / "ticks"
     ticks.touch()
     run = ["shard_coordinator.cli.main", "run", "-n", "scheduler", "--shard", "beat"]

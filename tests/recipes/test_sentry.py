@@ -1,4 +1,4 @@
-"""The Sentry recipe of docs/jobs.md, with the real SDK and a transport that sends nothing."""
+"""The Sentry recipe of docs/workers/jobs.md, with the real SDK and a local transport."""
 
 import asyncio
 import re
@@ -26,7 +26,7 @@ def events(monkeypatch):
     init = partial(sentry_sdk.init, transport=Transport, auto_enabling_integrations=False)
     monkeypatch.setattr(sentry_sdk, "init", init)
     recipe = re.search(
-        r"```python sentry\n(.*?)```", (ROOT / "docs/jobs.md").read_text(), re.DOTALL
+        r"```python sentry\n(.*?)```", (ROOT / "docs/workers/jobs.md").read_text(), re.DOTALL
     )
     exec(recipe[1], {})  # noqa: S102 - our own page
     yield captured

@@ -1,4 +1,4 @@
-"""Runs the programs of docs/jobs.md, and the Django job of docs/frameworks.md with PostgreSQL."""
+"""Runs the programs of docs/workers/jobs.md, and the Django job of frameworks.md on PostgreSQL."""
 
 import asyncio
 import re
@@ -16,7 +16,7 @@ from tests.client.fencing import servers
 from tests.docs.pages import ROOT
 from tests.waiting import until
 
-PAGE = (ROOT / "docs/jobs.md").read_text()
+PAGE = (ROOT / "docs/workers/jobs.md").read_text()
 BLOCKS = dict(re.findall(r"```python (\S+)\n(.*?)```", PAGE, re.DOTALL))
 MODELS = """
 from django.db import connection, models
@@ -72,7 +72,7 @@ async def test_django_serves_a_thousand_tenants(
 ):
     monkeypatch.chdir(tmp_path)
     (commands := tmp_path / "shop/management/commands").mkdir(parents=True)
-    write_examples("docs/frameworks.md", commands)
+    write_examples("docs/workers/frameworks.md", commands)
     if is_async:
         program = commands / "run_jobs.py"
         program.write_text(re.sub(r"def sync\(shard\):\n.*", ASYNC_JOB, program.read_text()))

@@ -1,4 +1,4 @@
-"""Runs the commands of docs/keys.md and the tasks of docs/frameworks.md, with real servers."""
+"""Runs the commands of docs/workers/keys.md and the tasks of frameworks.md, with real servers."""
 
 import contextlib
 import os
@@ -24,7 +24,9 @@ from tests.waiting import until
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
 
 PATIENCE_S = 90.0
-(BLOCK,) = re.findall(r"```bash listings\n(.*?)```", (ROOT / "docs/keys.md").read_text(), re.DOTALL)
+(BLOCK,) = re.findall(
+    r"```bash listings\n(.*?)```", (ROOT / "docs/workers/keys.md").read_text(), re.DOTALL
+)
 LISTINGS = {line.split()[0]: line for line in BLOCK.splitlines()}
 CREATE = "CREATE TABLE tenants AS SELECT 'a|b c' AS id, 1 AS settings_version UNION SELECT 'd', 2"
 MODELS = """
@@ -115,7 +117,7 @@ async def test_a_listing_prints_rows_or_fails(request, program):
 
 @pytest.fixture
 async def operator(tmp_path, processes, monkeypatch):
-    write_examples("docs/frameworks.md", tmp_path)
+    write_examples("docs/workers/frameworks.md", tmp_path)
     async with (
         NodeProcesses(tmp_path, processes, size=1) as nodes,
         Operator(nodes.urls, timeout_s=PATIENCE_S) as operator,

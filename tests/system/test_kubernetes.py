@@ -100,8 +100,8 @@ async def check_every_node_serves_the_operator(kube: Kubernetes, urls, tls):
 
 
 async def check_the_web_service_is_admitted(kube: Kubernetes):
-    """The Deployment of docs/web-deployment.md gets its pods, and all that they refer to exists."""
-    steps = documented_script("web-deployment.md", "In Kubernetes", containing="apply")
+    """The Deployment of web-deployment.md gets its pods, and all that they refer to exists."""
+    steps = documented_script("web/web-deployment.md", "In Kubernetes", containing="apply")
     await kube.run(f"cd {DOCS.parent}\n{steps}", DATABASE_URL="postgresql://db.example/counts")
     condition = "--for=jsonpath={.status.replicas}=3 --timeout=100s"
     await kube.run(f"kubectl -n shards wait deployment/counts {condition}")
@@ -132,8 +132,8 @@ async def check_the_web_service_is_admitted(kube: Kubernetes):
 
 
 async def check_the_workers_are_admitted(kube: Kubernetes):
-    """The Deployment of docs/worker-deployment.md gets its pods, and their credentials exist."""
-    steps = documented_script("worker-deployment.md", "Run the workers", containing="apply")
+    """The Deployment of worker-deployment.md gets its pods, and their credentials exist."""
+    steps = documented_script("workers/worker-deployment.md", "Run the workers", containing="apply")
     await kube.run(f"cd {DOCS.parent}\n{steps.splitlines()[0]}")
     condition = "--for=jsonpath={.status.replicas}=3 --timeout=100s"
     await kube.run(f"kubectl -n shards wait deployment/tenants {condition}")

@@ -1,4 +1,4 @@
-"""The deployment of docs/web-deployment.md heals by itself, and loses no acknowledged write.
+"""The deployment of docs/web/web-deployment.md heals by itself, and loses no acknowledged write.
 
 The tests share one `Site`, with default settings. Each first repairs what the last one broke. Times
 are recorded as properties, and checked only against limits that a busy machine meets too. Set

@@ -1,4 +1,4 @@
-"""Runs the workers of docs/worker-deployment.md as real processes, and probes their ports."""
+"""Runs the workers of docs/workers/worker-deployment.md as processes, and probes their ports."""
 
 import asyncio
 import contextlib

@@ -1,4 +1,4 @@
-"""The deployment of docs/web-deployment.md, with a network namespace for each machine.
+"""The deployment of docs/web/web-deployment.md, with a network namespace for each machine.
 
 It runs the page's commands and the files of configs/web, behind a firewall that allows only the
 page's ports. Each machine has its own hostname, and a folder in place of `/`. This module does the
@@ -33,7 +33,7 @@ from tests.system.doc_scripts import DOCS, documented_script
 from tests.system.network import Network
 from tests.waiting import until
 
-PAGE = "web-deployment.md"
+PAGE = "web/web-deployment.md"
 FILES = DOCS.parent / "configs/web"
 NAMESPACE = "counts"
 NODES = ("n1", "n2", "n3")

@@ -20,7 +20,7 @@ from tests.ports import free_port
 
 ROOT = Path(__file__).parents[2]
 WAIT_S = 90
-_GUIDE = (ROOT / "docs/web.md").read_text()
+_GUIDE = (ROOT / "docs/web/web.md").read_text()
 APP_SOURCE = re.findall(r"```python\n(.*?)```", _GUIDE, re.DOTALL)[0]
 INSTALL_COMMAND, SERVER_COMMAND, REQUEST_COMMAND = (
     re.findall(rf"`({start}[^`]+)`", _GUIDE)[0]

@@ -1,4 +1,4 @@
-"""The worker of docs/tasks.md."""
+"""The worker of docs/workers/tasks.md."""
 
 import asyncio
 from collections.abc import Mapping

@@ -6,7 +6,7 @@
     flask_counters Flask and gunicorn, with the blocking `Switchboard`; see its own command
     executor.sh    an executor in POSIX shell
 
-For FastAPI and Django, see the README and docs/web.md.
+For FastAPI and Django, see the README and docs/web/web.md.
 
 Start a coordinator with `make cluster`, then run several processes with different names:
 

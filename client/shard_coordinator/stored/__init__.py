@@ -5,7 +5,7 @@
     StoredValue   one use of a key: its value, and `save`, `delete` and `reload`
     Change        what a `save_many` function receives for each key
 
-See docs/stored.md.
+See docs/web/stored.md.
 """
 
 from shard_coordinator.stored.functions import Change

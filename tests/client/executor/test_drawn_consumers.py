@@ -261,7 +261,7 @@ async def test_a_lost_lease_gives_no_overlap(seed):
 # The complete programs run in tests/client/test_client_docs.py and tests/recipes.
 EXAMPLES = [
     source
-    for page in ("tasks.md", "running-work.md")
+    for page in ("workers/tasks.md", "workers/running-work.md")
     for source in re.findall(r"```python.*\n((?s:.*?))```", (ROOT / "docs" / page).read_text())
     if re.search("^@executor.task", source, re.MULTILINE)
 ]

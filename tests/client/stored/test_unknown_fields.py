@@ -202,7 +202,7 @@ def test_what_the_program_removes_stays_removed():
 
 
 async def test_the_guides_example_renames_and_removes_a_field(used, tmp_path, caplog):
-    write_examples("docs/stored.md", tmp_path)
+    write_examples("docs/web/stored.md", tmp_path)
     profile = runpy.run_path(tmp_path / "profiles.py")["Profile"]
     async with used() as stored:
         stored.value = {"name": "Ann", "fax": "1", "later": 2}
@@ -221,7 +221,7 @@ async def test_the_guides_rename_loses_no_save_among_old_and_new_workers(used, t
         field = pydantic.Field("", validation_alias=pydantic.AliasChoices("full_name", "name"))
         releases += [pydantic.create_model("Profile", **{name: (str, field)}) for name in names[1:]]
     else:
-        write_examples("docs/stored.md", tmp_path)
+        write_examples("docs/web/stored.md", tmp_path)
         example = runpy.run_path(tmp_path / "profiles.py")
         releases += [example["InterimProfile"], example["Profile"]]
     saved = ""

@@ -1,1 +1,1 @@
-"""Turns measurements into the loads and signals of a heartbeat. See docs/load.md."""
+"""Turns measurements into the loads and signals of a heartbeat. See docs/workers/load.md."""

@@ -1,4 +1,4 @@
-"""Which run one job of one tenant owes, by the rules of docs/jobs.md. It uses none of the kit.
+"""Which run one job of one tenant owes, by docs/workers/jobs.md. It uses none of the kit.
 
 A schedule is a list of minutes in each hour, and an empty one is off. Times are seconds.
 """
