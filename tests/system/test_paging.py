@@ -18,7 +18,7 @@ from tests.metrics.configs import ALERT_PREFIX
 from tests.metrics.promtool import needs_promtool
 from tests.system.metrics_recording import MetricsRecording
 
-pytestmark = [needs_promtool, pytest.mark.long, pytest.mark.timeout(600)]
+pytestmark = [needs_promtool, pytest.mark.timeout(600)]
 
 SCRAPE_S = 15
 POLICY = {"heartbeat_interval_s": 5, "lease_ttl_s": 25, "balancer": {"mode": "on"}}
@@ -186,6 +186,11 @@ ROWS = {
     "a worker is lost": Row(cut(1), None, 60),
     "the database restarts": Row(database_restarts, None, 60),
 }
+IN_EVERY_RUN = {"outage", "three tokens are revoked", "half adopted"}
+PARAMETERS = [
+    pytest.param(row, id=name, marks=pytest.mark.long if name in IN_EVERY_RUN else pytest.mark.slow)
+    for name, row in ROWS.items()
+]
 
 
 def checks(row, *, due_s, end_s):
@@ -203,7 +208,7 @@ def checks(row, *, due_s, end_s):
 
 
 @pytest.mark.parametrize("has_elections", [False, True], ids=["missed scrapes", "elections"])
-@pytest.mark.parametrize("row", ROWS.values(), ids=ROWS)
+@pytest.mark.parametrize("row", PARAMETERS)
 async def test_who_is_alerted(tmp_path, row, has_elections):
     due_s = row.due_s + 90 * has_elections  # a new leader has to see the fault for itself
     minutes = due_s // 60 + 5
