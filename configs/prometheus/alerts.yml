@@ -276,7 +276,7 @@ groups:
             and on (job, cluster) changes(shard_coordinator_raft_term[5m]) > 0
         labels: { severity: page }
         annotations:
-          summary: "Tasks or jobs in {{ $labels.namespace }} keep failing. `shardctl shard list --health failing` shows their errors."
+          summary: "Tasks or jobs in {{ $labels.namespace }} keep failing. `shardctl -n {{ $labels.namespace }} shard list --health failing` shows their errors."
           runbook: docs/runbook.md#shardcoordinatorshardsfailing
       - alert: ShardCoordinatorJobsFailing
         # Waits 5 min.
@@ -355,7 +355,7 @@ groups:
           last_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="handoff_stuck"}) == 1)[5m:5s])
         labels: { severity: ticket }
         annotations:
-          summary: "A handoff in {{ $labels.namespace }} is stuck. `shardctl shard list --state releasing` shows it."
+          summary: "A handoff in {{ $labels.namespace }} is stuck. `shardctl -n {{ $labels.namespace }} shard list --state releasing` shows it."
           runbook: docs/runbook.md#shardcoordinatorhandoffstuck
       - alert: ShardCoordinatorPoison
         expr: |-
@@ -365,7 +365,7 @@ groups:
             and on (job, cluster, namespace) ALERTS{alertname="ShardCoordinatorPoison",alertstate="firing"}
         labels: { severity: ticket }
         annotations:
-          summary: "Some shards in {{ $labels.namespace }} keep failing while others work, and are retried. `shardctl shard list --health failing` shows their errors."
+          summary: "Some shards in {{ $labels.namespace }} keep failing while others work, and are retried. `shardctl -n {{ $labels.namespace }} shard list --health failing` shows their errors."
           runbook: docs/runbook.md#shardcoordinatorpoison
       - alert: ShardCoordinatorDrainLeftOver
         expr: max by (job, cluster, namespace) (last_over_time(shard_coordinator_drains[2m])) > 0
@@ -394,7 +394,7 @@ groups:
         for: 3m
         labels: { severity: page }
         annotations:
-          summary: "{{ $value | humanizePercentage }} of keyed requests in {{ $labels.namespace }} fail in the middleware: {{ $labels.cause }}. `shardctl executor list -o wide` shows the workers."
+          summary: "{{ $value | humanizePercentage }} of keyed requests in {{ $labels.namespace }} fail in the middleware: {{ $labels.cause }}. `shardctl -n {{ $labels.namespace }} executor list -o wide` shows the workers."
           runbook: docs/runbook.md#shardcoordinatorworkerrequestsfailing
       - alert: ShardCoordinatorStoreFailing
         # Waits 1 min.
@@ -506,7 +506,7 @@ groups:
             and on (job, cluster, namespace) ALERTS{alertname="ShardCoordinatorCapacityShort",alertstate="firing"}
         labels: { severity: ticket }
         annotations:
-          summary: "{{ $labels.namespace }} needs more executors to stay under its high mark and ceilings. `shardctl balance capacity` says how many."
+          summary: "{{ $labels.namespace }} needs more executors to stay under its high mark and ceilings. `shardctl -n {{ $labels.namespace }} balance capacity` says how many."
           runbook: docs/runbook.md#shardcoordinatorcapacityshort
       - alert: ShardCoordinatorExecutorsSaturated
         # Waits 15 min.

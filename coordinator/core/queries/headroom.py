@@ -44,6 +44,8 @@ class Headroom:
     """Likewise, with the loads of the last few heartbeats instead of the smoothed ones."""
     mark: float | None
     """The highest acceptable mean; None if capacities are not declared in the unit of loads."""
+    has_capacities: bool
+    """Whether capacities are known. A load above one may mean that they are only weights."""
     lacks_room: bool = False
     """Whether the shards exceed what the remaining executors' ceilings allow in total."""
     pool: str = ""
@@ -58,13 +60,16 @@ class Headroom:
     @property
     def recent_overload(self) -> str:
         """A warning if the recent loads would not fit. They may be a burst, so it is no refusal."""
-        if not self.shards or self.mark is None or self.recent_after <= self.mark:
+        mark = FULL if self.mark is None and self.has_capacities else self.mark
+        if not self.shards or mark is None or self.recent_after <= mark:
             return ""
+        doubt = " and capacities are in its unit" if self.mark is None else ""
         pool = f" of pool {self.pool!r}" if self.pool else ""
         return (
             f"at the recent loads, the drain brings the"
             f" {counted(self.executors, 'remaining executor')}{pool} to {self.recent_after:.0%} of"
-            f" their capacity, above {self.mark:.0%}; if that load lasts, add executors or undrain"
+            f" their capacity, above {mark:.0%}; if that load lasts{doubt}, add executors or"
+            " undrain"
         )
 
     def _reason(self) -> str:
@@ -140,11 +145,10 @@ def _headroom(
     hottest = max(
         (fleet.loads[member.name] / member.capacity for member in fleet.executors), default=0.0
     )
-    is_absolute = (
-        hottest <= FULL
-        and has_known_capacities(namespace, soft)
-        and not any(has_default_slots(soft, member.name) for member in fleet.executors)
+    has_capacities = has_known_capacities(namespace, soft) and not any(
+        has_default_slots(soft, member.name) for member in fleet.executors
     )
+    is_absolute = has_capacities and hottest <= FULL
     high_mark = namespace.info.policy.balancer.high_mark
     pins = namespace.pinned
     return Headroom(
@@ -161,5 +165,6 @@ def _headroom(
         mean_after=(carried + pending + load) / capacity if capacity else 0.0,
         recent_after=(carried + pending + load + excess) / capacity if capacity else 0.0,
         mark=high_mark if high_mark is not None else FULL if is_absolute else None,
+        has_capacities=has_capacities,
         lacks_room=_lacks_room(fleet, earlier + [e.name for e in draining], [e.name for e in left]),
     )

@@ -93,6 +93,12 @@ async def test_a_drain_warns_of_the_recent_load_and_succeeds(path):
         assert drain["result"] == "ok"
 
 
+async def test_a_drain_of_a_fleet_above_its_capacity_warns_and_is_not_refused():
+    async with fleet(before=1.2, now=1.2) as cluster:
+        (warning,) = (await cluster.operator().drain_executor("test", "e1", reason="test")).warnings
+    assert "to 180% of their capacity" in warning
+
+
 @pytest.mark.parametrize(
     ("before", "now", "capacity"),
     [(0.3, 0.65, 2.0), (0.65, 0.3, 2.0), (0.1, 0.44, None)],
