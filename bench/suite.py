@@ -49,7 +49,7 @@ ARGUMENTS_BY_BENCHMARK: Final = {
         quick="rules --hours 2 --draws 1",
     ),
     "day-policies": Arguments(
-        full="policies --heartbeat 10 --plot docs/horizons.svg",
+        full="policies --draws 1 --heartbeat 10 --plot docs/horizons.svg",
         quick=f"policies --hours 2 {_ONE_DAY}",
     ),
     **{
