@@ -43,7 +43,8 @@ def set_start_time() -> None:
     """Set the clock of a loop that is about to use virtual time, unless the clock is in use."""
     loop = asyncio.get_running_loop()
     is_unused = "time" not in getattr(loop, "__dict__", ()) and len(asyncio.all_tasks()) == 1
-    if is_unused and isinstance(loop, asyncio.SelectorEventLoop):
+    # A subclass sets its own start, so that a command such as `tests.fleet.lives` can repeat a run.
+    if is_unused and type(loop) is asyncio.SelectorEventLoop:
         start_s = random.Random(SEED).uniform(1_000, 10_000)
         loop.time = lambda: start_s
 
