@@ -392,8 +392,11 @@ async def test_nobody_is_told_of_members_that_the_exiting_server_closes(is_exiti
         assert forwarded.received == [*notices, 1012]
 
 
-@pytest.mark.parametrize(("size", "all_end"), [(200, True), (400, False)])
-async def test_only_a_large_rooms_notices_are_cut_short(size, all_end):
+@pytest.mark.parametrize(
+    ("size", "must_save", "all_end"),
+    [(700, False, True), (800, False, False), (200, True, True), (400, True, False)],
+)
+async def test_only_a_large_rooms_notices_are_cut_short(size, must_save, all_end):
     large, small = [], []
 
     async def chat(members, socket):
@@ -408,6 +411,8 @@ async def test_only_a_large_rooms_notices_are_cut_short(size, all_end):
     async with open_rooms() as rooms:
         for members in [large] * size + [small] * 5:
             rooms.connect(functools.partial(chat, members))
+        if must_save:
+            rooms.shards.stop_waiting_for_endless_requests(math.inf)
         assert await rooms.stop() < 0.04
         assert (large, rooms.log.count("small")) == ([], 5)
         assert (rooms.log.count("large") == size) == all_end
@@ -431,7 +436,7 @@ async def test_other_tasks_run_between_the_clean_ups_of_a_large_room():
         for _ in range(300):
             rooms.connect(handle)
         await rooms.stop()
-        assert (rooms.log.index("other task"), rooms.log.count("left")) == (200, 300)
+        assert (rooms.log.index("other task"), rooms.log.count("left")) == (10, 300)
 
 
 @pytest.mark.parametrize("earlier", [[], ["0"], ["2"] * 2, ["ping"] * 3 + ["0"] * 2])

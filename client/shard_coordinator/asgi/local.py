@@ -94,7 +94,9 @@ class LocalShards:
 
     def stop_waiting_for_endless_requests(self, begun_by: float) -> None:
         """Let the shards stop in spite of the requests up to that time that may never end."""
-        for shard in self._states:
+        for shard, (_, _, clean_ups) in self._states.items():
+            if begun_by == math.inf:  # the exit must save now
+                clean_ups.hurry()
             for use, began_at in shard.activity.work().items():
                 if isinstance(use, Exchange) and began_at <= begun_by:
                     use.stop_waiting_if_endless()
