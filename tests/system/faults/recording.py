@@ -20,6 +20,12 @@ STEP_S = 5
 RATE_SCRAPES = 6
 """The number of scrapes from which `extend` takes the rates."""
 
+_MAX_NAMESPACES = 10
+"""promtool fails a query at 10,000 samples, and a subquery has up to 90 for each series.
+
+A Prometheus server allows 50 million by default.
+"""
+
 _QUERIED = set(re.findall(r"\b(?:shard_coordinator|process)_\w+", ALERTS_FILE.read_text()))
 _QUERIED.add("shard_coordinator_claims_open")  # a row waits for it
 _COUNTER = re.compile(r"\w+_(total|bucket)\{")
@@ -42,6 +48,7 @@ class Recording:
         self._added: dict[str, float] = defaultdict(float)
         """What `extend` has added to each counter."""
         self._checks: list[dict[str, object]] = []
+        self._namespaces: set[str] = set()
 
     def add(self, responses: dict[str, str | None]) -> None:
         """Record one scrape: by node, its metrics, or None if it did not respond."""
@@ -51,7 +58,7 @@ class Recording:
             values[f"up{{{target}}}"] = float(text is not None)
             for family in parse_metrics(text or ""):
                 for sample in family.samples:
-                    if sample.name in _QUERIED:
+                    if sample.name in _QUERIED and self._admit(sample.labels.get("namespace")):
                         labels = "".join(f',{key}="{v}"' for key, v in sample.labels.items())
                         values[f"{sample.name}{{{target}{labels}}}"] = sample.value
         last = self.scrapes[-1].values if self.scrapes else {}
@@ -60,6 +67,12 @@ class Recording:
         self.scrapes.append(_Scrape(time.monotonic(), values))
         texts = {name: f"{value + self._added.get(name, 0):f}" for name, value in values.items()}
         self._append(texts | dict.fromkeys(last.keys() - values.keys(), "stale"), steps=1)
+
+    def _admit(self, namespace: str | None) -> bool:
+        """Return whether to record a series: it has no namespace, or one of the first seen."""
+        if namespace and len(self._namespaces) < _MAX_NAMESPACES:
+            self._namespaces.add(namespace)
+        return not namespace or namespace in self._namespaces
 
     def extend(self, minutes: int) -> None:
         """Continue the state of the last scrapes."""
