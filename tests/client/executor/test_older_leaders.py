@@ -1,4 +1,4 @@
-"""The kit sends no heartbeat field that the leader's release would reject.
+"""The kit sends no heartbeat field that the leader's release would reject, except `other_work`.
 
 A transport makes the node look like a release, by the OpenAPI document in that release's fixtures.
 docs/contributing.md says how to add a field.
@@ -12,6 +12,7 @@ import msgspec
 import pytest
 
 from shard_coordinator import Executor, LeaseState, LoadRecorder, protocol
+from shard_coordinator.activity import Activity
 from shard_coordinator.testing import LocalCluster
 from shard_coordinator.traffic import Traffic
 from tests.client.callback_log import noop
@@ -118,6 +119,9 @@ async def run_worker(kind, first=None, then=None):
         await cluster.declare("working", "failing", "slow")
         if kind == "plain":
             executor = Executor(cluster.endpoints, on_start=sync, on_stop=noop, **options)
+        elif kind == "sessions":
+            options["other_work"] = Activity(cluster.now)
+            executor = Executor(cluster.endpoints, on_start=noop, on_stop=noop, **options)
         elif kind == "jobs":
             executor = Executor(cluster.endpoints, **options)
             executor.job(every=2)(sync)
@@ -165,6 +169,13 @@ async def test_a_release_gets_only_fields_that_it_accepts(version, kind):
 async def test_the_lease_holds_when_a_release_takes_over(version, kind):
     _, states = await run_worker(kind, then=version)
     assert states == [LeaseState.CONNECTED]
+
+
+@pytest.mark.parametrize("version", RELEASES)
+async def test_a_worker_with_sessions_joins_although_it_sends_other_work_unasked(version):
+    transport, states = await run_worker("sessions", first=version)
+    assert states == [LeaseState.CONNECTED]
+    assert ("other_work" in transport.rejected) == (version in {"0.1.0", "0.2.0", "0.3.0"})
 
 
 async def test_the_workers_above_send_every_new_field():
