@@ -349,7 +349,7 @@ class HeartbeatSender:
         # An empty report tells the leader that tasks work here. Plain callbacks cannot tell that.
         if features.accepts_failing and self._runner.failures.is_in_use:
             heartbeat = replace(heartbeat, failing=failing)
-        # A drain waits for `other_work` only once a heartbeat has had it, so the first one has it.
+        # The first heartbeat includes `other_work`, or an early drain would not wait for that work.
         # A leader before 0.4.0 rejects that heartbeat, which is then repeated without the field.
         reports_work = features.accepts_waiting or features is _NO_RESPONSE
         return self._with_work(heartbeat, now) if reports_work else heartbeat
