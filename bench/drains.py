@@ -13,7 +13,7 @@ from typing import Final
 from bench.cli import Result, add_rounds_option, make_parser, positive_int, print_result
 from bench.samples import Samples
 from tests.fleet.drains import UNPACED, Database, Start, run_drain
-from tests.fleet.harness import LoopStartingAtZero
+from tests.fleet.harness import RepeatableLoop
 
 SCENES: Final[dict[str, tuple[Database, Start]]] = {
     "100 connections": (Database(0.1, connections=100), "block"),
@@ -31,7 +31,7 @@ def measure(rounds: int, tenants: int) -> Result:
     samples = Samples()
     for row, seed, name in itertools.product(SCENES, range(rounds), POLICIES):
         drain = run_drain(*SCENES[row], tenants_each=tenants, policy=POLICIES[name], seed=seed)
-        with asyncio.Runner(loop_factory=LoopStartingAtZero) as runner:
+        with asyncio.Runner(loop_factory=RepeatableLoop) as runner:
             result = runner.run(drain)
         samples.add(row, f"Seconds, {name}", round(result.seconds, 1))
         samples.add(row, f"Failed starts, {name}", result.failed_starts)

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import math
+import random
 import threading
 import time
 from collections.abc import Iterator
@@ -18,6 +19,11 @@ MAX_STEP_S = 0.05
 """The most that the clock advances between two readings."""
 READ_EVERY_S = 0.03
 """The clock reads itself this often, so that it keeps real time while its nodes are idle."""
+
+
+def start_time_for(seed: str) -> float:
+    """Return the time at which a virtual clock starts with this test seed."""
+    return random.Random(seed).uniform(1_000, 10_000)
 
 
 class StallFreeClock(SystemClock):

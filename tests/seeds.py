@@ -15,6 +15,7 @@ import pytest
 
 from shard_coordinator._support import forks
 from shard_coordinator.testing import LocalCluster
+from tests.clock import start_time_for
 
 SEED = os.environ.get("TEST_SEED") or "0"
 HASH_SEED = os.environ.get("PYTHONHASHSEED") or "random"
@@ -35,6 +36,7 @@ def seed_test(patch: pytest.MonkeyPatch) -> None:
 
     patch.setattr(forks, "random", SimpleNamespace(Random=SeededRandom))
     patch.setattr(LocalCluster, "__aenter__", enter_at_seeded_time)
+    patch.setenv("TEST_SEED", SEED)  # for the fleet tests' `RepeatableLoop`
     # Real nodes need different hash seeds, or no test would see their states depend on one.
     patch.delenv("PYTHONHASHSEED", raising=False)
 
@@ -45,11 +47,15 @@ def set_start_time() -> None:
     is_unused = "time" not in getattr(loop, "__dict__", ()) and len(asyncio.all_tasks()) == 1
     # A subclass sets its own start, so that a command such as `tests.fleet.lives` can repeat a run.
     if is_unused and type(loop) is asyncio.SelectorEventLoop:
-        start_s = random.Random(SEED).uniform(1_000, 10_000)
+        start_s = start_time_for(SEED)
         loop.time = lambda: start_s
+
+
+def seed_variables() -> str:
+    """Return the shell's assignments that give a command the present seeds."""
+    return f"TEST_SEED={shlex.quote(SEED)} PYTHONHASHSEED={HASH_SEED}"
 
 
 def how_to_repeat(test_id: str) -> str:
     """Return the command that runs a test with the present seeds."""
-    seeds = f"TEST_SEED={shlex.quote(SEED)} PYTHONHASHSEED={HASH_SEED}"
-    return f"{seeds} .venv/bin/python -m pytest {shlex.quote(test_id)}"
+    return f"{seed_variables()} .venv/bin/python -m pytest {shlex.quote(test_id)}"

@@ -10,6 +10,7 @@ import pytest
 from shard_coordinator import Router
 from shard_coordinator.testing import LocalCluster
 from tests import seeds
+from tests.fleet.harness import RunParameters, run_scenario
 from tests.rig.releases import ROOT
 
 
@@ -32,6 +33,21 @@ def test_a_seed_decides_the_exact_times_of_retries():
     first, other = asyncio.run(retry_times()), play("other")
     assert play(seeds.SEED) == first
     assert first[-1] - first[0] != pytest.approx(other[-1] - other[0])
+
+
+def test_a_seed_decides_when_a_fleets_clock_starts(monkeypatch):
+    starts = []
+
+    async def record_start(fleet):
+        starts.append(fleet.cluster.now())
+
+    run_scenario(record_start, RunParameters())
+    for seed in (seeds.SEED, "other", ""):
+        monkeypatch.setenv("TEST_SEED", seed)
+        run_scenario(record_start, RunParameters())
+    in_test, same_seed, other_seed, no_seed = starts
+    assert in_test == same_seed != other_seed
+    assert no_seed < 1 < in_test
 
 
 @pytest.mark.long

@@ -18,7 +18,7 @@ from bench.load.model import STEP_S, Fleet, Worker
 from shard_coordinator import Executor, LoadRecorder, Shard
 from shard_coordinator.protocol import ProcessSignals
 from shard_coordinator.testing import LocalCluster
-from tests.fleet.harness import LoopStartingAtZero
+from tests.fleet.harness import RepeatableLoop
 
 NAMESPACE: Final = "jobs"
 T = TypeVar("T")
@@ -132,5 +132,5 @@ def play_ours(jobs: Jobs) -> Score:
         async with LocalCluster(seed=jobs.scene.setup.seed, time_limit_s=86_400) as cluster:
             return await Run(jobs, cluster).play()
 
-    with asyncio.Runner(loop_factory=LoopStartingAtZero) as runner:
+    with asyncio.Runner(loop_factory=RepeatableLoop) as runner:
         return runner.run(play())

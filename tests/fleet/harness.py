@@ -16,6 +16,7 @@ is close to the best possible. Loads are fractions of one executor's capacity.
 import asyncio
 import itertools
 import logging
+import os
 import random
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
@@ -23,6 +24,7 @@ from typing import Final
 
 from shard_coordinator import errors
 from shard_coordinator.testing import LocalCluster
+from tests.clock import start_time_for
 from tests.fleet.ledger import Ledger
 from tests.fleet.loads import SHARD_LOAD_MAX, draw_loads
 from tests.fleet.monitor import HANDOFF_S, ROUNDING, BalanceMonitor
@@ -101,7 +103,7 @@ class SimulatedFleet:
         self._unused_names: Final = (f"e{number}" for number in itertools.count())
         self._unmet_requirements: list[str] = []
         self._has_had_event = False
-        self._last_event_at = 0.0
+        self._last_event_at = cluster.now()
 
     def requested_size(self, default: int) -> int:
         """Return the number of executors that this run should use."""
@@ -362,12 +364,16 @@ class SimulatedFleet:
             self._trace(f"{self.cluster.now():8.1f} {line}")
 
 
-class LoopStartingAtZero(asyncio.SelectorEventLoop):
-    """Makes virtual time start at 0, so that times round the same way in every run."""
+class RepeatableLoop(asyncio.SelectorEventLoop):
+    """Fixes the start of virtual time, so that times round the same way in every run.
+
+    `TEST_SEED` chooses the start, and every test sets it. A command without it starts at 0.
+    """
 
     def time(self) -> float:
         """`LocalCluster` starts its virtual clock from this value, and replaces this method."""
-        return 0.0
+        seed = os.environ.get("TEST_SEED")
+        return start_time_for(seed) if seed else 0.0
 
 
 def run_scenario(
@@ -383,7 +389,7 @@ def run_scenario(
     log_level = kit_log.level
     kit_log.setLevel(logging.CRITICAL)  # it logs every injected fault
     try:
-        with asyncio.Runner(loop_factory=LoopStartingAtZero) as runner:
+        with asyncio.Runner(loop_factory=RepeatableLoop) as runner:
             return runner.run(main())
     finally:
         kit_log.setLevel(log_level)

@@ -13,6 +13,7 @@ from tests.fleet.loads import LOAD_FILES
 from tests.fleet.mixed import mixed
 from tests.fleet.scenarios import RECOVERY_SCENARIOS
 from tests.fleet.stability import STABILITY_SCENARIOS, poison_start
+from tests.seeds import seed_variables
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
@@ -29,7 +30,8 @@ def assert_requirements_met(scenario, parameters):
     if parameters.tenant_count:
         arguments += f" --tenants {parameters.tenant_count}"
     result = run_scenario(scenario, parameters)
-    assert result.unmet_requirements == (), f"python -m bench fleet {arguments} --trace"
+    command = f"{seed_variables()} python -m bench fleet {arguments} --trace"
+    assert result.unmet_requirements == (), command
 
 
 @pytest.mark.parametrize("scenario", SCENARIOS)

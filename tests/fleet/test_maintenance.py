@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from shard_coordinator.testing import LocalCluster
-from tests.fleet.harness import ORDINARY_FLEET, LoopStartingAtZero, run_scenario
+from tests.fleet.harness import ORDINARY_FLEET, RepeatableLoop, run_scenario
 from tests.fleet.maintenance import MAINTENANCE_S, Maintenance, drain_with_curl, undrain
 from tests.fleet.process import NAMESPACE
 
@@ -24,7 +24,7 @@ def test_the_recipe_on_a_drawn_fleet(seed, caplog):
             maintenance = Maintenance(cluster, seed)
             return maintenance, await maintenance.run()
 
-    with asyncio.Runner(loop_factory=LoopStartingAtZero) as runner:
+    with asyncio.Runner(loop_factory=RepeatableLoop) as runner:
         maintenance, stopped_at = runner.run(main())
     if maintenance.bad_update_for:
         assert len(maintenance.updated) in (1, 2), maintenance

@@ -10,7 +10,7 @@ from tests.fleet.lives.worker import Worker
 
 class SmallFleet:
     def __init__(self, cluster, spec, *, traces):
-        self.cluster, self.spec, self.now = cluster, spec, cluster.now
+        self.cluster, self.spec, self._began_at = cluster, spec, cluster.now()
         self.operator = cluster.operator()
         self.rng = random.Random(f"life {spec.seed}")
         self.serial = itertools.count()
@@ -27,6 +27,10 @@ class SmallFleet:
         self._hosts = (f"h{number}" for number in itertools.count())
         self._ever_started = []
         self._traces = traces
+
+    def now(self):
+        """Return the seconds since the life began."""
+        return self.cluster.now() - self._began_at
 
     def trace(self, text):
         if self._traces:

@@ -4,7 +4,7 @@ import asyncio
 from unittest.mock import patch
 
 from shard_coordinator.testing import LocalCluster
-from tests.fleet.harness import LoopStartingAtZero
+from tests.fleet.harness import RepeatableLoop
 from tests.fleet.lives import events
 from tests.fleet.lives.fleet import SmallFleet
 from tests.fleet.lives.promises import Judge
@@ -53,7 +53,7 @@ def play(spec, script=live, *, traces=False):
         # Virtual time has no stalls, so the ticks that detect them would only cost time.
         patch("coordinator.runtime.ticker.TICK_S", 5.0),
         patch("coordinator.leader.loop.STALL_S", 60.0),
-        asyncio.Runner(loop_factory=LoopStartingAtZero) as runner,
+        asyncio.Runner(loop_factory=RepeatableLoop) as runner,
     ):
         return runner.run(_run(spec, script, traces))
 
