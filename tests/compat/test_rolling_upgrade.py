@@ -38,6 +38,7 @@ NEWEST_FORMAT = {
     "0.9.0": 5,
     "0.10.0": 6,
     "0.11.0": 7,
+    "0.12.0": 7,
 }
 """The highest format that each release can read."""
 CURRENT_SERVER = ("-m", "tests.system.compacting")

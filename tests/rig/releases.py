@@ -16,6 +16,7 @@ RELEASE_COMMITS: Final = {
     "0.9.0": "da855907230515a71cd5f6ba42b2b3c1e7c0bc35",
     "0.10.0": "e584f4fa8c4cda8b2a1da5dd1a089a5cc2ca3b6d",
     "0.11.0": "47f3ece0566964777a2e3e05d59015a9de69a74a",
+    "0.12.0": "70f2a28202bcae92784ef130b2d078fb62c6ed5e",
 }
 ROOT: Final = Path(__file__).parents[2]
 
