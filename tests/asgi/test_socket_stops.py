@@ -10,135 +10,14 @@ from pathlib import Path
 import pytest
 from starlette.websockets import WebSocket, WebSocketDisconnect
 
-from shard_coordinator import Executor, LeaseLost, LoadRecorder
+from shard_coordinator import LeaseLost
 from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator.asgi import open_requests
 from shard_coordinator.asgi.counts import RequestCounts
-from shard_coordinator.asgi.local import LocalShards
 from shard_coordinator.asgi.socket_clean_ups import CleanUps
-from shard_coordinator.testing import LocalCluster
-from tests.client.executor.test_run_ends import forever, new_executor
-from tests.client.executor.test_self_stopping import interruptions, move_for_balance, reported_work
-
-
-class Client:
-    """A socket whose server, like some real ones, sends the handler no disconnect after a close."""
-
-    has_left = False
-
-    def __init__(self, serve, handler, texts):
-        self.received, self._unread = [], asyncio.Queue()
-        self._unread.put_nowait({"type": "websocket.connect"})
-        for text in texts:
-            self.send(text)
-
-        async def app(*arguments):
-            socket = WebSocket(*arguments)
-            await socket.accept()
-            await handler(socket)
-
-        scope = {"type": "websocket", "path": "/room"}
-        self.task = asyncio.create_task(serve(app, scope, self._unread.get, self._deliver))
-
-    def send(self, text):
-        self._unread.put_nowait({"type": "websocket.receive", "text": text})
-
-    async def _deliver(self, message):
-        if self.has_left:
-            raise ConnectionResetError
-        if message["type"] != "websocket.accept":
-            self.received.append(message.get("text") or message["code"])
-
-
-class Rooms:
-    def __init__(self, cluster, options):
-        self.cluster, self.log, self.clients = cluster, [], []
-        self.tasks, self.longest_pause_s = [], 0
-        self.shards = LocalShards(self.state, 1, LoadRecorder())
-        self.is_exiting, self.shards.is_exiting = False, lambda: self.is_exiting
-        options = {"finish_timeout_s": 300} | options
-        self.executor = Executor(cluster.endpoints, namespace="test", name="a", **options)
-        self.executor.shard(self.shards.run_shard)
-
-    async def state(self, _shard):
-        yield
-        self.log.append("saved")
-
-    def connect(self, handler, *texts, key="0"):
-        shard = self.executor.owned(key)
-        self.clients.append(Client(lambda *args: self.shards.serve(shard, *args), handler, texts))
-        return self.clients[-1]
-
-    async def echo(self, socket):
-        """A message is the number of seconds that it takes."""
-        try:
-            while True:
-                text = await socket.receive_text()
-                await asyncio.sleep(float(text))
-                await socket.send_text(text)
-        except WebSocketDisconnect as closed:
-            await asyncio.sleep(0.001)
-            self.log.append(closed.code)
-
-    def send_requests(self, every_s, handle):
-        """Send requests until the shard has stopped. `longest_pause_s` has their longest wait."""
-        shard = self.executor.owned("0")
-
-        async def request():
-            sent_at = self.cluster.now()
-            while shard in self.shards.running():
-                if self.executor.owned("0") is shard:
-                    scope = {"type": "http", "method": "POST", "path": "/other"}
-                    await self.shards.serve(shard, lambda *_: handle(), scope, None, None)
-                    return
-                await asyncio.sleep(0.05)
-                self.longest_pause_s = max(self.longest_pause_s, self.cluster.now() - sent_at)
-
-        self.repeat(every_s, lambda: self.tasks.append(asyncio.create_task(request())))
-
-    def repeat(self, every_s, act):
-        async def loop():
-            while True:
-                act()
-                await asyncio.sleep(every_s)
-
-        self.tasks.append(asyncio.create_task(loop()))
-
-    async def stop(self, event="restart"):
-        """Return the seconds until the room was saved."""
-        await asyncio.sleep(0.001)
-        began_at, operator = self.cluster.now(), self.cluster.operator()
-        match event:
-            case "balance":
-                move_for_balance(self.executor)
-            case "restart":
-                self.executor._components.runner.restart("0")
-            case "drain":
-                await operator.drain_executor("test", "a", reason="test")
-            case "park":
-                await operator.drain_shard("test", "0", reason="test")
-            case "exit":
-                await self.executor.leave()
-        while "saved" not in self.log:
-            assert self.cluster.now() < began_at + 60
-            assert event != "balance" or not reported_work(self.executor)  # that would withdraw it
-            await asyncio.sleep(0.01)
-        await asyncio.gather(*(client.task for client in self.clients))
-        return self.cluster.now() - began_at
-
-
-@contextlib.asynccontextmanager
-async def open_rooms(count=1, **options):
-    async with LocalCluster(shard_count=count, policy={"balancer": {"mode": "off"}}) as cluster:
-        rooms = Rooms(cluster, options)
-        async with rooms.executor:
-            await cluster.until(lambda: len(rooms.shards.running()) == count)
-            async with new_executor(cluster, "b", forever):
-                try:
-                    yield rooms
-                finally:
-                    for task in rooms.tasks:
-                        task.cancel()
+from tests.asgi.rooms import Client, open_rooms
+from tests.client.executor.test_run_ends import forever
+from tests.client.executor.test_self_stopping import interruptions
 
 
 async def subscribe(socket):
@@ -217,7 +96,7 @@ async def test_the_manuals_subscription_delays_nothing(caplog):
     assert "interrupted" not in caplog.text
 
 
-async def test_only_a_cancellation_during_a_message_is_logged_and_counted(caplog):
+async def test_a_cancelled_message_or_clean_up_is_logged_and_counted(caplog):
     async def ignore_disconnect(socket):
         await rooms.echo(socket)
         await forever(socket)
@@ -229,7 +108,8 @@ async def test_only_a_cancellation_during_a_message_is_logged_and_counted(caplog
         assert await rooms.stop() < 9.5
         await asyncio.sleep(5)
         assert [client.received for client in rooms.clients] == [[1012], ["1", 1012], [1012]]
-        assert (rooms.shards.counts.errors, interruptions(rooms.cluster)) == ({"interrupted": 1}, 1)
+        assert (rooms.shards.counts.errors, interruptions(rooms.cluster)) == ({"interrupted": 1}, 2)
+    assert caplog.text.count("websocket_clean_up_cancelled") == 1
     assert caplog.text.count("request_interrupted_by_shard_stop") == 1
 
 
@@ -396,7 +276,7 @@ async def test_nobody_is_told_of_members_that_the_exiting_server_closes(is_exiti
     ("size", "must_save", "all_end"),
     [(700, False, True), (800, False, False), (200, True, True), (400, True, False)],
 )
-async def test_only_a_large_rooms_notices_are_cut_short(size, must_save, all_end):
+async def test_only_a_large_rooms_clean_ups_are_cut_short(caplog, size, must_save, all_end):
     large, small = [], []
 
     async def chat(members, socket):
@@ -412,10 +292,15 @@ async def test_only_a_large_rooms_notices_are_cut_short(size, must_save, all_end
         for members in [large] * size + [small] * 5:
             rooms.connect(functools.partial(chat, members))
         if must_save:
+            rooms.is_exiting = True
             rooms.shards.stop_waiting_for_endless_requests(math.inf)
         assert await rooms.stop() < 0.04
         assert (large, rooms.log.count("small")) == ([], 5)
         assert (rooms.log.count("large") == size) == all_end
+        await asyncio.sleep(5)
+        assert interruptions(rooms.cluster) == size - rooms.log.count("large")
+        assert not rooms.shards.counts.errors  # which would raise an alert
+    assert caplog.text.count("websocket_clean_up_cancelled") == (not all_end)
 
 
 async def test_a_handlers_second_begins_with_its_turn(monkeypatch):
@@ -440,7 +325,7 @@ async def test_other_tasks_run_between_the_clean_ups_of_a_large_room():
 
 
 @pytest.mark.parametrize("earlier", [[], ["0"], ["2"] * 2, ["ping"] * 3 + ["0"] * 2])
-async def test_other_sockets_with_unanswered_messages_begin_none_during_a_stop(earlier):
+async def test_only_quick_sockets_begin_a_message_beside_a_slow_one(earlier):
     async def handle(socket):
         async for text in socket.iter_text():
             rooms.log.append(text)
@@ -452,7 +337,8 @@ async def test_other_sockets_with_unanswered_messages_begin_none_during_a_stop(e
         rooms.connect(rooms.echo, "8")
         asyncio.get_running_loop().call_later(7, client.send, "5")
         await rooms.stop()
-        assert rooms.log == [*earlier, 1012, "saved"]
+        assert rooms.log == [*earlier, *["5"] * ("2" not in earlier), 1012, "saved"]
+        assert not rooms.shards.counts.errors
 
 
 async def test_messages_without_responses_are_handled_if_they_have_arrived():
@@ -536,7 +422,9 @@ async def test_a_client_that_leaves_behind_a_held_message_cuts_no_broadcast():
         leaver.has_left = True
 
     async with open_rooms() as rooms:
-        leaver, client = rooms.connect(chat), rooms.connect(chat, "hello")
+        leaver = rooms.connect(chat, "a slow socket is held")
+        await asyncio.sleep(4)
+        client = rooms.connect(chat, "hello")
         asyncio.get_running_loop().call_later(1, leave)
         await rooms.stop()
         assert client.received == ["hello", 1012]
@@ -574,25 +462,27 @@ async def test_held_messages_and_new_sockets_wait_until_the_move_is_withdrawn():
     async def poll(socket):
         while True:
             with contextlib.suppress(TimeoutError):
-                await socket.send_text(await asyncio.wait_for(socket.receive_text(), 0.1))
+                text = await asyncio.wait_for(socket.receive_text(), 0.1)
+                await (asyncio.sleep(1) if text == "slow" else socket.send_text(text))
 
     async def admits():
         return [await rooms.shards.admit(shard, {"type": kind}) for kind in ("http", "websocket")]
 
     async with open_rooms() as rooms:
         shard, operator = rooms.executor.owned("0"), rooms.cluster.operator()
-        slow, quick = rooms.connect(rooms.echo, "8", "1"), rooms.connect(poll)
+        held = rooms.connect(poll, "slow")
+        await asyncio.sleep(2)
+        slow = rooms.connect(rooms.echo, "8", "1")
         await operator.drain_executor("test", "a", reason="test")
         await rooms.cluster.until(lambda: shard.is_wanted_elsewhere)
-        for text in "ab":
-            await asyncio.sleep(0.5)
-            quick.send(text)
-        assert (quick.received, await admits()) == ([], [True, False])
+        held.send(await asyncio.sleep(0.5, "a"))
+        await asyncio.sleep(0.5)
+        assert (held.received, await admits()) == ([], [True, False])
         await operator.undrain_executor("test", "a")
         await asyncio.sleep(30)
-        quick.send("c")
+        held.send("b")
         await asyncio.sleep(1)
-        assert (slow.received, quick.received) == (["8", "1"], [*"abc"])
+        assert (slow.received, held.received) == (["8", "1"], [*"ab"])
         assert (rooms.log, await admits()) == ([], [True, True])
 
 

@@ -156,6 +156,7 @@ class LocalShards:
         busy = self.recorder.busy(shard) if self._uses_threads else None
         exchange: Exchange
         if scope["type"] == "websocket":
+            clean_ups.reset()  # no stop is closing sockets, or `admit` would have refused this one
             exchange = SocketExchange(scope, receive, send, clean_ups, busy)
             receive = exchange.receive
         else:

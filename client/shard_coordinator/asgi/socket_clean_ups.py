@@ -8,8 +8,11 @@ limit. That limit is lower once an exit must save.
 """
 
 import asyncio
+import logging
 from collections.abc import Callable
 from typing import Final
+
+_log: Final = logging.getLogger("client.asgi")
 
 _BATCH_MAX: Final = 10  # clean-ups that begin in one iteration of the event loop
 _SHARED_MAX: Final = 250_000  # enough for a room of 700
@@ -20,12 +23,13 @@ _OWN_MAX: Final = 10  # for each clean-up, so that a large room does not affect 
 class CleanUps:
     """The clean-ups of one shard, or of a worker's sessions."""
 
-    __slots__ = ("_batch", "_shared_left", "is_exiting")
+    __slots__ = ("_batch", "_has_logged", "_shared_left", "is_exiting")
 
     def __init__(self, is_exiting: Callable[[], bool] = bool) -> None:
         self.is_exiting: Final = is_exiting
         """Whether the worker exits. Its server may then close some sockets before the stop does."""
         self._shared_left = _SHARED_MAX
+        self._has_logged = False
         self._batch: asyncio.Semaphore | None = None  # most shards never need one
 
     async def wait_for_turn(self) -> None:
@@ -36,12 +40,29 @@ class CleanUps:
         asyncio.get_running_loop().call_soon(self._batch.release)
 
     def hurry(self) -> None:
-        """Admit fewer notices, because the process may be killed soon."""
+        """Admit fewer sends, because the process may be killed soon."""
         self._shared_left = min(self._shared_left, _HURRIED_MAX)
 
-    def admit_notice(self, number: int) -> bool:
-        """Count a clean-up's notice with that number. Return whether the clean-up may go on."""
+    def reset(self) -> None:
+        """Give the next stop the whole limit, once the clean-ups of a withdrawn one have begun."""
+        is_queue_empty = self._batch is None or not self._batch.locked()
+        if is_queue_empty and not self.is_exiting():
+            self._shared_left, self._has_logged = _SHARED_MAX, False
+
+    def admit_send(self, number: int) -> bool:
+        """Count a clean-up's send with that number. Return whether the clean-up may go on."""
         if number <= _OWN_MAX:
             return True
         self._shared_left -= 1
         return self._shared_left >= 0
+
+    def log_cancellation(self, path: str, reason: str) -> None:
+        """Log the stop's first cancelled clean-up."""
+        if not self._has_logged:
+            self._has_logged = True
+            _log.warning(
+                "websocket_clean_up_cancelled path=%r reason=%r hint=%s",
+                path,
+                reason,
+                "change the state first after a disconnect; this stop's others are only counted",
+            )

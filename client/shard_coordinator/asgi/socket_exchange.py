@@ -1,7 +1,8 @@
 """One WebSocket during a stop: its further messages are held, and then it is closed.
 
 A handler is *in a message* from the `receive` that returns one until it calls `receive` again.
-`MessageHold` decides how long a stop waits for that, and `SocketTraffic` exempts uploads.
+`MessageHold` decides how long a stop waits for that, and `SocketTraffic` which sockets are exempt.
+A handler that is receiving gets its disconnect before any send to its socket fails.
 """
 
 import asyncio
@@ -10,7 +11,7 @@ import contextvars
 import enum
 import logging
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Final
 
 from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator.asgi.counts import RequestCounts
@@ -18,8 +19,10 @@ from shard_coordinator.asgi.exchange import Exchange
 from shard_coordinator.asgi.messages import SERVICE_RESTART, App, Message, Receive, Scope, Send
 from shard_coordinator.asgi.socket_calls import CallTimeoutError, SocketCalls
 from shard_coordinator.asgi.socket_clean_ups import CleanUps
+from shard_coordinator.asgi.socket_inbox import SocketInbox
+from shard_coordinator.asgi.socket_tasks import Role, SocketTasks
 from shard_coordinator.asgi.socket_traffic import SocketTraffic
-from shard_coordinator.executor.deadlines import CLEANUP_S, QUICK_MESSAGE_S
+from shard_coordinator.executor.deadlines import CLEANUP_S, MESSAGE_S, QUICK_MESSAGE_S
 from shard_coordinator.executor.shards.message_hold import Socket
 from shard_coordinator.load import Busy
 
@@ -28,6 +31,9 @@ _log: Final = logging.getLogger("client.asgi")
 # During a stop. A send blocks if its client does not read, and under Granian once the server exits.
 _SEND_S: Final = CLEANUP_S / 2
 _IN_TRANSIT_S: Final = 0.05  # how long a closed upload waits for one more message
+_WRITER_WAIT_S: Final = 0.05  # for a clean-up to cancel its writer, whose error could cancel it
+_DROP_S: Final = MESSAGE_S  # after a withdrawn move, only an error ends a loop of sends
+_DROPS_PER_YIELD: Final = 100  # such a loop may await nothing else
 
 _handled_socket: Final = contextvars.ContextVar["SocketExchange"]("handled_socket")
 
@@ -53,8 +59,11 @@ class SocketExchange(Exchange, Socket):
     phase = Phase.SERVING
     _released: asyncio.Future[None]  # while `_HOLDING`
     _on_finished: Callable[[], object]  # while `FINISHING`
-    _notices_sent = 0
-    _read_ahead: asyncio.Future[Message] | None = None
+    _serves_quick = False  # while `_HOLDING`
+    _has_disconnect = False  # `receive` has returned the stop's disconnect
+    _sends_after_close = 0  # to this socket
+    _clean_up_sends = 0  # to other sockets
+    _cancel_reason: str | None = None  # of the clean-up
 
     def __init__(
         self,
@@ -65,12 +74,12 @@ class SocketExchange(Exchange, Socket):
         busy: Busy | None = None,
     ) -> None:
         super().__init__(scope, send, busy)
-        self._receive: Final = receive
+        self._inbox: Final = SocketInbox(receive, self._task)
         self._clean_ups: Final = clean_ups
         self._reads: Final = SocketCalls()
         self._writes: Final = SocketCalls()
         self._traffic: Final = SocketTraffic()
-        self._held: Final[list[Message]] = []  # they outlast a timeout around `receive`
+        self.tasks: Final = SocketTasks()
         _handled_socket.set(self)
 
     @property
@@ -89,19 +98,30 @@ class SocketExchange(Exchange, Socket):
         return self.message_at is not None or self.is_work
 
     @property
+    def is_ending(self) -> bool:
+        """Whether a stop has ended it or its clean-up, so that `finish` must be called."""
+        return super().is_ending or (self._cancel_reason is not None and self.is_open_websocket)
+
+    @property
+    def has_backlog(self) -> bool:
+        """Whether its client has sent a further message behind a held one."""
+        return len(self._inbox.messages) > 1 and not self._inbox.has_disconnect
+
+    @property
     def is_queued(self) -> bool:
         """Whether the handler waits for its turn to get the disconnect."""
         return self.phase is Phase.QUEUED
 
     @property
     def has_missed_close(self) -> bool:
-        """Whether a stop has closed it, and the handler is not about to notice that."""
+        """Whether a stop has closed it, and the handler is not about to call `receive`."""
         if self.phase is not Phase.CLOSED or self._reads:
             return False
         return self.message_at is None or lease_now_s() >= self.message_at + QUICK_MESSAGE_S
 
     async def receive(self) -> Message:
         """Return the client's next message, or a disconnect once a stop has closed the socket."""
+        self.tasks.record_receive()
         if not self._is_cancelled:  # or else the message was cut
             self._traffic.end_message(lease_now_s())
         if self.phase is Phase.FINISHING:
@@ -116,49 +136,45 @@ class SocketExchange(Exchange, Socket):
                 await self._clean_ups.wait_for_turn()
             finally:
                 self.phase = Phase.CLEANING_UP
+            self._closed_at = lease_now_s()  # its time for the clean-up begins now
+        self._has_disconnect = True
         return {"type": "websocket.disconnect", "code": SERVICE_RESTART, "reason": ""}
 
     async def _next_message(self) -> Message | None:
+        unread = self._inbox.messages
         while self.phase not in _ENDING or self._is_finishing_upload:
-            if not self._held:
-                self._held.append(await self._read())
-            elif self._held[0]["type"] != "websocket.receive":
+            if not unread:
+                await self._inbox.read()
+            elif unread[0]["type"] != "websocket.receive":
                 is_restart = (
-                    self._held[0].get("code") == SERVICE_RESTART and self._clean_ups.is_exiting()
+                    unread[0].get("code") == SERVICE_RESTART and self._clean_ups.is_exiting()
                 )
-                return None if is_restart or self.phase in _ENDING else self._held.pop(0)
-            elif self.phase in _HOLDING and not self._is_upload:
+                return None if is_restart or self.phase in _ENDING else unread.pop(0)
+            elif self._holds_next_message:
                 await self._wait_while_held()
             else:
                 self._traffic.begin_message(lease_now_s())
-                return self._held.pop(0)
+                return unread.pop(0)
         return None
 
-    async def _read(self) -> Message:
-        while (read_ahead := self._read_ahead) is not None:
-            if read_ahead.done():
-                self._read_ahead = None
-                return read_ahead.result()
-            await asyncio.wait({read_ahead})
-        return await self._receive()
-
     async def _wait_while_held(self) -> None:
-        """Wait for the release, or for a further message that could show an upload."""
-        if not self._traffic.may_be_upload or self._held[-1]["type"] != "websocket.receive":
-            await asyncio.wait({self._released})
-        elif self._read_ahead is None:
-            # In a task, because a release that cancelled the server's call could lose its message.
-            read_ahead = self._read_ahead = asyncio.ensure_future(self._receive())
-            self._task.add_done_callback(lambda _: read_ahead.cancel())
-        elif self._read_ahead.done():
-            self._held.append(await self._read())
+        """Wait for the release, or for a further message that could show an upload or a backlog."""
+        needs_more = self._traffic.may_be_upload or not self.has_backlog
+        if needs_more and not self._inbox.has_disconnect:
+            await self._inbox.read_until(self._released)
         else:
-            events: set[asyncio.Future[Any]] = {self._released, self._read_ahead}
-            await asyncio.wait(events, return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait({self._released})
+
+    @property
+    def _holds_next_message(self) -> bool:
+        if self.phase not in _HOLDING:
+            return False
+        is_exempt = self._traffic.is_quick if self._serves_quick else self._is_upload
+        return not is_exempt
 
     @property
     def _is_upload(self) -> bool:
-        return self._traffic.is_upload(lease_now_s(), len(self._held))
+        return self._traffic.is_upload(lease_now_s(), len(self._inbox.messages))
 
     @property
     def _is_finishing_upload(self) -> bool:
@@ -167,33 +183,69 @@ class SocketExchange(Exchange, Socket):
 
     async def send(self, message: Message) -> None:
         """Pass a message of the application to the server."""
-        sender, is_closed = _handled_socket.get(None), self.phase in _ENDING
-        is_stopping = is_closed or self._clean_ups.is_exiting()
-        if is_stopping and sender is not None and sender.drops(message, to=self):
-            return
-        if not is_closed:
+        sender, role = _handled_socket.get(None), Role.BROADCASTER
+        if sender is not None:
+            is_stopping = self.phase is not Phase.SERVING or self._clean_ups.is_exiting()
+            role = sender.tasks.record_send(is_to_own_socket=sender is self)
+            if is_stopping and sender.drops_in_clean_up(message, to=self):
+                return
+        if self.phase not in _ENDING:
             self._traffic.record_send(lease_now_s())
+        elif await self._drops_after_close(sender, role):
+            return
         elif sender is self:
             self.phase = Phase.CLEANING_UP  # by the error below
         try:
             await self._writes.run_eagerly(super().send(message))
         except CallTimeoutError:
             self._begin_close(lease_now_s())
-            raise
+            if not await self._drops_after_close(sender, role):
+                raise
         except (OSError, RuntimeError):
             # The client has left, but its disconnect waits behind a held message. So the socket is
             # still listed in its room, and the error would cut every broadcast.
-            if not (self.phase in _HOLDING and self._held and sender is not self):
+            if not (self.phase in _HOLDING and self._inbox.messages and sender is not self):
                 raise
 
-    def drops(self, message: Message, *, to: "SocketExchange") -> bool:
+    async def _drops_after_close(self, sender: "SocketExchange | None", role: Role) -> bool:
+        """Return whether a send to this closed socket is dropped. Otherwise it must fail."""
+        self._sends_after_close += 1
+        if self._sends_after_close % _DROPS_PER_YIELD == 0:
+            await asyncio.sleep(0)
+        if self._is_abandoned or lease_now_s() >= self._closed_at + _DROP_S:
+            return False
+        if self._task.done():
+            # A slow message may have listed the members before the idle ones were closed.
+            return sender is not None and sender.phase is Phase.FINISHING
+        return sender is not self or await self._drops_own_send(role)
+
+    async def _drops_own_send(self, role: Role) -> bool:
+        """Decide for one of the handler's own tasks. `socket_tasks` has the reasons."""
+        was_due = self._is_disconnect_due
+        if self._is_cancelled or not (was_due or self._has_disconnect):
+            return False  # a handler that only sends needs the error to end
+        if role is Role.BROADCASTER:
+            return True
+        if role is Role.READER:
+            return was_due or self.tasks.has_task_per_receive
+        while self._is_disconnect_due and not self._task.done():
+            await asyncio.wait({self._task}, timeout=_WRITER_WAIT_S)
+        await asyncio.wait({self._task}, timeout=_WRITER_WAIT_S)
+        return role is Role.NEW and was_due
+
+    @property
+    def _is_disconnect_due(self) -> bool:
+        return self.phase in (Phase.CLOSED, Phase.QUEUED) and not self.has_missed_close
+
+    def drops_in_clean_up(self, message: Message, *, to: "SocketExchange") -> bool:
         """Whether this handler sends the message in its clean-up. Cancels one that sends many."""
         if self._task.done() or not (self.phase is Phase.CLEANING_UP or self._is_cancelled):
             return False
         if to is self:  # its writer task must not take a message for delivered
             return bool(message["type"] == "websocket.close")
-        self._notices_sent += 1
-        if not self._clean_ups.admit_notice(self._notices_sent):
+        self._clean_up_sends += 1
+        if not self._clean_ups.admit_send(self._clean_up_sends):
+            self._cancel_reason = "too many sends to other members"
             raise asyncio.CancelledError
         return True
 
@@ -201,19 +253,24 @@ class SocketExchange(Exchange, Socket):
         """Whether the stop caused the handler's exception. Call this only once."""
         if super().absorbs(error):
             return True
-        is_from_drops = self._notices_sent > 0 and not self._task.cancelling()
+        is_from_drops = self._clean_up_sends > 0 and not self._task.cancelling()
         return is_from_drops and isinstance(error, asyncio.CancelledError)
 
-    def hold(self, on_finished: Callable[[], object] | None) -> None:
+    def hold(self, on_finished: Callable[[], object] | None, *, serves_quick: bool) -> None:
         """Hold further messages. With a callback, the current one is work until it ends."""
         if self.phase in _ENDING:
             return
         if self.phase is Phase.SERVING:
             self._released = asyncio.get_running_loop().create_future()
             self._writes.limit(_SEND_S)
-        self.phase = Phase.HELD
+        self.phase, self._serves_quick = Phase.HELD, serves_quick
         if on_finished is not None:
             self.phase, self._on_finished = Phase.FINISHING, on_finished
+
+    def close_if_held(self, now: float) -> None:
+        """Close the socket if its handler waits for a message, and would not get one."""
+        if self._reads and self._holds_next_message:
+            self._begin_close(now)
 
     def release(self) -> None:
         """Undo `hold`."""
@@ -223,10 +280,16 @@ class SocketExchange(Exchange, Socket):
             self._released.set_result(None)
 
     def disconnect(self, now: float) -> None:
-        """Close the socket, and cancel a handler that has had time to notice."""
+        """Close the socket, and cancel a handler that has had time to clean up."""
         if self.is_queued:
             self._closed_at = now
         super().disconnect(now)
+
+    def interrupt(self) -> None:
+        """Cancel the handler, once."""
+        if not self._is_cancelled and self.phase in (Phase.QUEUED, Phase.CLEANING_UP):
+            self._cancel_reason = "out of time"
+        super().interrupt()
 
     def _begin_close(self, closed_at: float) -> None:
         super()._begin_close(closed_at)
@@ -236,7 +299,11 @@ class SocketExchange(Exchange, Socket):
             self._writes.limit(_SEND_S)
 
     async def finish(self, app: App, counts: RequestCounts) -> None:
-        """Close the socket, and report a handler that did not finish its message."""
+        """Close the socket, and report a handler that did not finish its message or clean-up."""
+        if self._cancel_reason is not None:
+            self._clean_ups.log_cancellation(self._scope["path"], self._cancel_reason)
+            if not self.is_counted:
+                counts.count_cancelled_clean_up()
         if self.message_at is not None:
             if self._is_cancelled:
                 counts.errors["interrupted"] += 1

@@ -1,9 +1,12 @@
-"""Tells from a WebSocket's messages whether a stop may hold further ones.
+"""Tells from a WebSocket's messages so far which further ones a stop should deliver.
 
-A held message is dropped at the close, and its client resends it because it got no response. The
-client of an *upload* gets no responses, and cannot know what to resend, so a hold of 8 s would lose
-all that it sends in that time. But delivering every socket's messages would begin slow ones that
-have no time to finish. So only the messages of uploads are delivered.
+Delivering all would begin slow messages that have no time to finish. But a held message is dropped
+at the close, and only a client that expects a response knows that it must resend it. So two kinds
+of socket are exempt:
+
+- A *quick* socket's messages took little time on average. `MessageHold` serves it for a while.
+- An *upload* is a quick socket whose client keeps sending without responses. It is served until the
+  close, and then gets the messages that were in transit.
 """
 
 import math
@@ -22,37 +25,49 @@ class SocketTraffic:
     def __init__(self) -> None:
         self.message_at: float | None = None
         """When the handler got the message that it is in."""
-        self._received = self._answered = self._since_send = 0
-        self._handled_s, self._ended_at = 0.0, -math.inf
+        self._last_ended_at = -math.inf
+        self._handled_s = 0.0  # the total duration of the messages that have ended
+        self._received = 0
+        self._received_since_send = 0
+        self._answered = 0  # messages with a send during them, or just after
+
+    @property
+    def is_quick(self) -> bool:
+        """Whether the messages so far, if any, were quick on average."""
+        return self._handled_s <= self._received * QUICK_MESSAGE_S
 
     @property
     def may_be_upload(self) -> bool:
-        """Whether the messages so far, if any, were quick on average, and few got a response."""
-        is_quick = self._handled_s <= self._received * QUICK_MESSAGE_S
-        return is_quick and self._answered <= max(1, self._received / 2)  # one may be a greeting
+        """Whether it is quick, and few messages got a response."""
+        answered_max = max(1, self._received / 2)  # the first response may be a greeting
+        return self.is_quick and self._answered <= answered_max
 
     def is_upload(self, now: float, waiting: int) -> bool:
         """Whether it may be one, and its client keeps sending. `waiting` messages have arrived."""
         if not self.may_be_upload:
             return False
-        if self._since_send + waiting >= _UPLOAD_MESSAGES_MIN:
+        if self._received_since_send + waiting >= _UPLOAD_MESSAGES_MIN:
             return True
-        return self._answered < self._received and now - self._ended_at < QUICK_MESSAGE_S
+        # Any send resets that count, so an upload that gets frequent broadcasts never reaches it.
+        # A recent message then shows that the client is still sending.
+        has_recent_message = now - self._last_ended_at < QUICK_MESSAGE_S
+        return has_recent_message and self._answered < self._received
 
     def begin_message(self, now: float) -> None:
         """Record that the handler gets a message."""
         self.message_at = now
         self._received += 1
-        self._since_send += 1
+        self._received_since_send += 1
 
     def end_message(self, now: float) -> None:
         """Record that the handler asks for the next one."""
         if self.message_at is not None:
             self._handled_s += now - self.message_at
-            self.message_at, self._ended_at = None, now
+            self.message_at, self._last_ended_at = None, now
 
     def record_send(self, now: float) -> None:
         """Record that something is sent to the client."""
-        if self._since_send and (self.message_at is not None or now < self._ended_at + _WRITER_S):
+        is_response = self.message_at is not None or now < self._last_ended_at + _WRITER_S
+        if is_response and self._received_since_send:
             self._answered += 1
-        self._since_send = 0
+        self._received_since_send = 0

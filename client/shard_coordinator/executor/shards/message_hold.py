@@ -5,8 +5,16 @@ counts only during a hold, which begins once the stop is otherwise ready. A hand
 once and then only sends looks the same as a slow one, so the time is limited, and counts from the
 message's arrival.
 
-All sockets stay open during the hold. If each closed after its own message, every handler's
-clean-up could tell all remaining members, and a room of 1,000 would send 499,500 notices.
+A held message is lost unless its client resends it, so no client may send for long into a socket
+that nobody reads. A hold therefore has two stages:
+
+1. Quick sockets are *served* while the stop waits anyway: for the messages from before the hold,
+   and then for the requests that began meanwhile. Any served message may turn out slow, so this
+   stage lasts only while a slow one would have its time.
+2. Only uploads are served. Usually the stop follows in a moment, and closes all sockets together.
+   If it must wait longer, the idle sockets close early, so that their clients keep their messages.
+
+The first stage never resumes, or one slow message after another could delay the stop for ever.
 """
 
 import abc
@@ -20,7 +28,7 @@ from shard_coordinator.executor.deadlines import CLEANUP_S, MESSAGE_S, NEVER, QU
 _BACKLOG_S: Final = CLEANUP_S  # for an upload to catch up, because a close drops unread messages
 _FLUSH_S: Final = 0.005  # for a writer task to send the last response
 _CHECK_S: Final = 0.1  # a message runs out of time without an event
-_BRIEF_S: Final = 0.25
+_BRIEF_S: Final = 0.25  # a wait for which requests can pause, and held sockets can stay open
 
 
 class Socket(Use):
@@ -39,10 +47,19 @@ class Socket(Use):
     @property
     @abc.abstractmethod
     def has_missed_close(self) -> bool:
-        """Whether a stop has closed it, and the handler is not about to notice that."""
+        """Whether a stop has closed it, and the handler is not about to call `receive`."""
+
+    @property
+    @abc.abstractmethod
+    def has_backlog(self) -> bool:
+        """Whether its client has sent a further message behind a held one."""
 
     @abc.abstractmethod
-    def hold(self, on_finished: Callable[[], object] | None) -> None:
+    def close_if_held(self, now: float) -> None:
+        """Close the socket if its handler waits for a message, and would not get one."""
+
+    @abc.abstractmethod
+    def hold(self, on_finished: Callable[[], object] | None, *, serves_quick: bool) -> None:
         """Hold further messages. With a callback, the current one is work until it ends."""
 
     @abc.abstractmethod
@@ -59,6 +76,7 @@ class MessageHold:
         self._awaited: dict[Socket, float] = {}  # when each got its message
         self._flushed_at: dict[Socket, float] = {}  # for those whose message has just ended
         self._brief_until = NEVER
+        self._served_until = NEVER  # the end of the first stage
         self.began_at = NEVER
         self.finished_at = -math.inf
         """When the last message was answered. `NEVER` while one is awaited."""
@@ -81,7 +99,7 @@ class MessageHold:
         arrivals = (socket.message_at for socket in self._sockets())
         return any(at is not None and _BRIEF_S <= now - at < MESSAGE_S for at in arrivals)
 
-    def update(self, now: float, until: float) -> None:
+    def update(self, now: float, until: float, *, is_exiting: bool = False) -> None:
         """Hold every socket, and let its message be work if it has time, at most until then."""
         sockets = self._sockets()
         if not self.is_active:
@@ -89,14 +107,45 @@ class MessageHold:
                 return
             self.began_at, self.finished_at, self._brief_until = now, NEVER, now + _BRIEF_S
             self._held_at, self._activity.holds_messages = {}, True
+            self._served_until = NEVER
         self._held_at = {socket: self._held_at.get(socket, now) for socket in sockets}
+        # An exit may be killed before `until`, so it has no time for two slow messages in a row.
+        has_time = now + MESSAGE_S <= until and not is_exiting
+        if self._is_serving and not self._may_serve(now, has_time=has_time):
+            self._end_serving(now)
+        self._hold_sockets(now, until)
+        self._close_early(now)
+
+    @property
+    def _is_serving(self) -> bool:
+        return self._served_until == NEVER
+
+    def _may_serve(self, now: float, *, has_time: bool) -> bool:
+        arrivals = (socket.message_at for socket in self._held_at)
+        running = [at for at in arrivals if at is not None and now < at + MESSAGE_S]
+        oldest_at = min(running, default=NEVER)
+        if oldest_at <= self.began_at:
+            return has_time or now < oldest_at + _BRIEF_S
+        if now >= oldest_at + QUICK_MESSAGE_S:  # a served message has turned out slow
+            return False
+        return has_time and self._other_work_at() < NEVER and not self._activity.is_stopping
+
+    def _end_serving(self, now: float) -> None:
+        # The last served messages need a moment for their responses.
+        self._served_until, self.finished_at = now, NEVER
+        if now > self.began_at:
+            self._flushed_at = dict.fromkeys(self._held_at, now + _FLUSH_S)
+        if self._activity.is_paused:  # or new requests would begin in that moment
+            self._brief_until = now + _BRIEF_S
+
+    def _hold_sockets(self, now: float, until: float) -> None:
         awaited_before, self._awaited = self._awaited, {}
         for socket, held_at in self._held_at.items():
             message_at = socket.message_at
-            if message_at is None or now >= until or not _is_awaited(message_at, held_at, now):
-                socket.hold(None)
+            if message_at is None or now >= until or not self._is_awaited(message_at, held_at, now):
+                socket.hold(None, serves_quick=self._is_serving)
                 continue
-            socket.hold(self._activity.notify)
+            socket.hold(self._activity.notify, serves_quick=self._is_serving)
             self._awaited[socket] = message_at
             if socket not in awaited_before:
                 self._activity.begin(socket)  # so that the work looks younger than the connection
@@ -108,11 +157,35 @@ class MessageHold:
         else:
             self.finished_at = min(self.finished_at, now + _FLUSH_S)
 
+    def _is_awaited(self, message_at: float, held_at: float, now: float) -> bool:
+        if now >= message_at + MESSAGE_S:
+            return False
+        if not self._is_serving and message_at <= self._served_until:
+            return True
+        if message_at >= held_at + MESSAGE_S:
+            return False
+        # Sockets that are still served may never be idle at the same moment, and an upload's quick
+        # message can end after the close.
+        return message_at < held_at + _BACKLOG_S or now >= message_at + QUICK_MESSAGE_S
+
+    def _close_early(self, now: float) -> None:
+        """Close the held sockets whose clients could otherwise send into them for long."""
+        waits_since = min(self._served_until, self._other_work_at(), *self._awaited.values())
+        if now < waits_since + _BRIEF_S:
+            return
+        for socket in self._held_at:
+            # While the others are served, a slow socket stays open for their broadcasts.
+            may_stay = self._is_serving and not socket.has_backlog
+            if not may_stay and not self.keeps_open(socket, now):
+                socket.close_if_held(now)
+
     def next_update_at(self, now: float) -> float:
         """Return when `update` or `release` may have an effect without an event before."""
         if now < self.finished_at < NEVER:
             return self.finished_at
-        return now + _CHECK_S if self._held_at else NEVER
+        if not self._held_at:
+            return NEVER
+        return min((at for at in self._flushed_at.values() if now < at), default=now + _CHECK_S)
 
     def release(self, *, only_idle: bool = False) -> None:
         """End the hold. With `only_idle`, a socket that is in a message needs a later call."""
@@ -126,10 +199,7 @@ class MessageHold:
     def _sockets(self) -> list[Socket]:
         return [use for use in self._activity.requests() if isinstance(use, Socket)]
 
-
-def _is_awaited(message_at: float, held_at: float, now: float) -> bool:
-    if now >= message_at + MESSAGE_S or message_at >= held_at + MESSAGE_S:
-        return False
-    # Only uploads begin messages during a hold. Several may never be idle at the same moment, and
-    # a quick message can end after the close.
-    return message_at < held_at + _BACKLOG_S or now >= message_at + QUICK_MESSAGE_S
+    def _other_work_at(self) -> float:
+        """Return when the oldest running request or block began."""
+        work = self._activity.work()
+        return min((at for use, at in work.items() if not isinstance(use, Socket)), default=NEVER)
