@@ -25,7 +25,7 @@ from coordinator.core.planner import (
     find_shedding,
     plan_pass,
 )
-from coordinator.core.tracking.modes import LEVEL
+from coordinator.core.tracking.balancing.modes import LEVEL
 
 DEFAULT_BALANCER_POLICY: Final = Policy().balancer
 TIGHT_GAP: Final = 0.006

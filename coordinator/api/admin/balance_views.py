@@ -32,8 +32,8 @@ from coordinator.core.planner.capacity import is_within
 from coordinator.core.queries.conditions.model import Severity
 from coordinator.core.queries.holds import list_holds, remedy
 from coordinator.core.state.namespace import NamespaceState
-from coordinator.core.tracking.balancer import BalancePass
-from coordinator.core.tracking.decisions import Decision, PassEntry, PlanInputs
+from coordinator.core.tracking.balancing.decisions import Decision, PassEntry, PlanInputs
+from coordinator.core.tracking.balancing.state import BalancePass
 from coordinator.core.tracking.soft_state import SoftState
 
 LISTED_MAX: Final = 100  # Responses truncate lists of moves and shards to this length.

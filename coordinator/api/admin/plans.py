@@ -62,10 +62,10 @@ from coordinator.core.planner.whatif import (
 )
 from coordinator.core.queries.pools import executors_needed
 from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.tracking.balancing.decisions import replay_plan
+from coordinator.core.tracking.balancing.modes import LEVEL, TUNE, Mode
 from coordinator.core.tracking.capacity import has_known_capacities, is_saturated
-from coordinator.core.tracking.decisions import replay_plan
 from coordinator.core.tracking.in_flight import has_balancing_moves
-from coordinator.core.tracking.modes import LEVEL, TUNE, Mode
 from coordinator.leader.plan_worker import WORK_MAX, run_cooperatively
 
 routes: Final = RouteTable()

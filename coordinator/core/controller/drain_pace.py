@@ -29,9 +29,9 @@ from coordinator.core.model.drained import ONCE, REPEATED
 from coordinator.core.model.policy import EXECUTOR_LIMIT, TOTAL_LIMIT, Policy
 from coordinator.core.model.shard import Cause
 from coordinator.core.state.namespace import NamespaceState
-from coordinator.core.tracking.balancer import QUICK_INTERVAL_S
+from coordinator.core.tracking.balancing.pace import MovePace
+from coordinator.core.tracking.balancing.state import QUICK_INTERVAL_S
 from coordinator.core.tracking.in_flight import is_fixed
-from coordinator.core.tracking.pace import MovePace
 from coordinator.core.tracking.soft_state import SoftState
 from coordinator.core.tracking.starts import START_TIMEOUT_S
 

@@ -24,7 +24,7 @@ from coordinator.core.planner import (
 )
 from coordinator.core.planner.pools import pooled_bound
 from coordinator.core.state.namespace import NamespaceState
-from coordinator.core.tracking.balancer import BalancePass, Facts
+from coordinator.core.tracking.balancing.state import BalancePass, Facts
 from coordinator.core.tracking.capacity import has_known_capacity, is_saturated
 from coordinator.core.tracking.soft_state import SoftState
 

@@ -1,6 +1,6 @@
 """Reads how full an executor is from its loads, its capacity and the signals of its process.
 
-- `record_utilisation` passes each heartbeat to overload.py, which decides when shards move.
+- `record_utilisation` passes each heartbeat to balancing/overload.py, which times a relief.
 - `is_saturated` is what statuses and alerts show. It includes weaker signs, such as a lagging
   event loop on an executor that still has time left.
 
@@ -10,8 +10,8 @@ Both compare loads with a capacity only if it is *known*, which means that it is
 from typing import Final
 
 from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.tracking.balancing.overload import FULL_RATIO, Usage
 from coordinator.core.tracking.heartbeat import Heartbeat
-from coordinator.core.tracking.overload import FULL_RATIO, Usage
 from coordinator.core.tracking.soft_state import SoftState
 
 BACKLOG_MAX: Final = 1e12

@@ -19,7 +19,10 @@ from coordinator.core.model.types import Executor, Incarnation
 from coordinator.core.planner import MoveBudget
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.arrival import FirstArrival
-from coordinator.core.tracking.balancer import BalancerState, BalanceSamples
+from coordinator.core.tracking.balancing.overload import OverloadTracker
+from coordinator.core.tracking.balancing.pace import MovePace
+from coordinator.core.tracking.balancing.state import BalancerState, BalanceSamples
+from coordinator.core.tracking.balancing.urgency import UrgencyTracker
 from coordinator.core.tracking.broken_links import BrokenPairs, round_scale
 from coordinator.core.tracking.claims import ClaimTracker
 from coordinator.core.tracking.drained import DrainedTracker
@@ -34,8 +37,6 @@ from coordinator.core.tracking.key_lists import KeyLists
 from coordinator.core.tracking.leases import LeaseTracker
 from coordinator.core.tracking.loads.checkpoint import LoadCheckpointer
 from coordinator.core.tracking.loads.tracker import LoadTracker
-from coordinator.core.tracking.overload import OverloadTracker
-from coordinator.core.tracking.pace import MovePace
 from coordinator.core.tracking.pool_indexes import LimitTracker
 from coordinator.core.tracking.reports import ExecutorReports
 from coordinator.core.tracking.rollout import RolloutTracker
@@ -45,7 +46,6 @@ from coordinator.core.tracking.stats import LeaderStats
 from coordinator.core.tracking.strays import StrayTracker
 from coordinator.core.tracking.traffic import TrafficTracker
 from coordinator.core.tracking.unstarted import UnstartedShards
-from coordinator.core.tracking.urgency import UrgencyTracker
 from coordinator.core.tracking.work import WorkTracker
 
 SAMPLE_MAX_S: Final = 600.0

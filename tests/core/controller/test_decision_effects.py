@@ -16,7 +16,7 @@ from coordinator.core.controller.balancing.effects import AFTER_MIN_S
 from coordinator.core.model.events import EventKind
 from coordinator.core.model.policy import BalancerMode
 from coordinator.core.planner import fleet_stats
-from coordinator.core.tracking.decisions import (
+from coordinator.core.tracking.balancing.decisions import (
     EffectStatus,
     replay_plan,
 )

@@ -18,9 +18,9 @@ from coordinator.core.model.pools import DEFAULT_POOL, Pool
 from coordinator.core.model.reports import ProcessSignals
 from coordinator.core.planner import BlockedReason, PlanOptions, ShardHold, plan_pass
 from coordinator.core.queries.conditions.model import Severity
-from coordinator.core.tracking.churn import MEMORY_S, Churn, PendingMove
-from coordinator.core.tracking.modes import LEVEL, OPERATOR, REFILL, RELIEVE, SHED, TUNE
-from coordinator.core.tracking.urgency import CHANGE_WINDOW_S, HOT_S
+from coordinator.core.tracking.balancing.churn import MEMORY_S, Churn, PendingMove
+from coordinator.core.tracking.balancing.modes import LEVEL, OPERATOR, REFILL, RELIEVE, SHED, TUNE
+from coordinator.core.tracking.balancing.urgency import CHANGE_WINDOW_S, HOT_S
 from tests.core.controller.pools_and_ceilings import change_policy, world_with_executors
 from tests.core.controller_world import World, fast_balancing_policy, world_with_overloaded_e1
 from tests.core.planner.fleets import fleet_with_loads

@@ -17,7 +17,7 @@ from coordinator.core.controller.balancing.quiet import is_quiet
 from coordinator.core.model.policy import BalanceBy
 from coordinator.core.queries.explain import explain
 from coordinator.core.queries.holds import list_holds
-from coordinator.core.tracking.urgency import CHANGE_WINDOW_S, HOT_S
+from coordinator.core.tracking.balancing.urgency import CHANGE_WINDOW_S, HOT_S
 from tests.core import command_builders as cmd
 from tests.core.builders import balancer_policy
 from tests.core.controller_world import WALL_MS, World

@@ -15,9 +15,9 @@ import pytest
 
 from coordinator.core.model.policy import BalanceBy, BudgetScope
 from coordinator.core.model.reports import ProcessSignals
+from coordinator.core.tracking.balancing.overload import WAIT_MAX_S
+from coordinator.core.tracking.balancing.urgency import HOT_S
 from coordinator.core.tracking.capacity import is_saturated
-from coordinator.core.tracking.overload import WAIT_MAX_S
-from coordinator.core.tracking.urgency import HOT_S
 from tests.core import command_builders as cmd
 from tests.core.builders import balancer_policy
 from tests.core.controller_world import World

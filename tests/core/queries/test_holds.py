@@ -32,9 +32,9 @@ from coordinator.core.model.reports import JobReport, ProcessSignals
 from coordinator.core.planner.model import BlockedExecutor, BlockedReason
 from coordinator.core.queries.conditions.assignment import REFUSED_JOIN_S
 from coordinator.core.queries.holds import remedy
+from coordinator.core.tracking.balancing.urgency import CHANGE_WINDOW_S
 from coordinator.core.tracking.capacity import is_saturated
 from coordinator.core.tracking.failures.last_errors import fenced_epoch
-from coordinator.core.tracking.urgency import CHANGE_WINDOW_S
 from shard_coordinator.fencing.tokens import Token, fenced_out
 from tests.client.cli_run import commands_by_name
 from tests.core import command_builders as cmd

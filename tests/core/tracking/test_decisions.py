@@ -10,7 +10,7 @@ from dataclasses import replace
 from itertools import pairwise
 
 from coordinator.core.planner import Holdings, PlanOptions, ShardLoads, fleet_stats, plan_pass
-from coordinator.core.tracking.decisions import (
+from coordinator.core.tracking.balancing.decisions import (
     DECISIONS_MAX,
     HISTORY_MAX,
     INPUT_SHARDS_MAX,

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from coordinator.core.tracking.overload import OverloadTracker, Usage
+from coordinator.core.tracking.balancing.overload import OverloadTracker, Usage
 
 INTERVAL_S = 2.0
 NORMAL = Usage(used=0.7, backlog=0.0, pause_s=0.05, shards=10)

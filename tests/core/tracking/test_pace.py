@@ -6,9 +6,9 @@ from coordinator.core.health.exclusions import Fault
 from coordinator.core.model.policy import FixedLimits
 from coordinator.core.model.reports import ProcessSignals
 from coordinator.core.model.types import ExecutorProfile
+from coordinator.core.tracking.balancing.pace import EXTRA_MAX, MovePace
 from coordinator.core.tracking.heartbeat import Heartbeat
 from coordinator.core.tracking.in_flight import wants_start_reports
-from coordinator.core.tracking.pace import EXTRA_MAX, MovePace
 from tests.core.builders import balancer_policy
 from tests.core.controller_world import World
 

@@ -22,7 +22,7 @@ from coordinator.core.planner.capacity import (
     level_for,
 )
 from coordinator.core.state.namespace import NamespaceState
-from coordinator.core.tracking.balancer import CapacityEstimate
+from coordinator.core.tracking.balancing.state import CapacityEstimate
 from coordinator.core.tracking.soft_state import SoftState
 
 SIMULATED_SHARDS_MAX: Final = 5_000

@@ -14,8 +14,8 @@ from coordinator.core.health.verdict import Signal
 from coordinator.core.model.policy import BalancerMode
 from coordinator.core.planner import PlanExecutor, by_pool
 from coordinator.core.state.namespace import NamespaceState
-from coordinator.core.tracking.balancer import Facts
-from coordinator.core.tracking.modes import LEVEL, REFILL, SHED, Mode
+from coordinator.core.tracking.balancing.modes import LEVEL, REFILL, SHED, Mode
+from coordinator.core.tracking.balancing.state import Facts
 from coordinator.core.tracking.soft_state import SoftState
 
 MEASURING_INTERVALS: Final = 8

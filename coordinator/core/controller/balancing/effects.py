@@ -9,7 +9,7 @@ from typing import Final
 from coordinator.core.controller.fleet import Fleet, build_fleet
 from coordinator.core.planner import fleet_stats
 from coordinator.core.state.namespace import NamespaceState
-from coordinator.core.tracking.decisions import Decision, MeasuredEffect, simulate_plan
+from coordinator.core.tracking.balancing.decisions import Decision, MeasuredEffect, simulate_plan
 from coordinator.core.tracking.soft_state import SoftState
 
 AFTER_MIN_S: Final = 60.0

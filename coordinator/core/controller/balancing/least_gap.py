@@ -20,10 +20,10 @@ from coordinator.core.model.policy import BalancerPolicy
 from coordinator.core.planner import Move, PlanExecutor, by_pool
 from coordinator.core.planner.relief import TARGET_MAX
 from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.tracking.balancing.churn import PendingMove
+from coordinator.core.tracking.balancing.decisions import PlanInputs
+from coordinator.core.tracking.balancing.modes import RELIEVE, TUNE, Mode
 from coordinator.core.tracking.capacity import has_known_capacity
-from coordinator.core.tracking.churn import PendingMove
-from coordinator.core.tracking.decisions import PlanInputs
-from coordinator.core.tracking.modes import RELIEVE, TUNE, Mode
 from coordinator.core.tracking.soft_state import SoftState
 
 USUAL_RATIO: Final = 0.3

@@ -5,7 +5,7 @@ from collections.abc import Collection, Iterable, Iterator
 from coordinator.core.model.shard import Cause
 from coordinator.core.planner import ShardHold
 from coordinator.core.state.namespace import NamespaceState
-from coordinator.core.tracking.modes import Mode
+from coordinator.core.tracking.balancing.modes import Mode
 from coordinator.core.tracking.soft_state import SoftState
 
 

@@ -22,9 +22,9 @@ from coordinator.core.controller.ramp_up import FairShare, FillLimit, fill_limit
 from coordinator.core.model.policy import EXECUTOR_LIMIT, TOTAL_LIMIT, BalanceBy, BalancerPolicy
 from coordinator.core.planner import Incremental, PlanOptions, RampAllowance, ShardHold, by_pool
 from coordinator.core.state.namespace import NamespaceState
-from coordinator.core.tracking.decisions import PlanInputs
+from coordinator.core.tracking.balancing.decisions import PlanInputs
+from coordinator.core.tracking.balancing.modes import RELIEVE, Mode
 from coordinator.core.tracking.in_flight import free_handoffs, is_fixed, recent_moves
-from coordinator.core.tracking.modes import RELIEVE, Mode
 from coordinator.core.tracking.soft_state import SoftState
 
 

@@ -47,14 +47,19 @@ from coordinator.core.planner import (
 from coordinator.core.planner.incremental import EXECUTOR_WORK
 from coordinator.core.planner.rebalance import BLOCKED_BY_WEIGHT
 from coordinator.core.state.namespace import NamespaceState
-from coordinator.core.tracking.balancer import BalancePass
-from coordinator.core.tracking.decisions import INPUT_SHARDS_MAX, Decision, PassEntry, PlanInputs
+from coordinator.core.tracking.balancing.decisions import (
+    INPUT_SHARDS_MAX,
+    Decision,
+    PassEntry,
+    PlanInputs,
+)
+from coordinator.core.tracking.balancing.modes import REFILL, SHED, TUNE, Mode
+from coordinator.core.tracking.balancing.pace import MovePace
+from coordinator.core.tracking.balancing.state import BalancePass
 from coordinator.core.tracking.in_flight import (
     has_balancing_moves,
     is_pace_adaptive,
 )
-from coordinator.core.tracking.modes import REFILL, SHED, TUNE, Mode
-from coordinator.core.tracking.pace import MovePace
 from coordinator.core.tracking.soft_state import SoftState
 
 T = TypeVar("T")

@@ -20,9 +20,9 @@ from coordinator.core.planner import (
 from coordinator.core.planner.incremental import EXECUTOR_WORK
 from coordinator.core.planner.relief import TARGET_MAX
 from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.tracking.balancing.decisions import PlanInputs
+from coordinator.core.tracking.balancing.overload import WAIT_MAX_S, Overload
 from coordinator.core.tracking.capacity import has_known_capacity, is_saturated
-from coordinator.core.tracking.decisions import PlanInputs
-from coordinator.core.tracking.overload import WAIT_MAX_S, Overload
 from coordinator.core.tracking.soft_state import SoftState
 
 GROUP_RATIO: Final = 0.1

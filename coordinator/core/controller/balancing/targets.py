@@ -4,8 +4,8 @@ from dataclasses import replace
 from typing import Final
 
 from coordinator.core.planner import PlanExecutor
-from coordinator.core.tracking.modes import OPERATOR, REFILL, Mode
-from coordinator.core.tracking.overload import Overload
+from coordinator.core.tracking.balancing.modes import OPERATOR, REFILL, Mode
+from coordinator.core.tracking.balancing.overload import Overload
 from coordinator.core.tracking.soft_state import SoftState
 
 UNEXPLAINED_S: Final = 1800.0

@@ -10,12 +10,12 @@ from coordinator.core.controller.balancing.quiet import find_busy, has_own_marks
 from coordinator.core.model.policy import BalancerPolicy
 from coordinator.core.planner import Incremental, PlanExecutor, by_pool
 from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.tracking.balancing.modes import TUNE
+from coordinator.core.tracking.balancing.overload import WAIT_MAX_S
+from coordinator.core.tracking.balancing.urgency import UrgencyTrigger
 from coordinator.core.tracking.capacity import is_saturated
 from coordinator.core.tracking.loads.tracker import RECENT_S, RecentLoad
-from coordinator.core.tracking.modes import TUNE
-from coordinator.core.tracking.overload import WAIT_MAX_S
 from coordinator.core.tracking.soft_state import SoftState
-from coordinator.core.tracking.urgency import UrgencyTrigger
 
 SHIFTED_MIN_S: Final = 10.0
 """A new executor is filled by fresh loads if the smoothed ones have been wrong for this long."""

@@ -8,11 +8,11 @@ from typing import Final
 from coordinator.core.model.balance_series import RecentPoints
 from coordinator.core.planner import HashBaseline, Incremental, MoveBudget, Plan, Rejection
 from coordinator.core.state.namespace import NamespaceState
-from coordinator.core.tracking.churn import Churn, PendingMove
-from coordinator.core.tracking.decisions import DecisionLog, PlanInputs
-from coordinator.core.tracking.modes import BY_TRIGGER, REFILL, TUNE, Mode
-from coordinator.core.tracking.pace import MovePace
-from coordinator.core.tracking.urgency import UrgencyTracker, UrgencyTrigger
+from coordinator.core.tracking.balancing.churn import Churn, PendingMove
+from coordinator.core.tracking.balancing.decisions import DecisionLog, PlanInputs
+from coordinator.core.tracking.balancing.modes import BY_TRIGGER, REFILL, TUNE, Mode
+from coordinator.core.tracking.balancing.pace import MovePace
+from coordinator.core.tracking.balancing.urgency import UrgencyTracker, UrgencyTrigger
 
 URGENT_INTERVAL_S: Final = 0.25
 """Time between the passes of an urgent rebalance."""

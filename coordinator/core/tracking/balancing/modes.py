@@ -2,7 +2,7 @@
 
 from typing import Final, NamedTuple
 
-from coordinator.core.tracking.urgency import UrgencyTrigger
+from coordinator.core.tracking.balancing.urgency import UrgencyTrigger
 
 
 class Mode(NamedTuple):
