@@ -38,7 +38,7 @@ from coordinator.core.controller.balancing.capacity import simulation_options, u
 from coordinator.core.controller.balancing.decide import decide, read_facts
 from coordinator.core.controller.balancing.least_gap import least_gaps
 from coordinator.core.controller.balancing.options import inputs_for, options_for
-from coordinator.core.controller.balancing.quiet import find_busy
+from coordinator.core.controller.balancing.quiet import find_not_quiet
 from coordinator.core.controller.fleet import build_fleet, is_by_count
 from coordinator.core.model.policy import BalanceBy
 from coordinator.core.planner import (
@@ -162,7 +162,7 @@ async def simulate_fleet(ctx: RequestContext[WhatIfRequest]) -> web.Response:
     urgent = replace(
         without_limits(options_in(LEVEL, namespace, soft, now), current.shards),
         start_gap=balancer.start_gap,
-        busy=find_busy(namespace, soft, balancer, inputs, now),
+        not_quiet=find_not_quiet(namespace, soft, balancer, inputs, now),
         evens_counts=balancer.by is not BalanceBy.LOAD,
     )
     facts = read_facts(soft, inputs, now)

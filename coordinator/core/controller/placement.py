@@ -52,7 +52,7 @@ def choose_executors(
 ) -> list[Placement]:
     """Choose an open executor other than `without` for each shard, heaviest first.
 
-    A shard whose pinned executor is unavailable or full runs elsewhere and moves back later.
+    A shard whose pinned executor is unavailable or at a ceiling runs elsewhere until later.
     Shards that no executor may take are left out, and so are those beyond `TRIES_MAX`. `backlog` is
     the number of shards without a running owner that later steps will place.
     """
@@ -155,20 +155,20 @@ def _rounds(
     share = PREFERRED_SHARE_MAX
     if is_by_load and fleet.caps_preferences:
         share = min(share, max(1.0, 1.0 / fair.load))
-    full = FillLimit(share, shards=1)
+    whole_share = FillLimit(share, shards=1)
 
     def up_to(limit: FillLimit, executor: PlanExecutor) -> RampAllowance:
         ramp = fair.ramp(executor, limit, fleet.loads[executor.name], fleet.counts[executor.name])
         if not is_by_load:
             return replace(ramp, load=None)
-        return replace(ramp, count=None) if limit is full else ramp
+        return replace(ramp, count=None) if limit is whole_share else ramp
 
     newest = [executor for executor in executors if executor.name in fleet.newest]
     if newest:
         # Ignore ramp-up: a shard placed on the old version would soon have to move again.
-        yield newest, {executor.name: up_to(full, executor) for executor in newest}, -inf
+        yield newest, {executor.name: up_to(whole_share, executor) for executor in newest}, -inf
     if any(executor.name in fleet.ramping for executor in executors):
-        limits = {executor.name: full for executor in executors} | fleet.ramping
+        limits = {executor.name: whole_share for executor in executors} | fleet.ramping
         # Shards too heavy for every limit go first, or they would land on top of the light ones.
         yield (
             executors,

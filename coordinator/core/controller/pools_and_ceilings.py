@@ -76,14 +76,14 @@ def plan_memory_reset(namespace: NamespaceState, soft: SoftState, now: float) ->
 def _trial_floors(namespace: NamespaceState, ceilings: Mapping[str, float]) -> dict[str, float]:
     """Lower the oversize floors to the free memory, where a reset shard would start.
 
-    Not while an executor is above its ceiling: trials must not keep adding to a full pool.
+    Not while an executor is above its ceiling: trials must not keep adding to its pool.
     """
     room = Room(live_limits(namespace))
-    full = {usage.pool for usage in map(room.usage, namespace.executors) if usage.is_over}
-    full |= {pool for pool in ceilings if full and pool in room.limits.unrestricted}
+    exceeded = {usage.pool for usage in map(room.usage, namespace.executors) if usage.is_over}
+    exceeded |= {pool for pool in ceilings if exceeded and pool in room.limits.unrestricted}
     fits, default = room.largest_fits(accepting(namespace)), room.limits.default_memory
     return {
-        pool: ceiling if pool in full or fits[pool] < default else fits[pool]
+        pool: ceiling if pool in exceeded or fits[pool] < default else fits[pool]
         for pool, ceiling in ceilings.items()
     }
 

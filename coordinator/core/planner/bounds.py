@@ -54,10 +54,10 @@ def _heaviest(groups: Sequence[ShardLoads], count: int) -> Incremental[list[_Hea
     """Find the `count` heaviest shards, heaviest first."""
     heap: list[_HeavyShard] = []
     for index, group in enumerate(groups):
-        is_full = len(heap) == count
-        if is_full and group.top <= heap[0][0]:
+        has_enough = len(heap) == count
+        if has_enough and group.top <= heap[0][0]:
             continue
-        cutoff = heap[0][0] if is_full else -1.0
+        cutoff = heap[0][0] if has_enough else -1.0
         for load in [load for load in group.loads if load > cutoff]:
             if len(heap) < count:
                 heappush(heap, (load, index))

@@ -327,9 +327,9 @@ class PlanOptions:
     """How many of the coldest executors are tried as targets for each source."""
     quiet_mark: float | None = None
     """Executors at or below this utilisation keep their shards."""
-    full_mark: float = 0.0
+    nearly_full_mark: float = 0.0
     """Up to this utilisation, an executor is not blocked just because its shards fit nowhere."""
-    busy: frozenset[str] = frozenset()
+    not_quiet: frozenset[str] = frozenset()
     """Executors for which an urgent plan ignores the quiet mark."""
     marks: WaterMarks | None = None
     """If set, they replace the quiet mark, and idle shards stay too."""
@@ -354,7 +354,7 @@ class PlanOptions:
     def is_quiet(self, executor: str, utilisation: float) -> bool:
         """Whether the executor keeps its load at this utilisation."""
         mark = self.quiet_mark
-        return mark is not None and utilisation <= mark and executor not in self.busy
+        return mark is not None and utilisation <= mark and executor not in self.not_quiet
 
 
 def fleet_stats(loads: Mapping[str, float], capacities: Mapping[str, float]) -> FleetStats:

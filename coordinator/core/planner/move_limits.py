@@ -28,7 +28,7 @@ class RampUse:
             return False
         return ramp.load is None or sent_load + load <= ramp.load
 
-    def is_full(self, executor: str) -> bool:
+    def is_used_up(self, executor: str) -> bool:
         """Whether the executor may receive no more shards, however light."""
         ramp = self._ramps.get(executor)
         if ramp is None:
@@ -49,7 +49,7 @@ class RampUse:
 class MoveLimiter:
     """Adds the search's moves and swaps to the plan, unless they would exceed a limit.
 
-    Fine tuning does not plan around a busy executor: it would send shards to second-best targets
+    Fine tuning does not plan around a handoff limit: it would send shards to second-best targets
     and move them again later. Its search assumes that every step happens, so each step is checked
     again against `actual`, which reflects only the admitted moves.
     """

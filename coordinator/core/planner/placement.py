@@ -149,8 +149,8 @@ class _ExecutorHeaps:
                     best = rank if best is None else min(best, rank)
                     break
                 entry = heappop(heap)
-                # Drop full executors for good: rechecking 1,000 per shard would stall the loop.
-                if not self._is_full(self.executors[index].name):
+                # Drop these for good: rechecking 1,000 per shard would stall the loop.
+                if not self._is_at_limit(self.executors[index].name):
                     skipped.append((heap, entry))
         if best is not None:
             self._add_shard(best[2], shard, count)
@@ -163,8 +163,8 @@ class _ExecutorHeaps:
         first, second = self._sort_keys
         return first[index], second[index], index
 
-    def _is_full(self, name: str) -> bool:
-        return self._ramps.is_full(name) or (
+    def _is_at_limit(self, name: str) -> bool:
+        return self._ramps.is_used_up(name) or (
             self._room is not None and self._room.usage(name).largest_fit < self._least_memory
         )
 

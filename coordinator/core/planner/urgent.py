@@ -1,4 +1,4 @@
-"""Plans urgent moves: fills underused executors and relieves overloaded ones.
+"""Plans urgent moves: fills underused executors and takes load off hot ones.
 
 Routine balancing (fine tuning) makes a move only if that move alone is worth its cost. An urgent
 plan instead moves as many light shards as it takes to bring every executor close to the ideal
@@ -207,12 +207,14 @@ class _Search:
         state = self._state
         capacity = state.capacities[step.source]
         target_after = (state.loads[step.target] + step.transfer) / state.capacities[step.target]
-        relief = min(step.transfer / capacity, state.utilisation(step.source) - target_after)
-        if step.score < self._score_min or relief <= ROUNDING_RATIO * state.utilisation(
+        decrease = min(step.transfer / capacity, state.utilisation(step.source) - target_after)
+        if step.score < self._score_min or decrease <= ROUNDING_RATIO * state.utilisation(
             step.source
         ):
             return False
-        return relief >= min(step.shard.load / capacity / 2.0, self._tolerance * self._bound.level)
+        return decrease >= min(
+            step.shard.load / capacity / 2.0, self._tolerance * self._bound.level
+        )
 
     def _clearing_steps(self) -> list[Step]:
         """Make room on a cold executor when no shard of the hottest one fits anywhere.

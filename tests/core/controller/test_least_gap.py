@@ -19,7 +19,14 @@ from coordinator.core.model.reports import ProcessSignals
 from coordinator.core.planner import BlockedReason, PlanOptions, ShardHold, plan_pass
 from coordinator.core.queries.conditions.model import Severity
 from coordinator.core.tracking.balancing.churn import MEMORY_S, Churn, PendingMove
-from coordinator.core.tracking.balancing.modes import LEVEL, OPERATOR, REFILL, RELIEVE, SHED, TUNE
+from coordinator.core.tracking.balancing.modes import (
+    LEVEL,
+    LEVEL_HOT,
+    OPERATOR,
+    REFILL,
+    RELIEF,
+    TUNE,
+)
 from coordinator.core.tracking.balancing.urgency import CHANGE_WINDOW_S, HOT_S
 from tests.core.controller.pools_and_ceilings import change_policy, world_with_executors
 from tests.core.controller_world import World, fast_balancing_policy, world_with_overloaded_e1
@@ -105,10 +112,10 @@ def test_an_empty_executor_that_is_closed_gives_no_room():
 
 
 def test_only_fine_tuning_and_hot_executors_have_a_least_gap():
-    world, modes = uneven_world(), (TUNE, RELIEVE, LEVEL, OPERATOR, SHED, REFILL)
-    assert [mode for mode in modes if gap_of(world, mode)] == [TUNE, RELIEVE]
+    world, modes = uneven_world(), (TUNE, LEVEL_HOT, LEVEL, OPERATOR, RELIEF, REFILL)
+    assert [mode for mode in modes if gap_of(world, mode)] == [TUNE, LEVEL_HOT]
     world.soft_state.balancer.urgency.has_seen_full = True
-    assert gap_of(world, RELIEVE) == 0.0
+    assert gap_of(world, LEVEL_HOT) == 0.0
 
 
 @pytest.mark.parametrize(

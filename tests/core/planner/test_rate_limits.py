@@ -116,6 +116,6 @@ def test_a_ramp_on_a_source_or_without_limits_restricts_nothing() -> None:
 def test_a_ramps_guaranteed_minimum_of_shards_overrides_its_count() -> None:
     # `RampUse` tracks what each executor has received in one plan.
     ramps = RampUse({"a": RampAllowance(count=0, at_least=1)})
-    assert not ramps.is_full("a")
+    assert not ramps.is_used_up("a")
     ramps.use("a", load=1.0)
-    assert ramps.is_full("a")
+    assert ramps.is_used_up("a")

@@ -14,7 +14,7 @@ from coordinator.core.health.verdict import Signal
 from coordinator.core.model.policy import BalancerMode
 from coordinator.core.planner import PlanExecutor, by_pool
 from coordinator.core.state.namespace import NamespaceState
-from coordinator.core.tracking.balancing.modes import LEVEL, REFILL, SHED, Mode
+from coordinator.core.tracking.balancing.modes import LEVEL, REFILL, RELIEF, Mode
 from coordinator.core.tracking.balancing.state import Facts
 from coordinator.core.tracking.soft_state import SoftState
 
@@ -55,7 +55,7 @@ def decide(
     may_level = not unsettled and not is_measuring
     urgent = [REFILL] if restart and now >= restart.refill_at and not unsettled else []
     if any(map(soft.overloads.measured, soft.overloads.due)) and allows_relief(namespace):
-        urgent.insert(0, SHED)
+        urgent.insert(0, RELIEF)
     if mode.runs_in_deploy:
         urgent.append(mode)
     elif may_level and (mode is LEVEL or urgency.has_changed(now) or facts.needs_level):
@@ -119,7 +119,7 @@ def _has_underused(
 ) -> bool:
     """Whether an open executor is empty, or has under half its share of both shards and load.
 
-    This finds the unfinished work of a previous leader. Full executors do not count.
+    This finds the unfinished work of a previous leader. Executors at a ceiling do not count.
     """
     limits = snapshot.holdings.limits
     held = [

@@ -22,7 +22,7 @@ from coordinator.core.planner.relief import TARGET_MAX
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.balancing.churn import PendingMove
 from coordinator.core.tracking.balancing.decisions import PlanInputs
-from coordinator.core.tracking.balancing.modes import RELIEVE, TUNE, Mode
+from coordinator.core.tracking.balancing.modes import LEVEL_HOT, TUNE, Mode
 from coordinator.core.tracking.capacity import has_known_capacity
 from coordinator.core.tracking.soft_state import SoftState
 
@@ -47,7 +47,7 @@ def least_gaps(
     `policy` defaults to that of the namespace.
     """
     policy, urgency = policy or namespace.info.policy.balancer, soft.balancer.urgency
-    is_optional = mode is TUNE or (mode is RELIEVE and not urgency.has_seen_full)
+    is_optional = mode is TUNE or (mode is LEVEL_HOT and not urgency.has_seen_full)
     # After a change of the fleet, any mode may be the one that fills an added executor.
     if not is_optional or urgency.has_changed(now) or fleet.is_by_count or has_own_marks(policy):
         return {}

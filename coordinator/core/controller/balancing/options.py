@@ -10,9 +10,9 @@ from coordinator.core.controller.balancing.least_gap import least_gaps
 from coordinator.core.controller.balancing.obstacles import applies
 from coordinator.core.controller.balancing.planner_input import PlannerInput
 from coordinator.core.controller.balancing.quiet import (
-    find_busy,
-    full_mark,
+    find_not_quiet,
     has_own_marks,
+    nearly_full_mark,
     quiet_mark,
     water_marks,
 )
@@ -23,7 +23,7 @@ from coordinator.core.model.policy import EXECUTOR_LIMIT, TOTAL_LIMIT, BalanceBy
 from coordinator.core.planner import Incremental, PlanOptions, RampAllowance, ShardHold, by_pool
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.balancing.decisions import PlanInputs
-from coordinator.core.tracking.balancing.modes import RELIEVE, Mode
+from coordinator.core.tracking.balancing.modes import LEVEL_HOT, Mode
 from coordinator.core.tracking.in_flight import free_handoffs, is_fixed, recent_moves
 from coordinator.core.tracking.soft_state import SoftState
 
@@ -64,10 +64,10 @@ def options_for(
         per_executor=per_executor,
         load_cost=policy.load_cost,
         quiet_mark=quiet_mark(namespace, soft, policy, by_count=by_count),
-        full_mark=full_mark(namespace, soft, policy, by_count=by_count),
+        nearly_full_mark=nearly_full_mark(namespace, soft, policy, by_count=by_count),
         marks=water_marks(soft, policy),
         spreading=spreading,
-        busy=state.urgency.busy if state.mode.is_urgent else frozenset(),
+        not_quiet=state.urgency.not_quiet if state.mode.is_urgent else frozenset(),
         evens_counts=mode.evens_counts and not awaits_deploy and policy.by is not BalanceBy.LOAD,
         count_gap=0.0 if mode.restores_placement else policy.start_gap,
         evening_pools=state.urgency.evening_pools,
@@ -78,7 +78,7 @@ def options_for(
 def _stop_gap(mode: Mode, soft: SoftState, policy: BalancerPolicy, *, by_count: bool) -> float:
     if by_count and mode.is_urgent:
         return 0.0  # counts have no noise
-    is_only_hot = mode is RELIEVE and not soft.balancer.urgency.has_seen_full
+    is_only_hot = mode is LEVEL_HOT and not soft.balancer.urgency.has_seen_full
     if is_only_hot and not has_own_marks(policy):
         # A short sample shows which executor is hot, but is too noisy to level a fleet closely.
         return policy.start_gap
@@ -99,7 +99,7 @@ def inputs_for(
     executors = close_unfit_targets(mode, soft, snapshot.executors, now)
     if not mode.is_urgent:
         return PlanInputs(executors, holdings, options)
-    busy = find_busy(namespace, soft, namespace.info.policy.balancer, snapshot, now)
+    not_quiet = find_not_quiet(namespace, soft, namespace.info.policy.balancer, snapshot, now)
     draining = {record.id for record in soft.roster.refreshed(namespace).draining}
     executors = tuple(executor for executor in executors if executor.name not in draining)
     if recent := recent_moves(EXECUTOR_LIMIT, namespace, soft, now):
@@ -113,8 +113,10 @@ def inputs_for(
             stayed = filterfalse(restart.displaced.__contains__, owned.keys)
             holds.update(dict.fromkeys(stayed, ShardHold.PINNED))  # for this plan only
             yield len(owned.keys)
-    inputs = PlanInputs(executors, replace(holdings, holds=holds), replace(options, busy=busy))
-    if mode.sheds:
+    inputs = PlanInputs(
+        executors, replace(holdings, holds=holds), replace(options, not_quiet=not_quiet)
+    )
+    if mode.is_relief:
         return (yield from relief_inputs(namespace, soft, inputs, by_count=snapshot.is_by_count))
     return inputs
 

@@ -53,7 +53,7 @@ from coordinator.core.tracking.balancing.decisions import (
     PassEntry,
     PlanInputs,
 )
-from coordinator.core.tracking.balancing.modes import REFILL, SHED, TUNE, Mode
+from coordinator.core.tracking.balancing.modes import REFILL, RELIEF, TUNE, Mode
 from coordinator.core.tracking.balancing.pace import MovePace
 from coordinator.core.tracking.balancing.state import BalancePass
 from coordinator.core.tracking.in_flight import (
@@ -158,7 +158,7 @@ def _finish_pass(
     soft.balancer.is_descending = is_cut_short and not is_dry and not is_urgent
     if is_urgent and not is_dry and (plan.moves or soft.balancer.began_with_moves):
         soft.balancer.pace = pace or MovePace()
-        soft.balancer.pace.is_relief |= result.mode is SHED
+        soft.balancer.pace.is_relief |= result.mode is RELIEF
         # Too many starts at once may have caused a backoff, although each of them looked quick.
         timed = (m.key for m in plan.moves if not soft.exclusions.was_backed_off(m.target))
         soft.balancer.pace.record_moves(timed, now)
@@ -174,7 +174,7 @@ def _finish_pass(
     if not plan.moves or is_dry:
         return []
     soft.balancer.churn.pending.update(result.churn)
-    if result.mode is SHED:
+    if result.mode is RELIEF:
         record_relief(namespace, soft, plan, now)
     shards = namespace.shards
     notes = {move.key: f"{describe_move(move)} (decision {decision})" for move in plan.moves}
@@ -246,7 +246,7 @@ def _pass(
     result = BalancePass(at_ms, plan, is_by_count=snapshot.is_by_count, mode=mode)
     if plan.moves and mode.follows_load and not snapshot.is_by_count:
         result = replace(result, churn=weigh_moves(inputs, plan.moves))
-    if mode not in (REFILL, SHED):  # these only interrupt the rebalance in progress
+    if mode not in (REFILL, RELIEF):  # these only interrupt the rebalance in progress
         _record_progress(soft, snapshot, mode, inputs, plan)
         rejected = list_rejections(inputs.executors, inputs.holdings, inputs.options, plan)
         result = replace(result, rejected=tuple(rejected))

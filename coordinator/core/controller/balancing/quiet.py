@@ -48,7 +48,7 @@ def quiet_mark(
     return DEFAULT_QUIET_RATIO * min(1.0, balancer.high_mark or 1.0)
 
 
-def full_mark(
+def nearly_full_mark(
     namespace: NamespaceState, soft: SoftState, balancer: BalancerPolicy, *, by_count: bool
 ) -> float:
     """The utilisation above which an executor is nearly full; infinite if nothing tells."""
@@ -58,8 +58,10 @@ def full_mark(
 
 
 def has_nearly_full(namespace: NamespaceState, soft: SoftState, fleet: Fleet) -> bool:
-    """Whether any executor's smoothed or recent load is above the `full_mark`."""
-    mark = full_mark(namespace, soft, namespace.info.policy.balancer, by_count=fleet.is_by_count)
+    """Whether any executor's smoothed or recent load is above the `nearly_full_mark`."""
+    mark = nearly_full_mark(
+        namespace, soft, namespace.info.policy.balancer, by_count=fleet.is_by_count
+    )
     return any(is_above(soft, one, fleet.loads[one.name], mark) for one in fleet.executors)
 
 
@@ -69,7 +71,7 @@ def is_above(soft: SoftState, executor: PlanExecutor, smoothed: float, mark: flo
     return smoothed + rise > mark * executor.capacity
 
 
-def find_busy(
+def find_not_quiet(
     namespace: NamespaceState,
     soft: SoftState,
     balancer: BalancerPolicy,
@@ -85,15 +87,15 @@ def find_busy(
     mark = quiet_mark(namespace, soft, balancer, by_count=snapshot.is_by_count)
     if mark is None or balancer.quiet_mark is not None:
         return frozenset()
-    busy = set() if urgency.trigger is None else set(urgency.busy)
+    not_quiet = set() if urgency.trigger is None else set(urgency.not_quiet)
     uses_recent = urgency.trigger is not None or urgency.has_changed(now)
     for executor in snapshot.executors:
         name, quiet_load = executor.name, mark * executor.capacity
         recent = soft.loads.recent(name)
         has_risen = (recent and recent.total > quiet_load) or is_saturated(namespace, soft, name)
         if snapshot.holdings.by_executor[name].total > quiet_load or (has_risen and uses_recent):
-            busy.add(name)
-    return frozenset(busy)
+            not_quiet.add(name)
+    return frozenset(not_quiet)
 
 
 def is_quiet(namespace: NamespaceState, soft: SoftState, fleet: Fleet) -> bool:

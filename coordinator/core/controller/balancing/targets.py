@@ -18,7 +18,7 @@ def close_unfit_targets(
 ) -> tuple[PlanExecutor, ...]:
     """Close the executors that have no list of keys yet, or may be fuller than their loads say."""
     closed = set(soft.key_lists.unread)
-    if not mode.sheds:
+    if not mode.is_relief:
         overloads, since = soft.overloads, now - UNEXPLAINED_S
         closed |= {name for name, at in overloads.unexplained_at.items() if at > since}
         closed |= {name for name in overloads.full if _has_shed(overloads.measured(name))}

@@ -6,7 +6,7 @@ from typing import Final
 
 from coordinator.core.controller.balancing.least_gap import least_gaps
 from coordinator.core.controller.balancing.planner_input import PlannerInput
-from coordinator.core.controller.balancing.quiet import find_busy, has_own_marks, start_mark
+from coordinator.core.controller.balancing.quiet import find_not_quiet, has_own_marks, start_mark
 from coordinator.core.model.policy import BalancerPolicy
 from coordinator.core.planner import Incremental, PlanExecutor, by_pool
 from coordinator.core.state.namespace import NamespaceState
@@ -46,11 +46,11 @@ def observe(
     joined_ms = max((record.joined_at_ms for record in namespace.executors.values()), default=0)
     urgency.changed_at = max(urgency.changed_at, now - abs(at_ms - joined_ms) / 1000)
     recent = {name: _recent(soft, snapshot, name) for name in by_executor}
-    urgency.busy = find_busy(namespace, soft, balancer, snapshot, now)
+    urgency.not_quiet = find_not_quiet(namespace, soft, balancer, snapshot, now)
     hot = _find_hot(namespace, soft, snapshot, recent, now)
     urgency.observe_hot(hot, now, 2 * balancer.interval_s)
     if due := {name for name in soft.overloads.due if _needs_levelling(balancer, soft, name)}:
-        for name in due.intersection(find_relievable(balancer, snapshot.executors, recent)):
+        for name in due.intersection(find_above_floor(balancer, snapshot.executors, recent)):
             soft.overloads.end_round(name)
             urgency.start_levelling()
     if urgency.trigger is not None and soft.overloads.full:
@@ -160,10 +160,10 @@ def _pool_floors(
     return {executor.name: max(mean, recent[executor.name].top / largest) for executor in executors}
 
 
-def find_relievable(
+def find_above_floor(
     balancer: BalancerPolicy, executors: tuple[PlanExecutor, ...], recent: dict[str, RecentLoad]
 ) -> list[str]:
-    """List the executors that moves could relieve."""
+    """List the executors whose utilisation moves could lower."""
     floors, tolerance = _utilisation_floors(executors, recent), 1.0 + balancer.stop_gap / 2
     return [
         executor.name

@@ -14,7 +14,7 @@ from coordinator.core.controller.balancing.decide import (
 from coordinator.core.controller.balancing.least_gap import least_gaps
 from coordinator.core.controller.balancing.quiet import has_nearly_full
 from coordinator.core.controller.balancing.relief import expects_relief, is_filled_by_one_shard
-from coordinator.core.controller.balancing.urgent import find_relievable
+from coordinator.core.controller.balancing.urgent import find_above_floor
 from coordinator.core.controller.fleet import Fleet, build_fleet, counts_shards, load_distribution
 from coordinator.core.model.policy import BalancerMode
 from coordinator.core.planner import BlockedReason, Plan, StopReason
@@ -141,7 +141,7 @@ def saturation(seen: Observation) -> Iterator[Finding]:
         for name, count in fleet.counts.items()
     }
     by_count = counts_shards(policy, fleet)
-    relievable = set(() if by_count else find_relievable(policy.balancer, fleet.executors, recent))
+    relievable = set(() if by_count else find_above_floor(policy.balancer, fleet.executors, recent))
     relievable |= expects_relief(seen.namespace, seen.soft, fleet.executors)
     if names := [executor.name for executor in saturated if executor.name not in relievable]:
         message = (

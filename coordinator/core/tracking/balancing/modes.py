@@ -17,7 +17,7 @@ class Mode(NamedTuple):
     runs_in_deploy: bool = False
     follows_load: bool = False
     """It answers a change of load, so its moves widen the least gap."""
-    sheds: bool = False
+    is_relief: bool = False
     """Instead of levelling, it makes the few moves that give full executors time again."""
     restores_placement: bool = False
     """It moves only displaced shards, but does so in a dry run and despite any mark or cooldown."""
@@ -25,9 +25,11 @@ class Mode(NamedTuple):
 
 TUNE: Final = Mode(None, is_urgent=False, follows_load=True)
 LEVEL: Final = Mode(UrgencyTrigger.FLEET_CHANGE, evens_counts=True)
-RELIEVE: Final = Mode(UrgencyTrigger.OVERLOAD, runs_in_deploy=True, follows_load=True)
+LEVEL_HOT: Final = Mode(UrgencyTrigger.OVERLOAD, runs_in_deploy=True, follows_load=True)
 OPERATOR: Final = Mode(UrgencyTrigger.OPERATOR, runs_in_deploy=True, uses_marks=False)
-SHED: Final = Mode(UrgencyTrigger.OVERLOAD, runs_in_deploy=True, follows_load=True, sheds=True)
+RELIEF: Final = Mode(
+    UrgencyTrigger.OVERLOAD, runs_in_deploy=True, follows_load=True, is_relief=True
+)
 REFILL: Final = Mode(None, evens_counts=True, restores_placement=True)
 
-BY_TRIGGER: Final = {mode.trigger: mode for mode in (TUNE, LEVEL, RELIEVE, OPERATOR)}
+BY_TRIGGER: Final = {mode.trigger: mode for mode in (TUNE, LEVEL, LEVEL_HOT, OPERATOR)}

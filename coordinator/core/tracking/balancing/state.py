@@ -104,8 +104,8 @@ class BalancerState:
     @property
     def shown_trigger(self) -> UrgencyTrigger | None:
         """Why urgent moves are in progress. A relief counts until the next pass."""
-        is_shedding = self.last_pass is not None and self.last_pass.mode.sheds
-        return self.urgency.trigger or (UrgencyTrigger.OVERLOAD if is_shedding else None)
+        is_relief = self.last_pass is not None and self.last_pass.mode.is_relief
+        return self.urgency.trigger or (UrgencyTrigger.OVERLOAD if is_relief else None)
 
     def has_begun(self, mode: Mode) -> bool:
         """Whether an urgent mode needs no start gap, and lasts until its moves have ended."""

@@ -48,7 +48,7 @@ class UrgencyTracker:
 
     trigger: UrgencyTrigger | None = None
     """Set while an urgent rebalance is in progress."""
-    busy: frozenset[str] = frozenset()
+    not_quiet: frozenset[str] = frozenset()
     """The executors that have been above the default quiet mark during that rebalance."""
     has_seen_full: bool = False
     """Whether an executor has been full during that rebalance."""
