@@ -29,6 +29,8 @@ _STATE_USE_S: Final = 2.0
 _REQUEST_CHECK_S: Final = 0.1
 
 _open_blocks: Final = contextvars.ContextVar[tuple["Block", ...]]("open_blocks", default=())
+request_blocks: Final = contextvars.ContextVar[set["Block"] | None]("request_blocks", default=None)
+"""If a request sets this, it holds the open blocks of that request and of its tasks and threads."""
 
 
 def current_task() -> asyncio.Task[Any] | None:
@@ -196,6 +198,7 @@ class Activity:
         "last_worker",
         "on_begin",
         "scope",
+        "was_awaited",
         "was_requested",
         "was_unlisted",
     )
@@ -230,6 +233,8 @@ class Activity:
         """Called in the thread of each request, once `requests` includes it."""
         self.was_unlisted = False
         """Whether a list of keys finished the shard. If that is refused, its task must go on."""
+        self.was_awaited = False
+        """Whether the stop code has waited for the requests, with `Switchboard.finish_requests`."""
         self.was_requested = False
         """Whether `Executor.owned` has ever returned the shard."""
 
@@ -361,6 +366,11 @@ class Activity:
         """When the shard was last used or started; infinite during a request."""
         return math.inf if self._requests else self._used_at
 
+    @property
+    def changed_at(self) -> float:
+        """When a request last began or ended, or the shard was touched or started."""
+        return max([self._used_at, *self._requests.copy().values()])
+
     def work_changes_in_s(self) -> float:
         """Return when `work` may change without a call of the functions that watch."""
         uses = [use for use in self.work() if isinstance(use, Use)]
@@ -456,6 +466,7 @@ class Block(Use):
         self._activity: Final = activity
         self._what: Final = what
         self._is_cancelled = False
+        self._of_request: Final = request_blocks.get()
         self.is_held = False  # by a generator across its `yield`, a clean-up or a paused loop
         self.scope = activity.own_scope()
         self._task = current_task()
@@ -510,6 +521,8 @@ class Block(Use):
         return self.is_held
 
     def __enter__(self) -> None:
+        if self._of_request is not None:
+            self._of_request.add(self)
         self._activity.begin(self)
 
     def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
@@ -519,6 +532,8 @@ class Block(Use):
         if self._what != STATE_USE:
             self._activity.count_block(error)
         self._activity.end(self)
+        if self._of_request is not None:
+            self._of_request.discard(self)
         is_only_cancellation = task is not None and self._is_cancelled and not task.uncancel()
         if is_only_cancellation and isinstance(error, asyncio.CancelledError):
             raise LeaseLost(f"the shard stopped during this work: {self._what}") from error

@@ -40,7 +40,8 @@ class Exchange(Progress, Use):
     """One request in progress in the current task, and how far its response has come.
 
     It is work unless its client would send it again by design: an open WebSocket, an event stream
-    that a GET opened, or a request that the application calls a long poll.
+    that a GET opened, or a request that the application calls a long poll. A poll becomes work
+    when it begins a response of a known length.
 
     A stop calls `disconnect` for a request that is not work, and `interrupt` for work that is out
     of time. Both end `_State.RUNNING`, after which `finish` must follow the handler. If the handler
@@ -68,7 +69,9 @@ class Exchange(Progress, Use):
             return False
         if self.is_complete:  # its background tasks are running
             return True
-        return LONG_POLL not in self._scope and not self._is_presumed_endless
+        if LONG_POLL in self._scope:
+            return bool(self.header(b"content-length"))
+        return not self._is_presumed_endless
 
     @property
     def is_ending(self) -> bool:

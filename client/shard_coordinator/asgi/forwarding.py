@@ -4,7 +4,7 @@ import asyncio
 import functools
 from typing import Any, Final
 
-from shard_coordinator.asgi.exchange import LONG_POLL, ResponseInterrupted
+from shard_coordinator.asgi.exchange import LONG_POLL, Exchange, ResponseInterrupted
 from shard_coordinator.asgi.link.channels import Channel, Kind, Link
 from shard_coordinator.asgi.link.portable import plain_items, rebuild_error
 from shard_coordinator.asgi.messages import (
@@ -17,6 +17,7 @@ from shard_coordinator.asgi.messages import (
     Send,
 )
 from shard_coordinator.asgi.open_requests import OpenRequests
+from shard_coordinator.asgi.polls import ForwardedPoll, is_long_poll
 from shard_coordinator.asgi.servers.aborts import abort_response
 from shard_coordinator.asgi.servers.body_limit import (
     CURRENT_LIMIT,
@@ -117,7 +118,10 @@ async def forward(
             await _relay(channel, set_limit, scope, receive, send)
         else:
             relay = functools.partial(_relay, channel, set_limit, scope, receive)
-            await relays.track(scope, send, relay)
+            if is_long_poll(scope):
+                await relays.run(ForwardedPoll(scope, send, channel), relay)
+            else:
+                await relays.run(Exchange(scope, send), relay)
     finally:
         channel.close(Kind.ABORT)
 

@@ -13,6 +13,7 @@ from shard_coordinator.asgi.link.control import Control
 from shard_coordinator.asgi.link.portable import describe_error
 from shard_coordinator.asgi.local import LocalShards
 from shard_coordinator.asgi.messages import App, Scope
+from shard_coordinator.asgi.polls import CHANNEL, is_long_poll
 from shard_coordinator.asgi.sessions.placement import Sessions
 from shard_coordinator.executor.executor import Executor
 from shard_coordinator.shard import Shard
@@ -57,23 +58,28 @@ async def serve_forwarded(worker: Owner, channel: Channel, payload: Any) -> None
         request = ForwardedRequest(channel, payload, worker.lifespan)
         key, scope, shards = request.key, request.scope, worker.shards
         control = _CONTROLS.get(key)
+        if is_long_poll(scope):
+            scope[CHANNEL] = channel
         if control is None:
             shard = None if worker.executor is None else worker.executor.owned(key)
             if shard is None:
                 shard = await _arrival(worker, key)
-            if shard is not None and await shards.admit(shard, scope):
+            if shard is not None and await shards.admit(shard, scope) and _is_wanted(scope):
                 outcome = _EXITED
                 watch = channel.loop.call_later(_WATCH_CLIENT_S, request.watch_client)
                 await shards.serve(shard, worker.app, scope, request.receive, request.send)
                 outcome = _DONE
         elif control in (Control.NEW_SESSION, Control.EXISTING_SESSION):
             await shards.wait_for_turn()
-            if worker.sessions.admit(control):
+            if _is_wanted(scope) and worker.sessions.admit(control):
                 outcome = _EXITED
                 watch = channel.loop.call_later(_WATCH_CLIENT_S, request.watch_client)
                 sessions = worker.sessions.requests
                 await sessions.serve(worker.app, scope, request.receive, request.send)
                 outcome = _DONE
+        elif control is Control.END_POLL:
+            channel.end_named_poll(scope)
+            outcome = _DONE
         else:
             outcome = await _answer(worker, control)
     except Exception as error:  # noqa: BLE001 - user code
@@ -85,7 +91,13 @@ async def serve_forwarded(worker: Owner, channel: Channel, payload: Any) -> None
     finally:
         if watch is not None:
             watch.cancel()
+        channel.on_unwanted = None
         channel.close(*outcome)
+
+
+def _is_wanted(scope: Scope) -> bool:
+    """Return False for a long poll that was ended while it waited to begin."""
+    return CHANNEL not in scope or not scope[CHANNEL].is_unwanted
 
 
 async def _answer(worker: Owner, question: Control) -> tuple[Kind, object]:

@@ -42,6 +42,10 @@ class TimeLimits:
         leave_s = max(LEAVE_TIMEOUT_S, work_s / EXIT_SHARE)
         return cls(finish_s, leave_s, finish_s, presumes_long_polls)
 
+    def abandon_polls_at(self, exit_began_at: float) -> float:
+        """Return when an exit stops waiting for owners to end the long polls that it forwards."""
+        return exit_began_at + self.leave_s * EXIT_SHARE
+
     def save_at(self, exit_began_at: float) -> float:
         """Return when an exit stops waiting for all GETs and messages that may never end."""
         return exit_began_at + _GET_S if self.presumes_long_polls else NEVER

@@ -107,7 +107,8 @@ class ShardMiddleware:
         finish_timeout_s: How long a drain or another required move waits for a request, its
             background tasks or a `Shard.in_use` block before cancelling it. Defaults to 300.
         long_polls: A function from `Request` to whether the client would simply repeat it. A move
-            does not wait for such a request, and ends it with 503.
+            or an exit does not wait for such a request: it cancels the handler, and sends 503.
+            Undeclared polls count as running work, and keep their keys from being balanced.
         **executor_options: Some options of `Executor`, such as `token_file`, `tls` and `lock_dir`.
 
     """

@@ -2,6 +2,7 @@
 
 import asyncio
 import functools
+import logging
 from collections.abc import Awaitable, Callable
 from typing import Final
 
@@ -10,10 +11,13 @@ from shard_coordinator.activity import Activity
 from shard_coordinator.asgi.counts import RequestCounts
 from shard_coordinator.asgi.exchange import Exchange
 from shard_coordinator.asgi.messages import App, Receive, Scope, Send
+from shard_coordinator.asgi.polls import ForwardedPoll, PollExchange, is_long_poll
 from shard_coordinator.asgi.socket_clean_ups import CleanUps
 from shard_coordinator.asgi.socket_exchange import SocketExchange
 from shard_coordinator.executor.deadlines import CLEANUP_S, NEVER
 from shard_coordinator.executor.shards.message_hold import MessageHold
+
+_log: Final = logging.getLogger("client.asgi")
 
 _POLL_S: Final = 0.05
 
@@ -36,17 +40,15 @@ class OpenRequests:
         """Run the application until it returns or an exit ends it."""
         if scope["type"] == "websocket":
             socket = SocketExchange(scope, receive, send, self._clean_ups)
-            await self._run(socket, functools.partial(app, scope, socket.receive))
+            await self.run(socket, functools.partial(app, scope, socket.receive))
+        elif is_long_poll(scope):
+            poll = PollExchange(scope, receive, send, self.activity)
+            await self.run(poll, functools.partial(app, scope, poll.receive))
         else:
-            await self.track(scope, send, functools.partial(app, scope, receive))
+            await self.run(Exchange(scope, send), functools.partial(app, scope, receive))
 
-    async def track(
-        self, scope: Scope, send: Send, handler: Callable[[Send], Awaitable[None]]
-    ) -> None:
+    async def run(self, exchange: Exchange, handler: Callable[[Send], Awaitable[None]]) -> None:
         """Await `handler` until it returns or an exit ends it."""
-        await self._run(Exchange(scope, send), handler)
-
-    async def _run(self, exchange: Exchange, handler: Callable[[Send], Awaitable[None]]) -> None:
         self.activity.begin(exchange)
         try:
             await handler(exchange.send)
@@ -72,6 +74,23 @@ class OpenRequests:
             # The owner runs the background tasks of a forwarded request without this worker.
             if not exchange.is_work or (is_forwarding and exchange.is_complete):
                 exchange.disconnect(now)
+
+    def abandon_forwarded_polls(self) -> None:
+        """Stop forwarding the long polls that their owners have not ended."""
+        polls = [
+            exchange
+            for exchange in self._exchanges()
+            if isinstance(exchange, ForwardedPoll) and not (exchange.is_work or exchange.is_ending)
+        ]
+        for poll in polls:
+            poll.interrupt()
+        if polls:
+            _log.warning(
+                "forwarded_polls_abandoned count=%d hint=%s",
+                len(polls),
+                "their handlers may still take items that reach no client; upgrade owners before"
+                " 0.13.0, or raise `leave_timeout_s` so that an exit outlasts a poll",
+            )
 
     async def finish(self, ends_at: float) -> None:
         """Wait for the requests until `ends_at`, and then interrupt them."""

@@ -345,6 +345,8 @@ class Worker:
             if self._should_leave.is_set():  # the server is waiting for its responses to end
                 self._stop_server_if_due()
                 self.relays.end_connections(is_forwarding=True)
+                if lease_now_s() >= self._settings.limits.abandon_polls_at(self._left_at):
+                    self.relays.abandon_forwarded_polls()
                 self.sessions.requests.end_connections()
                 begun_by = self._settings.limits.endless_if_begun_by(self._left_at, lease_now_s())
                 self.shards.stop_waiting_for_endless_requests(begun_by)

@@ -13,8 +13,9 @@ from typing import Any, Final
 
 import msgspec
 
+from shard_coordinator.asgi.link.control import Control
 from shard_coordinator.asgi.link.portable import to_builtin
-from shard_coordinator.asgi.messages import Message
+from shard_coordinator.asgi.messages import Message, Scope
 
 # Unread bytes per channel and direction, so that a slow client delays only its own request.
 WINDOW_BYTES: Final = 256 * 1024
@@ -53,6 +54,10 @@ class Channel:
     """The request's shard, on the forwarding side."""
     last: tuple[Kind, Any] | None = None
     """The frame that closed the channel."""
+    is_unwanted = False
+    """On the owner's side: whether the forwarder is gone, or has asked to end this long poll."""
+    on_unwanted: Callable[[], object] | None = None
+    """Called at each of those two events."""
     _window = WINDOW_BYTES
     _consumed = 0
     _start: _Frame | None = None  # the frame of `http.response.start`, until the next message
@@ -130,6 +135,22 @@ class Channel:
         """Ask the forwarding worker to start reading from its client."""
         self._link.write(self._number, Kind.READ, None)
 
+    def ask_to_end_poll(self) -> None:
+        """Send `Control.END_POLL` for this channel, which stays open for the poll's response."""
+        if self.last is None:
+            scope = {"headers": [], "channel": self._number}
+            self._link.open((Control.END_POLL, scope, None)).close(Kind.ABORT)
+
+    def end_named_poll(self, scope: Scope) -> None:
+        """Act on the `Control.END_POLL` that has opened this channel."""
+        if (poll := self._link.channels.get(scope["channel"])) is not None:
+            poll._set_unwanted()  # noqa: SLF001 - same class
+
+    def _set_unwanted(self) -> None:
+        self.is_unwanted = True
+        if self.on_unwanted is not None:
+            self.on_unwanted()
+
     def close(self, kind: Kind, reason: object = "") -> None:
         """Close both sides, unless the channel is already closed."""
         if self.last is None:
@@ -141,6 +162,8 @@ class Channel:
         if kind >= Kind.END:
             self.last = kind, payload
             del self._link.channels[self._number]
+            if kind is Kind.ABORT:
+                self._set_unwanted()
         elif kind is Kind.CREDIT:
             self._window += payload
         else:
