@@ -96,6 +96,8 @@ class Switchboard:
         If `there` raises `Misdirected`, the request is retried with the next owner until
         `timeout_s` passes, and then `TimedOut` is raised. Other errors propagate. In an open
         namespace, an unknown shard is created.
+
+        `here` counts as running work. A long poll should return the shard, and wait afterwards.
         """
         key = key_text(key)
         attempts = Attempts(self._executor, self._router, key, timeout_s, self._clock)
@@ -118,6 +120,7 @@ class Switchboard:
 
     async def finish_requests(self, shard: Shard) -> bool:
         """Wait for a stopping shard's requests. Return False if its lease ends first."""
+        shard.activity.was_awaited = True
         while shard.activity.requests():
             if shard.lease_left_s <= 0.0:
                 return False

@@ -650,7 +650,8 @@ class ShardRunner:
         is_overdue = self.reconciler.is_overdue(shard.key)
         has_work_ended = await shard.end_work(is_overdue=is_overdue)
         began_at = self._clock()
-        exception = await catch_callback(shard.stop(), self._code.on_stop or shard.stop, handle)
+        with self.waits.warning_of_ignored_work(handle):
+            exception = await catch_callback(shard.stop(), self._code.on_stop or shard.stop, handle)
         if self.jobs is not None:
             await self.jobs.stop(handle)
         self.pauses.stops.append(self._clock() - began_at)

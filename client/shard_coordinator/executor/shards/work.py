@@ -10,16 +10,17 @@ the shard serves requests again, and the stop gives up its turn, because an exit
 for one room after another. The stop then needs a second moment without work.
 """
 
+import contextlib
 import enum
 import logging
 import math
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Final
 
 from msgspec import UNSET
 
 from shard_coordinator._support.user_code.redaction import redacted
-from shard_coordinator.activity import Activity, Use
+from shard_coordinator.activity import STATE_USE, Activity, Use
 from shard_coordinator.executor.deadlines import (
     CLEANUP_S,
     LONG_WORK_S,
@@ -341,6 +342,7 @@ class WorkWaits:
         """Called when another stop waits for long work."""
         self._waits: Final[dict[Shard, WorkWait]] = {}
         self._drained_at = math.inf
+        self._has_warned = False
 
     def enable(self, limit_s: float) -> None:
         """Let stops wait for at least so long, unless the user has set a limit."""
@@ -359,6 +361,25 @@ class WorkWaits:
         if self.is_enabled:
             self._waits[shard] = WorkWait(shard, self, now)
         return self._waits.get(shard)
+
+    @contextlib.contextmanager
+    def warning_of_ignored_work(self, shard: Shard) -> Iterator[None]:
+        """Enclose a shard's stop code, and log the first planned stop that overtakes a block.
+
+        The line is logged afterwards, because the stop code may wait for the requests itself.
+        """
+        work = {} if self.is_enabled or not shard.may_save() else shard.activity.work()
+        work = {use: at for use, at in work.items() if getattr(use, "what", "") != STATE_USE}
+        yield
+        if work and not (self._has_warned or shard.activity.was_awaited):
+            self._has_warned = True
+            _log.warning(
+                "stop_did_not_wait_for_work shard=%r what=%r hint=%s",
+                shard.key,
+                _describe(work, shard.activity.clock(), NEVER).what,
+                "its later changes may be lost; pass `finish_timeout_s` to the executor, and let"
+                " long polls wait outside `in_use()`",
+            )
 
     def forget(self, shard: Shard) -> None:
         """Drop a wait that has ended."""
