@@ -7,8 +7,7 @@ virtual time). Only the test of the shell blocks uses the `cluster` fixture, whi
 `cluster.place({key: executor})` creates shards and moves them to those executors.
 `executor.owned(key)` returns the shard's handle, or None if it does not run there.
 
-`cluster.settle()` runs all work that waits for no timer. A *switchboard* is the kit's helper that
-serves a request locally or forwards it to the owner.
+`cluster.settle()` runs all work that waits for no timer.
 """
 
 import asyncio
@@ -55,6 +54,7 @@ def test_every_code_block_is_tested():
     assert PAGE.count("```") == 2 * (len(PYTHON_BLOCKS) + len(SHELL_BLOCKS))
     # tests/docs/test_adoption.py runs these.
     elsewhere = {"placement", "worker", "move-back", "check-back", "unpin", "clean-up"}
+    elsewhere |= {"lists", "poll", "switchboard"}  # in tests/docs/matching/
     assert set(PYTHON_BLOCKS) - elsewhere == {
         "task",
         "loading",
@@ -62,7 +62,6 @@ def test_every_code_block_is_tested():
         "cursor",
         "executor",
         "router",
-        "switchboard",
         "ending",
         "backlog",
         "test",
@@ -285,30 +284,6 @@ async def test_a_room_ends_with_its_last_message():
             await handle(a, "lobby", "hello")
         await cluster.until(lambda: not cluster.owners())
     assert delivered == [("lobby", "close")]
-
-
-async def test_the_switchboard_example_serves_or_forwards():
-    async with (
-        LocalCluster() as cluster,
-        new_executor(cluster, "a") as a,
-        new_executor(cluster, "b") as b,
-        cluster.router() as router,
-    ):
-        await cluster.place({"acme": "a", "beta": "b"})
-        await cluster.settle()
-
-        async def answer(shard, question):
-            return f"{shard.key} {question} here"
-
-        async def forward(address, tenant, question):
-            if address != "b:80" or b.owned(tenant) is None:
-                raise Misdirected(tenant)
-            return f"{tenant} {question} {address}"
-
-        # The block's `ask` calls `answer` for a local shard, and `forward` for a remote one.
-        ask = run_block("switchboard", answer=answer, forward=forward)["ask"]
-        assert await ask(a, router, "acme", "?") == "acme ? here"
-        assert await ask(a, router, "beta", "?") == "beta ? b:80"
 
 
 class Service:

@@ -37,7 +37,9 @@ class Counters:
         folder = tempfile.TemporaryDirectory()
         address = f"{folder.name}/socket"
         router = stack.enter_context(blocking.Router(namespace="counters"))
-        self.executor = blocking.Executor(namespace="counters", name=name, address=address)
+        self.executor = blocking.Executor(
+            namespace="counters", name=name, address=address, finish_timeout_s=10
+        )
         self.executor.shard(self._run)
         self._switchboard = blocking.Switchboard(self.executor, router)
         self._counts: dict[Shard, Iterator[int]] = {}
@@ -62,7 +64,7 @@ class Counters:
     def _run(self, shard: Shard) -> Generator[None, None, None]:
         self._counts[shard] = itertools.count(1)  # load the state here
         yield
-        self._switchboard.finish_requests(shard)
+        self._switchboard.finish_requests(shard)  # threads that have outlasted that time
         del self._counts[shard]  # and save it here
 
     def _count_here(self, shard: Shard) -> str:

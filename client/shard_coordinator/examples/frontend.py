@@ -25,6 +25,10 @@ READY_TIMEOUT_S: Final = 30.0
 before it assigns shards."""
 ARRIVAL_S: Final = 2.0
 """How long a forwarded request waits for its shard to start in this process."""
+FINISH_TIMEOUT_S: Final = 10.0
+"""How long a move or an exit waits for running requests."""
+
+Handler = Callable[[Shard], Awaitable[web.Response]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,43 +70,64 @@ class Frontend:
     """Accepts a request for any key, and handles or forwards it.
 
     The port is bound first, because the executor registers its address. Requests that arrive before
-    the executor has joined get a 503.
+    the executor has joined, or after it has left, get a 503.
     """
 
     def __init__(self, name: str) -> None:
         self._name: Final = name
         self._switchboard: Switchboard | None = None
+        self._requests: Final[set[asyncio.Future[None]]] = set()  # each is done when one has ended
 
     @asynccontextmanager
     async def open(self, executor: Executor, router: Router) -> AsyncIterator[None]:
         """Run the executor and router for the duration of the block."""
-        async with router, executor, aiohttp.ClientSession() as self._peers:
-            await router.ready(timeout_s=READY_TIMEOUT_S)
-            self._switchboard = Switchboard(executor, router)
-            yield
+        connector = aiohttp.TCPConnector(limit=0)  # long polls would use up the default of 100
+        async with router, aiohttp.ClientSession(connector=connector) as self._peers:
+            async with executor:
+                await router.ready(timeout_s=READY_TIMEOUT_S)
+                self._switchboard = Switchboard(executor, router)
+                yield
+            # Closing the session would lose the responses that other owners are about to send.
+            self._switchboard = None
+            if self._requests:
+                await asyncio.wait(self._requests, timeout=FINISH_TIMEOUT_S)
 
     async def serve(
+        self, request: web.Request, key: str, here: Handler, *, is_poll: bool = False
+    ) -> web.Response:
+        """Call `here` if this process owns the shard, otherwise forward to the owner.
+
+        A move waits for `here`, unless `is_poll` is set.
+        """
+        has_ended = asyncio.get_running_loop().create_future()
+        self._requests.add(has_ended)
+        try:
+            work = _return_shard if is_poll else here
+            result = await self._route(request, key, work)
+            return await here(result) if isinstance(result, Shard) else result
+        except (Unavailable, Misdirected) as error:
+            if isinstance(error, Misdirected) and FORWARDED_BY in request.headers:
+                return web.Response(status=MISDIRECTED, text=str(error))
+            return web.Response(status=503, text=str(error), headers={"Retry-After": "1"})
+        finally:
+            self._requests.remove(has_ended)
+            has_ended.set_result(None)
+
+    async def _route(
         self,
         request: web.Request,
         key: str,
-        here: Callable[[Shard], Awaitable[web.Response]],
-    ) -> web.Response:
-        """Call `here` if this process owns the shard, otherwise forward to the owner."""
-        switchboard = self._switchboard
-        if switchboard is None:
-            return web.Response(status=503, text="starting", headers={"Retry-After": "1"})
+        work: Callable[[Shard], Awaitable[web.Response | Shard]],
+    ) -> web.Response | Shard:
+        if (switchboard := self._switchboard) is None:
+            raise Misdirected(f"{self._name} is starting or exiting")
         if FORWARDED_BY in request.headers:
-            try:
-                return await here(await switchboard.owned(key, timeout_s=ARRIVAL_S))
-            except Misdirected as rejection:
-                return web.Response(status=MISDIRECTED, text=str(rejection))
+            async with switchboard.serving(key, timeout_s=ARRIVAL_S) as shard:
+                return await work(shard)
         body = await request.read()
-        try:
-            return await switchboard.call(
-                key, here, lambda owner: self._forward(request, body, owner.address)
-            )
-        except (Unavailable, Misdirected) as error:
-            return web.Response(status=503, text=str(error), headers={"Retry-After": "1"})
+        return await switchboard.call(
+            key, work, lambda owner: self._forward(request, body, owner.address)
+        )
 
     async def _forward(self, request: web.Request, body: bytes, address: str) -> web.Response:
         try:
@@ -118,6 +143,12 @@ class Frontend:
         except aiohttp.ClientConnectorError as error:
             # Safe to retry: nothing was sent.
             raise Misdirected(f"cannot connect to {address}: {error}") from error
+        except aiohttp.ClientError:
+            return web.Response(status=502, text="the owner was lost, and may have processed this")
+
+
+async def _return_shard(shard: Shard) -> Shard:
+    return shard
 
 
 async def until_signalled(executor: Executor, address: str) -> None:

@@ -16,7 +16,14 @@ from typing import Final
 from aiohttp import web
 
 from shard_coordinator import Executor, Operator, Router, Shard, shard_for
-from shard_coordinator.examples.frontend import Arguments, Frontend, main, serving, until_signalled
+from shard_coordinator.examples.frontend import (
+    FINISH_TIMEOUT_S,
+    Arguments,
+    Frontend,
+    main,
+    serving,
+    until_signalled,
+)
 
 NAMESPACE: Final = "limits"
 SHARDS: Final = 64
@@ -77,7 +84,11 @@ class Limiter:
         app.router.add_post("/take/{caller}", self.take)
         async with serving(app, options.port) as address:
             executor = Executor(
-                options.endpoints, namespace=NAMESPACE, name=options.name, address=address
+                options.endpoints,
+                namespace=NAMESPACE,
+                name=options.name,
+                address=address,
+                finish_timeout_s=FINISH_TIMEOUT_S,
             )
             executor.shard(self._buckets.run)
             async with self._frontend.open(

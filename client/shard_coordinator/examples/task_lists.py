@@ -11,20 +11,33 @@ the new owner also hands out.
 
 import asyncio
 import sqlite3
-from collections import deque
-from collections.abc import AsyncGenerator, Awaitable, Callable
+import time
+from collections.abc import AsyncGenerator
 from pathlib import Path
 from typing import Final
 
 from aiohttp import web
 
 from shard_coordinator import Executor, FencedOut, Operator, Router, Shard
-from shard_coordinator.examples.frontend import Arguments, Frontend, main, serving, until_signalled
+from shard_coordinator.examples.frontend import (
+    FINISH_TIMEOUT_S,
+    FORWARDED_BY,
+    Arguments,
+    Frontend,
+    Handler,
+    main,
+    serving,
+    until_signalled,
+)
 from shard_coordinator.fencing import SqlFence
 
 NAMESPACE: Final = "lists"
 WAIT_S: Final = 20.0
 """The long-poll timeout for workers."""
+OWNER_WAIT_S: Final = 5.0
+"""A poll asks the owner again after this long, so that an exiting forwarder can wait for it."""
+MOVING_WAIT_S: Final = 0.1
+"""The same for a list that is about to move."""
 TASKS_MAX: Final = 10_000
 """The maximum length of one list."""
 
@@ -77,58 +90,71 @@ class TaskLists:
     def __init__(self, name: str, folder: Path) -> None:
         self._frontend: Final = Frontend(name)
         self._store: Final = Store(folder)
-        self._lists: Final[dict[str, tuple[deque[tuple[int, str]], asyncio.Condition]]] = {}
+        self._lists: Final[dict[Shard, asyncio.PriorityQueue[tuple[int, str]]]] = {}
 
     async def run_list(self, shard: Shard) -> AsyncGenerator[None, None]:
-        """Load a list and serve it. On release, wake its waiters so that they retry elsewhere."""
-        tasks, changed = deque(self._store.load(shard)), asyncio.Condition()
-        self._lists[shard.key] = (tasks, changed)
+        """Load a list and serve it. Each change is stored at once, so the stop saves nothing."""
+        tasks = self._lists[shard] = asyncio.PriorityQueue()
+        for row in self._store.load(shard):
+            tasks.put_nowait(row)
         yield
-        del self._lists[shard.key]
-        async with changed:
-            changed.notify_all()
+        del self._lists[shard]
 
     async def add(self, request: web.Request) -> web.Response:
         """POST /lists/LIST with the task as body."""
         task = await request.text()
 
         async def here(shard: Shard) -> web.Response:
-            tasks, changed = self._lists[shard.key]
+            tasks = self._lists[shard]
             shard.add_load()
-            if len(tasks) >= TASKS_MAX:
-                return web.Response(status=429, text=f"the list is full: {len(tasks)} tasks")
-            tasks.append((self._store.add(shard, task), task))
-            async with changed:
-                changed.notify()
-            return web.Response(status=201, text=f"{tasks[-1][0]}\n")
+            if tasks.qsize() >= TASKS_MAX:
+                return web.Response(status=429, text=f"the list is full: {tasks.qsize()} tasks")
+            number = self._store.add(shard, task)
+            tasks.put_nowait((number, task))
+            return web.Response(status=201, text=f"{number}\n")
 
         return await self._serve(request, here)
 
     async def take(self, request: web.Request) -> web.Response:
         """GET /lists/LIST: wait for the oldest task, or return 204 on timeout."""
+        ends_at = time.monotonic() + WAIT_S
+        while True:
+            response = await self._serve(request, self._poll, is_poll=True)
+            is_last = FORWARDED_BY in request.headers or time.monotonic() >= ends_at
+            if response.status != 204 or is_last:
+                return response
 
-        async def here(shard: Shard) -> web.Response:
-            tasks, changed = self._lists[shard.key]
-            shard.add_load()
-            try:
-                async with asyncio.timeout(WAIT_S), changed:
-                    await changed.wait_for(lambda: tasks or not shard.may_act())
-            except TimeoutError:
+    async def _poll(self, shard: Shard) -> web.Response:
+        """Wait outside `in_use()`, because a list with running work is not balanced."""
+        tasks, is_removed = self._lists[shard], False
+        shard.touch()
+        taking = asyncio.create_task(tasks.get())
+        moving = asyncio.create_task(shard.wanted_elsewhere())
+        try:
+            await asyncio.wait(
+                {taking, moving}, timeout=OWNER_WAIT_S, return_when=asyncio.FIRST_COMPLETED
+            )
+            if moving.done() and not taking.done():
+                await asyncio.wait({taking}, timeout=MOVING_WAIT_S)
+            if not (taking.done() and shard.may_act()):
                 return web.Response(status=204)
-            if not shard.may_act():
-                return web.Response(status=503, text="the list is moving; retry the request")
-            number, task = tasks[0]
+            number, task = taking.result()
+            shard.add_load()
             self._store.remove(shard, number)
-            tasks.popleft()
+            is_removed = True
             return web.Response(text=f"{task}\n")
-
-        return await self._serve(request, here)
+        finally:
+            if taking.done() and not is_removed:
+                tasks.put_nowait(taking.result())
+            taking.cancel()
+            moving.cancel()
 
     async def _serve(
-        self, request: web.Request, here: Callable[[Shard], Awaitable[web.Response]]
+        self, request: web.Request, here: Handler, *, is_poll: bool = False
     ) -> web.Response:
         try:
-            return await self._frontend.serve(request, request.match_info["list"], here)
+            key = request.match_info["list"]
+            return await self._frontend.serve(request, key, here, is_poll=is_poll)
         except FencedOut as error:  # the list has a new owner, and nothing was written
             return web.Response(status=503, text=str(error))
 
@@ -141,7 +167,11 @@ class TaskLists:
         app.router.add_get("/lists/{list}", self.take)
         async with serving(app, options.port) as address:
             executor = Executor(
-                options.endpoints, namespace=NAMESPACE, name=options.name, address=address
+                options.endpoints,
+                namespace=NAMESPACE,
+                name=options.name,
+                address=address,
+                finish_timeout_s=FINISH_TIMEOUT_S,
             )
             executor.shard(self.run_list)
             async with self._frontend.open(
