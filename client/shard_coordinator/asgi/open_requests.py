@@ -67,7 +67,7 @@ class OpenRequests:
         they wait only briefly for each other.
         """
         now = lease_now_s()
-        self._hold.update(now, until=NEVER)
+        self._hold.update(now, until=NEVER, is_exiting=True)
         for exchange in self._exchanges():
             if isinstance(exchange, SocketExchange) and self._hold.keeps_open(exchange, now):
                 continue

@@ -463,6 +463,7 @@ class Worker:
         components = executor._components  # noqa: SLF001 - part of the kit
         components.connect_kept_keys(self._is_kept)
         executor.shard(self.shards.run_shard)
+        self.counts.count_cancelled_clean_up = executor.count_interruption
         if header := self._settings.owner_header:
             self.shards.owner_header = header.lower().encode(), quote(self.name).encode()
         try:

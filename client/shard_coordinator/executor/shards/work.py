@@ -176,7 +176,10 @@ class WorkWait:
 
     def _hold_messages(self, now: float) -> None:
         interrupt_at = self._interrupt_at(None, min(now, self._hold.began_at))
-        self._hold.update(now, until=min(interrupt_at, self._waits.messages_end_at))
+        is_exiting = self._waits.limits.exit_began_at < NEVER
+        self._hold.update(
+            now, until=min(interrupt_at, self._waits.messages_end_at), is_exiting=is_exiting
+        )
 
     def _wait_for_messages(self, work: Mapping[object, float], now: float) -> Step:
         others = {use: at for use, at in work.items() if not isinstance(use, Socket)}
