@@ -12,6 +12,7 @@ from typing import Any, Final
 from shard_coordinator.asgi.counts import RequestCounts
 from shard_coordinator.asgi.exchange import Exchange
 from shard_coordinator.asgi.messages import App, Receive, Scope, Send, with_header
+from shard_coordinator.asgi.polls import PollExchange, is_long_poll
 from shard_coordinator.asgi.rejection import OpenState, RejectedShard, as_rejection
 from shard_coordinator.asgi.responses import respond
 from shard_coordinator.asgi.servers.signals import let_children_be_terminated
@@ -159,6 +160,9 @@ class LocalShards:
             clean_ups.reset()  # no stop is closing sockets, or `admit` would have refused this one
             exchange = SocketExchange(scope, receive, send, clean_ups, busy)
             receive = exchange.receive
+        elif is_long_poll(scope):
+            exchange = PollExchange(scope, receive, send, shard.activity, busy)
+            receive = exchange.receive
         else:
             exchange = Exchange(scope, send, busy)
         shard.activity.begin(exchange)
@@ -168,12 +172,8 @@ class LocalShards:
             else:
                 await measure(app(scope, receive, exchange.send))
         except (Exception, asyncio.CancelledError) as error:
-            if not exchange.absorbs(error):
-                if exchange.is_complete and isinstance(error, asyncio.CancelledError):
-                    _log.warning("server_cancelled_background_task path=%r", scope["path"])
+            if not _absorb(error, exchange, shard, scope):
                 raise
-            if isinstance(error, Exception):
-                _log.debug("closed_websocket_failed shard=%r", shard.key, exc_info=True)
         finally:
             shard.activity.end(exchange)
             if shard.activity.has_only_refused is not False:
@@ -183,6 +183,17 @@ class LocalShards:
         # The shard is already free to move, however slowly the client reads.
         if exchange.is_ending:
             await exchange.finish(app, self.counts)
+
+
+def _absorb(error: BaseException, exchange: Exchange, shard: Shard, scope: Scope) -> bool:
+    """Return whether a stop caused the handler's exception, and log what the server would not."""
+    if exchange.absorbs(error):
+        if isinstance(error, Exception):
+            _log.debug("closed_websocket_failed shard=%r", shard.key, exc_info=error)
+        return True
+    if exchange.is_complete and isinstance(error, asyncio.CancelledError):
+        _log.warning("server_cancelled_background_task path=%r", scope["path"])
+    return False
 
 
 def _as_context_manager(state: Any, concurrency: int) -> OpenState:
