@@ -69,7 +69,8 @@ class LocalShards:
                 if as_rejection(error) is None:
                     raise
                 state = await stack.enter_async_context(RejectedShard(shard, self._open_state))
-            self._states[shard] = state, self.recorder.measurer(shard), CleanUps(self.is_exiting)
+            clean_ups = CleanUps(self.counts, self.is_exiting)
+            self._states[shard] = state, self.recorder.measurer(shard), clean_ups
             try:
                 yield
             finally:

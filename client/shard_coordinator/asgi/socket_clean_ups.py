@@ -12,6 +12,8 @@ import logging
 from collections.abc import Callable
 from typing import Final
 
+from shard_coordinator.asgi.counts import RequestCounts
+
 _log: Final = logging.getLogger("client.asgi")
 
 _BATCH_MAX: Final = 10  # clean-ups that begin in one iteration of the event loop
@@ -23,9 +25,12 @@ _OWN_MAX: Final = 10  # for each clean-up, so that a large room does not affect 
 class CleanUps:
     """The clean-ups of one shard, or of a worker's sessions."""
 
-    __slots__ = ("_batch", "_has_logged", "_shared_left", "is_exiting")
+    __slots__ = ("_batch", "_counts", "_has_logged", "_shared_left", "is_exiting")
 
-    def __init__(self, is_exiting: Callable[[], bool] = bool) -> None:
+    def __init__(
+        self, counts: RequestCounts | None = None, is_exiting: Callable[[], bool] = bool
+    ) -> None:
+        self._counts: Final = counts or RequestCounts()
         self.is_exiting: Final = is_exiting
         """Whether the worker exits. Its server may then close some sockets before the stop does."""
         self._shared_left = _SHARED_MAX
@@ -56,8 +61,9 @@ class CleanUps:
         self._shared_left -= 1
         return self._shared_left >= 0
 
-    def log_cancellation(self, path: str, reason: str) -> None:
-        """Log the stop's first cancelled clean-up."""
+    def report_cancellation(self, path: str, reason: str) -> None:
+        """Count a cancelled clean-up, and log the stop's first one."""
+        self._counts.count_cancelled_clean_up()
         if not self._has_logged:
             self._has_logged = True
             _log.warning(

@@ -63,7 +63,6 @@ class SocketExchange(Exchange, Socket):
     _has_disconnect = False  # `receive` has returned the stop's disconnect
     _sends_after_close = 0  # to this socket
     _clean_up_sends = 0  # to other sockets
-    _cancel_reason: str | None = None  # of the clean-up
 
     def __init__(
         self,
@@ -96,11 +95,6 @@ class SocketExchange(Exchange, Socket):
     def loses_work_if_interrupted(self) -> bool:
         """Whether it is work, or in a message that is out of time."""
         return self.message_at is not None or self.is_work
-
-    @property
-    def is_ending(self) -> bool:
-        """Whether a stop has ended it or its clean-up, so that `finish` must be called."""
-        return super().is_ending or (self._cancel_reason is not None and self.is_open_websocket)
 
     @property
     def has_backlog(self) -> bool:
@@ -245,7 +239,7 @@ class SocketExchange(Exchange, Socket):
             return bool(message["type"] == "websocket.close")
         self._clean_up_sends += 1
         if not self._clean_ups.admit_send(self._clean_up_sends):
-            self._cancel_reason = "too many sends to other members"
+            self._report_cancelled_clean_up("too many sends to other members")
             raise asyncio.CancelledError
         return True
 
@@ -288,8 +282,13 @@ class SocketExchange(Exchange, Socket):
     def interrupt(self) -> None:
         """Cancel the handler, once."""
         if not self._is_cancelled and self.phase in (Phase.QUEUED, Phase.CLEANING_UP):
-            self._cancel_reason = "out of time"
+            self._report_cancelled_clean_up("out of time")
         super().interrupt()
+
+    def _report_cancelled_clean_up(self, reason: str) -> None:
+        if not self.is_counted:
+            self.is_counted = True
+            self._clean_ups.report_cancellation(self._scope["path"], reason)
 
     def _begin_close(self, closed_at: float) -> None:
         super()._begin_close(closed_at)
@@ -299,11 +298,7 @@ class SocketExchange(Exchange, Socket):
             self._writes.limit(_SEND_S)
 
     async def finish(self, app: App, counts: RequestCounts) -> None:
-        """Close the socket, and report a handler that did not finish its message or clean-up."""
-        if self._cancel_reason is not None:
-            self._clean_ups.log_cancellation(self._scope["path"], self._cancel_reason)
-            if not self.is_counted:
-                counts.count_cancelled_clean_up()
+        """Close the socket, and report a handler that did not finish its message."""
         if self.message_at is not None:
             if self._is_cancelled:
                 counts.errors["interrupted"] += 1
