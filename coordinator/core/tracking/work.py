@@ -84,6 +84,11 @@ class WorkTracker:
             yield from report.busy
         yield from (key for key, until in self._withdrawn_until.items() if until > now)
 
+    def reported_busy(self, executor: str) -> frozenset[str]:
+        """The shards that had long work at the executor's last heartbeat."""
+        report = self._reports.get(executor)
+        return frozenset() if report is None else report.busy
+
     def is_busy(self, shard: Shard, now: float, hold_s: float = WITHDRAWN_HOLD_S) -> bool:
         """Whether the shard has long work, or a move of it was withdrawn within `hold_s`."""
         report = self._reports.get(shard.executor or "")

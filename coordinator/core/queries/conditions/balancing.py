@@ -20,6 +20,7 @@ from coordinator.core.model.policy import BalancerMode
 from coordinator.core.planner import BlockedReason, Plan, StopReason
 from coordinator.core.planner.capacity import is_within
 from coordinator.core.queries.conditions.model import Finding, Observation, Severity
+from coordinator.core.queries.conditions.running_work import find_held_by_work
 from coordinator.core.queries.pools import executors_needed
 from coordinator.core.queries.traffic import list_names
 from coordinator.core.state.namespace import NamespaceState
@@ -75,6 +76,14 @@ def _dry_run(namespace: NamespaceState) -> str:
 
 def skipped(seen: Observation) -> Iterator[Finding]:
     """Passes that do not run, or that leave the load uneven on purpose."""
+    for finding in _skips(seen):
+        is_pause = finding.reason == LISTENING and finding.severity is Severity.INFO
+        # Waiting would not help then, and `blocked` says what does.
+        if not (is_pause and find_held_by_work(seen)):
+            yield finding
+
+
+def _skips(seen: Observation) -> Iterator[Finding]:
     namespace, soft = seen.namespace, seen.soft
     reason = why_idle(namespace, soft, seen.now, seen.at_ms)
     if reason in OUTAGE_SKIPS:  # these are conditions of their own
@@ -102,13 +111,21 @@ def skipped(seen: Observation) -> Iterator[Finding]:
 
 
 def blocked(seen: Observation) -> Iterator[Finding]:
-    """A hot executor that the last pass could not relieve."""
+    """A hot executor that the last pass could not relieve, or that running work keeps hot."""
+    idle_reason = why_idle(seen.namespace, seen.soft, seen.now, seen.at_ms)
+    held = find_held_by_work(seen) if idle_reason in ("", LISTENING) else None
+    if held is not None:
+        message = (
+            f"Executor {held.name} is not relieved: {held.busy_shards} of"
+            f" {messages.BLOCKS[BlockedReason.BUSY]}."
+        )
+        yield Finding(message, BlockedReason.BUSY.value, Severity.NOTICE)
     plan = _last_plan(seen.soft)
-    if plan is None or plan.blocked is None:
-        return
-    if why_idle(seen.namespace, seen.soft, seen.now, seen.at_ms):
+    if plan is None or plan.blocked is None or idle_reason:
         return
     reason = plan.blocked.reason
+    if held is not None and reason is BlockedReason.BUSY:
+        return
     message = f"Executor {plan.blocked.executor} is not relieved: {messages.BLOCKS[reason]}."
     yield Finding(message, reason.value, None if reason in LASTING_BLOCKS else Severity.INFO)
 

@@ -313,8 +313,9 @@ CONDITIONS: Final = (
             "capacity": "If it is too busy, add an executor: see `{ctl} balance capacity`.",
             "pinned": "Run `{ctl} shard unpin KEY`.",
             "cooldown": "Wait, or lower balancer.cooldown_s.",
-            "busy": "Wait for the work to end. `{ctl} shard move` moves a shard even if it is"
-            " busy.",
+            "busy": "If the work is long polls, name them in the middleware's `long_polls`, or let"
+            " them wait outside `in_use()`. Otherwise wait for it to end. `{ctl} shard move` moves"
+            " a shard even if it is busy.",
             "budget": "Wait, or raise the limits on moves that you have set. For faster fine"
             " tuning, raise balancer.move_budget_ratio and set balancer.budget_scope=tuning.",
             "no_target": "Add, undrain or uncordon an executor: see `{ctl} executor list`. If one"
