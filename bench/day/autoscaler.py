@@ -1,85 +1,110 @@
-"""Plays a day under a model of configs/kubernetes/scaled-object.yaml, on the real controller."""
+"""A model of Kubernetes' autoscaler, as KEDA sets it up for configs/kubernetes/scaled-object*.yaml.
+
+It follows horizontal.go and replica_calculator.go in Kubernetes' pkg/controller/podautoscaler.
+Each trigger proposes a size, with its own tolerance, and the largest wins. While a trigger has no
+value, the others can only grow the fleet.
+"""
 
 from collections import deque
-from math import ceil, fsum
-from typing import Final
+from collections.abc import Callable, Sequence
+from math import ceil
+from statistics import fmean
+from typing import Final, NamedTuple
 
-from bench.day.ours import DayFleet, make_policy
-from bench.day.recording import Recording
-from bench.day.score import Score
-from coordinator.core.model.policy import BalancerPolicy
-from coordinator.core.queries.pools import executors_needed
-
-HIGH_MARK: Final = 0.75
-POLL_S: Final = 30
-"""The time between the autoscaler's decisions. An added executor joins at the next one."""
+POLL_S: Final = 15
+"""The time between Kubernetes' decisions, for each of which KEDA runs the queries."""
 TOLERANCE: Final = 0.1
 """Kubernetes ignores a relative difference up to this."""
 
-# The settings of scaled-object.yaml.
-THRESHOLD: Final = 0.9
+# The settings of the files.
+HIGH_MARK: Final = 0.75
+THRESHOLD: Final = 0.91
 SIZE_MIN, SIZE_MAX = 2, 50
 GROWTH_PERCENT, GROWTH_PERIOD_S = 20, 60
 SHRINK_PERIOD_S, STABILISATION_S = 120, 600
-METRIC_WINDOW_S: Final = 120
+MEAN_WINDOW_S, PEAK_WINDOW_S = 1800, 120
 
 CPU_TARGET: Final = HIGH_MARK * THRESHOLD
-"""The mean utilisation that the metric would aim for if shards could be divided."""
+"""The mean utilisation that `executors_needed` would aim for if shards could be divided."""
 
 
-class Autoscaler:
-    """Follows a wanted number of executors at the pace that the settings allow."""
+class Scrape(NamedTuple):
+    """The metrics at one time. The last two are sums over the executors."""
 
-    def __init__(self, size: int, window_s: int) -> None:
-        self.size = size
-        self._changed_at = 0
-        self._recommended: deque[int] = deque(maxlen=ceil(window_s / POLL_S))
-
-    def poll(self, wanted: float, second: int) -> None:
-        """Update `size`."""
-        recommended = self.size
-        if abs(wanted / self.size - 1.0) > TOLERANCE:
-            recommended = _allowed_size(wanted)
-        self._recommended.append(recommended)
-        unchanged_s = second - self._changed_at
-        if recommended > self.size and unchanged_s >= GROWTH_PERIOD_S:
-            self.size = min(recommended, self.size + ceil(self.size * GROWTH_PERCENT / 100))
-            self._changed_at = second
-        elif max(self._recommended) < self.size and unchanged_s >= SHRINK_PERIOD_S:
-            self.size -= 1
-            self._changed_at = second
+    needed: int | None
+    recent_load: float | None
+    cpu: float = 0.0
 
 
-def _allowed_size(wanted: float) -> int:
+class Trigger(NamedTuple):
+    query: Callable[[Sequence[Scrape]], float | None]
+    """Gets a scrape for every `POLL_S`, the newest last."""
+    threshold: float
+
+
+def _needed_within(scrapes: Sequence[Scrape], window_s: int) -> list[int]:
+    return [one.needed for one in scrapes[-window_s // POLL_S :] if one.needed is not None]
+
+
+def _mean_needed(scrapes: Sequence[Scrape]) -> float | None:
+    return None if scrapes[-1].needed is None else fmean(_needed_within(scrapes, MEAN_WINDOW_S))
+
+
+def _peak_needed(scrapes: Sequence[Scrape]) -> float | None:
+    return max(_needed_within(scrapes, PEAK_WINDOW_S), default=None)
+
+
+BY_MEAN: Final = (
+    Trigger(_mean_needed, THRESHOLD),
+    Trigger(lambda scrapes: scrapes[-1].recent_load, HIGH_MARK),
+)
+BY_PEAK: Final = (Trigger(_peak_needed, THRESHOLD),)
+BY_CPU: Final = (Trigger(lambda scrapes: scrapes[-1].cpu, CPU_TARGET),)
+
+
+def allowed_size(wanted: float) -> int:
     return min(SIZE_MAX, max(SIZE_MIN, ceil(wanted)))
 
 
-def play_autoscaled(
-    day: Recording, heartbeat_s: int, *, by_cpu: bool, window_s: int | None = None
-) -> Score:
-    """Scale by `executors_needed`, or by mean CPU use. Our balancer places the shards in both.
+class Autoscaler:
+    """Follows its triggers at the pace that the settings allow. Without any, it keeps its size."""
 
-    `window_s` replaces the file's stabilisation window.
-    """
-    policy = make_policy(BalancerPolicy(high_mark=HIGH_MARK), heartbeat_s)
-    size = _allowed_size(fsum(day.steps[0].values()) / CPU_TARGET)
-    scaler = Autoscaler(size, window_s or STABILISATION_S)
-    score, fleet = Score(), DayFleet(day.steps[0], policy, scaler.size, has_capacity=True)
-    metrics: deque[int] = deque(maxlen=METRIC_WINDOW_S // POLL_S)
-    for second in range(0, day.seconds, heartbeat_s):
-        fleet.set_loads(day.loads_at(second))
-        score.record_demand(second, fleet.demand.values(), scaler.size)
-        if second % POLL_S == 0:
-            if by_cpu:
-                wanted = fsum(min(1.0, demand) for demand in fleet.demand.values()) / CPU_TARGET
-            else:
-                needed = executors_needed(fleet.namespace, fleet.soft_state, fleet.fleet_totals())
-                metrics.append(needed or 0)
-                wanted = max(metrics) / THRESHOLD if any(metrics) else scaler.size
-            while len(fleet.executors) < scaler.size:
-                fleet.grow()
-            scaler.poll(wanted, second)
-            if len(fleet.executors) > scaler.size:
-                fleet.shrink()
-        score.record_moves(second, fleet.advance())
-    return score
+    def __init__(self, triggers: Sequence[Trigger], size: int, window_s: int | None = None) -> None:
+        """`window_s` replaces the files' stabilisation window."""
+        self.triggers = triggers
+        self._scrapes: list[Scrape] = []
+        self._sizes = [size]
+        self._recommended = deque([size], maxlen=ceil((window_s or STABILISATION_S) / POLL_S))
+
+    @property
+    def size(self) -> int:
+        return self._sizes[-1]
+
+    def sizes_within(self, seconds: int) -> list[int]:
+        """The sizes after the polls of this last period, the oldest first."""
+        return self._sizes[-seconds // POLL_S :]
+
+    def poll(self, scrape: Scrape) -> None:
+        """Update `size`. Call this every `POLL_S`."""
+        self._scrapes.append(scrape)
+        self._sizes.append(self._next_size())
+
+    def _next_size(self) -> int:
+        proposals = [self._propose(trigger) for trigger in self.triggers]
+        wanted = max(filter(None, proposals), default=0)
+        if not wanted or (None in proposals and wanted < self.size):
+            self._recommended.append(0)  # the window moves on without a recommendation
+            return self.size
+        self._recommended.append(wanted)
+        if wanted > self.size:
+            most = ceil(self.sizes_within(GROWTH_PERIOD_S)[0] * (1 + GROWTH_PERCENT / 100))
+            return max(self.size, min(wanted, most))
+        least = self.sizes_within(SHRINK_PERIOD_S)[0] - 1
+        return min(self.size, max(least, *self._recommended))
+
+    def _propose(self, trigger: Trigger) -> int | None:
+        value = trigger.query(self._scrapes)
+        if value is None:
+            return None
+        wanted = value / trigger.threshold
+        return self.size if abs(wanted / self.size - 1.0) <= TOLERANCE else allowed_size(wanted)

@@ -1,13 +1,15 @@
 """Plays a day on the real controller and state machine, with simulated executors."""
 
 from itertools import count
+from math import inf
 from typing import Final
 
 from bench.day.recording import Loads, Recording
-from bench.day.score import Score, demand_by_owner, served_loads
+from bench.day.score import Score, demand_by_owner, judge, served_loads
 from coordinator.core.commands import Command, Outcome
 from coordinator.core.model.policy import BalancerPolicy, Policy
 from coordinator.core.model.reports import ProcessSignals
+from coordinator.core.tracking.balancing.state import CapacityEstimate
 from tests.core.controller_world import World
 
 CAPACITY: Final = 1.000001
@@ -32,6 +34,9 @@ class DayFleet(World):
             self.grow()
         self._placement = self.run_until_settled(within_s=200).owners
         self._measure()
+        # The samples for the dashboard's charts decide nothing, and take a fifth of the time.
+        samples = self.soft_state.samples
+        samples.sampled_at = samples.counted_at = samples.baseline_at = inf
 
     def grow(self) -> None:
         """Start an executor that runs a task per shard."""
@@ -46,6 +51,10 @@ class DayFleet(World):
         name = next(reversed(self.executors))
         self.stop_and_leave(name)
         del self.executors[name]
+
+    def stop_capacity_advice(self) -> None:
+        """Stop estimating `executors_needed`, which moves no shard and takes most of the time."""
+        self.soft_state.balancer.capacity = CapacityEstimate(0.0, {}, renew_at=inf)
 
     def set_loads(self, loads: Loads) -> None:
         if loads is not self._loads:
@@ -82,6 +91,7 @@ class DayFleet(World):
     def _measure(self) -> None:
         loads = self._loads
         self.demand = demand_by_owner(loads, self._placement)
+        self.moment = judge(loads, self._placement)
         self.load_of = (served_loads(loads, self._placement) if self._has_capacity else loads).get
 
     def _signals(self, name: str) -> ProcessSignals:
@@ -98,8 +108,9 @@ def play_ours(day: Recording, policy: Policy, size: int, *, has_capacity: bool) 
     """Start from the leader's own first placement on `size` executors."""
     score = Score()
     fleet = DayFleet(day.steps[0], policy, size, has_capacity=has_capacity)
+    fleet.stop_capacity_advice()
     for second in range(0, day.seconds, round(policy.heartbeat_interval_s)):
         fleet.set_loads(day.loads_at(second))
-        score.record_demand(second, fleet.demand.values(), size)
+        score.record_demand(second, fleet.moment, size)
         score.record_moves(second, fleet.advance())
     return score

@@ -1,6 +1,6 @@
 """Reads a recorded day: the load of each shard in each step of time."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from math import fsum, inf
 from pathlib import Path
@@ -44,7 +44,14 @@ class Recording:
         """Return the recording in a unit in which all shards together have this mean load."""
         total = fsum(fsum(loads.values()) for loads in self.steps)
         factor = mean_total * len(self.steps) / total
-        steps = [{key: load * factor for key, load in loads.items()} for loads in self.steps]
+        return self.shaped(lambda _: factor)
+
+    def shaped(self, factor_at: Callable[[int], float]) -> Self:
+        """Multiply each step's loads by the factor for the second at which it begins."""
+        steps = []
+        for index, loads in enumerate(self.steps):
+            factor = factor_at(index * self.step_s)
+            steps.append({key: load * factor for key, load in loads.items()})
         return replace(self, steps=steps)
 
     def draw(self, number: int) -> Self:
@@ -61,8 +68,15 @@ class Recording:
         return drawn if drawn.has_scored_load else self
 
 
-def read_recording(path: Path, hours: int) -> Recording:
-    """Read the first hours of a CSV file of key,step_s,loads. Raises BadFile or OSError."""
+def day_name(path: Path) -> str:
+    return path.name.removesuffix(".gz").removesuffix(".csv")
+
+
+def read_recording(path: Path, hours: int, copies: int = 1) -> Recording:
+    """Read the first hours of a CSV file of key,step_s,loads. Raises BadFile or OSError.
+
+    With several `copies` of each row, each starts at a random step and wraps around at the end.
+    """
     try:
         sheet = read_sheet(path, required=("step_s", "loads"))
     except NoHeaderError:
@@ -77,15 +91,23 @@ def read_recording(path: Path, hours: int) -> Recording:
         if sheet.number(row, "step_s") != step_s or len(loads) != len(series[0]):
             expected = f"a step_s of {step_s:g} and {len(series[0])} loads"
             raise sheet.error(row, f"expected {expected}, as in the first row")
+    if copies > 1:
+        random = Random(0)
+        series = [_shifted(loads, random) for loads in series * copies]
     step_count = min(len(series[0]), int(hours * HOUR_S / step_s))
     steps = [
         {str(index): loads[step] for index, loads in enumerate(series)}
         for step in range(step_count)
     ]
-    recording = Recording(path.name.removesuffix(".gz").removesuffix(".csv"), int(step_s), steps)
+    recording = Recording(day_name(path), int(step_s), steps)
     if not recording.has_scored_load:
         raise BadFile(f"{sheet.name} has no load after the first hour, which is only a warm-up")
     return recording
+
+
+def _shifted(loads: list[float], random: Random) -> list[float]:
+    first = random.randrange(len(loads)) if loads else 0
+    return loads[first:] + loads[:first]
 
 
 def _parse_loads(sheet: Sheet, row: Row) -> list[float]:

@@ -3,12 +3,13 @@
 from collections.abc import Callable
 from functools import partial
 from math import exp, fsum
+from random import Random
 from typing import Final, NamedTuple
 
 from bench.balance.methods import Hashing, MergifyRule, Method, UberRule
 from bench.balance.placement import Placement
 from bench.day.recording import DAY_S, HOUR_S, SAMPLE_S, WARM_UP_S, Recording
-from bench.day.score import Score, demand_by_owner, served_loads
+from bench.day.score import Score, judge, served_loads
 
 
 class Rule(NamedTuple):
@@ -42,10 +43,13 @@ def play_rule(day: Recording, rule: Rule, size: int, *, has_capacity: bool) -> S
     means = dict.fromkeys(owners, 0.0)
     cooldown_until: dict[str, int] = {}
     report_weight, total_weight = 1.0 - exp(-SAMPLE_S / rule.horizon_s), 0.0
+    judged = None  # the loads of `moment` and `reported`, until a shard moves
     for second in range(0, day.seconds, SAMPLE_S):
         loads = day.loads_at(second)
-        score.record_demand(second, demand_by_owner(loads, owners).values(), size)
-        reported = served_loads(loads, owners) if has_capacity else loads
+        if loads is not judged:
+            judged, moment = loads, judge(loads, owners)
+            reported = served_loads(loads, owners) if has_capacity else loads
+        score.record_demand(second, moment, size)
         total_weight += report_weight * (1.0 - total_weight)
         weight = report_weight / total_weight  # so that the means do not start near zero
         means = {key: mean + weight * (reported[key] - mean) for key, mean in means.items()}
@@ -57,9 +61,20 @@ def play_rule(day: Recording, rule: Rule, size: int, *, has_capacity: bool) -> S
             moved = method.run_pass(placement, cooldown_until)
             if not moved:
                 break
+            judged = None
             cooldown_until.update(dict.fromkeys(moved, second + rule.cooldown_s))
             score.record_moves(second, (loads[key] for key in moved))
         owners = placement.owner_by_key
+    return score
+
+
+def play_hash(day: Recording, size: int, seed: int) -> Score:
+    """Keep each shard on a random executor, as one of many possible hash functions would."""
+    score, random = Score(), Random(seed)
+    owners = {key: random.randrange(size) for key in day.steps[0]}
+    moments = [judge(loads, owners) for loads in day.steps]
+    for second in range(0, day.seconds, SAMPLE_S):
+        score.record_demand(second, moments[second // day.step_s], size)
     return score
 
 

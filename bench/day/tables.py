@@ -4,7 +4,6 @@ from collections.abc import Callable, Mapping, Sequence
 from statistics import fmean
 from typing import Final
 
-from bench.day.autoscaler import play_autoscaled
 from bench.day.ours import make_policy, play_ours
 from bench.day.recording import Recording
 from bench.day.rules import (
@@ -47,11 +46,10 @@ WITH_CAPACITY: Final[Systems] = {
     "**Uber**": UBER,
     "**Mergify, marks 0.75 and 0.65**": MERGIFY_MARKS,
 }
+LARGE: Final[Systems] = {HASHED: HASHING, OURS: BalancerPolicy(), "**Uber**": UBER}
 
 MEAN_LOAD: Final = 100.0
 """The mean load of an executor that has no capacity. The unit is arbitrary."""
-AUTOSCALED_DEMAND: Final = 6.0
-"""The mean demand on an autoscaled fleet, in executors."""
 
 
 def play_days(
@@ -94,24 +92,13 @@ def balance_table(days: Sequence[Draws], scores: Scores, size: int) -> Table:
 
 
 def capacity_table(days: Sequence[Draws], scores: Scores) -> Table:
-    return Table(_head("Demand above capacity", days), _lines(scores, _unmet))
+    lines = _lines(scores, lambda runs: f"{unmet(runs)}; {crowded(runs)}")
+    return Table(_head("Demand above capacity; crowded demand", days), lines)
 
 
-def compare_autoscalers(days: Sequence[Draws], heartbeat_s: int, window_s: int | None) -> Table:
-    lines = []
-    for draws in days:
-        for label, by_cpu in (("`executors_needed`", False), ("Mean CPU use", True)):
-            print_progress(f"{draws[0].name}: {label}")
-            scaled = (day.scaled_to(AUTOSCALED_DEMAND) for day in draws)
-            runs = [
-                play_autoscaled(day, heartbeat_s, by_cpu=by_cpu, window_s=window_s)
-                for day in scaled
-            ]
-            sizes = [size for run in runs for size in run.sizes]
-            executors = f"{fmean(sizes):.1f} ({min(sizes)} to {max(sizes)})"
-            lines.append([draws[0].name, label, executors, _unmet(runs), _cost(runs)])
-    head = ["Day", "Scaled by", "Executors: mean (range)", "Demand above capacity"]
-    return Table([*head, "Moves; moved load"], lines)
+def large_table(days: Sequence[Draws], scores: Scores) -> Table:
+    lines = _lines(scores, lambda runs: f"{_hottest(runs)}; {crowded(runs)}")
+    return Table(_head("Hottest ÷ mean; crowded demand", days), lines)
 
 
 def _head(figure: str, days: Sequence[Draws]) -> list[str]:
@@ -129,7 +116,11 @@ def _hottest(runs: Sequence[Score]) -> str:
     return f"{fmean(run.hottest_ratio for run in runs):.2f}"
 
 
-def _unmet(runs: Sequence[Score]) -> str:
+def crowded(runs: Sequence[Score]) -> str:
+    return f"{100 * fmean(run.crowded_ratio for run in runs):.2f} %"
+
+
+def unmet(runs: Sequence[Score]) -> str:
     return f"{100 * fmean(run.unmet_ratio for run in runs):.1f} %"
 
 

@@ -1,4 +1,5 @@
 # Scales the executors of the namespace `orders` with KEDA. See "Autoscaling" in docs/placement.md.
+# If the namespace has a ceiling, use scaled-object-peak.yaml instead.
 apiVersion: keda.sh/v1alpha1
 kind: ScaledObject
 metadata:
@@ -19,13 +20,26 @@ spec:
           stabilizationWindowSeconds: 600
           # Each removed executor hands over its shards.
           policies: [{ type: Pods, value: 1, periodSeconds: 120 }]
-  triggers:
+  triggers: # the one that asks for more replicas wins
+    # The lasting need. `and` makes the result empty while the metric is missing.
     - type: prometheus
       metricType: AverageValue # replicas = value / threshold, rounded up
       metadata:
         serverAddress: http://prometheus-operated.monitoring:9090
-        query: max(max_over_time(shard_coordinator_executors_needed{namespace="orders"}[2m]))
-        # Kubernetes ignores a shortfall of up to 10 %. With "1", shards could wait indefinitely.
-        threshold: "0.9"
+        query: >-
+          avg_over_time(max(shard_coordinator_executors_needed{namespace="orders"})[30m:15s])
+          and max(shard_coordinator_executors_needed{namespace="orders"})
+        # Kubernetes ignores a shortfall of up to 10 %. With "1", the fleet could stay too small.
+        # With "0.9", a fleet of exactly the needed size would grow.
+        threshold: "0.91"
         # By default, KEDA reads an empty result as 0.
+        ignoreNullValues: "false"
+    # A sudden rise of the load.
+    - type: prometheus
+      metricType: AverageValue
+      metadata:
+        serverAddress: http://prometheus-operated.monitoring:9090
+        query: >-
+          max(sum without (executor) (shard_coordinator_executor_recent_load{namespace="orders"}))
+        threshold: "0.75" # the namespace's balancer.high_mark
         ignoreNullValues: "false"

@@ -2,15 +2,14 @@
 
 import json
 import re
-from pathlib import Path
+from functools import partial
 
 import pytest
-import yaml
 
-from bench.day import autoscaler, command, tables
+from bench.day import autoscaled, autoscaler, command, sizing, tables
 from bench.day.recording import DAY_S, Recording, read_recording
 from bench.day.rules import UBER, play_rule
-from bench.day.score import served_loads
+from bench.day.score import Moment, Score, judge, served_loads
 
 HEADER = "key,step_s,loads\n"
 
@@ -36,29 +35,92 @@ def test_the_command_reports_and_draws_the_balance(tmp_path, capsys):
 @pytest.mark.long
 def test_the_command_reports_the_demand_above_capacity(tmp_path, capsys):
     cells = dict(run_part(tmp_path, capsys, "capacity", [1.2, 0.2, 0.2], "--busy=80"))
-    assert cells[tables.OURS] == "12.5 % (0; 0.0)"
+    assert cells[tables.OURS] == "12.5 %; 0.00 % (0; 0.0)"
 
 
 @pytest.mark.long
+@pytest.mark.timeout(600)
 def test_only_the_metric_shows_that_no_two_shards_fit_on_one_executor(tmp_path, capsys):
-    by_metric, by_cpu = run_part(tmp_path, capsys, "autoscale", [0.5] * 12)
-    assert (by_metric[2], by_cpu[2]) == ("14.0 (14 to 14)", "9.0 (9 to 9)")
+    lines = run_part(tmp_path, capsys, "autoscale", [0.5] * 12)
+    by_mean, by_peak, by_cpu, fixed = (float(line[2].split()[0]) for line in lines)
+    assert by_cpu == 9
+    assert 12 <= by_mean == fixed <= by_peak <= 14
 
 
 @pytest.mark.long
 def test_an_autoscaled_fleet_shrinks_and_its_moves_count():
     busy, calm = (dict.fromkeys("0123", load) for load in (0.6, 0.1))
-    score = autoscaler.play_autoscaled(Recording("", 1200, [busy] * 3 + [calm]), 10, by_cpu=True)
+    scaler = autoscaler.Autoscaler(autoscaler.BY_CPU, 4)
+    score = autoscaled.play_autoscaled(Recording("", 1200, [busy] * 3 + [calm]), scaler, 10)
+    assert score.changes_per_day == 2 * DAY_S / 1200
     assert (score.sizes[0], score.sizes[-1]) == (4, 2)
     assert score.moves in (2, 3)  # the first shard may go to the executor that stops next
 
 
-@pytest.mark.parametrize(("window_s", "size"), [(1, 2), (3600, 4)])
-def test_the_autoscaler_shrinks_only_after_its_window(window_s, size):
-    scaler = autoscaler.Autoscaler(4, window_s)
-    for second in range(0, 900, autoscaler.POLL_S):
-        scaler.poll(2 if second else 4, second)
-    assert scaler.size == size
+@pytest.mark.long
+def test_the_second_trigger_serves_a_doubled_load_about_as_soon_as_the_peak_does():
+    steady = Recording("", 600, [dict.fromkeys(map(str, range(30)), 0.07)] * 10)
+    day = steady.shaped(autoscaled.SHAPES["doubling"])
+
+    def served_after_s(triggers):
+        scaler = autoscaler.Autoscaler(triggers, 3)
+        return autoscaled.served_after_s(autoscaled.play_autoscaled(day, scaler, 10))
+
+    limit_s = served_after_s(autoscaler.BY_PEAK) + 60
+    assert 0 < served_after_s(autoscaler.BY_MEAN) <= limit_s
+    assert served_after_s(autoscaler.BY_MEAN[:1]) > limit_s
+
+
+@pytest.mark.long
+def test_five_shards_of_which_no_two_fit_together_need_five_executors(tmp_path, capsys):
+    cells = dict(run_part(tmp_path, capsys, "executors", [0.6] * 5, "--demand=3"))
+    assert cells["**Shard Coordinator**"] == cells["Uber's rule"] == "5 (0)"
+    assert cells["Hashing"] == "over 24"
+
+
+@pytest.mark.long
+def test_copies_multiply_both_the_shards_and_the_executors(tmp_path, capsys):
+    cells = dict(run_part(tmp_path, capsys, "large", [3, 1], "--copies=3"))
+    assert cells[tables.OURS] == "1.50; 0.00 % (0; 0.0)"
+
+
+def test_each_copy_starts_at_its_own_step_of_the_whole_day(tmp_path):
+    (tmp_path / "day.csv").write_text(f"{HEADER}a,3600,1 2 3 4\n")
+    first, second = read_recording(tmp_path / "day.csv", hours=2, copies=40).steps
+    assert len(first) == 40
+    assert {(first[key], second[key]) for key in first} == {(1, 2), (2, 3), (3, 4), (4, 1)}
+
+
+@pytest.mark.parametrize(
+    ("loads", "unmet", "avoidable", "crowded"),
+    [
+        ([0.5, 0.5], 0, 0, 0),
+        ([0.75, 0.5], 0.25, 0.25, 0.5),
+        ([3], 2, 0, 0),
+        ([3, 0.25], 2.25, 0.25, 0.25),
+        ([3, 2], 4, 1, 2),
+    ],
+)
+def test_the_shortage_of_an_executor_by_each_measure(loads, unmet, avoidable, crowded):
+    shards = dict(enumerate(loads))
+    moment = judge(shards | {"other": 0.5}, dict.fromkeys(shards, "e1") | {"other": "e2"})
+    assert moment == Moment(sum(loads), sum(loads) + 0.5, unmet, avoidable, crowded)
+
+
+def test_each_measure_gets_the_first_size_whose_mean_meets_it_and_no_run_is_wasted():
+    crowded_by_size = {1: (20, 0), 2: (8, 1), 3: (1.5, 0.3), 4: (3, 0), 5: (0.2, 0.2)}
+    played = []
+
+    def play(draw, size):
+        played.append(size)
+        crowded = crowded_by_size[size][draw]
+        # The move pauses 5 % of the demand for a tenth of the time.
+        return Score([Moment(0, 100, 0, crowded / 5, crowded)], [size], moved_loads=[5])
+
+    fits = sizing.find_fewest([partial(play, 0), partial(play, 1)], range(1, 9))
+    assert [fits[name].size for name in sizing.MEASURES] == [3, 2, 2, 5]
+    assert fits["1 % crowded or paused"].ratio == pytest.approx(0.007)
+    assert played == [1, 2, 2, 3, 3, 4, 5, 5]
 
 
 def test_a_moment_is_judged_before_the_rule_has_seen_its_load():
@@ -95,18 +157,20 @@ def test_an_overloaded_executor_reports_only_what_it_serves():
     assert served == {"a": 0.75, "b": 0.25, "c": 0.5}
 
 
-def test_the_autoscaler_has_the_settings_of_the_shipped_file():
-    path = Path(__file__).parents[2] / "configs" / "kubernetes" / "scaled-object.yaml"
-    spec = yaml.safe_load(path.read_text())["spec"]
-    behavior = spec["advanced"]["horizontalPodAutoscalerConfig"]["behavior"]
-    [up], [down] = behavior["scaleUp"]["policies"], behavior["scaleDown"]["policies"]
-    assert spec["minReplicaCount"] == autoscaler.SIZE_MIN
-    assert spec["maxReplicaCount"] == autoscaler.SIZE_MAX
-    assert float(spec["triggers"][0]["metadata"]["threshold"]) == autoscaler.THRESHOLD
-    assert up["value"] == autoscaler.GROWTH_PERCENT
-    assert up["periodSeconds"] == autoscaler.GROWTH_PERIOD_S
-    assert (down["value"], down["periodSeconds"]) == (1, autoscaler.SHRINK_PERIOD_S)
-    assert behavior["scaleDown"]["stabilizationWindowSeconds"] == autoscaler.STABILISATION_S
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        ("--only night", "no day 'night'; choose from day"),
+        ("rules --shape cycle", "--shape applies only"),
+        ("autoscale --copies 2", "--copies does not apply"),
+        ("autoscale --shape doubling", "begins at minute 90"),
+    ],
+)
+def test_options_that_do_not_fit_are_a_usage_error(tmp_path, capsys, arguments, message):
+    (tmp_path / "day.csv").write_text(f"{HEADER}a,3600,1 1\n")
+    with pytest.raises(SystemExit, match=r"^2$"):
+        command.main([*arguments.split(), "--days", str(tmp_path)])
+    assert message in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("path", command.SHIPPED_DAYS, ids=lambda path: path.name)
