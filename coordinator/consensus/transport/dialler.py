@@ -18,6 +18,9 @@ from coordinator.runtime.addresses import split_address_lenient
 
 WARN_AFTER_S: Final = 10.0
 """How long a peer may be unreachable without a warning, as while all nodes start or stop."""
+REFRESH_EVERY_S: Final = 10.0
+"""How often a connected peer's name is looked up. The peer may have dialled from a new address
+before DNS had it, and DNS may be down by the time that this node must dial."""
 
 
 class Dialler:
@@ -36,6 +39,7 @@ class Dialler:
         self._peers = peers
         self._up = up
         self._rng = rng
+        self._resolvers: dict[bool, Resolver] = {}  # by `is_alternative`
         self._unlinked_at = owner.loop.time()
 
     async def run(self) -> None:
@@ -45,24 +49,27 @@ class Dialler:
         delay_s = shortest_s = policy.redial_min_s if dials_first else policy.redial_max_s
         if not dials_first:
             await asyncio.sleep(delay_s)
-        resolvers: dict[bool, Resolver] = {}
         try:
             for is_second in itertools.cycle((False, True)):
                 # Without a majority, nobody may be left to report that a moved member was edited.
                 is_isolated = (len(self._up) + 1) * 2 <= len(self._peers.members.addresses)
                 listed = addresses.alternative(self._peer) if is_second and is_isolated else None
                 host, port = split_address_lenient(listed or addresses.lookup(self._peer))
-                resolver = resolvers.setdefault(listed is None, Resolver(host))
-                if host != resolver.host:
-                    resolver.close()
-                    resolver = resolvers[listed is None] = Resolver(host)
+                resolver = self._resolver(host, is_alternative=listed is not None)
                 if await self._hold_link(resolver, port) > policy.redial_max_s:
                     delay_s = shortest_s
                 await asyncio.sleep(delay_s * self._rng.uniform(0.5, 1.0))
                 delay_s = min(delay_s * 2, policy.redial_max_s)
         finally:
-            for resolver in resolvers.values():
+            for resolver in self._resolvers.values():
                 resolver.close()
+
+    def _resolver(self, host: str, *, is_alternative: bool) -> Resolver:
+        resolver = self._resolvers.setdefault(is_alternative, Resolver(host))
+        if host != resolver.host:
+            resolver.close()
+            resolver = self._resolvers[is_alternative] = Resolver(host)
+        return resolver
 
     async def _hold_link(self, resolver: Resolver, port: int) -> float:
         """Connect unless a link exists, wait until it closes, and return how long it lasted."""
@@ -76,7 +83,11 @@ class Dialler:
             return 0.0
         started_s = self._owner.loop.time()
         try:
-            await link.closed
+            while not link.closed.done():
+                # The peer's hello may have reported a move to another name.
+                host, _ = split_address_lenient(self._peers.addresses.lookup(self._peer))
+                self._resolver(host, is_alternative=False).refresh()
+                await asyncio.wait([link.closed], timeout=REFRESH_EVERY_S)
         finally:
             link.abort()
         self._unlinked_at = self._owner.loop.time()

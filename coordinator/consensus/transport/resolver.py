@@ -24,13 +24,21 @@ class Resolver:
         """Return the addresses, or the last known ones if DNS is slow or down. Raises OSError."""
         if _is_ip_address(self.host):
             return [self.host]
-        if self._lookup is None or self._lookup.done():
-            self._lookup = asyncio.create_task(self._look_up(), name=f"resolve {self.host}")
         timeout_s = REFRESH_WAIT_S if self._addresses else FIRST_WAIT_S
-        await asyncio.wait([self._lookup], timeout=timeout_s)
+        await asyncio.wait([self._running_lookup()], timeout=timeout_s)
         if not self._addresses:
             raise OSError(f"cannot resolve {self.host}: {self._error}")
         return self._addresses
+
+    def refresh(self) -> None:
+        """Update the last known addresses in the background."""
+        if not _is_ip_address(self.host):
+            self._running_lookup()
+
+    def _running_lookup(self) -> asyncio.Task[None]:
+        if self._lookup is None or self._lookup.done():
+            self._lookup = asyncio.create_task(self._look_up(), name=f"resolve {self.host}")
+        return self._lookup
 
     async def _look_up(self) -> None:
         loop = asyncio.get_running_loop()

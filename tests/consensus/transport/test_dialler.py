@@ -27,7 +27,7 @@ async def test_an_unreachable_peer_causes_a_warning_only_after_a_while(linked_fo
         await asyncio.sleep(linked_for_s)
         links.clear()
 
-    links = {"n1": Mock(closed=lose_link())} if linked_for_s else {}
+    links = {"n1": Mock(closed=asyncio.create_task(lose_link()))} if linked_for_s else {}
     unlinked_at = loop.time() + linked_for_s
     first_logged_after_s = {}
     node.warn = lambda _event, _peer, _reason, level: first_logged_after_s.setdefault(

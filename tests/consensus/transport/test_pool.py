@@ -19,6 +19,7 @@ from coordinator.consensus.base.codec import pack
 from coordinator.consensus.transport.connection import LinkPolicy
 from coordinator.consensus.transport.dialler import Dialler
 from coordinator.consensus.transport.pool import LinkPool, NodeCallbacks
+from tests.clock import idle_time
 from tests.dns import StubDns
 from tests.ports import free_ports
 from tests.waiting import until
@@ -164,6 +165,23 @@ async def test_a_link_returns_while_dns_does_not_respond(pools: Pools):
     a.abort_all()
     assert not a.up
     await until(lambda: a.up)
+
+
+async def test_a_peer_that_dialled_from_a_new_address_is_found_there_in_a_dns_outage(
+    pools: Pools, monkeypatch
+):
+    monkeypatch.setattr("coordinator.consensus.transport.dialler.REFRESH_EVERY_S", 0.01)
+    pools.dns.records["b.test"] = "127.0.0.2"  # its former address
+    a, b = await pools.start("a", members="ab"), await pools.start("b", members="ab")
+    await until(lambda: a.up and b.up)
+    with idle_time():
+        await asyncio.sleep(0.2)  # until a has stopped dialling
+        pools.dns.records["b.test"] = "127.0.0.1"
+        await asyncio.sleep(0.1)
+    pools.dns.records.clear()
+    await b.stop()
+    restarted = await pools.start("b", members="ab")
+    await until(lambda: restarted.up)
 
 
 async def test_a_removed_member_that_writes_before_it_reads_gets_the_last_message(
