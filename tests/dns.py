@@ -6,6 +6,7 @@ or disappear.
 
 import asyncio
 import socket
+import time
 
 from shard_coordinator._support.connection.host_names import host_name
 
@@ -14,13 +15,20 @@ class StubDns:
     """Resolves the names in `records` after `delay_s`. The loop finds no other names."""
 
     def __init__(self, monkeypatch):
-        self.records = {}  # the IPv4 address of each host name
+        self.records = {}  # the IPv4 address of each host name; the kit also takes a list
+        self.hanging = set()  # the kit's lookup of a name waits for as long as it is here
         self.delay_s = 0.0
         monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", self._getaddrinfo)
         look_up = socket.getaddrinfo
 
         def look_up_for_kit(host, *arguments, **options):  # which it calls in its own threads
-            return look_up(self.records.get(host, host), *arguments, **options)
+            while host in self.hanging and socket.getaddrinfo is look_up_for_kit:
+                time.sleep(0.01)
+            record = self.records.get(host, host)
+            if record == []:
+                raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
+            ips = record if isinstance(record, list) else [record]
+            return [entry for ip in ips for entry in look_up(ip, *arguments, **options)]
 
         monkeypatch.setattr(socket, "getaddrinfo", look_up_for_kit)
         host_name.cache_clear()

@@ -18,7 +18,12 @@ from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator._support.connection.consistency import IS_LINEARIZABLE
 from shard_coordinator._support.connection.endpoints import LOCAL, Endpoints, parse_endpoints
 from shard_coordinator._support.connection.environment import read_endpoints, read_tls, read_token
-from shard_coordinator._support.connection.retry import RetryBudget, full_jitter_s, spread_s
+from shard_coordinator._support.connection.retry import (
+    GATEWAY_STATUSES,
+    RetryBudget,
+    full_jitter_s,
+    spread_s,
+)
 from shard_coordinator._support.connection.tls_files import TlsFiles
 from shard_coordinator._support.connection.token_file import TokenFile
 from shard_coordinator._support.forks import new_rng
@@ -32,7 +37,6 @@ ATTEMPT_TIMEOUT_S: Final = 5.0  # after this, try another node
 NOT_MODIFIED: Final = 304
 _TOKENS_PER_ATTEMPT: Final = 2  # a rejected token may have been rotated a moment ago
 _OK_STATUSES: Final = range(200, 300)
-_GATEWAY_STATUSES: Final = frozenset({502, 503, 504})
 _FAILOVER_WAIT_S: Final = 0.05  # maximum jitter before trying the next node
 _NOT_FOUND: Final = 404
 # Limits of the search for a node that has a leader. They bound what it adds to a read in an outage.
@@ -195,11 +199,18 @@ class Connection:
         """Send a request without retries and return the raw response, which may be a 304."""
         return await self._attempt(call, self._new_id() if call.is_mutation else "", timeout_s)
 
-    async def send_to(self, node_url: str, call: Call[T], *, timeout_s: float) -> T:
-        """Send a read to one node, without retries, and return the decoded response."""
+    async def send_to(
+        self, node_url: str, call: Call[T], *, timeout_s: float, lookup_s: float = 0.0
+    ) -> T:
+        """Send a read to one node, without retries, and return the decoded response.
+
+        The DNS lookup of its name may take `lookup_s` before the timeout begins.
+        """
         url = self._endpoints.usable_url(node_url)
         if url is None:
             raise errors.Unreachable(f"{node_url!r} is invalid, or lacks the endpoints' TLS")
+        if lookup_s:
+            await self._discovery.look_up(url, lookup_s)
         await self._discovery.verify(url, timeout_s)
         response = await self._exchange(url, call, "", timeout_s)
         return decoded_answer(call, self._checked(url, call, response))
@@ -209,7 +220,7 @@ class Connection:
         match failure:
             case errors.RateLimited(retry_after_s=None, reason="quota_exceeded"):
                 return None  # waiting does not free a quota
-            case errors.Unavailable(status=status) if status not in {None, 429, *_GATEWAY_STATUSES}:
+            case errors.Unavailable(status=status) if status not in {None, 429, *GATEWAY_STATUSES}:
                 return None
             case errors.BadAnswer():
                 return None
@@ -412,7 +423,7 @@ def error_of(response: Response) -> errors.ShardCoordinatorError:
             detail, cause=problem.cause, status=response.status, request_id=request_id
         )
     kind = errors.class_of(response.status, problem.reason)
-    if response.status in _GATEWAY_STATUSES and not problem.reason:
+    if response.status in GATEWAY_STATUSES and not problem.reason:
         kind, detail = errors.Unreachable, f"{detail} from a proxy or an overloaded node"
     return kind(
         detail,

@@ -10,9 +10,12 @@ from typing import Final
 
 from shard_coordinator import errors
 from shard_coordinator._support.connection.endpoints import Endpoints
+from shard_coordinator._support.connection.host_names import host_name_of
+from shard_coordinator._support.connection.race import first_result
+from shard_coordinator._support.connection.retry import GATEWAY_STATUSES
 from shard_coordinator._support.user_code.callbacks import cancel_tasks
 from shard_coordinator._support.user_code.run_context import shared_context
-from shard_coordinator.transport import Response, Transport, TransportFailed
+from shard_coordinator.transport import AiohttpTransport, Response, Transport, TransportFailed
 
 OTHER_CLUSTER: Final = "other_cluster"
 """The `reason` of the error for a response that did not come from the client's cluster."""
@@ -47,10 +50,13 @@ class Discovery:
         self._unready_since: float | None = None
         self._probes: Final[dict[str, asyncio.Task[bool]]] = {}  # those that run, by URL
         self._polled_url: str | None = None  # where the last long poll has left a connection
+        self._uses_network: Final = isinstance(transport, AiohttpTransport)
+        self._first_contact: asyncio.Task[None] | None = None
 
     async def close(self) -> None:
         """Cancel the running probes."""
-        await cancel_tasks(list(self._probes.values()))
+        tasks: list[asyncio.Task[object] | None] = [self._first_contact, *self._probes.values()]
+        await cancel_tasks([task for task in tasks if task is not None and not task.done()])
 
     def keep_spares(self, interval_s: float) -> None:
         """Probe followers in the background, which keeps a connection to each open."""
@@ -79,17 +85,73 @@ class Discovery:
 
     async def choose(self, timeout_s: float, *, needs_leader: bool) -> tuple[str, float]:
         """Return a configured or verified URL for an attempt, and what is left of its timeout."""
+        if self._uses_network and not self.cluster_id and len(self._endpoints.urls) > 1:
+            timeout_s -= await self._await_first_contact(timeout_s / 2)
         endpoints, began_at = self._endpoints, self._monotonic()
         endpoints.expire(began_at)
         url = endpoints.pick(needs_leader=needs_leader)
+        if not endpoints.has_answered(url) and host_name_of(url).is_pending:
+            endpoints.require_probe(url)
         if endpoints.is_confirmed(url):
             return url, timeout_s
         probe_s = _probe_s(timeout_s)
-        probed = endpoints.begin_probes(url, began_at)
-        await asyncio.gather(*(self._confirm(one, probe_s) for one in probed))
+        await self._confirm_any(endpoints.begin_probes(url, began_at), probe_s)
         if not endpoints.is_confirmed(url):
             url = endpoints.pick_confirmed()
         return url, timeout_s - min(self._monotonic() - began_at, probe_s)
+
+    async def _await_first_contact(self, wait_s: float) -> float:
+        """Wait for `_find_endpoint`, which runs once, and return the time spent."""
+        if self._first_contact is None:
+            self._first_contact = asyncio.create_task(
+                self._find_endpoint(), context=shared_context()
+            )
+        began_at = self._monotonic()
+        if not self._first_contact.done():
+            await asyncio.wait([self._first_contact], timeout=wait_s)
+        return min(self._monotonic() - began_at, wait_s)
+
+    async def _find_endpoint(self) -> None:
+        """Direct the first requests to an endpoint that responds.
+
+        A change cannot go to several endpoints at once, so it would wait for a whole timeout at
+        each one that hangs. A probe can, and it leaves its connection to the request.
+        """
+
+        async def probe(url: str) -> str | None:
+            response = await self._probe(f"{url}/livez", _MEMBER_PROBE_S)
+            return None if response is None or response.status in GATEWAY_STATUSES else url
+
+        preferred, *_ = urls = self._endpoints.in_read_order()
+        found = await first_result(urls, probe)
+        if found is not None and found != preferred and not self.cluster_id:
+            self._endpoints.require_probe(preferred)
+            self._endpoints.read_from(found)
+
+    async def look_up(self, url: str, timeout_s: float) -> None:
+        """Wait until the host of `url` has an address. Raises `Unreachable`."""
+        name = host_name_of(url)
+        if not self._uses_network or name.ips:
+            return
+        try:
+            async with asyncio.timeout(timeout_s):
+                await name.resolve()
+        except OSError as error:
+            self._endpoints.observe_failure(url, self._monotonic())
+            what = error.strerror or name.explain_timeout("the DNS lookup took too long")
+            raise errors.Unreachable(f"coordinator {url}: {what}") from error
+
+    async def _confirm_any(self, urls: list[str], wait_s: float) -> None:
+        """Probe all of these at once. Wait for them in their order, until one is confirmed."""
+        waits = {url: asyncio.create_task(self._confirm(url, wait_s)) for url in urls}
+        try:
+            for url, wait in waits.items():
+                await wait
+                if self._endpoints.has_answered(url):
+                    return
+        finally:
+            for wait in waits.values():
+                wait.cancel()  # its probe continues
 
     async def _confirm(self, url: str, wait_s: float) -> None:
         timeout_s = _MEMBER_PROBE_S if url in self._endpoints.members else wait_s

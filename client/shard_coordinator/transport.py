@@ -5,6 +5,7 @@ import contextlib
 import math
 import os
 import ssl
+import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property, partial
@@ -14,7 +15,9 @@ from urllib.parse import unquote
 import aiohttp
 from yarl import URL
 
-from shard_coordinator._support.connection.connector import NodeConnector
+from shard_coordinator._support.connection.connector import CONNECTED_IP, NodeConnector
+from shard_coordinator._support.connection.host_names import host_name
+from shard_coordinator._support.connection.retry import GATEWAY_STATUSES
 from shard_coordinator._support.connection.tls_files import DelegatingContext, TlsFiles, TlsReloader
 
 # Size limit of a response body. The largest is a routing snapshot: about 60 MiB for a million
@@ -226,6 +229,8 @@ class AiohttpTransport:
         timeout = aiohttp.ClientTimeout(
             total=timeout_s, sock_connect=min(CONNECT_TIMEOUT_S, timeout_s)
         )
+        sent_at = time.monotonic()
+        CONNECTED_IP.set(None)
         try:
             async with self._get_session().request(
                 method,
@@ -236,23 +241,38 @@ class AiohttpTransport:
                 allow_redirects=False,
             ) as response:
                 content = await _read_body(response)
-        except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError) as error:
-            raise TransportFailed(_describe(error), was_sent=False) from error
-        except TimeoutError as error:
-            if self._connector is not None:
-                self._connector.observe_timeout(target)
-            what = f"no response within {timeout_s:.3g} s"
-            raise TransportFailed(what, was_sent=True, has_timed_out=True) from error
         except (aiohttp.ClientError, OSError, ValueError) as error:
-            what = str(error) or type(error).__name__
-            raise TransportFailed(what, was_sent=True) from error
+            raise self._record_failure(target, error, timeout_s) from error
         lowercased = {name.lower(): value for name, value in response.headers.items()}
         result = Response(response.status, lowercased, content)
         if self._connector is not None:
             self._connector.observe_response(lowercased.get("x-members", ""))
+            ip = CONNECTED_IP.get() or ""
             if result.cluster_id or result.is_leaderless:  # a restarted node knows no cluster yet
-                self._connector.observe_node(target, is_leaderless=result.is_leaderless)
+                self._connector.observe_node(target, ip, is_leaderless=result.is_leaderless)
+            elif result.status in GATEWAY_STATUSES and "x-cluster-hash" not in lowercased:
+                self._connector.observe_proxy_error(
+                    target, ip, sent_at=sent_at, timeout_s=timeout_s
+                )
         return result
+
+    def _record_failure(self, target: URL, error: Exception, timeout_s: float) -> TransportFailed:
+        """Tell the connector that a request got no response, and return the error to raise."""
+        connector, ip = self._connector, CONNECTED_IP.get()
+        name = host_name(target.raw_host or "")
+        if connector is not None:
+            connector.observe_no_response(target, ip)
+        if isinstance(error, aiohttp.ClientConnectorError):
+            return TransportFailed(_describe(error), was_sent=False)
+        if isinstance(error, aiohttp.ConnectionTimeoutError):
+            return TransportFailed(name.explain_timeout(_describe(error)), was_sent=False)
+        if not isinstance(error, TimeoutError):
+            return TransportFailed(str(error) or type(error).__name__, was_sent=True)
+        if connector is not None and not name.is_pending:
+            connector.observe_timeout(target)
+        what = name.explain_timeout(f"no response within {timeout_s:.3g} s")
+        was_sent = connector is None or ip is not None  # only that connector reports a connection
+        return TransportFailed(what, was_sent=was_sent, has_timed_out=True)
 
     async def close(self) -> None:
         """Close all connections."""
@@ -302,6 +322,8 @@ def _describe(error: aiohttp.ClientError) -> str:
         return f"its certificate is not trusted: {reason} ({advice})"
     if isinstance(error, aiohttp.ClientConnectorSSLError):
         return f"TLS handshake failed: {getattr(error.os_error, 'reason', error.os_error)}"
+    if isinstance(error, aiohttp.ClientConnectorDNSError):
+        return str(error.strerror)
     number = getattr(error, "errno", None)
     return os.strerror(number) if isinstance(number, int) and number > 0 else str(error)
 

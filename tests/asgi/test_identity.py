@@ -22,8 +22,8 @@ import pytest
 
 from shard_coordinator import Misdirected
 from shard_coordinator._support import private_folder
-from shard_coordinator.asgi.link import identity, unix
-from shard_coordinator.asgi.link.identity import Credentials, Purpose, WorkerNumber, local_ip
+from shard_coordinator.asgi.link import unix
+from shard_coordinator.asgi.link.identity import Credentials, Purpose, WorkerNumber
 from shard_coordinator.asgi.link.peers import PeerClient
 from shard_coordinator.asgi.link.wire import Wire
 from tests.asgi.workers import WebWorkers, executor_name
@@ -78,20 +78,6 @@ def test_a_proof_of_identity_is_valid_only_from_its_sender_to_its_recipient():
     assert not b.accepts(proof, address_c)  # another sender
     assert not b.accepts(proof, address_a, Purpose.UNIX_CALL)  # another purpose
     assert not any(b.accepts(invalid, address_a) for invalid in ("", "é", proof[1:]))
-
-
-def test_a_worker_advertises_a_loopback_address_only_if_all_nodes_are_on_loopback(monkeypatch):
-    assert local_ip(["http://localhost:7070"]) == "127.0.0.1"
-
-    def source_ip(host):
-        if host == "unresolved":
-            raise OSError("unknown name")
-        return {"here": "127.0.0.1", "there": "192.0.2.1"}[host]
-
-    monkeypatch.setattr(identity, "_source_ip", source_ip)
-    assert local_ip(["http://here", "http://unresolved", "http://there"]) == "192.0.2.1"
-    with pytest.raises(OSError, match="unresolved"):
-        local_ip(["http://here", "http://unresolved"])
 
 
 @pytest.mark.long

@@ -11,9 +11,11 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from typing import Any
+from unittest.mock import AsyncMock, patch
 
 from aiohttp import web
 
+from shard_coordinator.discovery import Discovery
 from tests.clock import idle_time
 
 # A handler returns a response, and may be async.
@@ -84,6 +86,7 @@ async def scripted_server(*handlers: Handler) -> AsyncIterator[ScriptedServer]:
     site = web.TCPSite(runner, "127.0.0.1", 0)
     await site.start()
     server.url = "http://{}:{}".format(*runner.addresses[0][:2])
-    with idle_time():
+    # A client's probe of its endpoints would use up the first handler.
+    with idle_time(), patch.object(Discovery, "_find_endpoint", AsyncMock()):
         yield server
     await runner.cleanup()

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import random
 import socket
 import ssl
 import threading
@@ -10,9 +11,9 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import uvloop
 
-from shard_coordinator import calls
+from shard_coordinator import calls, discovery, errors
 from shard_coordinator import transport as transport_module
-from shard_coordinator._support.connection import connector, host_names
+from shard_coordinator._support.connection import address_choice, connector, host_names, race
 from shard_coordinator._support.connection.host_names import host_name
 from shard_coordinator.connection import Connection
 from shard_coordinator.discovery import cluster_hash
@@ -28,23 +29,26 @@ class Dns:
     def __init__(self):
         self.ips = ["127.0.0.1"]
         self.names = []
+        self.quick = set()  # the names that ignore `may_respond`
         self.may_respond = threading.Event()
         self.may_respond.set()
 
     def getaddrinfo(self, host, port, *_, **__):
         ips = self.ips
         self.names.append(host)
-        self.may_respond.wait()
+        if host not in self.quick:
+            self.may_respond.wait()
         if not ips:
             raise socket.gaierror(socket.EAI_AGAIN, "Temporary failure in name resolution")
         return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", (ip, port)) for ip in ips]
 
 
 class Server:
-    """Responds with an empty 200 that advertises `members`."""
+    """Responds with an empty `status` that advertises `members`."""
 
     def __init__(self, tls):
         self.tls = tls
+        self.status = 200
         self.url = self.members = self.headers = ""
         self.requests = []  # the number of the connection, and the head
         self.accepted = self.closed = 0
@@ -67,7 +71,7 @@ class Server:
                 self.requests.append((number, head))
                 if number > self.dropped:
                     headers = f"{self.headers}X-Members: {self.members}\r\nContent-Length: 0"
-                    writer.write(f"HTTP/1.1 200 OK\r\n{headers}\r\n\r\n".encode())
+                    writer.write(f"HTTP/1.1 {self.status} -\r\n{headers}\r\n\r\n".encode())
         self.closed += 1
 
 
@@ -320,3 +324,147 @@ async def test_a_long_poll_opens_its_own_connection_and_leaves_the_spare(transpo
                 await connection.once(poll, timeout_s=PATIENCE_S)
         assert [number for number, head in server.requests if b"wait=" in head][:1] == [2]
         assert (server.accepted, len(server.requests)) == (2, 5)
+
+
+NODE = "X-Cluster-Id: c\r\n"
+CHANGE = calls.Call(
+    method="DELETE",
+    path="/v1/namespaces/jobs",
+    answer=type(None),
+    needs_leader=True,
+    is_mutation=True,
+)
+
+
+class FirstEndpoint(random.Random):
+    def randrange(self, *_):
+        return 0
+
+
+@contextlib.asynccontextmanager
+async def two_proxies():
+    """The first, at 127.0.0.1, reaches no node."""
+    async with (
+        running_server("all") as failing,
+        running_server("all", ip="127.0.0.2", port=failing.port) as working,
+    ):
+        failing.status, working.headers = 503, NODE
+        yield failing, working
+
+
+@pytest.mark.parametrize("status", [502, 503, 504])
+@pytest.mark.parametrize("ips", [["127.0.0.2"], ["127.0.0.1", "127.0.0.2"]], ids=["moved", "both"])
+async def test_a_proxy_without_nodes_is_left(transport, dns, monkeypatch, status, ips):
+    monkeypatch.setattr(address_choice, "PROXY_GRACE_S", 0.0)
+    monkeypatch.setattr(address_choice, "_GRACE_RATIO", 0.0)
+    async with two_proxies() as (failing, working):
+        failing.status = status
+        assert all(await asyncio.gather(*(responds(transport, failing) for _ in range(2))))
+        dns.ips = ips
+        for _ in range(1000):
+            assert await responds(transport, failing)
+            if working.requests:
+                break
+            await asyncio.sleep(0.01)
+        assert working.requests
+        failing.requests.clear()
+        assert all(await asyncio.gather(*(responds(transport, failing) for _ in range(4))))
+        assert not failing.requests
+
+
+@pytest.mark.parametrize(
+    ("addresses", "status", "headers", "grace_s"),
+    [
+        pytest.param(1, 503, "", 0, id="the only proxy"),
+        pytest.param(2, 503, "", 600, id="an election"),
+        pytest.param(2, 503, NODE, 0, id="a node's own error"),
+        pytest.param(2, 503, "X-Cluster-Hash: h\r\n", 0, id="a node that is not ready"),
+        pytest.param(2, 401, "", 0, id="a wrong token"),
+    ],
+)
+async def test_other_errors_keep_the_connection(
+    transport, dns, monkeypatch, *, addresses, status, headers, grace_s
+):
+    monkeypatch.setattr(address_choice, "PROXY_GRACE_S", grace_s)
+    dns.ips = ["127.0.0.1", "127.0.0.2"][:addresses]
+    async with two_proxies() as (first, second):
+        first.status, first.headers = status, headers
+        for _ in range(5):
+            assert await responds(transport, first)
+        assert (first.accepted, second.accepted) == (1, 0)
+
+
+@pytest.mark.parametrize("scheme", ["http", "https"])
+@pytest.mark.parametrize("connect_s", [0.02, 600])
+async def test_a_lookup_that_hangs_is_named_and_leaves_no_doubt_about_a_change(
+    transport, dns, monkeypatch, scheme, connect_s
+):
+    monkeypatch.setattr(transport_module, "CONNECT_TIMEOUT_S", connect_s)
+    dns.ips = []
+    dns.may_respond.clear()
+    async with Connection(f"{scheme}://n1.example", transport=transport) as connection:
+        with idle_time(), pytest.raises(errors.Unavailable) as raised:
+            await connection.send(CHANGE, timeout_s=0.1)
+    assert "the DNS lookup of n1.example got no response" in str(raised.value)
+    assert not isinstance(raised.value, errors.OutcomeUnknown)
+
+
+async def test_a_change_that_was_sent_during_a_dns_outage_may_have_been_applied(transport, dns):
+    async with running_server("n1") as server, Connection(server.url, transport=transport) as kit:
+        assert await responds(transport, server)
+        dns.may_respond.clear()
+        host_name("n1.example").refresh()
+        server.dropped = 1_000_000
+        with idle_time(), pytest.raises(errors.Unavailable) as raised:
+            await kit.send(CHANGE, timeout_s=0.1)
+    assert isinstance(raised.value, errors.OutcomeUnknown)
+    assert "DNS" not in str(raised.value)
+
+
+@pytest.mark.parametrize("fault", ["none", "lookup", "handshake", "response", "proxy"])
+async def test_the_first_attempt_goes_to_an_endpoint_that_responds(
+    transport, dns, server_tls, monkeypatch, fault
+):
+    monkeypatch.setattr(discovery, "_MEMBER_PROBE_S", 600.0)
+    async with running_server("n1", server_tls) as first, running_server("n3") as last:
+        dns.may_respond.clear()
+        dns.quick = {"n3.example"} if fault == "lookup" else {"n1.example", "n3.example"}
+        if fault != "handshake":
+            first.may_shake_hands.set()
+        if fault == "none":
+            monkeypatch.setattr(race, "HEAD_START_S", 600.0)
+        first.dropped = 1_000_000 if fault == "response" else 0
+        first.status = 503 if fault == "proxy" else 200
+        urls = [first.url, f"http://hangs.example:{first.port}", last.url]
+        async with Connection(urls, "secret", transport=transport, rng=FirstEndpoint()) as kit:
+            for _ in range(2):
+                await kit.once(CHANGE, timeout_s=PATIENCE_S)
+        used, other = (first, last) if fault == "none" else (last, first)
+        assert [head.split()[0] for _, head in used.requests] == [b"GET", b"DELETE", b"DELETE"]
+        assert not any(b"secret" in head for _, head in other.requests)
+        assert (used.accepted, last.accepted) == (1, fault != "none")
+
+
+async def test_a_follower_forwards_while_the_lookup_of_the_leader_hangs(transport, dns):
+    async with running_server("n1") as follower:
+        dns.quick = {"n1.example"}
+        dns.may_respond.clear()
+        urls = [follower.url, f"http://n2.example:{follower.port}"]
+        follower.members, follower.headers = ", ".join(urls), f"{NODE}X-Leader: {urls[1]}\r\n"
+        async with Connection(urls, transport=transport, rng=FirstEndpoint()) as connection:
+            for _ in range(2):
+                assert (await connection.once(CHANGE, timeout_s=PATIENCE_S)).status == 200
+
+
+async def test_a_failover_does_not_wait_for_the_probe_of_a_further_node(transport, monkeypatch):
+    for limit in ("_PROBE_MAX_S", "_MEMBER_PROBE_S"):
+        monkeypatch.setattr(discovery, limit, 600.0)
+    async with running_server("n1") as a, running_server("n2") as b, running_server("n3") as c:
+        a.members = f"{a.url}, {b.url}, {c.url}"
+        a.headers = f"{NODE}X-Leader: {a.url}\r\n"
+        b.headers, c.dropped = f"X-Cluster-Hash: {cluster_hash('c')}\r\n", 1_000_000
+        async with Connection(a.url, transport=transport) as connection:
+            await connection.once(calls.cluster(), timeout_s=PATIENCE_S)
+            connection._endpoints.read_from(b.url)
+            await asyncio.wait_for(connection.once(calls.cluster(), timeout_s=3000), PATIENCE_S)
+        assert len(b.requests) == 2

@@ -28,7 +28,8 @@ from shard_coordinator.asgi.limits import TimeLimits
 from shard_coordinator.asgi.link.addresses import PeerAddress
 from shard_coordinator.asgi.link.channels import Link
 from shard_coordinator.asgi.link.health import TICK_S
-from shard_coordinator.asgi.link.identity import Credentials, WorkerNumber, local_ip
+from shard_coordinator.asgi.link.identity import Credentials, WorkerNumber
+from shard_coordinator.asgi.link.own_ip import local_ip
 from shard_coordinator.asgi.link.peers import PeerClient
 from shard_coordinator.asgi.link.repair import LinkRepair
 from shard_coordinator.asgi.link.server import PeerServer
@@ -423,7 +424,7 @@ class Worker:
             return self._settings.address.peer_host
         while True:
             try:
-                return await asyncio.to_thread(local_ip, self._urls)
+                return await local_ip(self._urls)
             except OSError as error:
                 _log.warning("join_failed executor=%s error=%s", self.name, error)
             await asyncio.sleep(_RETRY_S)

@@ -11,6 +11,7 @@ from shard_coordinator.views import ClusterView, HoldView, NodeView
 
 _ELECTION_S: Final = 3.0  # an election is not an outage, so wait this long for a leader
 _RETRY_S: Final = 0.25
+_LOOKUP_S: Final = 6.0  # the system's resolver repeats a lost query after 5 s
 # Requests per member through a load balancer. A random one misses a node once in 20,000 checks.
 _ROUNDS_PER_NODE: Final = 10
 
@@ -40,6 +41,7 @@ class Survey:
     def __init__(self, connection: Connection, timeout_s: float) -> None:
         self._connection = connection
         self._timeout_s = min(timeout_s, ATTEMPT_TIMEOUT_S)
+        self._lookup_s = min(timeout_s, _LOOKUP_S)
         self.views: dict[str, ClusterView] = {}  # by node name
         self.failures: dict[str, errors.ShardCoordinatorError] = {}  # by URL
 
@@ -137,7 +139,9 @@ class Survey:
 
     async def _ask_one(self, url: str) -> None:
         try:
-            view = await self._connection.send_to(url, calls.cluster(), timeout_s=self._timeout_s)
+            view = await self._connection.send_to(
+                url, calls.cluster(), timeout_s=self._timeout_s, lookup_s=self._lookup_s
+            )
         except errors.ShardCoordinatorError as error:
             self.failures[url] = error
         else:

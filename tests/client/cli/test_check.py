@@ -4,15 +4,19 @@ It requests every node's status, prints OK, WARNING or CRITICAL, and exits with 
 first tests run real nodes. In the others, `scripted_server` returns the given responses in order.
 """
 
+import asyncio
+
 import pytest
 from msgspec.structs import replace
 
 from coordinator.config.settings import StorageSettings
 from shard_coordinator import Executor, Operator, errors
+from shard_coordinator.cli import survey
 from tests.api.nodes import cluster_settings, running_nodes
 from tests.client.callback_log import noop
 from tests.client.cli.running import shardctl_at
 from tests.client.scripted import ok, scripted_server
+from tests.dns import StubDns
 from tests.ports import free_port
 from tests.waiting import until
 
@@ -155,3 +159,29 @@ async def test_check_is_critical_when_no_node_responds():
     result = await shardctl_at(closed_url, "--request-timeout 0.2 cluster check")
     assert result.status == 2
     assert result.out.startswith("CRITICAL")
+
+
+@pytest.mark.long
+async def test_a_lost_dns_query_is_no_fault_of_a_node(monkeypatch):
+    monkeypatch.setattr(survey, "_LOOKUP_S", 600.0)
+    (settings,) = cluster_settings(count=1)
+    async with running_nodes(settings):
+        dns = StubDns(monkeypatch)
+        dns.records["localhost"], dns.hanging = "127.0.0.1", {"localhost"}
+        asyncio.get_running_loop().call_later(survey.ATTEMPT_TIMEOUT_S + 1.5, dns.hanging.clear)
+        url = settings.api_url.replace("127.0.0.1", "localhost")
+        result = await shardctl_at(url, "--request-timeout 60 cluster check")
+    assert result.out.startswith("OK: 1 node"), result
+
+
+@pytest.mark.parametrize("outcome", ["failed: Name or service not known", "got no response"])
+async def test_a_dns_outage_is_named(monkeypatch, outcome):
+    monkeypatch.setattr(survey, "_ELECTION_S", 0.0)
+    dns = StubDns(monkeypatch)
+    dns.records["n1.test"] = []
+    if outcome == "got no response":
+        monkeypatch.setattr(survey, "_LOOKUP_S", 0.05)
+        dns.hanging.add("n1.test")
+    result = await run_cluster_check("https://n1.test:7070")
+    assert result.status == 2
+    assert f"the DNS lookup of n1.test {outcome}" in result.out

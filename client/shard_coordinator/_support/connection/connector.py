@@ -7,8 +7,9 @@ import math
 import socket
 import ssl
 import time
-from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final
@@ -18,8 +19,9 @@ from aiohttp.abc import AbstractResolver, ResolveResult
 from aiohttp.connector import Connection
 from yarl import URL
 
+from shard_coordinator._support.connection.address_choice import AddressChoice
 from shard_coordinator._support.connection.endpoints import MEMBERS_MAX
-from shard_coordinator._support.connection.host_names import host_name
+from shard_coordinator._support.connection.host_names import host_name, ip_of
 from shard_coordinator._support.user_code.callbacks import cancel_tasks
 from shard_coordinator._support.user_code.run_context import shared_context
 
@@ -39,11 +41,15 @@ _HAS_SOCKET_FACTORY: Final = "socket_factory" in inspect.signature(aiohttp.TCPCo
 
 _Origin = tuple[str | None, int | None]  # a host and a port
 
+CONNECTED_IP: Final[ContextVar[str | None]] = ContextVar("connected_ip", default=None)
+"""Where this task's request has got a connection. aiohttp's responses and timeouts do not tell."""
+
 
 @dataclass(slots=True)
 class _Server:
-    """The connections to one origin that no request uses."""
+    """The connections to one origin that no request uses, and where to open the next one."""
 
+    addresses: AddressChoice = field(default_factory=AddressChoice)
     idle: set[asyncio.Transport] = field(default_factory=set)
     abandoned: list[asyncio.Task[Connection]] = field(default_factory=list)
     """Running handshakes whose request has given up."""
@@ -64,11 +70,12 @@ class NodeConnector(aiohttp.TCPConnector):
         is_uvloop = not isinstance(asyncio.get_running_loop(), asyncio.BaseEventLoop)
         if is_uvloop and _HAS_SOCKET_FACTORY and hasattr(socket, "AF_UNIX"):
             options["socket_factory"] = _make_socket
+        self._servers: Final[defaultdict[_Origin, _Server]] = defaultdict(_Server)
         super().__init__(
             limit=100,
             ssl=tls,
             keepalive_timeout=KEEPALIVE_S,
-            resolver=_Resolver(),
+            resolver=_Resolver(self._servers),
             use_dns_cache=False,
             **options,
         )
@@ -76,7 +83,6 @@ class NodeConnector(aiohttp.TCPConnector):
         self._advertised = ""
         self._members: set[_Origin] = set()
         self._names_due_at = -math.inf
-        self._servers: Final[defaultdict[_Origin, _Server]] = defaultdict(_Server)
         self._timed_out: Final[set[_Origin]] = set()  # since the last response
 
     def observe_response(self, advertised: str) -> None:
@@ -92,12 +98,13 @@ class NodeConnector(aiohttp.TCPConnector):
                 if host:
                     host_name(host).refresh()
 
-    def observe_node(self, url: URL, *, is_leaderless: bool) -> None:
+    def observe_node(self, url: URL, ip: str, *, is_leaderless: bool) -> None:
         """Disconnect from a node without a leader, unless the members can be reached directly.
 
         Behind one DNS name or a TCP load balancer, only a new connection reaches another node.
         """
         server = self._servers[_origin(url)]
+        server.addresses.observe_node(ip)
         if not is_leaderless:
             server.reconnects = 0
             return
@@ -105,7 +112,27 @@ class NodeConnector(aiohttp.TCPConnector):
         is_due = time.monotonic() >= server.opened_at + RECONNECT_EVERY_S
         if not reaches_members and (is_due or server.reconnects < RECONNECTS_MAX):
             server.reconnects += 1
+            server.addresses.observe_failure(ip, time.monotonic())
             server.close_idle()
+
+    def observe_proxy_error(self, url: URL, ip: str, *, sent_at: float, timeout_s: float) -> None:
+        """Disconnect from a proxy that reaches no node, if its name has another address."""
+        server, name = self._servers[_origin(url)], host_name(url.raw_host or "")
+        name.refresh()
+        if server.addresses.should_leave(
+            ip, name.ips, sent_at=sent_at, timeout_s=timeout_s, now=time.monotonic()
+        ):
+            for transport in server.idle:
+                if _peer_ip(transport) == ip:
+                    _discard(transport)
+
+    def observe_no_response(self, url: URL, ip: str | None) -> None:
+        """Record a request that failed at this address, or before it had a connection."""
+        addresses = self._servers[_origin(url)].addresses
+        if ip is None:
+            addresses.observe_no_connection()
+        else:
+            addresses.observe_failure(ip, time.monotonic())
 
     def observe_timeout(self, url: URL) -> None:
         """Record a timeout. Close all idle connections if a second server has timed out.
@@ -138,8 +165,11 @@ class NodeConnector(aiohttp.TCPConnector):
         if not server.idle:
             server.opened_at = now
         if server.idle or not req.is_ssl():
-            return await self._acquire(server, req, timeout)
-        return await self._shake_hands(server, req, timeout.sock_connect)
+            connection = await self._acquire(server, req, timeout)
+        else:
+            connection = await self._shake_hands(server, req, timeout.sock_connect)
+        CONNECTED_IP.set(_peer_ip(connection.transport))
+        return connection
 
     async def cancel_handshakes(self) -> None:
         """End the handshakes that no request waits for."""
@@ -188,6 +218,13 @@ def _discard(transport: asyncio.Transport) -> None:
         transport.close()
 
 
+def _peer_ip(transport: asyncio.Transport | None) -> str:
+    """Return the address of the other end, or "" if the connection has closed."""
+    if transport is None or transport.is_closing():
+        return ""
+    return ip_of(transport.get_extra_info("peername") or ("",))
+
+
 def _origin(url: URL) -> _Origin:
     return url.raw_host, url.port
 
@@ -225,10 +262,10 @@ def _make_socket(entry: tuple[int, int, int, str, tuple[Any, ...]]) -> socket.so
 
 
 class _Resolver(AbstractResolver):
-    """Begins each connection at a host's next address, in case the one before has frozen."""
+    """Gives aiohttp a host's addresses in the order of its `AddressChoice`."""
 
-    def __init__(self) -> None:
-        self._turns: Final[Counter[tuple[str, int]]] = Counter()
+    def __init__(self, servers: Mapping[_Origin, _Server]) -> None:
+        self._servers: Final = servers
 
     async def resolve(
         self,
@@ -236,14 +273,10 @@ class _Resolver(AbstractResolver):
         port: int = 0,
         family: socket.AddressFamily = socket.AF_UNSPEC,  # noqa: ARG002 - the connector allows any
     ) -> list[ResolveResult]:
-        addresses = await host_name(host).resolve()
-        first = self._turns[host, port] % len(addresses)
-        self._turns[host, port] += 1
+        families = {address.ip: address.family for address in await host_name(host).resolve()}
         return [
-            ResolveResult(
-                hostname=host, host=address.ip, port=port, family=address.family, proto=0, flags=0
-            )
-            for address in addresses[first:] + addresses[:first]
+            ResolveResult(hostname=host, host=ip, port=port, family=families[ip], proto=0, flags=0)
+            for ip in self._servers[host, port].addresses.order(list(families), time.monotonic())
         ]
 
     async def close(self) -> None:

@@ -146,6 +146,10 @@ class Endpoints:
         """The URL of the last known leader."""
         return self._leader
 
+    def in_read_order(self) -> list[str]:
+        """Return the configured URLs, beginning with the one that reads would try first."""
+        return [url for url in self._queue if url in self._urls]
+
     def pick(self, *, needs_leader: bool) -> str:
         """Return the URL for the next attempt."""
         if needs_leader and self._leader is not None:
@@ -304,17 +308,18 @@ class Endpoints:
         This client may never wait longer, so the next request tries another node. That one may
         name `url` as the leader although this client cannot reach it, so a probe decides.
         """
-        self._require_probe(url)
+        self.require_probe(url)
         self.observe_refusal(url)
 
-    def _require_probe(self, url: str) -> None:
+    def require_probe(self, url: str) -> None:
+        """Prefer other nodes to `url` until it responds to a probe."""
         self._answered_at.pop(url, None)
         if url in self._urls:
             self._failed.add(url)
 
     def observe_failure(self, url: str, now: float) -> None:
         """Record a connection error or timeout."""
-        self._require_probe(url)
+        self.require_probe(url)
         self.observe_lost_spare(url)
         had_reads = url == self._queue[0]
         self._avoid(url, now + AVOID_S)

@@ -13,6 +13,7 @@ import time
 from concurrent.futures import Future
 from functools import lru_cache
 from typing import Final, NamedTuple
+from urllib.parse import urlsplit
 
 from shard_coordinator._support.forks import register_after_fork
 
@@ -47,6 +48,20 @@ class HostName:
         self._began_at = -math.inf
         self._error = ""
 
+    @property
+    def ips(self) -> list[str]:
+        """The last known addresses."""
+        return [address.ip for address in self._addresses]
+
+    @property
+    def is_pending(self) -> bool:
+        """Whether a connection must wait for DNS: no address is known, and a lookup is running."""
+        return not self._addresses and not self._lookup.done()
+
+    def explain_timeout(self, otherwise: str) -> str:
+        """Say why there was no connection in time."""
+        return f"the DNS lookup of {self._host} got no response" if self.is_pending else otherwise
+
     async def resolve(self) -> list[Address]:
         """Return the addresses, or the last known ones if DNS is slow or down. Raises OSError."""
         self.refresh()
@@ -56,7 +71,8 @@ class HostName:
         elif wait_s > 0.0 and not self._lookup.done():
             await asyncio.wait([asyncio.wrap_future(self._lookup)], timeout=wait_s)
         if not self._addresses:
-            raise socket.gaierror(socket.EAI_FAIL, self._error)
+            what = f"the DNS lookup of {self._host} failed: {self._error}"
+            raise socket.gaierror(socket.EAI_FAIL, what)
         return self._addresses
 
     def refresh(self) -> None:
@@ -80,7 +96,7 @@ class HostName:
     def _look_up(self, lookup: Future[None]) -> None:
         try:
             entries = socket.getaddrinfo(self._host, 0, type=socket.SOCK_STREAM)
-            self._addresses = [Address(entry[0], _ip(entry[4])) for entry in entries]
+            self._addresses = [Address(entry[0], ip_of(entry[4])) for entry in entries]
         except OSError as error:
             self._error = error.strerror or str(error)
         except ValueError as error:  # the name cannot be encoded
@@ -89,7 +105,8 @@ class HostName:
             lookup.set_result(None)
 
 
-def _ip(socket_address: tuple[object, ...]) -> str:
+def ip_of(socket_address: tuple[object, ...]) -> str:
+    """Return the IP address in the form of `Address.ip`."""
     match socket_address:
         case (ip, _, _, interface) if interface:  # a link-local IPv6 address
             return f"{ip}%{interface}"
@@ -101,3 +118,8 @@ def _ip(socket_address: tuple[object, ...]) -> str:
 def host_name(host: str) -> HostName:
     """Return the process's entry for a host name or an IP address."""
     return HostName(host)
+
+
+def host_name_of(url: str) -> HostName:
+    """Return the entry for the host of a valid URL."""
+    return host_name(urlsplit(url).hostname or "")

@@ -1,35 +1,27 @@
-"""A worker's name, private IP address and key pair."""
+"""A worker's name and key pair."""
 
 import base64
 import contextlib
 import enum
 import fcntl
 import hashlib
-import ipaddress
 import os
-import socket
 import ssl
-import sys
 import tempfile
-from collections.abc import Sequence
 from datetime import UTC, datetime
 from typing import Final
-from urllib.parse import quote, urlsplit
+from urllib.parse import quote
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 
-from shard_coordinator._support.connection.endpoints import LOCAL
 from shard_coordinator._support.forks import register_after_fork
 from shard_coordinator._support.private_folder import private_folder
 from shard_coordinator.asgi.link.addresses import WorkerAddress
-from shard_coordinator.transport import is_in_process
 
 _WORKERS_MAX: Final = 4096
-# IPV6_ADDR_PREFERENCES and IPV6_PREFER_SRC_PUBLIC. A temporary address would expire in a few days.
-_PREFER_LASTING_ADDRESS: Final = 72, 2
 
 
 class Purpose(bytes, enum.Enum):
@@ -84,39 +76,6 @@ class WorkerNumber:
         file, self._file = self._file, None
         if file is not None:
             os.close(file)
-
-
-def local_ip(endpoints: Sequence[str]) -> str:
-    """Return this machine's address on the coordinator's network. Blocks, but sends nothing to it.
-
-    It is a loopback address only if all nodes are on loopback. Raises OSError without a route.
-    """
-    failure: OSError | None = None
-    for url in endpoints:
-        if url == LOCAL or is_in_process(url):
-            continue
-        try:
-            source = _source_ip(urlsplit(url).hostname)
-        except OSError as error:
-            failure = OSError(f"no route to the coordinator at {url}: {error}")
-            continue
-        if not ipaddress.ip_address(source).is_loopback:
-            return source
-    if failure is not None:
-        raise failure
-    return "127.0.0.1"
-
-
-def _source_ip(host: str | None) -> str:
-    found = socket.getaddrinfo(host, 1, type=socket.SOCK_DGRAM)
-    for family, kind, _, _, target in sorted(found, key=lambda entry: entry[0]):  # IPv4 first
-        with contextlib.suppress(OSError), socket.socket(family, kind) as probe:
-            if family == socket.AF_INET6 and sys.platform == "linux":
-                with contextlib.suppress(OSError):  # a sandbox may not know the option
-                    probe.setsockopt(socket.IPPROTO_IPV6, *_PREFER_LASTING_ADDRESS)
-            probe.connect(target)
-            return str(probe.getsockname()[0])
-    raise OSError("the network is unreachable")
 
 
 class Credentials:

@@ -12,13 +12,15 @@ import hashlib
 import logging
 import ssl
 from collections.abc import Collection
+from functools import partial
 from typing import Any, Final
 
 from shard_coordinator._support.clock import lease_now_s
-from shard_coordinator._support.connection.host_names import host_name
+from shard_coordinator._support.connection.host_names import Address, host_name
+from shard_coordinator._support.connection.race import first_result
 from shard_coordinator._support.user_code.callbacks import cancel_tasks
 from shard_coordinator.asgi.link import unix
-from shard_coordinator.asgi.link.addresses import WorkerAddress
+from shard_coordinator.asgi.link.addresses import WorkerAddress, host_of
 from shard_coordinator.asgi.link.channels import Kind, Link
 from shard_coordinator.asgi.link.control import Control
 from shard_coordinator.asgi.link.health import PeerHealth
@@ -137,7 +139,9 @@ class PeerClient:
                     set_link(wire.open_link())
                     await self.health.watch_outgoing(address, wire)
         except (OSError, ValueError) as error:
-            cause = str(error) or f"no connection within {CONNECT_TIMEOUT_S:g} s"
+            cause = str(error) or host_name(host_of(address) or "").explain_timeout(
+                f"no connection within {CONNECT_TIMEOUT_S:g} s"
+            )
             failure = f"{type(error).__name__}: {cause}; {_ADVICE}"
             _log.debug("peer_link_failed address=%s error=%s", address, failure)
             if address not in self.departed:
@@ -154,25 +158,22 @@ class PeerClient:
 
     async def _connect_by_tls(self, address: str) -> Wire:
         target = WorkerAddress.parse(address)
-        wire = await self._connect_to_host(target.host, target.port)
-        certificate = wire.tls and wire.tls.getpeercert(binary_form=True)
-        if hashlib.sha256(certificate or b"").digest() != target.fingerprint:
-            wire.abort()
+        found = await host_name(target.host).resolve()
+        wire = await first_result(found, partial(self._connect_at, target), discard=Wire.abort)
+        if wire is None:
             raise ConnectionRefusedError("another process has the worker's port")
         return wire
 
-    async def _connect_to_host(self, host: str, port: int) -> Wire:
-        failure = OSError()
-        for address in await host_name(host).resolve():
-            try:
-                _, wire = await asyncio.get_running_loop().create_connection(
-                    Wire, address.ip, port, ssl=self._context, server_hostname=host
-                )
-            except OSError as error:
-                failure = error
-            else:
-                return wire
-        raise failure
+    async def _connect_at(self, target: WorkerAddress, address: Address) -> Wire | None:
+        """Connect to one address of the worker's host. Return None if another process is there."""
+        _, wire = await asyncio.get_running_loop().create_connection(
+            Wire, address.ip, target.port, ssl=self._context, server_hostname=target.host
+        )
+        certificate = wire.tls and wire.tls.getpeercert(binary_form=True)
+        if hashlib.sha256(certificate or b"").digest() != target.fingerprint:
+            wire.abort()
+            return None
+        return wire
 
     async def _shake_hands(self, wire: Wire, address: str, name: str) -> None:
         purpose = Purpose.TLS_CALL if wire.tls else Purpose.UNIX_CALL
