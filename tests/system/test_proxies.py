@@ -10,12 +10,13 @@ import os
 import re
 import shutil
 import signal
+import socket
 import ssl
 import subprocess
 from collections.abc import Callable
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from typing import NamedTuple
-from urllib.parse import urljoin
+from urllib.parse import urljoin, urlsplit
 
 import aiohttp
 import pytest
@@ -31,6 +32,7 @@ from tests.api.tokens_file import write_tokens_file
 from tests.claim_window import close_claim_window
 from tests.client.callback_log import noop
 from tests.client.cli_run import run_shardctl
+from tests.dns import StubDns
 from tests.ports import free_port
 from tests.rig.deployed_nodes import DeployedNodes
 from tests.rig.owner_proxy import HAPROXY
@@ -158,6 +160,72 @@ async def test_the_other_two_nodes_serve_when_one_stops(site: Site, stopped):
         async with new_executor() as executor:
             await router.lookup("a")
             await until(lambda: "a" in executor.running())
+
+
+@asynccontextmanager
+async def second_proxy(proxy, site, tmp_path, lost):
+    """Run a proxy at 127.0.0.2 that has outdated addresses for the nodes in `lost`."""
+    folder, port = tmp_path / "second", urlsplit(site.url).port
+    folder.mkdir()
+    for name in ("proxy.pem", "proxy.pem.key", "api-ca.pem"):
+        shutil.copy(tmp_path / name, folder)
+    settings = [
+        replace(one, api=replace(one.api, bind=f"127.0.0.1:{free_port()}"))
+        if one.node.name in lost
+        else one
+        for one in (node.settings for node in site.nodes)
+    ]
+
+    def is_listening():
+        with socket.socket() as probe:
+            return probe.connect_ex(("127.0.0.2", port)) == 0
+
+    arguments = configure_proxy(proxy, folder, f"127.0.0.2:{port}", settings)
+    program = shutil.which(proxy, path=f"{os.environ['PATH']}:/usr/sbin")
+    with subprocess.Popen([program, *arguments]) as process:  # noqa: ASYNC220 - returns at once
+        try:
+            await until(is_listening)
+            yield
+        finally:
+            process.kill()
+
+
+@pytest.mark.parametrize("ips", [["127.0.0.1"], ["127.0.0.2", "127.0.0.1"]], ids=["moved", "both"])
+async def test_a_worker_leaves_a_proxy_that_reaches_no_node(
+    site: Site, proxy, tmp_path, monkeypatch, caplog, *, ips
+):
+    dns = StubDns(monkeypatch)
+    dns.records["shards.example"] = "127.0.0.2"
+    monkeypatch.setenv("SHARDCTL_ENDPOINTS", site.url.replace("127.0.0.1", "shards.example"))
+
+    async def change_name():
+        await until(lambda: "from a proxy" in caplog.text)
+        dns.records["shards.example"] = ips
+
+    async with (
+        second_proxy(proxy, site, tmp_path, {"n1", "n2", "n3"}),
+        asyncio.TaskGroup() as group,
+    ):
+        group.create_task(change_name())
+        async with new_executor() as executor, Router(namespace="jobs") as router:
+            await router.lookup("a", timeout_s=30)
+            await until(lambda: "a" in executor.running())
+
+
+@pytest.mark.skipif(not all(map(shutil.which, ["curl", "jq"])), reason="needs curl and jq")
+async def test_the_manuals_check_passes_only_at_a_proxy_that_reaches_the_new_node(
+    site: Site, proxy, tmp_path
+):
+    script = documented_script("deployment.md", "Recover from failures", containing="PROXY_IP")
+    script = "n=0; sleep() { ((++n < TRIES)) || { echo gave up; exit; }; }\n" + script
+    (tmp_path / "token").write_text(os.environ["SHARDCTL_TOKEN"] + "\n")
+    url = site.url.replace("127.0.0.1", "shards.example")
+    environ = {"SHARDCTL_ENDPOINTS": url, "SHARDCTL_TOKEN_FILE": "token", "no_proxy": "*"}
+    async with second_proxy(proxy, site, tmp_path, {"n3"}):
+        outdated = await run_script(script, tmp_path, PROXY_IP="127.0.0.2", TRIES="9", **environ)
+        current = await run_script(script, tmp_path, PROXY_IP="127.0.0.1", TRIES="200", **environ)
+    assert outdated.endswith("false\ngave up\n")
+    assert current.endswith("true\n")
 
 
 async def test_heartbeats_go_straight_to_each_leader_and_count_as_no_errors(site: Site):
