@@ -30,7 +30,7 @@ class OpenRequests:
         self._counts: Final = counts
         self.activity: Final = Activity(lease_now_s)
         self._outer_app: Final = outer_app
-        self._clean_ups: Final = CleanUps()
+        self._clean_ups: Final = CleanUps(counts)
         self._hold: Final = MessageHold(self.activity)
 
     def __len__(self) -> int:
