@@ -366,12 +366,12 @@ class WorkWaits:
         return self._waits.get(shard)
 
     @contextlib.contextmanager
-    def warning_of_ignored_work(self, shard: Shard) -> Iterator[None]:
+    def warning_of_ignored_work(self, shard: Shard, *, is_planned: bool) -> Iterator[None]:
         """Enclose a shard's stop code, and log the first planned stop that overtakes a block.
 
         The line is logged afterwards, because the stop code may wait for the requests itself.
         """
-        work = {} if self.is_enabled or not shard.may_save() else shard.activity.work()
+        work = shard.activity.work() if is_planned and not self.is_enabled else {}
         work = {use: at for use, at in work.items() if getattr(use, "what", "") != STATE_USE}
         yield
         if work and not (self._has_warned or shard.activity.was_awaited):
