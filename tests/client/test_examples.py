@@ -16,13 +16,15 @@ import sys
 import time
 from http import HTTPStatus
 from pathlib import Path
+from unittest import mock
 
 import aiohttp
 import pytest
 
 import shard_coordinator
 from shard_coordinator import Operator
-from shard_coordinator.examples import rate_limiter
+from shard_coordinator.examples import rate_limiter, task_lists
+from shard_coordinator.examples.frontend import Arguments
 from tests.client.cluster import SHORT_LEASE_POLICY, session_loop_fixture
 from tests.waiting import until
 
@@ -113,6 +115,51 @@ async def test_the_rate_limit_holds_across_all_servers(cluster, create_namespace
         executors = await operator.executors("limits")
         assert len(executors) == 2
         assert sum(executor.shards for executor in executors) == 64
+
+
+@on_session_loop
+async def test_forwarded_polls_delay_no_producer_and_get_responses_at_an_exit(
+    cluster, create_namespace, tmp_path, monkeypatch
+):
+    async def request(method, url, data=None):
+        async with http.request(method, url, data=data) as response:
+            return response.status, await response.text()
+
+    async def start(name):
+        options = Arguments(cluster.endpoints, name, 0, tmp_path)
+        services.create_task(task_lists.TaskLists(name, tmp_path).run(options))
+        return await started.get()
+
+    async def until_told(_executor, address):
+        started.put_nowait((f"http://{address}/lists/mail", should_exit := asyncio.Event()))
+        await should_exit.wait()
+
+    async def counting_poll(self, shard):
+        waiting.append(shard)
+        return await poll(self, shard)
+
+    await create_namespace("lists")
+    store = mock.Mock(load=lambda _: [], add=lambda _, task: int(task))
+    started, waiting, poll = asyncio.Queue(), [], task_lists.TaskLists._poll
+    monkeypatch.setattr(task_lists, "until_signalled", until_told)
+    monkeypatch.setattr(task_lists, "OWNER_WAIT_S", 600.0)
+    monkeypatch.setattr(task_lists.TaskLists, "_poll", counting_poll)
+    monkeypatch.setattr(task_lists, "Store", lambda _: store)
+    async with (
+        aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0)) as http,
+        asyncio.TaskGroup() as services,
+    ):
+        owner, owner_exits = await start("a")
+        await request("POST", owner, "0")
+        forwarder, forwarder_exits = await start("b")
+        polls = [asyncio.create_task(request("GET", forwarder)) for _ in range(120)]
+        await until(lambda: len(waiting) == 120)
+        assert (await request("POST", forwarder, "1"))[0] == HTTPStatus.CREATED
+        forwarder_exits.set()
+        await asyncio.sleep(0.5)
+        await asyncio.gather(*(request("POST", owner, str(task)) for task in range(2, 120)))
+        assert set(await asyncio.gather(*polls)) == {(200, f"{task}\n") for task in range(120)}
+        owner_exits.set()
 
 
 @on_session_loop
