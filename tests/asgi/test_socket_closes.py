@@ -10,7 +10,6 @@ from channels.generic.websocket import AsyncWebsocketConsumer
 from channels.layers import InMemoryChannelLayer
 from starlette.websockets import WebSocketDisconnect
 
-from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator.asgi import socket_clean_ups
 from tests.asgi.rooms import Client, open_rooms
 
@@ -188,6 +187,22 @@ async def test_a_task_for_a_single_send_gets_no_error_before_the_disconnect():
         assert rooms.log == ["left", "saved"]
 
 
+async def test_an_upload_that_outlasts_the_close_responds_without_an_error():
+    async def handle(socket):
+        async with asyncio.TaskGroup() as tasks:
+            async for text in socket.iter_text():
+                await asyncio.sleep(0.1)
+                if 1012 in client.received:
+                    await socket.send_text(text)
+                    tasks.create_task(socket.send_text(text))
+        rooms.log.append("left")
+
+    async with open_rooms() as rooms:
+        client = rooms.connect(handle, *"x" * 100)
+        await rooms.stop()
+        assert rooms.log == ["left", "saved"]
+
+
 async def test_a_loop_of_dropped_sends_lets_the_handler_end():
     async def flood(socket):
         with contextlib.suppress(WebSocketDisconnect):
@@ -239,8 +254,6 @@ async def test_calls_lose_only_the_frame_that_crosses_the_close(event, request_s
         slow = rooms.connect(rooms.echo, "6")
         if request_s:
             later(3, rooms.send_requests, 0.1, lambda: asyncio.sleep(request_s))
-        if event == "exit":
-            rooms.executor._components.end_messages_at(lease_now_s() + 8.25)
         stop_s = await rooms.stop(event)
         assert slow.received == ["6", 1012]
         assert max(caller.sent - caller.handled for caller in callers) <= 1
@@ -260,6 +273,13 @@ async def test_idle_sockets_close_while_a_served_message_is_slow(sent_at_s, requ
         assert await rooms.stop() < sent_at_s + 8.1
         assert late.received == ["8", 1012]
         assert (caller.sent - caller.handled) * 0.02 <= 0.3
+
+
+async def test_an_exit_begins_no_second_slow_message():
+    async with open_rooms(leave_timeout_s=60) as rooms:
+        rooms.connect(rooms.echo, "6")
+        later(5, rooms.connect(rooms.echo).send, "8")
+        assert await rooms.stop("exit") < 7
 
 
 async def test_a_slow_socket_closes_once_its_client_keeps_sending():

@@ -127,6 +127,7 @@ class SocketExchange(Exchange, Socket):
         if self.phase is not Phase.CLEANING_UP:
             self.phase = Phase.QUEUED
             try:
+                await asyncio.sleep(0)  # for the sends that its last message has started in tasks
                 await self._clean_ups.wait_for_turn()
             finally:
                 self.phase = Phase.CLEANING_UP
@@ -177,8 +178,9 @@ class SocketExchange(Exchange, Socket):
 
     async def send(self, message: Message) -> None:
         """Pass a message of the application to the server."""
-        sender, role = _handled_socket.get(None), Role.BROADCASTER
-        if sender is not None:
+        if (sender := _handled_socket.get(None)) is None:
+            role = Role.BROADCASTER
+        else:
             is_stopping = self.phase is not Phase.SERVING or self._clean_ups.is_exiting()
             role = sender.tasks.record_send(is_to_own_socket=sender is self)
             if is_stopping and sender.drops_in_clean_up(message, to=self):

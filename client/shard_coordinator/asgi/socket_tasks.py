@@ -29,6 +29,7 @@ class SocketTasks:
     """The task of one handler, and all tasks that it has started."""
 
     def __init__(self) -> None:
+        self._loop: Final = asyncio.get_running_loop()  # looking it up can be a system call
         self._first_reader: asyncio.Task[Any] | None = None
         self._last_reader: asyncio.Task[Any] | None = None
         self._acceptor: asyncio.Task[Any] | None = None
@@ -41,13 +42,13 @@ class SocketTasks:
 
     def record_receive(self) -> None:
         """Record that the current task calls `receive`."""
-        self._last_reader = asyncio.current_task()
+        self._last_reader = asyncio.current_task(self._loop)
         if self._first_reader is None:
             self._first_reader = self._last_reader
 
     def record_send(self, *, is_to_own_socket: bool) -> Role:
         """Record that the current task sends, and return its role until now."""
-        task = asyncio.current_task()
+        task = asyncio.current_task(self._loop)
         if self._acceptor is None and is_to_own_socket:
             self._acceptor = task
         if task is None or task is self._last_reader:

@@ -99,7 +99,7 @@ class MessageHold:
         arrivals = (socket.message_at for socket in self._sockets())
         return any(at is not None and _BRIEF_S <= now - at < MESSAGE_S for at in arrivals)
 
-    def update(self, now: float, until: float, *, is_exiting: bool = False) -> None:
+    def update(self, now: float, until: float, *, is_exiting: bool) -> None:
         """Hold every socket, and let its message be work if it has time, at most until then."""
         sockets = self._sockets()
         if not self.is_active:
