@@ -6,10 +6,13 @@ worker, a shard, a step and the ID of a message or a socket, or the time of a sa
 
 import asyncio
 import contextlib
+import json
 import os
 import time
 import uuid
+from collections import Counter
 from pathlib import Path
+from types import SimpleNamespace
 
 from starlette.applications import Starlette
 from starlette.responses import Response
@@ -17,6 +20,7 @@ from starlette.routing import Route, WebSocketRoute
 from starlette.websockets import WebSocketDisconnect
 
 from shard_coordinator.asgi import ShardMiddleware
+from tests.asgi import room_programs
 
 WORKER = os.environ["SHARDCTL_WORKER_NAME"]
 
@@ -24,6 +28,11 @@ WORKER = os.environ["SHARDCTL_WORKER_NAME"]
 def record(shard, step, name="-"):
     with Path("journal").open("a") as journal:
         journal.write(f"{WORKER} {shard.key} {step} {name}\n")
+
+
+def save_counts(counts):
+    with Path("counts").open("a") as file:
+        file.write(json.dumps(counts) + "\n")
 
 
 async def read_messages(socket, respond):
@@ -93,7 +102,7 @@ async def subscribe(socket):
 
 
 async def announce_departure(socket):
-    members = socket.state.shard_state
+    members = socket.state.shard_state.members
     await socket.accept()
     members.append(socket)
     await socket.receive()
@@ -105,7 +114,9 @@ async def announce_departure(socket):
 
 async def run_shard(shard):
     record(shard, "loaded")
-    yield []
+    state = SimpleNamespace(members=[], counts=Counter())
+    yield state
+    save_counts(state.counts)
     await asyncio.sleep(0.05)
     record(shard, "saved", time.time())
 
@@ -115,6 +126,7 @@ app = Starlette(
         WebSocketRoute("/rooms/{room}", serve),
         WebSocketRoute("/rooms/{room}/news", subscribe),
         WebSocketRoute("/rooms/{room}/members", announce_departure),
+        *room_programs.ROUTES,
         Route("/rooms/{room}", Response(WORKER)),
     ]
 )
