@@ -8,7 +8,7 @@ on another executor is reported as starting. Both would make a bad result look g
 until there is evidence that the shard works.
 """
 
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from itertools import islice
 from math import inf
 from typing import Final
@@ -16,7 +16,7 @@ from typing import Final
 from coordinator.core.commands import Command, MarkFailures, StartHandoffs
 from coordinator.core.controller.shard_failures import Failures, age_s, failures_of, with_marked
 from coordinator.core.health.retries import PROOF_S
-from coordinator.core.model.drained import HUNG, REPEATED, TASK, FailedParts, FailureMark
+from coordinator.core.model.drained import HUNG, JOB, ONCE, REPEATED, TASK, FailedParts, FailureMark
 from coordinator.core.model.shard import Shard
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state.poison import failed_starts_of
@@ -40,11 +40,13 @@ def plan_failure_marks(
         return []
     departing = dict.fromkeys(_departing(namespace, planned))
     keys = departing | dict.fromkeys(_take_slice(namespace, soft, now))
+    jobs = soft.jobs.names() if departing else set()
     failing, parts, recovered, interrupted = [], [], [], []
     for shard in filter(None, map(namespace.shards.get, keys)):
         mark, is_departing = marks.get(shard.key), shard.key in departing
         failures = failures_of(namespace, soft, shard, at_ms)
         if is_departing:
+            failures = _recorded_failures(namespace, soft, shard.key, jobs) | failures
             failures = _at_departure(soft, shard, failures, at_ms)
         elif mark is not None and age_s(mark.since_ms, at_ms) < MARKED_MIN_S:
             failures = with_marked(failures, mark)
@@ -87,6 +89,17 @@ def _departing(namespace: NamespaceState, planned: list[Command]) -> Iterator[st
 def _is_outdated(mark: FailureMark | None, attempt_s: float, parts: FailedParts) -> bool:
     """A mark without parts is left as it is, because the cluster may be unable to store them."""
     return mark is None or attempt_s > mark.attempt_s or mark.parts not in ((), parts)
+
+
+def _recorded_failures(
+    namespace: NamespaceState, soft: SoftState, key: str, jobs: Container[str]
+) -> Failures:
+    """Those of the jobs whose last run failed. A new owner reports them only after its start.
+
+    The record of a job that was removed stays as it is for days, so it must not count.
+    """
+    records = soft.jobs.records(namespace, key)
+    return {JOB + one.job: ONCE for one in records if one.is_failing and one.job in jobs}
 
 
 def _at_departure(soft: SoftState, shard: Shard, failures: Failures, at_ms: int) -> Failures:

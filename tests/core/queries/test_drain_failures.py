@@ -110,6 +110,23 @@ def test_a_broken_report_does_not_excuse_another_job(world, sync, counts, is_lis
     assert (result.failing, result.failed_once) == counts
 
 
+@pytest.mark.parametrize(
+    ("job", "began_ms", "failing"),
+    [("report", 0, 0), ("report", 2, 1), ("sync", 0, 1), ("removed", 0, 1)],
+    ids=["it failed", "it has worked since", "another job failed", "a removed job failed"],
+)
+def test_only_its_own_record_excuses_a_job_that_is_not_reported_yet(world, job, began_ms, failing):
+    key = world.keys_owned_by("e1")[0]
+    record = JobRecord(job, next_ms=world.wall_ms, began_ms=began_ms, error="no", error_ms=1)
+    world.soft_state.jobs.record_unstored(world.namespace, "e1", [(key, record)], world.wall_ms)
+    world.jobs = {"report": JobReport(shards=4), "sync": JobReport(shards=4)}
+    begin_drain(world.run_for(3)).run_for(6)
+    assert "job/removed" not in {part for _, part in world.namespace.drained[key].excused}
+    break_shards(world, [key], "e2", "e3", how="job")
+    world.jobs["report"] = JobReport(shards=4, failing=1, failures={key: FAILED_TWICE})
+    assert result_of(world.run_for(3)).failing == failing
+
+
 def test_a_failure_between_two_drains_counts_only_against_the_first(world):
     key = world.keys_owned_by("e1")[0]
     break_shards(world, [key], "e2", "e3", how="job")
