@@ -85,6 +85,7 @@ def _withdraw(namespace: NamespaceState, soft: SoftState, now: float) -> list[Ha
         soft.work.record_withdrawal(shard.key, now)
         if shard.next_cause is Cause.BALANCE:  # the shard has not moved after all
             soft.balancer.cooldown_until.pop(shard.key, None)
+            soft.exclusions.repeat_probe(shard.target or "")
     return sorted((shard.key, shard.epoch) for shard in shards)
 
 

@@ -53,6 +53,8 @@ class Exclusion:
     is_active: bool = False
     tested_at: float | None = None
     """When the executor got its probe."""
+    searched_at: float = -inf
+    """When a shard was last sought for its probe. All of them may have been busy."""
     epoch: float = 0
     """Only shards with a higher epoch show a recovery."""
     incidents: set[str] = field(default_factory=set)
@@ -139,6 +141,11 @@ class Exclusions:
         """When a backed-off executor is due for its probe; None while the probe runs."""
         rows = self.backoffs(executor)
         return max((row.until for row in rows if row.tested_at is None), default=None)
+
+    def repeat_probe(self, executor: str) -> None:
+        """Make a backed-off executor's probe due again, because its move was withdrawn."""
+        for row in self.backoffs(executor):
+            row.tested_at = None
 
     def backoffs(self, executor: str) -> list[Exclusion]:
         """The rows for which an executor is backed off."""
