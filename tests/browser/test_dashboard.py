@@ -60,9 +60,9 @@ async def cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Clu
         yield cluster
 
 
-def format_number(value: float) -> str:
-    """Match the page's formatting of numbers from 0.001 to 1,000."""
-    return "0" if value == 0 else f"{value:#.3g}".rstrip(".")
+def format_utilisation(value: float) -> str:
+    """Match the page's formatting of utilisations of 1 % and more."""
+    return f"{100 * value:.1f} %"
 
 
 async def test_utilisation_executors_and_nodes_match_the_api(
@@ -77,7 +77,7 @@ async def test_utilisation_executors_and_nodes_match_the_api(
         displayed = {
             name: await read_text(tab, f"#now-{name}") for name in ("hottest", "mean", "coldest")
         }
-        return displayed == {name: format_number(balance[name]) for name in displayed}
+        return displayed == {name: format_utilisation(balance[name]) for name in displayed}
 
     await until(page_matches_api, 30.0)
     balance = await cluster.get_json(f"{NS_PATH}/balance")
@@ -384,7 +384,7 @@ async def test_a_large_fleet_is_paged_and_keeps_responses_and_the_page_small(
         assert await read_text(tab, "#tile-shards") == "100,000"
         assert await read_text(tab, "#executors-range") == "1 to 25 of 1,000"
         balance = await cluster.get_json(f"/v1/namespaces/{LARGE_NAMESPACE}/balance")
-        assert await read_text(tab, "#now-hottest") == format_number(balance["hottest"])
+        assert await read_text(tab, "#now-hottest") == format_utilisation(balance["hottest"])
         await tab.page.click("#executors-next")
         assert await read_text(tab, "#executors-range") == "26 to 50 of 1,000"
         await tab.page.fill("#executors-filter", "e0777")

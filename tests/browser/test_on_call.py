@@ -40,8 +40,8 @@ async def test_the_recent_utilisation_is_beside_the_mean(open_tab, site, save_sc
     tab = await open_tab(url)
     await wait_until_live(tab)
     row = (await read_table(tab, "executors"))["e1"]
-    assert row["Recent utilisation"] == "1.20"
-    assert float(row["Mean utilisation"]) == pytest.approx(mean, abs=0.01)
+    assert row["Recent utilisation"] == "120.0 %"
+    assert float(row["Mean utilisation"].removesuffix(" %")) == pytest.approx(100 * mean, abs=1)
     assert await tab.page.locator("#executors .recent.bad").count() == 1
     await save_screenshot(tab.page, "recent")
 

@@ -11,6 +11,7 @@ the script of the accessibility checker axe-core. Tabs that run it bypass the pa
 Security Policy.
 """
 
+import asyncio
 from collections.abc import AsyncIterator
 
 import pytest
@@ -89,9 +90,9 @@ async def test_map_labels_show_name_and_utilisation_and_are_centered_at_any_widt
     tab = await open_dashboard(open_tab, url)
     names = tab.page.locator("#map-names li")
     assert await names.all_text_contents() == [
-        "e1 0.350",
-        "e2 0.200",
-        "worker-7d9f…g-name-x2k4q 0.100",
+        "e1 35.0 %",
+        "e2 20.0 %",
+        "worker-7d9f…g-name-x2k4q 10.0 %",
         "old drained",
     ]
     for width in (1360, 360):
@@ -137,6 +138,50 @@ async def test_bars_are_scaled_to_capacity(
     assert await tab.page.locator("#executors .mean.bad").count() == warnings
 
 
+@pytest.mark.parametrize(
+    ("capacity", "high_mark", "load", "shown_load", "utilisation"),
+    [
+        (0.5, None, 0.00072, "0.000720", "0.14 %"),
+        (2.0, 0.8, 1e-8, "<0.000001", "<0.01 %"),
+        (None, 500.0, 400.0, "400", "400"),
+        (None, None, 12_345.0, "12,345", "12,345"),
+    ],
+)
+async def test_utilisations_are_percentages_of_a_known_capacity_and_loads_are_decimals(
+    open_tab: OpenTab, api: ApiClient, *, capacity, high_mark, load, shown_load, utilisation
+):
+    shards = {"e1": {"k": load}}
+    path = await create_namespace_with_pinned_loads(api, shards, capacity, high_mark=high_mark)
+    tab = await open_dashboard(open_tab, f"{api.base_url}/#ns={namespace_name(path)}&executor=e1")
+    assert (await read_table(tab, "executors"))["e1"]["Mean load"] == shown_load
+    assert (await read_table(tab, "capacity"))["1"]["Mean"] == utilisation
+    assert await read_text(tab, "#now-hottest") == utilisation
+    assert ("%" in await tab.page.text_content("#chart .axis")) == (capacity is not None)
+    await tab.page.wait_for_selector(f"#detail dd:text-is('{utilisation}')")
+
+
+async def test_the_page_claims_nothing_about_data_that_is_still_loading(
+    open_tab: OpenTab, api: ApiClient
+):
+    path = await create_namespace_with_pinned_loads(api, {"e1": {}})
+    may_respond = asyncio.Event()
+
+    async def delay(route):
+        await may_respond.wait()
+        await route.continue_()
+
+    tab = await open_tab("about:blank")
+    await tab.page.route("**/v1/namespaces/*/**", delay)
+    await tab.page.goto(f"{api.base_url}/#ns={namespace_name(path)}")
+    await tab.page.wait_for_selector("#chart text:text-is('No data yet.')")
+    text = await read_text(tab, "#fleet")
+    for claim in ("No shard has an owner", "No active drains", "No matching events"):
+        assert claim not in text
+    may_respond.set()
+    await tab.page.wait_for_selector("#chart text:text-is('No shard has an owner.')")
+    await tab.page.wait_for_selector("#drains-none")
+
+
 # Reads a pixel in the middle of the last of the four columns, that of the drained executor.
 LAST_COLUMN_COLOUR = """canvas => [...canvas.getContext("2d")
   .getImageData(canvas.width * 7 / 8, canvas.height * 0.9, 1, 1).data].slice(0, 3)"""
@@ -167,7 +212,7 @@ async def test_a_drained_executor_can_be_selected_on_the_map(open_tab: OpenTab, 
     # Move to the last column, that of the drained executor.
     for _ in LOADS:
         await tab.page.keyboard.press("ArrowRight")
-    assert await read_text(tab, "#map-readout") == "old — 0 of its capacity, 0 shards, drained"
+    assert await read_text(tab, "#map-readout") == "old — utilisation 0 %, 0 shards, drained"
     await tab.page.keyboard.press("Enter")
     assert await read_text(tab, "#detail-title") == "Executor old"
 

@@ -1,6 +1,7 @@
 """Human-readable explanations of placements, moves and skipped passes."""
 
 from collections.abc import Mapping
+from decimal import Decimal
 from typing import Final
 
 from coordinator.core.model.events import EventKind
@@ -122,7 +123,13 @@ def _format_weights(before: float, after: float) -> tuple[str, str]:
     A weight is a load or a shard count, divided by a capacity that may be undeclared.
     """
     digits = next((n for n in range(3, 7) if f"{before:.{n}g}" != f"{after:.{n}g}"), 3)
-    return f"{before:.{digits}g}", f"{after:.{digits}g}"
+    return _format_weight(before, digits), _format_weight(after, digits)
+
+
+def _format_weight(weight: float, digits: int) -> str:
+    """Round to significant digits. Like the dashboard's loads, the result has no exponent."""
+    rounded = Decimal(f"{round(weight, 12):.{digits}g}")
+    return f"{rounded:f}"
 
 
 def describe_least_gaps(gaps: Mapping[str, float]) -> str:

@@ -1,11 +1,11 @@
 // The SVG chart of load over time, with crashes, moves, and a readout for pointer and keyboard.
 
-import { formatCount, formatMinute, formatNumber, formatTick, formatTime } from "./format.js";
+import { fleetUnit, formatCount, formatMinute, formatTick, formatTime } from "./format.js";
 import { byId, el, renderList, setText, setVisible, svg } from "./dom.js";
 
 const WIDTH_MIN = 320;
 const HEIGHT = 260;
-const LEFT = 52;
+const LEFT = 68;
 const RIGHT = 14;
 const TOP = 12;
 const BOTTOM = 24;
@@ -37,6 +37,7 @@ export class Chart {
   #crashes = [];
   #thresholds = {};
   #isByCount = false;
+  #unit = fleetUnit(null);
   #spanMs = 15 * 60000;
   #nowMs = Date.now();
   #cursor = null;
@@ -70,9 +71,9 @@ export class Chart {
   }
 
   /** Replace the data. `points` are sorted by time, `moves` are `{ms, count}`, and `crashes` have `ms`. */
-  show({ points, moves, movesKnownFromMs, hasOlder, crashes, isByCount }, thresholds, nowMs) {
+  show({ points, moves, movesKnownFromMs, hasOlder, crashes, isByCount, unit }, thresholds, nowMs) {
     [this.#movesKnownFromMs, this.#hasOlder] = [movesKnownFromMs, hasOlder];
-    this.#isByCount = isByCount;
+    [this.#isByCount, this.#unit] = [isByCount, unit];
     [this.#points, this.#moves, this.#crashes] = [points, moves, crashes];
     [this.#thresholds, this.#nowMs] = [thresholds, nowMs];
     this.draw();
@@ -98,13 +99,14 @@ export class Chart {
     const knownMs = Math.min(this.#movesKnownFromMs, this.#nowMs);
     const unknown = visible[0]?.ms < knownMs ? ` Moves before ${formatTime(new Date(knownMs))} are unknown.` : "";
     setVisible(byId("chart-older"), Boolean(unknown) && this.#hasOlder);
-    const upper = axisMax(visible, this.#thresholds);
+    const upper = Math.max(this.#unit.axisMin, axisMax(visible, this.#thresholds));
     const x = (ms) => LEFT + ((ms - fromMs) / spanMs) * (width - LEFT - RIGHT);
     const y = (value) => TOP + (1 - value / upper) * (HEIGHT - TOP - BOTTOM);
     this.#svg.replaceChildren(
       svg("title", { id: "chart-title" }, this.#isByCount ? "Shards over time" : "Load over time"),
-      svg("desc", { id: "chart-text" }, describe(visible, this.#moves, fromMs) + unknown + describeCrashes(crashes)),
-      ...drawGrid(upper, fromMs, spanMs, x, y),
+      svg("desc", { id: "chart-text" },
+        describe(visible, this.#moves, fromMs, this.#unit) + unknown + describeCrashes(crashes)),
+      ...drawGrid(upper, fromMs, spanMs, x, y, this.#unit),
       ...drawThresholds(this.#thresholds, newest, x, y, fromMs, this.#nowMs),
       ...LINES.map(([name]) => svg("path", { class: `line ${name}`, d: linePath(visible, name, x, y, upper) })),
       ...crashes.map((crash) => drawCrash(crash, x)),
@@ -112,7 +114,7 @@ export class Chart {
       ...drawMoves(this.#moves, fromMs, spanMs, x),
       svg("g", { id: "chart-cursor" }),
       ...(newest?.hottest ? [] : [svg("text", { class: "axis", x: width / 2, y: HEIGHT / 2,
-        "text-anchor": "middle" }, "No shard has an owner.")]),
+        "text-anchor": "middle" }, newest ? "No shard has an owner." : "No data yet.")]),
     );
     this.#drawTable(visible);
     this.#setCursor(this.#cursor);
@@ -126,7 +128,7 @@ export class Chart {
       setVisible(value.parentElement, title !== undefined);
       value.parentElement.title = this.#isByCount ? "shards per executor" : description;
       setText(value.previousSibling, title ?? "");
-      setText(value, this.#isByCount ? formatTick(newest?.[name] ?? 0) : formatNumber(newest?.[name]));
+      setText(value, this.#isByCount ? formatTick(newest?.[name] ?? 0) : this.#unit.format(newest?.[name]));
     }
   }
 
@@ -141,7 +143,7 @@ export class Chart {
       () => el("tr", {}, el("td"), ...cells.map(() => el("td", { class: "number" }))),
       (row, point) => {
         setText(row.cells[0], formatTime(new Date(point.ms)));
-        cells.forEach((name, index) => setText(row.cells[index + 1], formatNumber(point[name])));
+        cells.forEach((name, index) => setText(row.cells[index + 1], this.#unit.format(point[name])));
       });
   }
 
@@ -177,8 +179,8 @@ export class Chart {
     group.append(svg("line", { class: "cursor", x1: left, x2: left, y1: TOP, y2: HEIGHT - BOTTOM }));
     const values = this.#isByCount
       ? `${formatTick(point.coldest)} to ${formatTick(point.hottest)} shards each`
-      : `hottest ${formatNumber(point.hottest)}, mean ${formatNumber(point.mean)}, ` +
-        `coldest ${formatNumber(point.coldest)}, best possible ${formatNumber(point.best_possible)}`;
+      : `hottest ${this.#unit.format(point.hottest)}, mean ${this.#unit.format(point.mean)}, ` +
+        `coldest ${this.#unit.format(point.coldest)}, best possible ${this.#unit.format(point.best_possible)}`;
     setText(this.#readout, `${formatTime(new Date(point.ms))} — ${values}, ${formatCount(point.executors, "executor")}`);
   }
 }
@@ -209,14 +211,14 @@ function linePath(points, name, x, y, upper) {
   return drawn;
 }
 
-function drawGrid(upper, fromMs, spanMs, x, y) {
+function drawGrid(upper, fromMs, spanMs, x, y, unit) {
   const step = [1, 2, 2.5, 5, 10].map((candidate) => candidate * 10 ** Math.floor(Math.log10(upper / 4)))
     .find((candidate) => upper / candidate <= 5);
   const lines = [];
   for (let value = 0; value <= upper; value += step) {
     lines.push(
       svg("line", { class: "grid", x1: LEFT, x2: width - RIGHT, y1: y(value), y2: y(value) }),
-      svg("text", { class: "axis", x: LEFT - 8, y: y(value) + 4, "text-anchor": "end" }, formatTick(value)),
+      svg("text", { class: "axis", x: LEFT - 8, y: y(value) + 4, "text-anchor": "end" }, unit.formatTick(value)),
     );
   }
   const tickMs = [1, 2, 5, 10, 15, 30, 60, 120, 240].map((minutes) => minutes * 60000)
@@ -303,14 +305,14 @@ function nearest(points, ms) {
   return closest;
 }
 
-function describe(points, moves, fromMs) {
+function describe(points, moves, fromMs, { format }) {
   const first = points[0];
   const last = points.at(-1);
   if (!last) return "No data yet.";
   const moveCount = moves.filter((move) => move.ms >= fromMs).reduce((sum, move) => sum + move.count, 0);
   return `From ${formatTime(new Date(first.ms))} to ${formatTime(new Date(last.ms))} the hottest executor went ` +
-    `from ${formatNumber(first.hottest)} to ${formatNumber(last.hottest)}, ` +
-    `the mean from ${formatNumber(first.mean)} to ${formatNumber(last.mean)} and ` +
-    `the coldest from ${formatNumber(first.coldest)} to ${formatNumber(last.coldest)}, ` +
+    `from ${format(first.hottest)} to ${format(last.hottest)}, ` +
+    `the mean from ${format(first.mean)} to ${format(last.mean)} and ` +
+    `the coldest from ${format(first.coldest)} to ${format(last.coldest)}, ` +
     `with ${formatCount(moveCount, "move")}.`;
 }

@@ -1,13 +1,14 @@
 // The dialog that describes one shard, executor or job, and offers `shardctl` commands to copy.
 
-import { writeAddress } from "./address.js";
+import { readAddress, writeAddress } from "./address.js";
 import {
   formatCount, formatDuration, formatEventWord, formatInteger, formatNumber, formatPlacedWork, formatTime, formatUse, formatWork,
-  humanize, shellQuote,
+  humanize, shellQuote, unitFor,
 } from "./format.js";
 import { byId, el, setText } from "./dom.js";
 import { renderJobStates } from "./jobs.js";
 import { paths } from "./paths.js";
+import { hasPools } from "./pools.js";
 
 const TITLES = { shard: "Shard", executor: "Executor", job: "Job" };
 
@@ -15,12 +16,12 @@ export class Detail {
   #dialog = byId("detail");
   #api;
   #namespace;
-  #hasPools;
+  #placement;
 
-  constructor(api, namespace, hasPools) {
+  constructor(api, namespace, placement) {
     this.#api = api;
     this.#namespace = namespace;
-    this.#hasPools = hasPools;
+    this.#placement = placement;
     byId("detail-close").addEventListener("click", () => this.#dialog.close());
     this.#dialog.addEventListener("click", (event) => {
       if (event.target === this.#dialog) this.#dialog.close();
@@ -28,6 +29,12 @@ export class Detail {
     this.#dialog.addEventListener("close", () => {
       if (!this.#dialog.open) writeAddress(namespace());
     });
+  }
+
+  /** Render an open dialog again. A link opens it before the placement has given its units. */
+  refresh() {
+    const { kind, name } = readAddress();
+    if (this.#dialog.open) this.open(kind, name);
   }
 
   close() {
@@ -45,9 +52,10 @@ export class Detail {
     if (!this.#dialog.open) this.#dialog.showModal();
     try {
       const { body } = await this.#api.get(paths[kind](namespace, name));
-      const pool = this.#hasPools() ? body.pool : null;
+      const placement = this.#placement();
+      const pool = placement && hasPools(placement) ? body.pool : null;
       const render = { shard: renderShard, executor: renderExecutor, job: renderJob }[kind];
-      const parts = render(body, { pool, open: this.open.bind(this) });
+      const parts = render(body, { pool, placement, open: this.open.bind(this) });
       byId("detail-body").replaceChildren(...parts, ...renderCommands(kind, namespace, name, body.jobs), link);
     } catch (error) {
       byId("detail-body").replaceChildren(el("p", { role: "alert" }, error.message));
@@ -104,7 +112,8 @@ function renderShard(shard, { pool, open }) {
   ].filter(Boolean);
 }
 
-function renderExecutor(executor, { pool }) {
+function renderExecutor(executor, { pool, placement }) {
+  const { format } = unitFor(placement !== null, placement?.high_mark);
   const process = executor.process ?? {};
   return [
     renderFields([
@@ -116,8 +125,8 @@ function renderExecutor(executor, { pool }) {
       ["Pool", pool],
       ["Address", executor.address],
       ["Version", executor.version],
-      ["Recent utilisation", executor.recent_utilisation == null ? null : formatNumber(executor.recent_utilisation)],
-      ["Mean utilisation", executor.utilisation === null ? null : formatNumber(executor.utilisation)],
+      ["Recent utilisation", executor.recent_utilisation == null ? null : format(executor.recent_utilisation)],
+      ["Mean utilisation", executor.utilisation === null ? null : format(executor.utilisation)],
       ["Recent load", executor.recent_load == null ? null : formatNumber(executor.recent_load)],
       ["Mean load", executor.load === null ? "unknown"
         : executor.utilisation === null ? formatNumber(executor.load)

@@ -1,20 +1,43 @@
 // Formats numbers, times and names for display.
 
-/** At least three significant digits: 0.0123, 1.20, 123, 12,300. */
+const NUMBER_MIN = 0.000001; // the mean load of an idle shard approaches 0, but never reaches it
+
+const isUnknown = (value) => value === null || value === undefined || Number.isNaN(value);
+
+/** At least three significant digits, and no exponent: 0.000720, 1.20, 123, 12,300. */
 export function formatNumber(value) {
-  if (value === null || value === undefined || Number.isNaN(value)) return "–";
+  if (isUnknown(value)) return "–";
   if (value === 0) return "0";
   const size = Math.abs(value);
   if (size >= 999.5) return Math.round(value).toLocaleString("en");
-  if (size < 0.001) return value.toExponential(1);
+  if (size < NUMBER_MIN) return `<${NUMBER_MIN}`;
   return value.toPrecision(3);
+}
+
+/** A part of a capacity: 0.81 %, 35.0 %, 120.0 %. */
+function formatUtilisation(ratio) {
+  if (isUnknown(ratio)) return "–";
+  if (ratio === 0) return "0 %";
+  if (ratio < 0.0001) return "<0.01 %";
+  return `${(ratio * 100).toFixed(ratio < 0.01 ? 2 : 1)} %`;
 }
 
 /** An axis label, without trailing zeros. */
 export function formatTick(value) {
-  if (value >= 1000) return formatInteger(value);
-  const rounded = Number(value.toPrecision(3));
-  return rounded > 0 && rounded < 0.001 ? rounded.toExponential() : String(rounded);
+  return value >= 1000 ? formatInteger(value) : value.toLocaleString("en", { maximumSignificantDigits: 3 });
+}
+
+// `axisMin` is the least range of an axis, which keeps its labels short.
+const PLAIN = { format: formatNumber, formatTick, axisMin: 0.0001 };
+const PERCENT = { format: formatUtilisation, formatTick: (ratio) => `${formatTick(ratio * 100)} %`, axisMin: 0.001 };
+
+/** How to show utilisations. Without a capacity, or with a high mark above 1, they are in units of load. */
+export const unitFor = (hasCapacity, highMark) => (hasCapacity && (highMark ?? 1) <= 1 ? PERCENT : PLAIN);
+
+/** The unit for a whole placement, which may be null. Every executor with a load needs a capacity. */
+export function fleetUnit(placement) {
+  if (!placement || placement.isByCount) return PLAIN;
+  return unitFor(placement.executors.every((one) => one.has_capacity || one.load === 0), placement.high_mark);
 }
 
 export const formatInteger = (value) => (value ?? 0).toLocaleString("en");

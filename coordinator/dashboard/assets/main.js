@@ -9,13 +9,13 @@ import { byId, el, renderList, setText, setTextWithCode, setVisible } from "./do
 import { showFailing } from "./failing.js";
 import { Feed, isCutOff } from "./feed.js";
 import {
-  formatAge, formatCount, formatDuration, formatInteger, formatPercent, humanize,
+  fleetUnit, formatAge, formatCount, formatDuration, formatInteger, formatPercent, humanize,
 } from "./format.js";
 import { HeaviestTable } from "./heaviest.js";
 import { showJobs } from "./jobs.js";
 import { PlacementMap } from "./map.js";
 import { faultsOf, showNodes } from "./nodes.js";
-import { hasPools, showPools } from "./pools.js";
+import { showPools } from "./pools.js";
 import {
   EventsTable, ExecutorsTable, displayStatus, showCapacity, showDrains, showPlan,
 } from "./tables.js";
@@ -31,7 +31,7 @@ const state = {
 };
 
 const api = new Api(login);
-const detail = new Detail(api, () => namespace(), () => state.placement !== null && hasPools(state.placement));
+const detail = new Detail(api, () => namespace(), () => state.placement);
 const open = (kind, name) => detail.open(kind, name);
 const chart = new Chart();
 const map = new PlacementMap(open);
@@ -54,7 +54,9 @@ const handlers = {
     placement.errors ??= [];
     const drawn = hasLoads(placement) ? placement : asCounts(placement);
     byId("fleet").classList.toggle("by-count", Boolean(drawn.isByCount));
+    const isFirst = state.placement === null;
     state.placement = drawn;
+    if (isFirst) detail.refresh();
     state.updatedAt = Date.now();
     state.error = null;
     addPoints(shownSeries(), [{ ...drawn, isLive: true, best_possible: drawn.best_possible_hottest,
@@ -83,7 +85,7 @@ const handlers = {
   },
   drains: showDrains,
   jobs: (jobs) => showJobs(jobs, open),
-  plan: showPlan,
+  plan: (plan) => showPlan(plan, state.placement),
   capacity: (report) => showCapacity(report, state.placement?.pools.length > 0),
   "plan-error": (error) => setText(byId("plan-text"), error.message),
   "capacity-error": (error) => setText(byId("capacity-text"), error.message),
@@ -169,7 +171,7 @@ function drawChart() {
   const isByCount = Boolean(state.placement?.isByCount);
   const { movesKnownFromMs, olderUntil } = state.log;
   const data = { points, moves, movesKnownFromMs, hasOlder: olderUntil !== null, crashes: state.crashes, isByCount };
-  chart.show(data, { high, low, quiet, startGap }, nowMs || Date.now());
+  chart.show({ ...data, unit: fleetUnit(state.placement) }, { high, low, quiet, startGap }, nowMs || Date.now());
 }
 
 function showTiles(placement) {

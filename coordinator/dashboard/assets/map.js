@@ -4,7 +4,7 @@
 // It uses a canvas to stay fast with a thousand executors. A readout describes the selected cell,
 // and Enter or a click opens it.
 
-import { formatCount, formatInteger, formatNumber, formatPercent, humanize } from "./format.js";
+import { fleetUnit, formatCount, formatInteger, formatNumber, formatPercent, humanize, unitFor } from "./format.js";
 import { byId, el, renderList, setText } from "./dom.js";
 import { hasPools } from "./pools.js";
 
@@ -43,11 +43,12 @@ export class PlacementMap {
     this.#columns = [...placement.executors].sort((a, b) =>
       compare(a.pool, b.pool) || b.utilisation - a.utilisation || compare(a.executor, b.executor));
     this.#groups = groupByPool(this.#columns, placement);
+    const { format } = fleetUnit(placement);
     const summary = placement.executors.length === 0
       ? "No executor has joined."
       : `${formatCount(placement.executors.length, "executor")}, ${hasPools(placement) ? "by pool and " : ""}hottest first: ` +
-        `${placement.hottest_executor} at ${formatNumber(placement.hottest)}, ` +
-        `${placement.coldest_executor} at ${formatNumber(placement.coldest)}. Arrow keys select a shard ` +
+        `${placement.hottest_executor} at ${format(placement.hottest)}, ` +
+        `${placement.coldest_executor} at ${format(placement.coldest)}. Arrow keys select a shard ` +
         "and Enter opens it. The Executors table has the same data.";
     this.#canvas.setAttribute("aria-label", `Placement map. ${summary}`);
     if (this.#readout.textContent === "") this.#select(null);
@@ -109,7 +110,7 @@ export class PlacementMap {
   #drawNames(ctx, step, gap) {
     const list = byId("map-names");
     const every = Math.ceil(NAME_PX / Math.max(step, 0.01));
-    const format = this.#placement.isByCount ? formatInteger : formatNumber;
+    const format = this.#placement.isByCount ? formatInteger : fleetUnit(this.#placement).format;
     const labels = this.#columns.filter((_, index) => index % every === 0).map((executor) => ({
       name: shorten(executor.executor),
       value: executor.status === "active" ? format(executor.utilisation) : executor.status,
@@ -213,7 +214,7 @@ export class PlacementMap {
     const { isByCount } = this.#placement;
     const join = (...parts) => parts.filter(Boolean).join(", ");
     const used = executor.has_capacity
-      ? `${formatNumber(executor.utilisation)} of its capacity`
+      ? `utilisation ${unitFor(true, this.#placement.high_mark).format(executor.utilisation)}`
       : `load ${formatNumber(executor.load)}`;
     const pool = hasPools(this.#placement) ? ` in pool ${executor.pool}` : "";
     const executorText = `${executor.executor}${pool} — ` +

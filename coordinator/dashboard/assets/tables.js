@@ -1,8 +1,8 @@
 // Renders API responses as tables: executors, events, drains, plan and capacity.
 
 import {
-  formatCount, formatDuration, formatEventWord, formatInteger, formatNumber, formatPercent, formatPlacedWork,
-  formatTime, formatUse, humanize,
+  fleetUnit, formatCount, formatDuration, formatEventWord, formatInteger, formatNumber, formatPercent,
+  formatPlacedWork, formatTime, formatUse, humanize, unitFor,
 } from "./format.js";
 import { blankRow, byId, el, renderList, setText, setVisible, setWidth } from "./dom.js";
 import { hasPools } from "./pools.js";
@@ -119,7 +119,7 @@ function showMeter(cell, utilisation, hasCapacity, highMark) {
   setVisible(bar, hasCapacity && utilisation !== null);
   setWidth(bar.firstChild, utilisation / Math.max(1, highMark));
   cell.classList.toggle("bad", hasCapacity && utilisation > highMark);
-  setText(value, formatNumber(utilisation));
+  setText(value, unitFor(hasCapacity, highMark).format(utilisation));
 }
 
 function showTraffic([local, forwarded, errors, keys, unsaved], traffic, hasUnsavedHold) {
@@ -165,7 +165,7 @@ export class EventsTable {
     const matches = all.slice(-this.#limit).reverse();
     setVisible(byId("events-older"), all.length > matches.length || log.olderUntil !== null);
     renderList(byId("events"), matches, () => this.#createRow(), (row, event) => this.#updateRow(row, event));
-    setVisible(byId("events-none"), matches.length === 0);
+    setVisible(byId("events-none"), matches.length === 0 && log.cursor !== "");
   }
 
   #createRow() {
@@ -239,10 +239,11 @@ export function showDrains(drains) {
   });
 }
 
-export function showPlan(plan) {
+export function showPlan(plan, placement) {
+  const format = plan.by === "count" ? formatNumber : fleetUnit(placement).format;
   const effect = plan.moves === 0 ? "" :
     ` The ${plan.by === "count" ? "highest shard count" : "hottest executor"} would go ` +
-    `from ${formatNumber(plan.before.hottest)} to ${formatNumber(plan.after.hottest)}, ` +
+    `from ${format(plan.before.hottest)} to ${format(plan.after.hottest)}, ` +
     `the spread from ${formatPercent(plan.before.spread)} to ${formatPercent(plan.after.spread)}.`;
   setText(byId("plan-text"),
     `Preview: ${formatCount(plan.moves, "move")}. Planning stops because ${plan.stopped_why}.${effect}` +
@@ -257,27 +258,29 @@ export function showPlan(plan) {
 }
 
 export function showCapacity(report, hasLimits) {
+  const { format } = unitFor(report.has_capacity, report.high_mark);
   const caveat = report.lower_bound
     ? ` Real demand is higher, because no time is left on ${report.saturated.join(", ")}.` : "";
   const capacity = report.has_capacity ? `, capacity ${formatNumber(report.capacity)}` : "; no capacity is declared";
   const demand = report.demand > 0 ? `Demand ${formatNumber(report.demand)}${capacity}.` : "No load is reported.";
-  setText(byId("capacity-text"), `${demand} ${describeNeed(report, hasLimits)}${caveat}${describeZoneLoss(report.zone_loss)}`);
+  setText(byId("capacity-text"),
+    `${demand} ${describeNeed(report, hasLimits, format)}${caveat}${describeZoneLoss(report.zone_loss, format)}`);
   const hasWaiting = report.table.some((line) => line.unplaced > 0);
   setVisible(byId("capacity-table"), report.demand > 0 || hasWaiting);
   setVisible(byId("capacity-waiting"), hasWaiting);
   renderList(byId("capacity"), report.table, () => blankRow(...Array(7).fill("number")),
     (row, line) => {
       row.className = line.executors === report.executors ? "here" : "";
-      const cells = [formatInteger(line.executors), formatNumber(line.mean), formatNumber(line.best_possible),
-        formatNumber(line.planned), formatNumber(line.static_hash), formatInteger(line.moves),
+      const cells = [formatInteger(line.executors), format(line.mean), format(line.best_possible),
+        format(line.planned), format(line.static_hash), formatInteger(line.moves),
         formatInteger(line.unplaced)];
       setVisible(row.lastChild, hasWaiting);
       cells.forEach((text, index) => setText(row.cells[index], text));
     });
 }
 
-function describeNeed(report, hasLimits) {
-  const mark = `the high mark of ${formatNumber(report.high_mark)}`;
+function describeNeed(report, hasLimits, format) {
+  const mark = `the high mark of ${format(report.high_mark)}`;
   if (report.needed === null) {
     return report.high_mark === null
       ? `${report.demand > 0 ? "Set" : "Report loads and set"} balancer.high_mark to see how many executors are needed.`
@@ -288,10 +291,10 @@ function describeNeed(report, hasLimits) {
     `${formatCount(report.needed, "executor")} (now ${report.executors}).`;
 }
 
-function describeZoneLoss(loss) {
+function describeZoneLoss(loss, format) {
   if (!loss) return "";
   const outcome = loss.survives ? "every shard would still run"
     : loss.unplaced > 0 ? `${formatCount(loss.unplaced, "shard")} would wait`
-      : `the hottest executor would reach ${formatNumber(loss.hottest)}, above ${formatNumber(loss.mark)}`;
+      : `the hottest executor would reach ${format(loss.hottest)}, above ${format(loss.mark)}`;
   return ` Without the largest zone, ${loss.zone}, ${outcome}.`;
 }

@@ -32,6 +32,8 @@ def test_a_plain_move_a_swap_and_the_move_of_an_idle_shard_each_have_a_descripti
     # An executor's weight is its load or shard count, divided by its capacity.
     effect = "it takes a from 3 to 2 in weight and b from 0.5 to 1.5"
     assert messages.describe_move(plain) == effect
+    extreme = replace(plain, source_before=12_345.0, source_after=0.000072)
+    assert "from 12300 to 0.000072 in" in messages.describe_move(extreme)
     swap = replace(plain, reason=MoveReason.SWAP, swap_with="t")
     assert messages.describe_move(swap) == f"in exchange for t {effect}"
     # LEVEL_IDLE moves a shard with almost no load, to even out the numbers of shards.
