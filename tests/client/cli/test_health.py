@@ -16,7 +16,7 @@ from shard_coordinator import Executor
 from shard_coordinator.cli import errors as cli_errors
 from shard_coordinator.cli.output import SHARDS, format_list
 from tests.client.cli.running import shardctl_at
-from tests.client.scripted import ok, scripted_server
+from tests.client.scripted import never_respond, ok, problem, scripted_server
 from tests.waiting import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
@@ -166,10 +166,30 @@ async def test_a_drain_says_that_its_executor_ended_without_stopping_its_shards(
     assert "1 shard did not stop cleanly, so state may be lost" in warnings[0]
 
 
-async def test_the_dashboards_url_names_the_namespace():
-    url = "http://127.0.0.1:1"  # it is only printed
+async def test_the_dashboards_url_names_the_namespace(cluster):
+    url = cluster.endpoints[0]
     assert (await shardctl_at(url, "-n jobs dashboard")).out == f"{url}/#ns=jobs\n"
-    assert (await shardctl_at(url, "dashboard")).out == f"{url}/\n"
+    result = await shardctl_at(url, "dashboard")
+    assert (result.out, result.err) == (f"{url}/\n", "")
+
+
+@pytest.mark.parametrize(
+    "fault", [never_respond, problem(502, "bad_gateway"), ok([])], ids=["hangs", "proxy", "no node"]
+)
+async def test_the_dashboards_url_names_a_node_that_responds_even_without_a_token(fault):
+    async with (
+        scripted_server(fault) as broken,
+        scripted_server(problem(401, "unauthenticated")) as node,
+    ):
+        result = await shardctl_at(f"{broken.url},{node.url}", "dashboard")
+    assert (result.out, result.err) == (f"{node.url}/\n", "")
+
+
+async def test_the_dashboards_url_comes_with_a_warning_if_no_node_responds():
+    async with scripted_server(problem(502, "bad_gateway")) as proxy:
+        result = await shardctl_at(proxy.url, "dashboard")
+    assert (result.status, result.out) == (0, f"{proxy.url}/\n")
+    assert "warning: no node responded" in result.err
 
 
 def failing_rows():

@@ -1,4 +1,4 @@
-"""`shardctl dashboard`, which lets a browser reach a node that has no port."""
+"""`shardctl dashboard`, which finds a node for a browser, or relays to one that has no port."""
 
 import asyncio
 import contextlib
@@ -11,14 +11,15 @@ from urllib.parse import quote
 import click
 from aiohttp import web
 
-from shard_coordinator import calls
+from shard_coordinator import calls, errors
 from shard_coordinator._support.connection.endpoints import LOCAL
 from shard_coordinator.cli.console import print_data, print_status
 from shard_coordinator.cli.session import Session, build_command
-from shard_coordinator.connection import default_transport
+from shard_coordinator.connection import ATTEMPT_TIMEOUT_S, default_transport
 from shard_coordinator.transport import TransportFailed
 
 _TIMEOUT_S: Final = 90.0  # longer than any long poll
+_HEAD_START_S: Final = 0.25  # of each endpoint over the next, so that the URL rarely changes
 _HOP_HEADERS: Final = {"connection", "content-encoding", "content-length", "transfer-encoding"}
 
 
@@ -31,12 +32,13 @@ _HOP_HEADERS: Final = {"connection", "content-encoding", "content-length", "tran
 async def dashboard(session: Session, port: int) -> None:
     """Print the dashboard's URL. With local://, serve it until interrupted.
 
-    That URL is read-only, and contains a secret that keeps other users out.
+    The URL names an endpoint that responds, or else the first. With local://, it is read-only,
+    and contains a secret that keeps other users out.
     """
     namespace = session.settings.namespace
     fragment = f"#ns={quote(namespace, safe='')}" if namespace else ""
     if LOCAL not in session.settings.endpoints:
-        print_data(f"{session.settings.endpoints[0]}/{fragment}")
+        print_data(f"{await _responding_endpoint(session)}/{fragment}")
         return
     await session.fetch(calls.cluster())
     prefix, transport = f"/{secrets.token_urlsafe()}/", default_transport([LOCAL], None)
@@ -71,6 +73,37 @@ async def dashboard(session: Session, port: int) -> None:
         print_data(f"http://127.0.0.1:{listening.getsockname()[1]}{prefix}{fragment}")
         print_status("serving the dashboard; press Ctrl-C to stop")
         await asyncio.Event().wait()
+
+
+async def _responding_endpoint(session: Session) -> str:
+    """Return the first endpoint to respond. If none does, a browser may still reach the first."""
+    urls = session.operator.connection.endpoints
+    attempts = [
+        asyncio.create_task(_try_endpoint(session, url, after_s=position * _HEAD_START_S))
+        for position, url in enumerate(urls)
+    ]
+    failures = []
+    try:
+        for attempt in asyncio.as_completed(attempts):
+            try:
+                return await attempt
+            except errors.ShardCoordinatorError as error:
+                failures.append(str(error))
+    finally:
+        for task in attempts:
+            task.cancel()
+        await asyncio.gather(*attempts, return_exceptions=True)
+    session.warn([f"no node responded, so this URL may not work: {'; '.join(failures)}"])
+    return urls[0]
+
+
+async def _try_endpoint(session: Session, url: str, *, after_s: float) -> str:
+    """Return the URL once its node has responded. The page asks for a token by itself."""
+    await asyncio.sleep(after_s)
+    timeout_s = min(session.settings.timeout_s, ATTEMPT_TIMEOUT_S)
+    with contextlib.suppress(errors.Unauthenticated, errors.Forbidden):
+        await session.operator.connection.send_to(url, calls.cluster(), timeout_s=timeout_s)
+    return url
 
 
 dashboard_command = build_command("dashboard", dashboard)
