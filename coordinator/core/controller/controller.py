@@ -48,7 +48,6 @@ from coordinator.core.controller.mass_failure import plan_mass_failure
 from coordinator.core.controller.membership import next_return, plan_expiries, plan_returns
 from coordinator.core.controller.poison import plan_poison
 from coordinator.core.controller.pools_and_ceilings import (
-    plan_last_resort,
     plan_memory,
     plan_memory_reset,
 )
@@ -57,6 +56,7 @@ from coordinator.core.controller.required_moves import (
     hold_until,
     plan_assignments,
     plan_declined_moves,
+    plan_last_resort,
     plan_limit_moves,
     plan_required_moves,
 )

@@ -210,8 +210,15 @@ def _blame_earlier_owners(soft: SoftState, key: str, now: float) -> None:
 def blame_executor(
     soft: SoftState, executor: str, key: str, proof_s: float, now: float
 ) -> Exclusion:
-    """Count a shard's failure against an executor."""
-    epoch = soft.unstarted.started_epoch(executor)
-    row = soft.exclusions.record_incident(Fault.FAILURES, executor, key, epoch, now)
+    """Count a shard's failure against an executor.
+
+    A shard with no other executor left to try does not extend a backoff. It may be broken itself,
+    and its retries would then void every probe, and keep a repaired executor backed off.
+    """
+    row, known = soft.exclusions.rows[Fault.FAILURES].get(executor), soft.failures.get(key)
+    is_retry = known is not None and known.failed_everywhere
+    if row is None or not (row.is_active and is_retry):
+        epoch = soft.unstarted.started_epoch(executor)
+        row = soft.exclusions.record_incident(Fault.FAILURES, executor, key, epoch, now)
     row.proof_s = min(max(row.proof_s, proof_s), PROBE_PROOF_MAX_S)
     return row

@@ -5,15 +5,13 @@ from itertools import islice
 from math import inf
 from typing import Final
 
-from coordinator.core.commands import AssignShards, Command, RecordMemory
+from coordinator.core.commands import Command, RecordMemory
 from coordinator.core.controller.fleet import Fleet
-from coordinator.core.controller.health import backed_off, open_names
 from coordinator.core.controller.imported import awaited_executors
 from coordinator.core.model.eligibility import Room
-from coordinator.core.model.shard import Cause, Shard, ShardState
-from coordinator.core.model.types import Placement
+from coordinator.core.model.shard import Shard, ShardState
 from coordinator.core.state.namespace import NamespaceState
-from coordinator.core.state.room import accepting, current_room, live_limits
+from coordinator.core.state.room import accepting, live_limits
 from coordinator.core.tracking.pool_indexes import PoolIndex
 from coordinator.core.tracking.soft_state import SoftState
 
@@ -113,27 +111,6 @@ def keys_that_fit(
     )
     for _, _, pool, owner in groups:
         yield from index.unassigned[pool, owner].up_to(fits[pool])
-
-
-def plan_last_resort(
-    namespace: NamespaceState, soft: SoftState, now: float, at_ms: int
-) -> list[Command]:
-    """Give backed-off executors the unassigned shards that fit on no other one."""
-    index, room = soft.limits.index, current_room(namespace)
-    if index is None or room is None or not (names := sorted(backed_off(namespace, soft, now))):
-        return []
-    fits = room.largest_fits(open_names(namespace, soft, now))
-    keys = islice(keys_that_fit(namespace, index, room, names, at_ms), BATCH_SHARDS)
-    placements = tuple(
-        Placement(shard.key, executor)
-        for shard in namespace.shards.get_all(soft.failures.ready(keys, now))
-        if room.limits.memory_of(shard.key) > fits[namespace.pools.of_key(shard.key)]
-        and (executor := next((name for name in names if room.admit(shard.key, name)), None))
-    )
-    command = AssignShards(
-        namespace=namespace.info.name, placements=placements, cause=Cause.PLACED, at_ms=at_ms
-    )
-    return [command] if placements else []
 
 
 def has_violations(namespace: NamespaceState, index: PoolIndex, room: Room) -> bool:

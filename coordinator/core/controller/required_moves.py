@@ -21,6 +21,7 @@ from coordinator.core.controller.drain_pace import (
 from coordinator.core.controller.fleet import Fleet, build_fleet
 from coordinator.core.controller.health import open_names
 from coordinator.core.controller.imported import imported_batches
+from coordinator.core.controller.last_resort import find_last_resort
 from coordinator.core.controller.mass_failure import is_withheld
 from coordinator.core.controller.placement import (
     PLANNED_MAX,
@@ -98,28 +99,51 @@ def plan_assignments(
         for group, part in fleet.groups(batch, chosen):
             chosen |= {choice.key: choice for choice in _place(namespace, soft, part, group, now)}
         if chosen:
-            return [
-                AssignShards(
-                    namespace=namespace.info.name,
-                    placements=tuple(chunk),
-                    cause=Cause.PLACED,
-                    at_ms=at_ms,
-                )
-                for chunk in chunk_placements([*chosen.values()])
-            ]
+            return _assign(namespace, [*chosen.values()], at_ms)
     return []
 
 
-def _unassigned_batches(
+def plan_last_resort(
     namespace: NamespaceState, soft: SoftState, now: float, at_ms: int
+) -> list[Command]:
+    """Give backed-off executors the unassigned shards that no other one may take."""
+    if not (namespace.placeable or namespace.imported):
+        return []
+    if (resort := find_last_resort(namespace, soft, now)) is None:
+        return []
+    for batch in _unassigned_batches(namespace, soft, now, at_ms, resort.fleet.open_executors):
+        shards = [shard for shard in batch if resort.is_needed_for(shard.key)]
+        if placements := choose_executors(soft, resort.fleet, shards):
+            return _assign(namespace, placements, at_ms)
+    return []
+
+
+def _assign(namespace: NamespaceState, placements: list[Placement], at_ms: int) -> list[Command]:
+    name = namespace.info.name
+    return [
+        AssignShards(namespace=name, placements=tuple(chunk), cause=Cause.PLACED, at_ms=at_ms)
+        for chunk in chunk_placements(placements)
+    ]
+
+
+def _unassigned_batches(
+    namespace: NamespaceState,
+    soft: SoftState,
+    now: float,
+    at_ms: int,
+    targets: Collection[str] = (),
 ) -> Iterator[list[Shard]]:
-    """Yield the unassigned shards in batches, except those that fit nowhere or await a retry."""
+    """Yield the unassigned shards in batches, except those that await a retry or fit on no target.
+
+    The default targets are the open executors.
+    """
     shards, vacant = namespace.shards, namespace.placeable
     index, room = soft.limits.index, current_room(namespace)
     keys: Iterator[str]
     size = PLANNED_MAX
     if index is not None and room is not None:
-        keys = keys_that_fit(namespace, index, room, open_names(namespace, soft, now), at_ms)
+        targets = targets or open_names(namespace, soft, now)
+        keys = keys_that_fit(namespace, index, room, targets, at_ms)
     else:
         for batch in imported_batches(namespace, at_ms, PLANNED_MAX):
             yield shards.get_all(soft.failures.ready((shard.key for shard in batch), now))
@@ -308,7 +332,11 @@ def plan_declined_moves(
     active = active_handoffs(namespace, soft, *REQUIRED_CAUSES)
     count = max(0, namespace.info.policy.drain_in_flight - active)
     fleet = build_fleet(namespace, soft, now)
-    return _start_handoffs(namespace, soft, fleet, pending, count=count, at_ms=at_ms)
+    commands = _start_handoffs(namespace, soft, fleet, pending, count=count, at_ms=at_ms)
+    if commands or (resort := find_last_resort(namespace, soft, now)) is None:
+        return commands
+    pending = [(shard, cause) for shard, cause in pending if resort.is_needed_for(shard.key)]
+    return _start_handoffs(namespace, soft, resort.fleet, pending, count=count, at_ms=at_ms)
 
 
 def _start_handoffs(
