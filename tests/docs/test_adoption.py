@@ -206,9 +206,22 @@ async def test_the_tenants_of_a_worker_that_kept_crashing_run_again(goes_back):
             await fleet.crash("worker-1", down_s=2)
         if goes_back:
             await fleet.replace("worker-1", OLD)
-        await until_all_run(fleet, within_s=2 if goes_back else 360)
+        await until_all_run(fleet, within_s=2 if goes_back else 20)
         await asyncio.sleep(30)
         assert not fleet.ran_twice
+
+
+async def test_the_clean_up_after_the_only_canary_leaves_nothing_that_pages():
+    async with old_fleet() as fleet:
+        await import_placement(fleet)
+        await fleet.replace("worker-0", RESTRICTED)
+        await until_all_run(fleet)
+        await fleet.replace("worker-0", OLD)
+        await fleet.run("clean-up")
+        await until_all_run(fleet, within_s=2)
+        await asyncio.sleep(RECOVERY_S)
+        holds = await fleet.cluster.operator().holds()
+        assert not [hold for hold in holds if hold.namespace == "tenants"]
 
 
 async def test_a_canary_goes_back_while_the_coordinator_is_down():
