@@ -275,6 +275,14 @@ async def test_idle_sockets_close_while_a_served_message_is_slow(sent_at_s, requ
         assert (caller.sent - caller.handled) * 0.02 <= 0.3
 
 
+async def test_paused_requests_do_not_begin_during_the_last_served_message():
+    async with open_rooms() as rooms:
+        rooms.connect(rooms.echo, *["0.19"] * 100)
+        rooms.connect(rooms.echo, "3")
+        later(1, rooms.send_requests, 0.1, lambda: asyncio.sleep(1.5))
+        assert await rooms.stop() < 6.5
+
+
 async def test_an_exit_begins_no_second_slow_message():
     async with open_rooms(leave_timeout_s=60) as rooms:
         rooms.connect(rooms.echo, "6")
