@@ -212,9 +212,9 @@ async def test_balance_explains_why_the_balancer_does_not_run(api: ApiClient):
 
 
 async def test_dry_run_mode_records_decisions_and_moves_nothing(api: ApiClient, node: Node):
-    ns_path = await create_uneven_namespace(
-        api, mode="dry_run", interval_s=0.05, move_budget_ratio=1.0
-    )
+    ns_path = await create_uneven_namespace(api, interval_s=0.05, move_budget_ratio=1.0)
+    # A pass before the first loads would add a decision by count.
+    await api.request("PATCH", ns_path, {"policy": {"balancer": {"mode": "dry_run"}}})
     before = await get_owners(api, ns_path)
     skip_balancer_warm_up(node, ns_path)
     history = await api.get_until(f"{ns_path}/balance/history", lambda body: body["decisions"])
