@@ -631,6 +631,7 @@ class BalanceView(Struct, frozen=True):
     urgent: str | None = None  # what started the urgent rebalance in progress
     term: int = 0
     holds: list[HoldView] = []
+    urgent_for: list[str] = []  # the executors that the urgent rebalance has yet to level
 
 
 class RoomView(Struct, frozen=True):

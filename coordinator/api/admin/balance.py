@@ -125,6 +125,7 @@ async def _respond(ctx: RequestContext[Any]) -> web.Response:
         mode=namespace.info.policy.balancer.mode,
         by="count" if status.is_by_count else "load",
         urgent=soft.balancer.shown_trigger,
+        urgent_for=soft.balancer.shown_focus(namespace, clock.monotonic()),
         term=term,
         holds=hold_views(namespace, soft, ctx.app),
         paused=paused is not None,

@@ -36,6 +36,7 @@ from coordinator.api.schemas.plans import (
 from coordinator.config.policy import PolicyFields, contradictions, merged
 from coordinator.core.controller.balancing.capacity import simulation_options, update_capacity
 from coordinator.core.controller.balancing.decide import decide, read_facts
+from coordinator.core.controller.balancing.focus import find_focus
 from coordinator.core.controller.balancing.least_gap import least_gaps
 from coordinator.core.controller.balancing.options import inputs_for, options_for
 from coordinator.core.controller.balancing.quiet import find_not_quiet
@@ -53,9 +54,11 @@ from coordinator.core.planner import (
 )
 from coordinator.core.planner.capacity import simulate_sizes
 from coordinator.core.planner.whatif import (
+    for_added,
     largest_zone,
     resized,
     simulate_scenario,
+    then_tuned,
     without_executors,
     without_limits,
     without_temporary_holds,
@@ -164,6 +167,7 @@ async def simulate_fleet(ctx: RequestContext[WhatIfRequest]) -> web.Response:
         start_gap=balancer.start_gap,
         not_quiet=find_not_quiet(namespace, soft, balancer, inputs, now),
         evens_counts=balancer.by is not BalanceBy.LOAD,
+        focus=find_focus(LEVEL, soft, inputs, now),
     )
     facts = read_facts(soft, inputs, now)
     is_due = bool(decide(namespace, soft, now, ctx.app.clock.wall_ms(), facts).urgent)
@@ -175,19 +179,23 @@ async def simulate_fleet(ctx: RequestContext[WhatIfRequest]) -> web.Response:
             changed = resized(changed, body.executors)
         required = _count_required_moves(current, changed)
         options = urgent if is_due or by_count or changed.executors != settled.executors else tuning
+        options = for_added(options, changed)
         result = simulate_scenario(changed, options, displaced=required)
-        if options is urgent and not (result.plan.moves and result.plan.stop is StopReason.LEVEL):
+        urgent_moves = 0
+        if options.is_urgent and result.plan.moves and result.plan.stop is StopReason.LEVEL:
+            urgent_moves = len(result.plan.moves)
+            result = then_tuned(changed, result, replace(tuning, start_gap=balancer.start_gap))
+        elif options.is_urgent:
             options, result = tuning, simulate_scenario(changed, tuning, displaced=required)
         rejections = list_rejections(changed.executors, changed.holdings, options, result.plan)
         budget = MoveBudget(balancer.move_budget_ratio, balancer.budget_window_s, 0.0)
-        moves = len(result.plan.moves)
-        is_capped = balancer.budget_caps_all or not options.is_urgent
-        allowance = budget.allowance(current.shards) if is_capped else moves
+        uncapped = 0 if balancer.budget_caps_all else urgent_moves
+        capped, allowance = len(result.plan.moves) - uncapped, budget.allowance(current.shards)
         return WhatIfResponse(
             executors=result.executors,
             owed=required,
             unplaced=changed.unplaced,
-            passes=ceil(moves / allowance) if allowance else 0,
+            passes=min(1, uncapped) + (ceil(capped / allowance) if allowance else 0),
             static_hash=result.hash_baseline.modulo.hottest_utilisation,
             plan=plan_view(
                 result.plan, options, rejections, len(changed.executors), by_count=by_count
@@ -212,7 +220,7 @@ async def estimate_capacity(ctx: RequestContext[None]) -> web.Response:
     capacities = [member.capacity for member in scenario.open_executors]
     sizes = _parse_sizes(ctx.query.get("executors"), max(1, len(capacities)), scenario.shards)
     now = ctx.app.clock.monotonic()
-    options = simulation_options(soft, namespace.info.policy.balancer, now)
+    options = simulation_options(soft, namespace.info.policy.balancer, inputs, now)
     high_mark, waiting = namespace.info.policy.balancer.high_mark, _waiting_keys(namespace)
     full = 1.0 if has_known_capacities(namespace, soft) else None
 

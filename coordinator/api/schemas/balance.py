@@ -102,6 +102,7 @@ class BalanceResponse(Struct, frozen=True, kw_only=True):
     by: Literal["load", "count"]
     """What the balancer evens out, and the unit of `last_pass`. All other figures are loads."""
     urgent: str | None  #: Cause of an urgent rebalance: `fleet_change`, `overload` or `operator`.
+    urgent_for: list[str]  #: The executors that it is for, and has not finished with.
     term: int  #: The leader's Raft term. A new term resets `urgent` and `moves`.
     holds: list[HoldView]  #: Conditions that delay failover, assignment or balancing.
     paused: bool  #: Whether an operator has paused the balancer.

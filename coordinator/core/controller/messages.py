@@ -83,6 +83,8 @@ _REJECTIONS: Final[Mapping[RejectionRule, str]] = {
     " has {source_before}",
     RejectionRule.TOO_HEAVY: "it is too heavy: the move would leave {target} at {target_after}"
     " and {source} at {source_after}, which only reverses the imbalance",
+    RejectionRule.NOT_URGENT: "the urgent rebalance is for neither {source} nor {target},"
+    " so the move is left to fine tuning",
     RejectionRule.NOT_WORTH_IT: "the move would give only {worth} of the required gain:"
     " {source} has weight {source_before} and {target} {target_before}",
     RejectionRule.LIMIT: "{source} or {target} is at its handoff limit, or {target} is new"

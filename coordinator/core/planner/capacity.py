@@ -22,6 +22,7 @@ from coordinator.core.planner.whatif import (
     after_moves,
     count_displaced,
     executors_for_ceilings,
+    for_added,
     median,
     resized,
     typical_ceilings,
@@ -193,7 +194,8 @@ def _fewest_for_ceilings(scenario: Scenario) -> int:
 
 def _options_for(before: Scenario, after: Scenario, options: PlanOptions) -> PlanOptions:
     """A change of the fleet allows urgent moves."""
-    return replace(options, is_urgent=options.is_urgent or before.executors != after.executors)
+    is_urgent = options.is_urgent or before.executors != after.executors
+    return replace(for_added(options, after), is_urgent=is_urgent)
 
 
 def balance_fully(scenario: Scenario, options: PlanOptions, goal: float = 0.0) -> Incremental[Plan]:

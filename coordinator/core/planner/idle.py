@@ -43,7 +43,8 @@ def plan_idle_moves(
     A shard is idle only if no plan would move it for its load; otherwise the two could move it back
     and forth forever. An urgent plan leaves no slack, once an executor is `count_gap` below its
     share. It also moves the currently unused shards of quiet executors, whatever their mean load,
-    and any shard of those in `options.spreading`.
+    and any shard of those in `options.spreading`. Each of its moves takes a shard off an executor
+    of the focus that has too many, or gives one to such an executor that has too few.
     """
     state = WorkingState(executors, holdings)
     yield len(state.executors) * EXECUTOR_WORK
@@ -84,13 +85,31 @@ def _needs_even_counts(
     """Whether an urgent plan evens out the counts fully. The pool must have an open executor."""
     if pool[0].pool in options.evening_pools:
         return True
-    sizes = [
-        (len(holdings.by_executor.get(executor.name, ShardLoads()).keys), executor.capacity)
-        for executor in pool
-        if executor.is_open
-    ]
-    mean = sum(count for count, _ in sizes) / fsum(capacity for _, capacity in sizes)
-    return any(count / capacity < mean * (1.0 - options.count_gap) for count, capacity in sizes)
+    counts = _counts_and_shares(pool, holdings, options).values()
+    return any(count < share * (1.0 - options.count_gap) for count, share in counts)
+
+
+def find_uneven_counts(
+    executors: Sequence[PlanExecutor], holdings: Holdings, options: PlanOptions
+) -> set[str]:
+    """Return the executors of the focus for which an urgent plan would still move idle shards."""
+    uneven = set()
+    for pool in by_pool(one for one in executors if one.is_open).values():
+        gap = 0.0 if pool[0].pool in options.evening_pools else options.count_gap
+        for name, (count, share) in _counts_and_shares(pool, holdings, options).items():
+            if not share * (1.0 - gap) <= count <= share * _SLACK_RATIO + _SLACK_COUNT:
+                uneven.add(name)
+    return uneven
+
+
+def _counts_and_shares(
+    pool: Sequence[PlanExecutor], holdings: Holdings, options: PlanOptions
+) -> dict[str, tuple[int, float]]:
+    """For each open executor of the focus, how many shards it has and how many it should have."""
+    sizes = {one.name: one.capacity for one in pool if one.is_open}
+    counts = {name: len(holdings.by_executor.get(name, ShardLoads()).keys) for name in sizes}
+    mean = sum(counts.values()) / fsum(sizes.values())
+    return {name: (counts[name], mean * sizes[name]) for name in sizes if options.is_for(name)}
 
 
 class _IdleLeveller:
@@ -109,6 +128,8 @@ class _IdleLeveller:
         capacity = sum(state.capacities[index] for index in open_indexes)
         mean = sum(self._counts[index] for index in open_indexes) / capacity
         self._by_share = sorted((self._share(index), index) for index in open_indexes)
+        self._mean = mean
+        self._focus = {i for i in open_indexes if options.is_for(state.executors[i].name)}
         self._least_share = 1.0 / max(state.capacities)  # that one shard adds to a target
         is_filling = options.is_urgent and _needs_even_counts(
             state.executors, state.holdings, options
@@ -120,24 +141,29 @@ class _IdleLeveller:
         it."""
 
     def next_move(self) -> Incremental[Move | None]:
-        """Move the lightest idle shard from the fullest eligible executor to the emptiest."""
+        """Move the lightest idle shard from the executor with the most to that with the fewest."""
+        below_mean = self._by_share[: bisect_left(self._by_share, (self._mean,))]
+        short = [entry for entry in below_mean if entry[1] in self._focus]
         for share, source in sorted(self._by_share, key=lambda entry: (-entry[0], entry[1])):
-            if not self._may_give(source):
+            targets = self._by_share if source in self._focus else short
+            if not targets or not self._may_give(source):
                 continue
             if source not in self._movable:
                 self._movable[source] = self._list_idle(source)
                 yield len(self._state.shard_loads[source].keys)
             groups = [group for group in self._movable[source] if group]
             has_unbanned = any(not group[-1].banned for group in groups)
-            emptier = bisect_left(self._by_share, (share - self._least_share,))
+            emptier = bisect_left(targets, (share - self._least_share,))
             for group in sorted(groups, key=lambda group: group[-1].load):
-                for _, target in self._by_share[:emptier]:
+                for _, target in targets[:emptier]:
                     if self._may_take(target, share, group[-1]):
                         return self._move(source, target, group.pop())
-                group.clear()  # the targets only get fuller
+                group.clear()  # the targets only gain shards
                 yield emptier
-            if has_unbanned:
-                return None  # no other source would find a target either
+            if has_unbanned:  # no other source would find one of these targets either
+                if source in self._focus:
+                    return None
+                short = []
         return None
 
     def _list_idle(self, index: int) -> list[list[PlanShard]]:

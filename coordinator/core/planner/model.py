@@ -255,6 +255,8 @@ class Plan:
     least_gaps: Mapping[str, float] = field(default_factory=dict)
     # A cordoned executor could take load. The pass sets this, since the planner knows no cordons.
     needs_uncordon: bool = False
+    # The executors that an urgent plan found at the level with no move in flight, and left there.
+    levelled: frozenset[str] = frozenset()
 
     @property
     def has_work(self) -> bool:
@@ -335,6 +337,8 @@ class PlanOptions:
     """If set, they replace the quiet mark, and idle shards stay too."""
     is_urgent: bool = False
     """Plan urgent moves instead of fine tuning."""
+    focus: frozenset[str] | None = None
+    """The executors that an urgent plan is for; None for all. Fine tuning is always for all."""
     relief: Mapping[str, float] | None = None
     """If set, plan only for these full executors to shed these loads."""
     evens_counts: bool = False
@@ -345,6 +349,10 @@ class PlanOptions:
     """The pools in which it has begun, and so continues until the counts are even."""
     spreading: frozenset[str] = frozenset()
     """Executors that, while quiet, give up even their used shards to even out the counts."""
+
+    def is_for(self, executor: str) -> bool:
+        """Whether the plan moves shards for this executor's own sake."""
+        return self.focus is None or not self.is_urgent or executor in self.focus
 
     def least_gap(self, pool: str) -> float:
         """The pool's least gap; 0 unless it is wider than `stop_gap`."""

@@ -51,6 +51,7 @@ def plan_each_pool(
         held_back=tuple(move for plan in plans for move in plan.held_back),
         thresholds={pool: score for plan in plans for pool, score in plan.thresholds.items()},
         least_gaps={pool: gap for plan in plans for pool, gap in plan.least_gaps.items()},
+        levelled=frozenset(name for plan in plans for name in plan.levelled),
     )
 
 

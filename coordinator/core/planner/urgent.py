@@ -1,14 +1,17 @@
 """Plans urgent moves: fills underused executors and takes load off hot ones.
 
 Routine balancing (fine tuning) makes a move only if that move alone is worth its cost. An urgent
-plan instead moves as many light shards as it takes to bring every executor close to the ideal
-utilisation (`ImbalanceBound.level`, "the level" below). Only a least gap makes it weigh each
-move as fine tuning does.
+plan instead moves as many light shards as it takes to bring each executor of `PlanOptions.focus`
+close to the ideal utilisation (`ImbalanceBound.level`, "the level" below). Only a least gap makes
+it weigh each move as fine tuning does.
+
+A hot executor of the focus gives to the coldest of all, and a cold one takes from the hottest of
+all. Two other executors exchange shards only to make room for a heavy shard of a hot one.
 
 No move raises the utilisation of the hottest executor.
 """
 
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections.abc import Generator, Iterable
 from dataclasses import replace
 from math import fsum
@@ -50,7 +53,7 @@ def plan_urgent(
     """Plan the urgent moves that the limits allow now.
 
     The plan is empty unless an executor is `start_gap` above the lowest achievable peak, or twice
-    `start_gap` below the level. The goal is to bring every executor within half of `stop_gap` of
+    `start_gap` below the level. The goal is to bring the focus within half of `stop_gap` of
     the level. `StopReason.BUDGET` means that limits prevented further moves.
     """
     state = WorkingState(_participants(list(executors), holdings), holdings)
@@ -59,19 +62,41 @@ def plan_urgent(
     bound = yield from compute_bound(state.shard_loads, state.capacities)
     is_hot = before.hottest_utilisation > bound.max * (1.0 + options.start_gap)
     is_cold = before.coldest_utilisation < bound.level * (1.0 - 2.0 * options.start_gap)
+    levelled = _find_levelled(state, bound, options)
     # The loads of an idle fleet decay until their squares, and so `unit`, round to zero.
     if not ((is_hot or is_cold) and state.sources and state.unit > 0.0):
-        return Plan((), StopReason.LEVEL, None, before, before, bound)
+        return Plan((), StopReason.LEVEL, None, before, before, bound, levelled=levelled)
     pool, threshold = state.executors[0].pool, 0.0
     if least_gap := options.least_gap(pool):
         typical = yield from typical_shard(state)
         threshold = dominance(bound, before) * score_threshold(least_gap, typical)
     search = _Search(state, bound, options, threshold * state.unit)
     stop = yield from metered(state, search.run())
-    plan = Plan(tuple(search.admission.moves), stop, None, before, state.stats(), bound)
+    levelled &= _find_levelled(state, bound, options)
+    moves = tuple(search.admission.moves)
+    plan = Plan(moves, stop, None, before, state.stats(), bound, levelled=levelled)
     if not least_gap:
         return plan
     return replace(plan, thresholds={pool: threshold}, least_gaps={pool: least_gap})
+
+
+def _find_levelled(
+    state: WorkingState, bound: ImbalanceBound, options: PlanOptions
+) -> frozenset[str]:
+    """Return those of the focus that are at the level. A move in flight may yet be withdrawn."""
+    tolerance = options.stop_gap / 2.0
+    levelled = set()
+    for index, executor in enumerate(state.executors):
+        if options.is_for(executor.name) and not executor.in_flight:
+            highest = max(bound.level, _floor(state, bound, index)) * (1.0 + tolerance)
+            if bound.level * (1.0 - tolerance) <= state.utilisation(index) <= highest:
+                levelled.add(executor.name)
+    return frozenset(levelled)
+
+
+def _floor(state: WorkingState, bound: ImbalanceBound, index: int) -> float:
+    """An executor with a dominant shard cannot get below that shard's load."""
+    return min(state.shard_loads[index].top / state.capacities[index], bound.max)
 
 
 def unmoved_load(executors: Iterable[PlanExecutor], holdings: Holdings) -> float:
@@ -121,6 +146,8 @@ class _Search:
         self._tolerance = options.stop_gap / 2.0
         self._costs = CostModel(state.load_mean, options.load_cost, options.cold)
         self._is_limited = False
+        self._focus_targets = [entry for entry in state.targets if self._is_for(entry[1])]
+        state.rankings.append(self._focus_targets)
 
     def run(self) -> Generator[None, None, StopReason]:
         """Admit steps until none is left. Pauses after each source that it tries."""
@@ -145,6 +172,9 @@ class _Search:
     def _moves_left(self) -> int:
         return self._options.budget - len(self.admission.moves)
 
+    def _is_for(self, index: int) -> bool:
+        return self._options.is_for(self._state.executors[index].name)
+
     def _admit(self, step: Step) -> bool:
         if step.moves > self._moves_left or not self.admission.admit(step):
             self._is_limited = True
@@ -159,9 +189,9 @@ class _Search:
         state, level = self._state, self._bound.level
         if not self.admission.has_room(source, 1):
             return False
-        state.work += len(state.targets)
+        state.work += len(state.candidates)
         target = next(
-            (index for _, index in state.targets if self.admission.has_room(index, 1)), source
+            (index for _, index in state.candidates if self.admission.has_room(index, 1)), source
         )
         if state.utilisation(target) >= level * (1.0 - self._tolerance):
             return False
@@ -177,7 +207,8 @@ class _Search:
 
     def _next_step(self, source: int) -> Step | None:
         """The best step from `source`, if it is too hot or another executor is too cold."""
-        if not self._has_excess(source):
+        self._state.candidates = self._targets_of(source)
+        if not self._state.candidates:
             return None
         may_swap = self._options.per_executor != 1
         for allow_swaps in (False, True) if may_swap else (False,):
@@ -188,16 +219,20 @@ class _Search:
                 return step
         return None
 
-    def _has_excess(self, source: int) -> bool:
+    def _targets_of(self, source: int) -> list[tuple[float, int]]:
+        """The executors to which the source may give load now, coldest first."""
         state, level = self._state, self._bound.level
         utilisation = state.utilisation(source)
         if self._options.is_quiet(state.executors[source].name, utilisation):
-            return False
-        # An executor with a dominant shard cannot get below that shard's load.
-        floor = min(state.shard_loads[source].top / state.capacities[source], self._bound.max)
-        if utilisation > max(level, floor) * (1.0 + self._tolerance):
-            return True
-        return utilisation > level > floor and state.targets[0][0] < level * (1.0 - self._tolerance)
+            return []
+        floor = _floor(state, self._bound, source)
+        is_hot = utilisation > max(level, floor) * (1.0 + self._tolerance)
+        if is_hot and self._is_for(source):
+            return state.targets
+        if is_hot or utilisation > level > floor:
+            cold_count = bisect_left(self._focus_targets, (level * (1.0 - self._tolerance),))
+            return self._focus_targets[:cold_count]
+        return []
 
     def _is_progress(self, step: Step) -> bool:
         """Whether the step gains enough for the load that it moves.
@@ -217,14 +252,17 @@ class _Search:
         )
 
     def _clearing_steps(self) -> list[Step]:
-        """Make room on a cold executor when no shard of the hottest one fits anywhere.
+        """Make room on a cold executor when no shard of the hottest in the focus fits anywhere.
 
         A later plan then finds the heavy shard's move as an ordinary step.
         """
         state, margin = self._state, self._tolerance * self._bound.level
-        hottest, source = state.sources[-1]
+        sources = [entry for entry in state.sources if self._is_for(entry[1])]
+        if not sources:
+            return []
+        hottest, source = sources[-1]
         noise = ROUNDING_RATIO * hottest  # the level is no more than this if all shards dominate
-        if not noise < 3.0 * margin < hottest - self._bound.max or not self._has_excess(source):
+        if not noise < 3.0 * margin < hottest - self._bound.max or not self._targets_of(source):
             return []
         index = bisect_right(state.movable(source).loads, margin * state.capacities[source])
         if index == len(state.movable(source).loads) or self._next_step(source):

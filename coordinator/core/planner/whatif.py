@@ -248,6 +248,14 @@ def without_limits(options: PlanOptions, shards: int) -> PlanOptions:
     )
 
 
+def for_added(options: PlanOptions, scenario: Scenario) -> PlanOptions:
+    """Add the executors that `resized` has added to the focus, as their joins would."""
+    if options.focus is None:
+        return options
+    added = (one.name for one in scenario.executors if one.name.startswith(ADDED_PREFIX))
+    return replace(options, focus=options.focus.union(added))
+
+
 def simulate_scenario(
     scenario: Scenario, options: PlanOptions, *, displaced: int = 0
 ) -> ScenarioResult:
@@ -272,6 +280,15 @@ def simulate_scenario(
         compute_hash_baseline(by_executor, capacities),
         scenario.unplaced,
     )
+
+
+def then_tuned(scenario: Scenario, urgent: ScenarioResult, tuning: PlanOptions) -> ScenarioResult:
+    """Add the moves that the scenario's urgent rebalance leaves to fine tuning."""
+    first = urgent.plan
+    rest = simulate_scenario(after_moves(scenario, first.moves), tuning).plan
+    if not rest.moves:
+        return urgent
+    return replace(urgent, plan=replace(rest, moves=first.moves + rest.moves, before=first.before))
 
 
 def count_displaced(before: Scenario, after: Scenario) -> int:

@@ -99,6 +99,8 @@ class WorkingState:
         self.targets = [entry for entry in ranked if self.executors[entry[1]].is_open]
         self.rankings = [self.sources, self.targets]
         """Lists of (utilisation, index) that `shift` keeps sorted. A search may add its own."""
+        self.candidates = self.targets
+        """The targets that the next step may use. A search may narrow them."""
 
     def clone(self) -> "WorkingState":
         """Return a copy whose loads change independently."""
@@ -106,6 +108,7 @@ class WorkingState:
         clone.loads = list(self.loads)
         clone.sources, clone.targets = list(self.sources), list(self.targets)
         clone.rankings = [clone.sources, clone.targets]
+        clone.candidates = clone.targets
         clone.moved, clone.movable_cache = set(), {}
         return clone
 
@@ -132,11 +135,11 @@ class WorkingState:
             self.room.add(key, self.executors[target].name)
 
     def coldest(self, count: int, memory: int) -> list[tuple[float, int]]:
-        """Return the first `count` of `targets` that have room for a shard with this memory."""
+        """Return the first `count` of `candidates` that have room for a shard with this memory."""
         if self.room is None:
-            return self.targets[:count]
+            return self.candidates[:count]
         found: list[tuple[float, int]] = []
-        for entry in self.targets:
+        for entry in self.candidates:
             self.work += 3
             if self.room.usage(self.executors[entry[1]].name).largest_fit >= memory:
                 found.append(entry)

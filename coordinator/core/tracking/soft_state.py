@@ -5,7 +5,6 @@ All times are the leader's monotonic seconds, except those named `*_ms`.
 
 from collections.abc import Iterator
 from math import inf
-from typing import Final
 
 from coordinator.core.commands import AdoptClaims, Applied, CloseWindow
 from coordinator.core.health.exclusions import Exclusion, Exclusions, Fault
@@ -21,7 +20,7 @@ from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.arrival import FirstArrival
 from coordinator.core.tracking.balancing.overload import OverloadTracker
 from coordinator.core.tracking.balancing.pace import MovePace
-from coordinator.core.tracking.balancing.state import BalancerState, BalanceSamples
+from coordinator.core.tracking.balancing.state import SAMPLE_MAX_S, BalancerState, BalanceSamples
 from coordinator.core.tracking.balancing.urgency import UrgencyTracker
 from coordinator.core.tracking.broken_links import BrokenPairs, round_scale
 from coordinator.core.tracking.claims import ClaimTracker
@@ -47,9 +46,6 @@ from coordinator.core.tracking.strays import StrayTracker
 from coordinator.core.tracking.traffic import TrafficTracker
 from coordinator.core.tracking.unstarted import UnstartedShards
 from coordinator.core.tracking.work import WorkTracker
-
-SAMPLE_MAX_S: Final = 600.0
-"""The longest wait for load samples, so that a long horizon does not block balancing for hours."""
 
 
 class SoftState:
@@ -187,9 +183,7 @@ class SoftState:
 
     def pause_tuning(self, namespace: NamespaceState, now: float, at_most_s: float = inf) -> None:
         """Let fine tuning wait after loads were replaced, because short samples are noisy."""
-        pause_s = min(_sample_s(namespace.info.policy), at_most_s)
-        self.balancer.tuning_from = max(self.balancer.tuning_from, now + pause_s)
-        self.balancer.is_resampling = True
+        self.balancer.pause_tuning(min(_sample_s(namespace.info.policy), at_most_s), now)
 
     def record_stall(self, gap_s: float) -> None:
         """Extend the timers by a period in which the leader could not receive heartbeats."""

@@ -47,6 +47,19 @@ async def test_balance_now_needs_the_balancer_on_and_supports_dry_run_and_wait(
         assert f'fleet_load_floor{{namespace="{namespace}"' not in await read_metrics(cluster)
 
 
+async def test_the_status_names_the_executors_that_a_rebalance_is_for(
+    shardctl, new_executor, cluster, operator, namespace
+):
+    async with new_executor("e1"), new_executor("e2"):
+        _, soft = cluster.nodes["n1"].leader.view(namespace)
+        soft.balancer.request_rebalance(SystemClock().monotonic())  # it lasts: the balancer is off
+        assert (await operator.balance(namespace)).urgent_for == ["e1", "e2"]
+        assert "e1, e2" in (await shardctl("balance status")).out
+        with patch("shard_coordinator.cli.commands.balance._NAMES_SHOWN", 1):
+            assert "e1 and 1 more" in (await shardctl("balance status")).out
+            assert "e1, e2" in (await shardctl("balance status -o wide")).out
+
+
 async def test_the_status_after_bursts_names_the_gap_and_nothing_skipped(
     shardctl, new_executor, cluster, operator, namespace
 ):

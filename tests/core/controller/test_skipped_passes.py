@@ -20,8 +20,9 @@ from coordinator.core.model.policy import BalanceBy, BalancerMode
 from coordinator.core.model.shard import Cause
 from coordinator.core.planner import StopReason
 from coordinator.core.state_machine import ClusterState
+from coordinator.core.tracking.balancing.state import SAMPLE_MAX_S
 from coordinator.core.tracking.intake import record_heartbeat
-from coordinator.core.tracking.soft_state import SAMPLE_MAX_S, SoftState
+from coordinator.core.tracking.soft_state import SoftState
 from tests.core import command_builders as cmd
 from tests.core.builders import (
     apply_ok,

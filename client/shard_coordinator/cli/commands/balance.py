@@ -22,6 +22,7 @@ from shard_coordinator.operator import CALCULATION_TIMEOUT_S
 _WIDTH_MAX: Final = 100
 _LAST_MOVES_SHOWN: Final = 10
 _MEANS_NOTE: Final = "loads are means over time: they hide bursts, in the figures for hashing too"
+_NAMES_SHOWN: Final = 10
 _ORDINARY_HOLDS: Final = ("listening", "recent_moves")
 """These reasons have the kind `skipped`, although balancing continues."""
 _NO_BREAK_SPACE: Final = "\N{NO-BREAK SPACE}"
@@ -126,6 +127,15 @@ async def status(session: Session) -> None:
     hidden = ["executors", "dominant", "holds"]
     if view.get("skipped") == "listening" and "holds" in view:
         hidden += ["skipped", "skipped_why"]  # only fine tuning waits, as its hold says
+    names = view.get("urgent_for", [])
+    if not names:
+        hidden.append("urgent_for")
+    elif len(names) > _NAMES_SHOWN and session.settings.output != "wide":
+        view["urgent_for"] = (
+            f"{', '.join(names[:_NAMES_SHOWN])} and {len(names) - _NAMES_SHOWN} more"
+        )
+    else:
+        view["urgent_for"] = ", ".join(names)
     fields = output.format_item(msgspec.json.encode(view), "mode", "table", without=hidden)
     for line in fields.splitlines():
         value = line.split(maxsplit=1)[-1]

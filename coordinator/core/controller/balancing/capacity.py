@@ -10,7 +10,8 @@ from itertools import chain
 from math import fsum
 from typing import Final
 
-from coordinator.core.controller.balancing.planner_input import build_planner_input
+from coordinator.core.controller.balancing.focus import find_focus
+from coordinator.core.controller.balancing.planner_input import PlannerInput, build_planner_input
 from coordinator.core.controller.balancing.quiet import water_marks
 from coordinator.core.controller.fleet import build_fleet
 from coordinator.core.model.policy import BalancerPolicy
@@ -22,6 +23,7 @@ from coordinator.core.planner.capacity import (
     level_for,
 )
 from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.tracking.balancing.modes import LEVEL
 from coordinator.core.tracking.balancing.state import CapacityEstimate
 from coordinator.core.tracking.soft_state import SoftState
 
@@ -35,7 +37,9 @@ _PIN_WORK: Final = 4
 """Work (see planner/incremental.py) of reading one pinned shard's load."""
 
 
-def simulation_options(soft: SoftState, balancer: BalancerPolicy, now: float) -> PlanOptions:
+def simulation_options(
+    soft: SoftState, balancer: BalancerPolicy, snapshot: PlannerInput, now: float
+) -> PlanOptions:
     """The gaps, costs and marks of a policy, for a simulation that sets its own budget."""
     urgency = soft.balancer.urgency
     return PlanOptions(
@@ -46,6 +50,7 @@ def simulation_options(soft: SoftState, balancer: BalancerPolicy, now: float) ->
         quiet_mark=balancer.quiet_mark,
         marks=water_marks(soft, balancer),
         is_urgent=urgency.trigger is not None or urgency.has_changed(now),
+        focus=find_focus(LEVEL, soft, snapshot, now),
     )
 
 
@@ -77,7 +82,7 @@ def _simulate(
 ) -> Incremental[None]:
     """Fill in `needed` for each pool that has shards."""
     snapshot = yield from build_planner_input(namespace, soft, now)
-    options = simulation_options(soft, namespace.info.policy.balancer, now)
+    options = simulation_options(soft, namespace.info.policy.balancer, snapshot, now)
     members, waiting = by_pool(snapshot.executors), waiting_shards(namespace, soft)
     pools = namespace.pools
     for pool in pools.names:

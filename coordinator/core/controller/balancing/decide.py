@@ -3,16 +3,14 @@
 Passes, previews, statuses and explanations all call `decide`, which changes nothing.
 """
 
-from collections.abc import Sequence
-from math import fsum
 from typing import Final, NamedTuple
 
+from coordinator.core.controller.balancing.focus import find_underused
 from coordinator.core.controller.balancing.planner_input import PlannerInput
 from coordinator.core.controller.balancing.relief import allows_relief
 from coordinator.core.controller.fleet import is_by_count
 from coordinator.core.health.verdict import Signal
 from coordinator.core.model.policy import BalancerMode
-from coordinator.core.planner import PlanExecutor, by_pool
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.balancing.modes import LEVEL, REFILL, RELIEF, Mode
 from coordinator.core.tracking.balancing.state import Facts
@@ -106,34 +104,7 @@ def read_facts(soft: SoftState, snapshot: PlannerInput, now: float) -> Facts:
     """Reduce a snapshot to what `decide` needs."""
     if snapshot.is_by_count:
         return Facts(needs_level=True)
-    trusts_loads = now >= soft.balancer.tuning_from
-    pools = by_pool(snapshot.executors).values()
-    needs_level = any(_has_underused(snapshot, pool, trusts_loads=trusts_loads) for pool in pools)
+    needs_level = bool(find_underused(soft, snapshot, now))
     if snapshot.stale_ratio > STALE_RATIO_MAX:
         return Facts(STALE_DATA, needs_level)
-    return Facts("" if trusts_loads else LISTENING, needs_level)
-
-
-def _has_underused(
-    snapshot: PlannerInput, pool: Sequence[PlanExecutor], *, trusts_loads: bool
-) -> bool:
-    """Whether an open executor is empty, or has under half its share of both shards and load.
-
-    This finds the unfinished work of a previous leader. Executors at a ceiling do not count.
-    """
-    limits = snapshot.holdings.limits
-    held = [
-        (s.capacity, snapshot.holdings.by_executor[s.name])
-        for s in pool
-        if s.is_open
-        and (limits is None or limits.usage[s.name].largest_fit >= limits.default_memory)
-    ]
-    capacity = fsum(size for size, _ in held)
-    shards = sum(len(shard_loads.keys) for _, shard_loads in held)
-    load = fsum(shard_loads.total for _, shard_loads in held)
-    ratio = 0.5 if trusts_loads else 0.0
-    return any(
-        len(shard_loads.keys) <= ratio * shards * size / capacity
-        and shard_loads.total <= ratio * load * size / capacity
-        for size, shard_loads in held
-    )
+    return Facts("" if soft.balancer.may_tune(now) else LISTENING, needs_level)

@@ -6,6 +6,7 @@ from dataclasses import replace
 from itertools import filterfalse
 from math import fsum
 
+from coordinator.core.controller.balancing.focus import find_focus
 from coordinator.core.controller.balancing.least_gap import least_gaps
 from coordinator.core.controller.balancing.obstacles import applies
 from coordinator.core.controller.balancing.planner_input import PlannerInput
@@ -59,7 +60,7 @@ def options_for(
     options = PlanOptions(
         is_urgent=mode.is_urgent,
         start_gap=start_gap,
-        stop_gap=_stop_gap(mode, soft, policy, by_count=by_count),
+        stop_gap=_stop_gap(mode, soft, policy, now, by_count=by_count),
         budget=budget,
         per_executor=per_executor,
         load_cost=policy.load_cost,
@@ -75,10 +76,13 @@ def options_for(
     return replace(options, quiet_mark=None, marks=None) if mode.restores_placement else options
 
 
-def _stop_gap(mode: Mode, soft: SoftState, policy: BalancerPolicy, *, by_count: bool) -> float:
+def _stop_gap(
+    mode: Mode, soft: SoftState, policy: BalancerPolicy, now: float, *, by_count: bool
+) -> float:
     if by_count and mode.is_urgent:
         return 0.0  # counts have no noise
-    is_only_hot = mode is LEVEL_HOT and not soft.balancer.urgency.has_seen_full
+    urgency = soft.balancer.urgency
+    is_only_hot = mode is LEVEL_HOT and not urgency.has_seen_full and not urgency.has_changed(now)
     if is_only_hot and not has_own_marks(policy):
         # A short sample shows which executor is hot, but is too noisy to level a fleet closely.
         return policy.start_gap
@@ -94,6 +98,7 @@ def inputs_for(
         options,
         ramps=_ramps(snapshot, fill_limits(namespace, soft, now)),
         least_gaps=least_gaps(mode, namespace, soft, snapshot, now),
+        focus=find_focus(mode, soft, snapshot, now),
     )
     holdings, restart = snapshot.holdings, soft.rollout.restart
     executors = close_unfit_targets(mode, soft, snapshot.executors, now)

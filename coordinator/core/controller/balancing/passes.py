@@ -21,6 +21,7 @@ from coordinator.core.controller.balancing.decide import (
     why_stopped,
 )
 from coordinator.core.controller.balancing.effects import measure_effects
+from coordinator.core.controller.balancing.focus import narrow_focus
 from coordinator.core.controller.balancing.least_gap import weigh_moves
 from coordinator.core.controller.balancing.options import inputs_for
 from coordinator.core.controller.balancing.planner_input import PlannerInput, build_planner_input
@@ -39,7 +40,6 @@ from coordinator.core.planner import (
     Plan,
     ShardHold,
     StopReason,
-    find_evening_pools,
     find_shedding,
     list_rejections,
     plan_incrementally,
@@ -142,7 +142,7 @@ def _finish_pass(
         soft.balancer.pace = None  # kept only while urgent moves continue
     skipped = result.skipped or decide(namespace, soft, now, at_ms).why_not(result.mode)
     if skipped in (*OUTAGE_SKIPS, "mixed_versions", "paused", "off"):
-        soft.balancer.urgency.changed_at = now  # catch up when the hold ends
+        soft.balancer.urgency.record_hold(now)
     if skipped not in ("mass_failure", "suspect_executor"):  # these would distort the baseline
         start_baseline(namespace, soft, now)
     if skipped or result.plan is None:
@@ -237,7 +237,7 @@ def _pass(
     planned = yield from _first_plan(namespace, soft, snapshot, choice, now)
     if planned is None:
         if not choice.stopped:
-            soft.balancer.urgency.end_rebalance()
+            soft.balancer.urgency.end_rebalance(now)
         return BalancePass(at_ms, None, choice.why_not(TUNE))
     mode, inputs, plan = planned
     if mode is TUNE and not plan.has_work and namespace.cordons:
@@ -247,7 +247,7 @@ def _pass(
     if plan.moves and mode.follows_load and not snapshot.is_by_count:
         result = replace(result, churn=weigh_moves(inputs, plan.moves))
     if mode not in (REFILL, RELIEF):  # these only interrupt the rebalance in progress
-        _record_progress(soft, snapshot, mode, inputs, plan)
+        _record_progress(soft, snapshot, mode, inputs, now)
         rejected = list_rejections(inputs.executors, inputs.holdings, inputs.options, plan)
         result = replace(result, rejected=tuple(rejected))
         yield len(snapshot.executors) * EXECUTOR_WORK + SLICE_WORK // 2
@@ -262,16 +262,15 @@ def _pass(
 
 
 def _record_progress(
-    soft: SoftState, snapshot: PlannerInput, mode: Mode, inputs: PlanInputs, plan: Plan
+    soft: SoftState, snapshot: PlannerInput, mode: Mode, inputs: PlanInputs, now: float
 ) -> None:
     """Keep what the next pass needs to continue this one's work."""
     urgency, options = soft.balancer.urgency, inputs.options
     soft.balancer.shedding = find_shedding(snapshot.executors, snapshot.holdings, options.marks)
     if mode is TUNE:
-        urgency.end_rebalance()
-        return
-    urgency.trigger = mode.trigger
-    urgency.evening_pools = find_evening_pools(inputs.executors, inputs.holdings, options, plan)
+        urgency.end_rebalance(now)
+    else:
+        urgency.trigger = mode.trigger
 
 
 def _first_plan(
@@ -282,6 +281,8 @@ def _first_plan(
         inputs = yield from inputs_for(mode, namespace, soft, snapshot, now)
         plan = yield from plan_incrementally(inputs.executors, inputs.holdings, inputs.options)
         awaits_moves = soft.balancer.began_with_moves and soft.balancer.has_begun(mode)
+        if mode.has_focus and (plan.has_work or soft.balancer.has_begun(mode)):
+            narrow_focus(mode, soft, namespace.info.policy.balancer, inputs, plan, now=now)
         if plan.has_work or awaits_moves or mode is TUNE:
             return mode, inputs, plan
         if mode is REFILL and soft.rollout.restart is not None:

@@ -29,22 +29,18 @@ def observe(
     """Update `soft.balancer.urgency` from one pass's view of the fleet."""
     urgency, by_executor = soft.balancer.urgency, snapshot.holdings.by_executor
     balancer = namespace.info.policy.balancer
-    members = tuple(
-        (
-            executor.name,
-            namespace.executors[executor.name].incarnation,
-            executor.capacity,
-            executor.pool,
-        )
-        for executor in snapshot.executors
-        if executor.is_open
-    )
+    records = namespace.executors
+    members = {
+        one.name: (records[one.name].incarnation, one.capacity, one.pool)
+        for one in snapshot.executors
+        if one.is_open
+    }
+    if urgency.members is None:
+        ages_s = {name: abs(at_ms - one.joined_at_ms) / 1000 for name, one in records.items()}
+        urgency.recall_joins(ages_s, now)
     urgency.observe_fleet(
         members, sum(len(shard_loads.keys) for shard_loads in by_executor.values()), now
     )
-    # Join times are replicated, so a new leader finishes a scale-out that began before its term.
-    joined_ms = max((record.joined_at_ms for record in namespace.executors.values()), default=0)
-    urgency.changed_at = max(urgency.changed_at, now - abs(at_ms - joined_ms) / 1000)
     recent = {name: _recent(soft, snapshot, name) for name in by_executor}
     urgency.not_quiet = find_not_quiet(namespace, soft, balancer, snapshot, now)
     hot = _find_hot(namespace, soft, snapshot, recent, now)
@@ -52,7 +48,7 @@ def observe(
     if due := {name for name in soft.overloads.due if _needs_levelling(balancer, soft, name)}:
         for name in due.intersection(find_above_floor(balancer, snapshot.executors, recent)):
             soft.overloads.end_round(name)
-            urgency.start_levelling()
+            urgency.start_levelling([name])
     if urgency.trigger is not None and soft.overloads.full:
         urgency.has_seen_full = True
     has_empty = any(one.is_open and not by_executor[one.name].keys for one in snapshot.executors)
@@ -61,7 +57,7 @@ def observe(
 
 
 def _needs_levelling(balancer: BalancerPolicy, soft: SoftState, executor: str) -> bool:
-    """Whether a full executor's round levels the fleet, because it cannot simply shed a part."""
+    """Whether a full executor's round levels it, because it cannot simply shed a part."""
     overload = soft.overloads.measured(executor)
     if overload is None:
         return True  # nothing tells which executors have time left

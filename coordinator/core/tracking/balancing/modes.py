@@ -10,7 +10,7 @@ class Mode(NamedTuple):
 
     trigger: UrgencyTrigger | None
     is_urgent: bool = True
-    """It levels the fleet fully. A budget or a cooldown applies only if the user set it."""
+    """A budget or a cooldown applies only if the user set it."""
     uses_marks: bool = True
     """The water marks and the default quiet mark apply."""
     evens_counts: bool = False
@@ -21,6 +21,11 @@ class Mode(NamedTuple):
     """Instead of levelling, it makes the few moves that give full executors time again."""
     restores_placement: bool = False
     """It moves only displaced shards, but does so in a dry run and despite any mark or cooldown."""
+
+    @property
+    def has_focus(self) -> bool:
+        """Whether it is an urgent rebalance, which levels the executors that caused it."""
+        return self.trigger is not None and not self.is_relief
 
 
 TUNE: Final = Mode(None, is_urgent=False, follows_load=True)

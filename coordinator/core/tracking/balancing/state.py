@@ -10,7 +10,14 @@ from coordinator.core.planner import HashBaseline, Incremental, MoveBudget, Plan
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.balancing.churn import Churn, PendingMove
 from coordinator.core.tracking.balancing.decisions import DecisionLog, PlanInputs
-from coordinator.core.tracking.balancing.modes import BY_TRIGGER, REFILL, TUNE, Mode
+from coordinator.core.tracking.balancing.modes import (
+    BY_TRIGGER,
+    LEVEL,
+    LEVEL_HOT,
+    REFILL,
+    TUNE,
+    Mode,
+)
 from coordinator.core.tracking.balancing.pace import MovePace
 from coordinator.core.tracking.balancing.urgency import UrgencyTracker, UrgencyTrigger
 
@@ -19,6 +26,12 @@ URGENT_INTERVAL_S: Final = 0.25
 
 QUICK_INTERVAL_S: Final = 0.1
 """The same while its moves are quick."""
+
+SAMPLE_MAX_S: Final = 600.0
+"""The longest wait for load samples, so that a long horizon does not block balancing for hours."""
+
+TUNING_TURN_RATIO: Final = 0.1
+"""In a pause that keeps being renewed, fine tuning runs for this part of the time that it waits."""
 
 URGENT_SHARDS_PER_S: Final = 100_000
 """Shards per second that urgent passes may read, which uses about a tenth of a core. Large
@@ -52,7 +65,7 @@ class Facts:
     poor_loads: str = ""
     """Why the loads are not good enough for fine tuning; empty if they are."""
     needs_level: bool = False
-    """Whether to level the fleet although it has not changed recently."""
+    """Whether levelling is due although the fleet has not changed recently."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,6 +89,8 @@ class BalancerState:
     """When the smoothed loads are based on enough reports for fine tuning."""
     is_resampling: bool = False
     """Whether `tuning_from` was last set because recent loads replaced the smoothed ones."""
+    paused_since: float = inf
+    """When that pause began, not counting its renewals."""
     running_pass: Incremental[BalancePass] | None = None
     """The pass in progress, which advances one slice per step."""
     began_with_moves: bool = False
@@ -107,6 +122,28 @@ class BalancerState:
         is_relief = self.last_pass is not None and self.last_pass.mode.is_relief
         return self.urgency.trigger or (UrgencyTrigger.OVERLOAD if is_relief else None)
 
+    def shown_focus(self, namespace: NamespaceState, now: float) -> list[str]:
+        """The executors for which urgent moves are in progress, including those of a relief."""
+        names: set[str] = set()
+        if self.mode.has_focus:
+            focus = self.focus_in(self.mode, now)
+            names.update(namespace.executors if focus is None else focus)
+        last = self.last_pass
+        if last is not None and last.plan is not None:
+            names.update(move.source for move in last.plan.moves if move.is_source_full)
+        return sorted(names & namespace.executors.keys())
+
+    def focus_in(self, mode: Mode, now: float) -> frozenset[str] | None:
+        """The executors that this mode is for, as far as the last pass knew; None for all."""
+        urgency = self.urgency
+        if not mode.has_focus:
+            return None
+        if urgency.wants_all and mode is not LEVEL_HOT:  # which also runs during a deploy's hold
+            return None
+        if mode is LEVEL and not self.has_begun(mode) and urgency.has_grown(now):
+            return None
+        return urgency.focus
+
     def has_begun(self, mode: Mode) -> bool:
         """Whether an urgent mode needs no start gap, and lasts until its moves have ended."""
         return mode.is_urgent and mode in (self.mode, REFILL)
@@ -116,10 +153,29 @@ class BalancerState:
         """How many urgent moves may be in flight beyond the policy's limits."""
         return 0 if self.pace is None else self.pace.extra
 
+    def pause_tuning(self, pause_s: float, now: float) -> None:
+        """Begin or renew the pause in which replaced loads are sampled."""
+        if not self.is_resampling or now > self.tuning_from + TUNING_TURN_RATIO * SAMPLE_MAX_S:
+            self.paused_since = now
+        self.tuning_from = max(self.tuning_from, now + pause_s)
+        self.is_resampling = True
+
+    def may_tune(self, now: float) -> bool:
+        """Whether fine tuning has waited long enough for its loads.
+
+        A large fleet has a hot or new executor every few minutes, and each renews the pause. So
+        fine tuning gets a short turn after every `SAMPLE_MAX_S` of it. If the pause ended instead,
+        the whole budget would go into the noise of the short samples.
+        """
+        if now >= self.tuning_from:
+            return True
+        paused_s = max(0.0, now - self.paused_since) if self.is_resampling else 0.0
+        return paused_s % (SAMPLE_MAX_S * (1.0 + TUNING_TURN_RATIO)) > SAMPLE_MAX_S
+
     def request_rebalance(self, now: float) -> None:
         """Start an urgent rebalance with the next step, however small the imbalance."""
         self.urgency.trigger = UrgencyTrigger.OPERATOR
-        self.urgency.wants_fresh_loads = True
+        self.urgency.wants_fresh_loads = self.urgency.wants_all = True
         self.running_pass, self.next_pass_at = None, now
 
     def schedule_early_pass(

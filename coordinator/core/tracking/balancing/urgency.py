@@ -2,10 +2,11 @@
 
 After the fleet changes, the smoothed loads are right and the placement is wrong, so moves may start
 at once. When an executor stays overloaded, the smoothed loads may be out of date: those that differ
-from recent reports are measured again first. An urgent rebalance runs until the load is even.
+from recent reports are measured again first. `controller/balancing/focus.py` explains whom a
+rebalance is for.
 """
 
-from collections.abc import Hashable, Iterable, Mapping
+from collections.abc import Collection, Hashable, Iterable, Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
 from math import inf
@@ -48,8 +49,12 @@ class UrgencyTracker:
 
     trigger: UrgencyTrigger | None = None
     """Set while an urgent rebalance is in progress."""
+    focus: frozenset[str] = frozenset()
+    """The executors that have given cause for a rebalance, and have not been levelled since."""
+    wants_all: bool = False
+    """Whether every executor is about to enter the focus, after a hold or for an operator."""
     not_quiet: frozenset[str] = frozenset()
-    """The executors that have been above the default quiet mark during that rebalance."""
+    """The executors that have been above the default quiet mark during the rebalance."""
     has_seen_full: bool = False
     """Whether an executor has been full during that rebalance."""
     evening_pools: frozenset[str] = frozenset()
@@ -58,26 +63,43 @@ class UrgencyTracker:
     grown_at: float = -inf
     """When many shards were last added. They have no measured load at first."""
     shards: int | None = None
+    members: Mapping[str, Hashable] | None = None
+    """What the last pass saw of each open executor; None before the first pass."""
     wants_fresh_loads: bool = False
     """Whether the next pass first replaces the smoothed loads that are out of date."""
     _shifts: dict[str, float] = field(default_factory=dict)
     _periodic_until: float = -inf
     _shifted_at: float = -inf
-    _members: Hashable = None
     _observed_at: float = inf
     _progress: dict[str, float] = field(default_factory=dict)
     """By hot executor, the fraction of its wait that has passed."""
     _excess: dict[str, float] = field(default_factory=dict)
 
-    def observe_fleet(self, members: Hashable, shards: int, now: float) -> None:
+    def recall_joins(self, ages_s: Mapping[str, float], now: float) -> None:
+        """Continue a scale-out from before this term, given the time since each executor joined."""
+        youngest_s = min(ages_s.values(), default=inf)
+        if youngest_s < CHANGE_WINDOW_S:
+            self.changed_at = max(self.changed_at, now - youngest_s)
+            self.focus |= {name for name in ages_s if ages_s[name] < youngest_s + CHANGE_WINDOW_S}
+
+    def observe_fleet(self, members: Mapping[str, Hashable], shards: int, now: float) -> None:
         """Note a change of the open executors or of the number of running shards."""
-        if self._members not in (None, members):
+        before, self.members = self.members, members
+        if before is not None and before != members:
             self.changed_at = now
-        self._members = members
+            self.focus |= {name for name in members if members[name] != before.get(name)}
         if self.shards is None:
             self.shards = shards
         elif abs(shards - self.shards) > SHARD_CHANGE_RATIO * self.shards:
             self.shards, self.changed_at, self.grown_at = shards, now, now
+
+    def record_hold(self, now: float) -> None:
+        """Note that balancing is suspended, so that all executors catch up afterwards."""
+        self.changed_at, self.wants_all = now, True
+
+    def has_grown(self, now: float) -> bool:
+        """Whether many shards were added or removed recently."""
+        return now - self.grown_at < CHANGE_WINDOW_S
 
     def has_changed(self, now: float) -> bool:
         """Whether the fleet changed recently."""
@@ -113,7 +135,7 @@ class UrgencyTracker:
         for executor in hot:
             self._progress[executor] = before.get(executor, 0.0) + elapsed_s / hot_s
         if max(self._progress.values(), default=0.0) >= 1.0:
-            self.start_levelling()
+            self.start_levelling([*self._progress])
 
     def record_shifts(self, shifts: dict[str, float], now: float) -> bool:
         """Note how far executors are from their means. Return whether they are shifting back."""
@@ -125,15 +147,19 @@ class UrgencyTracker:
             self._periodic_until = now + PERIODIC_S
         return is_back
 
-    def start_levelling(self) -> None:
-        """Level the fleet on fresh loads, because an executor is overloaded.
+    def start_levelling(self, executors: Collection[str]) -> None:
+        """Level these hot or full executors on fresh loads.
 
         A rebalance in progress keeps its trigger. The old executors stay hot during a slow
         scale-out, which must still give the new ones their whole share.
         """
         self.trigger = self.trigger or UrgencyTrigger.OVERLOAD
-        self._progress, self.wants_fresh_loads = {}, True
+        self.focus, self.wants_fresh_loads = self.focus.union(executors), True
+        for name in executors:
+            self._progress.pop(name, None)
 
-    def end_rebalance(self) -> None:
-        """Forget the urgent rebalance, if one was in progress."""
+    def end_rebalance(self, now: float) -> None:
+        """Forget the urgent rebalance. Soon after a change, the next may still finish its work."""
         self.trigger, self.has_seen_full, self.evening_pools = None, False, frozenset()
+        if not self.has_changed(now):
+            self.focus, self.wants_all = frozenset(), False
