@@ -215,6 +215,33 @@ def test_a_pinned_shard_is_not_used_as_a_probe():
     assert probe_moves(world) == []
 
 
+def world_with_backed_off_executor():
+    world = World(executors=1).run_until_settled().run_for(seconds=30)
+    world.add_executor("bad").fails_to_start = set(world.namespace.shards)
+    world.run_until(lambda w: w.soft_state.exclusions.backoffs("bad"), within_s=90)
+    return world
+
+
+@pytest.mark.parametrize(
+    ("build", "reports_busy"),
+    [
+        (world_with_backed_off_executor, False),
+        (world_with_backed_off_executor, True),
+        (world_with_broken_shard, True),
+    ],
+    ids=["withdrawn", "no idle shard", "no idle shard to test all starts"],
+)
+def test_a_probe_that_running_work_has_prevented_is_sent_once_afterwards(build, reports_busy):
+    world = build().run_for(seconds=3)
+    for executor in world.executors.values():
+        executor.working, executor.reports_busy = set(world.namespace.shards), reports_busy
+    withdrawn = len(probe_moves(world.run_for(seconds=33)))
+    assert bool(withdrawn) != reports_busy
+    for executor in world.executors.values():
+        executor.working = set()
+    assert len(probe_moves(world.run_for(seconds=25))) == withdrawn + 1
+
+
 def test_a_probe_waits_for_a_move_budget_that_the_user_configured():
     world = world_with_broken_shard(policy=balancer_policy(budget_window_s=3600.0))
     # Use up the budget.

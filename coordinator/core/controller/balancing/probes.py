@@ -33,13 +33,14 @@ def plan_probe(namespace: NamespaceState, soft: SoftState, now: float, at_ms: in
     if balancer.budget_caps_all and not soft.balancer.budget.available(len(namespace.shards), now):
         return []
     if soft.traffic.has_failing_store(besides=soft.cut_off):
-        target = _target_for_store(namespace, soft, now)
+        move = _lightest_move(namespace, soft, _target_for_store(namespace, soft, now), now)
     elif soft.failures.unexplained():
-        target = _target_for_starts(namespace, soft, now)
+        move = _probe_starts(namespace, soft, now)
     else:
         soft.failures.probe_at = None
-        target = _backed_off_target(namespace, soft, now) or _unproven_target(namespace, soft, now)
-    if not target or (move := _lightest_move(namespace, soft, target, now)) is None:
+        move = _probe_backed_off(namespace, soft, now)
+        move = move or _lightest_move(namespace, soft, _unproven_target(namespace, soft, now), now)
+    if move is None:
         return []
     return [StartHandoffs(namespace=namespace.info.name, moves=(move,), at_ms=at_ms)]
 
@@ -54,12 +55,11 @@ def _target_for_store(namespace: NamespaceState, soft: SoftState, now: float) ->
     return next((n for n in unknown if fleet.counts[n] == soft.tasks.failing_count(n)), "")
 
 
-def _target_for_starts(namespace: NamespaceState, soft: SoftState, now: float) -> str:
+def _probe_starts(namespace: NamespaceState, soft: SoftState, now: float) -> HandoffStart | None:
     delays = DELAYS[Fault.FAILURES]
     soft.failures.probe_at = soft.failures.probe_at or now + delays.first_s
     if now < soft.failures.probe_at:
-        return ""
-    soft.failures.probe_at = now + delays.max_s
+        return None
     fleet = build_fleet(namespace, soft, now)
     targets = (
         executor.name
@@ -68,17 +68,30 @@ def _target_for_starts(namespace: NamespaceState, soft: SoftState, now: float) -
         if len(pool) > 1
         and (fleet.room is None or fleet.room.usage(executor.name).largest_fit >= 0)
     )
-    return min(targets, key=fleet.counts.__getitem__, default="")
+    target = min(targets, key=fleet.counts.__getitem__, default="")
+    if (move := _lightest_move(namespace, soft, target, now)) is not None:
+        soft.failures.probe_at = now + delays.max_s
+    return move
 
 
-def _backed_off_target(namespace: NamespaceState, soft: SoftState, now: float) -> str:
-    for executor in sorted(backed_off(namespace, soft, now)):
-        probe_at = soft.exclusions.probe_at(executor)
+def _probe_backed_off(
+    namespace: NamespaceState, soft: SoftState, now: float
+) -> HandoffStart | None:
+    """A probe stays due until a shard is found for it. Those that are due take turns."""
+    exclusions, due = soft.exclusions, []
+    for name in backed_off(namespace, soft, now):
+        probe_at = exclusions.probe_at(name)
         if probe_at is not None and probe_at <= now:
-            for row in soft.exclusions.backoffs(executor):
-                row.tested_at, row.epoch = now, soft.unstarted.started_epoch(executor)
-            return executor
-    return ""
+            due.append((max(row.searched_at for row in exclusions.backoffs(name)), name))
+    if not due:
+        return None
+    _, target = min(due)
+    move = _lightest_move(namespace, soft, target, now)
+    for row in exclusions.backoffs(target):
+        row.searched_at = now
+        if move is not None:
+            row.tested_at, row.epoch = now, soft.unstarted.started_epoch(target)
+    return move
 
 
 def _unproven_target(namespace: NamespaceState, soft: SoftState, now: float) -> str:
@@ -98,6 +111,8 @@ def _lightest_move(
 
     It is taken from the executor with the most shards in the target's pool.
     """
+    if not target:
+        return None
     fleet = build_fleet(namespace, soft, now)
     pool = namespace.pool_of(namespace.executors[target])
     sources = (e.name for e in fleet.open_executors.values() if e.name != target and e.pool == pool)
