@@ -11,7 +11,9 @@ from bench.day.autoscaler import (
     BY_PEAK,
     CPU_TARGET,
     HIGH_MARK,
+    PEAK_STABILISATION_S,
     POLL_S,
+    STABILISATION_S,
     Autoscaler,
     Scrape,
     allowed_size,
@@ -39,7 +41,11 @@ SHAPES: Final[Mapping[str, Callable[[int], float]]] = {
     "doubling": lambda second: 2.0 if second >= DOUBLING_S else 1.0,
 }
 MAIN_FILE: Final = "**`scaled-object.yaml`**"
-TRIGGERS: Final = {MAIN_FILE: BY_MEAN, "`scaled-object-peak.yaml`": BY_PEAK, "Mean CPU use": BY_CPU}
+AUTOSCALERS: Final = {
+    MAIN_FILE: (BY_MEAN, STABILISATION_S),
+    "`scaled-object-peak.yaml`": (BY_PEAK, PEAK_STABILISATION_S),
+    "Mean CPU use": (BY_CPU, STABILISATION_S),
+}
 
 
 def can_double(day: Recording) -> bool:
@@ -92,12 +98,12 @@ def _play_all(
 ) -> dict[str, list[Score]]:
     """The fixed fleet has the mean size that the main file chose, before any doubling."""
     scores: dict[str, list[Score]] = {}
-    for label, triggers in TRIGGERS.items():
+    for label, (triggers, own_window_s) in AUTOSCALERS.items():
         print_progress(f"{draws[0].name}: {label.strip('*`')}")
         scores[label] = []
         for day in draws:
             size = allowed_size(fsum(day.steps[0].values()) / CPU_TARGET)
-            scaler = Autoscaler(triggers, size, window_s)
+            scaler = Autoscaler(triggers, size, window_s or own_window_s)
             scores[label].append(play_autoscaled(day, scaler, heartbeat_s))
     end = _DOUBLING_SAMPLE if shape == "doubling" else None
     size = round(fmean(size for run in scores[MAIN_FILE] for size in run.sizes[:end]))

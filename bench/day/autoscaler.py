@@ -21,7 +21,8 @@ HIGH_MARK: Final = 0.75
 THRESHOLD: Final = 0.91
 SIZE_MIN, SIZE_MAX = 2, 50
 GROWTH_PERCENT, GROWTH_PERIOD_S = 20, 60
-SHRINK_PERIOD_S, STABILISATION_S = 120, 600
+SHRINK_PERIOD_S: Final = 120
+STABILISATION_S, PEAK_STABILISATION_S = 1800, 600
 MEAN_WINDOW_S, PEAK_WINDOW_S = 1800, 120
 
 CPU_TARGET: Final = HIGH_MARK * THRESHOLD
@@ -69,12 +70,14 @@ def allowed_size(wanted: float) -> int:
 class Autoscaler:
     """Follows its triggers at the pace that the settings allow. Without any, it keeps its size."""
 
-    def __init__(self, triggers: Sequence[Trigger], size: int, window_s: int | None = None) -> None:
-        """`window_s` replaces the files' stabilisation window."""
+    def __init__(
+        self, triggers: Sequence[Trigger], size: int, window_s: int = STABILISATION_S
+    ) -> None:
+        """`window_s` is the stabilisation window for shrinking."""
         self.triggers = triggers
         self._scrapes: list[Scrape] = []
         self._sizes = [size]
-        self._recommended = deque([size], maxlen=ceil((window_s or STABILISATION_S) / POLL_S))
+        self._recommended = deque([size], maxlen=ceil(window_s / POLL_S))
 
     @property
     def size(self) -> int:

@@ -120,7 +120,7 @@ def _make_parser() -> argparse.ArgumentParser:
         choices=autoscaled.SHAPES,
         help="for autoscale: add a daily cycle, or double the load after 90 minutes",
     )
-    add("--window", type=positive_int, help="for autoscale: seconds of stabilisation; default 600")
+    add("--window", type=positive_int, help="for autoscale: other seconds of stabilisation")
     add("--heartbeat", type=int, choices=(2, 5, 10), default=2, help="seconds; longer runs faster")
     add("--plot", type=Path, metavar="FILE", help="for rules or policies: write this SVG file")
     return parser

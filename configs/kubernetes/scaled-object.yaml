@@ -17,7 +17,8 @@ spec:
           # Kubernetes rounds up, so a small fleet grows by one executor a minute.
           policies: [{ type: Percent, value: 20, periodSeconds: 60 }]
         scaleDown:
-          stabilizationWindowSeconds: 600
+          # Executors that were added for one burst stay for the next.
+          stabilizationWindowSeconds: 1800
           # Each removed executor hands over its shards.
           policies: [{ type: Pods, value: 1, periodSeconds: 120 }]
   triggers: # the one that asks for more replicas wins

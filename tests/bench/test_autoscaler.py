@@ -14,7 +14,7 @@ def size_after(scaler, seconds, needed, recent_load=0.0):
 @pytest.mark.parametrize("triggers", [BY_MEAN, BY_PEAK])
 def test_a_fleet_of_exactly_the_needed_size_stays(triggers):
     for size in range(SIZE_MIN, SIZE_MAX):
-        assert size_after(Autoscaler(triggers, size), 900, needed=size) == size
+        assert size_after(Autoscaler(triggers, size), 2100, needed=size) == size
 
 
 def test_the_peak_adds_an_executor_for_waiting_shards_at_the_next_poll():

@@ -50,7 +50,7 @@ def test_only_the_metric_shows_that_no_two_shards_fit_on_one_executor(tmp_path, 
 @pytest.mark.long
 def test_an_autoscaled_fleet_shrinks_and_its_moves_count():
     busy, calm = (dict.fromkeys("0123", load) for load in (0.6, 0.1))
-    scaler = autoscaler.Autoscaler(autoscaler.BY_CPU, 4)
+    scaler = autoscaler.Autoscaler(autoscaler.BY_CPU, 4, window_s=600)
     score = autoscaled.play_autoscaled(Recording("", 1200, [busy] * 3 + [calm]), scaler, 10)
     assert score.changes_per_day == 2 * DAY_S / 1200
     assert (score.sizes[0], score.sizes[-1]) == (4, 2)

@@ -94,23 +94,26 @@ def query_test(title, query, inputs, results):
 
 def test_an_empty_result_is_an_error_that_keeps_the_replicas():
     assert {trigger["metadata"]["ignoreNullValues"] for trigger in TRIGGERS} == {"false"}
-    assert "fallback" not in SPEC
+    assert "fallback" not in SPEC | PEAK_SPEC
 
 
-def test_the_files_differ_only_in_their_triggers():
-    assert SPEC | {"triggers": []} == PEAK_SPEC | {"triggers": []}
-
-
-def test_the_model_has_the_settings_of_the_files():
-    behavior = SPEC["advanced"]["horizontalPodAutoscalerConfig"]["behavior"]
+@pytest.mark.parametrize(
+    ("spec", "models", "window_s"),
+    [
+        (SPEC, autoscaler.BY_MEAN, autoscaler.STABILISATION_S),
+        (PEAK_SPEC, autoscaler.BY_PEAK, autoscaler.PEAK_STABILISATION_S),
+    ],
+)
+def test_the_model_has_the_settings_of_the_files(spec, models, window_s):
+    behavior = spec["advanced"]["horizontalPodAutoscalerConfig"]["behavior"]
     [up], [down] = behavior["scaleUp"]["policies"], behavior["scaleDown"]["policies"]
-    assert SPEC["minReplicaCount"] == autoscaler.SIZE_MIN
-    assert SPEC["maxReplicaCount"] == autoscaler.SIZE_MAX
+    assert spec["minReplicaCount"] == autoscaler.SIZE_MIN
+    assert spec["maxReplicaCount"] == autoscaler.SIZE_MAX
     assert (up["type"], up["value"]) == ("Percent", autoscaler.GROWTH_PERCENT)
     assert up["periodSeconds"] == autoscaler.GROWTH_PERIOD_S
     assert down == {"type": "Pods", "value": 1, "periodSeconds": autoscaler.SHRINK_PERIOD_S}
-    assert behavior["scaleDown"]["stabilizationWindowSeconds"] == autoscaler.STABILISATION_S
-    for trigger, model in zip(TRIGGERS, MODELS, strict=True):
+    assert behavior["scaleDown"]["stabilizationWindowSeconds"] == window_s
+    for trigger, model in zip(spec["triggers"], models, strict=True):
         assert trigger["metricType"] == "AverageValue"
         assert float(trigger["metadata"]["threshold"]) == model.threshold
 
