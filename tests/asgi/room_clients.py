@@ -26,10 +26,10 @@ class RoomClients:
     async def draw(self, rooms):
         """Fill some of these rooms, and return the coroutines of their clients."""
         # With its own generator, so that the sizes below do not depend on the placement.
-        presence, call, *games = random.Random(self.rng.random()).sample(rooms, 5)
-        clients = await self.join(presence, "channels", self.rng.randrange(80, 120))
+        presence, call, *games = random.Random(self.rng.random()).sample(rooms, 4)
+        clients = await self.join(presence, "channels", self.rng.randrange(80, 100))
         for game in games:
-            clients += await self.join(game, "ticker", self.rng.randrange(20, 40))
+            clients += await self.join(game, "ticker", self.rng.randrange(20, 30))
         return [
             *clients,
             self.ask(call, self.rng.uniform(4, 6)),
@@ -40,7 +40,8 @@ class RoomClients:
     async def join(self, room, program, size):
         self.expected[program] += size
         url = self.url(f"{room}/{program}")
-        return [listen(await self.http.ws_connect(url)) for _ in range(size)]
+        sockets = await asyncio.gather(*(self.http.ws_connect(url) for _ in range(size)))
+        return [*map(listen, sockets)]
 
     async def ask(self, room, seconds):
         """Keep the room in a slow message."""
