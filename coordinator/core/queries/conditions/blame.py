@@ -8,7 +8,7 @@ from typing import Final
 from coordinator.core.controller.balancing.decide import STARTS_FAILING
 from coordinator.core.controller.health import backed_off
 from coordinator.core.health.exclusions import BACKOFFS, Fault
-from coordinator.core.health.retries import Standing
+from coordinator.core.health.retries import FailedShard, Standing
 from coordinator.core.health.verdict import Signal
 from coordinator.core.model.shard import Shard
 from coordinator.core.queries.conditions.executors import RECENT_MINUTES
@@ -38,8 +38,7 @@ def failing_shards(seen: Observation) -> Iterator[Finding]:
     the page ends, and the next fault pages again.
     """
     namespace, soft = seen.namespace, seen.soft
-    # A suspect's attempt on another executor may take minutes to fail.
-    suspects = (key for key, known in soft.failures.items() if known.standing is Standing.SUSPECT)
+    suspects = (key for key, known in soft.failures.items() if _is_expected_to_fail(known))
     broken = seen.blamed
     keys = filterfalse(broken.__contains__, chain(failing_keys(namespace, soft), suspects))
     distinct = dict.fromkeys(islice(keys, 2 * EXAMINED_MAX))  # a key comes at most twice
@@ -75,13 +74,19 @@ def are_few(seen: Observation, failing: int, newly_broken: int = 0) -> bool:
     )
 
 
+def _is_expected_to_fail(known: FailedShard) -> bool:
+    """Whether a shard counts as failing during its next attempt, which may take minutes to fail."""
+    if known.standing is Standing.UNDECIDED:
+        return known.failed_everywhere and known.futile_runs > 0 and known.starts is None
+    return known.standing is Standing.SUSPECT
+
+
 def _keeps_failing(soft: SoftState, shard: Shard) -> bool:
     series = soft.tasks.of_shard(shard)
-    standing = soft.failures.standing(shard.key)
-    if standing is Standing.SUSPECT:
+    standing, known = soft.failures.standing(shard.key), soft.failures.get(shard.key)
+    if known is not None and _is_expected_to_fail(known):
         return True
     if series is None:  # it waits for a retry; another condition describes failed starts
-        known = soft.failures.get(shard.key)
         return known is not None and known.failed_everywhere and known.starts is None
     has_failed_before = standing is not Standing.WORKS and series.signal is Signal.TASK
     return series.keeps_failing() or has_failed_before
