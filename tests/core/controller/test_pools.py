@@ -209,3 +209,15 @@ def test_a_policy_that_strands_shards_gets_a_warning(names, policy_fields, expec
     warnings = placement_warnings(world_with_executors(names).namespace, Policy(**policy_fields))
     for phrase, warning in zip(expected_phrases, warnings, strict=True):
         assert phrase in warning
+
+
+def test_an_added_executor_is_filled_to_the_level_of_its_pool_and_other_pools_stay():
+    loads = {}
+    world = world_with_executors(
+        ["eu1", "us1", "us2"], shards=24, load_of=lambda key: loads.get(key, 1.0), pools=(EU_POOL,)
+    )
+    world.run_for(seconds=100).soft_state.balancer.tuning_from = world.now + 3600
+    loads.update(dict.fromkeys(world.keys_owned_by("us1"), 3.0))
+    world.run_for(seconds=30).add_executor("eu2").zone = "eu"
+    assert world.run_for(seconds=10).shard_counts == {"eu1": 2, "eu2": 2, "us1": 10, "us2": 10}
+    assert not world.soft_state.balancer.urgency.focus
