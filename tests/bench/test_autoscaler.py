@@ -1,4 +1,4 @@
-"""The model of Kubernetes' autoscaler. tests/metrics/test_autoscaling.py ties it to the files."""
+"""The model of Kubernetes' autoscaler. test_autoscaling_files.py ties it to the files."""
 
 import pytest
 
