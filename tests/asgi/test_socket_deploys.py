@@ -37,6 +37,7 @@ ROOMS = {
     "feed": (0, 0),
 }
 SHARDS = 48
+OLD_SERVERS = ["old0", "old1"]
 KILLED_AFTER_S = 10  # by `docker stop`
 
 
@@ -48,7 +49,7 @@ class SocketDeploy:
     def __init__(self, server, servers, operator, http, seed):
         self.server, self.servers, self.operator, self.http = server, servers, operator, http
         self.seed, self.rng = seed, random.Random(seed)
-        self.accepting = ["old0", "old1"]  # by the number of the client
+        self.accepting = [*OLD_SERVERS]  # by the number of the client
         self.owners, self.routes, self.pauses_s = {}, set(), defaultdict(float)
         self.signalled_at, self.exits_s = {}, []
         self.waits_s, self.statuses, self.key_owners = defaultdict(float), Counter(), {}
@@ -100,11 +101,12 @@ class SocketDeploy:
 
     async def read(self, key):
         while True:
-            began_at = time.monotonic()
+            began_at, has_begun = time.monotonic(), self.accepting != OLD_SERVERS
             async with self.http.get(self.url(key)) as response:
                 self.statuses[response.status] += 1
                 self.key_owners[key] = await response.text()
-            self.waits_s[key] = max(self.waits_s[key], time.monotonic() - began_at)
+            if has_begun:  # earlier requests wait for the first starts and connections
+                self.waits_s[key] = max(self.waits_s[key], time.monotonic() - began_at)
             await asyncio.sleep(0.5)
 
     async def subscribe(self, key):
@@ -221,7 +223,6 @@ async def test_no_message_is_cut_in_a_deploy(servers, dev_node, http, server, se
         bystanders = await deploy.add_bystanders(tasks)
         await deploy.wait_for_clients(without="front")
         bystanders += await deploy.add_programs(tasks)
-        deploy.waits_s.clear()  # of the first starts
         drained = deploy.rng.randrange(2)
         for number in range(2):
             await deploy.replace(number, drains=number == drained)
