@@ -10,6 +10,7 @@ import aiohttp
 
 CONNECTION_ERRORS = (aiohttp.ClientError, ConnectionError, aiohttp.WSMessageTypeError)
 FRAME_S = 0.02
+LINE_MIN_S = 2
 
 
 async def listen(socket):
@@ -34,7 +35,7 @@ class RoomClients:
             *clients,
             self.ask(call, self.rng.uniform(4, 6)),
             self.speak(call, "audio", FRAME_S),
-            *(self.speak(call, "chat", self.rng.uniform(2, 5)) for _ in range(10)),
+            *(self.speak(call, "chat", self.rng.uniform(LINE_MIN_S, 5)) for _ in range(10)),
         ]
 
     async def join(self, room, program, size):

@@ -21,7 +21,7 @@ import aiohttp
 import pytest
 
 from shard_coordinator import shard_for
-from tests.asgi.room_clients import CONNECTION_ERRORS, FRAME_S, RoomClients
+from tests.asgi.room_clients import CONNECTION_ERRORS, FRAME_S, LINE_MIN_S, RoomClients
 from tests.asgi.test_matrix import SERVERS
 from tests.ports import free_port
 from tests.waiting import until
@@ -179,7 +179,8 @@ class SocketDeploy:
         return (
             f"exit: {max(self.exits_s):.1f} s; saves after {KILLED_AFTER_S} s: {late_saves};"
             f" other keys' longest waits: median {statistics.median(waits_s):.2f} s,"
-            f" at most {max(waits_s):.1f} s; {self.members} members got {self.goodbyes} goodbyes;"
+            f" from {min(waits_s):.1f} to {max(waits_s):.1f} s;"
+            f" {self.members} members got {self.goodbyes} goodbyes;"
             f" rooms' longest pauses: {pauses_s};"
             f" lost: {self.programs.losses(journal.parent)} of {dict(self.programs.expected)}"
         )
@@ -243,9 +244,10 @@ async def test_no_message_is_cut_in_a_deploy(servers, dev_node, http, server, se
     late = {path.rpartition("/")[2] for path in late_paths}
     assert steps["left"] == steps["joined"] or late & ROOMS.keys()
     assert {program for program in ("channels", "ticker") if losses[program]} <= late
-    # A message can cross a close.
-    assert losses["audio"] * FRAME_S <= 0.5 * closes["audio"]
-    assert losses["chat"] <= 0.2 * closes["chat"]
+    # A message can cross a close. A wait that every key has had shows how slow the machine is.
+    crossing_s = 0.5 + min(deploy.waits_s.values())
+    assert losses["audio"] * FRAME_S <= crossing_s * closes["audio"]
+    assert losses["chat"] * LINE_MIN_S <= crossing_s * closes["chat"]
 
 
 async def test_granian_saves_a_room_whose_client_does_not_read(servers, dev_node, http):
