@@ -106,7 +106,13 @@ async def test_an_exit_keeps_forwarding_the_polls_of_a_released_owner(pair, rele
     exiting = asyncio.create_task(pair.processes.running["forwarder"].wait())
     pair.processes.send_signal("forwarder", signal.SIGTERM)
     await asyncio.wait({exiting}, timeout=3)  # meanwhile, the owner is asked to end the polls
+
+    async def has_left():  # the polls do not delay that
+        return len(await pair.workers.operator.executors(NAMESPACE)) == 1
+
+    await until(has_left)
     for _ in range(POLLS):
         await pair.get("add")
     assert await polls == ["task"] * POLLS
     await exiting
+    assert [shard.key for shard in await pair.workers.operator.export_shards(NAMESPACE)] == ["x"]
