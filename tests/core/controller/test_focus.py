@@ -20,7 +20,7 @@ from tests.core.controller_world import World
 POLICY = {"smoothing_horizon_s": 4.0}
 
 
-def uneven_world(shard_loads=(1.15, 1.15, 1.0, 0.6)):
+def uneven_world(shard_loads=(1.15, 1.15, 1.0, 0.6), capacity=1.0):
     """Executors at rest have 20 shards each, with these loads. Fine tuning is put off."""
     loads = {}
     world = World(
@@ -29,6 +29,8 @@ def uneven_world(shard_loads=(1.15, 1.15, 1.0, 0.6)):
         policy=balancer_policy(**POLICY),
         load_of=lambda key: loads.get(key, 1.0),
     )
+    for executor in world.executors.values():
+        executor.capacity = capacity
     world.run_until_settled().run_for(seconds=110)
     world.soft_state.balancer.tuning_from = inf
     for name, load in zip(world.executors, shard_loads, strict=True):
@@ -97,6 +99,15 @@ def test_a_shard_between_other_executors_is_said_to_wait_for_fine_tuning():
     world.soft_state.balancer.urgency.start_levelling(["e1"])
     assert "may move it" in reason_for_staying(world, world.keys_owned_by("e1")[0])
     assert "left to fine tuning" in reason_for_staying(world, world.keys_owned_by("e2")[0])
+
+
+@pytest.mark.parametrize(("capacity", "sources"), [(30.0, {"e1"}), (60.0, set())])
+def test_after_a_departure_a_hot_executor_is_levelled_at_once_only_if_full(capacity, sources):
+    world, _ = uneven_world((1.6, 1.0, 0.9, 0.1), capacity)
+    since = world.now
+    world.stop_and_leave("e4")
+    world.run_for(seconds=12)
+    assert {move.source for move in moves_since(world, since)} - {"e4"} == sources
 
 
 def request_rebalance(world):

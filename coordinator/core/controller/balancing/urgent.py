@@ -1,7 +1,7 @@
 """Detects urgent imbalance in a balancing pass."""
 
 from collections.abc import Sequence
-from math import fsum
+from math import fsum, inf
 from typing import Final
 
 from coordinator.core.controller.balancing.least_gap import least_gaps
@@ -49,6 +49,9 @@ def observe(
         for name in due.intersection(find_above_floor(balancer, snapshot.executors, recent)):
             soft.overloads.end_round(name)
             urgency.start_levelling([name])
+    if soft.overloads.full and urgency.has_changed(now):
+        # A departure can overfill the others, whose next relief may be a long backoff away.
+        urgency.focus |= soft.overloads.full & _find_far_above_best(balancer, snapshot)
     if urgency.trigger is not None and soft.overloads.full:
         urgency.has_seen_full = True
     has_empty = any(one.is_open and not by_executor[one.name].keys for one in snapshot.executors)
@@ -64,6 +67,21 @@ def _needs_levelling(balancer: BalancerPolicy, soft: SoftState, executor: str) -
     if has_own_marks(balancer):
         return True  # they say how far it sheds, and only a levelling follows them
     return overload.due_s >= WAIT_MAX_S  # no shard has fitted elsewhere
+
+
+def _find_far_above_best(balancer: BalancerPolicy, snapshot: PlannerInput) -> set[str]:
+    """The executors whose smoothed load is `start_gap` above the best possible in their pool."""
+    held = snapshot.holdings.by_executor
+    loads = {name: RecentLoad(one.total, one.top) for name, one in held.items()}
+    limits = {
+        pool: max(floors.values()) * (1.0 + balancer.start_gap)
+        for pool, floors in _utilisation_floors(snapshot.executors, loads).items()
+    }
+    return {
+        one.name
+        for one in snapshot.executors
+        if held[one.name].total / one.capacity > limits.get(one.pool, inf)
+    }
 
 
 def _has_shifted(soft: SoftState, snapshot: PlannerInput, balancer: BalancerPolicy) -> bool:
