@@ -11,6 +11,7 @@ from channels.layers import InMemoryChannelLayer
 from starlette.websockets import WebSocketDisconnect
 
 from shard_coordinator.asgi import socket_clean_ups
+from shard_coordinator.testing.virtual_time import VirtualTime
 from tests.asgi.rooms import Client, open_rooms
 
 
@@ -49,7 +50,9 @@ def layer(monkeypatch):
 @pytest.fixture
 def _slow_turns(monkeypatch):
     """Give handlers their disconnect some time after the close, as in a large room."""
-    monkeypatch.setattr(socket_clean_ups.CleanUps, "wait_for_turn", lambda _: asyncio.sleep(0.3))
+    monkeypatch.setattr(
+        socket_clean_ups.CleanUps, "wait_for_turn", lambda *_, **__: asyncio.sleep(0.3)
+    )
 
 
 async def say_goodbye(members, log, socket):
@@ -95,6 +98,32 @@ async def test_a_consumer_that_forwards_events_gets_its_disconnect(layer, pause_
         later(0.1, asyncio.create_task, layer.group_send("room", {"type": "news"}))
         await rooms.stop()
         assert (rooms.log, client.received) == ([1012, "saved"], [1012])
+
+
+async def test_other_consumers_clean_ups_do_not_use_up_a_consumers_time(layer):
+    forwarded = []
+
+    class Member(AsyncWebsocketConsumer):
+        groups = ("room",)
+
+        async def goodbye(self, _event):
+            forwarded.append(self.channel_name)
+            await self.send("left")
+
+        async def disconnect(self, code):
+            clock.skip(0.04)  # the CPU time for a large room
+            await layer.group_send("room", {"type": "goodbye"})
+            rooms.log.append(code)
+
+    async with open_rooms() as rooms:
+        clock = VirtualTime.shared(asyncio.get_running_loop(), 0)
+        clock.give_back()  # the cluster keeps it
+        for _ in range(80):
+            rooms.connect(Member)
+        await asyncio.sleep(1)
+        await rooms.stop()
+        assert rooms.log == [*[1012] * 80, "saved"]
+        assert len(forwarded) == len(set(forwarded)) > 0
 
 
 async def test_a_consumer_that_sends_for_ever_ends_after_a_withdrawn_move(layer):
@@ -331,7 +360,9 @@ async def test_the_second_of_a_handler_that_closed_early_begins_with_its_turn(mo
         await socket.receive()
         rooms.log.append(await asyncio.sleep(0.9, "left"))
 
-    monkeypatch.setattr(socket_clean_ups.CleanUps, "wait_for_turn", lambda _: asyncio.sleep(2.5))
+    monkeypatch.setattr(
+        socket_clean_ups.CleanUps, "wait_for_turn", lambda *_, **__: asyncio.sleep(2.5)
+    )
     async with open_rooms(finish_timeout_s=5) as rooms:
         rooms.connect(handle)
         rooms.connect(rooms.echo, "3")

@@ -237,12 +237,12 @@ async def test_no_message_is_cut_in_a_deploy(servers, dev_node, http, server, se
     assert (deploy.goodbyes, steps["unsaved"], set(deploy.statuses)) == (0, 0, {200})
     assert len(deploy.routes) == 2 * len(ROOMS)
     assert (steps["finished"], steps["late"]) == (steps["began"], 0)
+    assert steps["left"] == steps["joined"]
     losses, closes = deploy.programs.losses(servers.folder), deploy.programs.closes
     # On a busy machine, a clean-up can take more than its second. None is lost for another reason.
     logs = "".join(map(servers.read_log, servers.urls))
     late_paths = re.findall(r"clean_up_cancelled path='(\S+)' reason='out of time'", logs)
     late = {path.rpartition("/")[2] for path in late_paths}
-    assert steps["left"] == steps["joined"] or late & ROOMS.keys()
     assert {program for program in ("channels", "ticker") if losses[program]} <= late
     # A message can cross a close. A wait that every key has had shows how slow the machine is.
     crossing_s = 0.5 + min(deploy.waits_s.values())

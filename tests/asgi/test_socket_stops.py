@@ -304,7 +304,7 @@ async def test_only_a_large_rooms_clean_ups_are_cut_short(caplog, size, must_sav
 
 
 async def test_a_handlers_second_begins_with_its_turn(monkeypatch):
-    monkeypatch.setattr(CleanUps, "wait_for_turn", lambda _: asyncio.sleep(3))
+    monkeypatch.setattr(CleanUps, "wait_for_turn", lambda *_, **__: asyncio.sleep(3))
     async with open_rooms() as rooms:
         rooms.connect(rooms.echo)
         await rooms.stop()

@@ -17,6 +17,7 @@ from shard_coordinator.asgi.counts import RequestCounts
 _log: Final = logging.getLogger("client.asgi")
 
 _BATCH_MAX: Final = 10  # clean-ups that begin in one iteration of the event loop
+_INDIRECT_ITERATIONS: Final = 10  # Channels passes a disconnect through a task and a thread
 _SHARED_MAX: Final = 250_000  # enough for a room of 700
 _HURRIED_MAX: Final = 20_000  # enough for a room of 200
 _OWN_MAX: Final = 10  # for each clean-up, so that a large room does not affect the small ones
@@ -35,12 +36,16 @@ class CleanUps:
         self._has_logged = False
         self._batch: asyncio.Semaphore | None = None  # most shards never need one
 
-    async def wait_for_turn(self) -> None:
-        """Wait until a handler may get its disconnect."""
+    async def wait_for_turn(self, *, is_indirect: bool) -> None:
+        """Wait until a handler may get its disconnect.
+
+        If `is_indirect`, the disconnect needs several iterations to reach the handler, so the turn
+        lasts for those. Otherwise the earlier batches would run meanwhile, and use up its time.
+        """
         if self._batch is None:
             self._batch = asyncio.Semaphore(_BATCH_MAX)
         await self._batch.acquire()
-        asyncio.get_running_loop().call_soon(self._batch.release)
+        _call_after(_INDIRECT_ITERATIONS if is_indirect else 1, self._batch.release)
 
     def hurry(self) -> None:
         """Admit fewer sends, because the process may be killed soon."""
@@ -70,3 +75,10 @@ class CleanUps:
                 reason,
                 "change the state first after a disconnect; this stop's others are only counted",
             )
+
+
+def _call_after(iterations: int, callback: Callable[[], None]) -> None:
+    if iterations:
+        asyncio.get_running_loop().call_soon(_call_after, iterations - 1, callback)
+    else:
+        callback()

@@ -59,6 +59,7 @@ class SocketExchange(Exchange, Socket):
     phase = Phase.SERVING
     _released: asyncio.Future[None]  # while `_HOLDING`
     _on_finished: Callable[[], object]  # while `FINISHING`
+    _left_queue: asyncio.Event  # while `QUEUED`
     _serves_quick = False  # while `_HOLDING`
     _has_disconnect = False  # `receive` has returned the stop's disconnect
     _sends_after_close = 0  # to this socket
@@ -126,11 +127,13 @@ class SocketExchange(Exchange, Socket):
                 return message
         if self.phase is not Phase.CLEANING_UP:
             self.phase = Phase.QUEUED
+            self._left_queue = left_queue = asyncio.Event()
             try:
                 await asyncio.sleep(0)  # for the sends that its last message has started in tasks
-                await self._clean_ups.wait_for_turn()
+                await self._clean_ups.wait_for_turn(is_indirect=self.tasks.has_task_per_receive)
             finally:
                 self.phase = Phase.CLEANING_UP
+                left_queue.set()
             self._closed_at = lease_now_s()  # its time for the clean-up begins now
         self._has_disconnect = True
         return {"type": "websocket.disconnect", "code": SERVICE_RESTART, "reason": ""}
@@ -223,6 +226,8 @@ class SocketExchange(Exchange, Socket):
         if role is Role.BROADCASTER:
             return True
         if role is Role.READER:
+            if self.is_queued:  # or a consumer would forward every goodbye until its turn
+                await self._left_queue.wait()
             return was_due or self.tasks.has_task_per_receive
         while self._is_disconnect_due and not self._task.done():
             await asyncio.wait({self._task}, timeout=_WRITER_WAIT_S)
