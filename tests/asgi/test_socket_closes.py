@@ -11,7 +11,6 @@ from channels.layers import InMemoryChannelLayer
 from starlette.websockets import WebSocketDisconnect
 
 from shard_coordinator.asgi import socket_clean_ups
-from shard_coordinator.testing.virtual_time import VirtualTime
 from tests.asgi.rooms import Client, open_rooms
 
 
@@ -100,7 +99,7 @@ async def test_a_consumer_that_forwards_events_gets_its_disconnect(layer, pause_
         assert (rooms.log, client.received) == ([1012, "saved"], [1012])
 
 
-async def test_other_consumers_clean_ups_do_not_use_up_a_consumers_time(layer):
+async def test_other_consumers_clean_ups_do_not_use_up_a_consumers_time(layer, virtual_time):
     forwarded = []
 
     class Member(AsyncWebsocketConsumer):
@@ -111,13 +110,11 @@ async def test_other_consumers_clean_ups_do_not_use_up_a_consumers_time(layer):
             await self.send("left")
 
         async def disconnect(self, code):
-            clock.skip(0.04)  # the CPU time for a large room
+            virtual_time.skip(0.04)  # the CPU time for a large room
             await layer.group_send("room", {"type": "goodbye"})
             rooms.log.append(code)
 
     async with open_rooms() as rooms:
-        clock = VirtualTime.shared(asyncio.get_running_loop(), 0)
-        clock.give_back()  # the cluster keeps it
         for _ in range(80):
             rooms.connect(Member)
         await asyncio.sleep(1)
