@@ -13,7 +13,7 @@ from coordinator.core.tracking.balancing.state import SAMPLE_MAX_S
 from coordinator.core.tracking.balancing.urgency import HOT_S
 from tests.core import command_builders as cmd
 from tests.core.builders import balancer_policy
-from tests.core.controller.deploys import moves_since
+from tests.core.controller.deploys import moves_since, restart_gracefully
 from tests.core.controller.pools_and_ceilings import reason_for_staying
 from tests.core.controller_world import World
 
@@ -71,6 +71,17 @@ def test_only_added_executors_are_filled_although_another_is_colder(interrupt):
     assert {move.source for move in moves[:4]} == {"e1", "e2"}
     assert min(share_of(world, name) for name in added) > 0.94
     assert focus_of(world) == []
+
+
+@pytest.mark.parametrize("back_within_s", [0, 30])
+def test_an_added_executor_gets_its_share_although_a_deploy_interrupts(back_within_s):
+    world, _ = uneven_world()
+    others = list(world.executors)
+    world.add_executor("new")
+    world.run_until(lambda _: world.shard_counts.get("new", 0) >= 4, within_s=5)
+    for name in others:
+        restart_gracefully(world, name, version="", back_within_s=back_within_s, down_s=2)
+    assert share_of(world.run_for(seconds=60), "new") > 0.94
 
 
 @pytest.mark.parametrize("version", ["v1", "v2"], ids=["at_rest", "beside_a_canary"])
