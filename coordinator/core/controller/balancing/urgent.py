@@ -41,6 +41,7 @@ def observe(
     urgency.observe_fleet(
         members, sum(len(shard_loads.keys) for shard_loads in by_executor.values()), now
     )
+    urgency.focus = urgency.focus.intersection(records)  # departed executors leave it
     recent = {name: _recent(soft, snapshot, name) for name in by_executor}
     urgency.not_quiet = find_not_quiet(namespace, soft, balancer, snapshot, now)
     hot = _find_hot(namespace, soft, snapshot, recent, now)
