@@ -2,8 +2,7 @@
 
 A run that fails or sees wrong behaviour leaves its tables unchanged, and the exit status is then 1.
 Each table of the web benchmark is a run of its own, such as `web-counter`. `web` names them all.
-The run `load` needs `--series`, `day-rules` needs `--days`, and those of `balance` need `--data`.
-Each is skipped otherwise.
+A run that needs the data of `--series`, `--days` or `--data` is skipped without that option.
 """
 
 import argparse
@@ -33,6 +32,9 @@ class Arguments(NamedTuple):
 
 
 _ONE_DAY: Final = "--draws 1 --heartbeat 10 --days=bench/data/azure_calls.csv.gz"
+_ALL_DAYS: Final = "--heartbeat 10 --days DIR"
+_FLAT_DAY: Final = f"{_ALL_DAYS} --only planetlab_a"
+_TWO_DAYS: Final = f"{_FLAT_DAY} azure_calls"
 
 ARGUMENTS_BY_BENCHMARK: Final = {
     "compare": Arguments(full="", quick="--rounds 1 --shards 100"),
@@ -53,10 +55,15 @@ ARGUMENTS_BY_BENCHMARK: Final = {
         quick=f"policies --hours 2 {_ONE_DAY}",
     ),
     **{
-        f"day-{part}": Arguments(
-            full=f"{part} --hours {hours} {_ONE_DAY}", quick=f"{part} --hours 2 {_ONE_DAY}"
+        f"day-{name}": Arguments(full=f"{part} {options}", quick=f"{part} --hours 2 {_ONE_DAY}")
+        for name, part, options in (
+            ("executors", "executors", f"--hours 8 {_ALL_DAYS}"),
+            ("capacity", "capacity", _ONE_DAY),
+            ("large", "large", f"--hours 2 --busy 55 --draws 1 {_ALL_DAYS}"),
+            ("autoscale", "autoscale", f"--hours 8 --draws 1 {_TWO_DAYS}"),
+            ("autoscale-cycle", "autoscale --shape cycle", f"--draws 1 {_FLAT_DAY}"),
+            ("autoscale-doubling", "autoscale --shape doubling", f"--hours 2 {_FLAT_DAY}"),
         )
-        for part, hours in (("capacity", 24), ("autoscale", 8))
     },
     "balance": Arguments(full="--data DIR --plot docs/balance.svg", quick=""),
     "balance-spread": Arguments(

@@ -99,6 +99,8 @@ def _play_all(
     """The fixed fleet has the mean size that the main file chose, before any doubling."""
     scores: dict[str, list[Score]] = {}
     for label, (triggers, own_window_s) in AUTOSCALERS.items():
+        if shape and triggers is BY_CPU:  # a shape compares only what the manual offers
+            continue
         print_progress(f"{draws[0].name}: {label.strip('*`')}")
         scores[label] = []
         for day in draws:

@@ -7,11 +7,16 @@ large      ten copies of a day on executors with a capacity, beside Uber's rule
 executors  the fewest executors that each rule needs, by four measures
 autoscale  the manual's autoscalers beside one by CPU use, and a fixed fleet
 
-Demand is crowded if it is on a full executor, and not that of its heaviest shard.
+Demand is crowded if it is on a full executor, and not that of its heaviest shard. Avoidable
+demand is that above capacity, without what single shards demand above a whole executor. Paused
+demand is one second of a shard's load for each of its moves.
 
 A day is a CSV file, plain or gzipped, with the columns key,step_s,loads. `loads` has a number for
 each step of `step_s` seconds, with spaces between them. The first hour is not scored. By default,
-the two days in bench/data are played.
+the two days in bench/data are played. For three hours, a file could begin:
+
+    key,step_s,loads
+    acme,3600,12 40 7.5
 
 Each figure is a mean over draws: the day itself, and then nine tenths of its rows in another order.
 Moves and moved load are per day, the latter as a multiple of the fleet's mean total load.
@@ -113,7 +118,7 @@ def _make_parser() -> argparse.ArgumentParser:
         "--demand",
         type=positive_int,
         default=5,
-        help="for executors: how many the mean demand fills; default 5",
+        help="for executors: mean total load / one executor's capacity; default 5",
     )
     add(
         "--shape",

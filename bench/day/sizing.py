@@ -105,6 +105,6 @@ def compare(days: Sequence[Draws], demand: int, heartbeat_s: int) -> tuple[Table
         for label in results
     ]
     return (
-        Table(["Executors (moves a day)", *names], fewest),
-        Table(["Limit", "Executors (share of the demand)", *names], by_measure),
+        Table([f"Executors for {MAIN_MEASURE} demand (moves a day)", *names], fewest),
+        Table(["Executors for this limit (share reached)", "Rule", *names], by_measure),
     )

@@ -10,6 +10,7 @@ from bench.day import autoscaled, autoscaler, command, sizing, tables
 from bench.day.recording import DAY_S, Recording, read_recording
 from bench.day.rules import UBER, play_rule
 from bench.day.score import Moment, Score, judge, served_loads
+from bench.page import BEGIN_MARKER, PAGE_PATH
 
 HEADER = "key,step_s,loads\n"
 
@@ -82,6 +83,13 @@ def test_five_shards_of_which_no_two_fit_together_need_five_executors(tmp_path, 
 def test_copies_multiply_both_the_shards_and_the_executors(tmp_path, capsys):
     cells = dict(run_part(tmp_path, capsys, "large", [3, 1], "--copies=3"))
     assert cells[tables.OURS] == "1.50; 0.00 % (0; 0.0)"
+
+
+def test_the_readme_has_the_rows_of_the_benchmarks_table():
+    section = PAGE_PATH.read_text().partition(BEGIN_MARKER.format("day-executors"))[2]
+    rows = section.split("\n\n")[1].splitlines()[2:]
+    assert len(rows) == 4
+    assert "\n".join(rows) in (PAGE_PATH.parents[1] / "README.md").read_text()
 
 
 def test_each_copy_starts_at_its_own_step_of_the_whole_day(tmp_path):
