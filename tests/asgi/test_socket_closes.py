@@ -316,15 +316,6 @@ async def test_an_exit_begins_no_second_slow_message():
         assert await rooms.stop("exit") < 7
 
 
-async def test_a_slow_socket_closes_once_its_client_keeps_sending():
-    async with open_rooms() as rooms:
-        caller = Caller(rooms, every_s=1, frame_s=0.6)
-        await asyncio.sleep(3.7)
-        rooms.connect(rooms.echo, "8")
-        await rooms.stop()
-        assert caller.sent - caller.handled == 2
-
-
 async def test_a_slow_broadcast_outlasts_the_members_that_closed_early():
     members = []
 

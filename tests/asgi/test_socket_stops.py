@@ -475,14 +475,15 @@ async def test_held_messages_and_new_sockets_wait_until_the_move_is_withdrawn():
         slow = rooms.connect(rooms.echo, "8", "1")
         await operator.drain_executor("test", "a", reason="test")
         await rooms.cluster.until(lambda: shard.is_wanted_elsewhere)
-        held.send(await asyncio.sleep(0.5, "a"))
+        for text in "ab":
+            held.send(await asyncio.sleep(0.5, text))
         await asyncio.sleep(0.5)
         assert (held.received, await admits()) == ([], [True, False])
         await operator.undrain_executor("test", "a")
         await asyncio.sleep(30)
-        held.send("b")
+        held.send("c")
         await asyncio.sleep(1)
-        assert (slow.received, held.received) == (["8", "1"], [*"ab"])
+        assert (slow.received, held.received) == (["8", "1"], [*"abc"])
         assert (rooms.log, await admits()) == ([], [True, True])
 
 

@@ -98,11 +98,6 @@ class SocketExchange(Exchange, Socket):
         return self.message_at is not None or self.is_work
 
     @property
-    def has_backlog(self) -> bool:
-        """Whether its client has sent a further message behind a held one."""
-        return len(self._inbox.messages) > 1 and not self._inbox.has_disconnect
-
-    @property
     def is_queued(self) -> bool:
         """Whether the handler waits for its turn to get the disconnect."""
         return self.phase is Phase.QUEUED
@@ -156,9 +151,8 @@ class SocketExchange(Exchange, Socket):
         return None
 
     async def _wait_while_held(self) -> None:
-        """Wait for the release, or for a further message that could show an upload or a backlog."""
-        needs_more = self._traffic.may_be_upload or not self.has_backlog
-        if needs_more and not self._inbox.has_disconnect:
+        """Wait for the release, or for a further message that could show an upload."""
+        if self._traffic.may_be_upload and not self._inbox.has_disconnect:
             await self._inbox.read_until(self._released)
         else:
             await asyncio.wait({self._released})

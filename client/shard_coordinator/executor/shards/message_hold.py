@@ -5,12 +5,13 @@ counts only during a hold, which begins once the stop is otherwise ready. A hand
 once and then only sends looks the same as a slow one, so the time is limited, and counts from the
 message's arrival.
 
-A held message is lost unless its client resends it, so no client may send for long into a socket
-that nobody reads. A hold therefore has two stages:
+A held message is lost unless its client resends it, so a client should not send for long into a
+socket that nobody reads. A hold therefore has two stages:
 
 1. Quick sockets are *served* while the stop waits anyway: for the messages from before the hold,
    and then for the requests that began meanwhile. Any served message may turn out slow, so this
-   stage lasts only while a slow one would have its time.
+   stage lasts only while a slow one would have its time. The other sockets stay open, for
+   broadcasts and for their held messages, which a withdrawn move delivers.
 2. Only uploads are served. Usually the stop follows in a moment, and closes all sockets together.
    If it must wait longer, the idle sockets close early, so that their clients keep their messages.
 
@@ -48,11 +49,6 @@ class Socket(Use):
     @abc.abstractmethod
     def has_missed_close(self) -> bool:
         """Whether a stop has closed it, and the handler is not about to call `receive`."""
-
-    @property
-    @abc.abstractmethod
-    def has_backlog(self) -> bool:
-        """Whether its client has sent a further message behind a held one."""
 
     @abc.abstractmethod
     def close_if_held(self, now: float) -> None:
@@ -114,7 +110,8 @@ class MessageHold:
         if self._is_serving and not self._may_serve(now, has_time=has_time):
             self._end_serving(now)
         self._hold_sockets(now, until)
-        self._close_early(now)
+        if not self._is_serving:
+            self._close_early(now)
 
     @property
     def _is_serving(self) -> bool:
@@ -174,9 +171,7 @@ class MessageHold:
         if now < waits_since + _BRIEF_S:
             return
         for socket in self._held_at:
-            # While the others are served, a slow socket stays open for their broadcasts.
-            may_stay = self._is_serving and not socket.has_backlog
-            if not may_stay and not self.keeps_open(socket, now):
+            if not self.keeps_open(socket, now):
                 socket.close_if_held(now)
 
     def next_update_at(self, now: float) -> float:
