@@ -46,6 +46,7 @@ class Database:
     def __init__(self, db, url, seed):
         self.db, self.url, self.rng, self.counts = db, url, random.Random(-seed), Counter()
         self.failure_ratio, self.delayed = 0.12, []
+        self.running = []  # the writes of each thread, which outlives a cancelled save
         self.connection = connect(find_database(url), timeout_s=60)
         self.table = Table(self.connection, find_database(url), "shard_state")
         create_history(db)
@@ -59,6 +60,17 @@ class Database:
 
     def write(self, table, writes, deadline):
         """Stands in for `Table.write`."""
+        self.running.append(writes)
+        try:
+            return self.write_with_fault(table, writes, deadline)
+        finally:
+            self.running.remove(writes)
+
+    def may_insert_late(self):
+        running = [write for writes in self.running.copy() for write in writes]
+        return bool(self.delayed) or any(write.seen is None for write in running)
+
+    def write_with_fault(self, table, writes, deadline):
         fault = self.rng.random() < self.failure_ratio and self.rng.choice("slau")
         self.counts["faults"] += bool(fault)
         if fault == "s":  # slow
@@ -79,7 +91,7 @@ class Database:
         if rng.random() < 0.02:
             change = f"value = '[{-next(numbers)}]', version = version + 1, epoch = 0"
             self.db.execute(f"UPDATE shard_state SET {change} {where}")  # noqa: S608
-        elif rng.random() < 0.02 and not self.delayed:
+        elif rng.random() < 0.02 and not self.may_insert_late():
             # If a first write is unconfirmed, nothing tells a deletion from the loss of that write.
             self.db.execute(f"DELETE FROM shard_state {where} AND version > 1")  # noqa: S608
 
