@@ -13,13 +13,13 @@ from aiohttp import web
 
 from shard_coordinator import calls, errors
 from shard_coordinator._support.connection.endpoints import LOCAL
+from shard_coordinator._support.connection.race import first_result
 from shard_coordinator.cli.console import print_data, print_status
 from shard_coordinator.cli.session import Session, build_command
 from shard_coordinator.connection import ATTEMPT_TIMEOUT_S, default_transport
 from shard_coordinator.transport import TransportFailed
 
 _TIMEOUT_S: Final = 90.0  # longer than any long poll
-_HEAD_START_S: Final = 0.25  # of each endpoint over the next, so that the URL rarely changes
 _HOP_HEADERS: Final = {"connection", "content-encoding", "content-length", "transfer-encoding"}
 
 
@@ -77,33 +77,23 @@ async def dashboard(session: Session, port: int) -> None:
 
 async def _responding_endpoint(session: Session) -> str:
     """Return the first endpoint to respond. If none does, a browser may still reach the first."""
-    urls = session.operator.connection.endpoints
-    attempts = [
-        asyncio.create_task(_try_endpoint(session, url, after_s=position * _HEAD_START_S))
-        for position, url in enumerate(urls)
-    ]
-    failures = []
-    try:
-        for attempt in asyncio.as_completed(attempts):
-            try:
-                return await attempt
-            except errors.ShardCoordinatorError as error:
-                failures.append(str(error))
-    finally:
-        for task in attempts:
-            task.cancel()
-        await asyncio.gather(*attempts, return_exceptions=True)
-    session.warn([f"no node responded, so this URL may not work: {'; '.join(failures)}"])
-    return urls[0]
-
-
-async def _try_endpoint(session: Session, url: str, *, after_s: float) -> str:
-    """Return the URL once its node has responded. The page asks for a token by itself."""
-    await asyncio.sleep(after_s)
+    connection, failures = session.operator.connection, []
     timeout_s = min(session.settings.timeout_s, ATTEMPT_TIMEOUT_S)
-    with contextlib.suppress(errors.Unauthenticated, errors.Forbidden):
-        await session.operator.connection.send_to(url, calls.cluster(), timeout_s=timeout_s)
-    return url
+
+    async def try_endpoint(url: str) -> str | None:
+        try:
+            await connection.send_to(url, calls.cluster(), timeout_s=timeout_s)
+        except (errors.Unauthenticated, errors.Forbidden):
+            pass  # the page asks for a token by itself
+        except errors.ShardCoordinatorError as error:
+            failures.append(str(error))
+            return None
+        return url
+
+    if found := await first_result(connection.endpoints, try_endpoint):
+        return found
+    session.warn([f"no node responded, so this URL may not work: {'; '.join(failures)}"])
+    return connection.endpoints[0]
 
 
 dashboard_command = build_command("dashboard", dashboard)
