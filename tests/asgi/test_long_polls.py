@@ -244,6 +244,28 @@ async def test_an_exit_has_a_limit_for_an_owner_that_ends_no_poll(polls, monkeyp
 
 
 @pytest.mark.long
+async def test_an_exit_saves_its_shards_while_it_waits_for_such_an_owner(polls, monkeypatch):
+    async def state(shard):
+        yield
+        saved.append(shard.key)
+
+    saved, workers = [], polls.workers
+    monkeypatch.setattr(Channel, "end_named_poll", lambda *_: None)
+    await polls.start(state=state, leave_timeout_s=600)
+    await workers.get("/k/y/missing", via="b")
+    if not workers["b"].executor.owned("y"):
+        await workers.begin_handoff("y", to="b")
+        await until(lambda: workers["b"].executor.owned("y"))
+    saved.clear()
+    poll = await polls.open()
+    exiting = asyncio.create_task(polls.end("forwarder exits"))
+    await until(lambda: saved == ["y"])
+    polls.queue.put_nowait("item")
+    await assert_delivered(poll)
+    await exiting
+
+
+@pytest.mark.long
 async def test_an_exit_ends_the_polls_of_sessions_on_both_workers(polls, caplog):
     await polls.start(key=Sticky(header="x-session"), leave_timeout_s=10)
     requests = []

@@ -28,8 +28,8 @@ CHANNEL: Final = "shard_coordinator.channel"  # in a forwarded poll's scope, unt
 _QUIET_S: Final = 0.05  # for a handler's response to pass through the application
 _IDLE_S: Final = 0.25  # a shard without requests for this long is known to be quiet
 _QUIET_WAIT_S: Final = 2.0  # a shard that goes on serving may never be quiet
-_NOTICE_S: Final = 0.25  # for the application to act on a disconnect
-_STEPS: Final = 10
+_DISCONNECT_S: Final = 0.25  # for the application to act on a disconnect
+_SLEEP_STEPS: Final = 10
 
 
 def is_long_poll(scope: Scope) -> bool:
@@ -43,7 +43,7 @@ class PollExchange(Exchange):
     _is_sending = False
     _has_whole_body = False
     _body_began_at = math.inf
-    _noticing: asyncio.Task[None] | None = None  # set once the application was given a disconnect
+    _canceller: asyncio.Task[None] | None = None  # set once the application has a disconnect
 
     def __init__(
         self,
@@ -71,7 +71,7 @@ class PollExchange(Exchange):
     @property
     def is_ending(self) -> bool:
         """Whether it was ended, so that `finish` must be called."""
-        return self._noticing is not None or super().is_ending
+        return self._canceller is not None or super().is_ending
 
     @property
     def is_waiting(self) -> bool:
@@ -93,7 +93,7 @@ class PollExchange(Exchange):
 
     async def receive(self) -> Message:
         """Return the client's next message, or a disconnect once the poll is ended."""
-        if self._noticing is None:
+        if self._canceller is None:
             wait = asyncio.timeout(None)
             self._receivers.add(wait)
             try:
@@ -108,7 +108,7 @@ class PollExchange(Exchange):
 
     async def send(self, message: Message) -> None:
         """Pass a message of the application to the server."""
-        if self._noticing is not None:  # a response to a disconnect is not meant for a client
+        if self._canceller is not None:  # a response to a disconnect is not meant for a client
             raise ConnectionResetError("the long poll was ended")
         if message["type"] == "http.response.body":
             self._has_whole_body = not message.get("more_body")
@@ -140,24 +140,24 @@ class PollExchange(Exchange):
         if not self._receivers:
             self.interrupt()
             return
-        self._noticing = asyncio.create_task(self._cancel_after_notice())
+        self._canceller = asyncio.create_task(self._cancel_after_disconnect())
         for wait in self._receivers:
             wait.reschedule(-math.inf)
 
-    async def _cancel_after_notice(self) -> None:
-        await _let_handlers_run(_NOTICE_S)
+    async def _cancel_after_disconnect(self) -> None:
+        await _let_handlers_run(_DISCONNECT_S)
         if self._activity.is_open(self):
             self.interrupt()
 
     def absorbs(self, error: BaseException) -> bool:
         """Whether ending the poll caused the handler's exception. Call this only once."""
-        follows_disconnect = self._noticing is not None and isinstance(error, Exception)
+        follows_disconnect = self._canceller is not None and isinstance(error, Exception)
         return super().absorbs(error) or follows_disconnect
 
     async def finish(self, app: App, counts: RequestCounts) -> None:
         """Send 503, unless the handler has responded after all, or nobody would get it."""
-        if self._noticing is not None:
-            self._noticing.cancel()
+        if self._canceller is not None:
+            self._canceller.cancel()
         # After a whole response, only an interrupted background task is left to report.
         is_unfinished = self.is_counted if self.is_complete else not self._has_lost_forwarder
         if is_unfinished:
@@ -208,8 +208,8 @@ class _EndingPolls:
 
 async def _let_handlers_run(duration_s: float) -> None:
     """Sleep in steps, because a busy event loop can spend the whole time in one iteration."""
-    for _ in range(_STEPS):
-        await asyncio.sleep(duration_s / _STEPS)
+    for _ in range(_SLEEP_STEPS):
+        await asyncio.sleep(duration_s / _SLEEP_STEPS)
 
 
 class ForwardedPoll(Exchange):
