@@ -11,6 +11,7 @@ from coordinator.core.model.policy import BalanceBy, BalancerMode
 from coordinator.core.model.reports import ProcessSignals
 from coordinator.core.queries.explain import explain
 from coordinator.core.queries.pools import executors_needed
+from coordinator.core.queries.status import recent_load
 from coordinator.core.tracking.capacity import is_saturated
 from tests.core import command_builders as cmd
 from tests.core.builders import balancer_policy
@@ -296,6 +297,9 @@ def test_a_fleet_that_stays_full_asks_for_more_executors_within_a_minute(high_ma
     world.demand = dict.fromkeys(world.demand, 0.1)
     assert needed(world.run_for(seconds=20)) <= 3
     assert needed(world.run_for(seconds=20)) == 4
+    # Blocked time is not load, so such a fleet needs scaled-object-peak.yaml.
+    load = recent_load(world.namespace, world.soft_state, "e1", world.now)
+    assert load / CAPACITY == pytest.approx(seen, rel=0.1)
 
 
 @pytest.mark.parametrize("options", [{"has_pool": True, "seen": 0.5}, {}], ids=["stuck", "giant"])
