@@ -219,7 +219,7 @@ async def test_the_manuals_check_passes_only_at_a_proxy_that_reaches_the_new_nod
     script = documented_script("deployment.md", "Recover from failures", containing="PROXY_IP")
     script = "n=0; sleep() { ((++n < TRIES)) || { echo gave up; exit; }; }\n" + script
     (tmp_path / "token").write_text(os.environ["SHARDCTL_TOKEN"] + "\n")
-    url = site.url.replace("127.0.0.1", "shards.example")
+    url = site.url.replace("127.0.0.1", "shards.example").rstrip("/") + "/"  # as in the manual
     environ = {"SHARDCTL_ENDPOINTS": url, "SHARDCTL_TOKEN_FILE": "token", "no_proxy": "*"}
     async with second_proxy(proxy, site, tmp_path, {"n3"}):
         outdated = await run_script(script, tmp_path, PROXY_IP="127.0.0.2", TRIES="9", **environ)
