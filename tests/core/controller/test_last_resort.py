@@ -3,9 +3,11 @@
 import pytest
 from msgspec import structs
 
+from coordinator.core.controller.required_moves import plan_last_resort
 from coordinator.core.health.exclusions import Fault
 from coordinator.core.model.reports import KeyListRecord
 from coordinator.core.queries.shard_health import Health
+from tests.core import command_builders as cmd
 from tests.core.controller.test_task_failures import TaskWorld
 from tests.core.controller_world import fast_balancing_policy
 
@@ -60,6 +62,17 @@ def test_a_declined_shard_moves_to_a_backed_off_executor_only_if_no_other_lists_
     world.lacks = {"e2": {only_e1, also_e3}, "e3": {only_e1}}
     world.run_for(8)
     assert (world.owners[only_e1], world.owners[also_e3]) == ("e1", "e3")
+
+
+def test_a_backed_off_executor_gets_no_unassigned_shard_that_another_lists():
+    world = ListedTaskWorld()
+    key = world.keys_owned_by("e2")[0]
+    world.lacks = {"e3": {key}}
+    world.apply_command(cmd.park(key))
+    world.run_for(8).back_off("e1")
+    world.apply_command(cmd.unpark(key))
+    assert key in world.namespace.placeable
+    assert plan_last_resort(world.namespace, world.soft_state, world.now, world.wall_ms) == []
 
 
 def test_backed_off_executors_share_the_shards_that_only_they_list():
