@@ -47,8 +47,10 @@ def narrow_focus(
     # Counts are evened out after the loads, and may also wait for a deploy or another mode.
     wants_counts = policy.by is not BalanceBy.LOAD and (mode is LEVEL or urgency.has_changed(now))
     has_evened = options.evens_counts and not plan.has_work and not soft.balancer.began_with_moves
-    if wants_counts and not has_evened:
-        options = replace(options, evening_pools=urgency.evening_pools)
+    if wants_counts and (urgency.has_changed(now) or not has_evened):
+        # Without a move now, a count that is far off still has time: the others may become quiet.
+        pools = frozenset() if has_evened else urgency.evening_pools
+        options = replace(options, evening_pools=pools)
         finished -= find_uneven_counts(executors, inputs.holdings, options)
     urgency.focus = frozenset(one.name for one in executors if options.is_for(one.name)) - finished
     if mode is not LEVEL_HOT:
