@@ -244,7 +244,7 @@ async def test_an_exit_has_a_limit_for_an_owner_that_ends_no_poll(polls, monkeyp
 
 
 @pytest.mark.long
-async def test_an_exit_saves_its_shards_while_it_waits_for_such_an_owner(polls, monkeypatch):
+async def test_an_exit_saves_its_shards_while_it_waits_for_an_older_owner(polls, monkeypatch):
     async def state(shard):
         yield
         saved.append(shard.key)

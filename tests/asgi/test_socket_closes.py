@@ -21,9 +21,9 @@ def later(delay_s, *call):
 class Caller:
     """Sends frames while its socket is open, gets a response to each, and never resends."""
 
-    def __init__(self, rooms, every_s=0.02, frame_s=0.003):
+    def __init__(self, rooms, every_s=0.02):
         self.sent = self.handled = 0
-        self.frame_s, self.client = frame_s, rooms.connect(self.handle)
+        self.client = rooms.connect(self.handle)
         rooms.repeat(every_s, self.send)
 
     def send(self):
@@ -33,7 +33,7 @@ class Caller:
 
     async def handle(self, socket):
         async for frame in socket.iter_text():
-            await socket.send_text(await asyncio.sleep(self.frame_s, frame))
+            await socket.send_text(await asyncio.sleep(0.003, frame))
             self.handled += 1
 
 

@@ -48,7 +48,8 @@ def narrow_focus(
     wants_counts = policy.by is not BalanceBy.LOAD and (mode is LEVEL or urgency.has_changed(now))
     has_evened = options.evens_counts and not plan.has_work and not soft.balancer.began_with_moves
     if wants_counts and (urgency.has_changed(now) or not has_evened):
-        # Without a move now, a count that is far off still has time: the others may become quiet.
+        # Soon after a change, an executor that is far from its share of shards stays even if this
+        # plan has no move. The others give it tasks only once they have become quiet.
         pools = frozenset() if has_evened else urgency.evening_pools
         options = replace(options, evening_pools=pools)
         finished -= find_uneven_counts(executors, inputs.holdings, options)
