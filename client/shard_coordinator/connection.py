@@ -38,7 +38,6 @@ _TOKENS_PER_ATTEMPT: Final = 2  # a rejected token may have been rotated a momen
 _OK_STATUSES: Final = range(200, 300)
 _FAILOVER_WAIT_S: Final = 0.05  # maximum jitter before trying the next node
 _NOT_FOUND: Final = 404
-_SERVER_ERROR: Final = 500
 _RETRIED_STATUSES: Final = frozenset({None, 429, 502, 503, 504})
 # Limits of the search for a node that has a leader. They bound what it adds to a read in an outage.
 _SEARCH_ATTEMPTS_MIN: Final = 4  # one URL may stand for several nodes
@@ -491,8 +490,8 @@ def _may_have_happened(failure: errors.ShardCoordinatorError) -> bool:
             return was_sent
         case errors.Unreachable(status=503, retry_after_s=float()):
             return False  # a node at its connection limit has not read the request
-        case errors.Unreachable(status=status):
-            return status is None or status >= _SERVER_ERROR  # a proxy may have lost the response
+        case errors.Unreachable():
+            return not proxies.was_not_forwarded(failure)  # a proxy may have lost the response
         case _:
             return False
 

@@ -6,8 +6,8 @@ A proxy can respond with any status: Traefik with 404 while it has no route, and
 A header alone cannot identify a node. A node names no cluster while it has no state or when it
 rejects a token, and some proxies remove unknown headers. Without the header, the body decides.
 
-Servers send at least one header, so a response without any is from a test's own `Transport`. Such
-a test may use a bare status for an error, and any JSON object for a success.
+A test's own `Transport` need not imitate a node that well. Its responses lack the headers that an
+HTTP server adds. They count as a node's, except for an HTML page and for 502 to 504.
 """
 
 import re
@@ -24,6 +24,7 @@ DENIAL_LASTS_S: Final = 20.0
 
 GATEWAY_STATUSES: Final = frozenset({502, 503, 504})
 _NODE_HEADERS: Final = ("x-cluster-id", "x-cluster-hash", "x-leader")
+_SERVER_HEADERS: Final = ("date", "server", "content-length", "transfer-encoding", "connection")
 _REASON: Final = re.compile(r"[a-z][a-z0-9_]*")
 _JSON_OBJECT: Final = re.compile(rb"\s*\{")
 _CHECKED_BYTES_MAX: Final = 4096  # a proxy's JSON is short, and a routing table is slow to decode
@@ -52,13 +53,13 @@ def is_from_node(response: _Response, expected: type[object] | None = None) -> b
         return True
     if status in {HTTPStatus.NO_CONTENT, HTTPStatus.NOT_MODIFIED}:
         return True
-    if not headers and not body:
-        return status != HTTPStatus.OK and status not in GATEWAY_STATUSES
+    if not any(map(headers.get, _SERVER_HEADERS)) and status not in GATEWAY_STATUSES:
+        return not body.startswith(b"<")
     if status >= HTTPStatus.MULTIPLE_CHOICES:
         return body == b"not ok\n" or _REASON.fullmatch(problem_in(body).reason) is not None
     if not _JSON_OBJECT.match(body):
         return expected is None and body == b"ok\n"  # from `/livez` or `/readyz`
-    return not headers or expected is None or status != HTTPStatus.OK or _fits(body, expected)
+    return expected is None or status != HTTPStatus.OK or _fits(body, expected)
 
 
 def _fits(body: bytes, expected: type[object]) -> bool:

@@ -30,6 +30,8 @@ OWN_RESPONSES = [
     *map(page, [200, 302, 400, 401, 403, 404, 408, 413, 429, 500, 503]),
     page(200, b""),
     page(403, b""),
+    Response(404, {"content-length": "0"}),  # HAProxy sends neither its name nor the date
+    Response(404, {}, b"<!doctype html>"),
     page(200, b'{"status": "ok"}'),
     page(404, b'{"reason": "Not Found"}'),
     page(404, b'{"reason": "\xff"}'),
@@ -113,12 +115,13 @@ async def test_a_client_moves_to_the_other_proxy(proxy, own):
         (401, errors.Unauthenticated, 1),
         (403, errors.Forbidden, 1),
         (404, errors.Unreachable, 5),
+        (408, errors.OutcomeUnknown, 5),
         (500, errors.OutcomeUnknown, 5),
     ],
 )
 async def test_the_final_error_names_the_status_and_url(proxy, status, kind, exit_code):
     proxy.respond(page(status))
-    urls = ["http://proxy/prefix", *(f"http://down{n}" for n in range(20) if status < 500)]
+    urls = ["http://proxy/prefix", *(f"http://down{n}" for n in range(20) if status < 408)]
     with pytest.raises(kind, match=f"status {status} .* http://proxy/prefix/v1/") as raised:
         await Operator(urls, transport=proxy, rng=FirstEndpointRng()).delete_namespace("t")
     assert cli_errors.exit_code(raised.value) == exit_code
@@ -202,12 +205,17 @@ async def test_holds_are_omitted_only_if_just_their_route_is_missing(cluster, pr
     [
         (Response(204), None),
         (Response(200, {}, b' {"deleted": true}'), None),
+        (Response(200), None),
+        (Response(200, {"content-type": "text/plain"}, b"OK"), None),
         (Response(404), errors.NotFound),
+        (Response(404, {}, b"no such namespace"), errors.NotFound),
+        (Response(409, {"content-type": "application/json"}, b'{"detail": "x"}'), errors.Conflict),
+        (Response(500, {"x-request-id": "1"}, b"{}"), errors.Unavailable),
         (Response(403), errors.Forbidden),
         (Response(409, {}, b'{"reason": "namespace_not_empty"}'), errors.Conflict),
     ],
 )
-async def test_a_tests_own_transport_needs_no_headers(cluster, response, kind):
+async def test_a_tests_own_transport_need_not_respond_like_a_node(cluster, response, kind):
     transport = AsyncMock(**{"request.return_value": response})
     with pytest.raises(kind) if kind else contextlib.nullcontext():
         await cluster.operator(transport=transport).delete_namespace("t")

@@ -458,7 +458,7 @@ async def test_silent_probes_leave_an_attempt_most_of_its_time(rejects, chosen):
         async def request(self, _method, url, **_):
             if not (rejects and "n2" in url):
                 await asyncio.Event().wait()
-            return Response(404, {}, b"no route")
+            return Response(404, {"server": "proxy"}, b"no route")
 
     endpoints = Endpoints(["http://n1", "http://n2"], FirstEndpoint())
     finder = discovery.Discovery(endpoints, Slow(), asyncio.get_running_loop().time)
