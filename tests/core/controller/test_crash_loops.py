@@ -25,8 +25,8 @@ def run_crash_loop(world, seconds, workers=1):
 
 @pytest.mark.parametrize("term_s", [1000, 40, 7])
 def test_the_hold_ends_at_its_time_limit(term_s):
-    world = WorldWithElections(executors=10, shards=20, term_s=term_s).run_until_settled()
-    lost = {f"e{number}" for number in range(1, 9)}
+    world = WorldWithElections(executors=20, shards=20, term_s=term_s).run_until_settled()
+    lost = {f"e{number}" for number in range(1, 19)}
     world.crash(*lost)
     world.run_until(lambda w: w.namespace.info.mass_failure, within_s=30)
     run_crash_loop(world, HOLD_LIMIT_S - 3)
@@ -53,6 +53,17 @@ def test_a_fleet_that_returns_slowly_beside_a_crash_loop_keeps_its_shards(policy
     for number in range(1, 7):
         world.heal_partition(f"e{number}")
         run_crash_loop(world, seconds=3)
+    assert world.owners == before
+
+
+def test_workers_that_crash_in_turn_do_not_outnumber_a_partitioned_fleet():
+    world = world_in_mass_failure(silent=3, mass_failure_hold_s=None)
+    before = world.owners
+    for start in range(40):
+        world.add_executor(f"loop{start}")
+        if start >= 5:
+            world.crash(f"loop{start - 5}")
+        world.run_for(seconds=1)
     assert world.owners == before
 
 

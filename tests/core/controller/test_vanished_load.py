@@ -161,13 +161,29 @@ def test_it_is_the_last_resort_above_a_high_mark(low_mark, size, is_needed):
     assert (world.shard_counts["e1"] > before) == is_needed
 
 
+def leave_one_shard_active(world, executors, demand):
+    for name in executors:
+        active, *others = world.keys_owned_by(name)
+        world.demand |= {active: demand} | dict.fromkeys(others, 0.0)
+
+
 def test_the_state_outlasts_a_moment_in_which_few_shards_are_active_anywhere():
     world = broken_fleet()
-    for name in ("e2", "e3", "e4"):
-        heavy, *others = world.keys_owned_by(name)
-        world.demand |= {heavy: 0.5} | dict.fromkeys(others, 0.0)
+    leave_one_shard_active(world, ["e2", "e3", "e4"], 0.5)
     world.scale(world.keys_owned_by("e1")[:1], 1 / BROKEN)
     assert world.play(16).vanished == {"e1"}
+
+
+def test_the_state_ends_when_all_load_but_a_former_burst_returns():
+    world = Hosts(age_s=30, policy=balancer_policy(mode=BalancerMode.OFF))
+    *usual, burst = world.keys_owned_by("e1")
+    world.demand |= dict.fromkeys(usual, 0.015) | {burst: 0.7}
+    world.play(600).cost["e1"] = BROKEN
+    assert world.play(60).vanished == {"e1"}
+    world.cost["e1"] = 1.0
+    leave_one_shard_active(world, ["e2", "e3", "e4"], 0.5)
+    leave_one_shard_active(world, ["e1"], 0.165)
+    assert not world.play(16).vanished
 
 
 def test_it_is_the_last_resort_of_an_executor_that_does_not_measure_its_time():
