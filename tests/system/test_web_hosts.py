@@ -481,7 +481,14 @@ async def test_a_host_that_alone_loses_the_nodes_is_unready(site: Site, record, 
 
 
 async def test_with_continue_an_outage_of_all_nodes_fails_no_request(site: Site, record):
+    """No shard may be moving when the outage begins, because a handoff needs the nodes."""
+
+    async def have_handoffs_ended():
+        return not any(one.releasing for one in await site.operator.executors(NAMESPACE))
+
     await site.arrange()
+    await site.operator.change_policy(NAMESPACE, {"balancer": {"mode": "off"}})
+    await eventually(have_handoffs_ended)
     await site.run(page_script("Outages"))
     async with running_traffic(site, has_new_keys=True) as traffic:
         for node in NODES:
