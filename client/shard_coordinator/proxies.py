@@ -6,8 +6,9 @@ A proxy can respond with any status: Traefik with 404 while it has no route, and
 A header alone cannot identify a node. A node names no cluster while it has no state or when it
 rejects a token, and some proxies remove unknown headers. Without the header, the body decides.
 
-A test's own `Transport` need not imitate a node that well. Its responses lack the headers that an
-HTTP server adds. They count as a node's, except for an HTML page and for 502 to 504.
+A test's own `Transport` may return any body. It is recognised by the lack of the headers that an
+HTTP server adds. Its responses count as a node's, except for HTML pages. For 502 to 504, the body
+decides as usual.
 """
 
 import re

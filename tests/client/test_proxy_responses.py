@@ -121,7 +121,9 @@ async def test_a_client_moves_to_the_other_proxy(proxy, own):
 )
 async def test_the_final_error_names_the_status_and_url(proxy, status, kind, exit_code):
     proxy.respond(page(status))
-    urls = ["http://proxy/prefix", *(f"http://down{n}" for n in range(20) if status < 408)]
+    urls = ["http://proxy/prefix"]
+    if kind is not errors.OutcomeUnknown:  # the proxy's error is reported although others follow
+        urls += [f"http://down{n}" for n in range(20)]
     with pytest.raises(kind, match=f"status {status} .* http://proxy/prefix/v1/") as raised:
         await Operator(urls, transport=proxy, rng=FirstEndpointRng()).delete_namespace("t")
     assert cli_errors.exit_code(raised.value) == exit_code
