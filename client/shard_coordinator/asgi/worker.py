@@ -220,8 +220,10 @@ class Worker:
             )
         denial_ends_at = lease_now_s() + proxies.DENIAL_LASTS_S
         while not self._task.done():
-            may_pass = proxies.is_denial(self.router.last_error) and lease_now_s() < denial_ends_at
-            if not may_pass and (self.is_in_outage or self._has_responses()):
+            is_recent_denial = (
+                proxies.is_denial(self.router.last_error) and lease_now_s() < denial_ends_at
+            )
+            if not is_recent_denial and (self.is_in_outage or self._has_responses()):
                 break
             if self.has_no_coordinator and threading.current_thread() != threading.main_thread():
                 break  # a test client, whose first keyed request reports it

@@ -104,7 +104,7 @@ def relief_inputs(
             executors.append(replace(executor, capacity=capacity, is_open=is_open))
             if is_open and name not in soft.vanished.confirmed:
                 used.append(min(1.0, load / capacity))
-        idlest = min(used, default=ASSUMED_USE)  # the load of a last resort does not tell
+        idlest = min(used, default=ASSUMED_USE)  # a vanished load shows no real room
         relief |= {name: one.part_to_shed(idlest) * held[name].total for name, one in due.items()}
     holdings = replace(inputs.holdings, by_executor=held)
     return PlanInputs(tuple(executors), holdings, replace(inputs.options, relief=relief))
