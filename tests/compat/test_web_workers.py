@@ -95,6 +95,8 @@ async def test_each_version_begins_and_continues_sessions_on_the_other(
         ("0.12.0", "unix"),
         ("0.13.0", "tls"),
         ("0.13.0", "unix"),
+        ("0.14.0", "tls"),
+        ("0.14.0", "unix"),
     ],
     indirect=["release_version"],
 )

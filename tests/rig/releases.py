@@ -18,6 +18,7 @@ RELEASE_COMMITS: Final = {
     "0.11.0": "47f3ece0566964777a2e3e05d59015a9de69a74a",
     "0.12.0": "70f2a28202bcae92784ef130b2d078fb62c6ed5e",
     "0.13.0": "3e0930fd8730f95dc10ab5d0f9286f7aa31ac950",
+    "0.14.0": "dfa77d2bda68e98ceea3ab13b8d6ed97c227be3a",
 }
 ROOT: Final = Path(__file__).parents[2]
 
