@@ -14,13 +14,15 @@ is close to the best possible. Loads are fractions of one executor's capacity.
 """
 
 import asyncio
+import contextlib
 import itertools
 import logging
 import os
 import random
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass
 from typing import Final
+from unittest.mock import patch
 
 from shard_coordinator import errors
 from shard_coordinator.testing import LocalCluster
@@ -376,6 +378,29 @@ class RepeatableLoop(asyncio.SelectorEventLoop):
         return start_time_for(seed) if seed else 0.0
 
 
+@contextlib.contextmanager
+def quiet_kit() -> Iterator[None]:
+    """Silence the kit, which logs every injected fault."""
+    kit_log = logging.getLogger("client")
+    log_level = kit_log.level
+    kit_log.setLevel(logging.CRITICAL)
+    try:
+        yield
+    finally:
+        kit_log.setLevel(log_level)
+
+
+@contextlib.contextmanager
+def without_stall_detection() -> Iterator[None]:
+    """Virtual time has no stalls, so the node's ticks that detect them would only cost time."""
+    with (
+        # This comes first, so that the leader's module never imports the changed `TICK_S`.
+        patch("coordinator.leader.loop.STALL_S", 60.0),
+        patch("coordinator.runtime.ticker.TICK_S", 5.0),
+    ):
+        yield
+
+
 def run_scenario(
     scenario: Scenario, parameters: RunParameters, trace: Trace | None = None
 ) -> ScenarioResult:
@@ -385,11 +410,5 @@ def run_scenario(
         async with LocalCluster(seed=parameters.seed, time_limit_s=86_400) as cluster:
             return await SimulatedFleet(cluster, parameters, trace).play(scenario)
 
-    kit_log = logging.getLogger("client")
-    log_level = kit_log.level
-    kit_log.setLevel(logging.CRITICAL)  # it logs every injected fault
-    try:
-        with asyncio.Runner(loop_factory=RepeatableLoop) as runner:
-            return runner.run(main())
-    finally:
-        kit_log.setLevel(log_level)
+    with quiet_kit(), asyncio.Runner(loop_factory=RepeatableLoop) as runner:
+        return runner.run(main())
