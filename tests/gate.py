@@ -20,6 +20,7 @@ STAGES = {
         "tests/consensus/storage/test_failing_writes.py",
         "tests/core/test_properties.py",
         "tests/core/test_replicas.py",
+        "tests/fleet/test_crash_loops.py",
         "tests/fleet/test_lives.py::test_a_generated_life_keeps_its_promises",
         "tests/sim/system/test_recovery.py",
         "tests/sim/system/test_rules.py",

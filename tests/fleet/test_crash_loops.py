@@ -1,0 +1,35 @@
+"""What workers that keep crashing cost their tenants, compared with hashing."""
+
+from functools import partial
+
+import pytest
+
+from tests.fleet.incidents.play import play
+from tests.fleet.incidents.scenes import bad_release, crash_loop
+from tests.fleet.incidents.setup import Setup
+
+pytestmark = [pytest.mark.long, pytest.mark.parametrize("names", ["default", "fixed"])]
+
+
+def test_a_worker_that_crashes_at_once_costs_at_most_half_as_much_as_with_hashing(names):
+    outcome = play(partial(bad_release, uptime_s=3), Setup(names=names, duration_s=180))
+    assert outcome.ours.lost <= outcome.hashing.lost / 2
+    assert outcome.double_owner_count == 0
+
+
+def test_half_of_the_workers_are_avoided_if_the_others_have_room(names):
+    incident = partial(bad_release, uptime_s=20, slots=(0, 1))
+    outcome = play(incident, Setup(names=names, duration_s=300))
+    assert outcome.ours.lost <= outcome.hashing.lost / 2
+    assert outcome.double_owner_count == 0
+
+
+def test_one_bad_host_gets_no_healthy_tenant_parked(names):
+    outcome = play(crash_loop, Setup(names=names, duration_s=900))
+    assert outcome.healthy_parked == set()
+    assert outcome.ours.lost <= outcome.hashing.lost
+
+
+def test_a_worker_that_works_between_crashes_is_used_if_the_others_have_no_room(names):
+    outcome = play(crash_loop, Setup(names=names, use=0.85, duration_s=600))
+    assert outcome.ours.lost <= 2 * outcome.hashing.lost
