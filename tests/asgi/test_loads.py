@@ -11,7 +11,9 @@ import json
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+from anyio.to_thread import run_sync
 from fastapi import BackgroundTasks, Depends, FastAPI, Request
+from fastapi.concurrency import run_in_threadpool
 from fastapi.responses import StreamingResponse
 
 from shard_coordinator import LoadRecorder, Stored
@@ -45,14 +47,20 @@ def in_own_pool():
         pool.submit(work).result()
 
 
+async def in_asyncios_pool():
+    await asyncio.to_thread(work)
+
+
 @contextlib.asynccontextmanager
-async def serving(workers, handler, **options):
+async def serving(workers, handler, *, app=None, prepare=None, **options):
     """Request the three keys, run the block, and end the request that waits."""
-    app, recorder, is_waiting, may_end = FastAPI(), Recorder(), asyncio.Event(), asyncio.Event()
+    app, recorder = app or FastAPI(), Recorder()
+    is_waiting, may_end = asyncio.Event(), asyncio.Event()
     app.get("/k/tested")(handler)
     app.get("/k/on-loop")(async_work)
     app.get("/k/{key}/start")(lambda: None)
     app.get("/keyless")(work)
+    app.get("/keyless/asyncio")(in_asyncios_pool)
 
     @app.get("/k/waits")
     async def wait():
@@ -64,6 +72,8 @@ async def serving(workers, handler, **options):
     await workers.serve("a", ShardMiddleware(app, key="/k/{key}", recorder=recorder, **options))
     for key in ("waits", "tested", "on-loop"):
         await workers.get_json(f"/k/{key}/start", via="a")
+    if prepare is not None:
+        await prepare()
     recorder.window()
     in_own_pool()  # from now on, responses are timed
     recorder.window()
@@ -179,20 +189,55 @@ async def test_a_load_is_charged(workers):
         assert_true_shares(recorder)
 
 
-async def test_a_key_that_waits_is_not_charged_for_work_without_a_key(workers):
+@pytest.mark.parametrize("path", ["/keyless", "/keyless/asyncio"])
+async def test_a_key_that_waits_is_not_charged_for_work_without_a_key(workers, path):
     async with serving(workers, work) as recorder:
         work()  # on the event loop
-        await workers.get_json("/keyless", via="a")
+        await workers.get_json(path, via="a")
         await workers.get_json("/k/tested/start", via="a")  # in the same thread
         assert_true_shares(recorder)
 
 
-async def test_a_handlers_own_pool_is_split_by_response_time_without_declared_polls(workers):
-    def is_poll(request):
-        return request.path in {"/k/waits", "/k/on-loop"}
+def is_poll(request):
+    return request.path in {"/k/waits", "/k/on-loop"}
 
-    async with serving(workers, in_own_pool, long_polls=is_poll) as recorder:
+
+async def between_traced_calls():
+    await run_sync(work)  # imported before the kit wraps it
+    await run_in_threadpool(int)
+
+
+@pytest.mark.parametrize("handler", [in_own_pool, between_traced_calls])
+async def test_untraced_calls_are_split_by_response_time_without_declared_polls(workers, handler):
+    async with serving(workers, handler, long_polls=is_poll) as recorder:
         assert_true_shares(recorder)
+
+
+@pytest.mark.parametrize("started_by", ["the program", "a request"])
+async def test_a_consumer_that_shares_its_thread_with_traced_calls_is_untraced(workers, started_by):
+    app, queue, consumers = FastAPI(), asyncio.Queue(), []
+    loop = asyncio.get_running_loop()
+
+    async def consume():
+        await queue.get()
+        await loop.run_in_executor(pool, work)
+        queue.task_done()
+
+    @app.get("/consume")
+    async def start():
+        consumers.append(asyncio.create_task(consume()))
+
+    async def handler():
+        queue.put_nowait(None)
+        await queue.join()
+        await loop.run_in_executor(pool, int)
+
+    prepare = (
+        start if started_by == "the program" else lambda: workers.get_json("/consume", via="a")
+    )
+    with ThreadPoolExecutor(1) as pool:
+        async with serving(workers, handler, app=app, prepare=prepare, long_polls=is_poll) as used:
+            assert_true_shares(used)
 
 
 async def test_a_busy_section_replaces_the_split_by_response_time(workers):

@@ -10,6 +10,7 @@ from typing import Any, Final, Unpack
 
 from shard_coordinator._support.parsing.keys import is_valid_key
 from shard_coordinator._support.user_code.callbacks import is_async
+from shard_coordinator._support.user_code.thread_cpu import WorkForNoShard
 from shard_coordinator.asgi.always import Always
 from shard_coordinator.asgi.cors import is_preflight
 from shard_coordinator.asgi.delivery import INVALID_KEY, TEST_ADVICE, Delivery, is_test_client
@@ -238,7 +239,8 @@ class ShardMiddleware:
                 return
             raise
         if key is None:
-            await self.app(scope, receive, send)
+            with WorkForNoShard():
+                await self.app(scope, receive, send)
         else:
             await self._route(worker, key, scope, receive, send)
 

@@ -8,6 +8,7 @@ CPU time goes to `busy(key)` sections, or else to the measured shards in proport
 """
 
 import asyncio
+import contextlib
 import contextvars
 import inspect
 import threading
@@ -18,6 +19,7 @@ import pytest
 import uvloop
 
 from shard_coordinator import LoadRecorder, Stored
+from shard_coordinator._support.user_code.callbacks import CallbackThread
 from shard_coordinator._support.user_code.run_context import shared_context
 from shard_coordinator._support.user_code.thread_cpu import ThreadCpu
 from shard_coordinator.testing import LocalCluster
@@ -192,6 +194,34 @@ def test_a_call_that_has_not_returned_is_charged_once():
     thread.join()
     # It is not charged again when the call returns.
     assert_shares(recorder, a=0, b=recorder.call("b", burn_cpu, 0.2))
+
+
+@pytest.mark.parametrize(
+    ("thread", "calls", "gap_s", "is_unknown"),
+    [
+        ("pool", 2, 0.1, True),
+        ("pool", 400, 0.0005, False),  # like the overhead of a slow pool
+        ("loop", 2, 0.1, False),
+        ("kit", 2, 0.1, False),
+    ],
+)
+async def test_only_a_pools_long_gaps_between_measured_calls_are_unknown_work(
+    thread, calls, gap_s, is_unknown
+):
+    def work():
+        for _ in range(calls):
+            burn_cpu(gap_s)
+            recorder.call("a", int)
+
+    recorder = LoadRecorder()
+    if thread == "loop":
+        work()
+    elif thread == "pool":
+        await asyncio.to_thread(work)
+    else:
+        with contextlib.closing(CallbackThread()) as own:
+            await own.run(work)
+    assert recorder._unknown_threads.take() == pytest.approx(0.2 * is_unknown, abs=0.05)
 
 
 async def test_errors_and_cancellations_pass_through_and_cleanup_is_charged():

@@ -12,22 +12,21 @@ from collections.abc import Callable
 from types import FunctionType
 from typing import Any, Final
 
-from shard_coordinator._support.user_code.thread_cpu import Account, current
+from shard_coordinator._support.user_code.thread_cpu import charged_as_caller
 
 _MODULE: Final = "anyio.to_thread"
 
 
 class _MeasuredFunction:
-    """A function whose CPU is charged to a shard. Tracers can read its name as before."""
+    """A function whose CPU is measured. Tracers can read its name as before."""
 
-    __slots__ = ("__wrapped__", "_account")
+    __slots__ = ("__wrapped__", "_charged")
 
-    def __init__(self, function: Callable[..., Any], account: Account) -> None:
-        self.__wrapped__, self._account = function, account
+    def __init__(self, function: Callable[..., Any], charged: Callable[..., Any]) -> None:
+        self.__wrapped__, self._charged = function, charged
 
     def __call__(self, *args: Any) -> Any:
-        cpu, name = self._account
-        return cpu.call(name, self.__wrapped__, *args)
+        return self._charged(*args)
 
     def __getattr__(self, attribute: str) -> Any:
         return getattr(self.__wrapped__, attribute)
@@ -36,8 +35,8 @@ class _MeasuredFunction:
 def _wrap(previous: Any) -> Any:
     @functools.wraps(previous)
     async def run_sync(func: Any, *args: Any, **options: Any) -> Any:
-        if (account := current.thread.account) is not None:
-            func = _MeasuredFunction(func, account)
+        if (charged := charged_as_caller(func)) is not func:
+            func = _MeasuredFunction(func, charged)
         return await previous(func, *args, **options)
 
     return run_sync

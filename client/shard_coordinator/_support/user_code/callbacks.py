@@ -208,6 +208,7 @@ class CallbackThread:
                 return thread
 
     def _work(self) -> None:
+        known_threads.add_current()
         while work := self._queue.get():
             work()
             del work  # an idle thread must not keep a stopped shard's state alive

@@ -1,5 +1,6 @@
 """Charges CPU and event loop time to the shard whose function or coroutine step is running."""
 
+import contextvars
 import functools
 import threading
 import time
@@ -21,16 +22,18 @@ _Span = tuple[ShardName, float, "_Thread"]  # with the thread's CPU clock at the
 # Reading a thread's CPU clock is a system call, which would cost more than many steps do.
 _SHORT_STEP_S: Final = 0.001
 _READ_EVERY_S: Final = 0.02
+_POOL_OVERHEAD_S: Final = 0.001  # the most CPU that a pool itself uses between two calls
 
 
 class _Thread:
     """What one thread is working on, and how much of its CPU has been charged."""
 
-    __slots__ = ("_uncharged_s", "account", "charged_s", "held_s", "known_s", "read_at")
+    __slots__ = ("_uncharged_s", "account", "charged_s", "held_s", "is_known", "known_s", "read_at")
 
     def __init__(self) -> None:
         self.account: Account | None = None  # also for the tasks it creates
         self.charged_s = self.held_s = self.known_s = 0.0
+        self.is_known = False  # whether its CPU outside measured calls is known too
         self._uncharged_s, self.read_at = time.thread_time(), time.perf_counter()
 
     def limit(self, step_s: float, now: float) -> float:
@@ -50,7 +53,7 @@ current: Final = _Current()
 
 
 class _KnownThreads:
-    """The total CPU time of the threads that the kit has seen, as of when it last saw each."""
+    """The total CPU time whose cause the kit knows, as of when it last saw each thread."""
 
     def __init__(self) -> None:
         self.cpu_s = 0.0
@@ -61,19 +64,57 @@ class _KnownThreads:
         thread.known_s = cpu_s
 
     def add_current(self) -> None:
-        """Count this thread up to now."""
+        """Count this thread whole, because it is an event loop's or the kit's own."""
+        current.thread.is_known = True
         self.add(current.thread, time.thread_time())
+
+    def begin_call(self, thread: _Thread, cpu_s: float) -> None:
+        """Leave out the untraced calls that a pool's thread has run since it was last counted."""
+        if not thread.is_known:
+            thread.known_s = max(thread.known_s, cpu_s - _POOL_OVERHEAD_S)
+
+    def call(self, function: Callable[..., T], *args: object) -> T:
+        """Run a function that works for no shard, and count its CPU."""
+        thread = current.thread
+        self.begin_call(thread, time.thread_time())
+        try:
+            return function(*args)
+        finally:
+            self.add(thread, time.thread_time())
 
 
 known_threads: Final = _KnownThreads()
 
 
+class WorkForNoShard:
+    """A block whose calls in thread pools are not the untraced work of any shard.
+
+    The calls of its tasks count too, until it ends. A task that outlives it may serve shards.
+    """
+
+    __slots__ = ("is_open",)
+
+    def __enter__(self) -> None:
+        self.is_open = True
+        _work_for_no_shard.set(self)
+
+    def __exit__(self, *_error: object) -> None:
+        self.is_open = False
+
+
+_work_for_no_shard: Final = contextvars.ContextVar[WorkForNoShard | None](
+    "work_for_no_shard", default=None
+)
+
+
 def charged_as_caller(function: Callable[..., T]) -> Callable[..., T]:
-    """Wrap a function for another thread, to charge it to the same shard as the running code."""
-    if (account := current.thread.account) is None:
-        return function
-    cpu, name = account
-    return functools.partial(cpu.call, name, function)
+    """Wrap a function for another thread, to charge it like the running code, if that is traced."""
+    if (account := current.thread.account) is not None:
+        cpu, name = account
+        return functools.partial(cpu.call, name, function)
+    if (block := _work_for_no_shard.get()) is not None and block.is_open:
+        return functools.partial(known_threads.call, function)
+    return function
 
 
 class Measured(Stepped[T]):
@@ -178,6 +219,7 @@ class ThreadCpu:
             if name is not None:
                 self._spans[ident] = name, now_s, thread
             if span is None:
+                known_threads.begin_call(thread, now_s)
                 return None
             self._charge(span[0], now_s - span[1])
             thread.charged_s += now_s - span[1]

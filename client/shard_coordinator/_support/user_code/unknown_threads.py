@@ -1,8 +1,8 @@
-"""Finds how much CPU is used by threads that the kit never sees, such as a native library's.
+"""Finds how much CPU is used in threads for work that is not traced, such as a native library's.
 
-That is the process's CPU time, less that of the *known* threads: the event loop's, the kit's own,
-and those that run measured calls. A known thread counts whole. Subtracting only the measured calls
-would make a pool's overhead, and its calls for no shard, look like a shard's hidden work.
+That is the process's CPU time, less what is *known*. The event loop's thread and the kit's own are
+known whole. In a pool's thread, only the measured calls and those of a `WorkForNoShard` are known,
+with the pool's overhead for each. Its other calls may be a shard's untraced work.
 """
 
 import time
@@ -15,7 +15,7 @@ _SAMPLE_S: Final = 0.05  # enough CPU time to tell that share
 
 
 class UnknownThreads:
-    """The CPU time of the threads that are not known."""
+    """The CPU time of threads that is not known."""
 
     def __init__(self) -> None:
         self.are_busy = False
