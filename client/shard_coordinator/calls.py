@@ -32,6 +32,7 @@ class Call(Generic[T]):
     prefer: str = ""
     since: str = ""  # the release that added the route, for the error from an older node
     is_optional: bool = False  # not retried if a proxy, which may not allow it, does not forward it
+    may_be_missing: bool = False  # not retried after a proxy's 404, which the caller checks
 
     @property
     def target(self) -> str:

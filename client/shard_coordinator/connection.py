@@ -185,6 +185,7 @@ class Connection:
                 return await self._attempt(call, key, attempt_s, is_cut_short=is_cut_short)
             except errors.ShardCoordinatorError as failure:
                 is_skipped = call.is_optional and proxies.was_not_forwarded(failure)
+                is_skipped |= call.may_be_missing and proxies.may_be_not_found(failure)
                 if is_skipped or not proxies.is_transient(failure):
                     raise
                 failures += 1

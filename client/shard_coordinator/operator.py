@@ -1,9 +1,11 @@
 """Typed client for the administrative API."""
 
 import asyncio
+import functools
 import os
 import random
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
+from dataclasses import replace as replaced
 from pathlib import Path
 from types import TracebackType
 from typing import Final, Literal, Self, TypeVar, Unpack
@@ -19,7 +21,13 @@ from shard_coordinator._support.parsing.keys import Key, as_list
 from shard_coordinator._support.parsing.values import expand_home
 from shard_coordinator._support.plurals import counted
 from shard_coordinator.calls import Call, EventFilters
-from shard_coordinator.connection import NOT_MODIFIED, Access, Connection, decoded_answer
+from shard_coordinator.connection import (
+    ATTEMPT_TIMEOUT_S,
+    NOT_MODIFIED,
+    Access,
+    Connection,
+    decoded_answer,
+)
 from shard_coordinator.transfer import backup_file, operations
 from shard_coordinator.transfer.records import (
     BackupSummary,
@@ -358,10 +366,10 @@ class Operator:
         """
         if not isinstance(run, views.JobRunView):
             raise TypeError(f"`run` must be the result of `run_job` or `job_run`, got {run!r}")
-        call, deadline = calls.job_run(namespace, run.id), self._monotonic() + timeout_s
+        deadline = self._monotonic() + timeout_s
         while (remaining_s := deadline - self._monotonic()) > 0.0:
             try:
-                run = await self._send(call, min(remaining_s, self._timeout_s))
+                run = await self._read_job_run(namespace, run.id, min(remaining_s, self._timeout_s))
             except (errors.Unavailable, errors.RateLimited):
                 pass
             except errors.NotFound as error:
@@ -376,6 +384,39 @@ class Operator:
             f"job {run.job} of shard {run.key} did not end within {timeout_s:g} s;"
             f" it was last seen {run.state}, and is not cancelled"
         )
+
+    async def _read_job_run(
+        self, namespace: str, run_id: str, timeout_s: float
+    ) -> views.JobRunView:
+        """Like `job_run`, but also raise `NotFound` if a proxy replaces that error with its page.
+
+        No list has the requested runs. So the 404 must last after another request has succeeded.
+        """
+        call = calls.job_run(namespace, run_id)
+        try:
+            return await self._send(replaced(call, may_be_missing=True), timeout_s)
+        except errors.Unreachable as error:
+            may_be_lost = proxies.may_be_not_found(error)
+            if not (may_be_lost and await self._confirm_namespace(namespace, timeout_s)):
+                raise
+        try:
+            return await self._send(call, min(timeout_s, ATTEMPT_TIMEOUT_S))
+        except errors.Unreachable as error:
+            if not proxies.may_be_not_found(error):
+                raise
+            raise errors.NotFound(error.detail, status=error.status) from error
+
+    async def _confirm_namespace(self, namespace: str, timeout_s: float) -> bool:
+        """Return whether a node has shown the namespace. Raise `NotFound` if it does not exist."""
+        try:
+            send = functools.partial(self._send, timeout_s=timeout_s)
+            view = await operations.find_namespace(send, namespace)
+        except errors.ShardCoordinatorError:
+            return False
+        if view is None:
+            detail = f"namespace {namespace!r} does not exist"
+            raise errors.NotFound(detail, reason="namespace_not_found", status=404)
+        return True
 
     # Balance
 
@@ -674,6 +715,8 @@ class Operator:
                     namespace, after=after, wait_s=wait_s, limit=limit, **filters
                 )
             except (errors.Unavailable, errors.RateLimited) as error:
+                if proxies.may_be_not_found(error):
+                    await self._confirm_namespace(namespace, self._timeout_s)
                 failures += 1
                 pause_s = full_jitter_s(failures, self._rng)
                 await self._sleep(max(pause_s, min(error.retry_after_s or 0.0, RETRY_AFTER_MAX_S)))

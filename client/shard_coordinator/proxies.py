@@ -3,6 +3,9 @@
 A proxy can respond with any status: Traefik with 404 while it has no route, and Caddy with an empty
 200. Such a response says nothing about the cluster, so clients treat it like a 503.
 
+A proxy may also replace a node's 404 with an error page. Code for which that 404 is an ordinary
+result therefore checks with another request, to which a node responds with success.
+
 A header alone cannot identify a node. A node names no cluster while it has no state or when it
 rejects a token, and some proxies remove unknown headers. Without the header, the body decides.
 
@@ -115,6 +118,28 @@ def was_not_forwarded(error: errors.ShardCoordinatorError) -> bool:
     is_below_500 = (error.status or 0) < HTTPStatus.INTERNAL_SERVER_ERROR
     is_overload = error.status in {HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.TOO_MANY_REQUESTS}
     return is_proxy_error(error) and is_below_500 and not is_overload
+
+
+def may_be_not_found(error: Exception) -> bool:
+    """Whether a proxy has responded with a 404, which may have replaced that of a node."""
+    return (
+        isinstance(error, errors.Unreachable)
+        and error.status == HTTPStatus.NOT_FOUND
+        and is_proxy_error(error)
+    )
+
+
+def hint_for(error: errors.ShardCoordinatorError) -> str:
+    """Return what to check if a proxy has rejected the request, and otherwise ""."""
+    if not was_not_forwarded(error):
+        return ""
+    if error.status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE:
+        return "raise the proxy's limit for request bodies to 16 MiB"
+    hint = "check the endpoint's URL and path prefix, and the proxy's routes and access rules"
+    if (error.status or 0) < HTTPStatus.BAD_REQUEST:
+        return hint
+    cause = "a name that does not exist" if may_be_not_found(error) else "the node's reason"
+    return f"{hint}; if it replaces the nodes' errors with its own error pages, they hide {cause}"
 
 
 def is_transient(error: errors.ShardCoordinatorError) -> bool:

@@ -5,19 +5,22 @@ The clients reach an in-process coordinator through `Proxy`, in virtual time.
 
 import asyncio
 import contextlib
+import functools
 import math
+import re
 from unittest.mock import AsyncMock
 
 import pytest
 
 from shard_coordinator import Operator, calls, errors
 from shard_coordinator.cli import errors as cli_errors
-from shard_coordinator.cli import failed_stops, hosts
+from shard_coordinator.cli import failed_stops, hosts, waits
 from shard_coordinator.cli.invocation import Settings
 from shard_coordinator.cli.session import Session
 from shard_coordinator.cli.survey import read_holds
 from shard_coordinator.executor.key_lists.creation import create_shards
 from shard_coordinator.testing import LocalCluster
+from shard_coordinator.transfer.operations import find_namespace
 from shard_coordinator.transport import Response, TransportFailed
 from tests.client.transports import FirstEndpointRng, route_of
 
@@ -46,6 +49,7 @@ class Proxy:
         self._cluster, self._inner = cluster, cluster.transport()
         self._own, self._until, self._only = None, -math.inf, ""
         self.routes = []
+        self.error_page = None  # replaces the node's errors of the same status
 
     def respond(self, own, seconds=math.inf, *, only=""):
         """Respond with `own` to the requests whose URL or body contains `only`."""
@@ -60,6 +64,8 @@ class Proxy:
             return self._own
         url = f"{self._cluster.url}/{url.split('/', 3)[3]}"
         response = await self._inner.request(method, url, **options)
+        if self.error_page is not None and response.status == self.error_page.status:
+            return self.error_page
         return page(response.status, response.body)
 
     async def close(self):
@@ -233,3 +239,162 @@ async def test_a_heartbeat_that_is_too_large_for_a_proxy_omits_its_optional_fiel
         await cluster.declare("k")
         await cluster.advance(30)
         assert executor.owned("k")
+
+
+@pytest.fixture
+def paging(proxy):
+    """A proxy that replaces the node's 404 with its own page."""
+    proxy.error_page = page(404)
+    return proxy
+
+
+@pytest.fixture
+async def backup(cluster, tmp_path):
+    await cluster.declare("saved")
+    await cluster.operator().save_backup(tmp_path / "backup")
+    return tmp_path / "backup"
+
+
+async def test_a_restore_creates_a_namespace_behind_error_pages(cluster, paging, backup):
+    await cluster.operator().delete_namespace("t")
+    began_at = cluster.now()
+    await cluster.operator(transport=paging).restore_backup(backup)
+    assert cluster.now() - began_at < 3
+    assert [view.key async for view in cluster.operator().shards("t")] == ["saved"]
+
+
+@pytest.mark.parametrize(("seconds", "only"), [(2, ""), (math.inf, "/namespaces/t")])
+async def test_a_lost_route_does_not_hide_a_namespace_from_a_restore(
+    cluster, paging, seconds, only
+):
+    send = functools.partial(cluster.operator(transport=paging).connection.send, timeout_s=10)
+    paging.respond(page(404), seconds, only=only)
+    assert await find_namespace(send, "t") == await cluster.operator().namespace("t")
+
+
+@pytest.mark.parametrize(
+    ("fault", "seconds"), [("vanished", 0), ("lost route", 2), ("forbidden route", math.inf)]
+)
+async def test_a_restore_skips_only_the_removals_of_what_has_gone(
+    cluster, paging, backup, fault, seconds
+):
+    operator, forward = cluster.operator(), paging.request
+    await cluster.declare("extra", "other")
+
+    async def request(method, url, **options):
+        if url.endswith("/shards/extra"):
+            paging.request = forward
+            paging.respond(page(404), seconds, only="/shards/extra")
+            if fault == "vanished":
+                await operator.retire_shard("t", "extra")
+        return await forward(method, url, **options)
+
+    paging.request = request
+    restore = cluster.operator(transport=paging).restore_backup(backup, replace=True)
+    if fault == "forbidden route":
+        with pytest.raises(errors.Unreachable):
+            await restore
+    else:
+        await restore
+        assert [view.key async for view in operator.shards("t")] == ["saved"]
+    assert paging.request is forward
+
+
+@pytest.mark.parametrize(("seconds", "only"), [(0, ""), (15, ""), (math.inf, "/shards/k")])
+async def test_a_wait_for_a_deletion_ends_with_the_stop(cluster, paging, seconds, only):
+    async def stop(shard):
+        await asyncio.sleep(20 if shard.key == "k" else 28)
+        stopped.append(shard.key)
+
+    stopped, operator = [], cluster.operator()
+    session = Session(Settings((cluster.url,), "t"), cluster.operator(transport=paging))
+    async with worker(cluster, Proxy(cluster), on_stop=stop):
+        await cluster.place({"k": "a", "slower": "a"})
+        for key in ("k", "slower"):
+            await operator.retire_shard("t", key)
+        paging.respond(page(404), seconds, only=only)
+        assert await waits.wait_deleted(session, "k", 60, None) == cli_errors.DONE
+        assert stopped == ["k"]
+
+
+@pytest.mark.parametrize(
+    ("seconds", "only"),
+    [(0, ""), (2, ""), (25, ""), (2, "/job-runs/"), (math.inf, "/v1/namespaces None")],
+)
+@pytest.mark.parametrize("state", ["succeeded", "lost"])
+async def test_a_run_is_lost_only_if_the_leader_does_not_know_it(
+    cluster, paging, state, seconds, only
+):
+    executor = worker(cluster, Proxy(cluster))
+    executor.job(cron="0 0 29 2 *", name="j")(AsyncMock())
+    async with executor:
+        await cluster.place({"k": "a"})
+        await cluster.advance(5)
+        run = await cluster.operator().run_job("t", "j", "k")
+        if state == "lost":
+            await cluster.elect()
+        paging.respond(page(404), seconds, only=only)
+        operator = cluster.operator(transport=paging)
+        assert (await operator.wait_job_run("t", run, timeout_s=60)).state == state
+
+
+async def test_a_watch_outlasts_a_lost_route_but_not_its_namespace(cluster, paging):
+    operator = cluster.operator(transport=paging)
+    async with contextlib.aclosing(operator.watch_events("t")) as pages, asyncio.timeout(300):
+        await cluster.operator().pause_balance("t", reason="test")
+        await anext(pages)
+        await cluster.operator().resume_balance("t")
+        paging.respond(page(404), 30)
+        assert (await anext(pages)).events
+        await cluster.operator().delete_namespace("t")
+        with pytest.raises(errors.NotFound, match="namespace_not_found"):
+            await anext(pages)
+
+
+@pytest.mark.parametrize("kind", ["fixed", "open"])
+async def test_a_list_reports_a_key_that_cannot_exist_but_no_lost_route(
+    cluster, paging, kind, caplog
+):
+    await cluster.operator().create_namespace(
+        "u", kind=kind, shard_count=1 if kind == "fixed" else None
+    )
+    keys = ["0"]
+    async with worker(cluster, paging, namespace="u", keys=lambda: keys):
+        await cluster.advance(30)
+        if kind == "open":
+            paging.respond(page(404), 90, only="/routing")
+            await cluster.advance(30)
+            paging.respond(page(404), 60)
+        keys.append("acme")
+        await cluster.advance(50)
+    is_reported = re.search("'acme' is not created.*error page.*open namespace", caplog.text)
+    assert bool(is_reported) == (kind == "fixed")
+
+
+@pytest.mark.parametrize(
+    ("status", "hints"),
+    [
+        (200, {"path prefix"}),
+        (404, {"path prefix", "error pages", "does not exist"}),
+        (409, {"path prefix", "error pages"}),
+        (413, {"request bodies"}),
+        (503, set()),
+    ],
+)
+async def test_the_hint_fits_the_status(cluster, proxy, status, hints):
+    proxy.respond(page(status))
+    with pytest.raises(errors.Unavailable) as raised:
+        await cluster.operator(transport=proxy).namespace("t")
+    line = cli_errors.format_error("namespace show", raised.value)
+    known = ("path prefix", "error pages", "does not exist", "request bodies")
+    assert {hint for hint in known if hint in line} == hints
+
+
+async def test_waits_and_joins_name_the_error_pages(cluster, paging, capsys, caplog):
+    session = Session(Settings((cluster.url,), "t"), cluster.operator(transport=paging))
+    assert await waits.wait_drained(session, "unknown", 30) == cli_errors.WAIT_TIMED_OUT
+    assert capsys.readouterr().err.count("error pages") == 2  # at once, and at the timeout
+    with pytest.raises(errors.TimedOut, match="error pages"):
+        async with worker(cluster, paging, namespace="unknown", join_timeout_s=5):
+            pass
+    assert "error pages" in caplog.text

@@ -71,10 +71,8 @@ def exit_code(error: errors.ShardCoordinatorError) -> int:
 
 def format_error(command: str, error: errors.ShardCoordinatorError) -> str:
     """Format one line with the failed command, the cause and a suggested fix."""
-    hint = _HINTS_BY_REASON.get(error.reason)
-    if proxies.was_not_forwarded(error):
-        hint = "check the endpoint's URL and path prefix, and the proxy's routes and access rules"
-    elif hint is None:
+    hint = proxies.hint_for(error) or _HINTS_BY_REASON.get(error.reason)
+    if hint is None:
         hint = next((text for kind, text in _HINTS_BY_CLASS if isinstance(error, kind)), "")
     request = f" (request {error.request_id})" if error.request_id else ""
     parts = [f"`{command}` failed", f"{error}{request}", hint]

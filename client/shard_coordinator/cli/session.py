@@ -12,7 +12,7 @@ from typing import Any, Final, TypeVar
 
 import click
 
-from shard_coordinator import calls, errors
+from shard_coordinator import calls, errors, proxies
 from shard_coordinator._support.connection.environment import load_tls
 from shard_coordinator._support.connection.tls_files import TlsFiles
 from shard_coordinator._support.connection.token_file import TokenFile, TokenFileError
@@ -279,7 +279,8 @@ def with_watch(body: Handler) -> Handler:
                 if not sys.stdout.isatty() and session.is_table:
                     click.echo()
             except (errors.Unavailable, errors.RateLimited) as error:
-                print_status(f"shardctl: {error} — retrying")
+                parts = [f"shardctl: {error}", proxies.hint_for(error), "retrying"]
+                print_status(" — ".join(filter(None, parts)))
                 await asyncio.sleep(WATCH_PAUSE_S)
 
     return watch_loop

@@ -9,6 +9,7 @@ import contextlib
 import shlex
 import sys
 from collections.abc import Awaitable, Callable, Iterator, Sequence
+from dataclasses import replace
 from typing import Any, Final, TypeVar
 
 import click
@@ -16,7 +17,7 @@ from rich.console import Console
 from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
 from rich.table import Column
 
-from shard_coordinator import errors
+from shard_coordinator import calls, errors, proxies
 from shard_coordinator._support.connection.consistency import linearizable_reads
 from shard_coordinator.cli import awaited_work, failed_stops, hosts
 from shard_coordinator.cli import errors as cli_errors
@@ -280,18 +281,28 @@ async def wait_deleted(session: Session, key: str, timeout_s: float, period: Per
     """Wait until a retired shard has stopped. A lookup may have created it again by then."""
 
     async def poll(show: ProgressCallback) -> bool:
-        try:
-            is_stopping = (
-                await session.operator.shard(session.namespace, key)
-            ).state == "releasing"
-        except errors.NotFound:
-            is_stopping = False
+        is_stopping = await _is_releasing(session, key)
         show("releasing" if is_stopping else "deleted", 0, 0)
         return not is_stopping
 
     return await _wait_for_shard(
         session, key, f"deletion of {key}", poll, timeout_s=timeout_s, period=period
     )
+
+
+async def _is_releasing(session: Session, key: str) -> bool:
+    operator = session.operator
+    call = replace(calls.shard(session.namespace, key), may_be_missing=True)
+    try:
+        view = await operator.connection.send(call, timeout_s=session.settings.timeout_s)
+    except errors.NotFound:
+        return False
+    except errors.Unreachable as error:
+        if not proxies.may_be_not_found(error):
+            raise
+        releasing = operator.shards(session.namespace, state="releasing")
+        return key in [view.key async for view in releasing]
+    return view.state == "releasing"
 
 
 async def _wait_for_shard(
@@ -343,6 +354,8 @@ async def _poll_until_done(
                             return cli_errors.DONE
                 except errors.Unavailable as error:
                     state = f"cluster unavailable: {error.reason or error.detail}"
+                    if advice := proxies.hint_for(error):
+                        show(f"{state}; {advice}", 0, 0)
                 remaining_s = deadline - asyncio.get_running_loop().time()
                 if remaining_s <= 0.0:
                     break

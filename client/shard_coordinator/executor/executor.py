@@ -706,7 +706,9 @@ class Executor:
             error = self._components.heartbeats.last_error
             if error is not None and proxies.is_denial(error):
                 raise error
-            advice = f"; {START_NODES}" if isinstance(error, errors.Unreachable) else ""
+            advice = ""
+            if isinstance(error, errors.Unreachable):
+                advice = f"; {proxies.hint_for(error) or START_NODES}"
             raise errors.TimedOut(
                 f"no coordinator acknowledged a heartbeat of {self.name!r} within"
                 f" {self._join_timeout_s:g} s: {error or 'no response'}{advice}"

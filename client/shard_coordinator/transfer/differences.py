@@ -79,6 +79,17 @@ class Removals:
     cordons: Collection[Target] = ()
     pauses: Collection[str] = ()
 
+    def within(self, live: Contents) -> "Removals":
+        """Return the part that the namespace still has."""
+        return Removals(
+            shards=[key for key in self.shards if key in live.shards],
+            pins=[record for record in self.pins if record.key in live.pins],
+            parks=sorted(live.parks.intersection(self.parks)),
+            drains=[target for target in self.drains if target in live.drains],
+            cordons=[target for target in self.cordons if target in live.cordons],
+            pauses=[name for name in self.pauses if name in live.pauses],
+        )
+
 
 def removals(saved: Contents, live: Contents, *, has_executors: bool) -> Removals:
     """Find what the backup lacks, or has with another expiry. Shards that may run are kept."""

@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
 import msgspec
 
-from shard_coordinator import calls, errors, views
+from shard_coordinator import calls, errors, proxies, views
 from shard_coordinator._support.parsing.keys import key_text
 from shard_coordinator.calls import Call
 from shard_coordinator.protocol import decoded, encoded
@@ -166,8 +166,7 @@ async def _plan(
     is_same = cluster.cluster_id == copy.cluster_id
     why_stay, lease_s = "", 0.0
     kept_fields: list[str] = []
-    with contextlib.suppress(errors.NotFound):
-        view = await send(calls.namespace(name))
+    if (view := await find_namespace(send, name)) is not None:
         lease_s = view.policy.lease_ttl_s
         if is_same:
             why_stay = standby.why_executors_stay(view, copy, replace=replace)
@@ -200,6 +199,19 @@ async def _plan(
     if not is_same:
         changes += _jobs(name, copy)
     return _Plan(copy, begin, removed, changes, lease_s, why_not)
+
+
+async def find_namespace(send: Send, name: str) -> views.NamespaceView | None:
+    """Return None if it does not exist, also if a proxy replaces that 404 with its own page."""
+    try:
+        return await send(replaced(calls.namespace(name), may_be_missing=True))
+    except errors.NotFound:
+        return None
+    except errors.Unreachable as error:
+        if not proxies.may_be_not_found(error):
+            raise
+    listed = (await send(calls.namespaces())).namespaces
+    return next((view for view in listed if view.namespace == name), None)
 
 
 async def _check_begin(
@@ -292,9 +304,30 @@ async def _require_policy(send: Send, name: str, copy: Backup) -> None:
 
 
 async def _remove(send: Send, name: str, removed: Removals, reason: str) -> None:
+    """After a proxy's 404, repeat the removals of whatever the namespace still has."""
+    if await _send_removals(send, name, removed, reason, may_be_missing=True):
+        return
+    current = await fetch_backup(send, f"{calls.namespace_path(name)}/export", partial="true")
+    remaining = removed.within(Contents.of(current, current.saved_at))
+    await _send_removals(send, name, remaining, reason, may_be_missing=False)
+
+
+async def _send_removals(
+    send: Send, name: str, removed: Removals, reason: str, *, may_be_missing: bool
+) -> bool:
+    """Return whether all responses came from a node."""
+    is_confirmed = True
+
     async def send_one(call: Call[Any]) -> None:
-        with contextlib.suppress(errors.NotFound):  # it is gone already
-            await send(replaced(call, is_mutation=False))
+        nonlocal is_confirmed
+        try:
+            await send(replaced(call, is_mutation=False, may_be_missing=may_be_missing))
+        except errors.NotFound:
+            pass  # it is gone already
+        except errors.Unreachable as error:
+            if not (may_be_missing and proxies.may_be_not_found(error)):
+                raise
+            is_confirmed = False
 
     if removed.shards and (await send(calls.namespace(name))).executors:
         raise errors.Conflict(f"executors have joined {name} meanwhile", reason="conflict")
@@ -318,6 +351,7 @@ async def _remove(send: Send, name: str, removed: Removals, reason: str) -> None
         sent = map(send_one, requests[start : start + CONCURRENT_REMOVALS])
         for error in filter(None, await asyncio.gather(*sent, return_exceptions=True)):
             raise error
+    return is_confirmed
 
 
 def _highest_issued(saved: int, clock_epoch: int) -> int:

@@ -85,6 +85,8 @@ def describe_refusal(error: Exception) -> str:
         )
     if isinstance(error, errors.NotFound):
         return f"{error}; a list of keys needs an open namespace"
+    if proxies.may_be_not_found(error):
+        return f"{error}; if that error page replaces a node's, the list needs an open namespace"
     return str(error)
 
 

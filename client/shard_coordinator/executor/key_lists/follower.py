@@ -9,7 +9,7 @@ from collections.abc import Collection
 from dataclasses import dataclass
 from typing import Final
 
-from shard_coordinator import errors
+from shard_coordinator import errors, proxies
 from shard_coordinator._support.user_code.callbacks import error_text, is_cancelling
 from shard_coordinator.executor.key_lists.creation import (
     PASSING_ERRORS,
@@ -166,6 +166,12 @@ class KeyFollower(abc.ABC):
         return key in self and not self._table.has_entry(key) and not self._table.is_parked(key)
 
     def _report_creation(self, failures: dict[str, Exception]) -> None:
-        refused = [key for key, error in failures.items() if not isinstance(error, PASSING_ERRORS)]
+        has_routes = not self._router.is_stale  # so a proxy's 404 concerns the key
+        refused = [
+            key
+            for key, error in failures.items()
+            if not isinstance(error, PASSING_ERRORS)
+            or (has_routes and proxies.may_be_not_found(error))
+        ]
         cause = describe_refusal(failures[refused[0]]) if refused else ""
         self.problems.set_keys("keys_not_created", refused, f"not created: {cause}")

@@ -466,7 +466,7 @@ class HeartbeatSender:
             "heartbeat_failed namespace=%s executor=%s error=%s",
             self._profile.namespace,
             self._profile.name,
-            f"{error}; {START_NODES}" if may_be_misconfigured else error,
+            f"{error}; {proxies.hint_for(error) or START_NODES}" if may_be_misconfigured else error,
         )
 
     def _check_denial(self, error: errors.ShardCoordinatorError, now: float) -> None:
