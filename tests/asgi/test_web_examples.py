@@ -151,3 +151,52 @@ async def test_the_chat_finishes_its_message_and_its_disconnect_in_a_drain(
         await socket.send_json({"id": "last", "text": "0"})
         assert await socket.receive_json() == {"id": "last", "users": ["bob"]}
     assert "Traceback" not in servers.read_log("a")
+
+
+GAME = """
+async def game(_shard):
+    async def play():
+        while True:
+            await broadcast(members, "tick")
+            await asyncio.sleep(0.02)
+
+    members = []
+    loop = asyncio.create_task(play())
+    yield members
+    loop.cancel()
+    with contextlib.suppress(asyncio.CancelledError):
+        await loop
+    logging.warning("game saved")
+
+
+app = FastAPI()
+app.add_middleware(ShardMiddleware, namespace="chat", key="/games/{key}", state=game)
+
+
+@app.websocket("/games/{key}")
+async def listen(socket: WebSocket):
+    await socket.accept()
+    socket.state.shard_state.append(socket)
+    await asyncio.Event().wait()
+"""
+
+
+@pytest.mark.parametrize("server", ["hypercorn --bind=127.0.0.1:", "uvicorn --port="])
+async def test_a_game_loop_that_uses_the_broadcast_saves_in_a_drain(
+    servers: Servers, dev_node: Operator, http, server
+):
+    section = (ROOT / "docs/web/web.md").read_text().partition("### Broadcasts")[2]
+    source = re.findall(r"(?s)```python\n(.*?)```", section)[0]
+    imports = (
+        "import asyncio, logging\nfrom fastapi import FastAPI, WebSocket\n"
+        "from shard_coordinator.asgi import ShardMiddleware\n"
+    )
+    (servers.folder / "game.py").write_text(imports + source + GAME)
+    port = free_port()
+    await servers.start("a", port, *f"{server}{port} game:app".split(), SHARDCTL_WORKER_NAME="a")
+    await wait_for_port(port)
+    async with http.ws_connect(f"{servers.urls['a']}/games/x") as socket:
+        assert await socket.receive_str() == "tick"
+        await dev_node.drain_shard("chat", "x", reason="test")
+        assert {message.data async for message in socket} <= {"tick"}
+    await servers.wait_for_log("a", "game saved")
