@@ -20,6 +20,7 @@ COMMANDS: Final = {
     "jobs": ("bench.jobs.command", "scheduled jobs, compared with APScheduler and Celery beat"),
     "commands": ("bench.commands", "`shardctl run` under faults, compared with `etcdctl lock`"),
     "fleet": ("bench.fleet", "recovery with the default policy, in virtual time"),
+    "incidents": ("bench.incidents", "working time lost in incidents, compared with hashing"),
     "failover": ("bench.failover", "the outage after the leader or an executor is lost"),
     "handoff": ("bench.handoff", "a planned move, compared with etcd"),
     "deploys": ("bench.deploys", "starts per tenant in a deploy, compared with consistent hashing"),

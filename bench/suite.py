@@ -79,6 +79,7 @@ ARGUMENTS_BY_BENCHMARK: Final = {
         full="scale_out hot_shard rolling_restart half_killed database_down kills_and_pauses",
         quick="scale_out --size 4 --seeds 0",
     ),
+    "incidents": Arguments(full="", quick="--quick"),
     "failover": Arguments(full="", quick="--rounds 1"),
     "failover-fleet": Arguments(
         full="--fleet 1000 --real 100 --rounds 2", quick="--fleet 10 --real 5 --rounds 1"

@@ -1,0 +1,125 @@
+"""Measures the working time that tenants lose in an incident, beside hashing.
+
+Each incident is played twice in virtual time, with the same faults. One fleet has the real kit and
+leader, with default settings. In the other, each worker has a fixed share of the tenants, as with
+`hash(id) % n`. bench/README.md describes the model.
+
+The run fails only if a tenant has two owners.
+"""
+
+import gc
+import itertools
+import logging
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import Final
+
+from bench.cli import Result, make_parser, positive_int, print_result
+from bench.fleet import parse_seeds
+from bench.samples import Samples
+from tests.fleet.incidents import scenes
+from tests.fleet.incidents.fleet import Incident
+from tests.fleet.incidents.play import play
+from tests.fleet.incidents.setup import Setup
+from tests.fleet.incidents.worker import Fault
+from tests.rig.results import print_progress
+
+MINUTES: Final = 10
+QUICK_MINUTES: Final = 2
+
+
+@dataclass(frozen=True, slots=True)
+class Scene:
+    """One row of the table."""
+
+    label: str
+    incident: Incident
+    setup: Setup = field(default_factory=Setup)
+
+
+SCENES: Final = {
+    "fast_crashes": Scene(
+        "One worker crashes 3 s after each start", partial(scenes.bad_release, uptime_s=3)
+    ),
+    "half_crashing": Scene(
+        "Two crash 20 s after each start", partial(scenes.bad_release, uptime_s=20, slots=(0, 1))
+    ),
+    "rare_crashes": Scene("One is killed every 1 to 2 min", scenes.crash_loop),
+    "no_room": Scene(
+        "The same in a fleet without room, at 85 % of its capacity",
+        scenes.crash_loop,
+        Setup(use=0.85),
+    ),
+    "poison": Scene("A tenant kills its worker 20 s after each start", scenes.poison_tenant),
+    "blocked_loop": Scene(
+        "One worker's event loop blocks for 5 to 15 s every minute",
+        partial(scenes.recurring_fault, fault=Fault.BLOCKED_LOOP, length_s=(5, 15)),
+    ),
+    "flapping_network": Scene(
+        "One has no network for 5 to 30 s every minute",
+        partial(scenes.recurring_fault, fault=Fault.NO_NETWORK, length_s=(5, 30)),
+    ),
+    "lost_link": Scene(
+        "The same, but only its link to the nodes fails",
+        partial(scenes.recurring_fault, fault=Fault.NO_LINK_TO_NODES, length_s=(5, 30)),
+    ),
+    "reclaimed_machine": Scene(
+        "Every 3 min a machine is reclaimed, with 30 s of notice", scenes.reclaimed_machine
+    ),
+    "lost_machine": Scene("A machine is lost, and replaced after 5 min", scenes.lost_machine),
+    "hang_timeout": Scene(
+        "One worker's tasks hang, with a timeout of 30 s", scenes.hung_tasks, Setup(timeout_s=30)
+    ),
+    "hang": Scene("One worker's tasks hang, without a timeout", scenes.hung_tasks),
+}
+
+
+def measure(
+    names: Sequence[str], seeds: Sequence[int], minutes: int, *, traces: bool = False
+) -> Result:
+    """Play each of these scenes with each seed."""
+    samples, failures = Samples(), []
+    for name, seed in itertools.product(names, seeds):
+        scene = SCENES[name]
+        setup = replace(scene.setup, seed=seed, duration_s=60 * minutes)
+        outcome = play(scene.incident, setup, trace=print_progress if traces else None)
+        print_progress(
+            f"{name}, seed {seed}: {outcome.ours.lost:.2%} lost,"
+            f" and {outcome.hashing.lost:.2%} with hashing"
+        )
+        shares = {
+            "Shard Coordinator": outcome.ours.lost,
+            "Hashing": outcome.hashing.lost,
+            "Our tenants that began on healthy workers": outcome.ours.bystanders,
+        }
+        for column, share in shares.items():
+            samples.add(scene.label, column, round(100 * share, 2), "%")
+        samples.add(scene.label, "Healthy tenants parked", len(outcome.healthy_parked))
+        if outcome.double_owner_count:
+            failures.append(f"{name}, seed {seed}: {outcome.double_owner_count} double owners")
+    table = samples.to_table(heading=f"Working time lost in {minutes} min")
+    return Result({"incidents": table}, failures)
+
+
+def main(argv: Sequence[str]) -> int:
+    parser = make_parser("incidents", __doc__)
+    parser.epilog = "\n".join(f"{name:18} {scene.label}" for name, scene in SCENES.items())
+    parser.add_argument("names", nargs="*", metavar="SCENE", help="listed below; default: all")
+    parser.add_argument("--seeds", type=parse_seeds, metavar="A-B", help="default: 0-2")
+    parser.add_argument("--minutes", type=positive_int, help=f"of each run; default: {MINUTES}")
+    parser.add_argument(
+        "--quick", action="store_true", help=f"default to seed 0 and {QUICK_MINUTES} minutes"
+    )
+    parser.add_argument(
+        "--trace", action="store_true", help="print our fleet's faults, events and holds"
+    )
+    args = parser.parse_args(argv)
+    if unknown := [name for name in args.names if name not in SCENES]:
+        parser.error(f"unknown scene {', '.join(unknown)}; --help lists them")
+    seeds = args.seeds or range(1 if args.quick else 3)
+    minutes = args.minutes or (QUICK_MINUTES if args.quick else MINUTES)
+    logging.basicConfig(level=logging.ERROR)
+    gc.set_threshold(50_000)  # the simulation creates many short-lived objects
+    result = measure(args.names or list(SCENES), seeds, minutes, traces=args.trace)
+    return print_result(result, as_json=args.json)
