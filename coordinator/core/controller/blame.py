@@ -10,6 +10,7 @@ from itertools import accumulate, takewhile
 from math import ceil
 from typing import Final
 
+from coordinator.core.controller.crash_loops import review_crash_loops
 from coordinator.core.controller.evidence import FleetEvidence, collect_evidence, evidence_of_starts
 from coordinator.core.controller.failed_jobs import judge_jobs
 from coordinator.core.controller.failed_shards import (
@@ -72,6 +73,7 @@ def _review(namespace: NamespaceState, soft: SoftState, now: float) -> Increment
     verdicts.suspects.clear()
     judge_jobs(namespace, soft, now)
     end_backoffs(namespace, soft, now)
+    review_crash_loops(namespace, soft, now)
     soft.parks.forget_old(now)
     soft.tasks.drop_completed_orders(namespace)
     judged = {

@@ -17,8 +17,13 @@ from coordinator.core.commands import (
     JoinExecutor,
     SettleReserved,
 )
+from coordinator.core.controller.crash_loops import (
+    assess_crash,
+    count_against_executor,
+    record_end,
+    review_crash_loops,
+)
 from coordinator.core.controller.fleet import Fleet, build_fleet
-from coordinator.core.controller.health import assess_crash
 from coordinator.core.controller.mass_failure import is_withheld
 from coordinator.core.controller.placement import (
     PLANNED_MAX,
@@ -131,6 +136,7 @@ def record_exit(
     )
     if not (has_recent_crash or now < soft.crashes.storm_until or namespace.info.mass_failure):
         soft.leases.end(record.id, exited.incarnation, now)
+    count_against_executor(namespace, soft, record.id, exited.incarnation, now)
     return True
 
 
@@ -145,8 +151,8 @@ UNEVEN_RATIO = 0.01
 one by one would wake every executor several times."""
 
 AHEAD_S = 1.0
-"""How long before an expiry the executor totals are refreshed. It equals the longest time between
-steps, so at least one step runs in this period."""
+"""How long before an expiry the executor totals are refreshed. It equals `IDLE_S`, so a turn falls
+in this period unless the cluster has hundreds of namespaces."""
 
 
 def plan_expiries(
@@ -165,7 +171,9 @@ def plan_expiries(
     for executor, incarnation in expired:
         # Record every crash before using any verdict: together they may be a storm.
         if not soft.crashes.is_recorded(executor, incarnation):
-            assess_crash(namespace, soft, executor, incarnation, now)
+            record_end(namespace, soft, executor, incarnation, now)
+    if soft.crashes.needs_review:
+        review_crash_loops(namespace, soft, now)
     room = step_size(sum(len(namespace.owned(executor)) for executor, _ in expired))
     for executor, incarnation in expired:
         record = namespace.executors.get(executor)

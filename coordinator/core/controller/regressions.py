@@ -2,7 +2,7 @@
 
 from math import ceil
 
-from coordinator.core.health.exclusions import Fault
+from coordinator.core.health.exclusions import Fault, Spared
 from coordinator.core.health.retries import Standing
 from coordinator.core.health.verdict import Signal
 from coordinator.core.state.namespace import NamespaceState
@@ -41,9 +41,12 @@ def _count_failed_jobs(soft: SoftState, executor: str) -> int:
 
 
 def backoff_cause(soft: SoftState, executor: str) -> Fault | None:
-    """Why the executor is backed off, if it is."""
+    """Why the executor is backed off, or would be if the others had room.
+
+    It is then not ready. Crashes of most executors do not count, or none would be ready.
+    """
     for fault in (Fault.CRASHES, Fault.FAILURES):
         row = soft.exclusions.rows[fault].get(executor)
-        if row is not None and row.is_active:
+        if row is not None and row.is_active and row.spared is not Spared.MOST_CRASH:
             return fault
     return None

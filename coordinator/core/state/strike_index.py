@@ -40,6 +40,7 @@ class StrikeIndex:
         "auto_parked",
         "failed",
         "parked",
+        "parked_after_crashes",
     )
 
     def __init__(self) -> None:
@@ -56,6 +57,8 @@ class StrikeIndex:
         """The shards that the leader parked."""
         self.parked = 0
         """The number of parked shards."""
+        self.parked_after_crashes: dict[str, None] = {}
+        """Those that have crashes, whoever parked them."""
 
     def __len__(self) -> int:
         return len(self._keys)
@@ -135,6 +138,8 @@ class StrikeIndex:
             _update_count(self._strike_counts, max(crashes, len(marks.strikes) - crashes), delta)
         elif marks.fate is Fate.PARKED:
             self.parked += delta
+            if crashes:
+                _update_keys(self.parked_after_crashes, keys, sign)
             if first.is_auto_parked:
                 _update_keys(self.auto_parked, keys, sign)
         for shard in shards:

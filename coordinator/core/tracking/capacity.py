@@ -76,6 +76,18 @@ def _seems_full(
     )
 
 
+def recent_utilisation(namespace: NamespaceState, soft: SoftState, executor: str) -> float:
+    """The part of its time or capacity that the executor uses. 0 if nothing shows a limit."""
+    if (overload := soft.overloads.measured(executor)) is not None:
+        return overload.used
+    if _seems_full(namespace, soft, executor):
+        return 1.0
+    recent = soft.loads.recent(executor)
+    if recent is None or not has_known_capacity(namespace, soft, executor):
+        return 0.0
+    return recent.total / _full_load(namespace, namespace.executors[executor].profile.capacity)
+
+
 def _full_load(namespace: NamespaceState, capacity: float) -> float:
     """A high mark above 1 says that executors can take more than their capacity."""
     high_mark = namespace.info.policy.balancer.high_mark

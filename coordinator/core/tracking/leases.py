@@ -176,6 +176,11 @@ class LeaseTracker:
         """The time of the last heartbeat, or the start of the term; None if unknown."""
         return self._heard_at.get(executor)
 
+    def renewed_at(self, executor: str, incarnation: str, default: float) -> float:
+        """Like `last_heard`, for one incarnation."""
+        lease = self._leases.get((executor, incarnation))
+        return default if lease is None else lease.renewed_at
+
     def mark_crashed(self, executor: str, incarnation: str, now: float) -> float | None:
         """Return the seconds since the incarnation's last heartbeat, but only at the first call."""
         lease = self._leases.get((executor, incarnation))

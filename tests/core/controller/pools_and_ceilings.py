@@ -38,9 +38,9 @@ def status_by_pool(world: World):
     return {status.name: status for status in statuses}
 
 
-def hold_messages(world: World) -> dict[str, str]:
+def hold_messages(world: World, at_ms: int = WALL_MS) -> dict[str, str]:
     """The message of each hold by its reason. Asserts that each has a remedy for operators."""
-    holds = list_holds(world.namespace, world.soft_state, world.fleet_totals(), world.now, WALL_MS)
+    holds = list_holds(world.namespace, world.soft_state, world.fleet_totals(), world.now, at_ms)
     assert all(remedy(NS, hold.reason) for hold in holds)
     return {hold.reason: hold.message for hold in holds}
 

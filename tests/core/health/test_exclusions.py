@@ -53,8 +53,8 @@ def count_backed_off(world):
     ("fault", "count", "excluded"),
     [(Fault.FAILURES, 2, 2), (Fault.FAILURES, 3, 0), (Fault.CRASHES, 1, 1), (Fault.CRASHES, 2, 0)],
 )
-def test_nobody_is_backed_off_if_all_fail_or_over_a_third_crash(fault, count, excluded):
-    assert count_backed_off(world_with_incidents(fault, count)) == excluded
+def test_nobody_is_backed_off_if_all_fail_or_most_crash(fault, count, excluded):
+    assert count_backed_off(world_with_incidents(fault, count).run_for(2)) == excluded
 
 
 def test_a_backoff_ends_a_minute_after_a_probe_was_due():

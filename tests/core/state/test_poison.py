@@ -6,6 +6,7 @@ and `crashes=Counter("abc")` says that a, b and c have each crashed once in the 
 
 from collections import Counter
 from dataclasses import replace
+from string import ascii_lowercase
 
 import pytest
 
@@ -27,6 +28,7 @@ CONTEXT = PoisonContext(
     parked=0,
     executors=50,  # all executors; the more there are, the less likely a coincidence of crashes is
     crashes=Counter("abc"),
+    series={name: name for name in ascii_lowercase},
 )
 
 

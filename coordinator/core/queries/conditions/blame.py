@@ -1,13 +1,14 @@
 """Describes the shards and executors that the leader holds responsible for failures."""
 
+from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from itertools import chain, filterfalse, islice
-from math import ceil
+from math import ceil, inf
 from typing import Final
 
 from coordinator.core.controller.balancing.decide import STARTS_FAILING
 from coordinator.core.controller.health import backed_off
-from coordinator.core.health.exclusions import BACKOFFS, Fault
+from coordinator.core.health.exclusions import BACKOFFS, Fault, Spared
 from coordinator.core.health.retries import FailedShard, Standing
 from coordinator.core.health.verdict import Signal
 from coordinator.core.model.shard import Shard
@@ -162,7 +163,7 @@ def failing_starts(seen: Observation) -> Iterator[Finding]:
 
 
 def backed_off_executors(seen: Observation) -> Iterator[Finding]:
-    """Executors that get no shards after failures."""
+    """Executors that keep failing or crashing. They get no shards, unless they are needed."""
     excluded = backed_off(seen.namespace, seen.soft, seen.now)
     for reason in BACKOFFS:
         if names := [name for name, why in excluded.items() if why is reason]:
@@ -171,12 +172,46 @@ def backed_off_executors(seen: Observation) -> Iterator[Finding]:
                 "They are being tested." if left_s is None else f"Next probe in {ceil(left_s)} s."
             )
             cause = "failed tasks or starts" if reason is Fault.FAILURES else "crashes"
-            message = f"Executors that get no shards after {cause}: {list_names(names)}. {probe}"
+            is_crashing = reason is Fault.CRASHES
+            listed = _with_hosts(seen, names) if is_crashing else list_names(names)
+            message = f"Executors that get no shards after {cause}: {listed}. {probe}"
             joined_ms = {name: seen.namespace.executors[name].joined_at_ms for name in names}
             error = seen.soft.errors.newest_on(joined_ms)
             if error is not None and reason is Fault.FAILURES:
                 message += f" Last error there: {error.text.rstrip('.')}."
             yield Finding(message, reason.value, retry_in_s=left_s)
+    yield from _crashing_in_service(seen)
+
+
+_WHY_SPARED: Final = {
+    Spared.NO_ROOM: "the others have no room for them",
+    Spared.MOST_CRASH: "most of their pool does",
+}
+
+
+def _crashing_in_service(seen: Observation) -> Iterator[Finding]:
+    namespace, names = seen.namespace, defaultdict(list)
+    for name, row in seen.soft.exclusions.active(Fault.CRASHES).items():
+        if name not in namespace.executors or not namespace.is_eligible(namespace.executors[name]):
+            continue
+        is_last_resort = namespace.has_limits and namespace.owned(name) and row.epoch == inf
+        if row.spared is not None:
+            names[row.spared].append(name)
+        elif is_last_resort:
+            names[Spared.NO_ROOM].append(name)
+    sentences = [
+        f"Executors that keep crashing, but keep their shards because {why}:"
+        f" {_with_hosts(seen, names[spared])}."
+        for spared, why in _WHY_SPARED.items()
+        if spared in names
+    ]
+    if sentences:
+        yield Finding(" ".join(sentences), "crashes_in_service", Severity.WARNING)
+
+
+def _with_hosts(seen: Observation, names: Iterable[str]) -> str:
+    hosts = {name: seen.namespace.executors[name].profile.host for name in names}
+    return list_names([f"{name} on host {host}" if host else name for name, host in hosts.items()])
 
 
 def unreachable_workers(seen: Observation) -> Iterator[Finding]:

@@ -349,7 +349,10 @@ CONDITIONS: Final = (
         {
             "failed_starts": "Fix the error in the executor's log. A successful probe ends the"
             " hold. If none is under way, a restart of the executor brings it forward.",
-            "crashes": "Fix the crash in the executor's log. A successful probe ends the hold.",
+            "crashes": "Fix the crash in the executor's log. A successful probe ends the hold."
+            " To probe at once, run `{ctl} shard move KEY --to NAME`.",
+            "crashes_in_service": "Fix the crash in the executor's log. Until then, add executors"
+            " that can take its shards.",
         },
     ),
     Condition(

@@ -21,7 +21,7 @@ from coordinator.core.state.poison import (
     most_crashes,
     scatter_threshold,
 )
-from coordinator.core.state.strike_index import crashes_of
+from coordinator.core.tracking.failures.successions import Successions
 
 _Key = TypeVar("_Key")
 
@@ -54,6 +54,11 @@ REASSIGN_ALL: Final = CrashVerdict(is_crash=True, withhold_at=1)
 class CrashTracker:
     """The recent crashes of one namespace's executors."""
 
+    successions: Successions = field(default_factory=Successions)
+    needs_review: bool = False
+    """Whether an executor has crashed since the last test for room."""
+    parked: set[str] = field(default_factory=set)
+    """The parked shards whose crashes have been excused."""
     storm_until: float = float("-inf")
     last_at: float = float("-inf")
     next_scan_at: float = float("-inf")
@@ -69,7 +74,7 @@ class CrashTracker:
     _incarnations: dict[str, dict[str, None]] = field(default_factory=dict)
     """Those incarnations, by executor."""
     _unexplained: dict[str, float] = field(default_factory=dict)
-    """Each executor's last crash without a shard from another executor's crash, oldest first."""
+    """By series: its last crash without a shard from another series' crash, oldest first."""
 
     def __len__(self) -> int:
         return len(self._crashes)
@@ -85,15 +90,16 @@ class CrashTracker:
         if (executor, incarnation) not in self._crashes:
             self._crashes[executor, incarnation] = self.last_at = now
             index_add(self._incarnations, executor, incarnation)
-            if not any(crashed_elsewhere(shard, executor) for shard in held):
-                self._unexplained.pop(executor, None)
-                self._unexplained[executor] = now
+            series = self.successions.series(executor)
+            if not any(self._crashed_elsewhere(shard, series) for shard in held):
+                self._unexplained.pop(series, None)
+                self._unexplained[series] = now
         for old in _drop_old(self._crashes, STRIKE_TTL_S, now):
             index_remove(self._incarnations, *old)
         window_s = STORM_LEASES * namespace.info.lease_bound_s
         _drop_old(self._unexplained, min(window_s, STRIKE_TTL_S), now)
         recent = len(self._unexplained)
-        if is_storm(recent, max(len(namespace.executors), recent)):
+        if is_storm(recent, max(self.successions.fleet_size(namespace), recent)):
             self.storm_until = now + window_s
         if now < self.storm_until or namespace.info.mass_failure is not None:
             return NO_CRASH
@@ -103,6 +109,10 @@ class CrashTracker:
             and 2 * crash_count > namespace.strikes.crashes
         )
         return CrashVerdict(is_crash=True, withhold_at=crash_count if should_withhold else 0)
+
+    def _crashed_elsewhere(self, shard: Shard, series: str) -> bool:
+        crashes = (strike for strike in shard.strikes if strike.kind is StrikeKind.CRASH)
+        return any(self.successions.series(strike.executor) != series for strike in crashes)
 
     def record_age(self, namespace: NamespaceState, record: Executor, at_ms: int) -> None:
         """Note whether an incarnation that is about to be closed has completed its probation."""
@@ -169,10 +179,3 @@ def _drop_old(times: dict[_Key, float], age_max_s: float, now: float) -> list[_K
     for key in old:
         del times[key]
     return old
-
-
-def crashed_elsewhere(shard: Shard, executor: str) -> bool:
-    """Whether the shard was present at another executor's crash."""
-    return crashes_of(shard) > 0 and any(
-        strike.kind is StrikeKind.CRASH and strike.executor != executor for strike in shard.strikes
-    )
