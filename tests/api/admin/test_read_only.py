@@ -1,7 +1,7 @@
 """Status, chart and metrics requests leave the leader's soft state unchanged.
 
-Only the controller's step may change that state. The test turns the step off on a real node, and
-compares the serialized soft state before and after each request.
+The test turns off the leader's own periodic work on a real node, and compares the serialized soft
+state before and after each request.
 
 `api` is a client of that `node`. `create_uneven_namespace` creates a namespace with three executors
 and eight shards that report loads, and returns its URL path.
@@ -48,6 +48,8 @@ async def test_reads_do_not_change_soft_state(
     # A step now returns no commands and is due again in 1 s. Stalls extend no timers.
     monkeypatch.setattr(Controller, "step", lambda _self, _state, now, _ms: Step((), now + 1.0))
     monkeypatch.setattr(Controller, "record_stall", lambda *_: None)
+    # Admission counts the expired leases every second, which reorders the queue of deadlines.
+    monkeypatch.setattr(Controller, "expired_executors", lambda *_: {})
     soft_state = node.leader.current()._soft_states[namespace_name(ns_path)]
     # Make periodic work overdue, so that a read that did it would be noticed: taking a utilisation
     # sample, computing the result of plain hashing (the baseline), and forgetting a version that no
