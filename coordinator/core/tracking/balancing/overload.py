@@ -263,7 +263,10 @@ class OverloadTracker:
         self.full.add(executor)
         overload.full_s += window_s
         overload.chance_s = _clamp(WAIT_VARIANCES * self._variance_s)
-        overload.shared_s = _clamp(self._shared_wait(overload).seconds(overload.heard_at))
+        shared = self._shared_wait(overload)
+        if overload.own_wait_s <= overload.full_s <= WAIT_MAX_S:  # the shared wait could delay it
+            shared.interrupt_calm(overload.heard_at)
+        overload.shared_s = _clamp(shared.seconds(overload.heard_at))
         if overload.due_s < 0.0:
             self.due.discard(executor)
         elif executor not in self.due:

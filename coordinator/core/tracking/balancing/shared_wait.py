@@ -7,6 +7,9 @@ does not end that, because a large pool always has executors without one.
 So the executors of a pool share a least wait. It doubles when a recent target needs a round of its
 own, and halves for any other overload. It begins at half of the shortest wait, so that one such
 overload changes nothing: a target also fills by chance, and a small pool must then react quickly.
+
+The wait ends once the pool is calm. Rounds alone do not show that: while the wait works, cold
+caches still fill executors, but most of them recover before their round.
 """
 
 from dataclasses import dataclass
@@ -16,8 +19,12 @@ from typing import Final
 FOLLOWS_S: Final = 30.0
 """An overload *follows* a round if it begins this soon after its executor took shards in it."""
 
+CALM_S: Final = 120.0
+"""The wait ends after this long without an overload that it could have delayed."""
+
 HALF_LIFE_S: Final = 600.0
-"""Without any rounds, the wait halves in this time."""
+"""Without any rounds, the wait halves in this time. A pool with frequent bursts is never calm, and
+has no rounds either while the wait is longer than a burst."""
 
 
 @dataclass(slots=True)
@@ -27,14 +34,21 @@ class SharedWait:
     min_s: float
     max_s: float
     _wait_s: float = 0.0
-    _changed_at: float = -inf
+    _updated_at: float = -inf
 
     def seconds(self, now: float) -> float:
         """The present wait."""
-        faded: float = 0.5 ** (max(0.0, now - self._changed_at) / HALF_LIFE_S)
+        if now - self._updated_at > CALM_S:
+            return self.min_s
+        faded: float = 0.5 ** (max(0.0, now - self._updated_at) / HALF_LIFE_S)
         return max(self.min_s, self._wait_s * faded)
+
+    def interrupt_calm(self, now: float) -> None:
+        """Keep the wait for another `CALM_S`, unless it has ended."""
+        self._wait_s, self._updated_at = self.seconds(now), now
 
     def record_overload(self, now: float, *, follows_round: bool) -> None:
         """Count an overload at the end of its first round."""
         factor = 2.0 if follows_round else 0.5
-        self._wait_s, self._changed_at = min(self.max_s, factor * self.seconds(now)), now
+        self.interrupt_calm(now)
+        self._wait_s = min(self.max_s, factor * self._wait_s)
