@@ -53,6 +53,12 @@ class Hosts(World):
     def scale(self, keys, factor):
         self.demand |= {key: factor * self.demand[key] for key in keys}
 
+    def age_means(self):
+        """Make the means as slow to change as after hours of reports."""
+        loads = self.soft_state.loads
+        loads.restore([(key, mean, 1.0) for key, mean in loads.means().items()], self.now)
+        return self
+
     def demand_on(self, name):
         return sum(self.demand[key] for key in self.namespace.owned(name))
 

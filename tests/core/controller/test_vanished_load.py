@@ -48,6 +48,15 @@ def test_an_executor_that_joins_broken_gets_only_its_share():
     assert world.vanished == {"e5"}
 
 
+def test_it_is_found_although_most_shards_are_always_idle():
+    world = Hosts(age_s=10)
+    for name in world.executors:
+        keys = world.keys_owned_by(name)
+        world.demand |= dict.fromkeys(keys[:4], 0.15) | dict.fromkeys(keys[4:], 0.0)
+    world.play(400).cost["e1"] = BROKEN
+    assert world.play(60).vanished == {"e1"}
+
+
 def elect(world):
     world.elect_leader()
 
@@ -226,7 +235,7 @@ def test_the_state_ends_when_one_shard_fills_the_executor():
 @pytest.mark.parametrize("has_capacity", [True, False])
 @pytest.mark.long
 def test_ended_work_leaves_room_until_balance_now_or_for_an_hour(has_capacity):
-    world = Hosts(2, has_capacity=has_capacity)
+    world = Hosts(2, has_capacity=has_capacity).age_means()
     world.scale(world.keys_owned_by("e1"), 0.01)
     assert world.play(3500).vanished == {"e1"}
     assert bool(world.play(400).vanished) == has_capacity
@@ -246,7 +255,6 @@ def test_the_executor_may_leave_during_a_pass():
     next(slices)
     world.stop_and_leave("e1")
     list(slices)
-    world.soft_state.vanished.observed_at = world.now
     assert not world.play(10).vanished
 
 
@@ -313,7 +321,7 @@ def time_full_in_a_rise(size, scene):
         (periodic_jobs, False),
         (nearly_idle, False),
         (fail_everywhere, False),
-        (recovered_slow_host, True),
+        (recovered_slow_host, False),
         (faster_new_host, True),
     ],
 )
@@ -327,8 +335,47 @@ def test_a_healthy_fleet_is_full_no_longer_than_without_the_rule(
     assert full_s <= time_full_in_a_rise(size, scene)[0] + 4
 
 
+def test_a_slow_host_gets_its_share_again_after_it_has_recovered():
+    world = Hosts(age_s=60).age_means()
+    recovered_slow_host(world)
+    assert world.demand_on("e1") < 0.35
+    assert world.play(1200).demand_on("e1") > 0.42
+    assert not world.ever_vanished
+
+
+def test_drained_executors_are_no_evidence_in_an_outage_of_the_others():
+    world = Hosts(use=0.3, age_s=120)
+    for name in ("e3", "e4"):
+        apply_ok(world.state, cmd.drain(name))
+    world.play(60).scale(world.demand, 0.01)
+    assert not world.play(60).ever_vanished
+
+
+def test_the_state_ends_when_the_work_of_the_others_declines_too():
+    world = Hosts(age_s=60)
+    world.scale(world.keys_owned_by("e1"), 0.2)
+    assert world.play(100).vanished == {"e1"}
+    for _ in range(10):
+        world.scale(world.demand.keys() - world.keys_owned_by("e1"), 0.85)
+        world.play(60)
+    assert not world.play(330).vanished
+
+
+def test_the_notice_for_ended_work_follows_the_shards_to_a_replacement_until_balance_now():
+    world = Hosts(age_s=60).age_means()
+    world.scale(world.keys_owned_by("e1"), 0.01)
+    assert world.play(120).vanished == {"e1"}
+    world.start("new")
+    world.tick()
+    world.stop_and_leave("e1")
+    assert world.play(300).vanished == {"new"}
+    world.soft_state.balancer.request_rebalance(world.now)
+    assert world.play(300).demand_on("new") > 0.35
+    assert not world.vanished
+
+
 def test_the_notices_end_after_the_deploy_of_a_faster_release():
-    world = Hosts()
+    world = Hosts(age_s=60).age_means()
     for name in world.executors:
         world.cost[name] = 0.3
         world.play(60)

@@ -11,7 +11,6 @@ checkpoints contain them, so that the next leader finds the same loss.
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass, field
-from math import inf
 
 from coordinator.core.model.load_checkpoint import LoadEntry
 from coordinator.core.tracking.loads.tracker import LoadTracker
@@ -22,8 +21,6 @@ class VanishedLoad:
     """The state of one executor."""
 
     since: float
-    low_at: float
-    """When its load was last far below that of its peers."""
     former: dict[str, float] = field(default_factory=dict)
     """By key, the mean of each of its shards before the loss, or before the shard arrived."""
     former_total: float = 0.0
@@ -41,7 +38,6 @@ class VanishedLoads:
         self.executors: dict[str, VanishedLoad] = {}
         self.confirmed: frozenset[str] = frozenset()
         """Those whose loss has lasted. The others only get nothing from fine tuning."""
-        self.observed_at = -inf
         self.offered: Counter[str] = Counter()
         """By pool, the shards placed while it had such an executor."""
 
