@@ -36,6 +36,10 @@ class LeaderService:
         """Return a namespace's replicated and soft state, or None if it does not exist."""
         return self._loop.view(namespace)
 
+    def wake(self, namespace: str) -> None:
+        """Give a namespace a turn after a change to its soft state. Works on any node."""
+        self._loop.wake(namespace)
+
     async def confirmed(self) -> ConfirmedTerm:
         """Wait for a new confirmation from a quorum that this node is the leader."""
         controller = self._loop.current()

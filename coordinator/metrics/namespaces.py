@@ -224,7 +224,7 @@ def _add_leader_stats(families: MetricFamilies, name: str, soft: SoftState, now:
     stats = soft.stats
     since = stats.vacant_since
     families.add("shards_unassigned_for_seconds", 0.0 if since is None else now - since, name)
-    families.add("shards_unowned_seconds", stats.vacant_shard_s, name)
+    families.add("shards_unowned_seconds", stats.vacant_shard_s(now), name)
     families.add("handoff_oldest_seconds", stats.oldest_handoff_s(now), name)
     families.add("lease_expirations", stats.expirations_total, name)
     families.add("executor_crashes", stats.crashes_total, name)

@@ -90,7 +90,9 @@ async def rebalance(ctx: RequestContext[None]) -> web.Response:
     if boolean(ctx.query, "dry_run"):
         return respond_dry_run(ctx, f"rebalance {name} now", name)
     soft.balancer.request_rebalance(clock.monotonic())
-    return await _respond(ctx)
+    response = await _respond(ctx)  # first, so that it shows even a rebalance that ends at once
+    ctx.app.leader.wake(name)
+    return response
 
 
 @routes.read(

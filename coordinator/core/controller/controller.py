@@ -29,6 +29,7 @@ from coordinator.core.controller.blame import judge_failures
 from coordinator.core.controller.claim_window import plan_arrival_floor, plan_window, window_ends_at
 from coordinator.core.controller.cut_offs import plan_cut_offs
 from coordinator.core.controller.deadlines import (
+    next_action_expiry,
     next_deadline,
     old_leases_end_at,
     plan_action_expiry,
@@ -44,6 +45,7 @@ from coordinator.core.controller.elections import (
 from coordinator.core.controller.failed_jobs import plan_job_moves
 from coordinator.core.controller.failover import plan_failover
 from coordinator.core.controller.failure_marks import next_review_at, plan_failure_marks
+from coordinator.core.controller.idle_turns import IDLE_S, idle_s
 from coordinator.core.controller.mass_failure import plan_mass_failure
 from coordinator.core.controller.membership import next_return, plan_expiries, plan_returns
 from coordinator.core.controller.poison import plan_poison
@@ -70,10 +72,6 @@ from coordinator.core.state_machine import ClusterState
 from coordinator.core.tracking.soft_state import SoftState
 from coordinator.core.tracking.stats import vacant_count
 from coordinator.core.tracking.timers import ClusterTimers
-
-IDLE_S = 1.0
-"""The longest time between a namespace's turns. Most heartbeats do not wake the controller, so this
-is also how long their reports can wait."""
 
 STEP_WORK = 2_000
 TURN_WORK = 100
@@ -153,7 +151,7 @@ class Controller:
         while work < STEP_WORK and (name := self._turns.take_due(now)) is not None:
             if (namespace := state.namespaces.get(name)) is None:
                 continue  # deleted before its first turn
-            planned, next_turns[name] = self._take_turn(namespace, now, at_ms)
+            planned, next_turns[name] = self._take_turn(state, namespace, now, at_ms)
             commands += planned
             work += TURN_WORK + EXECUTOR_WORK * len(namespace.executors) + len(namespace.shards)
         for name, at in next_turns.items():
@@ -164,7 +162,7 @@ class Controller:
     def wake(self, name: str, now: float) -> None:
         """Give a namespace a turn, because its replicated or soft state has changed."""
         if (soft := self._soft_states.get(name)) is not None:
-            soft.idle_until = -inf
+            soft.idle_until, soft.balancer.has_unseen_change = -inf, True
             self._turns.add(name, max(now, self._changes_wait_until.get(name, now)))
 
     def expired_executors(self, now: float) -> dict[str, set[str]]:
@@ -180,7 +178,7 @@ class Controller:
         self._changes_wait_until |= dict.fromkeys(step.namespaces, until)
 
     def _take_turn(
-        self, namespace: NamespaceState, now: float, at_ms: int
+        self, state: ClusterState, namespace: NamespaceState, now: float, at_ms: int
     ) -> tuple[list[Command], float]:
         """Return a namespace's next commands, and the time of its next turn."""
         soft = self.soft_state(namespace, now)
@@ -200,9 +198,9 @@ class Controller:
         planned = self._plan(namespace, soft, now, at_ms) + plan_memory(namespace, soft, now)
         planned = plan_failure_marks(namespace, soft, planned, now, at_ms) + planned
         planned += plan_backoff_marks(namespace, soft, now, at_ms)
-        next_wake = now if planned else self._next_wake(namespace, soft, now)
+        next_wake = now if planned else self._next_wake(namespace, soft, now, at_ms)
         soft.idle_revision = -1 if planned else namespace.revision
-        soft.idle_until = min(next_wake, now + IDLE_S)
+        soft.idle_until = min(next_wake, now + idle_s(namespace, soft, len(state.namespaces)))
         return planned, now if soft.has_running_work else soft.idle_until
 
     def _plan(
@@ -248,7 +246,9 @@ class Controller:
             or plan_balance(namespace, soft, now, at_ms)
         )
 
-    def _next_wake(self, namespace: NamespaceState, soft: SoftState, now: float) -> float:
+    def _next_wake(
+        self, namespace: NamespaceState, soft: SoftState, now: float, at_ms: int
+    ) -> float:
         if soft.limits.is_indexing or soft.verdicts.is_behind:
             return now
         times = [soft.leases.next_deadline(after=now), old_leases_end_at(namespace, soft, now)]
@@ -257,12 +257,15 @@ class Controller:
         if ends_at is not None:
             return min(at for at in (*times, ends_at) if at is not None)
         times += [
-            soft.balancer.next_pass_at,
             soft.checkpoint.next_at,
             soft.limits.move_search.next_at,
             next_deadline(namespace, soft, now),
+            next_action_expiry(namespace, now, at_ms),
             next_review_at(soft, now),
         ]
+        # Without executors, a pass only renews the status and the capacity advice.
+        if namespace.executors or soft.balancer.has_unseen_change:
+            times.append(soft.balancer.next_pass_at)
         if soft.starts.keys():
             times.append(now + start_poll_s(namespace, soft))
         if namespace.placeable or namespace.imported:

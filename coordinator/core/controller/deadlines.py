@@ -1,6 +1,6 @@
 """Acts on timeouts: late handoffs, finished or expired operator actions, and shortened leases."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from itertools import chain, compress, islice
 from typing import Final
 
@@ -169,7 +169,7 @@ def plan_action_expiry(
         )
     expired = compress(namespace.expiring, map(at_ms.__ge__, namespace.expiring.values()))
     pins = tuple(islice(expired, CLAIMS_MAX))
-    if pins or _is_any_over(namespace, at_ms):
+    if pins or any(end_ms <= at_ms for end_ms in _ends_ms(namespace)):
         commands.append(ExpireActions(namespace=namespace.info.name, at_ms=at_ms, pins=pins))
     return commands
 
@@ -187,14 +187,21 @@ def _finished(namespace: NamespaceState, has_work: Callable[[Executor], bool]) -
     return [*islice(finished, FINISHED_MAX)]
 
 
-def _is_any_over(namespace: NamespaceState, at_ms: int) -> bool:
+def next_action_expiry(namespace: NamespaceState, now: float, at_ms: int) -> float | None:
+    """When the next pin, drain, cordon or pause expires, unless the wall clock is changed."""
+    end_ms = min(chain(namespace.expiring.values(), _ends_ms(namespace)), default=None)
+    return None if end_ms is None else now + (end_ms - at_ms) / 1000
+
+
+def _ends_ms(namespace: NamespaceState) -> Iterator[int]:
+    """The expiry times of the drains, the cordons and the pause."""
     pause = namespace.info.pause
     ends = chain(
         (action.until_ms for action in namespace.drains.values()),
         (action.until_ms for action in namespace.cordons.values()),
         () if pause is None else (pause.until_ms,),
     )
-    return any(end is not None and end <= at_ms for end in ends)
+    return (end for end in ends if end is not None)
 
 
 def plan_lease_bound(namespace: NamespaceState, soft: SoftState, now: float) -> list[Command]:

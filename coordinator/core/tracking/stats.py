@@ -45,8 +45,6 @@ class LeaderStats:
     """The plan weighs every shard as 1, so its figures are shard counts."""
     blocked: dict[str, int] = field(default_factory=dict)
     """Passes after which the hottest executor could not be relieved, by reason."""
-    vacant_shard_s: float = 0.0
-    """Seconds without an owner, or since a crashed owner's last heartbeat, summed over shards."""
     vacant_since: float | None = None
     """When every shard last had an owner; None if all have one now."""
     unplaced_since: float | None = None
@@ -64,7 +62,8 @@ class LeaderStats:
     """Incarnations that ended without leaving, whether or not a successor took their name."""
     _opened: dict[HandoffId, tuple[float, str]] = field(default_factory=dict)
     _vacant: int = 0
-    _updated_at: float | None = None
+    _vacant_shard_s: float = 0.0
+    _updated_at: float = 0.0
     _pass_began_at: float = 0.0
 
     # -- handoffs ------------------------------------------------------------------------
@@ -103,13 +102,16 @@ class LeaderStats:
 
     def record_vacant(self, count: int, now: float) -> None:
         """Record the current number of shards without an owner."""
-        if self._updated_at is not None:
-            self.vacant_shard_s += self._vacant * (now - self._updated_at)
+        self._vacant_shard_s = self.vacant_shard_s(now)
         self._updated_at, self._vacant = now, count
         if count == 0:
             self.vacant_since = None
         elif self.vacant_since is None:
             self.vacant_since = now
+
+    def vacant_shard_s(self, now: float) -> float:
+        """Seconds without an owner, or since a crashed owner's last heartbeat, over all shards."""
+        return self._vacant_shard_s + self._vacant * (now - self._updated_at)
 
     def record_unplaced(self, namespace: NamespaceState, now: float) -> None:
         """Update `unplaced_since`."""
@@ -121,7 +123,7 @@ class LeaderStats:
     def record_crash(self, down_shard_s: float) -> None:
         """Count an unclean end, and the downtime of its shards so far."""
         self.crashes_total += 1
-        self.vacant_shard_s += down_shard_s
+        self._vacant_shard_s += down_shard_s
 
     # -- passes --------------------------------------------------------------------------
 

@@ -10,11 +10,13 @@ import asyncio
 
 import pytest
 
+from coordinator.core.controller.controller import Controller, Step
 from coordinator.node import Node
 from tests.api.client import ApiClient, namespace_name
 from tests.api.namespaces import (
     build_shard_report,
     create_namespace_with_e1_and_e2,
+    create_uneven_namespace,
     skip_balancer_warm_up,
 )
 from tests.api.scraping import scrape_metrics
@@ -113,3 +115,14 @@ async def test_the_balancer_does_not_run_while_executors_have_different_versions
     await api.join(ns_path, "e1", version="v1")
     await api.join(ns_path, "e2", version="v2")
     assert (await api.get(f"{ns_path}/balance")).body["skipped"] == "mixed_versions"
+
+
+async def test_balance_now_does_not_wait_for_the_namespaces_next_turn(
+    api: ApiClient, monkeypatch: pytest.MonkeyPatch
+):
+    ns_path = await create_uneven_namespace(api, mode="on")
+    woken: list[str] = []
+    monkeypatch.setattr(Controller, "wake", lambda _self, name, _now: woken.append(name))
+    monkeypatch.setattr(Controller, "step", lambda _self, _state, now, _ms: Step((), now + 1.0))
+    assert (await api.post(f"{ns_path}/balance/now")).status == 200
+    assert woken == [namespace_name(ns_path)]

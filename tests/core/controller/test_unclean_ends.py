@@ -25,12 +25,12 @@ def test_a_crash_is_counted_with_the_downtime_since_the_last_heartbeat(
     world = settled_world()
     executor, counters = world.executors["e1"], world.soft_state.stats
     executor.restarts_after_s, executor.proves_predecessor_dead = restarts_after_s, is_proven_dead
-    before_s, heard_at = counters.vacant_shard_s, executor.lease_renewed_at
+    before_s, heard_at = counters.vacant_shard_s(world.now), executor.lease_renewed_at
     world.crash("e1")
     down_s = world.run_until_settled().now - heard_at
     world.run_for(30)
     assert counters.crashes_total == 1
-    assert counters.vacant_shard_s - before_s == pytest.approx(4 * down_s, abs=1.0)
+    assert counters.vacant_shard_s(world.now) - before_s == pytest.approx(4 * down_s, abs=1.0)
     world.elect_leader()
     assert len(restart_times(world.namespace, world.wall_ms)["e1"]) == 1
     assert restart_times(world.namespace, world.wall_ms + RESTARTS_WINDOW_MS) == {}

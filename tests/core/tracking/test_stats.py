@@ -100,12 +100,13 @@ def test_unowned_seconds_are_summed_over_shards() -> None:
     stats.record_vacant(count=1, now=14.0)
     stats.record_vacant(count=0, now=15.5)
     stats.record_vacant(count=0, now=99.0)
-    assert stats.vacant_shard_s == 3 * 2.0 + 1 * 1.5  # three shards for 2 s, then one for 1.5 s
+    assert stats.vacant_shard_s(99.0) == 3 * 2.0 + 1.5  # three shards for 2 s, then one for 1.5 s
     assert stats.vacant_since is None
     # `vacant_since` is the start of the period in which some shard has been vacant.
     stats.record_vacant(count=2, now=100.0)
     stats.record_vacant(count=5, now=101.0)
     assert stats.vacant_since == 100.0
+    assert stats.vacant_shard_s(111.0) == 7.5 + 2 * 1.0 + 5 * 10.0  # it grows between records
 
 
 # `plan_fine_tuning` plans one balancing pass, of at most `budget` moves. The gaps are the load
@@ -170,10 +171,11 @@ def test_a_failover_adds_at_most_a_second_of_downtime_per_shard_to_the_lease() -
     world = World(executors=3, shards=12, policy=fast_balancing_policy()).run_until_settled()
     world.run_for(seconds=30.0)
     stats = world.soft_state.stats
-    vacant_before_s, lost_shards = stats.vacant_shard_s, world.shard_counts["e2"]
+    vacant_before_s, lost_shards = stats.vacant_shard_s(world.now), world.shard_counts["e2"]
     world.crash("e2")
     world.run_until(lambda w: "e2" not in w.namespace.executors, within_s=60.0)
     world.run_until_settled()
     world.run_for(seconds=1.5)
-    assert (stats.vacant_shard_s - vacant_before_s) / lost_shards <= LEASE_EXPIRY_S + 1.0
+    vacant_s = stats.vacant_shard_s(world.now) - vacant_before_s
+    assert vacant_s / lost_shards <= LEASE_EXPIRY_S + 1.0
     assert vacant_count(world.namespace) == 0

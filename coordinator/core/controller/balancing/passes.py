@@ -86,6 +86,7 @@ def plan_balance(
             _measure(soft)
             return []
         soft.balancer.next_pass_at = now + namespace.info.policy.balancer.interval_s
+        soft.balancer.has_unseen_change = False
         soft.balancer.expire_cooldowns(now)
         soft.balancer.churn.count_ended_moves(namespace, now)
         _review_pace(namespace, soft, now)

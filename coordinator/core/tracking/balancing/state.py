@@ -93,6 +93,8 @@ class BalancerState:
     """When that pause began, not counting its renewals."""
     running_pass: Incremental[BalancePass] | None = None
     """The pass in progress, which advances one slice per step."""
+    has_unseen_change: bool = True
+    """Whether the namespace has changed, or was woken, since the last pass began."""
     began_with_moves: bool = False
     """Whether balancing moves were in flight when the running pass began."""
     pace: MovePace | None = None
