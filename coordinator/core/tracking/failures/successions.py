@@ -17,7 +17,7 @@ from math import inf
 from operator import attrgetter
 from typing import Final, NamedTuple
 
-from coordinator.core.health.exclusions import Exclusions
+from coordinator.core.health.exclusions import Exclusions, Fault
 from coordinator.core.model.types import Executor
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state.poison import STRIKE_TTL_S
@@ -93,9 +93,11 @@ class Successions:
         return executor
 
     def fleet_size(self, namespace: NamespaceState) -> int:
-        """The number of executors, without those that are known to have been replaced."""
-        replaced = namespace.executors.keys() & self._predecessors.values()
-        return len(namespace.executors) - len(replaced)
+        """The number of workers. A crash loop counts once, however many of its processes run."""
+        names = namespace.executors.keys()
+        replaced = names & self._predecessors.values()
+        down = self.exclusions.active(Fault.CRASHES).keys() - names
+        return len(names) - len(replaced) + len(down & self._crashed.keys())
 
     def place(self, namespace: NamespaceState, executor: str) -> Place | None:
         """Where the executor runs, or is expected to be restarted. None if it has left."""
