@@ -46,12 +46,18 @@ def assess_crash(
         return REASSIGN_ALL
     if soft.crashes.needs_review:
         review_crash_loops(namespace, soft, now)
-    row = soft.exclusions.rows[Fault.CRASHES].get(soft.successions.latest(executor))
-    if row is None or not row.is_active or row.spared is not None:
+    if not is_backed_off_for_crashes(soft, executor):
         return verdict
     # In a storm, the rest of the pool may be about to follow. One more crash shows that it has not.
-    is_limited_storm = now < soft.crashes.storm_until and len(row.incidents) > INCIDENTS_MIN
+    incidents = soft.exclusions.rows[Fault.CRASHES][soft.successions.latest(executor)].incidents
+    is_limited_storm = now < soft.crashes.storm_until and len(incidents) > INCIDENTS_MIN
     return REASSIGN_ALL if verdict.is_crash or is_limited_storm else verdict
+
+
+def is_backed_off_for_crashes(soft: SoftState, executor: str) -> bool:
+    """Whether the executor, or the process that has replaced it, gets no shards."""
+    row = soft.exclusions.rows[Fault.CRASHES].get(soft.successions.latest(executor))
+    return row is not None and row.is_active and row.spared is None
 
 
 def record_end(

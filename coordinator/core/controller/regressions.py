@@ -2,7 +2,7 @@
 
 from math import ceil
 
-from coordinator.core.health.exclusions import Fault, Spared
+from coordinator.core.health.exclusions import Exclusion, Fault
 from coordinator.core.health.retries import Standing
 from coordinator.core.health.verdict import Signal
 from coordinator.core.state.namespace import NamespaceState
@@ -41,12 +41,21 @@ def _count_failed_jobs(soft: SoftState, executor: str) -> int:
 
 
 def backoff_cause(soft: SoftState, executor: str) -> Fault | None:
-    """Why the executor is backed off, or would be if the others had room.
-
-    It is then not ready. Crashes of most executors do not count, or none would be ready.
-    """
+    """Why the executor is backed off, if it is. After crashes, it is then not ready."""
     for fault in (Fault.CRASHES, Fault.FAILURES):
         row = soft.exclusions.rows[fault].get(executor)
-        if row is not None and row.is_active and row.spared is not Spared.MOST_CRASH:
+        if row is None or not row.is_active:
+            continue
+        if row.spared is None or _must_stop_rollout(soft, executor, row):
             return fault
     return None
+
+
+def _must_stop_rollout(soft: SoftState, executor: str, row: Exclusion) -> bool:
+    """Whether an executor that keeps crashing is not ready, although it still gets shards.
+
+    Readiness can also decide about its traffic. So only crashes under its own name count, and not
+    those of a storm, after which no executor would be ready.
+    """
+    crashed_at = row.until - row.delay_s
+    return soft.successions.has_crashed(executor) and soft.crashes.storm_until < crashed_at

@@ -11,12 +11,13 @@ import pytest
 
 from coordinator.core.controller.health import backed_off
 from coordinator.core.controller.membership import record_exit
+from coordinator.core.controller.poison import _awaits_healthy_executor
 from coordinator.core.controller.regressions import backoff_cause
 from coordinator.core.health.exclusions import DELAYS, Fault
 from coordinator.core.model.policy import Policy
 from coordinator.core.model.pools import Pool
 from coordinator.core.model.reports import ProcessSignals
-from coordinator.core.model.shard import Fate
+from coordinator.core.model.shard import Fate, Strike, StrikeKind
 from coordinator.core.model.types import Incarnation
 from coordinator.core.state.poison import STRIKE_TTL_S
 from coordinator.core.tracking.failures import successions
@@ -100,6 +101,16 @@ def supervise(world, workers, until, within_s=300):
         return until(world)
 
     world.run_until(restart_and_check, within_s)
+
+
+def crash_together(workers, *, times, uptime_s):
+    world = workers[0].world
+    for _ in range(times):
+        world.crash(*(worker.name for worker in workers))
+        world.run_for(1)
+        for worker in workers:
+            worker.start()
+        world.run_for(uptime_s)
 
 
 def poison(world, key="7"):
@@ -303,7 +314,8 @@ def test_a_worker_that_works_between_crashes_is_backed_off_only_if_there_is_room
     message = messages["crashes" if is_backed_off else "crashes_in_service"]
     assert f"{worker.name} on host h-e1." in message
     assert ("no room" in message) != is_backed_off
-    assert backoff_cause(world.soft_state, worker.name) is Fault.CRASHES
+    is_ready = backoff_cause(world.soft_state, worker.name) is None
+    assert is_ready == (not is_backed_off and not has_fixed_name)
 
 
 @pytest.mark.parametrize(("busy_ratio", "is_backed_off"), [(0.6, True), (0.8, False)])
@@ -373,19 +385,22 @@ def test_up_to_half_of_a_pool_is_backed_off(has_fixed_name, crashing):
     assert excluded(world) == (names if crashing == 2 else set())
     if crashing == 3:
         assert "most of their pool" in hold_messages(world)["crashes_in_service"]
-        assert not any(backoff_cause(world.soft_state, name) for name in names)  # they are ready
+
+
+@both_kinds_of_name
+def test_a_fleet_that_has_crashed_twice_at_once_is_ready(has_fixed_name):
+    world = fleet()
+    workers = [Worker(world, name, has_fixed_name) for name in [*world.executors]]
+    crash_together(workers, times=2, uptime_s=30)
+    assert len(world.soft_state.exclusions.active(Fault.CRASHES)) == 4
+    assert not any(backoff_cause(world.soft_state, worker.name) for worker in workers)
 
 
 @both_kinds_of_name
 def test_two_workers_that_always_crash_together_lose_their_shards(has_fixed_name):
     world = fleet()
     workers = [Worker(world, name, has_fixed_name) for name in ("e1", "e2")]
-    for _ in range(8):
-        world.crash(*(worker.name for worker in workers))
-        world.run_for(1)
-        for worker in workers:
-            worker.start()
-        world.run_for(12)
+    crash_together(workers, times=8, uptime_s=12)
     assert [worker.shards for worker in workers] == [0, 0]
 
 
@@ -439,6 +454,19 @@ def test_deploys_that_kill_each_worker_in_turn_get_no_shard_parked(has_fixed_nam
     for worker in [Worker(world, name, has_fixed_name) for name in [*world.executors]] * 2:
         worker.crash(uptime_s=13)
         assert parked(world) == []
+
+
+@pytest.mark.parametrize(("ceiling", "is_parked"), [(None, False), (4, True)])
+def test_a_shard_of_two_backed_off_workers_is_parked_only_if_no_other_may_run_it(
+    ceiling, is_parked
+):
+    world = fleet(shards=8, max_shards_per_executor=ceiling)
+    soft, shard = world.soft_state, world.namespace.shards["0"]
+    for name in ("e1", "e2"):
+        Worker(world, name, has_fixed_name=True).crash(2)
+    strikes = [Strike(kind=StrikeKind.CRASH, executor=name, at_ms=0) for name in ("e1", "e2")]
+    suspect = shard.replace(strikes=tuple(strikes))
+    assert _awaits_healthy_executor(world.namespace, soft, suspect, world.now) != is_parked
 
 
 @both_kinds_of_name
