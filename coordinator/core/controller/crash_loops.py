@@ -85,8 +85,6 @@ def count_against_executor(
         row = soft.exclusions.record_incident(Fault.CRASHES, executor, incident, inf, now)
         row.uptime_s = heard_at - successions.joined_at(executor, incarnation)
         row.spared = None
-        if incarnation == record.incarnation:
-            row.version = record.profile.version
         soft.crashes.needs_review = True
     successions.find_successor(namespace, executor, now)
     return True

@@ -22,8 +22,12 @@ from coordinator.core.model.types import Incarnation
 from coordinator.core.state.poison import STRIKE_TTL_S
 from coordinator.core.tracking.failures import successions
 from tests.core import command_builders as cmd
-from tests.core.controller.pools_and_ceilings import hold_messages, world_with_executors
-from tests.core.controller_world import World, fast_balancing_policy
+from tests.core.controller.pools_and_ceilings import (
+    change_policy,
+    hold_messages,
+    world_with_executors,
+)
+from tests.core.controller_world import NO_BALANCING, World, fast_balancing_policy
 
 both_kinds_of_name = pytest.mark.parametrize("has_fixed_name", [False, True])
 
@@ -226,6 +230,24 @@ def test_two_crashing_workers_of_one_host_are_both_backed_off():
     assert world.shard_counts["e3"] == world.shard_counts["e4"] == 12
 
 
+def test_a_reported_exit_counts_at_once_although_its_lease_stays():
+    world = fleet()
+    worker = Worker(world, "e1").crash(uptime_s=5)
+    crashed = worker.name
+    assert any(key in world.namespace.strikes for key in world.keys_owned_by(crashed))
+    worker.crash(uptime_s=0.5)
+    assert crashed in world.namespace.executors
+    assert excluded(world) == {worker.name}
+    assert world.soft_state.successions.fleet_size(world.namespace) == 4
+
+
+def test_a_crash_loop_counts_as_a_worker_while_its_restart_is_delayed():
+    world = fleet()
+    world.crash(Worker(world, "e1").crash().name)
+    assert len(world.run_for(15).namespace.executors) == 3
+    assert world.soft_state.successions.fleet_size(world.namespace) == 4
+
+
 def test_a_new_leader_backs_the_worker_off_after_two_more_crashes():
     world = fleet()
     worker = Worker(world, "e1").crash(3)
@@ -270,14 +292,31 @@ def test_an_operators_move_is_a_probe(has_fixed_name):
     assert excluded(world.run_for(15)) == set()
 
 
-def test_nothing_is_remembered_long_after_the_last_crash():
+@both_kinds_of_name
+def test_nothing_is_remembered_long_after_the_last_crash(has_fixed_name):
     world = fleet(shards=4)
-    worker = Worker(world, "e1").crash(3)
+    worker = Worker(world, "e1", has_fixed_name).crash(3)
     world.run_for(STRIKE_TTL_S + 30)
     soft = world.soft_state
     assert not soft.exclusions.rows[Fault.CRASHES]
     assert (len(soft.successions), soft.successions.series(worker.name)) == (0, worker.name)
     assert not hold_messages(world).keys() & {"crashes", "crashes_in_service"}
+
+
+def test_a_new_name_does_not_continue_the_record_of_a_process_that_has_left():
+    world = fleet()
+    worker = Worker(world, "e1", has_lock=False).crash(2)
+    world.stop_and_leave(worker.name)
+    worker.start()
+    assert excluded(world.run_for(3)) == set()
+
+
+def test_a_successor_may_have_left_before_the_crash_is_reported():
+    world = fleet()
+    worker = Worker(world, "e1", has_lock=False).crash(uptime_s=2)
+    world.stop_and_leave(worker.name)
+    record_exit(world.namespace, world.soft_state, Incarnation("e1", "e1-1"), world.now, 0)
+    assert world.run_until_settled().shard_counts == {"e2": 8, "e3": 8, "e4": 8}
 
 
 def test_the_remembered_names_are_bounded(monkeypatch):
@@ -424,15 +463,18 @@ def test_a_drained_host_is_not_said_to_keep_its_shards():
 
 @pytest.mark.parametrize("has_elections", [False, True])
 def test_one_bad_host_gets_no_shard_parked(has_elections):
-    world = fleet((7,) * 4)  # without room, so that it keeps getting shards
+    world = fleet((7,) * 4)  # without room, so that it is not backed off
+    change_policy(world, balancer=NO_BALANCING.balancer)
     worker = Worker(world, "e1")
     for _ in range(12):
-        worker.crash(uptime_s=30)
+        world.apply_command(cmd.move_shard("0", worker.name))  # as the balancer may, by chance
+        world.run_for(2)
+        worker.crash(uptime_s=20)
         if has_elections:
             world.elect_leader()
-            world.run_for(15)
+            world.run_for(5)
         assert parked(world) == []
-    assert worker.shards
+    assert len(world.namespace.shards["0"].strikes) == 12
 
 
 @both_kinds_of_name
