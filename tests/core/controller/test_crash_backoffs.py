@@ -289,6 +289,7 @@ def test_an_operators_move_is_a_probe(has_fixed_name):
     worker = Worker(world, "e1", has_fixed_name).crash(3)
     world.apply_command(cmd.move_shard("0", worker.name))
     assert excluded(world.run_for(5)) == {worker.name}
+    assert hold_messages(world)["crashes"].endswith("They are being tested.")
     assert excluded(world.run_for(15)) == set()
 
 
@@ -443,10 +444,11 @@ def test_two_workers_that_always_crash_together_lose_their_shards(has_fixed_name
     assert [worker.shards for worker in workers] == [0, 0]
 
 
-def test_the_check_names_the_host_while_no_process_runs_there():
+def test_even_a_new_leader_names_the_host_while_no_process_runs_there():
     world = fleet()
     world.crash(Worker(world, "e1").crash(3).name)
-    world.run_for(15)
+    world.crash("e2")
+    world.run_for(15).elect_leader()
     messages = hold_messages(world, at_ms=world.wall_ms)
     assert messages["executors_lost"].endswith("Hosts with repeated crashes: h-e1.")
 

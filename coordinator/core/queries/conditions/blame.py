@@ -184,7 +184,7 @@ def backed_off_executors(seen: Observation) -> Iterator[Finding]:
 
 
 _WHY_SPARED: Final = {
-    Spared.NO_ROOM: "the others have no room for them",
+    Spared.NO_ROOM: "the others had no room for them",
     Spared.MOST_CRASH: "most of their pool does",
 }
 

@@ -5,7 +5,6 @@ from collections.abc import Iterator, Mapping
 from typing import Final
 
 from coordinator.core.controller.strays import find_strays
-from coordinator.core.health.exclusions import Fault
 from coordinator.core.model.events import EventKind
 from coordinator.core.queries.conditions.model import Finding, Observation, Severity
 from coordinator.core.queries.traffic import NAMES_MAX, list_names
@@ -140,16 +139,10 @@ def _describe_crashes(seen: Observation, minutes: int) -> str:
         return ""
     names = list_names({event.executor or "" for event in ends})
     message = f"Executors crashed {len(ends)} times in the last {minutes} minutes: {names}."
-    if hosts := _crashing_hosts(seen):
+    by_host = Counter(event.host for event in ends)
+    if hosts := [host for host, count in by_host.items() if host and count > 1]:
         message += f" Hosts with repeated crashes: {list_names(hosts)}."
     return message
-
-
-def _crashing_hosts(seen: Observation) -> set[str]:
-    """The hosts of the crash loops, also while a supervisor delays the next start."""
-    names = seen.soft.exclusions.active(Fault.CRASHES)
-    places = (seen.soft.successions.place(seen.namespace, name) for name in names)
-    return {place.host for place in places if place is not None and place.host}
 
 
 def failing_requests(seen: Observation) -> Iterator[Finding]:

@@ -350,9 +350,9 @@ CONDITIONS: Final = (
             "failed_starts": "Fix the error in the executor's log. A successful probe ends the"
             " hold. If none is under way, a restart of the executor brings it forward.",
             "crashes": "Fix the crash in the executor's log. A successful probe ends the hold."
-            " To probe at once, run `{ctl} shard move KEY --to NAME`.",
+            " If none is under way, `{ctl} shard move KEY --to EXECUTOR` begins one.",
             "crashes_in_service": "Fix the crash in the executor's log. Until then, add executors"
-            " that can take its shards.",
+            " that can take its shards. They do so at its next crash.",
         },
     ),
     Condition(
