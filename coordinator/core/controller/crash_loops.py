@@ -115,8 +115,8 @@ def _runs_shard_on_trial(
 
 def excuse_for_parks(namespace: NamespaceState, soft: SoftState) -> None:
     """Forget the crashes of the executors that a newly parked shard has crashed."""
-    parked = namespace.strikes.parked_after_crashes.keys()
-    shards = namespace.shards.get_all(parked - soft.crashes.parked)
+    parked = namespace.strikes.parked_after_crashes
+    shards = [namespace.shards[key] for key in parked if key not in soft.crashes.parked]
     soft.crashes.parked = {*parked}
     strikes = (strike for shard in shards for strike in shard.strikes)
     for name in (strike.executor for strike in strikes if strike.kind is StrikeKind.CRASH):
@@ -126,7 +126,7 @@ def excuse_for_parks(namespace: NamespaceState, soft: SoftState) -> None:
 def review_crash_loops(namespace: NamespaceState, soft: SoftState, now: float) -> None:
     """Return the crashing executors to service that their pools cannot do without."""
     soft.crashes.needs_review = False
-    soft.successions.forget_old(now)
+    soft.successions.forget_old(namespace, now)
     crashing: dict[str, list[Exclusion]] = {}
     for name, row in soft.exclusions.active(Fault.CRASHES).items():
         if (place := soft.successions.place(namespace, name)) is not None:

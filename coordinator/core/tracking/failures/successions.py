@@ -162,7 +162,7 @@ class Successions:
         self._crashed.pop(name, None)
         self._crashed[name] = crashed
         if len(self._crashed) > CRASHED_MAX:
-            self._forget(next(iter(self._crashed)))
+            self._forget(namespace, next(iter(self._crashed)))
         return True
 
     def find_successor(self, namespace: NamespaceState, executor: str, now: float) -> None:
@@ -178,11 +178,11 @@ class Successions:
         if (record := namespace.executors.get(successor)) is not None:
             self.exclusions.record_restart(successor, record.profile.version, now)
 
-    def forget_old(self, now: float) -> None:
+    def forget_old(self, namespace: NamespaceState, now: float) -> None:
         """Drop the crashes that are too old to be evidence, or to be followed by a restart."""
         old = takewhile(lambda one: now - one.noticed_at > STRIKE_TTL_S, self._crashed.values())
         for name in [*islice(self._crashed, len([*old]))]:
-            self._forget(name)
+            self._forget(namespace, name)
 
     def _record_return(self, executor: str) -> None:
         """If a crashed name is back, whoever was taken for its successor is only a neighbour."""
@@ -193,10 +193,12 @@ class Successions:
             del self._predecessors[crashed.successor]
         crashed.successor = executor
 
-    def _forget(self, executor: str) -> None:
-        successor = self._crashed.pop(executor).successor
-        if successor is not None and successor != executor:
+    def _forget(self, namespace: NamespaceState, executor: str) -> None:
+        successor = self._crashed.pop(executor).successor or executor
+        if successor != executor:
             del self._predecessors[successor]
+        if successor not in namespace.executors and successor not in self._crashed:
+            self.exclusions.rows[Fault.CRASHES].pop(successor, None)
 
     def _forget_departed(self, namespace: NamespaceState) -> None:
         records = namespace.executors
