@@ -10,6 +10,7 @@ forth, a backoff begins only at a crash. An executor that is spared stays so unt
 """
 
 from collections.abc import Collection
+from itertools import chain
 from math import fsum, inf
 from typing import Final
 
@@ -21,10 +22,10 @@ from coordinator.core.controller.health import (
     on_crash_trial,
 )
 from coordinator.core.health.exclusions import INCIDENTS_MIN, Exclusion, Fault, Spared
-from coordinator.core.model.shard import StrikeKind
 from coordinator.core.model.types import Executor, ExecutorStatus
 from coordinator.core.planner import PlanExecutor, by_pool
 from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.state.strike_index import crashed_executors
 from coordinator.core.tracking.balancing.overload import FULL_RATIO
 from coordinator.core.tracking.capacity import recent_utilisation
 from coordinator.core.tracking.failures.crashes import NO_CRASH, REASSIGN_ALL, CrashVerdict
@@ -56,7 +57,7 @@ def assess_crash(
 
 def is_backed_off_for_crashes(soft: SoftState, executor: str) -> bool:
     """Whether the executor, or the process that has replaced it, gets no shards."""
-    row = soft.exclusions.rows[Fault.CRASHES].get(soft.successions.latest(executor))
+    row = soft.successions.crash_row(executor)
     return row is not None and row.is_active and row.spared is None
 
 
@@ -118,8 +119,7 @@ def excuse_for_parks(namespace: NamespaceState, soft: SoftState) -> None:
     parked = namespace.strikes.parked_after_crashes
     shards = [namespace.shards[key] for key in parked if key not in soft.crashes.parked]
     soft.crashes.parked = {*parked}
-    strikes = (strike for shard in shards for strike in shard.strikes)
-    for name in (strike.executor for strike in strikes if strike.kind is StrikeKind.CRASH):
+    for name in chain.from_iterable(map(crashed_executors, shards)):
         soft.exclusions.rows[Fault.CRASHES].pop(soft.successions.latest(name), None)
 
 

@@ -26,6 +26,11 @@ def crashes_of(shard: Shard) -> int:
     return sum(strike.kind is StrikeKind.CRASH for strike in strikes) if strikes else 0
 
 
+def crashed_executors(shard: Shard) -> list[str]:
+    """Return the executor of each crash among a shard's strikes."""
+    return [strike.executor for strike in shard.strikes if strike.kind is StrikeKind.CRASH]
+
+
 class StrikeIndex:
     """The keys of the shards with strikes. All queries cover only these shards."""
 

@@ -15,7 +15,7 @@ _SAMPLE_S: Final = 0.05  # enough CPU time to tell that share
 
 
 class UnknownThreads:
-    """The CPU time of threads that is not known."""
+    """The CPU time that threads use for untraced work."""
 
     def __init__(self) -> None:
         self.are_busy = False

@@ -185,7 +185,7 @@ def backed_off_executors(seen: Observation) -> Iterator[Finding]:
 
 _WHY_SPARED: Final = {
     Spared.NO_ROOM: "the others had no room for them",
-    Spared.MOST_CRASH: "most of their pool does",
+    Spared.MOST_CRASH: "most of their pool keeps crashing too",
 }
 
 

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from itertools import islice, takewhile
 from typing import Final, NamedTuple, TypeVar
 
-from coordinator.core.model.shard import Shard, StrikeKind
+from coordinator.core.model.shard import Shard
 from coordinator.core.model.types import CloseCause, Executor
 from coordinator.core.state.indexes import index_add, index_remove
 from coordinator.core.state.namespace import NamespaceState
@@ -21,6 +21,7 @@ from coordinator.core.state.poison import (
     most_crashes,
     scatter_threshold,
 )
+from coordinator.core.state.strike_index import crashed_executors
 from coordinator.core.tracking.failures.successions import Successions
 
 _Key = TypeVar("_Key")
@@ -111,8 +112,7 @@ class CrashTracker:
         return CrashVerdict(is_crash=True, withhold_at=crash_count if should_withhold else 0)
 
     def _crashed_elsewhere(self, shard: Shard, series: str) -> bool:
-        crashes = (strike for strike in shard.strikes if strike.kind is StrikeKind.CRASH)
-        return any(self.successions.series(strike.executor) != series for strike in crashes)
+        return any(self.successions.series(name) != series for name in crashed_executors(shard))
 
     def record_age(self, namespace: NamespaceState, record: Executor, at_ms: int) -> None:
         """Note whether an incarnation that is about to be closed has completed its probation."""

@@ -17,7 +17,7 @@ from math import inf
 from operator import attrgetter
 from typing import Final, NamedTuple
 
-from coordinator.core.health.exclusions import Exclusions, Fault
+from coordinator.core.health.exclusions import Exclusion, Exclusions, Fault
 from coordinator.core.model.types import Executor
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state.poison import STRIKE_TTL_S
@@ -91,6 +91,10 @@ class Successions:
                 break
             executor = crashed.successor
         return executor
+
+    def crash_row(self, executor: str) -> Exclusion | None:
+        """The record of crashes of the executor's series, if it has one."""
+        return self.exclusions.rows[Fault.CRASHES].get(self.latest(executor))
 
     def fleet_size(self, namespace: NamespaceState) -> int:
         """The number of workers. A crash loop counts once, however many of its processes run."""
