@@ -22,6 +22,7 @@ from coordinator.core.controller.health import (
     on_crash_trial,
 )
 from coordinator.core.health.exclusions import INCIDENTS_MIN, Exclusion, Fault, Spared
+from coordinator.core.health.parks import is_parked_for_crashes
 from coordinator.core.model.types import Executor, ExecutorStatus
 from coordinator.core.planner import PlanExecutor, by_pool
 from coordinator.core.state.namespace import NamespaceState
@@ -115,11 +116,15 @@ def _runs_shard_on_trial(
 
 
 def excuse_for_parks(namespace: NamespaceState, soft: SoftState) -> None:
-    """Forget the crashes of the executors that a newly parked shard has crashed."""
+    """Forget the crashes of the executors that a newly parked shard has crashed.
+
+    A shard that the leader parks for failed starts may only have been present at those crashes.
+    """
     parked = namespace.strikes.parked_after_crashes
     shards = [namespace.shards[key] for key in parked if key not in soft.crashes.parked]
     soft.crashes.parked = {*parked}
-    for name in chain.from_iterable(map(crashed_executors, shards)):
+    causes = (one for one in shards if not one.is_auto_parked or is_parked_for_crashes(one))
+    for name in chain.from_iterable(map(crashed_executors, causes)):
         soft.exclusions.rows[Fault.CRASHES].pop(soft.successions.latest(name), None)
 
 
