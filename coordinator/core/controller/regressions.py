@@ -2,7 +2,7 @@
 
 from math import ceil
 
-from coordinator.core.health.exclusions import Exclusion, Fault
+from coordinator.core.health.exclusions import Fault
 from coordinator.core.health.retries import Standing
 from coordinator.core.health.verdict import Signal
 from coordinator.core.state.namespace import NamespaceState
@@ -41,21 +41,21 @@ def _count_failed_jobs(soft: SoftState, executor: str) -> int:
 
 
 def backoff_cause(soft: SoftState, executor: str) -> Fault | None:
-    """Why the executor is backed off, if it is. After crashes, it is then not ready."""
-    for fault in (Fault.CRASHES, Fault.FAILURES):
-        row = soft.exclusions.rows[fault].get(executor)
-        if row is None or not row.is_active:
-            continue
-        if row.spared is None or _must_stop_rollout(soft, executor, row):
-            return fault
-    return None
+    """The backoff that counts for the executor's readiness, if it has one."""
+    if keeps_crashing_under_its_name(soft, executor):
+        return Fault.CRASHES
+    row = soft.exclusions.rows[Fault.FAILURES].get(executor)
+    return Fault.FAILURES if row is not None and row.is_active else None
 
 
-def _must_stop_rollout(soft: SoftState, executor: str, row: Exclusion) -> bool:
-    """Whether an executor that keeps crashing is not ready, although it still gets shards.
+def keeps_crashing_under_its_name(soft: SoftState, executor: str) -> bool:
+    """Whether the executor's crashes must stop rollouts and restarts.
 
-    Readiness can also decide about its traffic. So only crashes under its own name count, and not
-    those of a storm, after which no executor would be ready.
+    A successor's record may come from a deploy that kills each worker, and must not stall that
+    deploy. The crashes of a storm do not count either, or no executor would be ready.
     """
+    row = soft.exclusions.rows[Fault.CRASHES].get(executor)
+    if row is None or not row.is_active or not soft.successions.has_crashed(executor):
+        return False
     crashed_at = row.until - row.delay_s
-    return soft.successions.has_crashed(executor) and soft.crashes.storm_until < crashed_at
+    return soft.crashes.storm_until < crashed_at

@@ -9,6 +9,7 @@ from dataclasses import dataclass, replace
 
 import pytest
 
+from coordinator.core.commands import ParkPoison
 from coordinator.core.controller.health import backed_off
 from coordinator.core.controller.membership import record_exit
 from coordinator.core.controller.poison import _awaits_healthy_executor
@@ -17,8 +18,10 @@ from coordinator.core.health.exclusions import DELAYS, Fault
 from coordinator.core.model.policy import Policy
 from coordinator.core.model.pools import Pool
 from coordinator.core.model.reports import ProcessSignals
-from coordinator.core.model.shard import Fate, Strike, StrikeKind
+from coordinator.core.model.shard import Fate, Strike, StrikeKind, poison_note
 from coordinator.core.model.types import Incarnation
+from coordinator.core.queries.conditions.model import Severity
+from coordinator.core.queries.holds import list_holds
 from coordinator.core.state.poison import STRIKE_TTL_S
 from coordinator.core.tracking.failures import successions
 from tests.core import command_builders as cmd
@@ -355,7 +358,10 @@ def test_a_worker_that_works_between_crashes_is_backed_off_only_if_there_is_room
     assert f"{worker.name} on host h-e1." in message
     assert ("no room" in message) != is_backed_off
     is_ready = backoff_cause(world.soft_state, worker.name) is None
-    assert is_ready == (not is_backed_off and not has_fixed_name)
+    assert is_ready != has_fixed_name
+    holds = list_holds(world.namespace, world.soft_state, world.fleet_totals(), world.now, 0)
+    blocks = any(one.kind == "backed_off" and one.severity is Severity.BLOCKING for one in holds)
+    assert blocks == (is_backed_off and has_fixed_name)
 
 
 @pytest.mark.parametrize(("busy_ratio", "is_backed_off"), [(0.6, True), (0.8, False)])
@@ -520,6 +526,27 @@ def test_an_operators_park_excuses_once(has_fixed_name):
     world.apply_command(cmd.park(min(world.namespace.strikes), note="it crashes"))
     assert excluded(world.run_for(3)) == set()
     assert excluded(worker.crash(2).world) == {worker.name}
+
+
+@both_kinds_of_name
+def test_a_park_for_failed_starts_excuses_no_crash(has_fixed_name):
+    world = fleet()
+    worker = Worker(world, "e1", has_fixed_name).crash(2)
+    shard = world.namespace.shards[min(world.namespace.strikes)]
+    owner, failed = world.executors[shard.executor], [(shard.key, shard.epoch)]
+    world.apply_command(cmd.acknowledge(owner.name, incarnation=owner.incarnation, failed=failed))
+    strikes = world.namespace.shards[shard.key].strikes
+    assert [strikes[0].kind, strikes[-1].kind] == [StrikeKind.CRASH, StrikeKind.FAILED_START]
+    world.apply_command(
+        ParkPoison(
+            namespace=cmd.NS,
+            key=shard.key,
+            strikes=len(strikes),
+            note=poison_note(strikes),
+            at_ms=0,
+        )
+    )
+    assert (excluded(world.run_for(3)), parked(world)) == ({worker.name}, [shard.key])
 
 
 def test_a_lone_worker_that_dies_within_seconds_gets_its_poison_shard_parked():

@@ -8,6 +8,7 @@ from typing import Final
 
 from coordinator.core.controller.balancing.decide import STARTS_FAILING
 from coordinator.core.controller.health import backed_off
+from coordinator.core.controller.regressions import keeps_crashing_under_its_name
 from coordinator.core.health.exclusions import BACKOFFS, Fault, Spared
 from coordinator.core.health.retries import FailedShard, Standing
 from coordinator.core.health.verdict import Signal
@@ -179,7 +180,11 @@ def backed_off_executors(seen: Observation) -> Iterator[Finding]:
             error = seen.soft.errors.newest_on(joined_ms)
             if error is not None and reason is Fault.FAILURES:
                 message += f" Last error there: {error.text.rstrip('.')}."
-            yield Finding(message, reason.value, retry_in_s=left_s)
+            blocks = not is_crashing or any(
+                keeps_crashing_under_its_name(seen.soft, name) for name in names
+            )
+            severity = Severity.BLOCKING if blocks else Severity.WARNING
+            yield Finding(message, reason.value, severity, retry_in_s=left_s)
     yield from _crashing_in_service(seen)
 
 
