@@ -172,32 +172,22 @@ class Connection:
         deadline = self._monotonic() + timeout_s
         key = self._new_id() if call.is_mutation else ""
         self._budget.earn(self._monotonic())
-        failures = 0
-        is_outcome_unknown = False
-        reported: errors.ShardCoordinatorError | None = None
+        failures = _Failures(is_mutation=call.is_mutation)
         while True:
             remaining_s = max(deadline - self._monotonic(), 0.0)
-            if reported is not None and remaining_s == 0.0:  # the wait ended late
-                raise _final_error(reported, is_outcome_unknown=is_outcome_unknown) from None
+            if failures.count and remaining_s == 0.0:  # the wait ended late
+                raise failures.final_error() from None
             is_cut_short = remaining_s < self._attempt_timeout_s
             attempt_s = remaining_s if is_cut_short else self._attempt_timeout_s
             try:
                 return await self._attempt(call, key, attempt_s, is_cut_short=is_cut_short)
             except errors.ShardCoordinatorError as failure:
-                is_skipped = call.is_optional and proxies.was_not_forwarded(failure)
-                is_skipped |= call.may_be_missing and proxies.may_be_not_found(failure)
-                if is_skipped or not proxies.is_transient(failure):
+                if _is_expected(call, failure) or not proxies.is_transient(failure):
                     raise
-                failures += 1
-                is_outcome_unknown |= call.is_mutation and _may_have_happened(failure)
-                is_late_retry = is_cut_short and remaining_s < timeout_s / 2
-                if reported is None or not _says_less(failure, reported, is_late=is_late_retry):
-                    reported = failure
-                wait_s = self._wait_s(failure, failures)
-                now = self._monotonic()
-                is_too_late = wait_s is None or now + wait_s >= deadline
-                if wait_s is None or is_too_late or not self._budget.spend(now):
-                    raise _final_error(reported, is_outcome_unknown=is_outcome_unknown) from None
+                failures.add(failure, is_late=is_cut_short and remaining_s < timeout_s / 2)
+                wait_s = self._wait_s(failure, failures.count)
+                if wait_s is None or not self._reserve_retry(wait_s, deadline):
+                    raise failures.final_error() from None
             await self._sleep(wait_s)
 
     async def once(self, call: Call[T], *, timeout_s: float) -> Response:
@@ -235,33 +225,61 @@ class Connection:
             case _:
                 return full_jitter_s(failures, self._rng)
 
+    def _reserve_retry(self, wait_s: float, deadline: float) -> bool:
+        """Take a retry from the budget. Return False if there is none, or no time for it."""
+        now = self._monotonic()
+        if now + wait_s >= deadline:
+            return False
+        return self._budget.spend(now)
+
     async def _attempt(
         self, call: Call[T], key: str, timeout_s: float, *, is_cut_short: bool = False
     ) -> Response:
+        """Choose a node, and return its successful response or raise its error.
+
+        If the caller's deadline has cut the attempt short, a timeout says little about the node.
+        """
         is_poll = _is_long_poll(call)
-        is_read = call.method == "GET" and not is_poll
-        if is_read and IS_LINEARIZABLE.get():
-            call = replace(_linearizable(call), needs_leader=True)
+        if call.method == "GET" and not is_poll:
+            return await self._read(call, key, timeout_s, is_cut_short=is_cut_short)
         url, timeout_s = await self._discovery.choose(timeout_s, needs_leader=call.needs_leader)
         if is_poll:
             await self._discovery.begin_poll(url)
-        sent_at = self._monotonic()
         response = await self._exchange(url, call, key, timeout_s, is_cut_short=is_cut_short)
         if is_poll:
             self._discovery.end_poll(url)
-        if not response.is_leaderless:
-            if is_read and self._may_use_certificate and response.warnings:  # it was not forwarded
-                if complete := await self._read_elsewhere(call, sent_at, timeout_s):
-                    return complete
-                self.on_partial_read(response.warnings)
-            return self._checked(url, call, response)
-        self._endpoints.observe_refusal(url)
-        if is_read and (_is_success(response) or response.status == _NOT_FOUND):
+        if response.is_leaderless:
+            self._endpoints.observe_refusal(url)
+        return self._checked(url, call, response)
+
+    async def _read(
+        self, call: Call[T], key: str, timeout_s: float, *, is_cut_short: bool
+    ) -> Response:
+        """Attempt a read. Use an old or partial response only if no other node has a better one."""
+        if IS_LINEARIZABLE.get():
+            call = replace(_linearizable(call), needs_leader=True)
+        url, timeout_s = await self._discovery.choose(timeout_s, needs_leader=call.needs_leader)
+        sent_at = self._monotonic()
+        response = await self._exchange(url, call, key, timeout_s, is_cut_short=is_cut_short)
+        if response.is_leaderless:
+            self._endpoints.observe_refusal(url)
+        if _may_be_old(response):
             if current := await self._read_elsewhere(call, sent_at, timeout_s):
                 return current
             self._endpoints.read_from(url)  # the other nodes may be down
             self.on_old_read(response.leader_contact_s)
+        elif self._is_partial(response):
+            if complete := await self._read_elsewhere(call, sent_at, timeout_s):
+                return complete
+            self.on_partial_read(response.warnings)
         return self._checked(url, call, response)
+
+    def _is_partial(self, response: Response) -> bool:
+        """Whether a follower has left out the leader's data, because it cannot forward the read.
+
+        No node forwards the requests of a client that a certificate identifies.
+        """
+        return self._may_use_certificate and not response.is_leaderless and bool(response.warnings)
 
     async def _read_elsewhere(
         self, call: Call[T], sent_at: float, timeout_s: float
@@ -388,6 +406,18 @@ def _is_success(response: Response) -> bool:
     return response.status in _OK_STATUSES or response.status == NOT_MODIFIED
 
 
+def _may_be_old(response: Response) -> bool:
+    """Whether a node without a leader has answered a read from its own state."""
+    return response.is_leaderless and (_is_success(response) or response.status == _NOT_FOUND)
+
+
+def _is_expected(call: Call[T], failure: errors.ShardCoordinatorError) -> bool:
+    """Whether the caller handles this refusal by a proxy, so that it is not retried."""
+    return (call.is_optional and proxies.was_not_forwarded(failure)) or (
+        call.may_be_missing and proxies.may_be_not_found(failure)
+    )
+
+
 def _is_long_poll(call: Call[T]) -> bool:
     return any(name == "wait" and value != "0s" for name, value in call.query)
 
@@ -471,6 +501,36 @@ def _transport_error(url: str, failure: TransportFailed) -> errors.Unavailable:
     return error
 
 
+class _Failures:
+    """The failed attempts of one request, and the error that describes them best."""
+
+    _reported: errors.ShardCoordinatorError  # set by the first failure
+
+    def __init__(self, *, is_mutation: bool) -> None:
+        self.count = 0
+        self._is_mutation: Final = is_mutation
+        self._is_outcome_unknown = False
+
+    def add(self, failure: errors.ShardCoordinatorError, *, is_late: bool) -> None:
+        """Record a failure. A late attempt had only a small rest of the request's time."""
+        if not self.count or not _says_less(failure, self._reported, is_late=is_late):
+            self._reported = failure
+        self._is_outcome_unknown |= self._is_mutation and _may_have_happened(failure)
+        self.count += 1
+
+    def final_error(self) -> errors.ShardCoordinatorError:
+        """Return the error to raise after the last attempt."""
+        failure = self._reported
+        if not self._is_outcome_unknown or isinstance(failure, errors.OutcomeUnknown):
+            return failure
+        return errors.OutcomeUnknown(
+            f"the change may or may not have been applied; last error: {failure.detail}",
+            reason="outcome_unknown",
+            status=failure.status,
+            request_id=failure.request_id,
+        )
+
+
 def _says_less(
     failure: errors.ShardCoordinatorError, earlier: errors.ShardCoordinatorError, *, is_late: bool
 ) -> bool:
@@ -495,17 +555,3 @@ def _may_have_happened(failure: errors.ShardCoordinatorError) -> bool:
             return not proxies.was_not_forwarded(failure)  # a proxy may have lost the response
         case _:
             return False
-
-
-def _final_error(
-    failure: errors.ShardCoordinatorError, *, is_outcome_unknown: bool
-) -> errors.ShardCoordinatorError:
-    """Return the error to raise after the last attempt."""
-    if not is_outcome_unknown or isinstance(failure, errors.OutcomeUnknown):
-        return failure
-    return errors.OutcomeUnknown(
-        f"the change may or may not have been applied; last error: {failure.detail}",
-        reason="outcome_unknown",
-        status=failure.status,
-        request_id=failure.request_id,
-    )
