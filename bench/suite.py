@@ -43,8 +43,7 @@ ARGUMENTS_BY_BENCHMARK: Final = {
         full="generated --seeds 2000-2099", quick="generated --seeds 3-4 --warm-up 30 --seconds 30"
     ),
     "load-real": Arguments(
-        full="--real --plot docs/job-delay.svg",
-        quick="step --real --seeds 0 --workers 2 --warm-up 5 --seconds 10",
+        full="--real", quick="step --real --seeds 0 --workers 2 --warm-up 5 --seconds 10"
     ),
     "day-rules": Arguments(
         full="rules --heartbeat 10 --days DIR --plot docs/day.svg",
@@ -109,6 +108,7 @@ PRINTED_ONLY: Final = {
     "jobs-list",
     "leader-busy",
     "load",
+    "load-real",
     "stored",
     "web-documents",
     "web-rooms",

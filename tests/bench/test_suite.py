@@ -65,6 +65,11 @@ def test_each_web_table_has_its_own_run_and_section():
     assert missing == suite.PRINTED_ONLY.intersection(runs)
 
 
+def test_the_page_names_exactly_the_runs_that_have_no_table_on_it():
+    listed = re.search(r"have none on this page:(.*?)\n\n", PAGE_PATH.read_text(), re.DOTALL)[1]
+    assert set(re.findall(r"`(.+?)`", listed)) == suite.PRINTED_ONLY
+
+
 @pytest.mark.parametrize("status", [0, 1])
 def test_a_run_without_a_section_prints_its_table(monkeypatch, capsys, status):
     result = Result({"fanout": Table(head=["Routers"], lines=[])})
