@@ -11,7 +11,6 @@ from bench.day import autoscaled, autoscaler, command, sizing, tables
 from bench.day.recording import DAY_S, Recording, read_recording
 from bench.day.rules import UBER, play_rule
 from bench.day.score import Moment, Score, judge, served_loads
-from bench.page import BEGIN_MARKER, PAGE_PATH
 
 HEADER = "key,step_s,loads\n"
 
@@ -100,14 +99,6 @@ def test_mergifys_rule_is_sized_with_settings_that_react_to_a_burst():
     day = Recording("", 300, [quiet] * 12 + [burst])
     (run,) = dict(sizing.list_runs([day], heartbeat_s=10))["Mergify's rule, 1 min"]
     assert run(2).moves > 0
-
-
-def test_the_readme_has_the_rows_of_the_benchmarks_table():
-    section = PAGE_PATH.read_text().partition(BEGIN_MARKER.format("day-executors"))[2]
-    rows = section.split("\n\n")[1].splitlines()[2:]
-    rows = [row for row in rows if "Mergify's rule, 1 h" not in row]  # it ignores bursts
-    assert len(rows) == 4
-    assert "\n".join(rows) in (PAGE_PATH.parents[1] / "README.md").read_text()
 
 
 def test_each_copy_starts_at_its_own_step_of_the_whole_day(tmp_path):

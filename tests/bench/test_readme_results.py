@@ -1,0 +1,106 @@
+"""The README's results agree with the tables of bench/README.md.
+
+Each test builds the README's words from a table, so a new measurement fails it until they match.
+"""
+
+import re
+
+from bench.page import BEGIN_MARKER, END_MARKER, PAGE_PATH
+from coordinator.core.model.policy import Policy
+
+README = (PAGE_PATH.parents[1] / "README.md").read_text()
+OURS = "**Shard Coordinator**"
+
+
+def section(name):
+    return PAGE_PATH.read_text().split(BEGIN_MARKER.format(name))[1].split(END_MARKER)[0]
+
+
+def cells(name, *labels):
+    """Return the other cells of the row that begins with these, without their parentheses."""
+    start = f"| {' | '.join(labels)} | "
+    (row,) = [line for line in section(name).splitlines() if line.startswith(start)]
+    return [cell.partition(" (")[0] for cell in row[len(start) : -2].split(" | ")]
+
+
+def sizes(limit, rule):
+    return [int(cell) for cell in cells("day-executors-measures", limit, rule)]
+
+
+def size_range(limit, rule):
+    return f"{min(sizes(limit, rule))} to {max(sizes(limit, rule))}"
+
+
+def seconds(cell):
+    number, unit = cell.split()
+    return float(number) / {"s": 1, "ms": 1000}[unit]
+
+
+def result(anchor):
+    """Return the README's row that links to this heading of the benchmarks."""
+    (row,) = re.findall(rf"(?m)^\| \[.*\]\(bench/README\.md#{anchor}\) (\|.*)", README)
+    return row
+
+
+def test_each_result_is_checked_here_and_says_whether_it_is_simulated():
+    rows = re.findall(r"(?m)^\| \[.*\]\(bench/README\.md#(.*?)\) \| .* \| (\w+)", README)
+    assert dict(rows) == {
+        "executors-needed": "Simulated",
+        "incidents": "Simulated",
+        "leader-failover-and-shard-moves": "Real",
+        "compared-with-the-last-release": "Real",
+        "sizing": "Real",
+    }
+
+
+def test_the_executors_needed_match_by_both_measures():
+    row = result("executors-needed")
+    ours, hashing = (size_range("1 % crowded", rule) for rule in (OURS, "Hashing"))
+    assert row.startswith(f"| {ours}, where hashing needs {hashing} |")
+    ours, hashing = (size_range("1 % avoidable", rule) for rule in (OURS, "Hashing"))
+    assert f"we need {ours}, and hashing {hashing}." in row
+
+
+def test_ubers_rule_needs_about_as_few_executors():
+    assert re.search(r"Uber's .* needs about as few executors", README)
+    pairs = zip(sizes("1 % crowded", "Uber's rule"), sizes("1 % crowded", OURS), strict=True)
+    assert max(abs(theirs - ours) for theirs, ours in pairs) <= 1
+
+
+def test_the_incidents_match_and_hashing_wins_the_second():
+    row = result("incidents")
+    ours, hashing, *_ = cells("incidents", "One worker crashes 3 s after each start")
+    assert f"lose {ours} of their working time, against {hashing} with hashing" in row
+    ours, hashing, *_ = cells(
+        "incidents", "The same in a fleet without room, at 85 % of its capacity"
+    )
+    assert f"we lose {ours}, and hashing {hashing}." in row
+    assert float(ours.removesuffix(" %")) > float(hashing.removesuffix(" %"))
+
+
+def test_the_times_to_replace_a_leader_match():
+    row = result("leader-failover-and-shard-moves")
+    (killed,) = cells("failover", "Leader killed: until a write succeeds")
+    (frozen,) = cells("failover", "Leader frozen: until a write succeeds")
+    assert f"again after {seconds(killed):.2f} s" in row
+    assert f"freezes, they need {seconds(frozen):.1f} s" in row
+
+
+def test_the_time_of_a_drain_matches():
+    time, *_ = cells("compare", "A drain of 1,000 shards")
+    assert f"1,000 shards move in {seconds(time):.1f} s" in result("compared-with-the-last-release")
+
+
+def test_the_memory_and_its_version_match():
+    assert cells("scale", "1,000 executors")[0] == "100,000 shards"
+    memory, _ = cells("scale", "Peak memory of a node")
+    version = re.search(r"Version (\S+) on", section("scale"))[1]
+    assert f"| {memory} per node for 100,000 shards |" in result("sizing")
+    assert f"version {version}," in result("sizing")
+
+
+def test_the_pauses_after_a_failure_follow_from_the_default_policy():
+    policy = Policy()
+    lease_s, mass_failure_s = policy.lease_ttl_s, policy.lease_ttl_s + policy.mass_failure_hold_s
+    assert f"its right to run them for {lease_s:g} s" in README
+    assert f"pause for about {lease_s:g} s, or about {mass_failure_s:g} s" in README
