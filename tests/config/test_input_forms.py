@@ -82,6 +82,7 @@ def test_syntax_errors_do_not_quote_a_misplaced_secret(text):
         ("lease_ttl_s", '"20s"', 20),
         ("lease_ttl_s", "1m30s", 90),
         ("heartbeat_interval_s", '"500 ms"', 0.5),
+        ("heartbeat_interval_s", "500000\N{MICRO SIGN}s", 0.5),
         ("balancer.cooldown_s", '"1h30m"', 5400),
         ("mass_failure_hold_s", '"2 minutes"', 120),
         ("mass_failure_hold_s", '"Forever"', "forever"),

@@ -32,7 +32,7 @@ To override a key, set `SHARD_COORDINATOR__SECTION__KEY`, for example
 
 | Kind | Accepted forms |
 |---|---|
-| Duration (`*_s`) | Seconds, or text with `ms`, `s`, `m`, `h` and `d`: `"20s"`, `"1h30m"` |
+| Duration (`*_s`) | Seconds, or with `ns`, `us`, `ms`, `s`, `m`, `h`, `d`: `"20s"`, `"1h30m"` |
 | Boolean | `true`, `"yes"`, `"on"`, `1` and their opposites, in any case |
 | Choice | Any case, with `-` or `_`. `warn` means `warning`. |
 | Path | A leading `~` is the home folder, unless the path exists as written. |

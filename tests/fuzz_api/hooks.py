@@ -19,6 +19,8 @@ from typing import Any, Final
 import msgspec
 import schemathesis
 
+from coordinator.api.http.query import DURATION_LENGTH_MAX, parse_seconds
+
 # Failure codes of schemathesis.
 ACCEPTED_THOUGH_INVALID: Final = "ST201"
 REFUSED_THOUGH_VALID: Final = "ST202"
@@ -33,7 +35,7 @@ UNEXPRESSIBLE_REJECTIONS: Final = (
     r"^labels(\.|: )",
     r"^confirm: must repeat",  # must match the path
     r"^idempotency key .* was already used",  # depends on earlier requests
-    r"^wait: (must be at most 300 s|requires the `after`)",
+    r"^wait: (must be at most 300 s|requires the `after`|.* is not a duration)",
     r"^strict: needs `wait`",
     r"^after: is not a valid cursor",  # numbers above 2^53
     r"^page: (is|belongs) ",
@@ -65,9 +67,12 @@ def to_msgpack(_context: Any, value: Any) -> bytes:
 
 @schemathesis.hook
 def map_query(_context: Any, query: dict[str, Any] | None) -> dict[str, Any] | None:
-    """Shorten each well-formed `wait`. A malformed one is kept, to test its rejection."""
-    if query and re.fullmatch(r"[0-9.]+(ms|s|m)?", str(query.get("wait", ""))):
-        query["wait"] = LONG_POLL_WAIT
+    """Shorten each `wait`. A malformed one is kept if it is too long or has a digit."""
+    if query and "wait" in query:
+        text = str(query["wait"])
+        is_kept = len(text) > DURATION_LENGTH_MAX or re.search(r"[0-9]", text)
+        if parse_seconds(text) is not None or not is_kept:
+            query["wait"] = LONG_POLL_WAIT
     return query
 
 

@@ -39,7 +39,7 @@ routes: Final = RouteTable()
 
 _HOST: Final = "/v1/hosts/{host}"
 _WAIT: Final = replace(
-    WAIT, description="How long to wait for the result: 0 to 300 s, such as 60s."
+    WAIT, description="How long to wait for the result: 0 to 300 s, such as 60s or 1m30s."
 )
 _STRICT: Final = Parameter(
     "strict",

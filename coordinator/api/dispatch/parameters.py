@@ -12,7 +12,6 @@ from coordinator.api.http.query import EXECUTOR_ID, INSTANT_PATTERN
 CURSOR_PATTERN: Final = r"([^\x00-\x1f\x7f-\x9f]{1,111}:[0-9]{1,16})?"
 """The syntax of a cursor. An empty value means no cursor, which is convenient for a client's first
 request."""
-WAIT_PATTERN: Final = r"[0-9]{1,9}(\.[0-9]{1,9})?(ms|s|m)?"
 INCARNATION_PATTERN: Final = r"[A-Za-z0-9-]{1,64}"
 KEY_PATTERN: Final = r"[^\x00-\x1f\x7f-\x9f]{1,256}"
 _NAME_ERROR: Final = "must be a letter or digit, followed by up to 127 letters, digits or `._:@-`"
@@ -47,10 +46,7 @@ AFTER: Final = Parameter(
     pattern_error="is not a cursor; pass the whole `cursor` of the last response, or omit `after`",
 )
 WAIT: Final = Parameter(
-    "wait",
-    "How long to wait for a change: 0 to 300 s, such as 30s.",
-    pattern=WAIT_PATTERN,
-    pattern_error="is not a duration, such as 30s, 500ms or 2m",
+    "wait", "How long to wait for a change: 0 to 300 s, such as 30s or 1m30s.", is_duration=True
 )
 _LINEARIZABLE: Final = "linearizable"
 CONSISTENCY: Final = Parameter(

@@ -11,6 +11,7 @@ from aiohttp import hdrs, web
 from coordinator.api.auth.permissions import Permission
 from coordinator.api.dispatch.context import AppContext, RequestContext
 from coordinator.api.http.encoding import JSON, MSGPACK, Decode, make_decoder
+from coordinator.api.http.query import duration_error, parse_seconds
 
 SMALL_BYTES: Final = 64 << 10
 """The default body limit."""
@@ -52,6 +53,8 @@ class Parameter:
     """The maximum of an integer. The minimum is 1."""
     may_be_empty: bool = False
     """Whether the name alone, without a value, sets the flag."""
+    is_duration: bool = False
+    """Whether the string is a duration, which has too many spellings for a `pattern`."""
 
     def error_for(self, text: str) -> str:
         """Return why a value is invalid, or an empty string if it is valid."""
@@ -63,6 +66,8 @@ class Parameter:
             return f"{text[:40]!r} is not one of {', '.join(self.choices)}"
         if self.kind == "integer" and not self._is_in_range(text):
             return f"must be a number from 1 to {self.upper}"
+        if self.is_duration and parse_seconds(text) is None:
+            return duration_error(text)
         if self.pattern and not re.fullmatch(self.pattern, text):
             return f"{text[:200]!r} {self.pattern_error}"
         return ""

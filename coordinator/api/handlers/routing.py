@@ -14,7 +14,7 @@ from coordinator.api.dispatch.shared import Defer, EncodedReply, Reply, Result, 
 from coordinator.api.http.cursor import Cursor, CursorPosition
 from coordinator.api.http.pacer import FREE_ROWS
 from coordinator.api.http.problems import ApiError, invalid, refused
-from coordinator.api.http.query import boolean
+from coordinator.api.http.query import boolean, parse_seconds
 from coordinator.api.http.routing_cache import EncodedTable, RoutingCacheKey, accepts_gzip
 from coordinator.api.schemas.data_plane import (
     DepartedResponse,
@@ -41,7 +41,7 @@ because a flood of new keys would use up its long-poll slots."""
 SENT_BYTES_PER_ROW: Final = 1_024
 """Sending this much over TLS takes about as long as building one row of a response."""
 
-_TABLE_AGE: Final = re.compile(r"(?:^|,) *table-age=([0-9]{1,9}(?:\.[0-9]{1,9})?) *(?:,|$)")
+_TABLE_AGE: Final = re.compile(r"(?:^|,) *table-age=([^,]*)")
 _OWNED_STATES: Final[Mapping[ShardState, Literal["owned", "preparing", "releasing"]]] = {
     ShardState.OWNED: "owned",
     ShardState.PREPARING: "preparing",
@@ -186,7 +186,8 @@ def _table_age_s(headers: Mapping[str, str]) -> float:
     That is in a header, because older nodes would reject an unknown query parameter.
     """
     match = _TABLE_AGE.search(headers.get("Prefer", ""))
-    return math.inf if match is None else float(match[1])
+    age_s = None if match is None else parse_seconds(match[1].rstrip())
+    return math.inf if age_s is None else age_s
 
 
 def _sending_rows(table: EncodedTable) -> int:

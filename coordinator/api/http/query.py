@@ -1,6 +1,5 @@
 """Parses path variables and query parameters. Invalid values raise `ApiError`."""
 
-import math
 import re
 from collections.abc import Collection, Mapping
 from datetime import UTC, datetime, timedelta
@@ -11,6 +10,7 @@ from urllib.parse import unquote_to_bytes
 from coordinator.api.http.problems import invalid
 from coordinator.config.settings import NAMESPACE_NAME
 from coordinator.core.model.shard import KEY_BYTES_MAX, key_error
+from shard_coordinator._support.parsing.values import parse_duration
 
 EXECUTOR_ID: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:@-]{0,127}")
 """Executor and host names. Excludes characters that could break a log line or a header."""
@@ -21,6 +21,9 @@ IDEMPOTENCY_KEY: Final = re.compile(r"[\x20-\x7e]{1,128}")
 WAIT_MAX_S: Final = 300.0
 """The longest long poll. Proxies and NATs drop connections that are idle for longer."""
 
+DURATION_LENGTH_MAX: Final = 64
+"""The most characters in a duration. The time to parse one can grow with the square of its size."""
+
 INSTANT_PATTERN: Final = (
     r"([1-9][0-9]{3})-(0[1-9]|1[0-2])-(0[1-9]|[12][0-9]|3[01])"
     r"T([01][0-9]|2[0-3]):([0-5][0-9]):([0-5][0-9])(\.[0-9]{1,9})?Z"
@@ -29,8 +32,6 @@ INSTANT_PATTERN: Final = (
 
 _INSTANT: Final = re.compile(INSTANT_PATTERN)
 _BROKEN_ESCAPE: Final = re.compile(r"%(?![0-9A-Fa-f]{2})")
-_DURATION: Final = re.compile(r"([0-9]{1,9}(?:\.[0-9]{1,9})?)(ms|s|m)?")
-_UNIT_S: Final = {"ms": 0.001, "s": 1.0, "m": 60.0, None: 1.0}
 
 
 def namespace_name(text: str) -> str:
@@ -92,13 +93,23 @@ def idempotency_key(headers: Mapping[str, str]) -> str | None:
 
 
 @lru_cache(maxsize=64)
+def parse_seconds(text: str) -> float | None:
+    """Return the seconds in a duration, spelled as in settings. None if invalid or negative."""
+    seconds = parse_duration(text) if len(text) <= DURATION_LENGTH_MAX else None
+    return None if seconds is None or seconds < 0.0 else seconds
+
+
+def duration_error(text: str) -> str:
+    """Return the message for a text that `parse_seconds` rejects."""
+    return f"{text[:40]!r} is not a duration, such as 30s, 500ms or 1m30s"
+
+
 def duration_s(text: str, path: str, *, upper_s: float) -> float:
-    """Parse `30`, `30s`, `500ms` or `5m` into seconds, up to `upper_s`."""
-    match = _DURATION.fullmatch(text)
-    if match is None:
-        raise invalid(path, f"{text[:40]!r} is not a duration such as 30, 30s, 500ms or 5m")
-    seconds = float(match[1]) * _UNIT_S[match[2]]
-    if not math.isfinite(seconds) or seconds > upper_s:
+    """Parse a duration such as `30`, `500ms` or `1m30s` into seconds, up to `upper_s`."""
+    seconds = parse_seconds(text)
+    if seconds is None:
+        raise invalid(path, duration_error(text))
+    if seconds > upper_s:
         raise invalid(path, f"must be at most {upper_s:g} s")
     return seconds
 

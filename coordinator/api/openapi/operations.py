@@ -12,13 +12,14 @@ from coordinator.api.dispatch.parameters import CONSISTENCY, KEY_PATTERN
 from coordinator.api.dispatch.route import LeaderForwarding, Parameter, Route
 from coordinator.api.http.encoding import JSON, MSGPACK
 from coordinator.api.http.problems import PROBLEM_TYPE, PROBLEMS, Problem
-from coordinator.api.http.query import EXECUTOR_ID, IDEMPOTENCY_KEY
+from coordinator.api.http.query import DURATION_LENGTH_MAX, EXECUTOR_ID, IDEMPOTENCY_KEY
 from coordinator.api.openapi.components import build_schemas, schema_ref, typed_schema
 from coordinator.api.openapi.headers import HEADERS, error_headers, success_headers
 from coordinator.api.openapi.links import build_links
 from coordinator.api.schemas.actions import DryRunResponse
 from coordinator.config.settings import NAMESPACE_NAME
 
+_DURATION_SYNTAX: Final = "Seconds, or numbers with the units ns, us, ms, s, m, h and d."
 _INFO: Final = {
     "title": "Shard Coordinator",
     "version": __version__,
@@ -191,6 +192,8 @@ def _query_parameter(parameter: Parameter) -> dict[str, Any]:
         schema["enum"] = list(parameter.choices)
     if parameter.kind == "integer":
         schema |= {"minimum": 1, "maximum": parameter.upper}
+    if parameter.is_duration:
+        schema |= {"maxLength": DURATION_LENGTH_MAX, "description": _DURATION_SYNTAX}
     if parameter.pattern:
         schema["pattern"] = f"^{parameter.pattern}$"
     return {
@@ -222,7 +225,7 @@ def _header_parameters(route: Route) -> Iterator[dict[str, Any]]:
         yield {
             "name": "Prefer",
             "in": "header",
-            "description": "`table-age=SECONDS` says how long ago the last successful poll was"
+            "description": "`table-age=DURATION` says how long ago the last successful poll was"
             " sent. It avoids repeated snapshots after a restart of all nodes.",
             "schema": {"type": "string"},
         }

@@ -11,10 +11,12 @@ incarnation `<executor>-a`.
 
 import asyncio
 import gzip
+import math
 
 import msgspec
 import pytest
 
+from coordinator.api.handlers.routing import _table_age_s
 from tests.api.client import ApiClient, namespace_name, wait_for_polls
 from tests.waiting import PATIENCE_S
 
@@ -249,6 +251,21 @@ async def test_malformed_cursor_is_rejected(api: ApiClient, cursor: str):
     ns_path = await api.create_namespace()
     response = await api.get(f"{ns_path}/routing?after={cursor}")
     assert response.invalid_field == "after"
+
+
+@pytest.mark.parametrize(
+    ("prefer", "age_s"),
+    [
+        ("table-age=2.500", 2.5),
+        ("delta, table-age=1m30s , other", 90.0),
+        ("table-age=0s", 0.0),
+        ("table-age=-1", math.inf),
+        ("table-age=soon", math.inf),
+        ("", math.inf),
+    ],
+)
+async def test_a_table_is_taken_for_old_unless_its_age_is_a_duration(prefer: str, age_s: float):
+    assert _table_age_s({"Prefer": prefer}) == age_s
 
 
 async def test_a_wait_requires_a_cursor_and_a_bounded_duration(api: ApiClient):

@@ -19,19 +19,51 @@ KEY_SEGMENT = 4
 
 @pytest.mark.parametrize(
     ("text", "seconds"),
-    [("0", 0.0), ("30", 30.0), ("30s", 30.0), ("500ms", 0.5), ("5m", 300.0), ("1.5s", 1.5)],
+    [
+        *[("0", 0.0), ("30", 30.0), ("30s", 30.0), ("500ms", 0.5), ("5m", 300.0), ("1.5s", 1.5)],
+        *[("1m30s", 90.0), ("2 Minutes", 120.0), (" 1 s", 1.0), ("300000ms", 300.0)],
+    ],
 )
 def test_durations_are_seconds_unless_they_have_a_unit(text: str, seconds: float):
     assert query.duration_s(text, "wait", upper_s=300.0) == seconds
 
 
 @pytest.mark.parametrize(
-    "text", ["", "s", "-1", "1h", "1e3", "nan", "inf", "301", "6m", " 1", "1 s"]
+    ("text", "seconds"),
+    [
+        ("0s", 0.0),
+        ("999ns", 0.000_000_999),
+        ("1.5\N{MICRO SIGN}s", 0.000_001_5),
+        ("1.5\N{GREEK SMALL LETTER MU}s", 0.000_001_5),
+        ("1.5us", 0.000_001_5),
+        ("1.000001ms", 0.001_000_001),
+        ("1m0s", 60.0),
+        ("2m3.456789123s", 123.456_789_123),
+        ("1h0m0s", 3600.0),
+        ("2562047h47m16.854775807s", (2**63 - 1) / 1e9),
+    ],
 )
+def test_durations_may_be_spelled_as_in_go(text: str, seconds: float):
+    assert query.parse_seconds(text) == pytest.approx(seconds, rel=1e-12, abs=0)
+
+
+@given(st.from_regex(r"[0-9]{1,9}(\.[0-9]{1,9})?", fullmatch=True))
+def test_the_durations_of_earlier_releases_keep_their_values(number: str):
+    for unit, unit_s in {"": 1.0, "ms": 0.001, "s": 1.0, "m": 60.0}.items():
+        assert query.parse_seconds(number + unit) == float(number) * unit_s
+
+
+@pytest.mark.parametrize("text", ["", "s", "-1", "-1s", "nan", "inf", "1m30", "1x", "0" * 65])
 def test_invalid_durations_are_rejected(text: str):
-    with pytest.raises(ApiError) as caught:
+    with pytest.raises(ApiError, match="is not a duration, such as") as caught:
         query.duration_s(text, "wait", upper_s=300.0)
     assert caught.value.errors[0].path == "wait"
+
+
+@pytest.mark.parametrize("text", ["301", "6m", "1e3", "1h0m0s", "5m0.000000001s"])
+def test_the_limit_applies_to_every_spelling(text: str):
+    with pytest.raises(ApiError, match="must be at most 300 s"):
+        query.duration_s(text, "wait", upper_s=300.0)
 
 
 @pytest.mark.parametrize("name", ["a", "0", "a.b-c_d", "a" * 63])

@@ -120,6 +120,8 @@ async def test_change_ends_the_poll_with_a_full_response(
     [
         "&wait=0s",
         "&wait=301s",
+        "&wait=5m1s",
+        "&wait=-1",
         "&wait=5parsecs",
         "&wait=50ms&wait=50ms",
         "&wait=50ms&wiat=1s",
@@ -138,6 +140,26 @@ async def test_zero_wait_or_invalid_query_uses_the_ordinary_path(
     assert (response.status, response.reason) == expected
     ordinary = await api.get(via_ordinary_path(urls.routing + query))
     assert (response.status, response.reason) == (ordinary.status, ordinary.reason)
+
+
+@pytest.mark.parametrize(
+    ("wait", "counted"),
+    [("0m0.05s", "accepted"), ("999ns", "accepted"), ("1.5%C2%B5s", "declined")],
+)
+async def test_both_paths_accept_the_durations_of_go(
+    api: ApiClient, fast_path_counts: Counter[str], wait: str, counted: str
+):
+    path = f"{(await create_poll_urls(api)).routing}&wait={wait}"
+    fast_path_counts.clear()
+    assert (await api.get(path)).status == 304
+    assert fast_path_counts == {counted: 1}
+    assert (await api.get(via_ordinary_path(path))).status == 304
+
+
+async def test_a_malformed_wait_is_rejected_although_the_response_needs_none(api: ApiClient):
+    path = (await create_poll_urls(api)).assignments.partition("&after=")[0]
+    assert (await api.get(f"{path}&wait=1m0s")).status == 200
+    assert (await api.get(f"{path}&wait=soon")).invalid_field == "wait"
 
 
 async def test_closed_or_unknown_incarnation_is_rejected_without_waiting(

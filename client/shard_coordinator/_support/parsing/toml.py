@@ -7,7 +7,9 @@ from contextlib import suppress
 from typing import Any, Final
 
 _BARE_VALUE: Final = re.compile(
-    r"^([\w. \t-]+=[ \t]*)(True|False|TRUE|FALSE|[0-9][0-9.dhms]{0,30}[dhms])(?=[ \t]*(?:#|$))",
+    r"^([\w. \t-]+=[ \t]*)"
+    r"(True|False|TRUE|FALSE|[0-9][0-9.dhmsnu\N{MICRO SIGN}\N{GREEK SMALL LETTER MU}]{0,30}[dhms])"
+    r"(?=[ \t]*(?:#|$))",
     re.MULTILINE,
 )
 """A boolean or duration that TOML allows only in quotes."""
