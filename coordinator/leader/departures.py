@@ -10,8 +10,8 @@ from coordinator.core.commands import (
     Reason,
     Refused,
 )
-from coordinator.core.controller.fleet import build_fleet
-from coordinator.core.controller.membership import close_command, record_exit
+from coordinator.core.controller.ownership.membership import close_command, record_exit
+from coordinator.core.controller.placement.fleet_summary import build_fleet
 from coordinator.core.model.types import CloseCause, Incarnation
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.soft_state import SoftState

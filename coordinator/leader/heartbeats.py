@@ -22,7 +22,7 @@ from coordinator.core.commands import (
     UpdateExecutor,
 )
 from coordinator.core.controller.controller import Controller
-from coordinator.core.controller.membership import arrival_floor, join_command
+from coordinator.core.controller.ownership.membership import arrival_floor, join_command
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.claims import chunk_claims, rejected_claims, stray_keys
 from coordinator.core.tracking.heartbeat import Heartbeat, RequiredAction

@@ -32,7 +32,7 @@ from coordinator.core.commands import (
     Refused,
 )
 from coordinator.core.controller.controller import Controller
-from coordinator.core.controller.ignored_assignments import plan_ignored_assignments
+from coordinator.core.controller.ownership.ignored_assignments import plan_ignored_assignments
 from coordinator.core.model.types import EPOCH_SHIFT_BITS
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.admission import Admission

@@ -6,7 +6,7 @@ from math import inf
 from typing import Final
 
 from coordinator.core.controller.controller import Controller
-from coordinator.core.controller.cut_offs import cut_off_from
+from coordinator.core.controller.failures.cut_offs import cut_off_from
 from coordinator.core.queries.traffic import describe_unreachable, unreachable_hosts
 from coordinator.core.state_machine import ClusterState
 

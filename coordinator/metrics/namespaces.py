@@ -6,10 +6,14 @@ from math import inf
 from typing import Final
 
 from coordinator.core.controller.balancing.quiet import is_even_enough
-from coordinator.core.controller.fleet import Fleet, build_fleet, load_distribution
-from coordinator.core.controller.poison import count_suspected
-from coordinator.core.controller.required_moves import REQUIRED_CAUSES
-from coordinator.core.controller.strays import find_strays
+from coordinator.core.controller.failures.poison import count_suspected
+from coordinator.core.controller.moves.required_moves import REQUIRED_CAUSES
+from coordinator.core.controller.ownership.strays import find_strays
+from coordinator.core.controller.placement.fleet_summary import (
+    Fleet,
+    build_fleet,
+    load_distribution,
+)
 from coordinator.core.model.eligibility import Obstacle
 from coordinator.core.model.shard import Cause, ShardState
 from coordinator.core.planner import BlockedReason

@@ -15,8 +15,8 @@ from typing import Any, NamedTuple, Self, TypeVar
 
 from coordinator.core import commands
 from coordinator.core.controller.controller import Controller
-from coordinator.core.controller.fleet import Fleet, build_fleet
-from coordinator.core.controller.membership import close_command, join_command
+from coordinator.core.controller.ownership.membership import close_command, join_command
+from coordinator.core.controller.placement.fleet_summary import Fleet, build_fleet
 from coordinator.core.model.policy import BalancerMode, Policy
 from coordinator.core.model.reports import RunningWork
 from coordinator.core.model.types import (

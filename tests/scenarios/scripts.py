@@ -20,7 +20,7 @@ An executor `waits for` its previous incarnation until that one can no longer ac
 """
 
 from coordinator.core import commands
-from coordinator.core.controller.mass_failure import proceed_command
+from coordinator.core.controller.ownership.mass_failure import proceed_command
 from coordinator.core.model.events import Event
 from coordinator.core.model.policy import BalancerMode, HandoffPolicy, Policy
 from coordinator.core.model.shard import Shard

@@ -10,7 +10,7 @@ from dataclasses import replace
 
 import pytest
 
-from coordinator.core.controller.deadlines import plan_action_expiry
+from coordinator.core.controller.moves.deadlines import plan_action_expiry
 from coordinator.core.state_machine import ClusterState
 from coordinator.store.codec import FORMATS
 from coordinator.store.pin_expiry import PinExpiry

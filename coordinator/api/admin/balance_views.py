@@ -17,7 +17,7 @@ from coordinator.api.schemas.plans import (
     RejectedMove,
 )
 from coordinator.core.controller import messages
-from coordinator.core.controller.fleet import build_fleet
+from coordinator.core.controller.placement.fleet_summary import build_fleet
 from coordinator.core.planner import (
     FleetStats,
     Move,

@@ -36,7 +36,7 @@ from coordinator.core.controller.balancing.decide import decide, read_facts
 from coordinator.core.controller.balancing.least_gap import least_gaps
 from coordinator.core.controller.balancing.planner_input import PlannerInput, with_tried_shards
 from coordinator.core.controller.balancing.sampling import BOUND_MAX
-from coordinator.core.controller.health import backed_off
+from coordinator.core.controller.placement.backoffs import backed_off
 from coordinator.core.model.balance_series import BalancePoint
 from coordinator.core.model.shard import Shard
 from coordinator.core.planner import Incremental, ShardHold, ShardLoads, fleet_stats

@@ -17,7 +17,7 @@ from coordinator.core.commands import (
     Refused,
     ReissueEpochs,
 )
-from coordinator.core.controller.deadlines import CLAIMS_MAX
+from coordinator.core.controller.moves.deadlines import CLAIMS_MAX
 from coordinator.core.model.types import Claim
 from coordinator.core.state.claims import clock_epoch
 

@@ -40,7 +40,7 @@ from coordinator.core.controller.balancing.focus import find_focus
 from coordinator.core.controller.balancing.least_gap import least_gaps
 from coordinator.core.controller.balancing.options import inputs_for, options_for
 from coordinator.core.controller.balancing.quiet import find_not_quiet
-from coordinator.core.controller.fleet import build_fleet, is_by_count
+from coordinator.core.controller.placement.fleet_summary import build_fleet, is_by_count
 from coordinator.core.model.policy import BalanceBy
 from coordinator.core.planner import (
     MoveBudget,

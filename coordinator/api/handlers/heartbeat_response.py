@@ -7,8 +7,8 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from coordinator.api.schemas.data_plane import ClaimRecord, HeartbeatResponse
-from coordinator.core.controller.key_lists import listed_elsewhere
-from coordinator.core.controller.regressions import backoff_cause, count_regressions
+from coordinator.core.controller.failures.readiness import backoff_cause, count_regressions
+from coordinator.core.controller.ownership.key_lists import listed_elsewhere
 from coordinator.core.model.types import ExecutorStatus
 from coordinator.core.tracking.heartbeat import Heartbeat
 from coordinator.core.tracking.in_flight import wants_start_reports

@@ -22,13 +22,17 @@ from coordinator.core.commands import (
     RecordLoads,
     StartHandoffs,
 )
-from coordinator.core.controller.backoff_marks import plan_backoff_marks
 from coordinator.core.controller.balancing.passes import plan_balance
 from coordinator.core.controller.balancing.sampling import take_sample
-from coordinator.core.controller.blame import judge_failures
-from coordinator.core.controller.claim_window import plan_arrival_floor, plan_window, window_ends_at
-from coordinator.core.controller.cut_offs import plan_cut_offs
-from coordinator.core.controller.deadlines import (
+from coordinator.core.controller.drains.backoff_marks import plan_backoff_marks
+from coordinator.core.controller.drains.failure_marks import next_review_at, plan_failure_marks
+from coordinator.core.controller.drains.pace import start_poll_s
+from coordinator.core.controller.failures.cut_offs import plan_cut_offs
+from coordinator.core.controller.failures.failed_jobs import plan_job_moves
+from coordinator.core.controller.failures.failed_starts_and_tasks import judge_failures
+from coordinator.core.controller.failures.poison import plan_poison
+from coordinator.core.controller.idle_turns import IDLE_S, idle_s
+from coordinator.core.controller.moves.deadlines import (
     next_action_expiry,
     next_deadline,
     old_leases_end_at,
@@ -36,25 +40,8 @@ from coordinator.core.controller.deadlines import (
     plan_deadlines,
     plan_lease_bound,
 )
-from coordinator.core.controller.drain_pace import start_poll_s
-from coordinator.core.controller.elections import (
-    plan_silence_marks,
-    record_silence_marks,
-    resume_timers,
-)
-from coordinator.core.controller.failed_jobs import plan_job_moves
-from coordinator.core.controller.failover import plan_failover
-from coordinator.core.controller.failure_marks import next_review_at, plan_failure_marks
-from coordinator.core.controller.idle_turns import IDLE_S, idle_s
-from coordinator.core.controller.mass_failure import plan_mass_failure
-from coordinator.core.controller.membership import next_return, plan_expiries, plan_returns
-from coordinator.core.controller.poison import plan_poison
-from coordinator.core.controller.pools_and_ceilings import (
-    plan_memory,
-    plan_memory_reset,
-)
-from coordinator.core.controller.repacking import plan_repacking
-from coordinator.core.controller.required_moves import (
+from coordinator.core.controller.moves.repacking import plan_repacking
+from coordinator.core.controller.moves.required_moves import (
     hold_until,
     plan_assignments,
     plan_declined_moves,
@@ -62,7 +49,28 @@ from coordinator.core.controller.required_moves import (
     plan_limit_moves,
     plan_required_moves,
 )
-from coordinator.core.controller.strays import plan_strays
+from coordinator.core.controller.ownership.claim_window import (
+    plan_arrival_floor,
+    plan_window,
+    window_ends_at,
+)
+from coordinator.core.controller.ownership.elections import (
+    plan_silence_marks,
+    record_silence_marks,
+    resume_timers,
+)
+from coordinator.core.controller.ownership.mass_failure import plan_mass_failure
+from coordinator.core.controller.ownership.mass_failure_failover import plan_failover
+from coordinator.core.controller.ownership.membership import (
+    next_return,
+    plan_expiries,
+    plan_returns,
+)
+from coordinator.core.controller.ownership.strays import plan_strays
+from coordinator.core.controller.placement.pools_and_ceilings import (
+    plan_memory,
+    plan_memory_reset,
+)
 from coordinator.core.controller.turns import Turns
 from coordinator.core.model.events import StopFailure
 from coordinator.core.model.shard import Cause

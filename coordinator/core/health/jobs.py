@@ -11,7 +11,8 @@ They answer four questions:
     May this executor's release be broken?     `counts_against_release`
     Is neither of them to blame?               `is_outage`
 
-controller/failed_jobs.py moves shards by the answers, and controller/regressions.py stops rollouts.
+controller/failures/failed_jobs.py moves shards by the answers, and
+controller/failures/readiness.py stops rollouts.
 """
 
 from collections.abc import Collection, Iterator, Mapping

@@ -6,10 +6,8 @@ from dataclasses import dataclass, field
 from heapq import nsmallest
 from typing import Final, Literal
 
-from coordinator.core.controller.backoff_marks import known_backoffs
-from coordinator.core.controller.cut_offs import known_cut_offs
-from coordinator.core.controller.drain_pace import awaits_reports
-from coordinator.core.controller.shard_failures import (
+from coordinator.core.controller.drains.backoff_marks import known_backoffs
+from coordinator.core.controller.drains.counted_failures import (
     age_s,
     are_many,
     failures_of,
@@ -17,6 +15,8 @@ from coordinator.core.controller.shard_failures import (
     severity_against,
     with_marked,
 )
+from coordinator.core.controller.drains.pace import awaits_reports
+from coordinator.core.controller.failures.cut_offs import known_cut_offs
 from coordinator.core.model.actions import Drain
 from coordinator.core.model.drained import REPEATED, TASK
 from coordinator.core.model.shard import Shard

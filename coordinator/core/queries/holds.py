@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from typing import Final
 
-from coordinator.core.controller.fleet import Fleet
+from coordinator.core.controller.placement.fleet_summary import Fleet
 from coordinator.core.queries.conditions.model import Observation, Severity
 from coordinator.core.queries.conditions.table import CONDITIONS
 from coordinator.core.queries.pools import pool_statuses

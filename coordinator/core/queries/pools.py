@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from math import fsum
 from typing import Final
 
-from coordinator.core.controller.fleet import Fleet
+from coordinator.core.controller.placement.fleet_summary import Fleet
 from coordinator.core.model.eligibility import Obstacle, Room
 from coordinator.core.model.policy import Policy
 from coordinator.core.model.pools import DEFAULT_POOL, PoolMap

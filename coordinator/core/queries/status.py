@@ -10,8 +10,8 @@ from coordinator.core.controller.balancing.planner_input import (
     build_planner_input,
     with_tried_shards,
 )
-from coordinator.core.controller.fleet import build_fleet, load_distribution
-from coordinator.core.controller.health import backed_off
+from coordinator.core.controller.placement.backoffs import backed_off
+from coordinator.core.controller.placement.fleet_summary import build_fleet, load_distribution
 from coordinator.core.health.exclusions import Fault
 from coordinator.core.model.reports import ProcessSignals
 from coordinator.core.planner import (

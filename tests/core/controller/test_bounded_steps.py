@@ -159,7 +159,7 @@ def test_a_large_leaving_executor_hands_over_its_stopped_shards_first(monkeypatc
 
 
 def test_a_placement_that_needs_too_many_tries_continues_in_later_steps(monkeypatch):
-    monkeypatch.setattr("coordinator.core.controller.placement.TRIES_MAX", 20)
+    monkeypatch.setattr("coordinator.core.controller.placement.executor_choice.TRIES_MAX", 20)
     state = state_with(executors=0, shards=100, policy=Policy(initial_hold_s=0))
     for number in range(1, 5):
         apply_ok(state, cmd.join(f"e{number}", capacity=float(number)))
@@ -174,7 +174,9 @@ def test_a_placement_that_needs_too_many_tries_continues_in_later_steps(monkeypa
 def test_no_shard_is_retried_before_its_failure_is_recorded(monkeypatch):
     for module in ("health.retries", "controller.failed_shards"):
         monkeypatch.setattr(f"coordinator.core.{module}.SLICE_SHARDS", 3)
-    monkeypatch.setattr("coordinator.core.controller.blame.REVIEWED_MAX", 3)
+    monkeypatch.setattr(
+        "coordinator.core.controller.failures.failed_starts_and_tasks.REVIEWED_MAX", 3
+    )
     state = state_with(executors=2, shards=40, policy=Policy(initial_hold_s=0))
     controller, namespace = Controller(state, NOW), namespace_of(state)
     soft = controller.soft_state(namespace, NOW)

@@ -16,7 +16,7 @@ import pytest
 
 from coordinator.core import commands
 from coordinator.core.commands import Refused
-from coordinator.core.controller.mass_failure import proceed_command
+from coordinator.core.controller.ownership.mass_failure import proceed_command
 from coordinator.core.health.retries import PROOF_S
 from coordinator.core.model.policy import HandoffPolicy, Policy
 from coordinator.core.model.types import CloseCause, ExecutorStatus, NamespaceKind, TargetKind

@@ -13,9 +13,16 @@ from tests.core import command_builders as cmd
 from tests.core.builders import apply_ok, balancer_policy
 from tests.core.command_builders import NS
 from tests.core.controller.deploys import shut_down_gracefully
-from tests.core.controller.test_cut_offs import A, B, C, block, web_world, world_with_c_cut_off
-from tests.core.controller.test_failover import world_in_mass_failure
-from tests.core.controller.test_task_failures import TaskWorld
+from tests.core.controller.failures.test_cut_offs import (
+    A,
+    B,
+    C,
+    block,
+    web_world,
+    world_with_c_cut_off,
+)
+from tests.core.controller.failures.test_task_failures import TaskWorld
+from tests.core.controller.ownership.test_mass_failure_failover import world_in_mass_failure
 from tests.core.controller_world import NO_BALANCING, TICK_S, World
 
 RARE_PASSES = replace(NO_BALANCING, balancer=replace(NO_BALANCING.balancer, interval_s=60.0))

@@ -4,7 +4,7 @@ from math import inf
 
 import pytest
 
-from coordinator.core.controller.health import backed_off
+from coordinator.core.controller.placement.backoffs import backed_off
 from coordinator.core.health.exclusions import BACKOFFS, DELAYS, Exclusions, Fault
 from tests.core.controller_world import NO_BALANCING, World
 

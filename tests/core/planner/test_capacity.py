@@ -1,4 +1,7 @@
-"""Limits of the search for a fleet size. tests/core/controller/test_capacity.py tests its truth."""
+"""Limits of the search for a fleet size.
+
+tests/core/controller/balancing/test_capacity.py tests its truth.
+"""
 
 from dataclasses import replace
 

@@ -5,7 +5,7 @@ import pytest
 
 from coordinator.api.admin.host_waits import final_result
 from coordinator.core import commands
-from coordinator.core.controller.drain_pace import failing_in_flight
+from coordinator.core.controller.drains.pace import failing_in_flight
 from coordinator.core.health.exclusions import Fault
 from coordinator.core.model.jobs import JobRecord
 from coordinator.core.model.reports import JobFailure, JobReport, TaskFailures
@@ -14,8 +14,12 @@ from coordinator.core.planner import run_to_completion
 from coordinator.store import added_fields
 from coordinator.store.codec import encode_snapshot, read_snapshot
 from tests.core import command_builders as cmd
-from tests.core.controller.test_cut_offs import block
-from tests.core.controller.test_store_cut_offs import set_failing, set_working, stored_world
+from tests.core.controller.failures.test_cut_offs import block
+from tests.core.controller.failures.test_store_cut_offs import (
+    set_failing,
+    set_working,
+    stored_world,
+)
 from tests.core.drains import (
     begin_drain,
     break_shards,

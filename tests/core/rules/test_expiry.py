@@ -11,7 +11,7 @@ DRAIN_FINISHED event is the number of shards moved.
 from dataclasses import replace
 
 from coordinator.core import commands
-from coordinator.core.controller.deadlines import plan_action_expiry
+from coordinator.core.controller.moves.deadlines import plan_action_expiry
 from coordinator.core.model.events import Event, EventKind
 from coordinator.core.model.shard import Cause
 from coordinator.core.model.types import TargetKind

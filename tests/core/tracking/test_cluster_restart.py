@@ -19,7 +19,7 @@ from msgspec import structs
 
 from coordinator.core import commands
 from coordinator.core.controller.controller import Controller
-from coordinator.core.controller.ignored_assignments import plan_ignored_assignments
+from coordinator.core.controller.ownership.ignored_assignments import plan_ignored_assignments
 from coordinator.core.model import ownership_history
 from coordinator.core.model.policy import Policy
 from coordinator.core.model.types import NamespaceKind

@@ -11,7 +11,7 @@ of e1 are e1-1, e1-2 and so on.
 from dataclasses import replace
 
 from coordinator.core import commands
-from coordinator.core.controller.crash_loops import assess_crash
+from coordinator.core.controller.failures.crash_loops import assess_crash
 from coordinator.core.rules.poison import STRIKES_MAX
 from coordinator.core.state.poison import STRIKE_TTL_S
 from coordinator.core.state_machine import ClusterState

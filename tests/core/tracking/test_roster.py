@@ -11,7 +11,7 @@ of e1 are e1-1, e1-2 and so on.
 import pytest
 
 from coordinator.core.controller.balancing.planner_input import build_planner_input
-from coordinator.core.controller.fleet import build_fleet
+from coordinator.core.controller.placement.fleet_summary import build_fleet
 from coordinator.core.model.policy import Policy
 from coordinator.core.planner import PlanExecutor, run_to_completion
 from coordinator.core.state_machine import ClusterState

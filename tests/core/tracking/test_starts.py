@@ -15,7 +15,7 @@ test at its time limit.
 import pytest
 
 from coordinator.core import commands
-from coordinator.core.controller.health import backed_off
+from coordinator.core.controller.placement.backoffs import backed_off
 from coordinator.core.health import parks
 from coordinator.core.model.policy import BalancerMode, Policy
 from coordinator.core.model.shard import ShardState

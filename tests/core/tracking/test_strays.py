@@ -17,7 +17,7 @@ from dataclasses import replace
 import pytest
 
 from coordinator.core import commands
-from coordinator.core.controller.strays import NOTED_MAX, find_strays, plan_strays
+from coordinator.core.controller.ownership.strays import NOTED_MAX, find_strays, plan_strays
 from coordinator.core.model.events import EventKind
 from coordinator.core.model.policy import BalancerMode, HandoffPolicy, Policy
 from coordinator.core.state_machine import ClusterState

@@ -15,7 +15,8 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from coordinator.consensus import ConsensusNode
-from coordinator.core.controller import claim_window, deadlines, membership
+from coordinator.core.controller.moves import deadlines
+from coordinator.core.controller.ownership import claim_window, membership
 from coordinator.core.rules import executors, handoffs
 from coordinator.core.tracking.cluster_restart import RestartGuard
 from coordinator.core.tracking.leases import LeaseTracker

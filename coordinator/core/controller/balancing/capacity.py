@@ -13,7 +13,7 @@ from typing import Final
 from coordinator.core.controller.balancing.focus import find_focus
 from coordinator.core.controller.balancing.planner_input import PlannerInput, build_planner_input
 from coordinator.core.controller.balancing.quiet import water_marks
-from coordinator.core.controller.fleet import build_fleet
+from coordinator.core.controller.placement.fleet_summary import build_fleet
 from coordinator.core.model.policy import BalancerPolicy
 from coordinator.core.planner import Incremental, PlanOptions, PlanShard, Scenario, by_pool
 from coordinator.core.planner.capacity import (

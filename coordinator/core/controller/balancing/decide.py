@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 from coordinator.core.controller.balancing.focus import find_underused
 from coordinator.core.controller.balancing.planner_input import PlannerInput
 from coordinator.core.controller.balancing.relief import allows_relief
-from coordinator.core.controller.fleet import is_by_count
+from coordinator.core.controller.placement.fleet_summary import is_by_count
 from coordinator.core.health.verdict import Signal
 from coordinator.core.model.policy import BalancerMode
 from coordinator.core.state.namespace import NamespaceState

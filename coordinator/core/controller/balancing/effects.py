@@ -6,7 +6,7 @@ For a dry run, the moves are simulated on the current loads.
 from math import fsum
 from typing import Final
 
-from coordinator.core.controller.fleet import Fleet, build_fleet
+from coordinator.core.controller.placement.fleet_summary import Fleet, build_fleet
 from coordinator.core.planner import fleet_stats
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.balancing.decisions import Decision, MeasuredEffect, simulate_plan

@@ -15,7 +15,7 @@ from typing import Final
 
 from coordinator.core.controller.balancing.planner_input import PlannerInput
 from coordinator.core.controller.balancing.quiet import has_own_marks, is_above
-from coordinator.core.controller.fleet import Fleet
+from coordinator.core.controller.placement.fleet_summary import Fleet
 from coordinator.core.model.policy import BalancerPolicy
 from coordinator.core.planner import Move, PlanExecutor, by_pool
 from coordinator.core.planner.relief import TARGET_MAX

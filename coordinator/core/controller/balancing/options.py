@@ -19,7 +19,7 @@ from coordinator.core.controller.balancing.quiet import (
 )
 from coordinator.core.controller.balancing.relief import relief_inputs
 from coordinator.core.controller.balancing.targets import close_unfit_targets, find_overloaded
-from coordinator.core.controller.ramp_up import FairShare, FillLimit, fill_limits
+from coordinator.core.controller.placement.ramp_up import FairShare, FillLimit, fill_limits
 from coordinator.core.model.policy import EXECUTOR_LIMIT, TOTAL_LIMIT, BalanceBy, BalancerPolicy
 from coordinator.core.planner import Incremental, PlanOptions, RampAllowance, ShardHold, by_pool
 from coordinator.core.state.namespace import NamespaceState

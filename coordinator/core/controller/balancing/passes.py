@@ -31,7 +31,7 @@ from coordinator.core.controller.balancing.relief import record_relief
 from coordinator.core.controller.balancing.urgent import observe, refresh_loads
 from coordinator.core.controller.balancing.vanished import observe_vanished_loads
 from coordinator.core.controller.messages import describe_move
-from coordinator.core.controller.placement import chunk_placements
+from coordinator.core.controller.placement.executor_choice import chunk_placements
 from coordinator.core.model.policy import BalancerMode
 from coordinator.core.model.shard import Cause, ShardState
 from coordinator.core.model.types import HandoffStart, Placement

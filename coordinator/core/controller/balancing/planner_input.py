@@ -15,8 +15,8 @@ from math import fsum
 from typing import Final
 
 from coordinator.core.controller.balancing.obstacles import find_bans, held_shards
-from coordinator.core.controller.fleet import is_by_count
-from coordinator.core.controller.health import backed_off, open_names
+from coordinator.core.controller.placement.backoffs import backed_off, open_names
+from coordinator.core.controller.placement.fleet_summary import is_by_count
 from coordinator.core.health.retries import FailedShard
 from coordinator.core.planner import (
     Holdings,

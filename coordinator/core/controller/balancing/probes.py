@@ -9,8 +9,8 @@ from itertools import islice
 from typing import Final
 
 from coordinator.core.commands import Command, StartHandoffs
-from coordinator.core.controller.fleet import build_fleet
-from coordinator.core.controller.health import backed_off, open_names
+from coordinator.core.controller.placement.backoffs import backed_off, open_names
+from coordinator.core.controller.placement.fleet_summary import build_fleet
 from coordinator.core.health.exclusions import DELAYS, Fault
 from coordinator.core.health.retries import Standing
 from coordinator.core.health.verdict import Signal

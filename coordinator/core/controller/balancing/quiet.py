@@ -4,7 +4,7 @@ from math import inf
 from typing import Final
 
 from coordinator.core.controller.balancing.planner_input import PlannerInput
-from coordinator.core.controller.fleet import Fleet, counts_shards
+from coordinator.core.controller.placement.fleet_summary import Fleet, counts_shards
 from coordinator.core.model.policy import BalancerPolicy
 from coordinator.core.planner import BlockedReason, Plan, PlanExecutor, WaterMarks
 from coordinator.core.planner.relief import TARGET_MAX

@@ -8,8 +8,8 @@ run, water marks and a quiet mark would all leave it at that. Two things repair 
 - Otherwise, a *refill* levels the fleet once, and moves only shards that the restart displaced.
 """
 
-from coordinator.core.controller.health import backed_off, open_names
-from coordinator.core.controller.placement import first_chunk, former_owner
+from coordinator.core.controller.placement.backoffs import backed_off, open_names
+from coordinator.core.controller.placement.executor_choice import first_chunk, former_owner
 from coordinator.core.model.policy import BalancerMode
 from coordinator.core.model.shard import Cause, ShardState
 from coordinator.core.model.types import HandoffStart, Placement

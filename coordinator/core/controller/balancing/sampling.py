@@ -3,7 +3,11 @@
 from dataclasses import replace
 from typing import Final
 
-from coordinator.core.controller.fleet import Fleet, build_fleet, load_distribution
+from coordinator.core.controller.placement.fleet_summary import (
+    Fleet,
+    build_fleet,
+    load_distribution,
+)
 from coordinator.core.model.balance_series import BalancePoint
 from coordinator.core.planner import FleetStats, ShardLoads, fleet_stats, run_to_completion
 from coordinator.core.planner.pools import pooled_bound

@@ -5,8 +5,8 @@ from itertools import islice
 from math import ceil
 from typing import Final
 
-from coordinator.core.controller.failover import hold_limit_s
-from coordinator.core.controller.imported import awaited_executors
+from coordinator.core.controller.ownership.mass_failure_failover import hold_limit_s
+from coordinator.core.controller.placement.imported_shards import awaited_executors
 from coordinator.core.health.verdict import Signal
 from coordinator.core.model.shard import Cause
 from coordinator.core.queries.conditions.blame import are_few

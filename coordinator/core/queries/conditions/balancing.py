@@ -15,7 +15,12 @@ from coordinator.core.controller.balancing.least_gap import least_gaps
 from coordinator.core.controller.balancing.quiet import has_nearly_full
 from coordinator.core.controller.balancing.relief import expects_relief, is_filled_by_one_shard
 from coordinator.core.controller.balancing.urgent import find_above_floor
-from coordinator.core.controller.fleet import Fleet, build_fleet, counts_shards, load_distribution
+from coordinator.core.controller.placement.fleet_summary import (
+    Fleet,
+    build_fleet,
+    counts_shards,
+    load_distribution,
+)
 from coordinator.core.model.policy import BalancerMode
 from coordinator.core.planner import BlockedReason, Plan, StopReason, fleet_stats
 from coordinator.core.planner.capacity import is_within

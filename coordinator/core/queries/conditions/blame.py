@@ -7,8 +7,8 @@ from math import ceil, inf
 from typing import Final
 
 from coordinator.core.controller.balancing.decide import STARTS_FAILING
-from coordinator.core.controller.health import backed_off
-from coordinator.core.controller.regressions import keeps_crashing_under_its_name
+from coordinator.core.controller.failures.readiness import keeps_crashing_under_its_name
+from coordinator.core.controller.placement.backoffs import backed_off
 from coordinator.core.health.exclusions import BACKOFFS, Fault, Spared
 from coordinator.core.health.retries import FailedShard, Standing
 from coordinator.core.health.verdict import Signal

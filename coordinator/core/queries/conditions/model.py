@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Literal, NamedTuple
 
-from coordinator.core.controller.fleet import Fleet
+from coordinator.core.controller.placement.fleet_summary import Fleet
 from coordinator.core.queries.pools import PoolStatus
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.soft_state import SoftState

@@ -1,0 +1,1 @@
+"""Decides when executors gain and lose ownership: joins, expiries, claims and mass failures."""

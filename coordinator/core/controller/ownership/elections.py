@@ -1,0 +1,111 @@
+"""Keeps leases and other timeouts running when leadership changes faster than they end."""
+
+from math import inf
+from typing import Final
+
+from coordinator.core.commands import Command, MarkSilent, Outcome
+from coordinator.core.controller.failures.poison import fleet_id, schedule_retry
+from coordinator.core.model.types import Incarnation
+from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.tracking.failures.mass_failure import Responders
+from coordinator.core.tracking.soft_state import SoftState
+from coordinator.core.tracking.timers import NamespaceTimers, Wait, marked_silent, window_timer
+
+SHORT_TERM_LEASES: Final = 2.0
+"""A leader marks silent executors only after a term shorter than this. A stable cluster needs no
+marks, and so does not need their log format."""
+
+MARKED_MAX: Final = 2_000
+"""Incarnations per command. With the longest names, they fill half a log entry."""
+
+
+def resume_timers(
+    namespace: NamespaceState, soft: SoftState, timers: NamespaceTimers, previous_term_s: float
+) -> None:
+    """Set a new term's timers to those that this node measured before it became the leader."""
+    info, now = namespace.info, soft.began_at
+    if previous_term_s < SHORT_TERM_LEASES * info.lease_bound_s:
+        soft.mark_silent_at = now + _report_s(namespace)
+    _resume_leases(namespace, soft, timers)
+    shortened_at = timers.since(Wait.SHORTENED_LEASE, info.policy_version, now)
+    soft.lease_shortened = (info.policy_version, shortened_at)
+    if info.window is not None:
+        # Leave time for the claims that only the previous leader received.
+        earliest = now + _report_s(namespace) - info.window.lease_s
+        opened_at = timers.since(*window_timer(namespace, info.window), now)
+        soft.claims.backdate(max(earliest, opened_at))
+    soft.track_handoffs(namespace, now)
+    for handoff, (state, _) in soft.handoffs.open.items():
+        soft.handoffs.open[handoff] = (state, timers.since(Wait.HANDOFF, (*handoff, state), now))
+    for handoff in soft.handoffs.overdue:
+        soft.handoffs.overdue[handoff] = timers.since(Wait.OVERDUE, handoff, now)
+    for name, reservation in namespace.reservations.items():
+        away = (name, reservation.incarnation)
+        soft.rollout.away_since[away] = timers.since(Wait.RESERVATION, away, now)
+    fleet = fleet_id(namespace)
+    for key in namespace.strikes.auto_parked:
+        shard = namespace.shards[key]
+        schedule_retry(soft, shard, fleet, timers.since(Wait.PARK, (key, shard.epoch), now))
+    if namespace.executors and not namespace.has_owners:
+        soft.rollout.record_arrivals(namespace, now)
+        joins = [timers.since(Wait.FIRST_ASSIGNMENT, name, now) for name in soft.rollout.arrivals]
+        soft.rollout.first_join_at, soft.rollout.last_join_at = min(joins), max(joins)
+    if silent := marked_silent(namespace):
+        soft.mass_failure.inherited_responders = Responders(
+            awaited={*silent},
+            most=len(namespace.executors) - len(silent),
+            grew_at=timers.since(Wait.SAME_SILENT, silent, now),
+        )
+
+
+def _resume_leases(namespace: NamespaceState, soft: SoftState, timers: NamespaceTimers) -> None:
+    """Shorten the full lease of each incarnation that earlier leaders provably did not renew."""
+    now, bound_s = soft.began_at, namespace.info.lease_bound_s
+    for name, record in namespace.executors.items():
+        holder = (name, record.predecessor or record.incarnation)
+        soft.leases.backdate(*holder, bound_s, timers.since(Wait.CLOSED, holder, now))
+        if record.silence is not None:
+            since = timers.since(Wait.SILENT, (name, record.silence), now) - record.silence.silent_s
+            soft.leases.backdate(name, record.incarnation, bound_s, since)
+
+
+def _report_s(namespace: NamespaceState) -> float:
+    """How long a new leader allows for each executor's first heartbeat."""
+    policy = namespace.info.policy
+    return min(2.0 * policy.heartbeat_interval_s, policy.lease_ttl_s / 2)
+
+
+def plan_silence_marks(namespace: NamespaceState, soft: SoftState, now: float) -> list[Command]:
+    """Mark the incarnations that this leader has never renewed.
+
+    Their renewals are blocked from the proposal on, and it is repeated until its outcome is known.
+    """
+    if now < soft.mark_silent_at:
+        return []
+    in_time = now < soft.began_at + namespace.info.lease_bound_s
+    silent = [
+        Incarnation(name, record.incarnation)
+        for name, record in sorted(namespace.executors.items())
+        if in_time
+        and record.silence is None
+        and (name, record.incarnation) not in soft.reports.sequences
+    ]
+    soft.marking = soft.marking or tuple(silent[:MARKED_MAX])
+    if not soft.marking:
+        soft.mark_silent_at = inf
+        return []
+    for named in soft.marking:
+        soft.leases.close(named.executor, named.incarnation, MarkSilent)
+    name, silent_s = namespace.info.name, now - soft.began_at
+    return [MarkSilent(namespace=name, incarnations=soft.marking, silent_s=silent_s)]
+
+
+def record_silence_marks(
+    namespace: NamespaceState, soft: SoftState, outcome: Outcome | None, now: float
+) -> None:
+    """Unblock renewals after a known outcome. A refusal, as during an upgrade, is retried later."""
+    if outcome is not None:
+        for named in soft.marking:
+            soft.leases.reopen(named.executor, named.incarnation, MarkSilent)
+        soft.marking = ()
+        soft.mark_silent_at = now + namespace.info.policy.heartbeat_interval_s / 2
