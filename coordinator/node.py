@@ -14,7 +14,7 @@ from coordinator.api.server.listener import Listener
 from coordinator.config.settings import Settings, SettingsError
 from coordinator.config_report import ConfigReport
 from coordinator.consensus import ConsensusConfig, ConsensusError, ConsensusNode
-from coordinator.core.tracking.connection_budget import unused_after_s
+from coordinator.core.tracking.admission.connection_budget import unused_after_s
 from coordinator.force_new_cluster import recover_from_journal, recovery_payload
 from coordinator.leader.divergence import DivergenceCheck
 from coordinator.leader.loop import LeaderLoop

@@ -22,7 +22,7 @@ from coordinator.api.openapi import document
 from coordinator.api.routes import ROUTES
 from coordinator.api.server.fast_path import FastPath
 from coordinator.config.settings import Settings
-from coordinator.core.tracking.connection_budget import ConnectionBudget
+from coordinator.core.tracking.admission.connection_budget import ConnectionBudget
 from coordinator.leader.plan_worker import PlanWorker
 from coordinator.leader.service import LeaderService
 from coordinator.metrics.collector import NodeMetrics

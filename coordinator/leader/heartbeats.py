@@ -24,7 +24,6 @@ from coordinator.core.commands import (
 from coordinator.core.controller.controller import Controller
 from coordinator.core.controller.ownership.membership import arrival_floor, join_command
 from coordinator.core.state.namespace import NamespaceState
-from coordinator.core.tracking.claims import chunk_claims, rejected_claims, stray_keys
 from coordinator.core.tracking.heartbeat import Heartbeat, RequiredAction
 from coordinator.core.tracking.intake import (
     can_list_wait,
@@ -32,6 +31,7 @@ from coordinator.core.tracking.intake import (
     record_heartbeat,
     validate_heartbeat,
 )
+from coordinator.core.tracking.ownership.claims import chunk_claims, rejected_claims, stray_keys
 from coordinator.core.tracking.soft_state import SoftState
 from coordinator.leader.departures import Departures
 from coordinator.leader.loop import LeaderLoop

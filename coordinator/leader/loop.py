@@ -35,10 +35,10 @@ from coordinator.core.controller.controller import Controller
 from coordinator.core.controller.ownership.ignored_assignments import plan_ignored_assignments
 from coordinator.core.model.types import EPOCH_SHIFT_BITS
 from coordinator.core.state.namespace import NamespaceState
-from coordinator.core.tracking.admission import Admission
-from coordinator.core.tracking.cluster_restart import RestartGuard
+from coordinator.core.tracking.admission.executor_limit import Admission
+from coordinator.core.tracking.ownership.cluster_restart import RestartGuard
+from coordinator.core.tracking.ownership.timers_across_elections import ClusterTimers
 from coordinator.core.tracking.soft_state import SoftState
-from coordinator.core.tracking.timers import ClusterTimers
 from coordinator.leader.configured_namespaces import ConfiguredNamespaces
 from coordinator.leader.reach_log import ReachLog
 from coordinator.runtime.busy_time import busy_s

@@ -6,7 +6,7 @@ import logging
 from typing import Final
 
 from coordinator.consensus import ConsensusError, ConsensusNode
-from coordinator.core.tracking.slow_links import SlowLinks
+from coordinator.core.tracking.admission.slow_leader_links import SlowLinks
 from coordinator.leader.loop import LeaderLoop
 from coordinator.leader.slow_machine import RETRY_S
 from coordinator.runtime.ticker import Ticker

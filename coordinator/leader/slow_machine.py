@@ -7,7 +7,7 @@ import time
 from typing import Final
 
 from coordinator.consensus import ConsensusError
-from coordinator.core.tracking.starvation import Starvation
+from coordinator.core.tracking.admission.slow_leader_machine import Starvation
 from coordinator.leader.loop import LeaderLoop
 from coordinator.runtime.ticker import Ticker
 from coordinator.store.store import ReplicatedStore

@@ -14,7 +14,7 @@ from prometheus_client.exposition import choose_encoder
 from prometheus_client.metrics_core import Metric
 
 from coordinator.core.planner import Incremental
-from coordinator.core.tracking.connection_budget import ConnectionBudget
+from coordinator.core.tracking.admission.connection_budget import ConnectionBudget
 from coordinator.leader.plan_worker import run_cooperatively, work_to_read
 from coordinator.leader.service import LeaderService
 from coordinator.metrics.definitions import MetricFamilies

@@ -27,7 +27,7 @@ SMALL_HISTORY_LIMITS = {
     "coordinator.core.state.assignments.LOGGED_KEYS_MAX": 200,
     "coordinator.core.state.namespace.CLOSED_MAX": 16,
     "coordinator.core.state.namespace.DEPARTED_MAX": 16,
-    "coordinator.core.tracking.admission.MEMORY_S": 5,
+    "coordinator.core.tracking.admission.executor_limit.MEMORY_S": 5,
     "coordinator.core.tracking.failures.crashes.CRASHES_MAX": 4,
     "coordinator.core.tracking.failures.successions.CRASHED_MAX": 4,
     "shard_coordinator.executor.shards.local_shard.RELEASED_MAX": 4,

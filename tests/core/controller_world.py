@@ -29,9 +29,9 @@ from coordinator.core.queries.status import gather_balance_status
 from coordinator.core.state.assignments import Assignment
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state_machine import ClusterState
-from coordinator.core.tracking.claims import chunk_claims, rejected_claims
 from coordinator.core.tracking.heartbeat import Heartbeat, RequiredAction
 from coordinator.core.tracking.intake import record_heartbeat, validate_heartbeat
+from coordinator.core.tracking.ownership.claims import chunk_claims, rejected_claims
 from coordinator.core.tracking.soft_state import SoftState
 from tests.core import command_builders as cmd
 from tests.core.builders import EPOCH_BASE, close_claim_window, state_without_namespaces

@@ -15,7 +15,7 @@ from coordinator.core.model.types import TargetKind
 from coordinator.core.queries.service import is_in_service
 from coordinator.core.tracking.heartbeat import RequiredAction
 from coordinator.core.tracking.intake import validate_heartbeat
-from coordinator.core.tracking.timers import window_timer
+from coordinator.core.tracking.ownership.timers_across_elections import window_timer
 from tests.core import command_builders as cmd
 from tests.core.builders import (
     apply_and_get_events,

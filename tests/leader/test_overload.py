@@ -11,7 +11,7 @@ from itertools import pairwise
 import pytest
 
 from coordinator.core.controller.controller import Controller
-from coordinator.core.tracking import admission
+from coordinator.core.tracking.admission import executor_limit
 from coordinator.leader import loop
 from coordinator.runtime.busy_time import busy_s
 from shard_coordinator import errors
@@ -25,7 +25,7 @@ CALLBACKS = {"on_start": noop, "on_stop": noop}
 async def test_a_refused_executor_backs_off_and_joins_when_there_is_room(monkeypatch, caplog):
     # The leader appears to be busy all the time, so it admits only its guaranteed minimum: here,
     # one executor.
-    monkeypatch.setattr(admission, "SMALL_FLEET", 1)
+    monkeypatch.setattr(executor_limit, "SMALL_FLEET", 1)
     monkeypatch.setattr(loop, "busy_s", lambda: asyncio.get_running_loop().time())
 
     async def join_and_leave(cluster, name, timeout_s):

@@ -2,7 +2,7 @@
 
 import asyncio
 
-from coordinator.core.tracking.starvation import Starvation
+from coordinator.core.tracking.admission.slow_leader_machine import Starvation
 from coordinator.leader.slow_machine import hand_over_when_starved
 from tests.api.nodes import cluster_settings, running_nodes
 from tests.waiting import until

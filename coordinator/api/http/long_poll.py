@@ -12,7 +12,7 @@ from coordinator.api.http.cursor import Cursor
 from coordinator.api.http.pacer import ResponsePacer
 from coordinator.api.http.problems import ApiError
 from coordinator.api.http.reserve import IN_RESERVE
-from coordinator.core.tracking.connection_budget import ConnectionBudget
+from coordinator.core.tracking.admission.connection_budget import ConnectionBudget
 from coordinator.store.watches import Topic, Watch, Watches
 
 CATCH_UP_S: Final = 1.0

@@ -5,7 +5,7 @@ from typing import Final
 
 from aiohttp import hdrs, web
 
-from coordinator.core.tracking.connection_budget import ConnectionBudget
+from coordinator.core.tracking.admission.connection_budget import ConnectionBudget
 
 IN_RESERVE: Final = web.RequestKey("in_reserve", bool)
 """Present if the request's connection will be closed after the response."""

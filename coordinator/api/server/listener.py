@@ -24,7 +24,7 @@ from coordinator.api.server.fast_path import FastPath
 from coordinator.api.server.slot import ConnectionEvents, ConnectionSlot
 from coordinator.api.server.throttle import AddressThrottle, HandshakeQueue
 from coordinator.config.settings import LimitSettings
-from coordinator.core.tracking.connection_budget import UNUSED_MIN_S, ConnectionBudget
+from coordinator.core.tracking.admission.connection_budget import UNUSED_MIN_S, ConnectionBudget
 from coordinator.runtime.fd_limits import max_connections
 
 log = logging.getLogger("coordinator.api")

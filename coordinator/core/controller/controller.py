@@ -77,9 +77,9 @@ from coordinator.core.model.shard import Cause
 from coordinator.core.model.types import CloseCause, Namespace
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state_machine import ClusterState
+from coordinator.core.tracking.ownership.timers_across_elections import ClusterTimers
 from coordinator.core.tracking.soft_state import SoftState
 from coordinator.core.tracking.stats import vacant_count
-from coordinator.core.tracking.timers import ClusterTimers
 
 STEP_WORK = 2_000
 TURN_WORK = 100

@@ -17,7 +17,7 @@ from coordinator.core.planner.whatif import executors_for_ceilings, typical_ceil
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state.room import accepting, live_limits
 from coordinator.core.tracking.loads.tracker import RecentLoad
-from coordinator.core.tracking.pool_indexes import UnassignedShards
+from coordinator.core.tracking.moves.pool_indexes import UnassignedShards
 from coordinator.core.tracking.soft_state import SoftState
 
 _POOLS_NAMED_MAX: Final = 10

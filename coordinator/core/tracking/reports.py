@@ -13,7 +13,7 @@ from coordinator.core.tracking.failures.tasks import TaskFailureTracker
 from coordinator.core.tracking.heartbeat import Heartbeat
 from coordinator.core.tracking.loads.totals import ExecutorTotals
 from coordinator.core.tracking.loads.tracker import LoadTracker
-from coordinator.core.tracking.strays import StrayTracker
+from coordinator.core.tracking.ownership.strays import StrayTracker
 
 REPORT_INTERVALS: Final = 5
 """An executor at rest lists its shards and loads once in this many heartbeat intervals."""

@@ -12,7 +12,7 @@ import random
 import pytest
 
 from coordinator.api.http.long_poll import ALIGN_S, ALIGN_WAITERS_MAX, JITTER, LongPolls
-from coordinator.core.tracking.connection_budget import ConnectionBudget
+from coordinator.core.tracking.admission.connection_budget import ConnectionBudget
 from coordinator.store.watches import Watches
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")

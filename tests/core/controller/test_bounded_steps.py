@@ -121,7 +121,7 @@ def test_no_change_is_missed_while_namespaces_come_and_go(seed):
 
 @pytest.mark.parametrize("seed", range(10))
 def test_a_drain_finds_the_few_shards_that_can_move_among_many_that_cannot(seed, monkeypatch):
-    monkeypatch.setattr("coordinator.core.tracking.move_search.EXAMINED_MAX", 8)
+    monkeypatch.setattr("coordinator.core.tracking.moves.move_search.EXAMINED_MAX", 8)
     state = state_with(executors=3, shards=90)
     namespace = namespace_of(state)
     rng = random.Random(seed)
@@ -145,7 +145,7 @@ def test_a_drain_finds_the_few_shards_that_can_move_among_many_that_cannot(seed,
 
 
 def test_a_large_leaving_executor_hands_over_its_stopped_shards_first(monkeypatch):
-    monkeypatch.setattr("coordinator.core.tracking.move_search.EXAMINED_MAX", 4)
+    monkeypatch.setattr("coordinator.core.tracking.moves.move_search.EXAMINED_MAX", 4)
     state = state_with(executors=2, shards=60, policy=Policy(drain_in_flight=3))
     apply_ok(state, cmd.announce_leaving("e1"))
     controller, namespace = Controller(state, NOW), namespace_of(state)

@@ -18,8 +18,8 @@ from coordinator.consensus import ConsensusNode
 from coordinator.core.controller.moves import deadlines
 from coordinator.core.controller.ownership import claim_window, membership
 from coordinator.core.rules import executors, handoffs
-from coordinator.core.tracking.cluster_restart import RestartGuard
-from coordinator.core.tracking.leases import LeaseTracker
+from coordinator.core.tracking.ownership.cluster_restart import RestartGuard
+from coordinator.core.tracking.ownership.leases import LeaseTracker
 from coordinator.core.tracking.soft_state import SoftState
 from coordinator.leader import heartbeats
 from shard_coordinator import lease

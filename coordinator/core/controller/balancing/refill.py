@@ -15,7 +15,7 @@ from coordinator.core.model.shard import Cause, ShardState
 from coordinator.core.model.types import HandoffStart, Placement
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state.room import current_room
-from coordinator.core.tracking.fleet_restart import FleetRestart
+from coordinator.core.tracking.deploys.fleet_restart import FleetRestart
 from coordinator.core.tracking.in_flight import moves_in_flight
 from coordinator.core.tracking.soft_state import SoftState
 

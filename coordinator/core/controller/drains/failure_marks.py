@@ -25,8 +25,8 @@ from coordinator.core.model.drained import HUNG, JOB, ONCE, REPEATED, TASK, Fail
 from coordinator.core.model.shard import Shard
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state.poison import failed_starts_of
+from coordinator.core.tracking.moves.pending_starts import START_TIMEOUT_S
 from coordinator.core.tracking.soft_state import SoftState
-from coordinator.core.tracking.starts import START_TIMEOUT_S
 
 MARKED_MIN_S: Final = 10.0
 """A retry may succeed at once, while the database is still too busy for more starts."""

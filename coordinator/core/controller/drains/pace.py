@@ -32,8 +32,8 @@ from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.balancing.pace import MovePace
 from coordinator.core.tracking.balancing.state import QUICK_INTERVAL_S
 from coordinator.core.tracking.in_flight import is_fixed
+from coordinator.core.tracking.moves.pending_starts import START_TIMEOUT_S
 from coordinator.core.tracking.soft_state import SoftState
-from coordinator.core.tracking.starts import START_TIMEOUT_S
 
 _DEFAULT_LIMIT: Final = Policy().drain_in_flight
 

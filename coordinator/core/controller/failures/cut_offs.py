@@ -17,7 +17,7 @@ from coordinator.core.model.types import Executor, TargetKind
 from coordinator.core.planner.cover import cover
 from coordinator.core.rules import admin
 from coordinator.core.state.namespace import NamespaceState
-from coordinator.core.tracking.broken_links import RESPONSE_S, BrokenPairs, round_scale
+from coordinator.core.tracking.failures.broken_links import RESPONSE_S, BrokenPairs, round_scale
 from coordinator.core.tracking.soft_state import SoftState
 
 SETTLE_ROUNDS_MAX: Final = 3

@@ -24,7 +24,7 @@ from coordinator.core.model.types import HandoffStart, Placement
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state.room import live_limits
 from coordinator.core.tracking.in_flight import moves_in_flight
-from coordinator.core.tracking.pool_indexes import PoolIndex
+from coordinator.core.tracking.moves.pool_indexes import PoolIndex
 from coordinator.core.tracking.soft_state import SoftState
 
 EXECUTORS_TRIED: Final = 4

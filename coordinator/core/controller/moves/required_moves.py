@@ -48,8 +48,8 @@ from coordinator.core.planner.placement import LARGE_RATIO
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state.room import current_room, live_limits
 from coordinator.core.tracking.in_flight import active_handoffs, moves_in_flight
+from coordinator.core.tracking.moves.drain_order import BiggestFirst, sort_further
 from coordinator.core.tracking.roster import is_expected
-from coordinator.core.tracking.size_order import BiggestFirst, sort_further
 from coordinator.core.tracking.soft_state import SoftState
 
 REQUIRED_CAUSES = (Cause.DRAIN, Cause.LEAVING, Cause.PIN, Cause.LIMIT)

@@ -21,8 +21,8 @@ from coordinator.core.model.shard import ShardState
 from coordinator.core.model.types import Claim
 from coordinator.core.state.claims import EPOCH_MARGIN, clock_epoch, epoch_ceiling
 from coordinator.core.state.namespace import NamespaceState
-from coordinator.core.tracking.arrival import was_restored
-from coordinator.core.tracking.claims import chunk_claims
+from coordinator.core.tracking.ownership.claims import chunk_claims
+from coordinator.core.tracking.ownership.first_arrival import was_restored
 from coordinator.core.tracking.soft_state import SoftState
 
 REISSUED_PER_STEP: Final = 2_000

@@ -8,8 +8,13 @@ from coordinator.core.controller.failures.poison import fleet_id, schedule_retry
 from coordinator.core.model.types import Incarnation
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.failures.mass_failure import Responders
+from coordinator.core.tracking.ownership.timers_across_elections import (
+    NamespaceTimers,
+    Wait,
+    marked_silent,
+    window_timer,
+)
 from coordinator.core.tracking.soft_state import SoftState
-from coordinator.core.tracking.timers import NamespaceTimers, Wait, marked_silent, window_timer
 
 SHORT_TERM_LEASES: Final = 2.0
 """A leader marks silent executors only after a term shorter than this. A stable cluster needs no

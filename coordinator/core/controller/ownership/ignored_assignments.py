@@ -3,7 +3,7 @@
 from coordinator.core.commands import Command, RaiseEpochFloor
 from coordinator.core.controller.ownership.claim_window import reissue_commands
 from coordinator.core.state.claims import clock_epoch, epoch_ceiling, recovery_base
-from coordinator.core.tracking.cluster_restart import RestartGuard
+from coordinator.core.tracking.ownership.cluster_restart import RestartGuard
 
 
 def plan_ignored_assignments(guard: RestartGuard, at_ms: int) -> list[Command]:

@@ -41,9 +41,9 @@ from coordinator.core.model.types import (
 )
 from coordinator.core.rules import removal
 from coordinator.core.state.namespace import NamespaceState
-from coordinator.core.tracking.claims import highest_claim, replaces_stale_record
 from coordinator.core.tracking.failures.crashes import NO_CRASH
 from coordinator.core.tracking.heartbeat import Heartbeat
+from coordinator.core.tracking.ownership.claims import highest_claim, replaces_stale_record
 from coordinator.core.tracking.soft_state import SoftState
 
 

@@ -12,7 +12,7 @@ from coordinator.core.model.eligibility import Room
 from coordinator.core.model.shard import Shard, ShardState
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state.room import accepting, live_limits
-from coordinator.core.tracking.pool_indexes import PoolIndex
+from coordinator.core.tracking.moves.pool_indexes import PoolIndex
 from coordinator.core.tracking.soft_state import SoftState
 
 BATCH_SHARDS: Final = 500

@@ -5,7 +5,7 @@ import pytest
 from coordinator.core.controller.moves.required_moves import START_UP_S
 from coordinator.core.model.policy import BalanceBy, BalancerMode
 from coordinator.core.model.types import NamespaceKind
-from coordinator.core.tracking import rollout
+from coordinator.core.tracking.deploys import rollout
 from tests.core import command_builders as cmd
 from tests.core.builders import balancer_policy
 from tests.core.controller_world import World

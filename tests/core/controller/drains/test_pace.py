@@ -140,7 +140,7 @@ def test_a_pin_waits_for_slow_starts_while_an_exit_does_not():
 
 
 def test_a_pin_that_cannot_move_does_not_delay_the_sorting(monkeypatch):
-    monkeypatch.setattr("coordinator.core.tracking.size_order.SLICE_SHARDS", 1)
+    monkeypatch.setattr("coordinator.core.tracking.moves.drain_order.SLICE_SHARDS", 1)
     world = drainable_world()
     world.apply_command(cmd.cordon("e3"))
     world.apply_command(cmd.pin(world.keys_owned_by("e2")[0], "e3"))
@@ -164,8 +164,8 @@ def test_the_executor_on_which_moved_shards_fail_can_be_drained_at_once():
 @pytest.mark.parametrize("size", ["memory", "load"])
 @pytest.mark.parametrize("has_to_wait", [False, True])
 def test_the_biggest_shards_go_first_from_outside_the_window(size, has_to_wait, monkeypatch):
-    monkeypatch.setattr("coordinator.core.tracking.move_search.EXAMINED_MAX", 8)
-    monkeypatch.setattr("coordinator.core.tracking.size_order.SLICE_SHARDS", 7)
+    monkeypatch.setattr("coordinator.core.tracking.moves.move_search.EXAMINED_MAX", 8)
+    monkeypatch.setattr("coordinator.core.tracking.moves.drain_order.SLICE_SHARDS", 7)
     world = drainable_world(shards=180, drain_in_flight=2, max_memory_per_executor=10_000)
     big = world.keys_owned_by("e1")[-4:]
     if size == "memory":

@@ -16,7 +16,7 @@ from coordinator.core.model.pools import Pool
 from coordinator.core.model.reports import ProcessSignals, TrafficReport
 from coordinator.core.model.types import ExecutorStatus, TargetKind
 from coordinator.core.rules import admin
-from coordinator.core.tracking.traffic import TrafficTracker
+from coordinator.core.tracking.failures.traffic_reports import TrafficTracker
 from tests.core import command_builders as cmd
 from tests.core.builders import namespace_of, state_with
 from tests.core.controller.placement.pools_and_ceilings import hold_messages, reason_for_staying

@@ -17,7 +17,7 @@ from coordinator.core.model.types import HandoffStart
 from coordinator.core.state.assignments import release_cause
 from coordinator.core.tracking.in_flight import free_handoffs
 from coordinator.core.tracking.intake import record_heartbeat
-from coordinator.core.tracking.work import WITHDRAWN_HOLD_S
+from coordinator.core.tracking.moves.running_work import WITHDRAWN_HOLD_S
 from tests.core import command_builders as cmd
 from tests.core.builders import apply_ok, epoch_of, namespace_of, state_with
 from tests.core.controller.placement.pools_and_ceilings import (

@@ -27,15 +27,15 @@ from coordinator.core.model.policy import Policy
 from coordinator.core.model.types import Claim, NamespaceKind
 from coordinator.core.state.claims import ClaimResult
 from coordinator.core.state_machine import ClusterState
-from coordinator.core.tracking import claims as claims_module
-from coordinator.core.tracking.claims import (
+from coordinator.core.tracking.heartbeat import Heartbeat, RequiredAction
+from coordinator.core.tracking.intake import record_heartbeat, validate_heartbeat
+from coordinator.core.tracking.ownership import claims as claims_module
+from coordinator.core.tracking.ownership.claims import (
     CLAIM_BYTES_MAX,
     chunk_claims,
     highest_claim,
     rejected_claims,
 )
-from coordinator.core.tracking.heartbeat import Heartbeat, RequiredAction
-from coordinator.core.tracking.intake import record_heartbeat, validate_heartbeat
 from coordinator.core.tracking.soft_state import SoftState
 from tests.core import command_builders as cmd
 from tests.core.builders import (

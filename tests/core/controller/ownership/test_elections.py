@@ -20,7 +20,7 @@ from coordinator.core import commands
 from coordinator.core.controller.controller import Controller
 from coordinator.core.model.policy import HandoffPolicy, Policy
 from coordinator.core.model.types import Incarnation
-from coordinator.core.tracking.timers import ClusterTimers
+from coordinator.core.tracking.ownership.timers_across_elections import ClusterTimers
 from tests.core import command_builders as cmd
 from tests.core.command_builders import NS
 from tests.core.controller.recovery import is_window_closed

@@ -20,7 +20,7 @@ from coordinator.core.controller.ownership.membership import arrival_floor
 from coordinator.core.state.claims import clock_epoch, epoch_ceiling
 from coordinator.core.tracking.heartbeat import RequiredAction
 from coordinator.core.tracking.intake import record_heartbeat, validate_heartbeat
-from coordinator.core.tracking.timers import ClusterTimers
+from coordinator.core.tracking.ownership.timers_across_elections import ClusterTimers
 from tests.core import command_builders as cmd
 from tests.core.builders import apply_ok, namespace_of, state_with, state_without_executors
 from tests.core.command_builders import NS

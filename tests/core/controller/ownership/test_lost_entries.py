@@ -25,9 +25,9 @@ from coordinator.core.controller.ownership import claim_window
 from coordinator.core.controller.ownership.membership import join_command
 from coordinator.core.model.types import NamespaceKind
 from coordinator.core.state_machine import ClusterState
-from coordinator.core.tracking.claims import rejected_claims
 from coordinator.core.tracking.heartbeat import RequiredAction
 from coordinator.core.tracking.intake import record_heartbeat, validate_heartbeat
+from coordinator.core.tracking.ownership.claims import rejected_claims
 from tests.core import command_builders as cmd
 from tests.core.builders import (
     EPOCH_BASE,

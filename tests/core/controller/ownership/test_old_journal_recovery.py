@@ -17,8 +17,8 @@ from dataclasses import replace
 
 from coordinator.core import commands
 from coordinator.core.state.claims import EPOCH_MARGIN, epoch_ceiling
-from coordinator.core.tracking.claims import rejected_claims
 from coordinator.core.tracking.intake import validate_heartbeat
+from coordinator.core.tracking.ownership.claims import rejected_claims
 from tests.core import command_builders as cmd
 from tests.core.builders import (
     apply_ok,

@@ -21,7 +21,7 @@ from coordinator.core.model.policy import BalancerPolicy, Policy
 from coordinator.core.model.pools import Pool, PoolMap, WhenEmpty
 from coordinator.core.model.shard import Cause
 from coordinator.core.queries.pools import placement_warnings, total_needed
-from coordinator.core.tracking import pool_indexes
+from coordinator.core.tracking.moves import pool_indexes
 from tests.core import command_builders as cmd
 from tests.core.builders import apply_ok
 from tests.core.command_builders import NS

@@ -3,7 +3,7 @@
 import pytest
 
 from coordinator.core.model.policy import InitialPlacement, Policy
-from coordinator.core.tracking.fleet_restart import COMPLETE_AFTER_S
+from coordinator.core.tracking.deploys.fleet_restart import COMPLETE_AFTER_S
 from tests.core.controller_world import World
 
 

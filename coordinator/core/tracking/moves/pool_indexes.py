@@ -13,7 +13,7 @@ from coordinator.core.model.shard import Shard, ShardState
 from coordinator.core.state.indexes import index_add, index_remove
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state.room import live_limits
-from coordinator.core.tracking.move_search import MoveSearch
+from coordinator.core.tracking.moves.move_search import MoveSearch
 
 SCANNED_MAX: Final = 2_000
 """Shards indexed per step after an election or a change of the pools, in a few milliseconds."""

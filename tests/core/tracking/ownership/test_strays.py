@@ -21,8 +21,8 @@ from coordinator.core.controller.ownership.strays import NOTED_MAX, find_strays,
 from coordinator.core.model.events import EventKind
 from coordinator.core.model.policy import BalancerMode, HandoffPolicy, Policy
 from coordinator.core.state_machine import ClusterState
+from coordinator.core.tracking.ownership.strays import STRAYS_MAX, StrayTracker
 from coordinator.core.tracking.soft_state import SoftState
-from coordinator.core.tracking.strays import STRAYS_MAX, StrayTracker
 from tests.core import command_builders as cmd
 from tests.core.builders import apply_ok, namespace_of, state_with
 from tests.core.command_builders import AT_MS

@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 from coordinator.core.commands import Reason, Refused
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state_machine import ClusterState
-from coordinator.core.tracking.connection_budget import ConnectionBudget
+from coordinator.core.tracking.admission.connection_budget import ConnectionBudget
 from coordinator.core.tracking.heartbeat import Heartbeat
 
 SMALL_FLEET = 2_000

@@ -13,7 +13,7 @@ from coordinator.core.model.drained import FailureMark
 from coordinator.core.model.shard import Cause, Shard
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.heartbeat import Heartbeat
-from coordinator.core.tracking.unstarted import UnstartedShards
+from coordinator.core.tracking.moves.unstarted_shards import UnstartedShards
 
 REGULAR_GAP_RATIO: Final = 0.75
 """The least time between two regular heartbeats, as a part of their interval. They have jitter."""

@@ -2,7 +2,7 @@
 
 import pytest
 
-from coordinator.core.tracking.starvation import Starvation
+from coordinator.core.tracking.admission.slow_leader_machine import Starvation
 
 # One second each: the cores used, the lag of the event loop, and how long heartbeats wait.
 REST = (0.3, 0.0, 0.03)

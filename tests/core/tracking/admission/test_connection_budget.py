@@ -5,8 +5,8 @@ from dataclasses import replace
 import pytest
 
 from coordinator.core.state_machine import ClusterState
-from coordinator.core.tracking.connection_budget import ConnectionBudget, unused_after_s
-from tests.core.tracking.test_admission import SimulatedLeader
+from coordinator.core.tracking.admission.connection_budget import ConnectionBudget, unused_after_s
+from tests.core.tracking.admission.test_executor_limit import SimulatedLeader
 
 
 @pytest.mark.parametrize(

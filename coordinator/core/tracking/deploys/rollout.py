@@ -8,14 +8,14 @@ from typing import Final, NamedTuple
 from coordinator.core.commands import Outcome, Reason, Refused
 from coordinator.core.model.types import CloseCause
 from coordinator.core.state.namespace import NamespaceState
-from coordinator.core.tracking.deploys import DeployTracker
-from coordinator.core.tracking.failures.successions import Successions
-from coordinator.core.tracking.fleet_restart import (
+from coordinator.core.tracking.deploys.fleet_restart import (
     COMPLETE_AFTER_S,
     POSTPONED_MAX_S,
     SETTLE_S,
     FleetRestart,
 )
+from coordinator.core.tracking.deploys.progress import DeployTracker
+from coordinator.core.tracking.failures.successions import Successions
 from coordinator.core.tracking.roster import Roster
 
 _LIMIT_REASONS: Final = (Reason.CLUSTER_FULL, Reason.QUOTA_EXCEEDED, Reason.CONFLICT)

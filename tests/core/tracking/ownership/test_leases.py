@@ -14,7 +14,7 @@ import random
 import pytest
 
 from coordinator.core.tracking.failures.mass_failure import is_mass_failure
-from coordinator.core.tracking.leases import LeaseTracker
+from coordinator.core.tracking.ownership.leases import LeaseTracker
 
 
 def tracker_with(*executors: str, ttl_s: float = 10.0, at: float = 0.0) -> LeaseTracker:

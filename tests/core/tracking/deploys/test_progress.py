@@ -10,7 +10,7 @@ from collections import Counter
 
 import pytest
 
-from coordinator.core.tracking.deploys import DeployTracker
+from coordinator.core.tracking.deploys.progress import DeployTracker
 
 HOLD_S = 25
 SCRIPTS = {

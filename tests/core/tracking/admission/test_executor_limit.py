@@ -14,9 +14,9 @@ from pathlib import Path
 import pytest
 
 from coordinator.core.commands import Reason
-from coordinator.core.tracking import admission
-from coordinator.core.tracking.admission import MEMORY_S, Admission
-from coordinator.core.tracking.connection_budget import ConnectionBudget
+from coordinator.core.tracking.admission import executor_limit
+from coordinator.core.tracking.admission.connection_budget import ConnectionBudget
+from coordinator.core.tracking.admission.executor_limit import MEMORY_S, Admission
 from tests.core import command_builders as cmd
 from tests.core.builders import apply_ok, leave_for_restart, namespace_of, state_with
 from tests.core.command_builders import NS
@@ -62,7 +62,7 @@ class SimulatedLeader:
 
 @pytest.fixture(autouse=True)
 def small_fleet_of_four(monkeypatch):
-    monkeypatch.setattr(admission, "SMALL_FLEET", 4)
+    monkeypatch.setattr(executor_limit, "SMALL_FLEET", 4)
 
 
 # The leader can serve 10 * 0.6 / busy_share executors. `room` is that number less the present ten.
@@ -74,7 +74,7 @@ def test_a_faster_leader_admits_more(busy_share, room):
 
 
 def test_a_small_fleet_is_admitted_by_a_saturated_leader(monkeypatch):
-    monkeypatch.setattr(admission, "SMALL_FLEET", 12)
+    monkeypatch.setattr(executor_limit, "SMALL_FLEET", 12)
     leader = SimulatedLeader()
     # Two executors fill the fleet up to 12, both before any measurement and at 100 % busy.
     assert leader.count_admitted() == 2
@@ -163,7 +163,7 @@ def test_executors_that_a_mass_failure_keeps_registered_do_not_count():
 
 
 def test_the_settings_that_refusals_recommend_match_the_large_fleet_configuration():
-    path = Path(__file__).parents[3] / "configs" / "large-fleet.toml"
+    path = Path(__file__).parents[4] / "configs" / "large-fleet.toml"
     published = tomllib.loads(path.read_text())
     published |= published["namespaces"]["fleet"]["policy"]
     leader = SimulatedLeader().run_for(seconds=10, busy_share=1.0)

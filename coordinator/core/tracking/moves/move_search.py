@@ -11,7 +11,7 @@ from itertools import islice
 from math import inf
 from typing import Final
 
-from coordinator.core.tracking.size_order import BiggestFirst
+from coordinator.core.tracking.moves.drain_order import BiggestFirst
 
 EXAMINED_MAX: Final = 2_000
 """Shards in all windows together, beyond one for each source. They take about 8 ms."""

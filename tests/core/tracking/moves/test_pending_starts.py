@@ -19,7 +19,7 @@ from coordinator.core.controller.placement.backoffs import backed_off
 from coordinator.core.health import parks
 from coordinator.core.model.policy import BalancerMode, Policy
 from coordinator.core.model.shard import ShardState
-from coordinator.core.tracking.starts import START_TIMEOUT_S
+from coordinator.core.tracking.moves.pending_starts import START_TIMEOUT_S
 from tests.core import command_builders as cmd
 from tests.core.builders import balancer_policy
 from tests.core.controller_world import World

@@ -8,7 +8,7 @@ from math import inf
 from typing import Final
 
 from coordinator.core.state.namespace import NamespaceState
-from coordinator.core.tracking.displaced import RECALLED_MS, DisplacedShards
+from coordinator.core.tracking.deploys.displaced_shards import RECALLED_MS, DisplacedShards
 
 SETTLE_S: Final = 15.0
 """The refill waits this long after an executor has joined or left. If the deploy continues, the

@@ -24,8 +24,12 @@ from coordinator.core.model import ownership_history
 from coordinator.core.model.policy import Policy
 from coordinator.core.model.types import NamespaceKind
 from coordinator.core.state.claims import clock_epoch
-from coordinator.core.tracking.cluster_restart import CHECK_S, IGNORED_HEARTBEATS, RestartGuard
 from coordinator.core.tracking.heartbeat import Heartbeat
+from coordinator.core.tracking.ownership.cluster_restart import (
+    CHECK_S,
+    IGNORED_HEARTBEATS,
+    RestartGuard,
+)
 from tests.core import command_builders as cmd
 from tests.core.builders import (
     acknowledge_release,

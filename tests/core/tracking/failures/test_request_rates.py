@@ -1,7 +1,7 @@
 """A worker's rates are the differences between the totals in its reports."""
 
 from coordinator.core.model.reports import TrafficReport
-from coordinator.core.tracking.request_rates import Rates, RateWindow, Sample
+from coordinator.core.tracking.failures.request_rates import Rates, RateWindow, Sample
 
 
 def test_a_worker_has_rates_from_its_second_report_on():

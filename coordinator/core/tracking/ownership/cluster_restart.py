@@ -16,7 +16,7 @@ from coordinator.core.state.claims import EPOCH_MARGIN, epoch_ceiling
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state_machine import ClusterState
 from coordinator.core.tracking.heartbeat import Heartbeat
-from coordinator.core.tracking.leases import LeaseTracker
+from coordinator.core.tracking.ownership.leases import LeaseTracker
 
 CHECK_S: Final = 600.0
 """How long after the hold a request can still start a recovery. Clients reconnect in seconds."""

@@ -12,10 +12,10 @@ from coordinator.core.health.verdict import Evidence
 from coordinator.core.model.reports import TrafficReport
 from coordinator.core.planner.cover import Pair
 from coordinator.core.state.namespace import NamespaceState
-from coordinator.core.tracking.broken_links import LinkFailure
+from coordinator.core.tracking.failures.broken_links import LinkFailure
+from coordinator.core.tracking.failures.request_rates import Rates, RateWindow, RecentCounts, Sample
+from coordinator.core.tracking.failures.store_reports import store_evidence, store_works_since
 from coordinator.core.tracking.heartbeat import Heartbeat
-from coordinator.core.tracking.request_rates import Rates, RateWindow, RecentCounts, Sample
-from coordinator.core.tracking.store_reports import store_evidence, store_works_since
 
 LATE_S: Final = 1.0
 """A heartbeat this late, or with this much event loop lag, shows that its worker is busy."""

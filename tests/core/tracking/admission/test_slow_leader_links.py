@@ -2,7 +2,7 @@
 
 import pytest
 
-from coordinator.core.tracking.slow_links import SlowLinks
+from coordinator.core.tracking.admission.slow_leader_links import SlowLinks
 
 # One second each: the lag of each of four ticks, and the duration of a confirmation.
 FAST = (0.0, 0.002)

@@ -1,6 +1,6 @@
 """Tells a leader that waits for the network from one that waits for its own event loop.
 
-Confirmations are slow for both. The second is a matter for `starvation`.
+Confirmations are slow for both. The second is a matter for `slow_leader_machine`.
 """
 
 from typing import Final

@@ -1,0 +1,1 @@
+"""Tracks the executors' joins, versions and restarts, and the shards that these displace."""
