@@ -1,1 +1,1 @@
-"""Tracks crashes, failed starts and mass failures."""
+"""Tracks what fails: executors, tasks, jobs, and the links and stores of workers."""
