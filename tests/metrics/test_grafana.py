@@ -5,6 +5,8 @@ import re
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from coordinator.metrics.definitions import METRICS, PREFIX
 from tests.metrics.configs import CONFIGS, RUNBOOK
 from tests.metrics.promtool import (
@@ -42,7 +44,8 @@ def test_queries_use_the_selected_datasource_and_namespace() -> None:
             assert target["datasource"]["uid"] == "${datasource}"
     names = {variable["name"] for variable in DASHBOARD["templating"]["list"]}
     # Every $variable is defined by the dashboard or built into Grafana.
-    assert set(re.findall(r"\$\{?(\w+)", DASHBOARD_JSON)) <= names | {"__rate_interval", "__all"}
+    built_in = {"__interval", "__rate_interval", "__all"}
+    assert set(re.findall(r"\$\{?(\w+)", DASHBOARD_JSON)) <= names | built_in
     for query in QUERIES:
         # Each metric name in the query, with the label matchers in braces that follow it.
         for name, matchers in re.findall(rf"{PREFIX}(\w+)(\{{[^}}]*\}})?", query):
@@ -103,3 +106,55 @@ def test_replication_lag_has_a_value_per_node(tmp_path: Path) -> None:
     }
     case = {"interval": "1m", "input_series": series, "promql_expr_test": [expected]}
     assert_rule_tests_pass(tmp_path, {"tests": [case]})
+
+
+def test_panels_without_a_time_axis_query_only_the_present() -> None:
+    # A range query also returns series that have ended, and such a panel shows their last values.
+    panels = [panel for panel in PANELS if panel["type"] not in {"row", "timeseries"}]
+    assert panels
+    for panel in panels:
+        for target in panel["targets"]:
+            assert (target.get("instant"), target.get("range")) == (True, False), panel["title"]
+
+
+# Each node's terms by cluster and node, and the first scrape that shows the election.
+ELECTIONS = {
+    **{
+        f"at scrape {scrape}": ({"a n1": f"4x{scrape - 1} 5x120"}, scrape)
+        for scrape in (41, 42, 43, 44, 60, 80)
+    },
+    "the leader's series ends": ({"a n1": "4x49 stale", "a n2": "4x50 5x120"}, 51),
+    "all nodes are replaced": ({"a n1": "4x29 stale", "a n2": "_x90 5x120"}, 90),
+    "the terms begin again": ({"a n1": "9x49 stale", "a n2": "_x50 1x120"}, 50),
+    "another cluster has a higher term": ({"a n1": "4x49 5x120", "b n1": "9x170"}, 50),
+}
+
+
+@needs_promtool
+@pytest.mark.parametrize("step_s", [15, 60, 600])
+def test_the_annotation_marks_each_election_once(tmp_path: Path, step_s: int) -> None:
+    """Grafana evaluates it once per step, and lengthens the step with the dashboard's range."""
+    (annotation,) = DASHBOARD["annotations"]["list"]
+    query = annotation["expr"].replace("$job", "").replace("$cluster", ".*")
+    query = query.replace("$__interval", f"{step_s}s")
+    tests = []
+    for title, (terms, scrape) in ELECTIONS.items():
+        series = []
+        for source, values in terms.items():
+            cluster, node = source.split()
+            labels = f'{{cluster="{cluster}",instance="{node}"}}'
+            series.append({"series": f"{PREFIX}raft_term{labels}", "values": values})
+        checks = [
+            {
+                "expr": f"count(({query}) > 0)",  # Grafana marks positive values
+                "eval_time": f"{at_s}s",
+                "exp_samples": [{"labels": "{}", "value": 1}]
+                if at_s - step_s < 15 * scrape <= at_s
+                else [],
+            }
+            for at_s in range(0, 1801, step_s)
+        ]
+        tests.append(
+            {"name": title, "interval": "15s", "input_series": series, "promql_expr_test": checks}
+        )
+    assert_rule_tests_pass(tmp_path, {"tests": tests})
