@@ -165,6 +165,34 @@ def test_the_pod_is_unprivileged_has_no_cpu_limit_and_runs_this_version() -> Non
     assert CONTAINER["image"].endswith(f":{__version__}")
 
 
+@pytest.mark.parametrize(
+    ("manifest", "field", "page", "version"),
+    [
+        ("kubernetes/shard-coordinator.yaml", "minReadySeconds", "deployment.md", "1.34"),
+        ("web/kubernetes.yaml", "sleep", "web/web-deployment.md", "1.30"),
+        (
+            "worker/kubernetes.yaml",
+            "unhealthyPodEvictionPolicy",
+            "workers/worker-deployment.md",
+            "1.27",
+        ),
+    ],
+)
+def test_the_manual_names_the_version_that_a_field_needs(manifest, field, page, version) -> None:
+    assert f" {field}:" in (CONFIGS / manifest).read_text()
+    assert f"Kubernetes {version}" in (ROOT / "docs" / page).read_text()
+
+
+@pytest.mark.parametrize("path", ["configs/worker/kubernetes.yaml", "configs/web/kubernetes.yaml"])
+def test_a_deployment_has_three_replicas_until_the_autoscaling_steps_remove_them(path) -> None:
+    # tests/system/test_kubernetes.py runs those steps.
+    text = (ROOT / path).read_text()
+    assert "docs/placement.md" in re.search(r"(?m)(^  #.*\n)*  replicas: 3$", text)[0]
+    steps = (ROOT / "docs/placement.md").read_text().partition("\n## Autoscaling\n")[2]
+    assert "apply set-last-applied" in steps
+    assert path in steps
+
+
 # systemd.
 
 

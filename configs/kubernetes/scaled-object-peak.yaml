@@ -1,6 +1,7 @@
 # Use this in place of scaled-object.yaml if the namespace has a ceiling, or if its executors can be
 # full while their loads are low. It follows every rise of `executors_needed` at once, and so resizes
 # the fleet more often. See "Autoscaling" in docs/placement.md.
+# Needs KEDA 2.10 or later. First remove `replicas` from the Deployment, as that page describes.
 apiVersion: keda.sh/v1alpha1
 kind: ScaledObject
 metadata:

@@ -1,5 +1,6 @@
 # Scales the executors of the namespace `orders` with KEDA. See "Autoscaling" in docs/placement.md.
 # If the namespace has a ceiling, use scaled-object-peak.yaml instead.
+# Needs KEDA 2.10 or later. First remove `replicas` from the Deployment, as that page describes.
 apiVersion: keda.sh/v1alpha1
 kind: ScaledObject
 metadata:

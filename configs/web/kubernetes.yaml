@@ -4,6 +4,8 @@ kind: Deployment
 metadata:
   name: counts
 spec:
+  # Each apply resets the fleet to this size. To autoscale, remove it as "Autoscaling" in
+  # docs/placement.md describes: if you only delete the line, the next apply leaves one pod.
   replicas: 3
   selector:
     matchLabels: { app: counts }

@@ -4,6 +4,8 @@ kind: Deployment
 metadata:
   name: tenants
 spec:
+  # Each apply resets the fleet to this size. To autoscale, remove it as "Autoscaling" in
+  # docs/placement.md describes: if you only delete the line, the next apply leaves one pod.
   replicas: 3
   selector:
     matchLabels: { app: tenants }
@@ -92,6 +94,7 @@ metadata:
   name: tenants
 spec:
   maxUnavailable: 1
+  # Before Kubernetes 1.27 this has no effect, and pods that are not ready can block a machine's drain.
   unhealthyPodEvictionPolicy: AlwaysAllow
   selector:
     matchLabels: { app: tenants }

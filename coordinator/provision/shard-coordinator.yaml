@@ -111,6 +111,8 @@ spec:
   podManagementPolicy: Parallel
   # A version that crashes early stops the rollout at the first node. Executors also need this
   # time to reconnect to a restarted node, before the leader stops and they all turn to it.
+  # With Parallel, a rollout waits for it only in Kubernetes 1.34 or later. For older versions,
+  # see "Before Kubernetes 1.34" in docs/deployment.md.
   minReadySeconds: 60
   updateStrategy: { type: RollingUpdate }
   selector:

@@ -68,7 +68,8 @@ async def test_the_api_example_creates_a_namespace_and_previews_a_drain(shell):
 async def test_policy_examples_change_the_policy(shell, page, namespace, fields):
     await shell.run(f"shardctl namespace create {namespace}")
     for command in commands(page):
-        await shell.run(command)
+        if not command.startswith("kubectl"):  # tests/system/test_kubernetes.py runs those
+            await shell.run(command)
     await shell.run(f"curl --silent $NODE/v1/namespaces/{namespace}; echo")
     assert [field for field in fields if field not in shell.lines()[-2]] == []
 

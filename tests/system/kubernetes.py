@@ -127,6 +127,13 @@ class Kubernetes:
         command = [sys.executable, "-m", "coordinator", *map(relocated, container["args"])]
         await self.processes.start(name, [shutil.which("env"), *variables, *command])
 
+    async def report_ready(self, name, since):
+        """Set the pod's status as a kubelet would, without running it."""
+        condition = {"type": "Ready", "status": "True", "lastTransitionTime": since}
+        status = json.dumps({"status": {"phase": "Running", "conditions": [condition]}})
+        await self.run(f"until kubectl -n shards get pod {name}; do sleep 0.5; done")
+        await self.run(f"kubectl -n shards patch pod {name} --subresource status -p '{status}'")
+
     def with_local_port(self, text):
         """Replace port 7070 in each pod's URL with the loopback port of that pod's API."""
         url = r"(https://(shard-coordinator-\d)\.[\w.-]+):7070"

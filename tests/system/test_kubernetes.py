@@ -6,6 +6,7 @@ files and variables that its spec names. `kube.get_objects` maps (kind, name) to
 """
 
 import asyncio
+import re
 import shutil
 import ssl
 from functools import partial
@@ -24,6 +25,8 @@ from tests.waiting import until
 PROGRAMS = ("etcd", "kube-apiserver", "kube-controller-manager", "kubectl")
 MISSING = [program for program in PROGRAMS if shutil.which(program) is None]
 WAIT_S = 120
+# A pod that is ready since then has passed `minReadySeconds`, or will not pass it during a test.
+LONG_AGO, NOT_YET = "2020-01-01T00:00:00Z", "2100-01-01T00:00:00Z"
 
 pytestmark = [
     pytest.mark.long,
@@ -196,3 +199,70 @@ async def check_only_changed_settings_restart_pods(kube: Kubernetes, installed):
 
 def pod_spec(objects):
     return objects["StatefulSet", "shard-coordinator"]["spec"]["template"]["spec"]
+
+
+async def test_the_steps_for_older_versions_wait_for_each_node(tmp_path, processes: Processes):
+    kube = Kubernetes(tmp_path, processes)
+    await kube.start()
+    await kube.run(guide_script("init --kubernetes"))
+    for pod in PODS:
+        await kube.report_ready(pod, LONG_AGO)
+    steps = guide_script("partition")
+    await check_rollout(kube, f"""echo 'level = "debug"' >> cluster/node.toml\n{steps}""")
+    await check_rollout(kube, steps.replace("kubectl apply -k cluster", "nodes rollout restart"))
+
+
+async def check_rollout(kube: Kubernetes, steps):
+    """Each pod is replaced only once the previous one has passed `minReadySeconds`."""
+    before = await kube.get_objects("pods")
+
+    async def replaced_pods():
+        uids = {pod["metadata"]["uid"] for pod in (await kube.get_objects("pods")).values()}
+        return [pod for pod in PODS if before["Pod", pod]["metadata"]["uid"] not in uids]
+
+    async def is_replaced(pod):
+        return pod in await replaced_pods()
+
+    async with asyncio.TaskGroup() as tasks:
+        tasks.create_task(kube.run(steps))
+        for number, pod in reversed(list(enumerate(PODS))):
+            await until(partial(is_replaced, pod), WAIT_S)
+            await kube.report_ready(pod, NOT_YET)
+            await asyncio.sleep(2)  # time for wrong steps to go on
+            assert await replaced_pods() == PODS[number:]
+            # Newer versions wait by themselves, so also check what makes the older ones wait.
+            (stateful_set,) = (await kube.get_objects("statefulsets")).values()
+            assert stateful_set["spec"]["updateStrategy"]["rollingUpdate"]["partition"] == number
+            await kube.report_ready(pod, LONG_AGO)
+
+
+async def test_an_apply_keeps_the_fleets_size_after_the_autoscaling_steps(
+    tmp_path, processes: Processes
+):
+    kube = Kubernetes(tmp_path, processes)
+    await kube.start()
+    await kube.run("kubectl create namespace shards")
+    step = documented_script("placement.md", "Autoscaling", containing="kubectl")
+
+    async def size_after(script, name):
+        await kube.run(script)
+        return (await kube.get_objects("deployments"))["Deployment", name]["spec"]["replicas"]
+
+    for folder, name in [("worker", "tenants"), ("web", "counts")]:
+        path = f"configs/{folder}/kubernetes.yaml"
+        manifest, copy = (DOCS.parent / path).read_text(), tmp_path / path
+        copy.parent.mkdir(parents=True)
+        copy.write_text(manifest)
+        apply = f"kubectl -n shards apply -f {path}"
+        assert await size_after(apply, name) == 3
+        # An autoscaler uses the same subresource.
+        await kube.run(f"kubectl -n shards scale deployment/{name} --replicas 12")
+
+        manifest = re.sub(r"(?m)^  replicas: .*\n", "", manifest)
+        copy.write_text(manifest)
+        preview = await kube.run(f"{apply} --dry-run=server -o jsonpath={{..spec.replicas}}")
+        assert preview == "1", "without the step"
+        assert await size_after(step.replace("worker", folder), name) == 12
+        assert await size_after(apply, name) == 12
+        copy.write_text(manifest.replace(f"{name}:1", f"{name}:2"))
+        assert await size_after(apply, name) == 12
