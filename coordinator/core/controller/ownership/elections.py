@@ -7,7 +7,6 @@ from coordinator.core.commands import Command, MarkSilent, Outcome
 from coordinator.core.controller.failures.poison import fleet_id, schedule_retry
 from coordinator.core.model.types import Incarnation
 from coordinator.core.state.namespace import NamespaceState
-from coordinator.core.tracking.failures.mass_failure import Responders
 from coordinator.core.tracking.ownership.timers_across_elections import (
     NamespaceTimers,
     Wait,
@@ -27,40 +26,20 @@ MARKED_MAX: Final = 2_000
 def resume_timers(
     namespace: NamespaceState, soft: SoftState, timers: NamespaceTimers, previous_term_s: float
 ) -> None:
-    """Set a new term's timers to those that this node measured before it became the leader."""
-    info, now = namespace.info, soft.began_at
-    if previous_term_s < SHORT_TERM_LEASES * info.lease_bound_s:
-        soft.mark_silent_at = now + _report_s(namespace)
+    """Set a new term's timers to those that this node measured before it became the leader.
+
+    A new term's trackers count each wait from the election. Each step below backdates one kind.
+    """
+    if previous_term_s < SHORT_TERM_LEASES * namespace.info.lease_bound_s:
+        soft.mark_silent_at = soft.began_at + _report_s(namespace)
     _resume_leases(namespace, soft, timers)
-    shortened_at = timers.since(Wait.SHORTENED_LEASE, info.policy_version, now)
-    soft.lease_shortened = (info.policy_version, shortened_at)
-    if info.window is not None:
-        # Leave time for the claims that only the previous leader received.
-        earliest = now + _report_s(namespace) - info.window.lease_s
-        opened_at = timers.since(*window_timer(namespace, info.window), now)
-        soft.claims.backdate(max(earliest, opened_at))
-    soft.track_handoffs(namespace, now)
-    for handoff, (state, _) in soft.handoffs.open.items():
-        soft.handoffs.open[handoff] = (state, timers.since(Wait.HANDOFF, (*handoff, state), now))
-    for handoff in soft.handoffs.overdue:
-        soft.handoffs.overdue[handoff] = timers.since(Wait.OVERDUE, handoff, now)
-    for name, reservation in namespace.reservations.items():
-        away = (name, reservation.incarnation)
-        soft.rollout.away_since[away] = timers.since(Wait.RESERVATION, away, now)
-    fleet = fleet_id(namespace)
-    for key in namespace.strikes.auto_parked:
-        shard = namespace.shards[key]
-        schedule_retry(soft, shard, fleet, timers.since(Wait.PARK, (key, shard.epoch), now))
-    if namespace.executors and not namespace.has_owners:
-        soft.rollout.record_arrivals(namespace, now)
-        joins = [timers.since(Wait.FIRST_ASSIGNMENT, name, now) for name in soft.rollout.arrivals]
-        soft.rollout.first_join_at, soft.rollout.last_join_at = min(joins), max(joins)
-    if silent := marked_silent(namespace):
-        soft.mass_failure.inherited_responders = Responders(
-            awaited={*silent},
-            most=len(namespace.executors) - len(silent),
-            grew_at=timers.since(Wait.SAME_SILENT, silent, now),
-        )
+    _resume_shortened_lease(namespace, soft, timers)
+    _resume_claim_window(namespace, soft, timers)
+    _resume_handoffs(namespace, soft, timers)
+    _resume_reservations(namespace, soft, timers)
+    _resume_parks(namespace, soft, timers)
+    _resume_initial_hold(namespace, soft, timers)
+    _resume_mass_failure(namespace, soft, timers)
 
 
 def _resume_leases(namespace: NamespaceState, soft: SoftState, timers: NamespaceTimers) -> None:
@@ -72,6 +51,75 @@ def _resume_leases(namespace: NamespaceState, soft: SoftState, timers: Namespace
         if record.silence is not None:
             since = timers.since(Wait.SILENT, (name, record.silence), now) - record.silence.silent_s
             soft.leases.backdate(name, record.incarnation, bound_s, since)
+
+
+def _resume_shortened_lease(
+    namespace: NamespaceState, soft: SoftState, timers: NamespaceTimers
+) -> None:
+    """Continue the wait for the longer leases that an earlier policy granted."""
+    version = namespace.info.policy_version
+    soft.lease_shortened = (version, timers.since(Wait.SHORTENED_LEASE, version, soft.began_at))
+
+
+def _resume_claim_window(
+    namespace: NamespaceState, soft: SoftState, timers: NamespaceTimers
+) -> None:
+    """Continue an open window, but leave time for claims that only the previous leader received."""
+    now, window = soft.began_at, namespace.info.window
+    if window is not None:
+        earliest = now + _report_s(namespace) - window.lease_s
+        opened_at = timers.since(*window_timer(namespace, window), now)
+        soft.claims.backdate(max(earliest, opened_at))
+
+
+def _resume_handoffs(namespace: NamespaceState, soft: SoftState, timers: NamespaceTimers) -> None:
+    """Continue the deadline of each handoff's phase, and the last lease of each overdue shard."""
+    now = soft.began_at
+    soft.track_handoffs(namespace, now)
+    for handoff, (phase, _) in soft.handoffs.open.items():
+        soft.handoffs.backdate(
+            handoff,
+            phase_since=timers.since(Wait.HANDOFF, (*handoff, phase), now),
+            overdue_since=timers.since(Wait.OVERDUE, handoff, now),
+        )
+
+
+def _resume_reservations(
+    namespace: NamespaceState, soft: SoftState, timers: NamespaceTimers
+) -> None:
+    """Continue the wait for each executor whose shards are reserved for its return."""
+    for name, reservation in namespace.reservations.items():
+        away = (name, reservation.incarnation)
+        soft.rollout.backdate_reservation(away, timers.since(Wait.RESERVATION, away, soft.began_at))
+
+
+def _resume_parks(namespace: NamespaceState, soft: SoftState, timers: NamespaceTimers) -> None:
+    """Continue the wait for the retry of each automatically parked shard."""
+    fleet = fleet_id(namespace)
+    for key in namespace.strikes.auto_parked:
+        shard = namespace.shards[key]
+        parked_at = timers.since(Wait.PARK, (key, shard.epoch), soft.began_at)
+        schedule_retry(soft, shard, fleet, parked_at)
+
+
+def _resume_initial_hold(
+    namespace: NamespaceState, soft: SoftState, timers: NamespaceTimers
+) -> None:
+    """Continue the wait for further executors before the first assignment."""
+    if namespace.executors and not namespace.has_owners:
+        now, rollout = soft.began_at, soft.rollout
+        rollout.record_arrivals(namespace, now)
+        joins = [timers.since(Wait.FIRST_ASSIGNMENT, name, now) for name in rollout.arrivals]
+        rollout.backdate_joins(joins)
+
+
+def _resume_mass_failure(
+    namespace: NamespaceState, soft: SoftState, timers: NamespaceTimers
+) -> None:
+    """Continue the wait for the executors that earlier leaders marked as silent."""
+    if silent := marked_silent(namespace):
+        since = timers.since(Wait.SAME_SILENT, silent, soft.began_at)
+        soft.mass_failure.inherit_responders(silent, len(namespace.executors), since)
 
 
 def _report_s(namespace: NamespaceState) -> float:

@@ -1,6 +1,7 @@
 """Tracks joins, deploys and restarts of executors."""
 
 from collections import Counter
+from collections.abc import Collection
 from dataclasses import dataclass, field
 from math import inf
 from typing import Final, NamedTuple
@@ -118,6 +119,14 @@ class RolloutTracker:
             del self.away_since[ended]
         for name, reservation in namespace.reservations.items():
             self.away_since.setdefault((name, reservation.incarnation), now)
+
+    def backdate_reservation(self, away: tuple[str, str], since: float) -> None:
+        """Start the timer of an (executor, incarnation)'s reservation before this term."""
+        self.away_since[away] = since
+
+    def backdate_joins(self, joined_at: Collection[float]) -> None:
+        """Take the first and the last join from times that were measured before this term."""
+        self.first_join_at, self.last_join_at = min(joined_at), max(joined_at)
 
     def record_versions(self, namespace: NamespaceState, now: float) -> None:
         """Follow the progress of a deploy."""

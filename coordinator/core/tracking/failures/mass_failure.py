@@ -98,6 +98,12 @@ class MassFailureTracker:
     """Those that responded to earlier leaders, if these marked the others as silent. The next hold
     starts with them, so that an election does not prolong it."""
 
+    def inherit_responders(self, silent: frozenset[str], fleet_size: int, since: float) -> None:
+        """Note which executors earlier leaders found silent, and when that set last changed."""
+        self.inherited_responders = Responders(
+            awaited={*silent}, most=fleet_size - len(silent), grew_at=since
+        )
+
     def begin_hold(self, since: float) -> FailoverHold:
         """Start to follow a hold, which takes over the inherited responders."""
         self.hold = FailoverHold(since, responders=self.inherited_responders)

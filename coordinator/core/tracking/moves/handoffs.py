@@ -30,3 +30,10 @@ class HandoffTracker:
             if shard.overdue:
                 self.overdue.setdefault(handoff, now)
         return opened
+
+    def backdate(self, handoff: HandoffId, *, phase_since: float, overdue_since: float) -> None:
+        """Start an open handoff's timers before this term. Only an overdue one has the second."""
+        phase, _ = self.open[handoff]
+        self.open[handoff] = (phase, phase_since)
+        if handoff in self.overdue:
+            self.overdue[handoff] = overdue_since
