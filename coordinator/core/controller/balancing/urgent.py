@@ -13,7 +13,7 @@ from coordinator.core.planner import Incremental, PlanExecutor, by_pool
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.balancing.modes import TUNE
 from coordinator.core.tracking.balancing.overload import WAIT_MAX_S
-from coordinator.core.tracking.balancing.urgency import UrgencyTrigger
+from coordinator.core.tracking.balancing.urgency import UrgencyTracker, UrgencyTrigger
 from coordinator.core.tracking.capacity import is_saturated
 from coordinator.core.tracking.loads.tracker import RECENT_S, RecentLoad
 from coordinator.core.tracking.soft_state import SoftState
@@ -27,38 +27,78 @@ _DEFAULT_HORIZON_S: Final = BalancerPolicy().smoothing_horizon_s
 def observe(
     namespace: NamespaceState, soft: SoftState, snapshot: PlannerInput, now: float, at_ms: int
 ) -> None:
-    """Update `soft.balancer.urgency` from one pass's view of the fleet."""
-    urgency, by_executor = soft.balancer.urgency, snapshot.holdings.by_executor
-    balancer = namespace.info.policy.balancer
+    """Update `soft.balancer.urgency` from one pass's view of the fleet.
+
+    The order matters: later steps read the fleet's change and the trigger that earlier ones set.
+    """
+    urgency, balancer = soft.balancer.urgency, namespace.info.policy.balancer
+    _record_fleet_change(namespace, urgency, snapshot, now, at_ms)
+    recent = {name: _recent(soft, snapshot, name) for name in snapshot.holdings.by_executor}
+    urgency.not_quiet = find_not_quiet(namespace, soft, balancer, snapshot, now)
+    hot = _find_hot(namespace, soft, snapshot, recent, now)
+    urgency.observe_hot(hot, now, gap_max_s=2 * balancer.interval_s)
+    _level_full_executors(balancer, soft, snapshot, recent)
+    _focus_on_overfilled(balancer, soft, snapshot, now)
+    if urgency.trigger is not None and soft.overloads.full:
+        urgency.has_seen_full = True
+    if _fill_needs_fresh_loads(balancer, soft, snapshot, now):
+        urgency.wants_fresh_loads = True
+
+
+def _record_fleet_change(
+    namespace: NamespaceState,
+    urgency: UrgencyTracker,
+    snapshot: PlannerInput,
+    now: float,
+    at_ms: int,
+) -> None:
+    """Compare the open executors and the number of running shards with those of the last pass."""
     records = namespace.executors
+    if urgency.members is None:  # the first pass of this term
+        ages_s = {name: abs(at_ms - one.joined_at_ms) / 1000 for name, one in records.items()}
+        urgency.recall_joins(ages_s, now)
     members = {
         one.name: (records[one.name].incarnation, one.capacity, one.pool)
         for one in snapshot.executors
         if one.is_open
     }
-    if urgency.members is None:
-        ages_s = {name: abs(at_ms - one.joined_at_ms) / 1000 for name, one in records.items()}
-        urgency.recall_joins(ages_s, now)
-    urgency.observe_fleet(
-        members, sum(len(shard_loads.keys) for shard_loads in by_executor.values()), now
-    )
+    shards = sum(len(held.keys) for held in snapshot.holdings.by_executor.values())
+    urgency.observe_fleet(members, shards, now)
     urgency.focus = urgency.focus.intersection(records)  # departed executors leave it
-    recent = {name: _recent(soft, snapshot, name) for name in by_executor}
-    urgency.not_quiet = find_not_quiet(namespace, soft, balancer, snapshot, now)
-    hot = _find_hot(namespace, soft, snapshot, recent, now)
-    urgency.observe_hot(hot, now, 2 * balancer.interval_s)
+
+
+def _level_full_executors(
+    balancer: BalancerPolicy, soft: SoftState, snapshot: PlannerInput, recent: dict[str, RecentLoad]
+) -> None:
+    """Start to level each full executor that is due and needs it, if moves could lower its load."""
     if due := {name for name in soft.overloads.due if _needs_levelling(balancer, soft, name)}:
         for name in due.intersection(find_above_floor(balancer, snapshot.executors, recent)):
             soft.overloads.end_round(name)
-            urgency.start_levelling([name])
+            soft.balancer.urgency.start_levelling([name])
+
+
+def _focus_on_overfilled(
+    balancer: BalancerPolicy, soft: SoftState, snapshot: PlannerInput, now: float
+) -> None:
+    """After a change of the fleet, add the full executors that are far above the best to the focus.
+
+    A departure can overfill the others, whose next relief may be a long backoff away.
+    """
+    urgency = soft.balancer.urgency
     if soft.overloads.full and urgency.has_changed(now):
-        # A departure can overfill the others, whose next relief may be a long backoff away.
         urgency.focus |= soft.overloads.full & _find_far_above_best(balancer, soft, snapshot)
-    if urgency.trigger is not None and soft.overloads.full:
-        urgency.has_seen_full = True
-    has_empty = any(one.is_open and not by_executor[one.name].keys for one in snapshot.executors)
-    if has_empty and urgency.has_changed(now) and _has_shifted(soft, snapshot, balancer):
-        urgency.wants_fresh_loads = True
+
+
+def _fill_needs_fresh_loads(
+    balancer: BalancerPolicy, soft: SoftState, snapshot: PlannerInput, now: float
+) -> bool:
+    """Whether an empty executor would be filled by smoothed loads that are out of date."""
+    held = snapshot.holdings.by_executor
+    return (
+        any(one.is_open and not held[one.name].keys for one in snapshot.executors)
+        and soft.balancer.urgency.has_changed(now)
+        and _has_shifted(soft, snapshot, balancer)
+    )
 
 
 def _needs_levelling(balancer: BalancerPolicy, soft: SoftState, executor: str) -> bool:
