@@ -47,12 +47,12 @@ def plan_memory_reset(namespace: NamespaceState, soft: SoftState, now: float) ->
         return []
     limits.next_reset_check_at = now + RECORD_INTERVAL_S
     limits.outgrown = set(filter(namespace.shards.__contains__, limits.outgrown))
-    ceilings = _oversize_floors(namespace) if limits.index.unassigned else {}
-    floors = _trial_floors(namespace, ceilings) if ceilings else {}
+    ceilings = _highest_ceilings(namespace) if limits.index.unassigned else {}
+    thresholds = _reset_thresholds(namespace, ceilings) if ceilings else {}
     stalled = [
-        (group, floors[pool])
+        (group, thresholds[pool])
         for (pool, _), group in limits.index.unassigned.items()
-        if group.sizes[-1] > floors.get(pool, inf)
+        if group.sizes[-1] > thresholds.get(pool, inf)
     ]
     if not stalled:
         limits.next_reset_at = inf
@@ -65,16 +65,18 @@ def plan_memory_reset(namespace: NamespaceState, soft: SoftState, now: float) ->
     )[:BATCH_SHARDS]
     limits.outgrown.difference_update(keys)
     if now >= limits.next_reset_at:
-        _, smallest = min(group.smallest_above(floor) for group, floor in stalled)
+        _, smallest = min(group.smallest_above(threshold) for group, threshold in stalled)
         keys, limits.next_reset_at = keys or [smallest], inf
     limits.next_reset_at = min(limits.next_reset_at, now + RESET_INTERVAL_S)
     return [RecordMemory(namespace=namespace.info.name, reset=tuple(keys))] if keys else []
 
 
-def _trial_floors(namespace: NamespaceState, ceilings: Mapping[str, float]) -> dict[str, float]:
-    """Lower the oversize floors to the free memory, where a reset shard would start.
+def _reset_thresholds(namespace: NamespaceState, ceilings: Mapping[str, float]) -> dict[str, float]:
+    """By pool, the memory above which an unassigned shard is tried with its memory reset.
 
-    Not while an executor is above its ceiling: trials must not keep adding to its pool.
+    This is the most free memory on one executor, if a reset shard would fit there. Otherwise it is
+    the pool's highest ceiling. It is also that while an executor is above its own ceiling, because
+    trials must not keep adding to its pool.
     """
     room = Room(live_limits(namespace))
     exceeded = {usage.pool for usage in map(room.usage, namespace.executors) if usage.is_over}
@@ -86,14 +88,18 @@ def _trial_floors(namespace: NamespaceState, ceilings: Mapping[str, float]) -> d
     }
 
 
-def _oversize_floors(namespace: NamespaceState) -> dict[str, float]:
-    """By pool with executors, the memory above which a shard fits on none unless it is reset."""
+def _highest_ceilings(namespace: NamespaceState) -> dict[str, float]:
+    """By pool with executors, the highest memory ceiling: a larger shard fits on none of them.
+
+    It is at least the default memory, because a reset would not make a smaller shard fit. A pool
+    whose shards may run anywhere gets the highest of all.
+    """
     limits = live_limits(namespace)
-    floors: dict[str, float] = {}
+    highest: dict[str, float] = {}
     for usage in map(limits.usage.__getitem__, namespace.executors):
-        floors[usage.pool] = max(floors.get(usage.pool, limits.default_memory), usage.max_memory)
+        highest[usage.pool] = max(highest.get(usage.pool, limits.default_memory), usage.max_memory)
     guests = (pool for pool in limits.pools.names if pool in limits.unrestricted)
-    return floors | dict.fromkeys(guests, max(floors.values(), default=inf))
+    return highest | dict.fromkeys(guests, max(highest.values(), default=inf))
 
 
 def keys_that_fit(
