@@ -8,6 +8,7 @@ polls, and returns the first truthy result.
 import asyncio
 import contextlib
 import itertools
+import json
 import os
 import shutil
 import signal
@@ -28,7 +29,7 @@ from shard_coordinator import Operator
 from shard_coordinator.examples import rate_limiter, task_lists
 from shard_coordinator.examples.frontend import Arguments
 from tests.client.cluster import SHORT_LEASE_POLICY, session_loop_fixture
-from tests.waiting import until
+from tests.waiting import PATIENCE_S, until
 
 pytestmark = pytest.mark.long
 
@@ -304,28 +305,160 @@ async def test_a_shell_executor_that_gets_sigterm_during_a_request_stops_its_sha
     assert (process.returncode, log_file.read_text()) == (0, "start orders\nstop orders\n")
 
 
-@on_session_loop
-async def test_a_proxys_empty_200_neither_stops_a_shell_executors_shard_nor_renews_it(tmp_path):
-    log_file, work = tmp_path / "calls.log", tmp_path / "work.sh"
-    work.write_text(f'echo "$1" >> {log_file}\n')
-    # It serves as a renewal and as a set of assignments.
-    body = '{"cursor":"c:1","lease_ttl_s":600,"assignments":[{"key":"k","epoch":7,"state":"run"}]}'
-    bodies = [body, body, body, "", "", "", body.replace("600", "5"), ""]
-    last_allowed = asyncio.Event()
+class ScriptedNode:
+    """Serves one shell executor, whose program logs each call after it has run the test's code."""
 
-    async def respond(_request):
-        if len(bodies) == 2:
-            await last_allowed.wait()
-        return web.Response(text=bodies.pop(0) if bodies else "")
+    def __init__(self, folder):
+        self.folder = folder
+        self.states = {}  # the assignments, by key; all have the epoch 7
+        self.lease_s = 600
+        self.not_renewed = []
+        self.cause = None  # of `incarnation_closed`, for the next heartbeat
+        self.poll_body = None  # replaces the assignments
+        self.polls = 0
+        self.incarnations = set()
+        self.acks = []
+        self.has_left = False
+        self.process = None
 
-    async with (
-        RawTestServer(respond) as proxy,
-        run_program("sh", FOLDER / "executor.sh", str(proxy.make_url("")), "t", "a", "sh", work),
-    ):
-        await until(lambda: len(bodies) == 2)
-        last_allowed.set()
-        assert log_file.read_text() == "start\n"
-        await until(lambda: log_file.read_text() == "start\nstop\n")
+    def calls(self):
+        return sorted((self.folder / "calls").read_text().splitlines())
+
+    async def respond(self, request):
+        body = {"cursor": "c:1", "lease_ttl_s": self.lease_s}
+        match request.path.rpartition("/")[2]:
+            case "heartbeat":
+                self.incarnations.add((await request.json())["incarnation"])
+                if cause := self.cause:
+                    self.cause = None
+                    problem = {"reason": "incarnation_closed", "cause": cause}
+                    return web.json_response(problem, status=409)
+                body["not_renewed"] = self.not_renewed
+            case "assignments":
+                self.polls += 1
+                if self.poll_body is not None:
+                    return web.Response(text=self.poll_body)
+                entries = self.states.items()
+                body["assignments"] = [{"key": k, "epoch": 7, "state": s} for k, s in entries]
+            case "acks":
+                self.acks.append(await request.json())
+            case _:
+                self.has_left = True
+                return web.Response(status=204)
+        return web.Response(text=json.dumps(body, ensure_ascii=False))
+
+    async def exit_status(self):
+        """Wait until the script and all its descendants have closed their output."""
+        await asyncio.wait_for(self.process.communicate(), PATIENCE_S)
+        assert not any((self.folder / "tmp").iterdir())
+        return self.process.returncode
+
+
+@contextlib.asynccontextmanager
+async def run_shell_executor(folder, keys, code="", *, leads_group=True):
+    node = ScriptedNode(folder)
+    node.states = dict.fromkeys(keys, "run")
+    (folder / "tmp").mkdir()
+    (folder / "calls").touch()
+    (folder / "work.sh").write_text(f'{code}\necho "$1 $2" >> calls\n')
+    wrapper = () if leads_group else ("sh", "-c", '"$@"; exit $?', "sh")
+    async with RawTestServer(node.respond) as server:
+        url = str(server.make_url("")).rstrip("/")
+        node.process = await asyncio.create_subprocess_exec(
+            *(*wrapper, "sh", FOLDER / "executor.sh", url, "t", "a", "sh", "work.sh"),
+            cwd=folder,
+            env=os.environ | {"TMPDIR": str(folder / "tmp")},
+            stdout=asyncio.subprocess.PIPE,
+            start_new_session=True,
+        )
+        try:
+            yield node
+        finally:
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(node.process.pid, signal.SIGKILL)
+            await node.process.communicate()
+
+
+@pytest.mark.parametrize("body", ["", '{"cursor": "c:1"}'])
+async def test_a_response_without_a_set_stops_no_shard_of_a_shell_executor(tmp_path, body):
+    async with run_shell_executor(tmp_path, ["k"]) as node:
+        await until(node.calls)
+        node.poll_body, node.polls = body, 0
+        await until(lambda: node.polls >= 3)
+        assert node.calls() == ["start k"]
+
+
+async def test_a_shell_executor_stops_shards_with_any_keys_at_the_same_time(tmp_path):
+    keys = ["*", " a b ", "},{", "-n", "$(x)", "caf\u00e9", "key", "1 key"]
+    # No stop ends until all have begun.
+    code = f"""if [ "$1" = stop ]; then
+        echo >> begun; until [ $(wc -l < begun) = {len(keys)} ]; do sleep 0.1; done
+    fi"""
+    async with run_shell_executor(tmp_path, keys, code) as node:
+        await until(lambda: len(node.calls()) == len(keys))
+        node.process.terminate()
+        assert await node.exit_status() == 0
+        assert node.calls() == sorted(f"{call} {key}" for call in ("start", "stop") for key in keys)
+        assert node.has_left
+
+
+async def test_a_shell_executor_repeats_a_failed_start_and_needs_no_warm_up(tmp_path):
+    code = "[ -e failed ] || { touch failed; exit 1; }"
+    async with run_shell_executor(tmp_path, ["k"], code) as node:
+        node.states["next"] = "prepare"
+        await until(lambda: node.calls() and node.acks)
+        assert node.calls() == ["start k"]
+        assert node.acks[0]["prepared"] == [{"key": "next", "epoch": 7}]
+
+
+async def test_a_shell_executor_kills_a_start_that_hangs_before_it_stops_the_shard(tmp_path):
+    code = '[ "$1" = stop ] || { touch begun; sleep 600; }'
+    async with run_shell_executor(tmp_path, ["k"], code) as node:
+        node.lease_s = 10
+        await until((tmp_path / "begun").exists)
+        node.states["k"] = "release"
+        await until(lambda: node.acks)
+        assert node.calls() == ["stop k"]
+        node.process.terminate()
+        assert await node.exit_status() == 0
+
+
+@pytest.mark.parametrize(("leads_group", "status"), [(True, -signal.SIGKILL), (False, 1)])
+async def test_a_stop_that_hangs_ends_a_shell_executor_after_its_other_shards(
+    tmp_path, leads_group, status
+):
+    code = '[ "$1 $2" != "stop hung" ] || sleep 600'
+    if leads_group:
+        code += '\n[ "$1" = stop ] || sleep 600 &'  # work that outlives its start
+    keys = ["hung", "other"]
+    async with run_shell_executor(tmp_path, keys, code, leads_group=leads_group) as node:
+        node.lease_s = 10
+        await until(lambda: len(node.calls()) == 2)
+        node.states["hung"] = "release"
+        assert await node.exit_status() == status
+        assert node.calls() == ["start hung", "start other", "stop other"]
+        assert (node.acks, node.has_left) == ([], False)
+
+
+async def test_a_shell_executor_stops_only_the_shard_that_is_not_renewed(tmp_path):
+    async with run_shell_executor(tmp_path, ["a", "b"]) as node:
+        await until(lambda: len(node.calls()) == 2)
+        node.not_renewed = ['with "]', "b"]
+        await until(lambda: "stop b" in node.calls())
+        node.polls = 0
+        await until(lambda: node.polls >= 3)
+        assert node.calls() == ["start a", "start b", "stop b"]
+
+
+async def test_a_shell_executor_rejoins_after_an_expiry_and_exits_after_an_eviction(tmp_path):
+    async with run_shell_executor(tmp_path, ["k"]) as node:
+        await until(node.calls)
+        node.cause = "expired"
+        await until(lambda: node.calls() == ["start k", "start k", "stop k"])
+        node.cause = "evicted"
+        assert await node.exit_status() == 1
+        assert node.calls().count("stop k") == len(node.incarnations) == 2
+        assert node.has_left
 
 
 def test_every_example_is_listed_and_says_how_it_is_started():
