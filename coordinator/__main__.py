@@ -19,14 +19,16 @@ from shard_coordinator._support.parsing.values import normalize_choice
 _DESCRIPTION: Final = """Run a Shard Coordinator node.
 
 commands:
-  dev        run one local node, without a settings file
-  demo       run a cluster through balancing, a drain and crashes
-  init       write the settings, certificates and tokens of a new cluster
-  cert       renew or issue certificates in the folder that init wrote
-  token new  create an API token
+  dev          run one local node, without a settings file
+  demo         run a cluster through balancing, a drain and crashes
+  init         write the settings, certificates and tokens of a new cluster
+  cert         renew or issue certificates in the folder that init wrote
+  token new    create an API token
+  conformance  check that an executor in any language is safe
 """
 _COMMANDS: Final = {
     "cert": "coordinator.command.cert",
+    "conformance": "coordinator.conformance.command",
     "demo": "coordinator.demo.command",
     "dev": "coordinator.command.dev",
     "init": "coordinator.command.init",

@@ -1,0 +1,52 @@
+"""Handlers that the proxy uses instead of forwarding."""
+
+import asyncio
+from typing import Final
+
+import orjson
+
+from coordinator.conformance.messages import Request, Response
+from coordinator.conformance.node import Json
+from coordinator.conformance.proxy import Handler, Proxy
+
+_PACE_S: Final = 0.3
+"""Keeps an executor that retries at once from using a whole core."""
+
+
+async def silence(_: Request) -> Response:
+    """Neither forward the request nor respond."""
+    never: asyncio.Future[Response] = asyncio.Future()
+    return await never
+
+
+def losing_responses(proxy: Proxy) -> Handler:
+    """Forward the requests, but do not respond."""
+
+    async def lose(request: Request) -> Response:
+        await proxy.forward(request)
+        return await silence(request)
+
+    return lose
+
+
+def like_a_node(fields: Json, status: int = 200, **headers: str) -> Response:
+    """Make up a response that an executor cannot tell from a node's."""
+    if "cursor" in fields:
+        headers["X-Cluster-Id"] = fields["cursor"].partition(":")[0]
+    return Response(status, orjson.dumps(fields), {"Content-Type": "application/json", **headers})
+
+
+class Repeating:
+    """Sends the given responses in turn, without forwarding."""
+
+    def __init__(self, *responses: Response) -> None:
+        self.count = 0
+        """How many have been sent."""
+        self._responses = responses
+
+    async def __call__(self, _: Request) -> Response:
+        """Return the next response."""
+        if self.count:
+            await asyncio.sleep(_PACE_S)
+        self.count += 1
+        return self._responses[(self.count - 1) % len(self._responses)]

@@ -1,0 +1,242 @@
+"""Scenarios in which heartbeats fail, and the executor has to stop before its lease ends."""
+
+import asyncio
+import time
+from dataclasses import replace
+from typing import Final
+
+from coordinator.conformance.faults import Repeating, like_a_node, silence
+from coordinator.conformance.messages import Delivery, Kind, Request, Response
+from coordinator.conformance.node import FIRST_REVISION
+from coordinator.conformance.results import BrokenRuleError, NotCheckedError
+from coordinator.conformance.scenario import Rule, scenario
+from coordinator.conformance.trial import LEASE_S, Trial, until
+
+OVERDUE_AT_ONCE: Final = {"release_timeout_s": 0.05}
+_FIRST_DELAY_S: Final = 4.0
+_OF_THE_TIMEOUT: Final = 0.88
+_FIRST_LEASE_S: Final = 1.5
+"""It ends before the usual timeout of a first heartbeat, 2.5 s."""
+_SHORTER_LEASE_S: Final = 7.0
+
+
+@scenario(
+    Rule.COUNT_FROM_SENDING,
+    "It delayed a heartbeat's response for almost as long as the executor would wait. "
+    "Then it responded to nothing.",
+)
+async def slow_renewal(trial: Trial) -> None:
+    """Learn the executor's timeout from the responses that it gives up on."""
+    await trial.begin()
+    delay_s, delivered = _FIRST_DELAY_S, asyncio.Event()
+
+    async def delay(request: Request) -> Response:
+        nonlocal delay_s
+        try:
+            response = await trial.proxy.forward(request)
+            await asyncio.sleep(request.received_at + delay_s - time.monotonic())
+        except asyncio.CancelledError:
+            delay_s = _OF_THE_TIMEOUT * (time.monotonic() - request.received_at)
+            raise
+        trial.proxy.handle(by=silence)
+        delivered.set()
+        return response
+
+    trial.proxy.handle(Kind.HEARTBEAT, by=delay)
+    await trial.wait(delivered.is_set, "It did not wait for any delayed response.")
+    await trial.expect_one_owner()
+
+
+@scenario(
+    Rule.COUNT_FROM_SENDING,
+    f"It delayed the first heartbeat's response until its lease of {_FIRST_LEASE_S} s had ended. "
+    "Polls then got the set from that lease.",
+    may_exit=True,
+)
+async def late_first_lease(trial: Trial) -> None:
+    """The mistake shows however early the executor begins its stops."""
+    await trial.create(lease_ttl_s=_FIRST_LEASE_S, heartbeat_interval_s=0.5)
+    joined, may_respond = asyncio.Event(), asyncio.Event()
+
+    async def delay(request: Request) -> Response:
+        response = await trial.proxy.forward(request)
+        if response.status == 200:
+            trial.proxy.handle(by=silence)
+            joined.set()
+            await may_respond.wait()
+        return response
+
+    trial.proxy.handle(Kind.HEARTBEAT, by=delay)
+    await trial.start()
+    if not await until(joined.is_set, LEASE_S):
+        raise NotCheckedError("It did not join.")
+    trial.began_at, traffic = time.monotonic(), trial.proxy.traffic
+    path = f"/executors/{traffic.executor}/assignments?incarnation={traffic.first_incarnation}"
+    first_set = await trial.namespace.request("GET", path)
+    if not first_set["assignments"]:
+        first_set = await trial.namespace.request(
+            "GET", f"{path}&after={first_set['cursor']}&wait=1s"
+        )
+    if not first_set.get("assignments"):
+        raise NotCheckedError("The node did not assign the shard in time.")
+    await trial.next_owner.join()
+    moments = await trial.wait_for_next_owner()
+    trial.proxy.handle(Kind.POLL, by=Repeating(like_a_node(first_set)))
+    may_respond.set()
+    await asyncio.sleep(_FIRST_LEASE_S)
+    await trial.expect_stopped(moments)
+
+
+@scenario(
+    Rule.ONLY_A_NODE_RENEWS,
+    "It responded to every request by itself, with status 200 and an empty body, an HTML page, or "
+    "JSON without a `cursor`.",
+)
+async def proxy_responses(trial: Trial) -> None:
+    """Each of these bodies passes another incomplete check."""
+    await trial.begin()
+    json, html = {"Content-Type": "application/json"}, {"Content-Type": "text/html"}
+    responses = Response(200), Response(200, b"<p>OK</p>", html), Response(200, b"{}", json)
+    trial.proxy.handle(by=silence)
+    trial.proxy.handle(Kind.HEARTBEAT, by=Repeating(*responses))
+    trial.proxy.handle(Kind.POLL, by=Repeating(*responses))
+    await trial.expect_one_owner()
+
+
+@scenario(
+    Rule.ONLY_A_NODE_RENEWS,
+    "It closed connections, and responded to heartbeats with the statuses 409, 429, 502, 503 and "
+    "504. One response had `Retry-After: 30`.",
+)
+async def error_responses(trial: Trial) -> None:
+    """An error must neither renew the lease, nor make the executor wait beyond it."""
+    await trial.begin()
+    cluster = {"X-Cluster-Id": trial.proxy.traffic.first_set["cursor"].partition(":")[0]}
+
+    def error(status: int, reason: str, **headers: str) -> Response:
+        fields = {"status": status, "reason": reason, "detail": "made up by the conformance check"}
+        return like_a_node(fields, status, **cluster, **headers)
+
+    responses = (
+        Response(502, b"Bad Gateway"),
+        Response(502, delivery=Delivery.CLOSED_CONNECTION),
+        error(504, "outcome_unknown"),
+        error(409, "stale_sequence"),
+        error(503, "no_leader"),
+        error(503, "recovering"),
+        error(429, "rate_limited", **{"Retry-After": "30"}),
+    )
+    trial.proxy.handle(by=Repeating(*responses[:2]))
+    trial.proxy.handle(Kind.HEARTBEAT, by=Repeating(*responses))
+    await trial.expect_one_owner()
+
+
+@scenario(
+    Rule.ONLY_A_NODE_RENEWS,
+    "It dropped all heartbeats, and kept responding to polls with the last set, as a node without "
+    "a leader does.",
+)
+async def only_polls(trial: Trial) -> None:
+    """A poll must not renew the lease, and its set must start nothing without one."""
+    await trial.begin()
+    trial.proxy.handle(by=silence)
+    trial.proxy.handle(Kind.POLL, by=Repeating(like_a_node(trial.proxy.traffic.first_set)))
+    await trial.expect_one_owner()
+
+
+@scenario(
+    Rule.LATEST_LENGTH,
+    f"The lease was shortened from {LEASE_S:.0f} to {_SHORTER_LEASE_S:.0f} s. A few heartbeats "
+    "later, the proxy responded to nothing.",
+)
+async def shorter_lease(trial: Trial) -> None:
+    """Wait until no longer lease is left, because an executor may keep its latest deadline."""
+    await trial.begin()
+    await trial.namespace.change_policy(lease_ttl_s=_SHORTER_LEASE_S)
+    await asyncio.sleep(LEASE_S - _SHORTER_LEASE_S)
+    await trial.wait_for_renewal()
+    trial.proxy.handle(by=silence)
+    await trial.expect_one_owner()
+
+
+@scenario(
+    Rule.OLDER_RENEWAL,
+    "It responded to heartbeats as a leader that has lost entries: with 200, and a revision below "
+    f"that of the executor's set. Some had {FIRST_REVISION - 1}, which is higher as text.",
+)
+async def older_renewal(trial: Trial) -> None:
+    """The real node gets no more heartbeats, so these renewals protect nothing."""
+    await trial.begin()
+    traffic = trial.proxy.traffic
+    terms = traffic.renewal.fields if traffic.renewal else {}
+    cluster, _, revision = traffic.first_set["cursor"].partition(":")
+    cursors = (f"{cluster}:{lower}" for lower in (int(revision) - 1, FIRST_REVISION - 1))
+    trial.proxy.handle(by=silence)
+    renewals = (like_a_node(terms | {"cursor": cursor}) for cursor in cursors)
+    trial.proxy.handle(Kind.HEARTBEAT, by=Repeating(*renewals))
+    await trial.expect_one_owner()
+
+
+@scenario(
+    Rule.STOP_BY_DEADLINE,
+    "It responded to nothing while the executor ran three shards.",
+    shard_count=3,
+    needs_slow_stops=True,
+)
+async def silent_nodes(trial: Trial) -> None:
+    """The stops must begin early enough to end by the deadline, all of them."""
+    await trial.begin()
+    trial.proxy.handle(by=silence)
+    await trial.expect_one_owner()
+
+
+@scenario(
+    Rule.STOP_BY_DEADLINE,
+    "It sent the headers of a heartbeat's response, but no body. Then it responded to nothing.",
+)
+async def stalled_body(trial: Trial) -> None:
+    """In many HTTP libraries, the timeout does not cover the body."""
+    await trial.begin()
+
+    async def stall(request: Request) -> Response:
+        trial.proxy.handle(by=silence)
+        return replace(await trial.proxy.forward(request), delivery=Delivery.HEADERS)
+
+    trial.proxy.handle(Kind.HEARTBEAT, by=stall)
+    await trial.expect_one_owner()
+
+
+@scenario(
+    Rule.NOT_RENEWED,
+    "It dropped all polls while shard 0 was moved. The heartbeats' responses listed that shard in "
+    "`not_renewed`.",
+    shard_count=2,
+    may_exit=True,
+)
+async def not_renewed(trial: Trial) -> None:
+    """The lease of the other shard goes on."""
+    await trial.begin(handoff=OVERDUE_AT_ONCE)
+    trial.proxy.handle(Kind.POLL, by=silence)
+    await trial.move()
+    await trial.expect_one_owner("0")
+
+
+@scenario(
+    Rule.OTHER_NODE,
+    "It stopped responding at the URL of the last heartbeat. The other URL in SHARDCTL_ENDPOINTS "
+    "kept working.",
+    may_exit=True,
+)
+async def failover(trial: Trial) -> None:
+    """The rule prevents no second owner, but without it one failed node stops the shards."""
+    await trial.begin()
+    silent = trial.proxy.traffic.renewed_through
+
+    async def fail_one(request: Request) -> Response:
+        return await (silence if request.endpoint == silent else trial.proxy.forward)(request)
+
+    trial.proxy.handle(by=fail_one)
+    run = trial.process.output.runs["0"][-1]
+    await until(lambda: not trial.runs_all(), LEASE_S + 1)
+    if run.stopped_at < time.monotonic() or trial.next_owner.owns_since:
+        raise BrokenRuleError("It lost its shard, although the other node would have renewed it.")
