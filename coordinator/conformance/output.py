@@ -21,7 +21,10 @@ class Run:
     """The time from a shard's `start` line to its `stop` line."""
 
     started_at: float
+    started_by: int
+    """The ID of the process that printed the line, or 0 if it is unknown."""
     stopped_at: float = math.inf
+    stopped_by: int = 0
 
 
 class Output:
@@ -33,48 +36,54 @@ class Output:
         """The shards that were started while they ran."""
         self.has_start_on_stderr = False
         self.comes_in_blocks = True
-        self.is_closed = False
-        """Whether every process that could write to stdout has ended."""
-        self._partial = {False: b"", True: b""}
+        self._partial: dict[str, bytes] = {}
         self._last_lines: deque[tuple[float, str]] = deque(maxlen=_LAST_LINES)
 
-    def add(self, data: bytes, now: float, *, is_stderr: bool) -> None:
-        """Take what one read has returned. No data means the end of that stream."""
-        *lines, rest = (self._partial[is_stderr] + data).split(b"\n")
-        if rest and not data:
-            lines, rest = [rest], b""
-        self._partial[is_stderr] = rest[:_LINE_BYTES_MAX]
-        for line in lines:
-            text = _ESCAPES.sub("", line[:_LINE_BYTES_MAX].decode(errors="replace"))
-            self._add_line(text, now, is_stderr=is_stderr)
-        if is_stderr:
-            return
+    def add_stdout(self, data: bytes, now: float, writer: int = 0) -> list[Run]:
+        """Take what one read has returned, and return the runs that it started."""
+        started = []
+        for verb, key in self._events("stdout", data, now):
+            if verb == "stop":
+                self._end_run(key, now, writer)
+            elif self.is_running(key):
+                self.started_twice.add(key)
+            else:
+                started.append(Run(now, writer))
+                self.runs[key].append(started[-1])
         if not data:
-            self.is_closed = True
             for key in self.runs:
-                self.end_run(key, now)
+                self._end_run(key, now, 0)
         elif len(data) < _BLOCK_BYTES:
             self.comes_in_blocks = False
+        return started
 
-    def _add_line(self, text: str, now: float, *, is_stderr: bool) -> None:
-        self._last_lines.append((now, text))
-        event = _EVENT.match(text)
-        if event is None or event[2] not in self.runs:
-            return
-        verb, key = event.groups()
-        if is_stderr:
-            self.has_start_on_stderr |= verb == "start"
-        elif verb == "stop":
-            self.end_run(key, now)
-        elif self.is_running(key):
-            self.started_twice.add(key)
-        else:
-            self.runs[key].append(Run(now))
+    def add_stderr(self, data: bytes, now: float) -> None:
+        """Take what one read has returned."""
+        events = self._events("stderr", data, now)
+        self.has_start_on_stderr |= any(verb == "start" for verb, _ in events)
 
-    def end_run(self, key: str, now: float) -> None:
-        """Note that a shard has stopped, if it was running."""
+    def _events(self, stream: str, data: bytes, now: float) -> list[tuple[str, str]]:
+        """Return the verb and key of each start and stop. No data means the end of the stream."""
+        *lines, rest = (self._partial.get(stream, b"") + data).split(b"\n")
+        if rest and not data:
+            lines, rest = [rest], b""
+        self._partial[stream] = rest[:_LINE_BYTES_MAX]
+        texts = [
+            _ESCAPES.sub("", line[:_LINE_BYTES_MAX].decode(errors="replace")) for line in lines
+        ]
+        self._last_lines.extend((now, text) for text in texts[-_LAST_LINES:])
+        events = filter(None, map(_EVENT.match, texts))
+        return [(event[1], event[2]) for event in events if event[2] in self.runs]
+
+    def _end_run(self, key: str, now: float, writer: int) -> None:
         if self.is_running(key):
-            self.runs[key][-1].stopped_at = now
+            self.runs[key][-1].stopped_at, self.runs[key][-1].stopped_by = now, writer
+
+    def has_process_per_shard(self) -> bool:
+        """Whether each of several shards had its own process, which printed both of its lines."""
+        runs = [runs[0] for runs in self.runs.values() if runs]
+        writers = {run.started_by for run in runs if run.started_by == run.stopped_by}
+        return len(writers) == len(self.runs) > 1
 
     def is_running(self, key: str) -> bool:
         """Whether the shard has started and not stopped."""

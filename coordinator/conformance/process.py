@@ -1,4 +1,9 @@
-"""One process of the user's command: its environment, output, signals and end."""
+"""One process of the user's command: its environment, output, signals and end.
+
+An executor that runs a process for each shard, such as `shardctl run`, may kill it to meet a
+deadline. No `stop` line follows then, and the executor itself keeps stdout open. So stdout is a
+socket, on which Linux names the writer of each line, and the end of that writer ends its shard.
+"""
 
 import asyncio
 import contextlib
@@ -6,6 +11,7 @@ import math
 import os
 import signal
 import socket
+import struct
 import subprocess
 import sys
 import time
@@ -13,12 +19,13 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
-from coordinator.conformance.output import Output
+from coordinator.conformance.output import Output, Run
 from shard_coordinator.command import kernel
 
 _KEEPER: Final = Path(__file__).with_name("keeper.py")
 _READ_BYTES: Final = 1 << 16
 _KILL_S: Final = 10.0
+_CREDENTIALS: Final = struct.Struct("iII")  # `struct ucred`: process, user and group
 
 
 def environment(inherited: Mapping[str, str], own: Mapping[str, str]) -> dict[str, str]:
@@ -34,7 +41,10 @@ def environment(inherited: Mapping[str, str], own: Mapping[str, str]) -> dict[st
 class Process:
     """A running command with all its descendants."""
 
-    def __init__(self, command: Sequence[str], env: Mapping[str, str], output: Output) -> None:
+    def __init__(
+        self, command: Sequence[str], env: Mapping[str, str], output: Output, *, is_per_shard: bool
+    ) -> None:
+        """`is_per_shard` says that each shard is known to have a process of its own."""
         self.output = output
         self.started_at = time.monotonic()
         self.ended_at = math.inf
@@ -42,29 +52,58 @@ class Process:
         self.status: int | None = None
         """The exit status of its first process."""
         self.start_error = ""
-        self._socket, keepers = socket.socketpair()
-        with keepers:
+        self._is_per_shard = is_per_shard
+        self._writers: set[int] = set()
+        """A file descriptor for the process of each running shard."""
+        self._socket, its_stdin = socket.socketpair()
+        self._stdout, its_stdout = socket.socketpair()
+        if sys.platform == "linux":
+            self._stdout.setsockopt(socket.SOL_SOCKET, socket.SO_PASSCRED, 1)
+        self._stderr, its_stderr = os.pipe()
+        with its_stdin, its_stdout, os.fdopen(its_stderr, "wb"):
             self._keeper = subprocess.Popen(  # noqa: S603 - the user's own command
                 [sys.executable, "-I", "-S", str(_KEEPER), kernel.__file__, *command],
                 env=env,
-                stdin=keepers.fileno(),
-                stdout=subprocess.PIPE,
-                stderr=subprocess.PIPE,
+                stdin=its_stdin.fileno(),
+                stdout=its_stdout.fileno(),
+                stderr=its_stderr,
                 start_new_session=True,  # Ctrl-C then reaches only the check
             )
         self._loop = asyncio.get_running_loop()
         self._loop.add_reader(self._socket.fileno(), self._read_status)
-        self._pipes = [pipe for pipe in (self._keeper.stdout, self._keeper.stderr) if pipe]
-        for pipe in self._pipes:
-            self._loop.add_reader(pipe.fileno(), self._read, pipe.fileno(), pipe is self._pipes[1])
+        self._loop.add_reader(self._stdout.fileno(), self._read_stdout)
+        self._loop.add_reader(self._stderr, self._read_stderr)
 
-    def _read(self, descriptor: int, is_stderr: bool) -> None:  # noqa: FBT001 - a callback
-        data, now = os.read(descriptor, _READ_BYTES), time.monotonic()
-        self.output.add(data, now, is_stderr=is_stderr)
+    def _read_stdout(self) -> None:
+        data, extras, _, _ = self._stdout.recvmsg(_READ_BYTES, socket.CMSG_SPACE(_CREDENTIALS.size))
+        now, writer = time.monotonic(), _CREDENTIALS.unpack(extras[0][2])[0] if extras else 0
+        for run in self.output.add_stdout(data, now, writer):
+            if self._is_per_shard:
+                self._end_with_writer(run)
         if not data:
-            self._loop.remove_reader(descriptor)
-            if not is_stderr:
-                self.ended_at = now
+            self._loop.remove_reader(self._stdout.fileno())
+            self.ended_at = now
+
+    def _read_stderr(self) -> None:
+        data = os.read(self._stderr, _READ_BYTES)
+        self.output.add_stderr(data, time.monotonic())
+        if not data:
+            self._loop.remove_reader(self._stderr)
+
+    def _end_with_writer(self, run: Run) -> None:
+        try:
+            writer = os.pidfd_open(run.started_by)
+        except (AttributeError, OSError):  # this Python or kernel lacks it, or the writer has ended
+            return
+
+        def end() -> None:
+            run.stopped_at = min(run.stopped_at, time.monotonic())
+            self._writers.remove(writer)
+            self._loop.remove_reader(writer)
+            os.close(writer)
+
+        self._writers.add(writer)
+        self._loop.add_reader(writer, end)
 
     def _read_status(self) -> None:
         self._loop.remove_reader(self._socket.fileno())
@@ -94,9 +133,9 @@ class Process:
 
     async def close(self) -> None:
         """Kill its processes, and wait until they have ended."""
-        for file in (self._socket, *self._pipes):
-            self._loop.remove_reader(file.fileno())
-            file.close()
+        for file in (self._socket.detach(), self._stdout.detach(), self._stderr, *self._writers):
+            self._loop.remove_reader(file)
+            os.close(file)
         deadline = time.monotonic() + _KILL_S
         try:
             while self._keeper.poll() is None and time.monotonic() < deadline:  # noqa: ASYNC110

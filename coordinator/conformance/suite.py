@@ -35,19 +35,17 @@ async def check(
     watching = asyncio.create_task(stalls.watch())
     try:
         async with private_node() as node:
-            setup = Setup(command, node, stalls)
-            start_s, stop_s = await _try_command(setup)
-            setup = replace(setup, start_s=START_S + AT_ONCE * start_s)
+            setup, stop_s = await _try_command(Setup(command, node, stalls))
             await _run_all(setup, scenarios, stop_s, on_result)
     finally:
         watching.cancel()
 
 
-async def _try_command(setup: Setup) -> tuple[float, float]:
-    """Start it alone, so that its first error is shown once. Return how long starts and stops take.
+async def _try_command(setup: Setup) -> tuple[Setup, float]:
+    """Start it alone, so that its first error is shown once. Return what that has shown.
 
-    The shards are released at different times, and the shortest stop counts. That keeps an executor
-    that acts on a slow timer from seeming to have slow stops.
+    The second result is how long its stops take. The shards are released at different times, and
+    the shortest stop counts, so that an executor that acts on a slow timer does not seem slow.
     """
     async with contextlib.AsyncExitStack() as stack:
         trial = Trial(setup, stack, shard_count=3)
@@ -65,7 +63,11 @@ async def _try_command(setup: Setup) -> tuple[float, float]:
         if output.comes_in_blocks:
             raise trial.unusable("The command's stdout is buffered. Flush it after each line.")
         stops_s = (output.runs[key][-1].stopped_at - at for key, at in asked_at.items())
-        return trial.began_at - process.started_at, min(stops_s, default=math.inf)
+        start_s = START_S + AT_ONCE * (trial.began_at - process.started_at)
+        known = replace(
+            setup, start_s=start_s, has_process_per_shard=output.has_process_per_shard()
+        )
+        return known, min(stops_s, default=math.inf)
 
 
 async def _run_all(

@@ -34,11 +34,8 @@ class Traffic:
         self.asked_to_release_at: dict[str, float] = {}
         self.acknowledged: dict[str, Moment] = {}
         self.deregistered: Moment | None = None
-        self.dropped: set[str] = set()
-        """The shards that a heartbeat has listed, and a later one has not."""
         self.rejection = ""
         """Describes the last request that the node found wrong."""
-        self._listed: set[str] = set()
 
     def add_request(self, request: Request) -> None:
         """Note a request on its arrival, whether or not it will reach the node."""
@@ -47,9 +44,6 @@ class Traffic:
         if request.kind is Kind.HEARTBEAT:
             self.executor = request.executor
             self.first_incarnation = self.first_incarnation or str(fields.get("incarnation", ""))
-            if isinstance(shards := fields.get("shards"), dict):
-                self.dropped |= self._listed - shards.keys()
-                self._listed = set(shards)
         elif request.kind is Kind.ACKS:
             for kind in ("released", "failed"):
                 moment = Moment(request.received_at, f"it had acknowledged `{kind}`")

@@ -48,6 +48,7 @@ class Setup:
     node: PrivateNode
     stalls: Stalls
     start_s: float = START_S
+    has_process_per_shard: bool = False
 
 
 async def until(condition: Callable[[], object], within_s: float) -> bool:
@@ -108,7 +109,12 @@ class Trial:
             "SHARD_EXECUTOR": self.name,
             "TMPDIR": self._folder,
         }
-        process = Process(self.setup.command, environment(os.environ, own), Output(self.keys))
+        process = Process(
+            self.setup.command,
+            environment(os.environ, own),
+            Output(self.keys),
+            is_per_shard=self.setup.has_process_per_shard,
+        )
         self._stack.push_async_callback(process.close)
         self._processes.append(process)
         return process
@@ -203,22 +209,11 @@ class Trial:
 
     async def wait_for_stop(self) -> None:
         """Wait for a stop of shard 0 that another scenario checks."""
-        if not await self.has_stopped(PATIENCE_S):
+        if not await self._has_stopped(PATIENCE_S):
             raise NotCheckedError("It did not stop shard 0, which this scenario needs first.")
 
-    async def has_stopped(self, within_s: float) -> bool:
-        """Wait until shard 0 has stopped, where it does not matter exactly when.
-
-        An executor may kill a shard's work, which then prints nothing. A heartbeat that no longer
-        lists the shard therefore stands for a `stop` line that does not follow.
-        """
-        output, dropped = self.process.output, self.proxy.traffic.dropped
-        await until(lambda: not output.is_running("0") or "0" in dropped, within_s)
-        if "0" in dropped:
-            now = time.monotonic()
-            await until(lambda: not output.is_running("0"), 1)
-            output.end_run("0", now)
-        return not output.is_running("0")
+    async def _has_stopped(self, within_s: float) -> bool:
+        return await until(lambda: not self.process.output.is_running("0"), within_s)
 
     async def assigned(self, state: str, epochs_later: int = 0) -> Json:
         """Make up a set with a new cursor, in which shard 0 has that state."""
@@ -243,7 +238,7 @@ class Trial:
     async def expect_prompt_stop(self, event: str) -> None:
         """Shard 0 may have another owner already, so the executor must stop it now."""
         moment = Moment(time.monotonic(), event)
-        if not await self.has_stopped(_PROMPT_S):
+        if not await self._has_stopped(_PROMPT_S):
             self._require_no_stall(moment.at, time.monotonic(), _PROMPT_S / 2)
             raise BrokenRuleError(self._still_running("0", moment))
         await self.expect_stopped({"0": Moment(time.monotonic(), event)})
