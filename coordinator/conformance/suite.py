@@ -16,7 +16,6 @@ from coordinator.conformance.results import (
     UnusableCommandError,
 )
 from coordinator.conformance.scenario import Scenario
-from coordinator.conformance.scenarios.handoffs import move_in_turn
 from coordinator.conformance.stalls import Stalls
 from coordinator.conformance.trial import LEASE_S, START_S, Setup, Trial, until
 
@@ -24,7 +23,9 @@ AT_ONCE: Final = 12
 _ATTEMPTS: Final = 2
 """A scenario that could not be checked is repeated. One that has failed never is."""
 _SLOW_STOP_S: Final = 0.3
+_BETWEEN_MOVES_S: Final = 0.33
 _FIRST_STOPS_S: Final = 5.0
+_LATE_REQUEST_S: Final = 0.3
 
 
 async def check(
@@ -51,7 +52,9 @@ async def _try_command(setup: Setup) -> tuple[Setup, float]:
         trial = Trial(setup, stack, shard_count=3)
         try:
             await trial.begin()
-            await move_in_turn(trial)
+            for key in trial.keys:
+                await trial.move(key)
+                await asyncio.sleep(_BETWEEN_MOVES_S)
         except NotCheckedError as error:
             raise trial.unusable(str(error)) from error
         process, asked_at = trial.process, trial.proxy.traffic.asked_to_release_at
@@ -111,8 +114,7 @@ async def _attempt(setup: Setup, scenario: Scenario) -> Result:
         trial = Trial(setup, stack, scenario.shard_count)
         try:
             await scenario.play(trial)
-            if not scenario.may_exit:
-                _require_no_early_exit(trial)
+            _require_no_early_end(trial, may_exit=scenario.may_exit)
         except BrokenRuleError as error:
             outcome, why = Outcome.FAILED, str(error)
         except NotCheckedError as error:
@@ -122,10 +124,14 @@ async def _attempt(setup: Setup, scenario: Scenario) -> Result:
         return _result(scenario, outcome, trial.with_rejection(why), trial.last_lines())
 
 
-def _require_no_early_exit(trial: Trial) -> None:
-    """An executor may exit when it loses its lease. An earlier exit only hides what it would do."""
-    process = trial.process
-    if process.ended_at < trial.proxy.traffic.renewed_at + LEASE_S / 2:
+def _require_no_early_end(trial: Trial, *, may_exit: bool) -> None:
+    """The end of its output counts as the end of its shards, and so can hide a mistake."""
+    process, traffic = trial.process, trial.proxy.traffic
+    if traffic.alive_at > process.ended_at + _LATE_REQUEST_S:
+        raise NotCheckedError(
+            "Its stdout closed while it kept running. Start it with `exec`, and without a pipe."
+        )
+    if not may_exit and process.ended_at < traffic.renewed_at + LEASE_S / 2:
         raise NotCheckedError(f"It {process.describe_end()} while its lease was valid.")
 
 

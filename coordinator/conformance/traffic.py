@@ -2,9 +2,13 @@
 
 import math
 from dataclasses import dataclass
+from typing import Final
 
 from coordinator.conformance.messages import Delivery, Kind, Request, Response
 from coordinator.conformance.node import Json
+
+_ORDINARY: Final = ("executor_not_found", "incarnation_closed", "stale_sequence")
+"""A correct executor gets these errors too."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -21,6 +25,8 @@ class Traffic:
 
     def __init__(self) -> None:
         self.has_requests = False
+        self.alive_at = -math.inf
+        """When the last request arrived, other than another process's report of its exit."""
         self.executor = ""
         self.first_incarnation = ""
         self.renewal: Response | None = None
@@ -40,6 +46,9 @@ class Traffic:
     def add_request(self, request: Request) -> None:
         """Note a request on its arrival, whether or not it will reach the node."""
         self.has_requests = True
+        if "exited=" in request.target:
+            return
+        self.alive_at = request.received_at
         fields = request.fields
         if request.kind is Kind.HEARTBEAT:
             self.executor = request.executor
@@ -72,10 +81,6 @@ class Traffic:
                 f"The node rejected its {request.method} {path} with {response.status}: "
                 f"{fields.get('detail', '')}"
             )
-
-
-_ORDINARY = ("executor_not_found", "incarnation_closed", "stale_sequence")
-"""A correct executor gets these errors too."""
 
 
 def _keys(entries: object) -> list[str]:

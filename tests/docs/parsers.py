@@ -8,12 +8,13 @@ import argparse
 
 from coordinator import __main__ as node
 from coordinator.command import cert, dev, init, token
+from coordinator.conformance import command as conformance
 from coordinator.demo import command as demo
 
 NODE_PARSER = node._parser()
 """The parser of the program without a subcommand, which runs a node."""
 # Each of these subcommands has a parser of its own, which the node's parser does not include.
-SUBCOMMAND_PARSERS = [module._parser() for module in (cert, dev, demo, init, token)]
+SUBCOMMAND_PARSERS = [module._parser() for module in (cert, conformance, dev, demo, init, token)]
 
 
 def arguments_of(parser) -> list[argparse.Action]:

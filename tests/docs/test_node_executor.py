@@ -11,7 +11,6 @@ of them until the test moves one.
 import asyncio
 import json
 import shutil
-import signal
 
 import pytest
 
@@ -163,25 +162,3 @@ async def test_shards_keep_one_owner_through_moves_a_leader_kill_a_leave_and_a_r
     await examples.wait_for_work("successor", KEYS)
     assert [entry["cause"] for entry in examples.events("b", "closed")] == ["superseded"]
     examples.assert_single_owner()
-
-
-async def test_executor_paused_past_its_lease_stops_and_rejoins(examples):
-    # The lease is short, so that it expires during the pause.
-    await examples.create_namespace(lease_ttl_s=6)
-    a = await examples.start("a")
-    await examples.wait_for_work("a", KEYS)
-    await examples.start("b")
-
-    # While "a" is paused, its lease expires and "b" takes over.
-    a.send_signal(signal.SIGSTOP)
-    await examples.wait_for_work("b", KEYS)
-    since = len(examples.log)
-    # Once resumed, "a" stops its old shards, joins again and can be given a shard.
-    a.send_signal(signal.SIGCONT)
-    await until(lambda: examples.events("a", "joined", since=since), within_s=TIMEOUT_S)
-    await examples.move("0", to="a")
-
-    examples.assert_single_owner()
-    assert examples.events("a", "lease_lost", since=since)
-    assert {entry["key"] for entry in examples.events("a", "stop", since=since)} == KEYS
-    assert examples.events("a", "closed", since=since)[0]["cause"] == "expired"

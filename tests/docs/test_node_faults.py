@@ -1,7 +1,7 @@
 """Runs the JavaScript examples against a scripted node that responds late, wrongly or never.
 
-A real cluster rarely produces such responses, so most protocol mistakes pass the tests with one.
-`MISTAKES` plants some in the examples, and names the scenario that must catch each.
+These scenarios cover what `shard-coordinator conformance` cannot see: failing hooks, units of work,
+and the router. `MISTAKES` plants mistakes in the examples, with the scenario that catches each.
 
 The executor's hooks are changed to call the scripted node, so a scenario can delay or fail them.
 To show that something does not happen, a scenario waits for further requests and then asserts.
@@ -103,13 +103,12 @@ class Rig:
             self.log.append(json.loads(line))
 
 
-async def release_is_acknowledged_after_the_stop_and_until_it_arrives(rig):
+async def stopping_shard_is_reported_and_its_release_is_repeated(rig):
     await rig.wait_for_work()
     stop = rig.hold("stop")
     rig.responses["acks"] = (504, {})
     await rig.respond("assignments", assigned("c:6", "release"))
-    await rig.wait_for("heartbeat", 6)
-    assert rig.acks("released") == []
+    await rig.wait_for("heartbeat")
     assert rig.requests["heartbeat"][-1]["shards"] == {"k": {"epoch": 7}}
     rig.responses["assignments"] = LOST
     stop.set_result({})
@@ -117,23 +116,9 @@ async def release_is_acknowledged_after_the_stop_and_until_it_arrives(rig):
     assert rig.acks("released")[-1] == {"key": "k", "epoch": 7}
 
 
-async def shard_restarts_only_after_its_stop(rig):
+async def unlisted_shard_may_not_save(rig):
     await rig.wait_for_work()
-    stop = rig.hold("stop")
-    await rig.respond("assignments", assigned("c:6", "release"))
-    await rig.respond("assignments", assigned("c:7", "run", epoch=8))
-    assert len(rig.events("start")) == 1
-    stop.set_result({})
-    await until(lambda: rig.events("work")[-1]["epoch"] == 8)
-
-
-async def outdated_sets_are_ignored(rig):
-    await rig.wait_for_work()
-    rig.responses["heartbeat"] = renewal("c:9")
-    await rig.respond("assignments", assigned("c:9"))
-    for cursor in ("c:8", "other:99"):
-        await rig.respond("assignments", assigned(cursor, "run"))
-        assert len(rig.events("start")) == 1
+    await rig.respond("assignments", assigned("c:6"))
     assert [stop["may_save"] for stop in rig.events("stop")] == [False]
 
 
@@ -151,22 +136,6 @@ async def failed_stop_is_reported_no_later_than_its_release(rig):
     assert rig.acks("failed_stops")[0]["cause"] == "error"
 
 
-async def lease_counts_from_sending(rig):
-    first = rig.hold("heartbeat")
-    await rig.wait_for("heartbeat", 1)
-    await asyncio.sleep(2)
-    first.set_result(renewal(ttl_s=2))
-    await rig.respond("heartbeat", LOST)
-    assert rig.events("start") == []
-
-
-async def renewal_from_an_older_state_is_refused(rig):
-    await rig.wait_for_work()
-    # Accepting this renewal would show in the `lease_ttl_s` that heartbeats repeat.
-    await rig.respond("heartbeat", renewal("c:4", ttl_s=700))
-    assert rig.requests["heartbeat"][-1]["lease_ttl_s"] == 600
-
-
 async def renewal_that_a_poll_overtook_is_accepted(rig):
     await rig.wait_for_work()
     late = rig.hold("heartbeat")
@@ -179,12 +148,9 @@ async def renewal_that_a_poll_overtook_is_accepted(rig):
     assert has_timed_out or rig.events("renewal_refused") == []
 
 
-async def shard_that_is_not_renewed_stops_and_is_acknowledged(rig):
+async def overdue_release_is_acknowledged(rig):
     await rig.wait_for_work()
     await rig.respond("heartbeat", renewal("c:7", not_renewed=["k"]))
-    await rig.respond("heartbeat", renewal("c:7"))
-    await rig.wait_for("assignments")  # which still say "run"
-    assert len(rig.events("start")) == len(rig.events("stop")) == 1
     rig.responses["assignments"] = assigned("c:7", "release")
     await until(lambda: rig.acks("released"))
 
@@ -225,17 +191,6 @@ async def process_exits_if_an_overdue_stop_hangs(rig):
     rig.responses["heartbeat"] = renewal("c:7", not_renewed=["k"])
     rig.responses["assignments"] = assigned("c:7", "release")
     await assert_exit_without_freeing_the_shard(rig)
-
-
-async def executor_deregisters_after_its_stops(rig):
-    await rig.wait_for_work()
-    stop = rig.hold("stop")
-    rig.responses["heartbeat"] = (409, {"reason": "incarnation_closed", "cause": "evicted"})
-    await until(lambda: rig.events("stop"))
-    await asyncio.sleep(0.5)  # it sends no more requests to wait for
-    assert rig.requests["a"] == []  # a deregistration's path ends in the executor's name
-    stop.set_result({})
-    await until(lambda: rig.requests["a"])
 
 
 def table(rig, kind, cursor, owner):
@@ -283,31 +238,18 @@ async def router_outlasts_a_proxys_responses(rig):
 
 # Each scenario, and a mistake that it catches: a piece of the example and its replacement.
 MISTAKES = {
-    release_is_acknowledged_after_the_stop_and_until_it_arrives: (
-        "await stopShard(shard);",
-        "stopShard(shard);",
-    ),
-    shard_restarts_only_after_its_stop: ("if (shard) {", "if (shard && !shard.signal.aborted) {"),
-    outdated_sets_are_ignored: ("lease.minimum = cursor;", ""),
+    stopping_shard_is_reported_and_its_release_is_repeated: None,
+    unlisted_shard_may_not_save: ("revoke(shard, EXPIRED);", "revoke(shard);"),
     failed_epoch_never_starts_again: ("epoch <= earlier.epoch", "epoch < earlier.epoch"),
     failed_stop_is_reported_no_later_than_its_release: None,
-    lease_counts_from_sending: (
-        "renewLease(sent, body);",
-        "renewLease({ monotonic: performance.now(), wall: Date.now() }, body);",
-    ),
-    renewal_from_an_older_state_is_refused: ("minimum: lease?.minimum }", "minimum: null }"),
     renewal_that_a_poll_overtook_is_accepted: None,
-    shard_that_is_not_renewed_stops_and_is_acknowledged: (
-        "if (isOlder(minimum, cursor)) minimum = cursor;",
-        "",
-    ),
+    overdue_release_is_acknowledged: None,
     paused_process_does_no_work_and_needs_a_new_set: (
         "checkLease() && shard.isStarted",
         "shard.isStarted",
     ),
     process_exits_if_a_start_outlasts_the_lease: None,
     process_exits_if_an_overdue_stop_hangs: ("process.exit(1);", ""),
-    executor_deregisters_after_its_stops: ("await endLease(); //", "endLease(); //"),
     router_follows_the_table_and_keeps_it_in_an_outage: (
         "owners.clear();\n    addresses.clear();",
         "",

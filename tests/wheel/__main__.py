@@ -185,6 +185,14 @@ def check_demo(bin_dir: Path) -> None:
     assert summary["spread_after"] < summary["spread_before"], summary
 
 
+def check_conformance(bin_dir: Path) -> None:
+    """The installed kit passes the conformance check, which starts a script of the wheel."""
+    worker = shutil.copy(ROOT / "tests" / "conformance" / "kit_worker.py", ".")
+    check = [bin_dir / "shard-coordinator", "conformance", "--only", "release,pause", "--json"]
+    result = run(*check, "--", bin_dir / "python", worker)
+    assert json.loads(result.stdout)["result"] == "passed", result.stdout
+
+
 def check_import_names(bin_dir: Path) -> None:
     """Check the kit's second import name, `client`.
 
@@ -257,6 +265,7 @@ def main() -> None:
                 readme.check_example(bin_dir)
                 asyncio.run(check_dev(bin_dir))
                 check_demo(bin_dir)
+                check_conformance(bin_dir)
                 check_import_names(bin_dir)
             print("  passed")
 

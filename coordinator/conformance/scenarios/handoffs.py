@@ -12,15 +12,7 @@ from coordinator.conformance.scenario import Rule, scenario
 from coordinator.conformance.traffic import Moment
 from coordinator.conformance.trial import LEASE_S, PATIENCE_S, Trial, until
 
-_BETWEEN_MOVES_S: Final = 0.3
 _SLOW_RESPONSE_S: Final = 0.5
-
-
-async def move_in_turn(trial: Trial) -> None:
-    """Move the shards so that each further set arrives during a stop."""
-    for key in trial.keys:
-        await trial.move(key)
-        await asyncio.sleep(_BETWEEN_MOVES_S)
 
 
 def _respond_slowly(trial: Trial) -> None:
@@ -45,8 +37,8 @@ async def _expect_stops_before_freeing(trial: Trial) -> None:
 
 @scenario(
     Rule.ACKNOWLEDGE_AFTER_STOP,
-    "It forwarded everything while three shards were moved. Each further set arrived during a "
-    "stop, and repeated that shard's `release`.",
+    "It forwarded everything while three shards were moved. The next set arrived during the "
+    "first stop, and repeated that shard's `release`.",
     shard_count=3,
     needs_slow_stops=True,
 )
@@ -54,7 +46,10 @@ async def release(trial: Trial) -> None:
     """A shard that is stopping must not be taken for one that is not running."""
     await trial.begin()
     _respond_slowly(trial)
-    await move_in_turn(trial)
+    await trial.move("0")
+    await trial.wait(lambda: trial.proxy.traffic.asked_to_release_at, "It did not poll.")
+    await trial.move("1")
+    await trial.move("2")
     moved = trial.next_owner.owns_since
     if not await until(lambda: len(moved) == len(trial.keys), PATIENCE_S):
         raise BrokenRuleError(f"It did not release all shards within {PATIENCE_S:.0f} s.")

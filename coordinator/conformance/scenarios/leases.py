@@ -7,9 +7,10 @@ from typing import Final
 
 from coordinator.conformance.faults import Repeating, like_a_node, silence
 from coordinator.conformance.messages import Delivery, Kind, Request, Response
-from coordinator.conformance.node import FIRST_REVISION
+from coordinator.conformance.node import FIRST_REVISION, Json
 from coordinator.conformance.results import BrokenRuleError, NotCheckedError
 from coordinator.conformance.scenario import Rule, scenario
+from coordinator.conformance.traffic import Moment
 from coordinator.conformance.trial import LEASE_S, Trial, until
 
 OVERDUE_AT_ONCE: Final = {"release_timeout_s": 0.05}
@@ -54,37 +55,49 @@ async def slow_renewal(trial: Trial) -> None:
     may_exit=True,
 )
 async def late_first_lease(trial: Trial) -> None:
-    """The mistake shows however early the executor begins its stops."""
+    """The mistake shows however early the executor begins its stops.
+
+    An executor that does not wait for a whole lease is safe here. `slow_renewal` adapts to it.
+    """
     await trial.create(lease_ttl_s=_FIRST_LEASE_S, heartbeat_interval_s=0.5)
-    joined, may_respond = asyncio.Event(), asyncio.Event()
+    joined, waits_s = asyncio.Event(), list[float]()
 
     async def delay(request: Request) -> Response:
         response = await trial.proxy.forward(request)
         if response.status == 200:
             trial.proxy.handle(by=silence)
             joined.set()
-            await may_respond.wait()
+            try:
+                await asyncio.sleep(request.received_at + _FIRST_LEASE_S - time.monotonic())
+            finally:
+                waits_s.append(time.monotonic() - request.received_at)
         return response
 
     trial.proxy.handle(Kind.HEARTBEAT, by=delay)
     await trial.start()
     if not await until(joined.is_set, LEASE_S):
         raise NotCheckedError("It did not join.")
-    trial.began_at, traffic = time.monotonic(), trial.proxy.traffic
-    path = f"/executors/{traffic.executor}/assignments?incarnation={traffic.first_incarnation}"
-    first_set = await trial.namespace.request("GET", path)
-    if not first_set["assignments"]:
-        first_set = await trial.namespace.request(
-            "GET", f"{path}&after={first_set['cursor']}&wait=1s"
-        )
-    if not first_set.get("assignments"):
-        raise NotCheckedError("The node did not assign the shard in time.")
-    await trial.next_owner.join()
-    moments = await trial.wait_for_next_owner()
+    trial.began_at = time.monotonic()
+    first_set = await _fetch_first_set(trial)
+    await until(lambda: waits_s, LEASE_S)
+    if trial.proxy.traffic.renewal is None and waits_s[0] >= _FIRST_LEASE_S:
+        raise NotCheckedError("This machine was too slow to respond before the executor's timeout.")
+    moment = Moment(time.monotonic(), "its lease had ended")
     trial.proxy.handle(Kind.POLL, by=Repeating(like_a_node(first_set)))
-    may_respond.set()
     await asyncio.sleep(_FIRST_LEASE_S)
-    await trial.expect_stopped(moments)
+    await trial.expect_stopped({"0": moment})
+
+
+async def _fetch_first_set(trial: Trial) -> Json:
+    """Return the set that the executor would get now, if its polls reached the node."""
+    traffic = trial.proxy.traffic
+    path = f"/executors/{traffic.executor}/assignments?incarnation={traffic.first_incarnation}"
+    current = await trial.namespace.request("GET", path)
+    if not current["assignments"]:
+        current = await trial.namespace.request("GET", f"{path}&after={current['cursor']}&wait=1s")
+    if not current.get("assignments"):
+        raise NotCheckedError("The node did not assign the shard in time.")
+    return current
 
 
 @scenario(
