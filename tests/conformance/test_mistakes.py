@@ -158,14 +158,13 @@ MISTAKES = [
         "same_name",
         "takes a file for a proof",
         [
-            at_first('import fs from "node:fs"; const file = `${process.env.TMPDIR}/${name}`;'),
+            at_first('import fs from "node:fs";'),
             (
                 "let sequence = 0;",
-                (
-                    "let sequence = 0;\n"
-                    'const former = fs.existsSync(file) ? fs.readFileSync(file, "utf8") : undefined;\n'
-                    "fs.writeFileSync(file, incarnation);"
-                ),
+                """let sequence = 0;
+                const file = `${process.env.TMPDIR}/${name}`;
+                const former = fs.existsSync(file) ? fs.readFileSync(file, "utf8") : undefined;
+                fs.writeFileSync(file, incarnation);""",
             ),
             ("joining: terms === null,", "joining: !terms, predecessor_dead: former,"),
         ],
