@@ -36,5 +36,5 @@ app = ShardMiddleware(
     state=SqlStore(os.environ["DATABASE_URL"], default={"count": 0}),
     ready_path="/ready",
     host=os.environ.get("MACHINE_NAME"),  # for containers, whose hostname is not the machine's
-    version=os.environ.get("APP_VERSION", ""),  # so that a deploy moves each shard only once
+    version=os.environ.get("APP_VERSION", ""),  # so that shards prefer the new version
 )

@@ -53,28 +53,25 @@ def test_each_result_is_checked_here_and_says_whether_it_is_simulated():
     }
 
 
-def test_the_executors_needed_match_by_both_measures():
-    row = result("executors-needed")
-    ours, hashing = (size_range("1 % crowded", rule) for rule in (OURS, "Hashing"))
-    assert row.startswith(f"| {ours}, where hashing needs {hashing} |")
+def test_the_executors_needed_match():
     ours, hashing = (size_range("1 % avoidable", rule) for rule in (OURS, "Hashing"))
-    assert f"we need {ours}, and hashing {hashing}." in row
+    assert result("executors-needed").startswith(f"| {ours}, where hashing needs {hashing} |")
 
 
 def test_ubers_rule_needs_about_as_few_executors():
-    assert re.search(r"Uber's .* needs about as few executors", README)
-    pairs = zip(sizes("1 % crowded", "Uber's rule"), sizes("1 % crowded", OURS), strict=True)
+    assert re.search(r"Uber's .* needs about as few\sexecutors", README)
+    pairs = zip(sizes("1 % avoidable", "Uber's rule"), sizes("1 % avoidable", OURS), strict=True)
     assert max(abs(theirs - ours) for theirs, ours in pairs) <= 1
 
 
 def test_the_incidents_match_and_hashing_wins_the_second():
     row = result("incidents")
     ours, hashing, *_ = cells("incidents", "One worker crashes 3 s after each start")
-    assert f"lose {ours} of their working time, against {hashing} with hashing" in row
+    assert f"down for {ours} of the time, against {hashing} with hashing" in row
     ours, hashing, *_ = cells(
         "incidents", "The same in a fleet without room, at 85 % of its capacity"
     )
-    assert f"we lose {ours}, and hashing {hashing}." in row
+    assert f"{hashing}, against our {ours}." in row
     assert float(ours.removesuffix(" %")) > float(hashing.removesuffix(" %"))
 
 

@@ -70,7 +70,7 @@ def expects_loads(namespace: NamespaceState, soft: SoftState) -> bool:
 
 def _why_unsettled(namespace: NamespaceState, soft: SoftState, now: float) -> str:
     """Why levelling and fine tuning wait for a change of the fleet to end; empty if they do not."""
-    # During a deploy, new executors are filled by the ones that leave: each shard moves once.
+    # During a deploy, new executors are filled by the ones that leave.
     if soft.rollout.is_mixed(namespace, now):
         return "mixed_versions"
     if soft.rollout.is_restarting(now):

@@ -1,1 +1,1 @@
-"""Sets a drain's pace, and records the failures that decide its result."""
+"""Lets a drain's moves follow their starts, and records the failures that decide its result."""
