@@ -64,6 +64,8 @@ receive() {              # FILE PID: sets `status`, `body` and `cursor`
     [ "$status" != 200 ] || is_number "${cursor##*:}" || status=000  # it is not from a node
 }
 
+end_requests() { for request in "$@"; do kill_tree "$request"; wait "$request"; done 2> /dev/null; }
+
 field() {                # NAME: sets `value`, without a new process, which a busy machine delays
     value=''
     contains "$body" "\"$1\":" || return
@@ -129,7 +131,7 @@ advance() {              # COMMAND...: notes the end of a shard's call, and begi
 abort() {                # rule 4; it does not deregister, because work may still run
     echo "executor.sh: a stop has not ended within the lease" >&2
     each_shard kill_call
-    for pid in $beat_pid $poll_pid $ack_pid; do kill_call; done
+    end_requests $beat_pid $poll_pid $ack_pid
     rm -rf "$work"
     kill -s KILL -- "-$$" 2> /dev/null  # ends what the starts have left running
     exit 1
@@ -140,7 +142,7 @@ abort() {                # rule 4; it does not deregister, because work may stil
 join() {                 # rule 9
     incarnation=$(od -An -N8 -tx1 /dev/urandom | tr -d ' \n')
     sequence=0 joining=true closed='' ttl='' lease_s=10 stop_time=0 deadline=0 beat_at=0
-    minimum='' not_renewed='' last_held='' acks='' sent_acks=''
+    minimum='' not_renewed='' last_held='' acks=''
     : > "$work/released"
     discard_set
 }
@@ -195,7 +197,8 @@ receive_heartbeat() {
         is_older "$cursor" "$minimum" || minimum=$cursor
         [ -z "$after" ] || discard_set
     fi
-    lease_s=${ttl%.*} must_apply=yes
+    must_apply=yes       # repeats failed starts and lost acknowledgements
+    lease_s=${ttl%.*}
     deadline=$((sent_at + lease_s * 90)) stop_time=$((lease_s * 25))  # rule 1
     nodes=$beat_nodes    # this node reaches the leader, so its sets are current
 }
@@ -203,7 +206,7 @@ receive_heartbeat() {
 # Assignments. Each line of $entries has a state, an epoch and a key.
 
 discard_set() {
-    [ -z "$poll_pid" ] || kill_tree "$poll_pid"
+    end_requests $poll_pid
     entries='' after='' poll_pid='' poll_at=0
 }
 
@@ -263,7 +266,7 @@ apply_set() {            # COMMAND...: starts shards, and collects the acknowled
 
 send_acks() {
     send acks "$nodes" /acks -d "{\"incarnation\": \"$incarnation\", $acks}"
-    ack_pid=$! ack_nodes=$nodes ack_at=$((now + 50)) sent_acks=$acks acks=''
+    ack_pid=$! ack_nodes=$nodes acks=''
 }
 
 receive_acks() {
@@ -271,12 +274,12 @@ receive_acks() {
     ack_pid=''
     [ "$status" != 200 ] || return
     rotate "$ack_nodes"
-    nodes=$value acks=${acks:-$sent_acks}
+    nodes=$value
 }
 
 # The loop
 
-shards='' beat_nodes=$nodes beat_pid='' poll_pid='' ack_pid='' ack_at=0 must_apply='' grace=0
+shards='' beat_nodes=$nodes beat_pid='' poll_pid='' ack_pid='' must_apply='' grace=0
 join
 while :; do
     has_exited "$beat_pid" && receive_heartbeat
@@ -292,7 +295,7 @@ while :; do
         has_lease && [ -n "$must_apply" ] && apply_set "$@"
         [ -z "$beat_pid" ] && [ "$now" -ge "$beat_at" ] && send_heartbeat
         has_lease && [ -z "$poll_pid" ] && [ "$now" -ge "$poll_at" ] && send_poll
-        [ -z "$ack_pid" ] && [ -n "$acks" ] && [ "$now" -ge "$ack_at" ] && send_acks
+        [ -z "$ack_pid" ] && [ -n "$acks" ] && send_acks
     elif [ -z "$shards$beat_pid" ]; then  # rule 7: every stop has ended
         [ -z "$ended" ] && [ "$closed" = expired ] || break
         join
@@ -300,7 +303,7 @@ while :; do
     sleep 0.1
 done
 
-for pid in $poll_pid $ack_pid; do kill_call; done
+end_requests $poll_pid $ack_pid
 for node in $(echo "$beat_nodes" | tr , '\n'); do
     send leave "$node" "?incarnation=$incarnation" -X DELETE
     until has_exited $!; do sleep 0.1; done  # a second signal would interrupt `wait`
