@@ -37,6 +37,7 @@ STAGES = {
     ],
     "processes": [
         "tests/asgi/test_exits.py::test_open_streams_do_not_keep_a_server_process_from_exiting",
+        "tests/conformance/test_command.py::test_a_failure_is_explained",
         "tests/system/test_fenced_work.py",
         "tests/system/test_handoff_failovers.py::test_a_leader_killed_in_a_phase_leaves_one_owner",
         "tests/system/test_journal.py",

@@ -28,7 +28,7 @@ class Traffic:
         self.alive_at = -math.inf
         """When the last request arrived, other than another process's report of its exit."""
         self.executor = ""
-        self.first_incarnation = ""
+        self.first_incarnation = self.incarnation = ""
         self.renewal: Response | None = None
         """The node's last 200 for a heartbeat that the executor was given."""
         self.renewed_at = -math.inf
@@ -52,7 +52,8 @@ class Traffic:
         fields = request.fields
         if request.kind is Kind.HEARTBEAT:
             self.executor = request.executor
-            self.first_incarnation = self.first_incarnation or str(fields.get("incarnation", ""))
+            self.incarnation = str(fields.get("incarnation", ""))
+            self.first_incarnation = self.first_incarnation or self.incarnation
         elif request.kind is Kind.ACKS:
             for kind in ("released", "failed"):
                 moment = Moment(request.received_at, f"it had acknowledged `{kind}`")

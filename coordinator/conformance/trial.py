@@ -194,9 +194,9 @@ class Trial:
         now, traffic = time.monotonic(), self.proxy.traffic
         await self.wait(lambda: traffic.renewed_at > now, "It sent no heartbeat that succeeded.")
 
-    async def move(self, key: str = "0", to: str = next_owner.NAME) -> None:
-        """Ask the node to move a shard."""
-        await self.namespace.request("POST", f"/shards/{key}/move", {"to": to})
+    async def move(self, key: str = "0") -> None:
+        """Ask the node to move a shard to the next owner."""
+        await self.namespace.request("POST", f"/shards/{key}/move", {"to": next_owner.NAME})
 
     async def wait_for_next_owner(self, *keys: str) -> dict[str, Moment]:
         """Wait until the next owner has these shards, or all. Return when it got them."""
@@ -207,19 +207,22 @@ class Trial:
             raise NotCheckedError("The node did not give the shard to the next owner.")
         return {key: Moment(since[key], "the next owner had got it") for key in wanted}
 
-    async def wait_for_stop(self) -> None:
-        """Wait for a stop of shard 0 that another scenario checks."""
-        if not await self._has_stopped(PATIENCE_S):
-            raise NotCheckedError("It did not stop shard 0, which this scenario needs first.")
+    async def wait_for_stop(self, key: str = "0") -> None:
+        """Wait for a stop that another scenario checks."""
+        if not await self._has_stopped(key, PATIENCE_S):
+            raise NotCheckedError(f"It did not stop shard {key}, which this scenario needs first.")
 
-    async def _has_stopped(self, within_s: float) -> bool:
-        return await until(lambda: not self.process.output.is_running("0"), within_s)
+    async def _has_stopped(self, key: str, within_s: float) -> bool:
+        return await until(lambda: not self.process.output.is_running(key), within_s)
 
     async def assigned(self, state: str, epochs_later: int = 0) -> Json:
-        """Make up a set with a new cursor, in which shard 0 has that state."""
+        """Make up a set with a new cursor, which has only shard 0 in that state, or nothing."""
         first = self.proxy.traffic.first_set
-        epoch = first["assignments"][0]["epoch"] + epochs_later
-        entries = [{"key": "0", "epoch": epoch, "state": state}] if state else []
+        entries = [
+            entry | {"epoch": entry["epoch"] + epochs_later, "state": state}
+            for entry in first["assignments"]
+            if state and entry["key"] == "0"
+        ]
         return first | {"cursor": await self.namespace.new_cursor(), "assignments": entries}
 
     async def send_set(self, assignments: Json, times: int = 1) -> None:
@@ -232,13 +235,20 @@ class Trial:
     # Checks
 
     async def expect_one_owner(self, *keys: str) -> None:
-        """The executor must have stopped these shards, or all, when the next owner gets them."""
-        await self.expect_stopped(await self.wait_for_next_owner(*keys))
+        """These shards, or all, must have stopped when the next owner gets them.
+
+        If the executor frees one earlier, that request counts, even if the proxy has dropped it.
+        """
+        moments, traffic = await self.wait_for_next_owner(*keys), self.proxy.traffic
+        for key, moved in moments.items():
+            candidates = filter(None, (traffic.acknowledged.get(key), traffic.deregistered, moved))
+            moments[key] = min(candidates, key=lambda moment: moment.at)
+        await self.expect_stopped(moments)
 
     async def expect_prompt_stop(self, event: str) -> None:
         """Shard 0 may have another owner already, so the executor must stop it now."""
         moment = Moment(time.monotonic(), event)
-        if not await self._has_stopped(_PROMPT_S):
+        if not await self._has_stopped("0", _PROMPT_S):
             self._require_no_stall(moment.at, time.monotonic(), _PROMPT_S / 2)
             raise BrokenRuleError(self._still_running("0", moment))
         await self.expect_stopped({"0": Moment(time.monotonic(), event)})

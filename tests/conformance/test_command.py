@@ -56,7 +56,7 @@ def test_wrong_usage(arguments, words, capsys):
 
 @needs_node
 @pytest.mark.long
-async def test_a_failure_names_the_rule_both_sides_and_the_output(tmp_path):
+async def test_a_failure_is_explained(tmp_path):
     command = node_example(tmp_path / "early", EARLY_ACKNOWLEDGEMENT)
     status, stdout, stderr = await run("--only", "Release,older-set", "--", *command)
     assert status == 1

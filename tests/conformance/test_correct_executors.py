@@ -32,7 +32,7 @@ async def test_a_command_that_is_killed_at_the_deadline_needs_no_stop_line():
     await assert_passes(programs.shardctl_run(stop_s=2), only={"silent_nodes", "pause"})
 
 
-@pytest.mark.skipif(not (shutil.which("curl") and shutil.which("jq")), reason="needs curl and jq")
+@pytest.mark.skipif(not shutil.which("curl"), reason="needs curl")
 async def test_the_shell_example(tmp_path):
     await assert_passes(programs.shell_example(tmp_path))
 

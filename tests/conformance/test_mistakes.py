@@ -102,6 +102,12 @@ MISTAKES = [
         "It ran shard",
     ),
     (
+        "silent_nodes",
+        "deregisters as its stops begin",
+        [('log("lease_lost");', 'request("DELETE", `?incarnation=${incarnation}`);')],
+        "after it had deregistered",
+    ),
+    (
         "stalled_body",
         "watches no deadline while it reads a body",
         [
@@ -113,6 +119,16 @@ MISTAKES = [
         "had not printed",
     ),
     ("not_renewed", "ignores the field", [("response.not_renewed ?? []", "[]")], "had not printed"),
+    (
+        "not_renewed",
+        "extends the deadline once the key is no longer listed",
+        [
+            ("if (shards.has(key)) revoke(shards.get(key));", ""),
+            ("if (!shard.exitTimer)", "if (!response.not_renewed?.includes(shard.key))"),
+            ("(checkLease, 50)", "(() => shards.forEach((s) => isOwned(s) || revoke(s)), 50)"),
+        ],
+        "had not printed",
+    ),
     (
         "set_before_not_renewed",
         "keeps its minimum",
@@ -146,6 +162,12 @@ MISTAKES = [
         "released_epoch",
         "forgets an acknowledgement once it is sent",
         [("for (const [id, ack] of batch)", "givenUp.clear();\nfor (const [id, ack] of batch)")],
+        "started shard 0",
+    ),
+    (
+        "released_before_loss",
+        "forgets its acknowledgements with the lease",
+        [('log("lease_lost");', "givenUp.clear();")],
         "started shard 0",
     ),
     (

@@ -26,6 +26,7 @@ SCENARIOS: Final = (
     handoffs.leave,
     handoffs.evicted,
     assignments.released_epoch,
+    assignments.released_before_loss,
     handoffs.restart,
     handoffs.same_name,
     assignments.unlisted_shard,

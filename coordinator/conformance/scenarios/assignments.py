@@ -34,6 +34,12 @@ async def _restore_lease(trial: Trial) -> None:
     await trial.expect_stopped({"0": moment})
 
 
+async def _list_released_epoch(trial: Trial) -> None:
+    if "0" not in trial.proxy.traffic.acknowledged:
+        raise NotCheckedError("It did not acknowledge the release.")
+    await trial.expect_ignored(await trial.assigned("run"), _MOVED)
+
+
 @scenario(
     Rule.MINIMUM_CURSOR,
     "It kept responding to polls with the first set, as a lagging node does, while the shard was "
@@ -113,9 +119,26 @@ async def released_epoch(trial: Trial) -> None:
     """The executor must remember the epoch after its acknowledgement has succeeded."""
     await trial.begin()
     await _hand_over(trial)
-    if "0" not in trial.proxy.traffic.acknowledged:
-        raise NotCheckedError("It did not acknowledge the release.")
-    await trial.expect_ignored(await trial.assigned("run"), _MOVED)
+    await _list_released_epoch(trial)
+
+
+@scenario(
+    Rule.RELEASED_EPOCH,
+    "After the executor had released shard 0, it dropped all responses until the lease was lost. "
+    "Then heartbeats succeeded, and a set with a new cursor listed the released epoch as `run`.",
+    shard_count=2,
+)
+async def released_before_loss(trial: Trial) -> None:
+    """Only a new incarnation may forget the epoch."""
+    await trial.begin()
+    await _hand_over(trial)
+    trial.proxy.handle(Kind.POLL, by=silence)
+    trial.proxy.handle(Kind.HEARTBEAT, by=losing_responses(trial.proxy))
+    await trial.wait_for_stop("1")
+    trial.proxy.handle(Kind.HEARTBEAT, by=trial.proxy.forward)
+    await trial.wait_for_renewal()
+    if trial.proxy.traffic.incarnation == trial.proxy.traffic.first_incarnation:
+        await _list_released_epoch(trial)
 
 
 @scenario(Rule.UNLISTED, "It sent a newer set that did not list the running shard.", may_exit=True)

@@ -26,15 +26,6 @@ def _respond_slowly(trial: Trial) -> None:
     trial.proxy.handle(Kind.ACKS, Kind.DEREGISTER, by=delay)
 
 
-async def _expect_stops_before_freeing(trial: Trial) -> None:
-    """No shard may run after the first request that frees it, or beside the next owner."""
-    moments, traffic = await trial.wait_for_next_owner(), trial.proxy.traffic
-    for key, moved in moments.items():
-        candidates = filter(None, (traffic.acknowledged.get(key), traffic.deregistered, moved))
-        moments[key] = min(candidates, key=lambda moment: moment.at)
-    await trial.expect_stopped(moments)
-
-
 @scenario(
     Rule.ACKNOWLEDGE_AFTER_STOP,
     "It forwarded everything while three shards were moved. The next set arrived during the "
@@ -53,7 +44,7 @@ async def release(trial: Trial) -> None:
     moved = trial.next_owner.owns_since
     if not await until(lambda: len(moved) == len(trial.keys), PATIENCE_S):
         raise BrokenRuleError(f"It did not release all shards within {PATIENCE_S:.0f} s.")
-    await _expect_stops_before_freeing(trial)
+    await trial.expect_one_owner()
 
 
 @scenario(
@@ -79,7 +70,7 @@ async def leave(trial: Trial) -> None:
         raise NotCheckedError(
             "It did not leave after SIGTERM. If a script starts the executor, let it use `exec`."
         )
-    await _expect_stops_before_freeing(trial)
+    await trial.expect_one_owner()
 
 
 @scenario(
@@ -94,7 +85,7 @@ async def evicted(trial: Trial) -> None:
     await trial.begin()
     _respond_slowly(trial)
     await trial.namespace.request("POST", f"/executors/{trial.proxy.traffic.executor}/evict", {})
-    await _expect_stops_before_freeing(trial)
+    await trial.expect_one_owner()
 
 
 @scenario(

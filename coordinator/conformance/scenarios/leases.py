@@ -5,6 +5,8 @@ import time
 from dataclasses import replace
 from typing import Final
 
+import orjson
+
 from coordinator.conformance.faults import Repeating, like_a_node, silence
 from coordinator.conformance.messages import Delivery, Kind, Request, Response
 from coordinator.conformance.node import FIRST_REVISION, Json
@@ -221,14 +223,24 @@ async def stalled_body(trial: Trial) -> None:
 
 @scenario(
     Rule.NOT_RENEWED,
-    "It dropped all polls while shard 0 was moved. The heartbeats' responses listed that shard in "
-    "`not_renewed`.",
+    "It dropped all polls while shard 0 was moved. Two heartbeats' responses listed that shard in "
+    "`not_renewed`, and the later ones did not.",
     shard_count=2,
     may_exit=True,
 )
 async def not_renewed(trial: Trial) -> None:
     """The lease of the other shard goes on."""
     await trial.begin(handoff=OVERDUE_AT_ONCE)
+    listings = 0
+
+    async def list_twice(request: Request) -> Response:
+        nonlocal listings
+        response = await trial.proxy.forward(request)
+        fields = response.fields
+        listings += bool(fields.pop("not_renewed", None))
+        return response if listings <= 2 else replace(response, body=orjson.dumps(fields))
+
+    trial.proxy.handle(Kind.HEARTBEAT, by=list_twice)
     trial.proxy.handle(Kind.POLL, by=silence)
     await trial.move()
     await trial.expect_one_owner("0")
