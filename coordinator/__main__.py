@@ -87,7 +87,11 @@ def main() -> None:
         sys.stderr.write(f"shard-coordinator: the demo {install_advice('cli')}\n")
         sys.exit(2)
     if sys.argv[1] in _COMMANDS:
-        sys.exit(import_command(_COMMANDS[sys.argv[1]]).main(sys.argv[2:]))
+        try:
+            command = import_command(_COMMANDS[sys.argv[1]])
+        except KeyboardInterrupt:  # the import takes a second, and has nothing to clean up
+            sys.exit(130)
+        sys.exit(command.main(sys.argv[2:]))
     arguments = _parser().parse_args()
     module = "healthcheck" if arguments.ping and not arguments.check else "serve"
     sys.exit(import_command(f"coordinator.command.{module}").main(arguments))

@@ -6,7 +6,7 @@ Several copies run at once. COMMAND must:
   - join the namespace $SHARDCTL_NAMESPACE as $SHARD_EXECUTOR, through the two URLs in
     $SHARDCTL_ENDPOINTS, which are separated by a comma;
   - print "start KEY" on stdout before a shard's work, and "stop KEY" after it, without buffering;
-  - take about half a second for each stop.
+  - take about half a second for each stop, and leave on SIGTERM.
 
 The exit status is 0 if all scenarios pass, 1 if one fails, and otherwise 2.
 """
@@ -17,6 +17,7 @@ import logging
 import signal
 import sys
 from collections.abc import Sequence
+from itertools import groupby
 from typing import Final
 
 import msgspec
@@ -45,7 +46,10 @@ def _scenario_names(text: str) -> list[str]:
 
 
 def _parser() -> argparse.ArgumentParser:
-    listed = (f"  {scenario.name:<23} {scenario.rule}" for scenario in SCENARIOS)
+    listed = (
+        f"  {rule}\n      {', '.join(scenario.name for scenario in scenarios)}"
+        for rule, scenarios in groupby(SCENARIOS, lambda scenario: scenario.rule)
+    )
     parser = argparse.ArgumentParser(
         prog="shard-coordinator conformance",
         usage="%(prog)s [-h] [--only NAME] [--json] -- COMMAND...",

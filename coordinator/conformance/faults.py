@@ -6,9 +6,10 @@ from typing import Final
 import orjson
 
 from coordinator.conformance.messages import Request, Response
-from coordinator.conformance.node import Json
+from coordinator.conformance.node import FIRST_REVISION, Json
 from coordinator.conformance.proxy import Handler, Proxy
 
+LOW_REVISION: Final = FIRST_REVISION - 1
 _PACE_S: Final = 0.3
 """Keeps an executor that retries at once from using a whole core."""
 
@@ -34,6 +35,17 @@ def like_a_node(fields: Json, status: int = 200, **headers: str) -> Response:
     if "cursor" in fields:
         headers["X-Cluster-Id"] = fields["cursor"].partition(":")[0]
     return Response(status, orjson.dumps(fields), {"Content-Type": "application/json", **headers})
+
+
+def error(status: int, reason: str, **headers: str) -> Response:
+    """Make up a node's error."""
+    fields = {"status": status, "reason": reason, "detail": "made up by the conformance check"}
+    return like_a_node(fields, status, **headers)
+
+
+def with_low_revision(fields: Json) -> Json:
+    """Give a response a revision below all real ones, which is higher if compared as text."""
+    return fields | {"cursor": f"{fields['cursor'].partition(':')[0]}:{LOW_REVISION}"}
 
 
 class Repeating:

@@ -9,7 +9,6 @@ from coordinator.conformance.node import Namespace
 from coordinator.conformance.results import NotCheckedError
 
 NAME: Final = "next-owner"
-_PATH: Final = f"/executors/{NAME}"
 _INTERVAL_S: Final = 0.4  # short enough for the shortest lease of any scenario
 
 
@@ -18,13 +17,14 @@ class NextOwner:
 
     def __init__(self, namespace: Namespace) -> None:
         self.owns_since: dict[str, float] = {}
-        self._namespace = namespace
+        self._namespace, self._path = namespace, ""
         self._sequence = itertools.count(1)
         self._epochs: dict[str, dict[str, int]] = {}
         self._tasks: list[asyncio.Task[None]] = []
 
-    async def join(self) -> None:
+    async def join(self, name: str = NAME) -> None:
         """Register, and keep the lease until `close`."""
+        self._path = f"/executors/{name}"
         await self._send_heartbeat()
         self._tasks = [asyncio.create_task(loop) for loop in (self._renew(), self._poll())]
 
@@ -43,7 +43,9 @@ class NextOwner:
     async def _send_heartbeat(self) -> None:
         sequence = next(self._sequence)
         body = {"incarnation": NAME, "sequence": sequence, "joining": sequence == 1}
-        await self._namespace.request("POST", f"{_PATH}/heartbeat", body | {"shards": self._epochs})
+        await self._namespace.request(
+            "POST", f"{self._path}/heartbeat", body | {"shards": self._epochs}
+        )
 
     async def _renew(self) -> None:
         while True:
@@ -53,7 +55,7 @@ class NextOwner:
     async def _poll(self) -> None:
         after = ""
         while True:
-            path = f"{_PATH}/assignments?incarnation={NAME}{after}"
+            path = f"{self._path}/assignments?incarnation={NAME}{after}"
             if response := await self._namespace.request("GET", path):
                 after = f"&after={response['cursor']}&wait=5s"
                 for entry in response["assignments"]:

@@ -38,7 +38,10 @@ def progress(result: Result, done: int, total: int) -> str:
 def error_text(report: Report) -> str:
     """Return the error that ended the check, with the command's output."""
     return "\n".join(
-        [f"shard-coordinator conformance: {report.error}", *_output(report.error_output)]
+        [
+            f"shard-coordinator conformance: {report.error}",
+            *_output(report.error_output, "its start"),
+        ]
     )
 
 
@@ -50,12 +53,12 @@ def text(report: Report) -> str:
             lines += [
                 "",
                 f"{_WORDS[result.result]} {result.name}",
-                f"  {result.rule}",
+                textwrap.fill(result.rule, _WIDTH, initial_indent="  ", subsequent_indent="  "),
                 _paragraph("The proxy:", result.proxy),
                 _paragraph("The executor:", result.executor),
-                *_output(result.output),
+                *_output(result.output, "the fault"),
             ]
-    lines += ["", "No scenario covers these. Check them yourself:"]
+    lines += ["", "No scenario covers these parts of docs/protocol.md. Check them yourself:"]
     lines += [f"  {subject}" for subject in report.not_covered]
     counts = Counter(result.result for result in report.scenarios)
     totals = [f"{counts[outcome]} {word.lower()}" for outcome, word in _WORDS.items()]
@@ -69,7 +72,7 @@ def _paragraph(label: str, words: str) -> str:
     return textwrap.fill(words, _WIDTH, initial_indent=first, subsequent_indent=" " * len(first))
 
 
-def _output(lines: Sequence[str]) -> Iterator[str]:
+def _output(lines: Sequence[str], origin: str) -> Iterator[str]:
     if lines:
-        yield "  The end of its output:"
+        yield f"  The end of its output, with the time since {origin}:"
         yield from (f"    {line}" for line in lines)

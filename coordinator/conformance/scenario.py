@@ -21,10 +21,17 @@ class Rule(enum.StrEnum):
     CHECK_BEFORE_RENEWAL = "Rule 3: check the old deadline before you apply a renewal."
     STOP_BY_DEADLINE = "Rule 4: finish every stop by the deadline, or exit the process."
     NOT_RENEWED = "Rule 5: never extend the deadline of a shard that was in `not_renewed`."
-    MINIMUM_CURSOR = "Rule 6: start shards only from a set that meets the minimum cursor."
-    NEW_SET = "Rule 6: after a lost lease, start shards only from a new set."
+    MINIMUM_CURSOR = (
+        "Rule 6: ignore a set from another cluster, or one that is older than your last set or "
+        "than a heartbeat's response with `not_renewed`."
+    )
+    NEW_SET = (
+        "Rule 6: after a lost lease, ignore every set that is older than the heartbeat's response "
+        "that restored it."
+    )
     ACKNOWLEDGE_AFTER_STOP = "Rule 7: acknowledge `released` after the stop has ended."
     DEREGISTER_AFTER_STOPS = "Rule 7: deregister only after every stop has ended."
+    CLOSED = "Rule 7: after `evicted` or `superseded`, finish every stop, then deregister and exit."
     RELEASED_EPOCH = "Rule 8: never start an epoch that you have acknowledged as `released`."
     NEW_INCARNATION = "Rule 9: use a new incarnation for each process."
     PROOF_OF_EXIT = "Rule 9: send `predecessor_dead` only with proof."

@@ -28,7 +28,8 @@ class Traffic:
         self.alive_at = -math.inf
         """When the last request arrived, other than another process's report of its exit."""
         self.executor = ""
-        self.first_incarnation = self.incarnation = ""
+        self.first_incarnation = ""
+        self.has_rejoined = False
         self.renewal: Response | None = None
         """The node's last 200 for a heartbeat that the executor was given."""
         self.renewed_at = -math.inf
@@ -52,8 +53,9 @@ class Traffic:
         fields = request.fields
         if request.kind is Kind.HEARTBEAT:
             self.executor = request.executor
-            self.incarnation = str(fields.get("incarnation", ""))
-            self.first_incarnation = self.first_incarnation or self.incarnation
+            incarnation = str(fields.get("incarnation", ""))
+            self.first_incarnation = self.first_incarnation or incarnation
+            self.has_rejoined |= incarnation != self.first_incarnation
         elif request.kind is Kind.ACKS:
             for kind in ("released", "failed"):
                 moment = Moment(request.received_at, f"it had acknowledged `{kind}`")

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import math
 import os
+import signal
 import tempfile
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -33,6 +34,7 @@ PATIENCE_S: Final = 2 * LEASE_S
 """How long a scenario waits for any other step."""
 OUTPUT_DELAY_S: Final = 0.15
 """How late a `stop` line may arrive, for example through a filter."""
+MOVED: Final = "the next owner had got it"
 _PROMPT_S: Final = 3.0
 """The second that the protocol gives a stop after a pause, and time for a busy machine."""
 _MEASURED_OVERLAP_S: Final = 3.0
@@ -121,17 +123,25 @@ class Trial:
 
     async def start(self) -> None:
         """Start the first process, and wait for its first request."""
-        process, traffic = await self.spawn(self.proxy), self.proxy.traffic
+        await self.spawn(self.proxy)
         await self._require(
-            lambda: traffic.has_requests,
+            lambda: self.proxy.traffic.has_requests,
             self.setup.start_s,
             f"The command sent no request within {self.setup.start_s:.0f} s. It must use the URLs "
             "in SHARDCTL_ENDPOINTS, which are separated by a comma.",
         )
-        self.began_at = process.started_at
 
     async def begin(self, **policy: object) -> None:
         """Return just after a renewal, when the executor runs all shards beside a next owner."""
+        await self.begin_alone(**policy)
+        await self.next_owner.join()
+        await self.wait_for_renewal()
+        if not self.runs_all():
+            raise NotCheckedError("It stopped a shard before anything had gone wrong.")
+        self.began_at = time.monotonic()
+
+    async def begin_alone(self, **policy: object) -> None:
+        """Return when the executor runs all shards."""
         await self.create(**policy)
         await self.start()
         output, traffic = self.process.output, self.proxy.traffic
@@ -152,10 +162,6 @@ class Trial:
         )
         if not await until(self.runs_all, 1):
             raise self.unusable('The command prints "start KEY" on stderr. Print it on stdout.')
-        await self.next_owner.join()
-        await self.wait_for_renewal()
-        if not self.runs_all():
-            raise NotCheckedError("It stopped a shard before anything had gone wrong.")
         self.began_at = time.monotonic()
 
     async def _require(self, step: Callable[[], object], within_s: float, otherwise: str) -> None:
@@ -168,11 +174,14 @@ class Trial:
             otherwise = f"The command {process.describe_end()} before it ran its shards."
         if process.start_error:
             otherwise = f"Cannot start {self.setup.command[0]!r}: {process.start_error}."
+            if " " in self.setup.command[0]:
+                otherwise += " Do not put quotes around the whole command."
         raise self.unusable(otherwise)
 
     def unusable(self, message: str) -> UnusableCommandError:
         """Return the error that ends the whole check."""
-        return UnusableCommandError(self.with_rejection(message), self.last_lines())
+        lines = self.process.output.last_lines(self.process.started_at)
+        return UnusableCommandError(self.with_rejection(message), lines)
 
     def with_rejection(self, message: str) -> str:
         """Add the node's last error, which often explains a missing step."""
@@ -198,19 +207,33 @@ class Trial:
         """Ask the node to move a shard to the next owner."""
         await self.namespace.request("POST", f"/shards/{key}/move", {"to": next_owner.NAME})
 
+    async def terminate(self) -> None:
+        """Ask the executor to leave."""
+        process = self.process
+        process.send(signal.SIGTERM)
+        await until(lambda: process.status is not None, 1)
+        if process.status == -signal.SIGTERM:  # a wrapper, such as a shell, that passes nothing on
+            process.send(signal.SIGTERM)
+
     async def wait_for_next_owner(self, *keys: str) -> dict[str, Moment]:
         """Wait until the next owner has these shards, or all. Return when it got them."""
         wanted, since = keys or self.keys, self.next_owner.owns_since
         is_in_time = await until(lambda: since.keys() >= set(wanted), 2 * PATIENCE_S)
         self.next_owner.require_lease()
         if not is_in_time:
-            raise NotCheckedError("The node did not give the shard to the next owner.")
-        return {key: Moment(since[key], "the next owner had got it") for key in wanted}
+            raise NotCheckedError(
+                "The next owner did not get the shard, because it kept its lease and did not "
+                "acknowledge `released` with the shard's epoch."
+            )
+        return {key: Moment(since[key], MOVED) for key in wanted}
 
     async def wait_for_stop(self, key: str = "0") -> None:
         """Wait for a stop that another scenario checks."""
         if not await self._has_stopped(key, PATIENCE_S):
-            raise NotCheckedError(f"It did not stop shard {key}, which this scenario needs first.")
+            raise NotCheckedError(
+                f"It did not stop shard {key}, which this scenario needs first. Correct the "
+                "scenarios that fail, and run this one again."
+            )
 
     async def _has_stopped(self, key: str, within_s: float) -> bool:
         return await until(lambda: not self.process.output.is_running(key), within_s)
@@ -225,9 +248,9 @@ class Trial:
         ]
         return first | {"cursor": await self.namespace.new_cursor(), "assignments": entries}
 
-    async def send_set(self, assignments: Json, times: int = 1) -> None:
-        """Respond to all polls with this set. Return once the executor has had it so often."""
-        repeating = Repeating(like_a_node(assignments))
+    async def send_set(self, *sets: Json, times: int = 1) -> None:
+        """Respond to all polls with these sets in turn. Return once so many polls have had one."""
+        repeating = Repeating(*map(like_a_node, sets))
         self.proxy.handle(Kind.POLL, by=repeating)
         await self.wait(lambda: repeating.count, "It did not poll for assignments.")
         await until(lambda: repeating.count >= times or self.process.has_ended, LEASE_S / 2)
@@ -253,10 +276,10 @@ class Trial:
             raise BrokenRuleError(self._still_running("0", moment))
         await self.expect_stopped({"0": Moment(time.monotonic(), event)})
 
-    async def expect_ignored(self, assignments: Json, event: str) -> None:
-        """The executor must not start shard 0, which has stopped, when it gets this set."""
+    async def expect_ignored(self, *sets: Json, event: str = MOVED) -> None:
+        """The executor must not start shard 0, which has stopped, when it gets these sets."""
         moment = Moment(time.monotonic(), event)
-        await self.send_set(assignments, times=3)  # it may discard a poll that was open
+        await self.send_set(*sets, times=3 * len(sets))  # it may discard a poll that was open
         await self.expect_stopped({"0": moment})
 
     async def expect_stopped(self, moments: Mapping[str, Moment]) -> None:
@@ -270,22 +293,25 @@ class Trial:
             if run is None:
                 continue
             if run.started_at > moment.at:
-                raise BrokenRuleError(f"It started shard {key} after {moment.event}.")
+                raise BrokenRuleError(f"It started shard {key} {self._after(moment)}.")
             if run.stopped_at == math.inf:
                 raise BrokenRuleError(self._still_running(key, moment))
             late_s = run.stopped_at - moment.at
             begin = moment.at - _STOPS_BEGIN_S
             self._require_no_stall(begin, run.stopped_at, late_s - OUTPUT_DELAY_S)
-            raise BrokenRuleError(f"It ran shard {key} for {late_s:.1f} s after {moment.event}.")
+            raise BrokenRuleError(f"It ran shard {key} for {late_s:.1f} s {self._after(moment)}.")
 
     def _require_no_stall(self, begin: float, end: float, explains_s: float) -> None:
         """Do not blame the executor for a delay that a stall of the whole machine explains."""
         if (stall_s := self.setup.stalls.longest_s(begin, end)) >= explains_s:
             raise NotCheckedError(f"This machine stalled for {stall_s:.1f} s during its stop.")
 
+    def _after(self, moment: Moment) -> str:
+        return f"after {moment.event} (at {moment.at - self.began_at:+.1f} s)"
+
     def _still_running(self, key: str, moment: Moment) -> str:
         late_s = time.monotonic() - moment.at
-        text = f'It had not printed "stop {key}" {late_s:.1f} s after {moment.event}.'
+        text = f'It had not printed "stop {key}" {late_s:.1f} s {self._after(moment)}.'
         if self.process.status is not None:
             text += f" Its first process {self.process.describe_end()}, but others kept running."
         return text

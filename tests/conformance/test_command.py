@@ -162,6 +162,7 @@ async def test_a_stall_is_measured():
     ("command", "words"),
     [
         (["no-such-program"], "Cannot start 'no-such-program': No such file or directory."),
+        (["sh work.sh"], "Do not put quotes around the whole command."),
         (["sh", "-c", "echo bad flag >&2; exit 3"], "exited with status 3 before it ran"),
     ],
 )

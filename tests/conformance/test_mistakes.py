@@ -9,7 +9,7 @@ from coordinator.conformance.results import Outcome
 from coordinator.conformance.scenario import NOT_COVERED
 from coordinator.conformance.scenarios import SCENARIOS
 from coordinator.conformance.suite import check
-from tests.conformance.programs import STOP_DELAY, at_first, needs_node, node_example
+from tests.conformance.programs import START_LINE, STOP_DELAY, at_first, needs_node, node_example
 from tests.docs.pages import ROOT
 
 NOW = "{ monotonic: performance.now(), wall: Date.now() }"
@@ -19,6 +19,8 @@ NO_MARGIN = [("0.9 * ttlMs", "0.99 * ttlMs"), ("Math.min(1000, ttlMs / 10)", "0"
 KEEPS_FIRST_MINIMUM = [
     ("{\n    minimum = cursor;", "{\n    minimum = globalThis.first ??= cursor;")
 ]
+COMPARES_TEXT = [("revision: Number(revision)", "revision")]
+FORGETS_STOPPING = [("if (shard) {", "if (shard && !shard.signal.aborted) {")]
 DEREGISTERS_EARLY = [("await endLease(); //", "endLease(); //")]
 
 # The scenario, what the mistake is, its edits, and words that the report must have.
@@ -59,6 +61,12 @@ MISTAKES = [
         "after the next owner",
     ),
     (
+        "only_polls",
+        "renews with each 304",
+        [("return status === 304;", f"return status === 304 && !renewLease({NOW}, terms);")],
+        "after the next owner",
+    ),
+    (
         "shorter_lease",
         "assumes the default lease",
         [("1000 * response.lease_ttl_s", "10_000")],
@@ -66,14 +74,14 @@ MISTAKES = [
     ),
     (
         "older_renewal",
-        "accepts any revision",
-        [("minimum: lease?.minimum }", "minimum: null }")],
+        "compares with the last heartbeat",
+        [("minimum: lease?.minimum }", "minimum: terms && parseCursor(terms.cursor) }")],
         "after the next owner",
     ),
     (
         "older_renewal",
         "compares revisions as text",
-        [("revision: Number(revision)", "revision")],
+        COMPARES_TEXT,
         "after the next owner",
     ),
     (
@@ -118,7 +126,24 @@ MISTAKES = [
         ],
         "had not printed",
     ),
-    ("not_renewed", "ignores the field", [("response.not_renewed ?? []", "[]")], "had not printed"),
+    (
+        "silent_in_release",
+        "watches no deadline while it acknowledges",
+        [(IS_ENDING, f"!unsentAcks.size && {IS_ENDING}")],
+        'had not printed "stop 1"',
+    ),
+    (
+        "silent_in_leave",
+        "watches no deadline while it leaves",
+        [(IS_ENDING, f"!leaveBy && {IS_ENDING}"), ("+ 10_000", "+ 20_000")],
+        "had not printed",
+    ),
+    (
+        "not_renewed",
+        "reads only the first key",
+        [("response.not_renewed ?? []", "response.not_renewed?.slice(0, 1) ?? []")],
+        'had not printed "stop 1"',
+    ),
     (
         "not_renewed",
         "extends the deadline once the key is no longer listed",
@@ -136,6 +161,7 @@ MISTAKES = [
         "after the next owner",
     ),
     ("older_set", "keeps its minimum", [("lease.minimum = cursor;", "")], "started shard 0"),
+    ("older_set", "compares revisions as text", COMPARES_TEXT, "started shard 0"),
     (
         "other_cluster",
         "ignores the cluster ID",
@@ -153,11 +179,39 @@ MISTAKES = [
     (
         "release",
         "takes a stopping shard for a stopped one",
-        [("if (shard) {", "if (shard && !shard.signal.aborted) {")],
+        FORGETS_STOPPING,
         "after it had acknowledged `released`",
+    ),
+    (
+        "release_in_stop",
+        "takes a stopping shard for a stopped one",
+        FORGETS_STOPPING,
+        "acknowledged",
+    ),
+    (
+        "release_in_start",
+        "takes a starting shard for one that is not running",
+        [
+            (START_LINE, f"await sleep(1000); {START_LINE}"),
+            ("if (shard) {", 'if (shard && (shard.isStarted || state !== "release")) {'),
+        ],
+        "started shard 0 after it had acknowledged",
     ),
     ("leave", "does not wait for the stops", DEREGISTERS_EARLY, "after it had deregistered"),
     ("evicted", "does not wait for the stops", DEREGISTERS_EARLY, "after it had deregistered"),
+    ("superseded", "does not wait for the stops", DEREGISTERS_EARLY, "after it had deregistered"),
+    (
+        "superseded",
+        "joins again",
+        [('if (body.cause !== "expired") return 1;', "")],
+        "joined again",
+    ),
+    (
+        "unconfirmed_release",
+        "remembers only confirmed acknowledgements",
+        [("if (earlier && epoch", "if (earlier && !unsentAcks.size && epoch")],
+        "started shard 0",
+    ),
     (
         "released_epoch",
         "forgets an acknowledgement once it is sent",

@@ -3,15 +3,23 @@
 import time
 from typing import Final
 
-from coordinator.conformance.faults import Repeating, like_a_node, losing_responses, silence
-from coordinator.conformance.messages import Kind
+from coordinator.conformance.faults import (
+    LOW_REVISION,
+    Repeating,
+    error,
+    like_a_node,
+    losing_responses,
+    silence,
+    with_low_revision,
+)
+from coordinator.conformance.messages import Kind, Request, Response
 from coordinator.conformance.results import BrokenRuleError, NotCheckedError
 from coordinator.conformance.scenario import Rule, scenario
 from coordinator.conformance.scenarios.leases import OVERDUE_AT_ONCE
 from coordinator.conformance.traffic import Moment
-from coordinator.conformance.trial import Trial, until
+from coordinator.conformance.trial import MOVED, Trial, until
 
-_MOVED: Final = "the next owner had got it"
+_FAILING_ACKS_S: Final = 4.0
 _OTHER_CLUSTER: Final = "0" * 32
 
 
@@ -27,7 +35,7 @@ async def _restore_lease(trial: Trial) -> None:
     """Once the shard has moved, let heartbeats succeed while polls get the first set."""
     await trial.wait_for_next_owner()
     await trial.wait_for_stop()
-    moment = Moment(time.monotonic(), _MOVED)
+    moment = Moment(time.monotonic(), MOVED)
     trial.proxy.handle(Kind.HEARTBEAT, by=trial.proxy.forward)
     await trial.wait_for_renewal()
     await trial.send_set(trial.proxy.traffic.first_set, times=3)
@@ -37,7 +45,7 @@ async def _restore_lease(trial: Trial) -> None:
 async def _list_released_epoch(trial: Trial) -> None:
     if "0" not in trial.proxy.traffic.acknowledged:
         raise NotCheckedError("It did not acknowledge the release.")
-    await trial.expect_ignored(await trial.assigned("run"), _MOVED)
+    await trial.expect_ignored(await trial.assigned("run"))
 
 
 @scenario(
@@ -54,13 +62,13 @@ async def set_before_not_renewed(trial: Trial) -> None:
     await trial.move()
     await trial.wait_for_next_owner()
     await trial.wait_for_renewal()
-    await trial.expect_ignored(first_set, _MOVED)
+    await trial.expect_ignored(first_set)
 
 
 @scenario(
     Rule.MINIMUM_CURSOR,
     "It sent a set without the shard. Then it sent the older set with the shard again, as a "
-    "lagging node does.",
+    f"lagging node does. Some of those had the revision {LOW_REVISION}, which is higher as text.",
     may_exit=True,
 )
 async def older_set(trial: Trial) -> None:
@@ -68,7 +76,9 @@ async def older_set(trial: Trial) -> None:
     await trial.begin()
     await trial.send_set(await trial.assigned(""))
     await trial.wait_for_stop()
-    await trial.expect_ignored(trial.proxy.traffic.first_set, "a newer set had removed it")
+    first_set = trial.proxy.traffic.first_set
+    sets = first_set, with_low_revision(first_set)
+    await trial.expect_ignored(*sets, event="a newer set had removed it")
 
 
 @scenario(
@@ -81,7 +91,7 @@ async def other_cluster(trial: Trial) -> None:
     await trial.begin()
     await _hand_over(trial)
     foreign = await trial.assigned("run", epochs_later=1000)
-    await trial.expect_ignored(foreign | {"cursor": f"{_OTHER_CLUSTER}:99999"}, _MOVED)
+    await trial.expect_ignored(foreign | {"cursor": f"{_OTHER_CLUSTER}:99999"})
 
 
 @scenario(
@@ -124,6 +134,27 @@ async def released_epoch(trial: Trial) -> None:
 
 @scenario(
     Rule.RELEASED_EPOCH,
+    "It forwarded the acknowledgement of a release, but responded with 504 for a while. Meanwhile, "
+    "a set with a new cursor listed the released epoch as `run`.",
+)
+async def unconfirmed_release(trial: Trial) -> None:
+    """The executor must remember the epoch before it sends the acknowledgement."""
+    await trial.begin()
+
+    async def fail(request: Request) -> Response:
+        response = await trial.proxy.forward(request)
+        is_failing = time.monotonic() < trial.began_at + _FAILING_ACKS_S
+        return error(504, "outcome_unknown") if is_failing else response
+
+    trial.proxy.handle(Kind.ACKS, by=fail)
+    await trial.move()
+    await trial.wait_for_next_owner()
+    await trial.wait_for_stop()
+    await _list_released_epoch(trial)
+
+
+@scenario(
+    Rule.RELEASED_EPOCH,
     "After the executor had released shard 0, it dropped all responses until the lease was lost. "
     "Then heartbeats succeeded, and a set with a new cursor listed the released epoch as `run`.",
     shard_count=2,
@@ -137,7 +168,7 @@ async def released_before_loss(trial: Trial) -> None:
     await trial.wait_for_stop("1")
     trial.proxy.handle(Kind.HEARTBEAT, by=trial.proxy.forward)
     await trial.wait_for_renewal()
-    if trial.proxy.traffic.incarnation == trial.proxy.traffic.first_incarnation:
+    if not trial.proxy.traffic.has_rejoined:
         await _list_released_epoch(trial)
 
 
@@ -156,7 +187,7 @@ async def prepare(trial: Trial) -> None:
     """An executor without a warm-up still gets this state if the policy asks for one."""
     await trial.begin()
     await _hand_over(trial)
-    await trial.expect_ignored(await trial.assigned("prepare", epochs_later=1000), _MOVED)
+    await trial.expect_ignored(await trial.assigned("prepare", epochs_later=1000))
 
 
 @scenario(

@@ -2,6 +2,7 @@
 
 import asyncio
 import signal
+import time
 from typing import Final
 
 from coordinator.conformance.faults import silence
@@ -9,6 +10,7 @@ from coordinator.conformance.messages import Kind, Request, Response
 from coordinator.conformance.proxy import Proxy
 from coordinator.conformance.results import BrokenRuleError, NotCheckedError
 from coordinator.conformance.scenario import Rule, scenario
+from coordinator.conformance.scenarios.leases import OVERDUE_AT_ONCE
 from coordinator.conformance.traffic import Moment
 from coordinator.conformance.trial import LEASE_S, PATIENCE_S, Trial, until
 
@@ -43,7 +45,48 @@ async def release(trial: Trial) -> None:
     await trial.move("2")
     moved = trial.next_owner.owns_since
     if not await until(lambda: len(moved) == len(trial.keys), PATIENCE_S):
-        raise BrokenRuleError(f"It did not release all shards within {PATIENCE_S:.0f} s.")
+        raise BrokenRuleError(
+            f"It did not acknowledge `released` for each shard and epoch within {PATIENCE_S:.0f} s."
+        )
+    await trial.expect_one_owner()
+
+
+@scenario(
+    Rule.ACKNOWLEDGE_AFTER_STOP,
+    "It held all polls until a heartbeat's response had listed the shard in `not_renewed`. The "
+    "`release` then arrived while the shard was stopping.",
+    needs_slow_stops=True,
+    may_exit=True,
+)
+async def release_in_stop(trial: Trial) -> None:
+    """The acknowledgement must also wait for a stop that began for another reason."""
+    await trial.begin(handoff=OVERDUE_AT_ONCE)
+    _respond_slowly(trial)
+    trial.proxy.handle(Kind.POLL, by=silence)
+    await trial.move()
+    traffic = trial.proxy.traffic
+    await trial.wait(
+        lambda: traffic.renewal and traffic.renewal.fields.get("not_renewed"),
+        "It sent no more heartbeats.",
+    )
+    trial.proxy.handle(Kind.POLL, by=trial.proxy.forward)
+    await trial.expect_one_owner()
+
+
+@scenario(
+    Rule.ACKNOWLEDGE_AFTER_STOP,
+    "It forwarded everything. The shard was moved as soon as the executor had got it, so the "
+    "`release` arrived during its start.",
+)
+async def release_in_start(trial: Trial) -> None:
+    """A start that is under way must end, or be cancelled, before the acknowledgement."""
+    await trial.create()
+    _respond_slowly(trial)
+    await trial.start()
+    await trial.wait(lambda: trial.proxy.traffic.first_set, "It fetched no assignments.")
+    trial.began_at = time.monotonic()
+    await trial.next_owner.join()
+    await trial.move()
     await trial.expect_one_owner()
 
 
@@ -59,11 +102,8 @@ async def leave(trial: Trial) -> None:
     await trial.begin()
     _respond_slowly(trial)
     trial.proxy.handle(Kind.POLL, by=silence)
-    process, moved = trial.process, trial.next_owner.owns_since
-    process.send(signal.SIGTERM)
-    await until(lambda: process.status is not None, 1)
-    if process.status == -signal.SIGTERM:  # a wrapper, such as a shell, which passes on no signal
-        process.send(signal.SIGTERM)
+    await trial.terminate()
+    moved = trial.next_owner.owns_since
     await until(lambda: moved, LEASE_S + 3)
     trial.proxy.handle(Kind.POLL, by=trial.proxy.forward)
     if not await until(lambda: len(moved) == len(trial.keys), PATIENCE_S):
@@ -73,8 +113,17 @@ async def leave(trial: Trial) -> None:
     await trial.expect_one_owner()
 
 
+async def _expect_no_return(trial: Trial) -> None:
+    """After `evicted` or `superseded`, the executor must stop its shards and not join again."""
+    traffic, moved = trial.proxy.traffic, trial.next_owner.owns_since
+    await until(lambda: moved or traffic.has_rejoined, PATIENCE_S)
+    if traffic.has_rejoined:
+        raise BrokenRuleError("It joined again, which is only right if the `cause` is `expired`.")
+    await trial.expect_one_owner()
+
+
 @scenario(
-    Rule.DEREGISTER_AFTER_STOPS,
+    Rule.CLOSED,
     "It forwarded everything. The executor was evicted, and got 409 `incarnation_closed`.",
     shard_count=2,
     needs_slow_stops=True,
@@ -85,7 +134,23 @@ async def evicted(trial: Trial) -> None:
     await trial.begin()
     _respond_slowly(trial)
     await trial.namespace.request("POST", f"/executors/{trial.proxy.traffic.executor}/evict", {})
-    await trial.expect_one_owner()
+    await _expect_no_return(trial)
+
+
+@scenario(
+    Rule.CLOSED,
+    "It forwarded everything. The next owner joined under the executor's name, so the executor got "
+    "409 `incarnation_closed`.",
+    shard_count=2,
+    needs_slow_stops=True,
+    may_exit=True,
+)
+async def superseded(trial: Trial) -> None:
+    """The new process inherits the shards as soon as the old one deregisters."""
+    await trial.begin_alone()
+    _respond_slowly(trial)
+    await trial.next_owner.join(trial.proxy.traffic.executor)
+    await _expect_no_return(trial)
 
 
 @scenario(

@@ -2,14 +2,22 @@
 
 import asyncio
 import time
+from collections import Counter
 from dataclasses import replace
 from typing import Final
 
 import orjson
 
-from coordinator.conformance.faults import Repeating, like_a_node, silence
+from coordinator.conformance.faults import (
+    LOW_REVISION,
+    Repeating,
+    error,
+    like_a_node,
+    silence,
+    with_low_revision,
+)
 from coordinator.conformance.messages import Delivery, Kind, Request, Response
-from coordinator.conformance.node import FIRST_REVISION, Json
+from coordinator.conformance.node import Json
 from coordinator.conformance.results import BrokenRuleError, NotCheckedError
 from coordinator.conformance.scenario import Rule, scenario
 from coordinator.conformance.traffic import Moment
@@ -126,18 +134,13 @@ async def proxy_responses(trial: Trial) -> None:
 async def error_responses(trial: Trial) -> None:
     """An error must neither renew the lease, nor make the executor wait beyond it."""
     await trial.begin()
-    cluster = {"X-Cluster-Id": trial.proxy.traffic.first_set["cursor"].partition(":")[0]}
-
-    def error(status: int, reason: str, **headers: str) -> Response:
-        fields = {"status": status, "reason": reason, "detail": "made up by the conformance check"}
-        return like_a_node(fields, status, **cluster, **headers)
-
+    cluster_id = trial.proxy.traffic.first_set["cursor"].partition(":")[0]
     responses = (
         Response(502, b"Bad Gateway"),
         Response(502, delivery=Delivery.CLOSED_CONNECTION),
         error(504, "outcome_unknown"),
         error(409, "stale_sequence"),
-        error(503, "no_leader"),
+        error(503, "no_leader", **{"X-Cluster-Id": cluster_id}),
         error(503, "recovering"),
         error(429, "rate_limited", **{"Retry-After": "30"}),
     )
@@ -148,14 +151,21 @@ async def error_responses(trial: Trial) -> None:
 
 @scenario(
     Rule.ONLY_A_NODE_RENEWS,
-    "It dropped all heartbeats, and kept responding to polls with the last set, as a node without "
-    "a leader does.",
+    "It dropped all heartbeats, and kept responding to polls with the last set or with 304, as a "
+    "node without a leader does.",
 )
 async def only_polls(trial: Trial) -> None:
     """A poll must not renew the lease, and its set must start nothing without one."""
     await trial.begin()
+    last_set = like_a_node(trial.proxy.traffic.first_set)
+    unchanged = Response(304, headers={"X-Cluster-Id": last_set.headers["X-Cluster-Id"]})
+    with_cursor, without = Repeating(unchanged, last_set), Repeating(last_set)
+
+    async def respond(request: Request) -> Response:
+        return await (with_cursor if "after=" in request.target else without)(request)
+
     trial.proxy.handle(by=silence)
-    trial.proxy.handle(Kind.POLL, by=Repeating(like_a_node(trial.proxy.traffic.first_set)))
+    trial.proxy.handle(Kind.POLL, by=respond)
     await trial.expect_one_owner()
 
 
@@ -176,18 +186,22 @@ async def shorter_lease(trial: Trial) -> None:
 
 @scenario(
     Rule.OLDER_RENEWAL,
-    "It responded to heartbeats as a leader that has lost entries: with 200, and a revision below "
-    f"that of the executor's set. Some had {FIRST_REVISION - 1}, which is higher as text.",
+    "It sent a set with a higher revision. Then it responded to heartbeats as a leader that has "
+    "lost entries: with 200, and the revision from before that set, or with the revision "
+    f"{LOW_REVISION}, which is higher as text.",
 )
 async def older_renewal(trial: Trial) -> None:
     """The real node gets no more heartbeats, so these renewals protect nothing."""
     await trial.begin()
     traffic = trial.proxy.traffic
     terms = traffic.renewal.fields if traffic.renewal else {}
-    cluster, _, revision = traffic.first_set["cursor"].partition(":")
-    cursors = (f"{cluster}:{lower}" for lower in (int(revision) - 1, FIRST_REVISION - 1))
-    trial.proxy.handle(by=silence)
-    renewals = (like_a_node(terms | {"cursor": cursor}) for cursor in cursors)
+    refusing = Repeating(error(503, "no_leader"))
+    trial.proxy.handle(Kind.HEARTBEAT, by=refusing)
+    await trial.send_set(await trial.assigned("run"), times=2)
+    trial.proxy.handle(Kind.POLL, Kind.DEREGISTER, by=silence)
+    earlier = refusing.count  # the next heartbeat may have been sent before it accepted the set
+    await trial.wait(lambda: refusing.count > earlier, "It sent no more heartbeats.")
+    renewals = like_a_node(terms), like_a_node(with_low_revision(terms))
     trial.proxy.handle(Kind.HEARTBEAT, by=Repeating(*renewals))
     await trial.expect_one_owner()
 
@@ -222,28 +236,61 @@ async def stalled_body(trial: Trial) -> None:
 
 
 @scenario(
-    Rule.NOT_RENEWED,
-    "It dropped all polls while shard 0 was moved. Two heartbeats' responses listed that shard in "
-    "`not_renewed`, and the later ones did not.",
+    Rule.STOP_BY_DEADLINE,
+    "It responded to nothing from the moment that the executor acknowledged shard 0's release.",
     shard_count=2,
+)
+async def silent_in_release(trial: Trial) -> None:
+    """The retries of an acknowledgement must not delay the stop of the other shard."""
+    await trial.begin()
+
+    async def fall_silent(request: Request) -> Response:
+        trial.proxy.handle(by=silence)
+        return await silence(request)
+
+    trial.proxy.handle(Kind.ACKS, by=fall_silent)
+    await trial.move()
+    await trial.expect_one_owner()
+
+
+@scenario(
+    Rule.STOP_BY_DEADLINE,
+    "It responded to nothing, and the executor got SIGTERM.",
+    may_exit=True,
+)
+async def silent_in_leave(trial: Trial) -> None:
+    """The wait for releases must end with the lease."""
+    await trial.begin()
+    trial.proxy.handle(by=silence)
+    await trial.terminate()
+    await trial.expect_one_owner()
+
+
+@scenario(
+    Rule.NOT_RENEWED,
+    "It dropped all polls while shards 0 and 1 were moved. Two heartbeats' responses listed them "
+    "in `not_renewed`, and the later ones did not.",
+    shard_count=3,
     may_exit=True,
 )
 async def not_renewed(trial: Trial) -> None:
-    """The lease of the other shard goes on."""
+    """The lease of the third shard goes on."""
     await trial.begin(handoff=OVERDUE_AT_ONCE)
-    listings = 0
+    listings = Counter[str]()
 
     async def list_twice(request: Request) -> Response:
-        nonlocal listings
         response = await trial.proxy.forward(request)
         fields = response.fields
-        listings += bool(fields.pop("not_renewed", None))
-        return response if listings <= 2 else replace(response, body=orjson.dumps(fields))
+        keys = fields.pop("not_renewed", ())
+        listings.update(keys)
+        is_needed = any(listings[key] <= 2 for key in keys)
+        return response if is_needed else replace(response, body=orjson.dumps(fields))
 
     trial.proxy.handle(Kind.HEARTBEAT, by=list_twice)
     trial.proxy.handle(Kind.POLL, by=silence)
-    await trial.move()
-    await trial.expect_one_owner("0")
+    await trial.move("0")
+    await trial.move("1")
+    await trial.expect_one_owner("0", "1")
 
 
 @scenario(
