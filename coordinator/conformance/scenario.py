@@ -45,7 +45,7 @@ NOT_COVERED: Final = (
     "Rule 1: the margin for clock error, and a machine that sleeps",
     "Rule 3: the check of the deadline before each unit of work",
     "Rule 4: a start or a stop that hangs",
-    "Rules 7 and 8: a start that fails",
+    "Rules 7 and 8: a start that fails, or that goes on after its `start` line",
     "Rule 10: fencing",
     "A cluster that has lost its state, routers, and the protocol's optional features",
 )

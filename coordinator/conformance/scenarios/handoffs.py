@@ -15,6 +15,8 @@ from coordinator.conformance.traffic import Moment
 from coordinator.conformance.trial import LEASE_S, PATIENCE_S, Trial, until
 
 _SLOW_RESPONSE_S: Final = 0.5
+_BEGIN_START_S: Final = 0.15
+"""An executor that applies its sets on a timer would otherwise see only the release."""
 
 
 def _respond_slowly(trial: Trial) -> None:
@@ -75,7 +77,7 @@ async def release_in_stop(trial: Trial) -> None:
 
 @scenario(
     Rule.ACKNOWLEDGE_AFTER_STOP,
-    "It forwarded everything. The shard was moved as soon as the executor had got it, so the "
+    "It forwarded everything. The shard was moved just after the executor had got it, so the "
     "`release` arrived during its start.",
 )
 async def release_in_start(trial: Trial) -> None:
@@ -85,7 +87,7 @@ async def release_in_start(trial: Trial) -> None:
     await trial.start()
     await trial.wait(lambda: trial.proxy.traffic.first_set, "It fetched no assignments.")
     trial.began_at = time.monotonic()
-    await trial.next_owner.join()
+    await asyncio.gather(trial.next_owner.join(), asyncio.sleep(_BEGIN_START_S))
     await trial.move()
     await trial.expect_one_owner()
 
