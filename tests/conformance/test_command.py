@@ -13,7 +13,7 @@ import pytest
 from coordinator.conformance import suite
 from coordinator.conformance import trial as trials
 from coordinator.conformance.command import main
-from coordinator.conformance.results import Outcome, UnusableCommandError
+from coordinator.conformance.results import Outcome, Result, UnusableCommandError, overall
 from coordinator.conformance.scenarios import SCENARIOS, handoffs, leases
 from coordinator.conformance.stalls import Stalls
 from tests.conformance.programs import START_LINE, STOP_DELAY, at_first, needs_node, node_example
@@ -52,6 +52,21 @@ def test_wrong_usage(arguments, words, capsys):
     with pytest.raises(SystemExit, match="2"):
         main(arguments)
     assert words in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("outcomes", "is_complete", "expected"),
+    [
+        (["passed", "passed"], True, "passed"),
+        (["passed", "passed"], False, "not_checked"),
+        (["passed", "not_checked"], True, "not_checked"),
+        (["not_checked", "failed"], False, "failed"),
+        ([], False, "not_checked"),
+    ],
+)
+def test_a_check_passes_only_if_every_scenario_has(outcomes, is_complete, expected):
+    results = [Result(name="", rule="", result=Outcome(one), proxy="") for one in outcomes]
+    assert overall(results, is_complete=is_complete) == expected
 
 
 @needs_node
