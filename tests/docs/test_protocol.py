@@ -105,6 +105,7 @@ def test_json_examples_match_their_schemas():
     # In the order of the examples on the pages.
     schemas = (
         HeartbeatRequest,
+        HeartbeatRequest,
         AssignmentsResponse,
         AcksRequest,
         RoutingResponse,
