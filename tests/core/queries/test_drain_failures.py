@@ -5,8 +5,10 @@ import pytest
 
 from coordinator.api.admin.host_waits import final_result
 from coordinator.core import commands
+from coordinator.core.controller.drains.counted_failures import failures_of
 from coordinator.core.controller.drains.pace import failing_in_flight
 from coordinator.core.health.exclusions import Fault
+from coordinator.core.health.retries import FailedShard, FailedStarts
 from coordinator.core.model.jobs import JobRecord
 from coordinator.core.model.reports import JobFailure, JobReport, TaskFailures
 from coordinator.core.model.types import TargetKind
@@ -63,6 +65,27 @@ def test_single_failures_count_only_if_they_are_many(how, moved, failed, failing
         assert in_flight(world) == failing
         restart_leader(world)
         assert {result_of(world.run_for(0.5)).failing for _ in range(10)} == {failing}
+
+
+@pytest.mark.parametrize(
+    ("was_interrupted", "last_failure", "failing"),
+    [
+        (True, {}, 0),
+        (False, {}, 1),
+        (True, {"futile_runs": 1}, 1),
+        (True, {"starts": FailedStarts(first_epoch=1)}, 1),
+    ],
+    ids=["as before the drain", "new interruptions", "a run without work", "a failed start"],
+)
+def test_a_retry_elsewhere_does_not_count_for_old_interruptions(
+    world, was_interrupted, last_failure, failing
+):
+    key = world.keys_owned_by("e1")[0]
+    break_shards(world, [key] * was_interrupted, "e1", how="interruption")
+    begin_drain(world.run_for(3)).run_for(6)
+    world.soft_state.failures[key] = FailedShard(world.now, world.now, **last_failure)
+    shard = world.namespace.shards[key]
+    assert len(failures_of(world.namespace, world.soft_state, shard, world.wall_ms)) == failing
 
 
 def test_single_failures_in_much_of_a_round_stay_in_flight_only_briefly():

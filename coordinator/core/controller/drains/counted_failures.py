@@ -97,6 +97,8 @@ def _task_severity(namespace: NamespaceState, soft: SoftState, shard: Shard) -> 
         severity = REPEATED if series.is_recurring and not series.may_be_interruption else ONCE
     if known is None or known.standing is Standing.WORKS:
         return severity
+    if known.starts is None and not known.futile_runs and _was_interrupted(namespace, shard):
+        return severity  # it left its owner for the interruptions that it had before the drain
     # It has failed on an earlier owner. Only after a failed start does a start show that it works.
     return REPEATED if known.starts is None or known.works_since == inf else severity
 
@@ -113,6 +115,11 @@ def _is_harm(namespace: NamespaceState, shard: Shard, series: FailureSeries) -> 
     record = namespace.drained_record(shard.key)
     is_new = record is not None and not record.was_interrupted
     return is_new and (series.is_down or series.signal is Signal.INTERRUPTION)
+
+
+def _was_interrupted(namespace: NamespaceState, shard: Shard) -> bool:
+    record = namespace.drained_record(shard.key)
+    return record is not None and record.was_interrupted
 
 
 def _job_failures(namespace: NamespaceState, soft: SoftState, shard: Shard) -> Failures:
