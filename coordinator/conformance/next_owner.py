@@ -9,7 +9,7 @@ from coordinator.conformance.node import Namespace
 from coordinator.conformance.results import NotCheckedError
 
 NAME: Final = "next-owner"
-_INTERVAL_S: Final = 0.4  # short enough for the shortest lease of any scenario
+_INTERVAL_S: Final = 0.4
 
 
 class NextOwner:

@@ -20,12 +20,17 @@ from coordinator.conformance.stalls import Stalls
 from coordinator.conformance.trial import LEASE_S, START_S, Setup, Trial, until
 
 AT_ONCE: Final = 12
+"""Scenarios mostly wait, so this many run side by side."""
 _ATTEMPTS: Final = 2
 """A scenario that could not be checked is repeated. One that has failed never is."""
 _SLOW_STOP_S: Final = 0.3
+"""A mistake around a shorter stop would be too close to `OUTPUT_DELAY_S` to show."""
 _BETWEEN_MOVES_S: Final = 0.33
+"""Spreads the first three releases over one period of a one-second timer."""
 _FIRST_STOPS_S: Final = 5.0
+"""How long to wait for those stops. A missing one is left for the scenarios to report."""
 _LATE_REQUEST_S: Final = 0.3
+"""How long after an exit a request that was already sent may still arrive."""
 
 
 async def check(

@@ -38,6 +38,7 @@ MOVED: Final = "the next owner had got it"
 _PROMPT_S: Final = 3.0
 """The second that the protocol gives a stop after a pause, and time for a busy machine."""
 _MEASURED_OVERLAP_S: Final = 3.0
+"""How long to wait for a late stop, so that the report can say how late it was."""
 _STOPS_BEGIN_S: Final = 2.0
 """How long before the next owner's start a stall can make a correct stop late."""
 

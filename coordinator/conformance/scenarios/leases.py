@@ -25,7 +25,9 @@ from coordinator.conformance.trial import LEASE_S, Trial, until
 
 OVERDUE_AT_ONCE: Final = {"release_timeout_s": 0.05}
 _FIRST_DELAY_S: Final = 4.0
+"""Longer than the timeout that the protocol recommends, so that the executor shows its own."""
 _OF_THE_TIMEOUT: Final = 0.88
+"""The next delay, as a fraction of the timeout that the executor has just shown."""
 _FIRST_LEASE_S: Final = 1.5
 """It ends before the usual timeout of a first heartbeat, 2.5 s."""
 _SHORTER_LEASE_S: Final = 7.0
@@ -65,7 +67,7 @@ async def slow_renewal(trial: Trial) -> None:
     may_exit=True,
 )
 async def late_first_lease(trial: Trial) -> None:
-    """The mistake shows however early the executor begins its stops.
+    """A large safety margin cannot hide this mistake, because any start is too late.
 
     An executor that does not wait for a whole lease is safe here. `slow_renewal` adapts to it.
     """
@@ -175,7 +177,7 @@ async def only_polls(trial: Trial) -> None:
     "later, the proxy responded to nothing.",
 )
 async def shorter_lease(trial: Trial) -> None:
-    """Wait until no longer lease is left, because an executor may keep its latest deadline."""
+    """An executor may keep its latest deadline, so first wait until a new one is the latest."""
     await trial.begin()
     await trial.namespace.change_policy(lease_ttl_s=_SHORTER_LEASE_S)
     await asyncio.sleep(LEASE_S - _SHORTER_LEASE_S)
@@ -300,7 +302,7 @@ async def not_renewed(trial: Trial) -> None:
     may_exit=True,
 )
 async def failover(trial: Trial) -> None:
-    """The rule prevents no second owner, but without it one failed node stops the shards."""
+    """The rule is about availability: without it, one failed node stops the shards."""
     await trial.begin()
     silent = trial.proxy.traffic.renewed_through
 
