@@ -104,6 +104,18 @@ async def test_a_link_that_a_firewall_forgot_is_replaced(workers, firewall, capl
     assert not unreachable_from_b(workers)
 
 
+async def test_no_request_enters_a_link_while_it_is_replaced(workers, firewall):
+    """A waiting request may be retried in any iteration of the event loop."""
+    old = workers["b"].link_to_owner("x")
+    firewall.forget_connections()
+    await until(lambda: is_silent(workers) or not old.is_open)
+    held = asyncio.gather(*(workers.get("/k/x", via="b") for _ in range(50)))
+    while old.is_open:
+        assert workers["b"].link_to_owner("x") is None
+        await asyncio.sleep(0)
+    assert {response.status for response in await held} == {200}
+
+
 async def test_a_worker_that_is_silent_for_a_while_keeps_its_link_and_its_requests(
     workers, firewall, caplog
 ):

@@ -141,6 +141,12 @@ class Wire(asyncio.Protocol):
             self.abort()
 
     def abort(self) -> None:
-        """Close the connection at once."""
+        """Close the connection at once.
+
+        The link ends first, because `connection_lost` comes in a later iteration of the event
+        loop. A request that entered the link until then would fail although it was never sent.
+        """
+        if self.link is not None:
+            self.link.end()
         if not self._is_closed.is_set():
             self.transport.abort()
