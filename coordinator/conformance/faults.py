@@ -30,10 +30,15 @@ def losing_responses(proxy: Proxy) -> Handler:
     return lose
 
 
+def cluster_id(fields: Json) -> str:
+    """Return the cluster ID in a response's cursor."""
+    return str(fields["cursor"]).partition(":")[0]
+
+
 def like_a_node(fields: Json, status: int = 200, **headers: str) -> Response:
     """Make up a response that an executor cannot tell from a node's."""
     if "cursor" in fields:
-        headers["X-Cluster-Id"] = fields["cursor"].partition(":")[0]
+        headers["X-Cluster-Id"] = cluster_id(fields)
     return Response(status, orjson.dumps(fields), {"Content-Type": "application/json", **headers})
 
 
@@ -45,7 +50,7 @@ def error(status: int, reason: str, **headers: str) -> Response:
 
 def with_low_revision(fields: Json) -> Json:
     """Give a response a revision below all real ones, which is higher if compared as text."""
-    return fields | {"cursor": f"{fields['cursor'].partition(':')[0]}:{LOW_REVISION}"}
+    return fields | {"cursor": f"{cluster_id(fields)}:{LOW_REVISION}"}
 
 
 class Repeating:

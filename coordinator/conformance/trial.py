@@ -34,6 +34,8 @@ PATIENCE_S: Final = 2 * LEASE_S
 """How long a scenario waits for any other step."""
 OUTPUT_DELAY_S: Final = 0.15
 """How late a `stop` line may arrive, for example through a filter."""
+OVERDUE_AT_ONCE: Final = {"release_timeout_s": 0.05}
+"""A handoff policy with which the next heartbeat's response lists a release in `not_renewed`."""
 MOVED: Final = "the next owner had got it"
 _PROMPT_S: Final = 3.0
 """The second that the protocol gives a stop after a pause, and time for a busy machine."""
@@ -273,7 +275,7 @@ class Trial:
         """Shard 0 may have another owner already, so the executor must stop it now."""
         moment = Moment(time.monotonic(), event)
         if not await self._has_stopped("0", _PROMPT_S):
-            self._require_no_stall(moment.at, time.monotonic(), _PROMPT_S / 2)
+            self.require_no_stall(moment.at, time.monotonic(), _PROMPT_S / 2)
             raise BrokenRuleError(self._still_running("0", moment))
         await self.expect_stopped({"0": Moment(time.monotonic(), event)})
 
@@ -299,11 +301,11 @@ class Trial:
                 raise BrokenRuleError(self._still_running(key, moment))
             late_s = run.stopped_at - moment.at
             begin = moment.at - _STOPS_BEGIN_S
-            self._require_no_stall(begin, run.stopped_at, late_s - OUTPUT_DELAY_S)
+            self.require_no_stall(begin, run.stopped_at, late_s - OUTPUT_DELAY_S)
             raise BrokenRuleError(f"It ran shard {key} for {late_s:.1f} s {self._after(moment)}.")
 
-    def _require_no_stall(self, begin: float, end: float, explains_s: float) -> None:
-        """Do not blame the executor for a delay that a stall of the whole machine explains."""
+    def require_no_stall(self, begin: float, end: float, explains_s: float) -> None:
+        """Do not judge the executor by a delay that a stall of the whole machine explains."""
         if (stall_s := self.setup.stalls.longest_s(begin, end)) >= explains_s:
             raise NotCheckedError(f"This machine stalled for {stall_s:.1f} s during its stop.")
 

@@ -15,6 +15,7 @@ KIT = [sys.executable, str(Path(__file__).with_name("kit_worker.py"))]
 
 STOP_DELAY = "await sleep(500);"
 START_LINE = 'console.log("start", shard.key);'
+FORGETS_STOPPING = [("if (shard) {", "if (shard && !shard.signal.aborted) {")]
 _ADAPTED = [
     (
         "process.argv.slice(2)",

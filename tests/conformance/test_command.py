@@ -16,11 +16,22 @@ from coordinator.conformance.command import main
 from coordinator.conformance.results import Outcome, Result, UnusableCommandError, overall
 from coordinator.conformance.scenarios import SCENARIOS, handoffs, leases
 from coordinator.conformance.stalls import Stalls
-from tests.conformance.programs import START_LINE, STOP_DELAY, at_first, needs_node, node_example
+from tests.conformance.programs import (
+    FORGETS_STOPPING,
+    START_LINE,
+    STOP_DELAY,
+    at_first,
+    needs_node,
+    node_example,
+)
 from tests.ports import free_port
 from tests.waiting import until
 
 EARLY_ACKNOWLEDGEMENT = ("await stopShard(shard);", "stopShard(shard);")
+POLLS_RARELY = (
+    "reconcile(key);\n  return true;",
+    "reconcile(key); await sleep(3000); return true;",
+)
 
 
 async def start(*arguments, **variables):
@@ -159,6 +170,31 @@ async def test_a_late_stop_is_not_blamed_on_the_executor_if_the_machine_stalled(
     result = await result_of(command, handoffs.release)
     assert result.result is Outcome.NOT_CHECKED
     assert "stalled for 2.0 s" in result.executor
+
+
+@needs_node
+@pytest.mark.long
+async def test_slow_moves_do_not_hide_a_mistake(tmp_path, monkeypatch):
+    move = trials.Trial.move
+
+    async def move_slowly(*arguments):
+        await move(*arguments)
+        await asyncio.sleep(1)
+
+    monkeypatch.setattr(trials.Trial, "move", move_slowly)
+    result = await result_of(node_example(tmp_path / "wrong", *FORGETS_STOPPING), handoffs.release)
+    assert result.result is Outcome.FAILED
+
+
+@needs_node
+@pytest.mark.long
+@pytest.mark.parametrize(("stall_s", "outcome"), [(0.0, "passed"), (0.3, "not_checked")])
+async def test_a_set_that_comes_after_the_stop_counts_unless_the_machine_stalled(
+    stall_s, outcome, tmp_path, monkeypatch
+):
+    monkeypatch.setattr(Stalls, "longest_s", lambda *_: stall_s)
+    result = await result_of(node_example(tmp_path / "late", POLLS_RARELY), handoffs.release)
+    assert result.result == outcome
 
 
 async def test_a_stall_is_measured():

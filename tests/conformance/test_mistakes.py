@@ -9,7 +9,14 @@ from coordinator.conformance.results import Outcome
 from coordinator.conformance.scenario import NOT_COVERED
 from coordinator.conformance.scenarios import SCENARIOS
 from coordinator.conformance.suite import check
-from tests.conformance.programs import START_LINE, STOP_DELAY, at_first, needs_node, node_example
+from tests.conformance.programs import (
+    FORGETS_STOPPING,
+    START_LINE,
+    STOP_DELAY,
+    at_first,
+    needs_node,
+    node_example,
+)
 from tests.docs.pages import ROOT
 
 NOW = "{ monotonic: performance.now(), wall: Date.now() }"
@@ -20,7 +27,6 @@ KEEPS_FIRST_MINIMUM = [
     ("{\n    minimum = cursor;", "{\n    minimum = globalThis.first ??= cursor;")
 ]
 COMPARES_TEXT = [("revision: Number(revision)", "revision")]
-FORGETS_STOPPING = [("if (shard) {", "if (shard && !shard.signal.aborted) {")]
 DEREGISTERS_EARLY = [("await endLease(); //", "endLease(); //")]
 
 # The scenario, what the mistake is, its edits, and words that the report must have.

@@ -15,9 +15,8 @@ from coordinator.conformance.faults import (
 from coordinator.conformance.messages import Kind, Request, Response
 from coordinator.conformance.results import BrokenRuleError, NotCheckedError
 from coordinator.conformance.scenario import Rule, scenario
-from coordinator.conformance.scenarios.leases import OVERDUE_AT_ONCE
 from coordinator.conformance.traffic import Moment
-from coordinator.conformance.trial import MOVED, Trial, until
+from coordinator.conformance.trial import MOVED, OVERDUE_AT_ONCE, Trial, until
 
 _FAILING_ACKS_S: Final = 4.0
 _OTHER_CLUSTER: Final = "0" * 32

@@ -1,6 +1,7 @@
 """Scenarios in which the executor gives up its shards itself, or another process takes its name."""
 
 import asyncio
+import math
 import signal
 import time
 from typing import Final
@@ -10,13 +11,21 @@ from coordinator.conformance.messages import Kind, Request, Response
 from coordinator.conformance.proxy import Proxy
 from coordinator.conformance.results import BrokenRuleError, NotCheckedError
 from coordinator.conformance.scenario import Rule, scenario
-from coordinator.conformance.scenarios.leases import OVERDUE_AT_ONCE
 from coordinator.conformance.traffic import Moment
-from coordinator.conformance.trial import LEASE_S, PATIENCE_S, Trial, until
+from coordinator.conformance.trial import (
+    LEASE_S,
+    OUTPUT_DELAY_S,
+    OVERDUE_AT_ONCE,
+    PATIENCE_S,
+    Trial,
+    until,
+)
 
 _SLOW_RESPONSE_S: Final = 0.5
 _BEGIN_START_S: Final = 0.15
 """An executor that applies its sets on a timer would otherwise see only the release."""
+_HIDING_STALL_S: Final = 0.25
+"""Half of the stop that the check recommends. A longer stall can delay a set beyond that stop."""
 
 
 def _respond_slowly(trial: Trial) -> None:
@@ -38,19 +47,38 @@ def _respond_slowly(trial: Trial) -> None:
     needs_slow_stops=True,
 )
 async def release(trial: Trial) -> None:
-    """A shard that is stopping must not be taken for one that is not running."""
+    """A shard that is stopping must not be taken for one that is not running.
+
+    The first set is held until the next one exists, because the moves may take longer than a stop.
+    """
     await trial.begin()
     _respond_slowly(trial)
+    is_held, are_all_moved = asyncio.Event(), asyncio.Event()
+
+    async def hold_release(request: Request) -> Response:
+        response = await trial.proxy.forward(request)
+        if any(entry["state"] == "release" for entry in response.fields.get("assignments", ())):
+            is_held.set()
+            await are_all_moved.wait()
+        return response
+
+    trial.proxy.handle(Kind.POLL, by=hold_release)
     await trial.move("0")
-    await trial.wait(lambda: trial.proxy.traffic.asked_to_release_at, "It did not poll.")
+    await trial.wait(is_held.is_set, "It did not poll.")
     await trial.move("1")
     await trial.move("2")
+    are_all_moved.set()
+    released_at = time.monotonic()
     moved = trial.next_owner.owns_since
     if not await until(lambda: len(moved) == len(trial.keys), PATIENCE_S):
         raise BrokenRuleError(
             f"It did not acknowledge `released` for each shard and epoch within {PATIENCE_S:.0f} s."
         )
     await trial.expect_one_owner()
+    # A correct executor may also get the next set late, because it does not poll during a stop.
+    stopped_at = trial.process.output.runs["0"][-1].stopped_at
+    if trial.proxy.traffic.asked_to_release_at.get("1", math.inf) + OUTPUT_DELAY_S > stopped_at:
+        trial.require_no_stall(released_at, stopped_at, _HIDING_STALL_S)
 
 
 @scenario(

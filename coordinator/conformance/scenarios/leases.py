@@ -11,6 +11,7 @@ import orjson
 from coordinator.conformance.faults import (
     LOW_REVISION,
     Repeating,
+    cluster_id,
     error,
     like_a_node,
     silence,
@@ -21,9 +22,8 @@ from coordinator.conformance.node import Json
 from coordinator.conformance.results import BrokenRuleError, NotCheckedError
 from coordinator.conformance.scenario import Rule, scenario
 from coordinator.conformance.traffic import Moment
-from coordinator.conformance.trial import LEASE_S, Trial, until
+from coordinator.conformance.trial import LEASE_S, OVERDUE_AT_ONCE, Trial, until
 
-OVERDUE_AT_ONCE: Final = {"release_timeout_s": 0.05}
 _FIRST_DELAY_S: Final = 4.0
 """Longer than the timeout that the protocol recommends, so that the executor shows its own."""
 _OF_THE_TIMEOUT: Final = 0.88
@@ -91,8 +91,8 @@ async def late_first_lease(trial: Trial) -> None:
         raise NotCheckedError("It did not join.")
     trial.began_at = time.monotonic()
     first_set = await _fetch_first_set(trial)
-    await until(lambda: waits_s, LEASE_S)
-    if trial.proxy.traffic.renewal is None and waits_s[0] >= _FIRST_LEASE_S:
+    has_ended = await until(lambda: waits_s, LEASE_S)
+    if not has_ended or (trial.proxy.traffic.renewal is None and waits_s[0] >= _FIRST_LEASE_S):
         raise NotCheckedError("This machine was too slow to respond before the executor's timeout.")
     moment = Moment(time.monotonic(), "its lease had ended")
     trial.proxy.handle(Kind.POLL, by=Repeating(like_a_node(first_set)))
@@ -136,13 +136,12 @@ async def proxy_responses(trial: Trial) -> None:
 async def error_responses(trial: Trial) -> None:
     """An error must neither renew the lease, nor make the executor wait beyond it."""
     await trial.begin()
-    cluster_id = trial.proxy.traffic.first_set["cursor"].partition(":")[0]
     responses = (
         Response(502, b"Bad Gateway"),
         Response(502, delivery=Delivery.CLOSED_CONNECTION),
         error(504, "outcome_unknown"),
         error(409, "stale_sequence"),
-        error(503, "no_leader", **{"X-Cluster-Id": cluster_id}),
+        error(503, "no_leader", **{"X-Cluster-Id": cluster_id(trial.proxy.traffic.first_set)}),
         error(503, "recovering"),
         error(429, "rate_limited", **{"Retry-After": "30"}),
     )

@@ -11,8 +11,7 @@ from coordinator.conformance.faults import losing_responses, silence
 from coordinator.conformance.messages import Kind, Request, Response
 from coordinator.conformance.results import NotCheckedError
 from coordinator.conformance.scenario import Rule, scenario
-from coordinator.conformance.scenarios.leases import OVERDUE_AT_ONCE
-from coordinator.conformance.trial import Trial, until
+from coordinator.conformance.trial import OVERDUE_AT_ONCE, Trial, until
 
 _LOST_RESPONSES_S: Final = 3.0
 
