@@ -56,6 +56,9 @@ def test_each_result_is_checked_here_and_says_whether_it_is_simulated():
 def test_the_executors_needed_match():
     ours, hashing = (size_range("1 % avoidable", rule) for rule in (OURS, "Hashing"))
     assert result("executors-needed").startswith(f"| {ours}, where hashing needs {hashing} |")
+    pairs = zip(sizes("1 % avoidable", "Hashing"), sizes("1 % avoidable", OURS), strict=True)
+    assert sum(theirs - ours in {1, 2} for theirs, ours in pairs) == 2
+    assert "On two of the loads, we save only one or two executors." in result("executors-needed")
 
 
 def test_ubers_rule_needs_about_as_few_executors():
