@@ -95,13 +95,15 @@ def _public_aiohttp(pytestconfig: pytest.Config) -> Iterator[None]:
 
 
 @pytest.fixture(autouse=True, scope="session")
-def _interruptible() -> Iterator[None]:
-    """Restore SIGINT, which background jobs ignore and pass on to their child processes."""
-    before = signal.getsignal(signal.SIGINT)
-    if before is signal.SIG_IGN:
-        signal.signal(signal.SIGINT, signal.default_int_handler)
+def _no_ignored_signals() -> Iterator[None]:
+    """Handle the signals that background jobs and `nohup` ignore, or children ignore them too."""
+    handlers = {signal.SIGINT: signal.default_int_handler, signal.SIGHUP: lambda *_: None}
+    ignored = [number for number in handlers if signal.getsignal(number) is signal.SIG_IGN]
+    for number in ignored:
+        signal.signal(number, handlers[number])
     yield
-    signal.signal(signal.SIGINT, before)
+    for number in ignored:
+        signal.signal(number, signal.SIG_IGN)
 
 
 @pytest.fixture(autouse=True)
