@@ -21,9 +21,12 @@ workers, own_worker_numbers = asgi.workers, asgi.own_worker_numbers
 
 CURRENT = [sys.executable, "-m", "tests.compat.polling_worker"]
 POLLS = 10
+WITH_LONG_POLLS = releases_since("0.4.0")
+ENDING_POLLS = releases_since("0.13.0")
+"""As owners, these releases end a poll on request."""
 
 
-@pytest.fixture(scope="module", params=releases_since("0.4.0"))  # the first with `long_polls`
+@pytest.fixture(scope="module", params=WITH_LONG_POLLS)
 def release_version(request):
     return request.param
 
@@ -99,7 +102,15 @@ async def test_handlers_end_when_a_released_forwarder_exits(pair, release_dir):
     await pair.check_end_of_forwarder(signal.SIGTERM)
 
 
-async def test_an_exit_keeps_forwarding_the_polls_of_a_released_owner(pair, release_dir):
+@pytest.mark.parametrize("release_version", ENDING_POLLS, indirect=True)
+async def test_an_exit_ends_the_polls_of_a_released_owner(pair, release_dir):
+    await pair.start(owner=script_command(release_dir, "polling_worker"))
+    await pair.check_move()
+    await pair.check_end_of_forwarder(signal.SIGTERM)
+
+
+@pytest.mark.parametrize("release_version", WITH_LONG_POLLS[: -len(ENDING_POLLS)], indirect=True)
+async def test_an_exit_keeps_forwarding_the_polls_of_an_older_owner(pair, release_dir):
     await pair.start(owner=script_command(release_dir, "polling_worker"))
     await pair.check_move()
     polls = await pair.open_polls()
