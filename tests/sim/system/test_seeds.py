@@ -16,7 +16,7 @@ from tests.sim.system.system import run_seed
 
 pytestmark = pytest.mark.long
 
-SEEDS = range(6)
+SEEDS = range(10)
 
 
 @pytest.mark.timeout(300)
@@ -32,7 +32,7 @@ def test_a_sample_of_seeds_breaks_no_invariant():
     assert summary["moves"] > 30
     assert summary["actions"] > 30  # of the operator
     assert summary["responses"] > 1500  # HTTP responses that clients received
-    assert summary["terms"] > 10  # Raft terms
+    assert summary["terms"] > len(SEEDS) + 4  # Raft terms; each seed has at least one
     # Checked linearizable lookups, comparisons of replicas, and stops that saved their state.
     assert min(summary["reads"], summary["comparisons"], summary["saves"]) > 50
 
