@@ -27,14 +27,14 @@ def test_a_sample_of_seeds_breaks_no_invariant():
         f"{failure}; repeat: {repeat_command(failure['seed'], without=(), scope='system')}"
     )
     # Lower bounds on the totals of all seeds, so that a simulation that does little cannot pass.
-    assert summary["crashes"] > 15
-    assert summary["partitions"] > 8
-    assert summary["moves"] > 30
-    assert summary["actions"] > 30  # of the operator
-    assert summary["responses"] > 1500  # HTTP responses that clients received
-    assert summary["terms"] > len(SEEDS) + 4  # Raft terms; each seed has at least one
+    assert summary["crashes"] > 25
+    assert summary["partitions"] > 14
+    assert summary["moves"] > 50
+    assert summary["actions"] > 50  # of the operator
+    assert summary["responses"] > 2500  # HTTP responses that clients received
+    assert summary["terms"] > 17  # Raft terms
     # Checked linearizable lookups, comparisons of replicas, and stops that saved their state.
-    assert min(summary["reads"], summary["comparisons"], summary["saves"]) > 50
+    assert min(summary["reads"], summary["comparisons"], summary["saves"]) > 84
 
 
 def test_a_seed_repeats_exactly_in_another_process():
