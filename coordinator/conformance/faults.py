@@ -8,6 +8,7 @@ import orjson
 from coordinator.conformance.messages import Request, Response
 from coordinator.conformance.node import FIRST_REVISION, Json
 from coordinator.conformance.proxy import Handler, Proxy
+from shard_coordinator.protocol import Cursor
 
 LOW_REVISION: Final = FIRST_REVISION - 1
 _PACE_S: Final = 0.3
@@ -32,7 +33,7 @@ def losing_responses(proxy: Proxy) -> Handler:
 
 def cluster_id(fields: Json) -> str:
     """Return the cluster ID in a response's cursor."""
-    return str(fields["cursor"]).partition(":")[0]
+    return Cursor.parse(fields["cursor"]).cluster_id
 
 
 def like_a_node(fields: Json, status: int = 200, **headers: str) -> Response:
@@ -50,7 +51,7 @@ def error(status: int, reason: str, **headers: str) -> Response:
 
 def with_low_revision(fields: Json) -> Json:
     """Give a response a revision below all real ones, which is higher if compared as text."""
-    return fields | {"cursor": f"{cluster_id(fields)}:{LOW_REVISION}"}
+    return fields | {"cursor": str(Cursor(cluster_id(fields), LOW_REVISION))}
 
 
 class Repeating:
