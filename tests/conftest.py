@@ -96,7 +96,7 @@ def _public_aiohttp(pytestconfig: pytest.Config) -> Iterator[None]:
 
 @pytest.fixture(autouse=True, scope="session")
 def _no_ignored_signals() -> Iterator[None]:
-    """Handle the signals that background jobs and `nohup` ignore, or children ignore them too."""
+    """Background jobs ignore SIGINT and `nohup` ignores SIGHUP. Children must not inherit that."""
     handlers = {signal.SIGINT: signal.default_int_handler, signal.SIGHUP: lambda *_: None}
     ignored = [number for number in handlers if signal.getsignal(number) is signal.SIG_IGN]
     for number in ignored:

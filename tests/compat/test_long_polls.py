@@ -22,7 +22,7 @@ workers, own_worker_numbers = asgi.workers, asgi.own_worker_numbers
 CURRENT = [sys.executable, "-m", "tests.compat.polling_worker"]
 POLLS = 10
 WITH_LONG_POLLS = releases_since("0.4.0")
-ENDING_POLLS = releases_since("0.13.0")
+WITH_END_POLL = releases_since("0.13.0")
 """As owners, these releases end a poll on request."""
 
 
@@ -102,14 +102,14 @@ async def test_handlers_end_when_a_released_forwarder_exits(pair, release_dir):
     await pair.check_end_of_forwarder(signal.SIGTERM)
 
 
-@pytest.mark.parametrize("release_version", ENDING_POLLS, indirect=True)
+@pytest.mark.parametrize("release_version", WITH_END_POLL, indirect=True)
 async def test_an_exit_ends_the_polls_of_a_released_owner(pair, release_dir):
     await pair.start(owner=script_command(release_dir, "polling_worker"))
     await pair.check_move()
     await pair.check_end_of_forwarder(signal.SIGTERM)
 
 
-@pytest.mark.parametrize("release_version", WITH_LONG_POLLS[: -len(ENDING_POLLS)], indirect=True)
+@pytest.mark.parametrize("release_version", WITH_LONG_POLLS[: -len(WITH_END_POLL)], indirect=True)
 async def test_an_exit_keeps_forwarding_the_polls_of_an_older_owner(pair, release_dir):
     await pair.start(owner=script_command(release_dir, "polling_worker"))
     await pair.check_move()

@@ -24,8 +24,8 @@ from coordinator.conformance.trial import (
 _SLOW_RESPONSE_S: Final = 0.5
 _BEGIN_START_S: Final = 0.15
 """An executor that applies its sets on a timer would otherwise see only the release."""
-_HIDING_STALL_S: Final = 0.25
-"""Half of the stop that the check recommends. A longer stall can delay a set beyond that stop."""
+_STALL_MAX_S: Final = 0.25
+"""Half of the recommended stop time. After a longer stall, a set may miss the stop."""
 
 
 def _respond_slowly(trial: Trial) -> None:
@@ -68,17 +68,17 @@ async def release(trial: Trial) -> None:
     await trial.move("1")
     await trial.move("2")
     are_all_moved.set()
-    released_at = time.monotonic()
+    set_sent_at = time.monotonic()
     moved = trial.next_owner.owns_since
     if not await until(lambda: len(moved) == len(trial.keys), PATIENCE_S):
         raise BrokenRuleError(
             f"It did not acknowledge `released` for each shard and epoch within {PATIENCE_S:.0f} s."
         )
     await trial.expect_one_owner()
-    # A correct executor may also get the next set late, because it does not poll during a stop.
+    # A late second set is no fault by itself, because an executor need not poll during a stop.
     stopped_at = trial.process.output.runs["0"][-1].stopped_at
     if trial.proxy.traffic.asked_to_release_at.get("1", math.inf) + OUTPUT_DELAY_S > stopped_at:
-        trial.require_no_stall(released_at, stopped_at, _HIDING_STALL_S)
+        trial.require_no_stall(set_sent_at, stopped_at, _STALL_MAX_S)
 
 
 @scenario(

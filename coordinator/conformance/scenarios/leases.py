@@ -91,8 +91,8 @@ async def late_first_lease(trial: Trial) -> None:
         raise NotCheckedError("It did not join.")
     trial.began_at = time.monotonic()
     first_set = await _fetch_first_set(trial)
-    has_ended = await until(lambda: waits_s, LEASE_S)
-    if not has_ended or (trial.proxy.traffic.renewal is None and waits_s[0] >= _FIRST_LEASE_S):
+    await until(lambda: waits_s, LEASE_S)
+    if not waits_s or (trial.proxy.traffic.renewal is None and waits_s[0] >= _FIRST_LEASE_S):
         raise NotCheckedError("This machine was too slow to respond before the executor's timeout.")
     moment = Moment(time.monotonic(), "its lease had ended")
     trial.proxy.handle(Kind.POLL, by=Repeating(like_a_node(first_set)))

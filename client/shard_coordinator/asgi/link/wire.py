@@ -144,7 +144,7 @@ class Wire(asyncio.Protocol):
         """Close the connection at once.
 
         The link ends first, because `connection_lost` comes in a later iteration of the event
-        loop. A request that entered the link until then would fail although it was never sent.
+        loop. A request that entered the link in between would fail although it was never sent.
         """
         if self.link is not None:
             self.link.end()
