@@ -19,6 +19,7 @@ RELEASE_COMMITS: Final = {
     "0.12.0": "70f2a28202bcae92784ef130b2d078fb62c6ed5e",
     "0.13.0": "3e0930fd8730f95dc10ab5d0f9286f7aa31ac950",
     "0.14.0": "dfa77d2bda68e98ceea3ab13b8d6ed97c227be3a",
+    "0.15.0": "6f7267b556f7644aadb70f009cc1af5e76c154d4",
 }
 ROOT: Final = Path(__file__).parents[2]
 
