@@ -42,11 +42,14 @@ def modules_loaded_by(statement: str) -> set[str]:
     return set(json.loads(result.stdout.splitlines()[-1]))
 
 
+def modules_in(package: str, source_root: Path = ROOT) -> list[str]:
+    files = sorted(source_root.joinpath(*package.split(".")).rglob("*.py"))
+    names = [".".join(file.relative_to(source_root).with_suffix("").parts) for file in files]
+    return [name.removesuffix(".__init__") for name in names]
+
+
 # The child does not list the modules itself, because importing `pkgutil` can load `threading`.
-IMPORT_WHOLE_CORE = "\n".join(
-    "import " + ".".join(file.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__")
-    for file in sorted((ROOT / "coordinator" / "core").rglob("*.py"))
-)
+IMPORT_WHOLE_CORE = f"import {', '.join(modules_in('coordinator.core'))}"
 
 
 def test_the_whole_core_loads_nothing_but_itself_msgspec_and_the_standard_library() -> None:
@@ -84,34 +87,35 @@ def test_only_the_tests_of_the_benchmarks_import_them() -> None:
     assert {name for name in importers if not name.startswith("tests.bench.")} == set()
 
 
-CLIENT_DEPENDENCIES = {
-    "aiohttp",
-    "cronsim",
-    "msgspec",
-    "orjson",
-    # What aiohttp itself needs.
-    "aiohappyeyeballs",
-    "aiosignal",
-    "attr",
-    "attrs",
-    "frozenlist",
-    "idna",
-    "multidict",
-    "propcache",
-    "typing_extensions",
-    "yarl",
-    "cython_runtime",
-}
+KIT_DEPENDENCIES = "import aiohttp, cronsim, msgspec, orjson, zoneinfo"
+NEED_MORE = ("asgi", "cli", "examples", "testing")
+"""The kit's packages that a base install need not be able to import."""
 
 
-def test_importing_the_client_loads_only_its_declared_dependencies() -> None:
-    packages = {name.split(".")[0] for name in modules_loaded_by("import shard_coordinator")}
-    third_party = {
-        name
-        for name in packages - sys.stdlib_module_names
-        if not name.startswith(("_cython_", "_sysconfigdata_"))
-    }
-    assert third_party - {"shard_coordinator"} <= CLIENT_DEPENDENCIES
+def third_party_loaded_by(statement: str) -> set[str]:
+    packages = {name.partition(".")[0] for name in modules_loaded_by(statement)}
+    return packages - sys.stdlib_module_names
+
+
+@pytest.mark.parametrize(
+    ("part", "its_dependencies"),
+    [
+        ("base", ""),
+        ("asgi", "import cryptography.x509"),
+        ("cli", "import click, rich.console, rich.live, rich.table"),
+        ("testing", "import pytest"),
+    ],
+)
+def test_a_part_of_the_kit_loads_only_its_declared_dependencies(part, its_dependencies) -> None:
+    """Each module is imported by name, because `import shard_coordinator` loads almost none."""
+    by_part = {}
+    for name in modules_in("shard_coordinator", ROOT / "client"):
+        package = name.removeprefix("shard_coordinator.").partition(".")[0]
+        by_part.setdefault(package if package in NEED_MORE else "base", []).append(name)
+    by_part["testing"].remove("shard_coordinator.testing.node")  # loaded when a cluster starts
+    allowed = third_party_loaded_by(f"{KIT_DEPENDENCIES}\n{its_dependencies}")
+    loaded = third_party_loaded_by(f"import {', '.join(by_part[part])}")
+    assert loaded - allowed == {"shard_coordinator"}
 
 
 def test_every_module_can_be_imported_and_is_documented() -> None:
