@@ -8,6 +8,11 @@ PYTHONHASHSEED ?= $(TEST_SEED)
 SEEDED := env TEST_SEED=$(TEST_SEED) PYTHONHASHSEED=$(PYTHONHASHSEED)
 PYTEST := $(SEEDED) $(BIN)/python -m pytest
 INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check --editable
+# `pip install .` replaces the editable install with a copy, and later edits would then have no effect.
+IMPORTS_A_COPY := $(BIN)/python -I -c 'import importlib.util, os, sys; kit = importlib.util.find_spec("shard_coordinator"); \
+  sys.exit(not kit or os.path.samefile(kit.submodule_search_locations[0], "client/shard_coordinator"))'
+KEEP_EDITABLE := if $(IMPORTS_A_COPY); then \
+  echo "$(VENV) has another copy of the project. Replacing it with an editable install of this folder." >&2; $(INSTALL) .; fi
 # $(call environment,FOLDER) creates an environment apart from .venv, and installs the requirements that follow it.
 environment = { test -x $(1)/bin/uv || { $(PYTHON) -m venv $(1) && $(1)/bin/python -m pip install --quiet --disable-pip-version-check uv; }; } \
   && $(1)/bin/uv pip install --quiet --python $(1) --editable
@@ -22,6 +27,7 @@ help: ## show this help
 	@awk -F ':.*## ' '/^[a-z%-]+:.*## /{printf "  make %-14s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
 setup: $(VENV)/.done ## create .venv and install the development dependencies
+	@$(KEEP_EDITABLE)
 
 $(BIN)/python:
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Python 3.11 or newer is needed, this is " + sys.version.split()[0])'
@@ -40,9 +46,11 @@ $(BIN)/shard-coordinator: | $(BIN)/python
 	@$(INSTALL) '.[server,cli]'
 
 demo: $(BIN)/shard-coordinator ## run three nodes and eight executors through balancing, a scale-out, a drain and crashes (ARGS="--seconds N --json")
+	@$(KEEP_EDITABLE)
 	@$(BIN)/shard-coordinator demo $(ARGS)
 
 cluster: $(BIN)/shard-coordinator ## run three nodes on 127.0.0.1:7070, :7170 and :7270 until Ctrl-C
+	@$(KEEP_EDITABLE)
 	@PATH="$(CURDIR)/$(BIN):$$PATH" exec sh configs/cluster.sh
 
 smoke: setup ## in about a minute, run the scenarios and the quick tests of the safety rules

@@ -1,8 +1,9 @@
-"""No tracked file contains an API token or a private key, and every check is scheduled."""
+"""No tracked file contains a secret, every check is scheduled, and `make` runs this checkout."""
 
 import os
 import re
 import subprocess
+import venv
 from pathlib import Path
 
 import pytest
@@ -40,3 +41,23 @@ def test_the_weekly_workflow_runs_every_part_of_the_full_run():
     scheduled = " ".join(re.findall(r"^ {10}- (.+)", workflow, re.MULTILINE))
     assert "slow-system" in parts.split()
     assert sorted(scheduled.split()) == sorted(parts.split())
+
+
+@pytest.mark.parametrize("target", ["setup", "demo", "cluster"])
+@pytest.mark.parametrize("installed", ["this folder", "another clone", "a copy"])
+def test_make_restores_the_editable_install(tmp_path, target, installed):
+    clone = tmp_path / "my clone"
+    venv.create(clone / ".venv", symlinks=True)
+    (site_packages,) = clone.glob(".venv/lib/*/site-packages")
+    sources = {"this folder": clone / "client", "another clone": tmp_path, "a copy": site_packages}
+    files = [sources[name] / "shard_coordinator/__init__.py" for name in ("this folder", installed)]
+    files += [clone / "pyproject.toml", clone / "configs/cluster.sh", clone / ".venv/.done"]
+    for file in files:
+        file.parent.mkdir(parents=True, exist_ok=True)
+        file.touch()
+    (site_packages / "project.pth").write_text(str(sources[installed]))
+    (clone / ".venv/bin/shard-coordinator").symlink_to("/bin/true")
+
+    command = ["/usr/bin/env", "make", "-f", ROOT / "Makefile", target, "INSTALL=echo install"]
+    output = subprocess.check_output(command, cwd=clone, env={"PATH": os.environ["PATH"]})
+    assert output == (b"" if installed == "this folder" else b"install .\n")
