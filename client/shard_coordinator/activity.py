@@ -55,6 +55,11 @@ class Use:
         return True
 
     @property
+    def is_request(self) -> bool:
+        """Whether a client waits for its response."""
+        return False
+
+    @property
     def ends_with_stop(self) -> bool:
         """Whether only the shard's own stop code ends it, so that nothing may wait for it."""
         return False

@@ -122,6 +122,14 @@ class KeyListReport(Struct, frozen=True, omit_defaults=True):
     is_stale: bool = False  # the last read failed or is overdue; without a digest, the first runs
 
 
+class HealthReport(Struct, frozen=True, omit_defaults=True):
+    """The results of the program's own health check. Empty until the first."""
+
+    worked_s: float | None = None  # seconds since it last passed; None if it never has
+    failing_s: float | None = None  # for how many seconds it has failed; None while it passes
+    error: str = ""  # the last one, while it fails
+
+
 class Heartbeat(Struct, frozen=True, omit_defaults=True):
     """The request that renews a lease and reports the executor's shards."""
 
@@ -161,6 +169,7 @@ class Heartbeat(Struct, frozen=True, omit_defaults=True):
     child_errors: dict[str, str] = {}  # by key; needs `accepts_extensions`
     jobs: dict[str, JobReport] = {}  # by name; this and later fields need `accepts_jobs`
     wants_probe: bool = False  # after `follows_crash`, until a shard has worked
+    health: HealthReport | UnsetType = UNSET  # needs `accepts_health`
 
 
 class EpochRef(Struct, frozen=True):
@@ -279,6 +288,7 @@ class HeartbeatAnswer(Struct, frozen=True):
     accepts_jobs: bool = False  # nodes before 0.8.0 reject `Heartbeat.jobs` and later fields
     has_job_runs: bool = False  # a `JobsRequest` would return requested runs
     follows_crash: bool = False  # at a join: the previous incarnation crashed soon after its start
+    accepts_health: bool = False  # nodes before 0.16.0 reject `Heartbeat.health`
 
 
 class Assignment(Struct, frozen=True):

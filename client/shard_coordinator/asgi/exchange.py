@@ -74,6 +74,11 @@ class Exchange(Progress, Use):
         return not self._is_presumed_endless
 
     @property
+    def is_request(self) -> bool:
+        """False once only its background tasks run."""
+        return not self.is_complete
+
+    @property
     def is_ending(self) -> bool:
         """Whether a stop has ended it, so that `finish` must be called."""
         return self._state is not _State.RUNNING

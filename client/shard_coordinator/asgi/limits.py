@@ -21,7 +21,8 @@ class TimeLimits:
     leave_s: float  # for the work and the stops of all shards at exit
     sessions_s: float  # for the requests of `Sticky` sessions at exit
     presumes_long_polls: bool = False  # see `endless_if_begun_by`
-    polls_s: float = LEAVE_TIMEOUT_S * EXIT_SHARE  # see `abandon_polls_at`
+    # For the polls that an exit forwards, and for the requests of an unhealthy worker.
+    exit_work_s: float = LEAVE_TIMEOUT_S * EXIT_SHARE
 
     @classmethod
     def of(
@@ -39,14 +40,14 @@ class TimeLimits:
             raise ValueError(f"finish_timeout_s must be 0 or more seconds, got {finish_s!r}")
         if leave_s is not None:
             work_s = leave_s * EXIT_SHARE
-            return cls(finish_s, leave_s, min(finish_s, work_s), polls_s=work_s)
+            return cls(finish_s, leave_s, min(finish_s, work_s), exit_work_s=work_s)
         work_s = 0.0 if has_state else finish_s
         leave_s = max(LEAVE_TIMEOUT_S, work_s / EXIT_SHARE)
         return cls(finish_s, leave_s, finish_s, presumes_long_polls)
 
     def abandon_polls_at(self, exit_began_at: float) -> float:
         """Return when an exit stops waiting for owners to end the long polls that it forwards."""
-        return exit_began_at + self.polls_s
+        return exit_began_at + self.exit_work_s
 
     def save_at(self, exit_began_at: float) -> float:
         """Return when an exit stops waiting for all GETs and messages that may never end."""

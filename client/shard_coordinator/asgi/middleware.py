@@ -54,6 +54,7 @@ from shard_coordinator.asgi.stored import StoredKeys
 from shard_coordinator.asgi.worker import Worker, WorkerSettings
 from shard_coordinator.executor.executor import CONCURRENT_CALLBACKS_MAX
 from shard_coordinator.executor.key_lists.source import KeySource
+from shard_coordinator.executor.session.health_check import HealthFunction, validate_health
 from shard_coordinator.hashing import shard_for
 from shard_coordinator.load import LoadRecorder
 from shard_coordinator.stored import Stored
@@ -89,6 +90,9 @@ class ShardMiddleware:
             returns them, which every worker calls every 3 s. A key that it no longer returns ends.
         shard_count: Hashes the keys into this many shards. Required for a fixed namespace.
         ready_path: A path at which to answer readiness checks.
+        health: A plain or async function that each worker calls every 3 s. If it returns False,
+            raises or takes over 5 s, the worker is unhealthy. After 15 s, its keys move to healthy
+            workers.
         endpoints: The coordinator's nodes. See `Access` for the default.
         owner_header: A response header in which to name the executor that ran the request, so
             that a proxy can learn where each key lives. Its name must contain "owner".
@@ -124,6 +128,7 @@ class ShardMiddleware:
         always: KeySource = (),
         shard_count: int | None = None,
         ready_path: str | None = None,
+        health: HealthFunction | None = None,
         endpoints: str | Sequence[str] | None = None,
         owner_header: str | None = None,
         name: str | None = None,
@@ -143,6 +148,7 @@ class ShardMiddleware:
         try:
             _check_options(shard_count, executor_options)
             _check_owner_header(owner_header, key)
+            validate_health(health)
             address = read_address(address, os.environ)
             self._always = Always(always, shard_count)
             self._read_key = _reader(
@@ -192,6 +198,7 @@ class ShardMiddleware:
             has_sessions=isinstance(key, Sticky),
             has_bounded_keys=shard_count is not None or self._is_stored,
             owner_header=owner_header,
+            health=health,
         )
         self._worker: Worker | None = None
         self._litestar: Final = find_litestar(app)

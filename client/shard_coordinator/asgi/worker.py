@@ -42,6 +42,7 @@ from shard_coordinator.asgi.servers.signals import ExitSignals
 from shard_coordinator.asgi.sessions.placement import Sessions
 from shard_coordinator.executor.executor import Executor
 from shard_coordinator.executor.key_lists.creation import router_access
+from shard_coordinator.executor.session.health_check import HealthCheck, HealthFunction
 from shard_coordinator.lease import LeaseState
 from shard_coordinator.local_node import LocalTransport
 from shard_coordinator.router import Router
@@ -77,6 +78,7 @@ class WorkerSettings:
     has_sessions: bool = False
     has_bounded_keys: bool = False
     owner_header: str | None = None
+    health: HealthFunction | None = None
 
 
 class Worker:
@@ -115,6 +117,10 @@ class Worker:
         self.sessions = Sessions(self, self.router, self.peers, OpenRequests(app, self.counts))
         self.executor: Executor | None = None  # the last one that joined
         self.switchboard: Switchboard | None = None  # of that executor
+        # It outlasts an executor, which the worker replaces after an eviction.
+        self._health_check: Final = (
+            None if settings.health is None else HealthCheck(settings.health, lease_now_s)
+        )
         self._listeners: list[Listener] | None = None
         self._always: Always | None = None
         self._is_member = False
@@ -190,7 +196,8 @@ class Worker:
         """Whether the coordinator blames this worker for links that fail."""
         if self.executor is None or not self.executor.is_cut_off:
             return False
-        return self._store_health().works is not False  # or else it blames the store
+        is_unhealthy = self._health_check is not None and self._health_check.is_failing
+        return self._store_health().works is not False and not is_unhealthy
 
     def _store_health(self) -> StoreHealth:
         stored = self.shards.stored
@@ -206,6 +213,8 @@ class Worker:
         if self.executor is None or not self.router.is_ready or self.is_leaving:
             return False
         if has_never_reached_store(self._store_health()):
+            return False
+        if self._health_check is not None and not self._health_check.has_passed:
             return False
         if self._lease_state in _WITHOUT_LEASE:
             return not self._is_worse_off
@@ -246,7 +255,9 @@ class Worker:
         is_usable = is_listed or not self._settings.has_sessions
         store = self._store_health()
         has_probed = store.works is not None or not store.has_probe
-        return has_polled and is_usable and has_probed and self.switchboard is not None
+        is_checked = self._health_check is None or self._health_check.has_result
+        has_joined = self.switchboard is not None
+        return has_polled and is_usable and has_probed and is_checked and has_joined
 
     def keep_running(self, always: Always, shard_count: int | None) -> None:
         """Keep the shards that need no request running in the fleet, until this worker closes."""
@@ -387,6 +398,8 @@ class Worker:
         server = PeerServer(self._credentials, self.router, self.peers.health, serve)
         self._spawn(self._tick())
         self._spawn(self._compare_while_without_lease())
+        if self._health_check is not None:
+            self._spawn(self._health_check.run())
         try:
             if self.shards.stored is not None:
                 await self._resources.enter_async_context(self.shards.stored.watching())
@@ -470,6 +483,8 @@ class Worker:
         )
         components = executor._components  # noqa: SLF001 - part of the kit
         components.connect_kept_keys(self._is_kept)
+        if self._health_check is not None:
+            components.connect_health_check(self._health_check, requests_s=limits.exit_work_s)
         executor.shard(self.shards.run_shard)
         self.counts.count_cancelled_clean_up = executor.count_interruption
         if header := self._settings.owner_header:

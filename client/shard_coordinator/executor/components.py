@@ -5,6 +5,7 @@ module sets every callback in the other direction. `build_components` passes the
 Parts that are optional, or created later, are added by the `connect_*` methods.
 """
 
+import math
 import random
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -20,6 +21,7 @@ from shard_coordinator.executor.loads.sampling import LoadSampler, LoadsCallback
 from shard_coordinator.executor.loads.shard_reports import ShardReports
 from shard_coordinator.executor.runs.code import ShardCode
 from shard_coordinator.executor.session.assignments import AckSender, AssignmentPoller
+from shard_coordinator.executor.session.health_check import HealthCheck
 from shard_coordinator.executor.session.heartbeats import HeartbeatSender
 from shard_coordinator.executor.session.loop_watchdog import LoopWatchdog
 from shard_coordinator.executor.session.profile import ExecutorProfile
@@ -89,6 +91,17 @@ class Components:
     def connect_kept_keys(self, is_kept: Callable[[str], bool]) -> None:
         """Let a list of keys or the middleware name the shards that must not end when idle."""
         self.runner.is_kept = is_kept
+
+    def connect_health_check(self, check: HealthCheck, *, requests_s: float = math.inf) -> None:
+        """Report the check's results. While it fails, a move gives requests only `requests_s`."""
+
+        def follow() -> None:
+            self.runner.waits.set_unhealthy(check.failing_since, requests_s)
+            if self.heartbeats.features.accepts_health:
+                self.heartbeats.send_now()
+
+        self.heartbeats.health_check, check.on_change = check, follow
+        follow()
 
     def end_messages_at(self, at: float) -> None:
         """Let no WebSocket's message delay a stop beyond that time."""

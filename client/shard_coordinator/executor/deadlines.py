@@ -25,6 +25,7 @@ _LEASE_MARGIN_S: Final = 0.1  # so that a task ends before the next owner starts
 _REPEAT_MIN_S: Final = 0.05  # a loop that catches every cancellation must not use a whole core
 _ABANDONED_THREAD_S: Final = 15.0  # less than the time for an exit
 _THREAD_S: Final = 300.0
+_UNHEALTHY_S: Final = 15.0  # as for the leader, a shorter failure of `health` changes nothing
 
 
 class StopLimits(NamedTuple):
@@ -88,6 +89,17 @@ def stop_deadlines(
         # A process that wakes up after its lease must still close its connections.
         cut_at=max(last_at, cancelled_at + limits.clean_up_min_s),
     )
+
+
+def unhealthy_deadlines(
+    work_s: float, *, failing_since: float, required_at: float, began_at: float = -math.inf
+) -> tuple[float, float]:
+    """Return when an unhealthy worker closes a shard, and interrupts a request of `began_at`.
+
+    Its requests may all hang. They get `work_s`, in two halves as in an exit.
+    """
+    since = max(required_at, failing_since + _UNHEALTHY_S)
+    return since + work_s / 2, max(since + work_s, began_at + work_s / 2)
 
 
 def thread_deadline(abandoned_at: float, timed_out_at: float, cancelled_at: float) -> float:

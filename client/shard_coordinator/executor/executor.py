@@ -62,6 +62,7 @@ from shard_coordinator.executor.runs.callbacks import ShardCallback
 from shard_coordinator.executor.runs.code import ShardCode
 from shard_coordinator.executor.runs.generators import ShardGeneratorT
 from shard_coordinator.executor.runs.tasks import FINISH_TIMEOUT_S, ShardTask
+from shard_coordinator.executor.session.health_check import HealthCheck, HealthFunction
 from shard_coordinator.executor.session.heartbeats import START_NODES
 from shard_coordinator.executor.session.loop_watchdog import LoopWatchdog
 from shard_coordinator.executor.session.profile import ExecutorProfile, unique_name
@@ -125,7 +126,9 @@ class Executor:
         host: The machine's name, for drains. It defaults to the hostname, so set it in a container.
         version: Your service's release. In a deploy, shards that must move prefer the newest.
         health_address: Serves `/livez`, `/readyz` and `/metrics` at this `HOST:PORT`, or on all
-            interfaces with `:PORT`. See `health`.
+            interfaces with `:PORT`. See `Executor.health`.
+        health: A plain or async function that is called every 3 s. If it returns False, raises or
+            takes over 5 s, the executor is unhealthy. After 15 s, its shards move to healthy ones.
         router_token_file: With `keys`, a router's token, unless the executor's has the worker role.
             Without `endpoints`, it defaults to `SHARDCTL_ROUTER_TOKEN_FILE`.
         **access: `token`, `token_file` and `tls`; see `Access`.
@@ -208,6 +211,7 @@ class Executor:
         capacity: float = UNDECLARED_CAPACITY,
         version: str = "",
         health_address: str | None = None,
+        health: HealthFunction | None = None,
         labels: Mapping[str, str] | None = None,
         max_shards: int | None = None,
         max_memory: int | None = None,
@@ -291,6 +295,9 @@ class Executor:
             on_lease_state=self._notify_lease_state,
             on_error=self._fail,
         )
+        self._health_check: Final = None if health is None else HealthCheck(health, clock)
+        if self._health_check is not None:
+            self._components.connect_health_check(self._health_check)
         self._scheduler: Final = Scheduler(
             self._profile,
             self._components,
@@ -351,7 +358,7 @@ class Executor:
 
     @property
     def is_cut_off(self) -> bool:
-        """Whether the coordinator moves its shards away, because of a fault in its `Traffic`."""
+        """Whether the coordinator moves its shards away, because of its `Traffic` or `health`."""
         return self._components.heartbeats.response.is_cut_off
 
     @property
@@ -560,6 +567,8 @@ class Executor:
             ),
         ):
             self._spawn(work)
+        if self._health_check is not None:
+            self._spawn(self._health_check.run())
         if isinstance(lock := self._components.lock, MachineLock):
             siblings = SiblingWatcher(
                 self._profile.namespace,

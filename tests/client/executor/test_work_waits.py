@@ -1,6 +1,7 @@
 """The rules of `WorkWait` for when work is cut short, and how much time is left to save."""
 
 import asyncio
+import math
 
 import pytest
 
@@ -138,3 +139,38 @@ async def test_work_that_remains_is_interrupted_and_then_abandoned(
     expected = {"interrupt": interrupted_at, "abandon": interrupted_at + CLEANUP_S}
     assert job.calls == pytest.approx(expected, abs=0.05)
     assert connection.calls["disconnect"] == pytest.approx(0, abs=0.05)
+
+
+class Request(Job):
+    is_request = True
+
+
+def unhealthy_stop(*kinds, is_required=True, repaired_at=math.inf):
+    """Run a stop for 100 s, on a worker whose check began to fail 5 s before it.
+
+    Return when the shard was closed, and when each use was interrupted.
+    """
+    shard, _, clock = running_shard(lease_ttl_s=1000.0)
+    waits, closed_at = WorkWaits(90, lambda _key: None, lambda: None), None
+    uses, wait = [kind(shard) for kind in kinds], queued(shard, waits, is_required=is_required)
+    for clock.now in range(1, 100):
+        waits.set_unhealthy(-5.0 if clock.now < repaired_at else math.inf, 20.0)
+        wait.review(clock.now, has_turn=True)
+        if closed_at is None and shard.activity.is_stopping:
+            closed_at = clock.now
+    return closed_at, *(use.calls.get("interrupt") for use in uses)
+
+
+@pytest.mark.parametrize(
+    ("kinds", "options", "times"),
+    [
+        ([Request], {}, (20, 30)),
+        ([Job], {}, (90, 90)),
+        ([Request, Job], {}, (30, 30, 90)),
+        ([Request], {"is_required": False}, (None, None)),
+        ([Request], {"repaired_at": 19}, (90, 90)),
+        ([Request], {"repaired_at": 21}, (20, 30)),
+    ],
+)
+def test_only_the_requests_of_an_unhealthy_worker_get_the_time_of_an_exit(kinds, options, times):
+    assert unhealthy_stop(*kinds, **options) == times

@@ -113,6 +113,10 @@ class HealthMonitor:
             return _NOT_JOINED
         if not self._has_lease():
             return "the lease has expired"
+        if (check := self._heartbeats.health_check) is not None and not check.has_passed:
+            return "the `health` function has not passed yet; see the executor's log"
+        if self._heartbeats.is_cut_off_for_health:
+            return "the `health` function has failed; see the executor's log"
         if self._heartbeats.response.is_cut_off:
             return "the executor cannot reach its store or peers"
         return ""

@@ -21,6 +21,7 @@ from shard_coordinator.connection import Connection, decoded_answer
 from shard_coordinator.executor.crashes.name_lock import NameLock
 from shard_coordinator.executor.loads.process_monitor import ProcessMonitor
 from shard_coordinator.executor.loads.shard_reports import ShardReports
+from shard_coordinator.executor.session.health_check import HealthCheck
 from shard_coordinator.executor.session.profile import ExecutorProfile
 from shard_coordinator.executor.shards.runner import ShardRunner
 from shard_coordinator.executor.shards.stop_queue import RELEASE_TIMEOUT_S
@@ -95,6 +96,8 @@ class HeartbeatSender:
         self.list_notice: Callable[[], str] = str
         self.on_key_list_response: Callable[[KeyListReport, list[str]], None] = lambda *_: None
         self.runs_tasks = False
+        self.health_check: HealthCheck | None = None
+        self.is_cut_off_for_health = False  # also in the time from the repair to its return
         self.interval_s = _INTERVAL_S
         self.response = _NO_RESPONSE  # the last one
         # The same, without the `accepts_*` flags that a rejected heartbeat has since disproved.
@@ -262,7 +265,9 @@ class HeartbeatSender:
         process = rejected.process or ProcessSignals()
         has_time_fields = process.busy_ratio is not UNSET or process.move_pause_s is not UNSET
         has_task_fields = has_did_work or rejected.job_ages or rejected.runs_tasks
-        if rejected.jobs or rejected.wants_probe:
+        if rejected.health is not UNSET:
+            self.features = replace(self.features, accepts_health=False)  # 0.15.0 leads now
+        elif rejected.jobs or rejected.wants_probe:
             self.features = replace(self.features, accepts_jobs=False)  # 0.7.0 leads now
         elif has_time_fields or rejected.child_errors or _has_recovery_fields(rejected):
             self.features = replace(self.features, accepts_extensions=False)  # 0.6.0 leads now
@@ -284,6 +289,7 @@ class HeartbeatSender:
     def _apply_settings(self, renewal: HeartbeatAnswer) -> None:
         if not self.has_response:
             self.follows_crash = renewal.follows_crash
+        self._follow_health(renewal)
         self.response = self.features = renewal
         self._lease_ttl_s = renewal.lease_ttl_s
         self.interval_s = max(0.01, renewal.heartbeat_interval_s)
@@ -309,6 +315,14 @@ class HeartbeatSender:
         self._reports.schedule.set_interval(renewal.report_interval_s)
         if self._runner.jobs is not None:
             self._runner.jobs.follow_leader(renewal)
+
+    def _follow_health(self, renewal: HeartbeatAnswer) -> None:
+        if (check := self.health_check) is None:
+            return
+        if renewal.accepts_health and not self.response.accepts_health:
+            self.send_now()  # until then, the leader takes this executor for healthy
+        was_or_is_failing = self.is_cut_off_for_health or check.is_failing
+        self.is_cut_off_for_health = renewal.is_cut_off and was_or_is_failing
 
     def _build_heartbeat(self, now: float) -> Heartbeat:
         profile, features = self._profile, self.features
@@ -345,6 +359,8 @@ class HeartbeatSender:
             else {},
             job_ages=self._work_ages(now) if features.accepts_notice else {},
         )
+        if features.accepts_health and self.health_check is not None:
+            heartbeat = replace(heartbeat, health=self.health_check.report(now))
         if features.accepts_jobs and self._runner.jobs is not None:
             heartbeat = replace(heartbeat, jobs=self._runner.jobs.report())
         failing = self._runner.failures.report(

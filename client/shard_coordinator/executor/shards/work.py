@@ -30,6 +30,7 @@ from shard_coordinator.executor.deadlines import (
     Deadlines,
     StopLimits,
     stop_deadlines,
+    unhealthy_deadlines,
 )
 from shard_coordinator.executor.runs.task_scope import TaskScope
 from shard_coordinator.executor.shards.message_hold import MessageHold, Socket
@@ -65,6 +66,7 @@ class WorkWait:
         self._queued_at: Final = now
         self._required_at = NEVER  # for as long as the coordinator would withdraw the move
         self._closed_at = NEVER
+        self._failing_since = NEVER  # kept once the failure has closed the shard
         self._paused_until = NEVER
         self._pause_again_at = -math.inf
         self._awaited: Mapping[object, float] = {}  # the work that must end before the next pause
@@ -119,7 +121,26 @@ class WorkWait:
         return stop_deadlines(self._waits.limits, required_at=required_at, **events)
 
     def _interrupt_at(self, use: object, began_at: float) -> float:
-        return self._deadlines(use, work_began_at=began_at).interrupt_at
+        interrupt_at = self._deadlines(use, work_began_at=began_at).interrupt_at
+        if not _is_request(use):
+            return interrupt_at
+        return min(interrupt_at, self._unhealthy_deadlines(began_at)[1])
+
+    def _unhealthy_deadlines(self, began_at: float = -math.inf) -> tuple[float, float]:
+        return unhealthy_deadlines(
+            self._waits.unhealthy_requests_s,
+            failing_since=min(self._failing_since, self._waits.failing_since),
+            required_at=self._required_at,
+            began_at=began_at,
+        )
+
+    def _unhealthy_close_at(self, work: Mapping[object, float]) -> float:
+        """Other work keeps its time, so beside it only a request that is out of time closes."""
+        if self._waits.failing_since == NEVER:
+            return NEVER
+        requests = [at for use, at in work.items() if _is_request(use)]
+        close_at, interrupt_at = self._unhealthy_deadlines(min(requests, default=NEVER))
+        return close_at if len(requests) == len(work) else interrupt_at
 
     def _interrupt_late(self, work: Mapping[object, float], now: float) -> bool:
         """Interrupt the work that is out of time. Return whether that was all."""
@@ -156,6 +177,9 @@ class WorkWait:
             self._is_reported = True
             self._waits.on_waiting()
         if now >= self._close_at(work):
+            if now >= self._unhealthy_close_at(work):
+                # After a repair, the closed shard would otherwise wait minutes for its requests.
+                self._failing_since = min(self._failing_since, self._waits.failing_since)
             self._closed_at = min(self._closed_at, now)
             self._activity.close()
             if not self._interrupt_late(work, now):
@@ -222,7 +246,8 @@ class WorkWait:
         # More long work could not finish before the exit, and the next owner has time for it.
         exit_began_at = self._waits.limits.exit_began_at
         long_at = [at + LONG_WORK_S for at in work.values() if at > exit_began_at]
-        return min(self._closed_at, self._deadlines().close_at, *long_at)
+        close_at = min(self._deadlines().close_at, self._unhealthy_close_at(work))
+        return min(self._closed_at, close_at, *long_at)
 
     def _pause_or_wait(self, work: Mapping[object, float], now: float, *, has_turn: bool) -> Step:
         if self._awaited:
@@ -340,6 +365,8 @@ class WorkWaits:
         self.limits = StopLimits(finish_s=limit_s or 0.0)
         self.messages_end_at = NEVER
         """When an exit must save, whatever WebSockets are doing."""
+        self.failing_since, self.unhealthy_requests_s = NEVER, math.inf
+        """Since when `health` has failed, and how long a move then waits for requests."""
         self.interrupted = 0
         """The requests and blocks that were interrupted, and that no heartbeat has reported yet."""
         self.on_reopen: Final = on_reopen
@@ -359,6 +386,12 @@ class WorkWaits:
     def begin_exit(self, now: float, timeout_s: float) -> None:
         """Limit all waits, so that every shard can stop within `timeout_s`."""
         self.limits = self.limits._replace(exit_began_at=now, exit_s=timeout_s)
+        for shard in self._waits:
+            shard.activity.notify()
+
+    def set_unhealthy(self, failing_since: float, requests_s: float) -> None:
+        """Shorten the waits for requests, or restore them if `failing_since` is `NEVER`."""
+        self.failing_since, self.unhealthy_requests_s = failing_since, requests_s
         for shard in self._waits:
             shard.activity.notify()
 
@@ -417,6 +450,10 @@ class WorkWaits:
         since = max(self._drained_at, now - LONG_WORK_S)
         work = {use: at for use, at in activity.work().items() if at <= since and now < ends_at}
         return _describe(work, now, ends_at)
+
+
+def _is_request(use: object) -> bool:
+    return isinstance(use, Use) and use.is_request
 
 
 def _has_long_work(shard: Shard, now: float) -> bool:
