@@ -2,6 +2,16 @@
 
 A change is found by comparing a new snapshot with the last one. That happens some time after a use,
 not per request, so a large value costs the same at any request rate.
+
+A change takes these steps. An entry can be at several, because it can change again during a write.
+
+1. A use makes a snapshot due: `_due`.
+2. `check` takes the snapshot. During a write or a comparison it cannot: `_postponed`.
+3. A snapshot that differs from the store's becomes the entry's `pending`: `unsaved` and `queue`.
+4. The store confirms the write, and the entry leaves `unsaved`. A failed write is queued again.
+
+A write confirms only the changes in its snapshot. Whoever requests a save therefore waits first for
+a new snapshot, and then for the write of that one.
 """
 
 import asyncio
@@ -45,8 +55,6 @@ class Saver:
         on_change: Callable[[Entry], None],
         on_end: Callable[[Entry, Exception], None],
     ) -> None:
-        self.unsaved: Final[dict[Entry, float]] = {}
-        """When the oldest unsaved change of each entry was found, oldest first."""
         self.queue: Final = WriteQueue(backend.abilities, self._write)
         self._backend: Final = backend
         self._limits: Final = limits
@@ -55,15 +63,31 @@ class Saver:
         self._on_end: Final = on_end
         self._loop: Final = asyncio.get_running_loop()
         self._delay_s: Final = max(0.0, limits.save_within_s - TICK_S - PAUSE_S - _WRITE_S)
-        self._due: Final[OrderedDict[Entry, float]] = OrderedDict()
-        self._used: Final[set[Entry]] = set()  # since their last snapshot
-        self._postponed: Final[set[Entry]] = set()  # a snapshot fell due when none could be taken
-        self._invalid_since: Final[dict[Entry, float]] = {}
-        self._await_snapshot: Final[dict[Entry, list[Waiter]]] = {}
-        self._await_write: Final[dict[Entry, list[Waiter]]] = {}  # of the pending snapshot
-        self._await_deletion: Final[dict[Entry, list[Waiter]]] = {}
-        self._abandoned: Final[set[Entry]] = set()  # they have ended, but their write still runs
         self._log_throttle: Final = LogThrottle(_LOG_INTERVAL_S)
+
+        # The entries whose changes are looked for. `forget` removes an entry from each of these.
+        self._due: Final[OrderedDict[Entry, float]] = OrderedDict()
+        """When each entry's next snapshot is due, earliest first."""
+        self._used: Final[set[Entry]] = set()
+        """User code has had the value since its last snapshot, or had it during that snapshot."""
+        self._postponed: Final[set[Entry]] = set()
+        """A snapshot fell due during a write or a comparison. `resume` takes it afterwards."""
+        self._invalid_since: Final[dict[Entry, float]] = {}
+        """Since when every snapshot has failed. These entries are also in `unsaved`."""
+        self.unsaved: Final[dict[Entry, float]] = {}
+        """When the oldest unsaved change of each entry was found, oldest first. An entry is here
+        while it has a pending snapshot or is in `_invalid_since`."""
+
+        # Those who wait. Each waiter is in one list at a time, and `forget` resolves them all.
+        self._await_snapshot: Final[dict[Entry, list[Waiter]]] = {}
+        """Their changes may be in no snapshot yet. The next one moves them to `_await_write`."""
+        self._await_write: Final[dict[Entry, list[Waiter]]] = {}
+        """Their changes are in the entry's pending snapshot."""
+        self._await_deletion: Final[dict[Entry, list[Waiter]]] = {}
+        """They wait until the store confirms or refuses the deletion."""
+
+        self._abandoned: Final[set[Entry]] = set()
+        """Forgotten entries whose write still runs. A load of the same key must wait for it."""
 
     def watch(self, entry: Entry) -> None:
         """Look for a change in time for `save_within_s`."""
