@@ -1,9 +1,14 @@
-"""Creates the shards of listed keys, with a router's token."""
+"""Creates the shards of listed keys, with a router's token.
+
+A lookup creates a key's shard, and keys are looked up in batches. A request for each key would open
+a connection for each, and the TLS handshakes would delay the heartbeats of a cluster that is slow
+already. Keys are therefore looked up singly only where batches do not work.
+"""
 
 import asyncio
 import os
-from collections.abc import Callable
-from dataclasses import replace
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field, replace
 from itertools import islice
 from typing import Final
 
@@ -18,45 +23,66 @@ _TIMEOUT_S: Final = 2.0
 PASSING_ERRORS: Final = (errors.Unassigned, errors.ShardParked, errors.Unavailable, errors.TimedOut)
 
 
+@dataclass
+class _Remaining:
+    """The keys that have no owner yet, by the reason. No key is in two fields."""
+
+    unsent: Iterator[str]
+    """Concurrent senders take their batches from this, so no key is sent twice."""
+    unowned: list[str] = field(default_factory=list)
+    """The cluster gave them no owner, or is unavailable."""
+    not_forwarded: list[str] = field(default_factory=list)
+    """A proxy did not pass a batch on."""
+    refused: list[str] = field(default_factory=list)
+    """Their batch failed in another way, as on an older node that lacks the route."""
+
+
 async def create_shards(
     router: Router, keys: list[str], is_wanted: Callable[[str], bool]
 ) -> dict[str, Exception]:
     """Look up the keys that are still wanted at their turn. Return why some got no owner."""
-    queue = filter(is_wanted, keys)
-    unowned: list[str] = []
-    failed: list[str] = []
-    not_forwarded: list[str] = []
-
-    async def send_batches() -> None:
-        while not failed and (batch := list(islice(queue, KEYS_MAX))):
-            try:
-                unowned.extend(await _look_up_together(router, batch))
-            except errors.ShardCoordinatorError as error:
-                if proxies.was_not_forwarded(error):
-                    not_forwarded.extend([*batch, *queue])
-                elif isinstance(error, errors.Unavailable):
-                    # A request for each key would open a connection for each, and the TLS
-                    # handshakes would delay the heartbeats of a cluster that is slow already.
-                    unowned.extend([*batch, *queue])
-                else:  # older nodes lack the route
-                    failed.extend(batch)
-
+    remaining = _Remaining(unsent=filter(is_wanted, keys))
     if len(keys) > 1:
-        await asyncio.gather(*(send_batches() for _ in range(_REQUESTS_MAX)))
+        await asyncio.gather(*(_send_batches(router, remaining) for _ in range(_REQUESTS_MAX)))
+
     failures: dict[str, Exception] = {}
     # The response to a batch has no errors, so one key is asked for the cause.
-    if unowned and (cause := await _look_up(router, unowned[-1])):
-        failures = dict.fromkeys(filter(is_wanted, unowned), cause)
+    if remaining.unowned and (cause := await _look_up(router, remaining.unowned[-1])):
+        failures |= dict.fromkeys(filter(is_wanted, remaining.unowned), cause)
+
     # One key also shows whether a proxy has lost all routes, or only does not allow batches.
-    cause = await _look_up(router, not_forwarded[-1]) if not_forwarded else None
-    if cause and proxies.is_proxy_error(cause):
-        failures |= dict.fromkeys(filter(is_wanted, not_forwarded), cause)
-    else:
-        failed.extend(not_forwarded)
-    rest = filter(is_wanted, [*failed, *queue])
-    while batch := list(islice(rest, KEYS_MAX)):
-        results = await asyncio.gather(*(_look_up(router, key) for key in batch))
-        failures |= {key: error for key, error in zip(batch, results, strict=True) if error}
+    single_keys = [*remaining.refused]
+    if remaining.not_forwarded:
+        cause = await _look_up(router, remaining.not_forwarded[-1])
+        if cause and proxies.is_proxy_error(cause):
+            failures |= dict.fromkeys(filter(is_wanted, remaining.not_forwarded), cause)
+        else:
+            single_keys += remaining.not_forwarded
+
+    single_keys += remaining.unsent
+    return failures | await _look_up_singly(router, filter(is_wanted, single_keys))
+
+
+async def _send_batches(router: Router, remaining: _Remaining) -> None:
+    """Send one batch after another. An error stops all senders, because more would fail alike."""
+    while not remaining.refused and (batch := list(islice(remaining.unsent, KEYS_MAX))):
+        try:
+            remaining.unowned.extend(await _look_up_together(router, batch))
+        except errors.ShardCoordinatorError as error:
+            if proxies.was_not_forwarded(error):
+                remaining.not_forwarded.extend([*batch, *remaining.unsent])
+            elif isinstance(error, errors.Unavailable):
+                remaining.unowned.extend([*batch, *remaining.unsent])
+            else:
+                remaining.refused.extend(batch)
+
+
+async def _look_up_singly(router: Router, keys: Iterator[str]) -> dict[str, Exception]:
+    """Return the errors by key."""
+    failures: dict[str, Exception] = {}
+    while group := list(islice(keys, KEYS_MAX)):
+        results = await asyncio.gather(*(_look_up(router, key) for key in group))
+        failures |= {key: error for key, error in zip(group, results, strict=True) if error}
     return failures
 
 
