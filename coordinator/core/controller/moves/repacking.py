@@ -48,17 +48,14 @@ def plan_repacking(
     keys = [*_oversized(namespace, index, room, open_names(namespace, soft, now), at_ms)]
     if not keys:
         return []
-    moves: list[Placement] = []
-    is_waiting = any(s.next_cause is Cause.LIMIT for s in soft.work.waiting_moves(namespace))
-    if not is_waiting and not moves_in_flight(namespace, soft, Cause.LIMIT):
-        fleet = replace(build_fleet(namespace, soft, now), room=room)
-        trials = ((key, name) for key in keys for name in _candidates(fleet, room, key))
-        moves = next(filter(None, (_clear(namespace, soft, fleet, room, t) for t in trials)), [])
-        if not moves:
-            soft.limits.next_repack_at += len(namespace.shards) / SEARCHED_SHARDS_PER_S
-            return []
-    # The balancer would fill the emptied executor again.
-    soft.balancer.next_pass_at = max(soft.balancer.next_pass_at, now + 2 * SEARCH_INTERVAL_S)
+    if _is_making_room(namespace, soft):
+        _postpone_balancing(soft, now)
+        return []
+    moves = _find_moves(namespace, soft, room, keys, now)
+    if not moves:
+        soft.limits.next_repack_at += len(namespace.shards) / SEARCHED_SHARDS_PER_S
+        return []
+    _postpone_balancing(soft, now)
     count = namespace.info.policy.drain_in_flight - moves_in_flight(
         namespace, soft, *REQUIRED_CAUSES
     )
@@ -81,6 +78,30 @@ def _oversized(
             yield next(group.up_to(size))
 
 
+def _is_making_room(namespace: NamespaceState, soft: SoftState) -> bool:
+    """Whether earlier moves for a limit are waiting or under way."""
+    is_waiting = any(s.next_cause is Cause.LIMIT for s in soft.work.waiting_moves(namespace))
+    return is_waiting or moves_in_flight(namespace, soft, Cause.LIMIT) > 0
+
+
+def _postpone_balancing(soft: SoftState, now: float) -> None:
+    """Keep the balancer from filling the emptied executor again. The next search renews this."""
+    soft.balancer.next_pass_at = max(soft.balancer.next_pass_at, now + 2 * SEARCH_INTERVAL_S)
+
+
+def _find_moves(
+    namespace: NamespaceState, soft: SoftState, room: Room, keys: list[str], now: float
+) -> list[Placement]:
+    """Return the first moves found that make room for one of the keys on one executor."""
+    fleet = replace(build_fleet(namespace, soft, now), room=room)
+    for key in keys:
+        for executor in _candidates(fleet, room, key):
+            if moves := _try_to_clear(namespace, soft, fleet, room, key=key, executor=executor):
+                return moves
+            room.changed.clear()  # the next trial starts from the real usage
+    return []
+
+
 def _candidates(fleet: Fleet, room: Room, key: str) -> list[str]:
     """Return the executors to make room on; none if the pool lacks memory in total."""
     pool, size = room.limits.pools.of_key(key), room.limits.memory_of(key)
@@ -92,11 +113,13 @@ def _candidates(fleet: Fleet, room: Room, key: str) -> list[str]:
     return nlargest(EXECUTORS_TRIED, large_enough, key=free.__getitem__)
 
 
-def _clear(
-    namespace: NamespaceState, soft: SoftState, fleet: Fleet, room: Room, trial: tuple[str, str]
+def _try_to_clear(
+    namespace: NamespaceState, soft: SoftState, fleet: Fleet, room: Room, *, key: str, executor: str
 ) -> list[Placement]:
-    """Move the executor's largest shards until the key fits. Returns no moves if it never does."""
-    key, executor = trial
+    """Move the executor's largest shards until the key fits. Returns no moves if it never does.
+
+    Either way, the moves that were tried stay counted in `room`.
+    """
     memory_of, pool_of = room.limits.memory_of, room.limits.pools.of_key
     fits = room.largest_fits(fleet.open_executors.keys() - {executor})
     movable = (
@@ -113,5 +136,4 @@ def _clear(
         room.remove(placement.key, executor)
         if not room.obstacle(key, executor):
             return placements[:count]
-    room.changed.clear()
     return []
