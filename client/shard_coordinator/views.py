@@ -181,7 +181,7 @@ class ExecutorView(Struct, frozen=True):
     max_memory: int | None = None
     memory: int = 0
     waiting: list[AwaitedWork] = []  # what its moves and its drain wait for: the 10 oldest
-    cut_off: bool | None = None  # it gets no shards because it cannot reach workers or its store
+    cut_off: bool | None = None  # it gets no shards because of its links, store or health check
     traffic: TrafficView | None = None  # of a web worker
     starting: int | None = None  # shards that it has not started yet
     failing: int | None = None  # shards whose task is failing
@@ -190,6 +190,7 @@ class ExecutorView(Struct, frozen=True):
     problem: str = ""  # a warning that the executor itself reports
     recent_load: float | None = None  # in its last few heartbeats
     recent_utilisation: float | None = None
+    health_error: str = ""  # the last error of its own health check, while that fails
 
 
 class ReturningExecutor(Struct, frozen=True):

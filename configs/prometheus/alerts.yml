@@ -410,6 +410,20 @@ groups:
         annotations:
           summary: "Workers in {{ $labels.namespace }} cannot use their database. `shardctl cluster check` names them and the error."
           runbook: docs/runbook.md#shardcoordinatorstorefailing
+      - alert: ShardCoordinatorExecutorUnhealthy
+        # Waits 1 min.
+        expr: |-
+          (max by (job, cluster, namespace) (shard_coordinator_hold{kind="unhealthy"}) == 1)
+            and (count_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="unhealthy"}) == 1)[80s:1s]) > 60)
+          or last_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="unhealthy"}) == 1)[90s:1s])
+            and on (job, cluster, namespace) ALERTS{alertname="ShardCoordinatorExecutorUnhealthy",alertstate="firing"}
+          or last_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="unhealthy"}) == 1)[5m:5s])
+            and on (job, cluster, namespace) ALERTS{alertname="ShardCoordinatorExecutorUnhealthy",alertstate="firing"}
+            and on (job, cluster) changes(shard_coordinator_raft_term[5m]) > 0
+        labels: { severity: page }
+        annotations:
+          summary: "Executors in {{ $labels.namespace }} fail their own health check. `shardctl cluster check` names them and the error."
+          runbook: docs/runbook.md#shardcoordinatorexecutorunhealthy
       - alert: ShardCoordinatorChangesUnsaved
         expr: |-
           last_over_time((max by (job, cluster, namespace, executor) (shard_coordinator_worker_unsaved_seconds) >= 60)[90s:1s])

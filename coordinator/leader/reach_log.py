@@ -1,4 +1,4 @@
-"""Logs the network faults between workers, and which workers are cut off because of them."""
+"""Logs the network faults between workers, and which workers are cut off."""
 
 import logging
 from collections.abc import Iterable
@@ -6,9 +6,10 @@ from math import inf
 from typing import Final
 
 from coordinator.core.controller.controller import Controller
-from coordinator.core.controller.failures.cut_offs import cut_off_from
+from coordinator.core.model.actions import CutOff
 from coordinator.core.queries.traffic import describe_unreachable, unreachable_hosts
 from coordinator.core.state_machine import ClusterState
+from coordinator.core.tracking.soft_state import SoftState
 
 log = logging.getLogger("coordinator.leader")
 
@@ -34,17 +35,35 @@ class ReachLog:
             namespace = state.namespaces[name]
             soft = self._controller.soft_state(namespace, now)
             hosts = unreachable_hosts(namespace, soft)
-            text, cut = (
-                describe_unreachable(hosts) if hosts else "",
-                frozenset(soft.cut_off),
-            )
+            text = describe_unreachable(hosts) if hosts else ""
+            cut = _cut_off_for_faults(soft)
             self._logged[name] = (now, text, cut)
             if text and text != old_text:
                 log.warning("workers_unreachable namespace=%s detail=%s", name, text)
             elif old_text and not text:
                 log.info("workers_reachable namespace=%s", name)
             for executor in sorted(cut - old_cut):
-                template = "executor_cut_off namespace=%s executor=%s from=%s"
-                log.warning(template, name, executor, cut_off_from(soft, executor))
+                _log_cut_off(name, soft, executor)
             for executor in sorted(old_cut - cut):
                 log.info("executor_cut_off_ended namespace=%s executor=%s", name, executor)
+
+
+def _cut_off_for_faults(soft: SoftState) -> frozenset[str]:
+    """Leave out the workers that only wait for the first result of their health check."""
+    return frozenset(
+        name
+        for name, row in soft.cut_off.items()
+        if row.cause is not CutOff.NEVER_HEALTHY or name in soft.health.failing
+    )
+
+
+def _log_cut_off(namespace: str, soft: SoftState, executor: str) -> None:
+    cause = soft.cut_off[executor].cause
+    if cause in (CutOff.UNREACHABLE, CutOff.NO_STORE):
+        source = "its store" if cause is CutOff.NO_STORE else "other workers"
+        log.warning(
+            "executor_cut_off namespace=%s executor=%s from=%s", namespace, executor, source
+        )
+        return
+    error = soft.health.error(executor)
+    log.warning("executor_unhealthy namespace=%s executor=%s error=%s", namespace, executor, error)

@@ -194,7 +194,7 @@ LEADER_GAUGES: Final[Definitions] = {
     "worker_keys": ("Keys in a web worker's memory", _BY_EXECUTOR),
     "worker_unsaved_seconds": ("Age of a web worker's oldest unsaved change", _BY_EXECUTOR),
     "workers_cut_off": (
-        "Web workers that get no shards because they cannot reach others or their store",
+        "Workers that get no shards because of their links, their store or their health check",
         _BY_NAMESPACE,
     ),
     "workers_unreachable": (

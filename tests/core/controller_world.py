@@ -428,6 +428,7 @@ class World:
             ),
             other_work=None if executor.other_work is None else RunningWork(executor.other_work),
             traffic=executor.traffic(self.now),
+            health=None if executor.joining else executor.report_health(self.now),
             memory=self.shard_memory,
             process=executor.report_process(),
             declares_capacity=executor.capacity != UNDECLARED_CAPACITY,

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from coordinator.core import commands
-from coordinator.core.model.reports import ProcessSignals, TaskFailures, TrafficReport
+from coordinator.core.model.reports import HealthReport, ProcessSignals, TaskFailures, TrafficReport
 from coordinator.core.model.types import CloseCause, ExecutorProfile, ExecutorStatus
 from coordinator.core.state.assignments import Assignment
 from tests.core import command_builders as cmd
@@ -60,6 +60,8 @@ class SimExecutor:
     """Since when each other executor has not responded; None if it reports no traffic."""
     report_store: Callable[[float], dict[str, Any]] = lambda _now: {}
     """Returns the fields of its traffic that concern its store."""
+    report_health: Callable[[float], HealthReport | None] = lambda _now: None
+    """Returns the results of its health check."""
     report_process: Callable[[], ProcessSignals | None] = lambda: None
     """Returns the signals of its next heartbeat."""
     crashes_on_start: set[str] = field(default_factory=set)

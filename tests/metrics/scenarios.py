@@ -223,6 +223,7 @@ SCENARIOS: Final = {
         },
         labels=ORDERS_LABELS | {"cause": "timeout"},
     ),
+    "ExecutorUnhealthy": hold("unhealthy", fires_after_minutes=1),
     "StoreFailing": hold("store_failing", fires_after_minutes=1),
     "ChangesUnsaved": Scenario(
         fires_after_minutes=1,

@@ -71,7 +71,13 @@ def _recent(row: Row) -> object:
 
 def _status(row: Row) -> object:
     flags = [flag for flag in ("silent", "backed_off", "cut_off") if row.get(flag)]
+    if row.get("health_error"):
+        flags.append("unhealthy")
     return ",".join([row.get("status", ""), *flags])
+
+
+def _health_error(row: Row) -> object:
+    return _shortened(row.get("health_error", ""), _ERROR_CHARS_MAX) or None
 
 
 def _count_column(field: str) -> Column:
@@ -157,7 +163,9 @@ EXECUTORS: Final = TableLayout(
         field_column("drain", wide=True),
         Column("CORDON", lambda row: (row.get("cordon") or {}).get("reason"), is_wide=True),
         field_column("incarnation", wide=True),
-        Column("RECENT", _recent, needs="load recent_load"),  # last, since scripts count columns
+        # New columns go last, since scripts count columns.
+        Column("RECENT", _recent, needs="load recent_load"),
+        Column("HEALTH-ERROR", _health_error, needs="health_error"),
     ),
 )
 SHARDS: Final = TableLayout(

@@ -14,7 +14,7 @@ from coordinator.api.http.query import check_keys, executor_id
 from coordinator.api.schemas.data_plane import (
     HeartbeatRequest,
 )
-from coordinator.core.model.reports import RunningWork, TrafficReport
+from coordinator.core.model.reports import HealthReport, RunningWork, TrafficReport
 from coordinator.core.model.types import (
     ExecutorProfile,
     ExecutorStatus,
@@ -99,6 +99,8 @@ def _copy_optional_fields(body: HeartbeatRequest, report: Heartbeat) -> None:
         report.other_work = _work(body.other_work)
     if body.traffic is not None:
         report.traffic = _traffic(body.traffic)
+    if body.health is not None:
+        report.health = _health(body.health)
     if body.warning:
         report.warning = one_line(body.warning, ERROR_CHARS_MAX)
     if body.notice:
@@ -107,6 +109,12 @@ def _copy_optional_fields(body: HeartbeatRequest, report: Heartbeat) -> None:
 
 def _work(work: RunningWork) -> RunningWork:
     return replace(work, what=one_line(work.what, WORK_CHARS_MAX))
+
+
+def _health(report: HealthReport) -> HealthReport:
+    if report.failing_s is None:
+        return report
+    return replace(report, error=one_line(report.error, ERROR_CHARS_MAX) or "no error was reported")
 
 
 def _traffic(report: TrafficReport) -> TrafficReport:

@@ -28,6 +28,7 @@ _FEATURES: Final = HeartbeatResponse(
     accepts_notice=True,
     accepts_extensions=True,
     accepts_jobs=True,
+    accepts_health=True,
 )
 """The heartbeat fields that this release accepts. Each response replaces the other values."""
 

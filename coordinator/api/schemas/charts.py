@@ -35,7 +35,9 @@ class ExecutorColumn(Struct, frozen=True, kw_only=True):
     may_receive: bool  #: False if it is draining, cordoned, leaving or silent.
     saturated: bool  #: Whether it is at capacity, or has event loop lag or a lasting backlog.
     backed_off: str | None  #: Why it receives no shards for now: `failed_starts` or `crashes`.
-    cut_off: bool  #: Whether it gets no shards because it cannot reach workers or its store.
+    cut_off: bool
+    """Whether it gets no shards because of its links to workers, its store or its health check."""
+    health_error: str  #: The last error of its own health check; empty unless that fails now.
     traffic: TrafficView | None  #: Its requests, if it is a web worker.
     cells: list[Cell]
     """Its heaviest shards in descending order, as `[key, load, hold]`. The hold says why a shard

@@ -10,6 +10,7 @@ from coordinator.core.model.jobs import JOBS_MAX
 from coordinator.core.model.policy import MEMORY_MAX, LeaseLoss
 from coordinator.core.model.reports import (
     Epoch,
+    HealthReport,
     HeldShard,
     JobReport,
     KeyListRecord,
@@ -112,6 +113,8 @@ class HeartbeatRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     wants_probe: bool = False
     """After `follows_crash`, until a shard has worked: the executor is given a shard if it has
     none. It needs `accepts_jobs`."""
+    health: HealthReport | None = None
+    """In every heartbeat of an executor that has a health check. It needs `accepts_health`."""
     last_held: dict[ShardKey, Epoch] = {}  #: Epochs of shards stopped because the lease expired.
     lease_ttl_s: LeaseSeconds | None = None
     """The value from the last response. A cluster that lost its state waits this long before it
@@ -159,6 +162,8 @@ class HeartbeatResponse(Struct, kw_only=True):
     """`process` may include `busy_ratio` and `move_pause_s`. Older nodes omit this."""
     accepts_jobs: bool = False
     """Heartbeats may include `jobs` and `wants_probe`. Nodes before 0.8.0 omit this."""
+    accepts_health: bool = False
+    """Heartbeats may include `health`. Nodes before 0.16.0 omit this."""
     has_job_runs: bool | UnsetType = UNSET
     """True if operators have requested runs of scheduled jobs. Fetch them from the `jobs` route."""
     follows_crash: bool | UnsetType = UNSET
@@ -173,9 +178,9 @@ class HeartbeatResponse(Struct, kw_only=True):
     """True if further moves may wait for this executor's starts. To speed them up, send a heartbeat
     with `shards` as soon as newly assigned shards run."""
     is_cut_off: bool | UnsetType = UNSET
-    """True if the executor's shards move away, because it and other executors cannot reach each
-    other, or because it cannot use its store while they can. It should then fail its readiness
-    check. Otherwise omitted."""
+    """True if the executor gets no shards, because it and other executors cannot reach each other,
+    or because its store or its health check fails while theirs works. It should then fail its
+    readiness check. Otherwise omitted."""
     idle_shard_ttl_s: float | UnsetType = UNSET
     """If present, acknowledge a shard as `idle` once it has been unused for this many seconds."""
     report_interval_s: float = 0.0

@@ -93,7 +93,9 @@ class ExecutorView(Struct, frozen=True, kw_only=True):
     recent_utilisation: float | None  #: Recent load divided by capacity, if both are known.
     silent: bool | None  #: Whether it has sent no heartbeat for half a lease.
     backed_off: str | None  #: Why it receives no shards for now: `failed_starts` or `crashes`.
-    cut_off: bool | None  #: Whether it gets no shards because it cannot reach workers or its store.
+    cut_off: bool | None
+    """Whether it gets no shards because of its links to workers, its store or its health check."""
+    health_error: str  #: The last error of its own health check; empty unless that fails now.
     traffic: TrafficView | None  #: Its requests, if it is a web worker.
     shards: int  #: Number of shards it owns.
     starting: int | None  #: How many of them have not started; null if it is silent.

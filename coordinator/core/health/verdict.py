@@ -71,6 +71,8 @@ class Verdicts:
     """The executors that get no shards while most of their starts or tasks fail."""
     without_store: set[str] = field(default_factory=set)
     """The workers whose store fails now, while another's works."""
+    unhealthy: set[str] = field(default_factory=set)
+    """The workers that are emptied, because their health check fails now while another's passes."""
     next_at: float = -inf
     review: Iterator[int] | None = None
     """The renewal of the verdicts, while it takes several steps."""

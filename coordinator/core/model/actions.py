@@ -5,6 +5,7 @@ Expiry uses the wall clock. A wrong clock ends an action early or late, but cann
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from enum import StrEnum
 from typing import Final, TypeVar
 
 from coordinator.core.model.drained import DRAIN_RESULTS_FORMAT
@@ -15,11 +16,21 @@ from coordinator.core.model.types import Executor, Pause, TargetKind
 Target = tuple[TargetKind, str]
 """The executor, host or zone that a drain or cordon applies to."""
 
-CUT_OFF_REASON: Final = "cut off from other workers; this cordon ends by itself"
-"""Identifies the leader's own cordons in stored state, so it must never change."""
 
-NO_STORE_REASON: Final = "cannot use its store, while other workers can; this cordon ends by itself"
-"""Likewise. Leaders of 0.4.0 and older take it for an operator's, so such a cordon also expires."""
+class CutOff(StrEnum):
+    """Why the leader has cordoned a worker. Each value is the reason of that cordon.
+
+    The values identify the leader's own cordons in stored state, so they must never change. A
+    leader that does not know one takes the cordon for an operator's, so the later ones also expire.
+    """
+
+    UNREACHABLE = "cut off from other workers; this cordon ends by itself"
+    NO_STORE = "cannot use its store, while other workers can; this cordon ends by itself"
+    UNHEALTHY = "fails its health check, while other workers pass; this cordon ends by itself"
+    NEVER_HEALTHY = "has not passed its health check yet; this cordon ends by itself"
+
+
+_AUTOMATIC_REASONS: Final = frozenset(CutOff)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -61,7 +72,7 @@ class Cordon:
     @property
     def is_automatic(self) -> bool:
         """Whether the leader set it for a worker that is cut off."""
-        return self.reason in (CUT_OFF_REASON, NO_STORE_REASON) and self.kind is TargetKind.EXECUTOR
+        return self.reason in _AUTOMATIC_REASONS and self.kind is TargetKind.EXECUTOR
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

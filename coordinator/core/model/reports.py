@@ -139,6 +139,14 @@ class TrafficReport(Struct, frozen=True, forbid_unknown_fields=True):
     store_error: str = ""  #: The store's last error. The first 256 characters are kept.
 
 
+class HealthReport(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
+    """The results of a program's own health check. Without any field, it has no result yet."""
+
+    worked_s: Measurement | None = None  #: Seconds since it last passed; null if it never has.
+    failing_s: Measurement | None = None  #: For how many seconds it has failed; null if it passes.
+    error: str = ""  #: The last error, while it fails. The first 256 characters are kept.
+
+
 class KeyListRecord(Struct, frozen=True, forbid_unknown_fields=True):
     """How an executor's list of keys differs from the namespace's shards."""
 

@@ -229,7 +229,7 @@ def _keys_in_doubt(
     yield soft.failures
     yield from map(namespace.reserved, [*namespace.reservations, *namespace.unsettled()])
     for name in namespace.executors:
-        if name in silent or soft.is_store_failing(name):
+        if name in silent or soft.fails_as_a_whole(name):
             yield namespace.owned(name)
         else:
             yield from (soft.drained.unconfirmed(name), soft.unstarted.keys(name))

@@ -34,7 +34,7 @@ def health_of(
     if namespace.executors[shard.executor].predecessor is not None:
         return Health.STARTING
     series = soft.tasks.of_task_or_job(shard)
-    if soft.is_store_failing(shard.executor) or (series is not None and series.is_down):
+    if soft.fails_as_a_whole(shard.executor) or (series is not None and series.is_down):
         return Health.FAILING
     return Health.RUNNING if soft.unstarted.since_ms(shard) is None else Health.STARTING
 
@@ -48,7 +48,7 @@ def executor_health(
     owned = len(namespace.owned(executor))
     if namespace.executors[executor].predecessor is not None:
         return Counter({Health.STARTING: owned})
-    if soft.is_store_failing(executor):
+    if soft.fails_as_a_whole(executor):
         return Counter({Health.FAILING: owned})
     with_failing_job = len(soft.tasks.scheduled.get(executor, ()))
     failing = min(owned, soft.tasks.failing_count(executor) + with_failing_job)
@@ -90,11 +90,14 @@ def _has_current_report(
 
 
 def all_failing_keys(namespace: NamespaceState, soft: SoftState) -> Iterator[str]:
-    """Like `failing_keys`, plus those with a failing job, a park or no store. Keys can repeat."""
+    """Like `failing_keys`, plus those with a failing job, a park or a failing owner.
+
+    Keys can repeat.
+    """
     yield from failing_keys(namespace, soft)
     for executor in namespace.executors:
         owned = namespace.owned(executor)
         yield from filter(owned.__contains__, soft.tasks.scheduled.get(executor, ()))
-        if soft.is_store_failing(executor):
+        if soft.fails_as_a_whole(executor):
             yield from owned
     yield from namespace.strikes.auto_parked

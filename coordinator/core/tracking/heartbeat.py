@@ -8,6 +8,7 @@ from msgspec import Struct
 
 from coordinator.core.commands import Refused
 from coordinator.core.model.reports import (
+    HealthReport,
     HeldShard,
     JobReport,
     KeyListRecord,
@@ -61,6 +62,8 @@ class Heartbeat(Struct, kw_only=True):
     """Requests and blocks that were cut short since the last successful heartbeat."""
     traffic: TrafficReport | None = None
     """The keys of its `errors` are among `ERROR_CAUSES`."""
+    health: HealthReport | None = None
+    """None if the executor has no health check, or does not know yet that it may report one."""
     warning: str = ""
     """A problem of the executor that needs an operator."""
     notice: str = ""

@@ -102,6 +102,7 @@ def record_heartbeat(namespace: NamespaceState, soft: SoftState, heartbeat: Hear
     record_utilisation(namespace, soft, heartbeat)
     soft.work.record(namespace, heartbeat)
     soft.traffic.record(namespace, heartbeat)
+    soft.health.record(heartbeat)
     if namespace.drain_targets or namespace.failure_marks:
         _record_drained(namespace, soft, heartbeat)
     soft.key_lists.record(namespace, heartbeat)
@@ -127,7 +128,7 @@ def _record_starts(namespace: NamespaceState, soft: SoftState, heartbeat: Heartb
 def _record_drained(namespace: NamespaceState, soft: SoftState, heartbeat: Heartbeat) -> None:
     name = heartbeat.executor
     soft.drained.record_starts(heartbeat)
-    if soft.is_store_failing(name):
+    if soft.fails_as_a_whole(name):
         soft.drained.record_failures(name, namespace.owned(name), TASK)
     elif heartbeat.failing:
         soft.drained.record_failures(name, soft.tasks.down(namespace, name), TASK)

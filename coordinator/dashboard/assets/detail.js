@@ -118,7 +118,8 @@ function renderExecutor(executor, { pool, placement }) {
   return [
     renderFields([
       ["Status", executor.status + (executor.leaving ? ", leaving" : "") + (executor.evicted ? ", evicted" : "") +
-        (executor.cut_off ? ", cut off from other workers or its store" : "")],
+        (executor.cut_off ? `, cut off: ${executor.cordon?.reason ?? "it gets no shards"}` : "")],
+      ["Health check", executor.health_error && `fails: ${executor.health_error}`],
       ["Problem", executor.problem],
       ["Host", executor.host],
       ["Zone", executor.zone],

@@ -13,6 +13,7 @@ const EVENTS_ADDED = 200;
 
 /** An executor's most serious health problem, or else its status. */
 export function displayStatus(executor) {
+  if (executor.health_error && !executor.silent) return "unhealthy";
   const problem = ["silent", "cut_off", "backed_off"].find((flag) => executor[flag]);
   if (problem) return problem;
   if (executor.saturated) return "no_time_left";
@@ -98,6 +99,7 @@ export class ExecutorsTable {
     const state = displayStatus(executor);
     setText(badge, humanize(state));
     badge.className = `badge ${state}`;
+    badge.title = executor.health_error ?? "";
     showMeter(recent, executor.recent_utilisation ?? null, executor.has_capacity, this.highMark);
     showMeter(mean, executor.has_capacity ? executor.utilisation : null, executor.has_capacity, this.highMark);
     setText(load, formatNumber(executor.load));

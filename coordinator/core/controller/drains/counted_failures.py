@@ -90,7 +90,7 @@ def _task_severity(namespace: NamespaceState, soft: SoftState, shard: Shard) -> 
     known = soft.failures.get(shard.key)
     if shard.executor is None:
         return REPEATED if shard.key in namespace.strikes.failed else 0
-    if soft.is_store_failing(shard.executor):
+    if soft.fails_as_a_whole(shard.executor):
         return REPEATED
     severity, series = 0, soft.tasks.of_shard(shard)
     if series is not None and _is_harm(namespace, shard, series):

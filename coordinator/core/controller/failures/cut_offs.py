@@ -1,7 +1,8 @@
-"""Cuts off the workers that send heartbeats, but cannot reach the others or their own store.
+"""Cuts off the workers that send heartbeats, but cannot do their work.
 
-The leader cordons such a worker, which tells routers and later leaders. Its shards leave by
-ordinary handoffs, so a wrong choice costs moves but cannot give a shard two owners.
+Such a worker cannot reach the others or its own store, or it fails its health check. The leader
+cordons it, which tells routers and later leaders. Its shards leave by ordinary handoffs, so a wrong
+choice costs moves but cannot give a shard two owners.
 """
 
 from collections.abc import Set as AbstractSet
@@ -9,10 +10,14 @@ from typing import Final
 
 from coordinator.core.commands import Command, EndCordon, StartCordon
 from coordinator.core.controller.failures.failed_starts_and_tasks import DECISION_INTERVAL_S
+from coordinator.core.controller.failures.health_checks import (
+    choose_never_healthy,
+    choose_unhealthy,
+)
 from coordinator.core.controller.messages import COORDINATOR
 from coordinator.core.health.exclusions import Fault
 from coordinator.core.health.verdict import Signal, judge
-from coordinator.core.model.actions import CUT_OFF_REASON, NO_STORE_REASON, targets_of
+from coordinator.core.model.actions import Cordon, CutOff, targets_of
 from coordinator.core.model.types import Executor, TargetKind
 from coordinator.core.planner.cover import cover
 from coordinator.core.rules import admin
@@ -26,37 +31,69 @@ SETTLE_ROUNDS_MAX: Final = 3
 NO_STORE_CORDON_MS: Final = 3_600_000
 """The life of a cordon that an older leader would not end. A current leader sets it again."""
 
+HEALTH_CORDON_MS: Final = 300_000
+"""Likewise. It is shorter, because every release before 0.16.0 would keep a repaired worker out."""
+
+SAVE_S: Final = 3.0
+"""An unhealthy worker whose change stays unsaved for so long may be unable to save it."""
+
+_FOR_HEALTH: Final = (CutOff.UNHEALTHY, CutOff.NEVER_HEALTHY)
+_DESCRIPTIONS: Final = {
+    CutOff.UNREACHABLE: "from other workers",
+    CutOff.NO_STORE: "from its store",
+    CutOff.UNHEALTHY: "for its failing health check",
+    CutOff.NEVER_HEALTHY: "until its health check passes",
+}
+
 
 def plan_cut_offs(
     namespace: NamespaceState, soft: SoftState, now: float, at_ms: int
 ) -> list[Command]:
     """Cordon the workers that are cut off, and end the cordons of those that have returned."""
-    if now >= soft.links.next_at:
-        soft.links.next_at = now + DECISION_INTERVAL_S
+    health = soft.health
+    if now >= soft.links.next_at or health.is_decision_due:
+        soft.links.next_at, health.is_decision_due = now + DECISION_INTERVAL_S, False
         soft.verdicts.outages.discard(Signal.STORE)
-        if soft.cut_off or soft.links.pairs or soft.traffic.has_failures:
+        has_bad_checks = health.failing or health.never_passed
+        if soft.cut_off or soft.links.pairs or soft.traffic.has_failures or has_bad_checks:
             _decide(namespace, soft, now)
-    workers, cordons = soft.cut_off, namespace.cordons
-    name, kind = namespace.info.name, TargetKind.EXECUTOR
+    causes = {worker: row.cause for worker, row in soft.cut_off.items()}
+    name, kind, cordons = namespace.info.name, TargetKind.EXECUTOR, namespace.cordons
     ends: list[Command] = [
         EndCordon(namespace=name, kind=kind, target=cordon.target, by=COORDINATOR, at_ms=at_ms)
         for cordon in cordons.values()
-        if cordon.is_automatic and cordon.target not in workers
+        if cordon.is_automatic and _is_outdated(cordon, causes.get(cordon.target))
     ]
     starts: list[Command] = [
         StartCordon(
             namespace=name,
             kind=kind,
             target=worker,
-            reason=NO_STORE_REASON if cut.is_for_store else CUT_OFF_REASON,
-            until_ms=at_ms + NO_STORE_CORDON_MS if cut.is_for_store else None,
+            reason=cause.value,
+            until_ms=_cordon_expiry_ms(cause, at_ms),
             by=COORDINATOR,
             at_ms=at_ms,
         )
-        for worker, cut in sorted(workers.items())
+        for worker, cause in sorted(causes.items())
         if worker in namespace.executors and (kind, worker) not in cordons
     ]
     return ends + starts[: max(0, admin.TARGETS_MAX - len(cordons))]
+
+
+def _is_outdated(cordon: Cordon, cause: CutOff | None) -> bool:
+    """Whether the cordon must end. The next step sets another if only its reason was wrong.
+
+    A later leader needs the reason to count the workers that were emptied for their health.
+    """
+    if cause is None:
+        return True
+    return cordon.reason != cause and (cause in _FOR_HEALTH or cordon.reason in _FOR_HEALTH)
+
+
+def _cordon_expiry_ms(cause: CutOff, at_ms: int) -> int | None:
+    if cause is CutOff.UNREACHABLE:
+        return None
+    return at_ms + (NO_STORE_CORDON_MS if cause is CutOff.NO_STORE else HEALTH_CORDON_MS)
 
 
 def known_cut_offs(namespace: NamespaceState) -> list[str]:
@@ -67,27 +104,31 @@ def known_cut_offs(namespace: NamespaceState) -> list[str]:
 
 
 def must_be_emptied(soft: SoftState, executor: str) -> bool:
-    """Whether its shards are better off elsewhere. Not so once all stores work, or all fail."""
+    """Whether its shards are better off elsewhere. Not so once it works again, or all fail."""
     row = soft.cut_off.get(executor)
-    return row is not None and (not row.is_for_store or executor in soft.verdicts.without_store)
+    if row is None:
+        return False
+    is_blamed = executor in soft.verdicts.without_store or executor in soft.verdicts.unhealthy
+    return is_blamed or row.cause is CutOff.UNREACHABLE
 
 
-def cut_off_from(soft: SoftState, executor: str) -> str:
-    """What the worker is cut off from, for messages."""
+def describe_cut_off(soft: SoftState, executor: str) -> str:
+    """The words after "cut off" in a message."""
     row = soft.cut_off.get(executor)
-    return "its store" if row is not None and row.is_for_store else "other workers"
+    return _DESCRIPTIONS[CutOff.UNREACHABLE if row is None else row.cause]
 
 
 def gives_up_busy_shards(soft: SoftState, worker: str) -> bool:
     """Whether even the shards with running work must leave a cut-off worker.
 
     Unsaved changes count as work. The time limit of a move would discard them, so they stay until
-    the store works again.
+    they are saved.
     """
-    traffic = soft.traffic.of(worker)
-    cannot_save = (
-        traffic is not None and traffic.store_failing_s is not None and traffic.unsaved_s > 0
-    )
+    traffic, cannot_save = soft.traffic.of(worker), False
+    if traffic is not None and traffic.store_failing_s is not None:
+        cannot_save = traffic.unsaved_s > 0
+    elif traffic is not None and worker in soft.verdicts.unhealthy:
+        cannot_save = traffic.unsaved_s >= SAVE_S  # a store counts as failing only for several keys
     return must_be_emptied(soft, worker) and not cannot_save
 
 
@@ -103,25 +144,65 @@ def _decide(namespace: NamespaceState, soft: SoftState, now: float) -> None:
     # Any shard is better off on a worker that some requests reach than on none.
     for name in _without_substitute(soft.cut_off.keys(), pools):
         soft.exclusions.release(Fault.CUT_OFF, name, now)
-    pools = {name: pool for name, pool in pools.items() if name in hosts}
+    live = {name: pool for name, pool in pools.items() if name in hosts}
     scale = round_scale(namespace)
-    unreachable = _decide_on_pairs(soft, hosts, pools, scale, now)
-    # A worker in a broken pair can take no shards, however well its store works.
-    evidence = soft.traffic.store_evidence(among=pools.keys() - unreachable)
-    verdict = judge(evidence, pools, {n for n, row in soft.cut_off.items() if row.is_for_store})
-    soft.verdicts.without_store = verdict.blamed
-    if verdict.is_outage:
-        soft.verdicts.outages.add(Signal.STORE)
-    for name in verdict.blamed - soft.cut_off.keys():
-        soft.exclusions.exclude(Fault.CUT_OFF, name, now, scale)
-    faulty = unreachable | verdict.blamed
+    unreachable = _decide_on_pairs(soft, hosts, live, scale, now)
+    without_store = _decide_on_stores(soft, live, unreachable)
+    _cut_off(soft, without_store, CutOff.NO_STORE, scale, now)
+    faulty = unreachable | without_store
+    unhealthy, too_many = choose_unhealthy(namespace, soft, pools, silent=silent, faulty=faulty)
+    soft.verdicts.unhealthy = unhealthy
+    _cut_off(soft, unhealthy, CutOff.UNHEALTHY, scale, now)
     for name, row in soft.cut_off.items():
-        if name in faulty:
-            row.is_for_store = name in verdict.blamed
-        if name in faulty or name in silent:
+        if name in unreachable:
+            row.cause = CutOff.UNREACHABLE
+        if row.cause is CutOff.NEVER_HEALTHY:
+            continue
+        if name in too_many:
+            soft.exclusions.release(Fault.CUT_OFF, name, now)
+        elif name in faulty or name in unhealthy or name in silent:
             row.until = now + scale * row.delay_s
         elif now >= row.until:
             soft.exclusions.release(Fault.CUT_OFF, name, now)
+    _decide_on_new_workers(namespace, soft, pools, now)
+
+
+def _cut_off(
+    soft: SoftState, names: AbstractSet[str], cause: CutOff, scale: float, now: float
+) -> None:
+    """Begin a delay for those that have none yet, and record the cause."""
+    rows = soft.cut_off
+    for name in names:
+        row = rows.get(name)
+        if row is None or row.cause is CutOff.NEVER_HEALTHY:
+            row = soft.exclusions.exclude(Fault.CUT_OFF, name, now, scale)
+        row.cause = cause
+
+
+def _decide_on_stores(
+    soft: SoftState, pools: dict[str, str], unreachable: AbstractSet[str]
+) -> set[str]:
+    """Return the workers whose store fails while another's works."""
+    # A worker in a broken pair can take no shards, however well its store works.
+    evidence = soft.traffic.store_evidence(among=pools.keys() - unreachable)
+    earlier = {name for name, row in soft.cut_off.items() if row.cause is CutOff.NO_STORE}
+    verdict = judge(evidence, pools, earlier)
+    soft.verdicts.without_store = verdict.blamed
+    if verdict.is_outage:
+        soft.verdicts.outages.add(Signal.STORE)
+    return verdict.blamed
+
+
+def _decide_on_new_workers(
+    namespace: NamespaceState, soft: SoftState, pools: dict[str, str], now: float
+) -> None:
+    """Cut off the workers that have never been healthy. Each returns as soon as it is."""
+    waiting = choose_never_healthy(namespace, soft, pools, now)
+    for name, row in soft.cut_off.items():
+        if row.cause is CutOff.NEVER_HEALTHY and name not in waiting:
+            soft.exclusions.release(Fault.CUT_OFF, name, now)
+    for name in waiting:
+        soft.exclusions.exclude_until_healthy(name, now)
 
 
 def _decide_on_pairs(

@@ -18,7 +18,7 @@ from coordinator.core.controller.drains.pace import (
     record_drain_moves,
 )
 from coordinator.core.controller.failures.cut_offs import (
-    cut_off_from,
+    describe_cut_off,
     gives_up_busy_shards,
     must_be_emptied,
 )
@@ -74,14 +74,15 @@ in a restart loop from delaying assignment forever."""
 def hold_until(namespace: NamespaceState, soft: SoftState) -> float:
     """When the first assignment may start: `initial_hold_s` after the last join.
 
-    There is no hold once any shard has an owner, or once a restarted fleet is complete.
+    There is no hold once any shard has an owner, or once a restarted fleet is complete and healthy.
     """
     if namespace.has_owners:
         return soft.began_at
     policy = namespace.info.policy
     # Imported owners and hashing depend on which executors join, not only on how many.
     needs_names = namespace.imported or policy.initial_placement is InitialPlacement.HASH
-    if not needs_names and soft.rollout.has_returned(namespace):
+    is_ready = not needs_names and not soft.health.never_passed
+    if is_ready and soft.rollout.has_returned(namespace):
         return soft.began_at
     hold_s = policy.initial_hold_s
     return min(soft.rollout.last_join_at + hold_s, soft.rollout.first_join_at + HOLDS_MAX * hold_s)
@@ -413,7 +414,7 @@ def _start(
     if cause is Cause.DRAIN:
         drain = namespace.drain_of(namespace.executors[source])
         reason = (
-            f"it was cut off from {cut_off_from(soft, source)}" if drain is None else drain.reason
+            f"it was cut off {describe_cut_off(soft, source)}" if drain is None else drain.reason
         )
     elif source in soft.key_lists.bans().get(shard.key, ()):
         reason = f"{source} does not list it"

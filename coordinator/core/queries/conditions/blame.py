@@ -12,6 +12,7 @@ from coordinator.core.controller.placement.backoffs import backed_off
 from coordinator.core.health.exclusions import BACKOFFS, Fault, Spared
 from coordinator.core.health.retries import FailedShard, Standing
 from coordinator.core.health.verdict import Signal
+from coordinator.core.model.actions import CutOff
 from coordinator.core.model.shard import Shard
 from coordinator.core.queries.conditions.executors import RECENT_MINUTES
 from coordinator.core.queries.conditions.failed_jobs import describe_failing_jobs
@@ -223,7 +224,9 @@ def unreachable_workers(seen: Observation) -> Iterator[Finding]:
     """Workers that get no response from each other."""
     soft = seen.soft
     hosts = unreachable_hosts(seen.namespace, soft)
-    names = soft.cut_off.keys() & seen.namespace.executors.keys()
+    causes = (CutOff.UNREACHABLE, CutOff.NO_STORE)
+    names = {name for name, row in soft.cut_off.items() if row.cause in causes}
+    names &= seen.namespace.executors.keys()
     cut_off = list_names(names - soft.verdicts.without_store)
     if hosts:
         message, reason = describe_unreachable(hosts), "no_response"

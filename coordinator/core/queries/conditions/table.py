@@ -1,7 +1,7 @@
 """The conditions of a namespace. The check, `status`, the dashboard and the alerts derive from it.
 
-A new row must be a notice at most: a released `shardctl` fails every check, and so blocks restart
-loops, for a warning whose kind it does not know.
+A new row must be a notice at most, unless only a new option can cause it: a released `shardctl`
+fails every check, and so blocks restart loops, for a warning whose kind it does not know.
 """
 
 from typing import Final
@@ -13,6 +13,7 @@ from coordinator.core.queries.conditions import (
     drains,
     executors,
     failed_jobs,
+    health_checks,
     imports,
     vanished,
 )
@@ -128,6 +129,17 @@ CONDITIONS: Final = (
             "store_failing": "Repair the database, or those workers' settings or connection to"
             " it. Do not restart a worker with unsaved changes. Cut-off workers return by"
             " themselves."
+        },
+    ),
+    Condition(
+        "unhealthy",
+        health_checks.unhealthy_executors,
+        Severity.WARNING,
+        Alert("ExecutorUnhealthy", "page", for_minutes=1),
+        {
+            "unhealthy": "Repair what the check reports. `{ctl} executor list` shows each"
+            " executor's error. Repaired executors return by themselves.",
+            "healthy_again": "No action is needed.",
         },
     ),
     Condition(

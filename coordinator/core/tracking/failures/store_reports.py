@@ -1,32 +1,37 @@
-"""Turns a worker's reports about its store into evidence for the verdict on what is broken."""
+"""Turns a worker's reports about its store into evidence for the verdict on what is broken.
+
+A health check is reported by the same two ages, and interpreted in the same way.
+"""
 
 from math import inf
 from typing import Final
 
 from coordinator.core.health.verdict import Evidence
-from coordinator.core.model.reports import TrafficReport
 
-STORE_GRACE_S: Final = 15.0
-"""How long a worker's store must fail while another's works. Workers notice the start and the end
-of a database outage some seconds apart."""
+GRACE_S: Final = 15.0
+"""How long a worker's store or check must fail while another's works. Workers notice the start and
+the end of a database outage some seconds apart."""
 
 
-def store_works_since(traffic: TrafficReport, at: float, previous: float) -> float:
-    """Return since when every report has shown a working store. Infinite if this one does not."""
-    if traffic.store_worked_s is None or traffic.store_failing_s is not None:
+def working_since(
+    worked_s: float | None, failing_s: float | None, at: float, previous: float
+) -> float:
+    """Return since when every report has shown a success. Infinite if this one does not."""
+    if worked_s is None or failing_s is not None:
         return inf
     return min(previous, at)
 
 
-def store_evidence(traffic: TrafficReport, at: float, works_since: float) -> Evidence:
-    """Interpret the report that arrived at `at`. `works_since` is from `store_works_since`."""
-    worked_s = traffic.store_worked_s
-    if traffic.store_failing_s is not None:
+def to_evidence(
+    worked_s: float | None, failing_s: float | None, at: float, works_since: float
+) -> Evidence:
+    """Interpret the report that arrived at `at`. `works_since` is from `working_since`."""
+    if failing_s is not None:
         return Evidence(
             failing=1,
-            failing_since=at - traffic.store_failing_s,
+            failing_since=at - failing_s,
             failed_at=at,
-            grace_s=STORE_GRACE_S,
+            grace_s=GRACE_S,
             has_worked=worked_s is not None,
         )
     if worked_s is None:

@@ -14,7 +14,7 @@ from coordinator.core.planner.cover import Pair
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.failures.broken_links import LinkFailure
 from coordinator.core.tracking.failures.request_rates import Rates, RateWindow, RecentCounts, Sample
-from coordinator.core.tracking.failures.store_reports import store_evidence, store_works_since
+from coordinator.core.tracking.failures.store_reports import to_evidence, working_since
 from coordinator.core.tracking.heartbeat import Heartbeat
 
 LATE_S: Final = 1.0
@@ -31,6 +31,12 @@ class _Worker:
     failures: dict[str, LinkFailure] = field(default_factory=dict)
     """By the name of the worker that this one cannot reach."""
     store_works_since: float = inf
+
+    def store_evidence(self) -> Evidence:
+        traffic, at = self.last.traffic, self.last.at
+        return to_evidence(
+            traffic.store_worked_s, traffic.store_failing_s, at, self.store_works_since
+        )
 
 
 class TrafficTracker:
@@ -53,7 +59,9 @@ class TrafficTracker:
             worker.timely_since = at
         worker.last = sample
         worker.window.advance(sample)
-        worker.store_works_since = store_works_since(traffic, at, worker.store_works_since)
+        worker.store_works_since = working_since(
+            traffic.store_worked_s, traffic.store_failing_s, at, worker.store_works_since
+        )
         worker.failures = {
             other: _updated_failure(worker.failures.get(other), worker, target, age_s)
             for other, age_s in traffic.unreachable.items()
@@ -101,9 +109,7 @@ class TrafficTracker:
     def store_evidence(self, among: Container[str]) -> dict[str, Evidence]:
         """What these workers report about their stores."""
         return {
-            name: store_evidence(worker.last.traffic, worker.last.at, worker.store_works_since)
-            for name, worker in self._workers.items()
-            if name in among
+            name: worker.store_evidence() for name, worker in self._workers.items() if name in among
         }
 
     def pairs(self, live: Container[str]) -> dict[Pair, bool]:

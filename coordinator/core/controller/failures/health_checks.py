@@ -1,0 +1,83 @@
+"""Chooses the workers to cut off for their own health check.
+
+The verdict is that of a store, with one limit. A check may fail because its worker is busy. The
+workers that take its shards then get busy and fail too, until one worker has every shard. So at
+most half of a pool is emptied.
+
+A worker that has never passed is different: keeping shards from it adds no load to the others. It
+is cut off at once and without a limit, but only the first rule takes away what it already has.
+"""
+
+from collections import Counter
+from collections.abc import Container, Mapping
+from collections.abc import Set as AbstractSet
+from math import inf
+
+from coordinator.core.health.verdict import judge
+from coordinator.core.model.actions import CutOff
+from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.tracking.soft_state import SoftState
+
+
+def choose_unhealthy(
+    namespace: NamespaceState,
+    soft: SoftState,
+    pools: Mapping[str, str],
+    *,
+    silent: Container[str],
+    faulty: AbstractSet[str],
+) -> tuple[set[str], set[str]]:
+    """Return the workers to empty, and those that must return early to keep within the limit.
+
+    `pools` has the pool of each worker that no operator has taken out of service. The `faulty` ones
+    have a broken link or a failing store.
+    """
+    causes = {name: row.cause for name, row in soft.cut_off.items() if name in pools}
+    earlier = {name for name in causes.keys() - faulty if causes[name] is CutOff.UNHEALTHY}
+    if not (earlier or soft.health.failing):
+        return set(), set()
+    unused = {name for name in soft.health.never_passed - earlier if not namespace.owned(name)}
+    members = {name: pool for name, pool in pools.items() if name not in unused}
+    evidence = soft.health.evidence({n for n in members.keys() - faulty if n not in silent})
+    blamed = judge(evidence, members, earlier).blamed
+    room = {pool: size // 2 for pool, size in Counter(members.values()).items()}
+    for name in members.keys() - earlier - blamed:
+        if name in causes and causes[name] is not CutOff.NEVER_HEALTHY:
+            room[members[name]] -= 1
+
+    def rank(name: str) -> tuple[bool, bool, float, str]:
+        """One that passes again makes room for one that fails. Otherwise nobody changes places."""
+        since = evidence[name].failing_since if name in blamed else inf
+        return name in evidence and name not in blamed, name not in earlier, since, name
+
+    chosen = set()
+    for name in sorted(blamed | earlier, key=rank):
+        if room[members[name]] > 0:
+            room[members[name]] -= 1
+            chosen.add(name)
+    return chosen & blamed, earlier - chosen
+
+
+def choose_never_healthy(
+    namespace: NamespaceState, soft: SoftState, pools: Mapping[str, str], now: float
+) -> set[str]:
+    """Return the workers that have not passed yet, in pools that have a healthy one in service."""
+    cut_off = soft.cut_off
+    waiting = soft.health.never_passed | {
+        name
+        for name, row in cut_off.items()
+        if row.cause is CutOff.NEVER_HEALTHY and soft.is_unheard(namespace, name, now)
+    }
+    if not waiting:
+        return set()
+    out = {name for name, row in cut_off.items() if row.cause is not CutOff.NEVER_HEALTHY}
+    peers = pools.keys() - waiting - out
+    served = {pools[name] for name in peers if _is_healthy(namespace, soft, name)}
+    return {name for name in waiting - out if pools.get(name) in served}
+
+
+def _is_healthy(namespace: NamespaceState, soft: SoftState, name: str) -> bool:
+    """A worker of a release without a check counts too. One that has only just joined does not."""
+    if soft.health.of(name) is None:
+        return bool(namespace.owned(name))
+    return name not in soft.health.failing

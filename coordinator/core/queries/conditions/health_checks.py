@@ -1,0 +1,53 @@
+"""Detects the executors that fail their own health check."""
+
+from collections.abc import Iterator
+from typing import Final
+
+from coordinator.core.model.actions import CutOff
+from coordinator.core.queries.conditions.model import Finding, Observation, Severity
+from coordinator.core.queries.traffic import list_names
+
+UNHEALTHY_S: Final = 10.0
+"""A check that has failed for less is not reported, unless its executor is being emptied."""
+
+
+def unhealthy_executors(seen: Observation) -> Iterator[Finding]:
+    """Executors that fail their own health check."""
+    namespace, soft = seen.namespace, seen.soft
+    silent = soft.leases.silent(namespace.info.policy.lease_ttl_s, seen.now)
+    ages = {
+        name: report.failing_s or 0.0
+        for name, report in soft.health.failing.items()
+        if name in namespace.executors and name not in silent
+    }
+    emptied = soft.verdicts.unhealthy
+    ages = {name: age_s for name, age_s in ages.items() if age_s >= UNHEALTHY_S or name in emptied}
+    cut_off = {name: row.cause for name, row in soft.cut_off.items() if name in namespace.executors}
+    if ages:
+        yield Finding(_describe(seen, ages, cut_off))
+    elif returning := [name for name, cause in cut_off.items() if cause is CutOff.UNHEALTHY]:
+        message = (
+            f"These return once their health check has passed for a while: {list_names(returning)}."
+        )
+        yield Finding(message, "healthy_again", Severity.INFO)
+
+
+def _describe(seen: Observation, ages: dict[str, float], cut_off: dict[str, CutOff]) -> str:
+    longest = max(sorted(ages), key=ages.__getitem__)
+    error = seen.soft.health.failing[longest].error
+    total = len(seen.namespace.executors)
+    sentences = [
+        f"The health check fails on {len(ages)} of {total} executors: {list_names(ages)}.",
+        f"On {longest}, it has failed for {ages[longest]:.0f} s: {error!r}.",
+    ]
+    new = {name for name in ages if cut_off.get(name) is CutOff.NEVER_HEALTHY}
+    if emptied := (ages.keys() & cut_off.keys()) - new:
+        sentences.append(f"Cut off, so that others take their shards: {list_names(emptied)}.")
+    if new:
+        sentences.append(f"Never healthy, and given no shards: {list_names(new)}.")
+    if len(ages) > len(emptied) + len(new):
+        sentences.append(
+            "Shards leave only after 15 s in which another executor passes, and at most half of a"
+            " pool is emptied."
+        )
+    return " ".join(sentences)
