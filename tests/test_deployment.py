@@ -193,6 +193,23 @@ def test_a_deployment_has_three_replicas_until_the_autoscaling_steps_remove_them
     assert path in steps
 
 
+def first_container(path) -> dict[str, Any]:
+    deployment, *_ = yaml.safe_load_all((CONFIGS / path).read_text())
+    return deployment["spec"]["template"]["spec"]["containers"][0]
+
+
+def test_the_web_service_requests_the_memory_of_full_workers() -> None:
+    container = first_container("web/kubernetes.yaml")
+    variables = {variable["name"]: variable.get("value") for variable in container["env"]}
+    max_mib = re.search(r"max_bytes=(\d+) \* 2\*\*20", (CONFIGS / "web/app.py").read_text())[1]
+    results = (ROOT / "bench/README.md").read_text().partition("results: web-max-bytes")[2]
+    header, _, *rows = results.split("\n\n")[1].splitlines()
+    column = header.split(" | ").index(f"{max_mib} MiB: peak")
+    peak_mib = max(int(row.split(" | ")[column].removesuffix(" MiB")) for row in rows)
+    requested_mib = int(container["resources"]["requests"]["memory"].removesuffix("Mi"))
+    assert requested_mib > int(variables["WEB_CONCURRENCY"]) * peak_mib
+
+
 # systemd.
 
 

@@ -206,9 +206,9 @@ def sharded_tenants() -> FastAPI:
     return app
 
 
-def stored_app(default: object, shard_count: int | None = SHARD_COUNT) -> FastAPI:
+def stored_app(default: object, shard_count: int | None = SHARD_COUNT, **limits: Any) -> FastAPI:
     """Return an application without routes, whose state is set up as in docs/web/web.md."""
-    app, store = FastAPI(), SqlStore(os.environ["STORE_URL"], default=default)
+    app, store = FastAPI(), SqlStore(os.environ["STORE_URL"], default=default, **limits)
     app.add_middleware(
         ShardMiddleware,
         namespace="counts",

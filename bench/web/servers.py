@@ -25,7 +25,7 @@ class App(NamedTuple):
     """One of the measured applications."""
 
     factory: str
-    """Its function, as `module:name` in `bench.web`."""
+    """Its function, as `module:name` in `package`."""
     column: str = ""
     """Its column, in a table that has one per application."""
     store: Store = Store.SQLITE
@@ -34,6 +34,7 @@ class App(NamedTuple):
     node on this machine (`local://`)."""
     variables: tuple[tuple[str, str], ...] = ()
     """Its own environment variables."""
+    package: str = "bench.web"
 
 
 SHARDED_COUNTER: Final = App("apps:sharded_counter", "Middleware", key_prefix="/count/")
@@ -84,9 +85,8 @@ class AppServer:
         variables |= {"SHARDCTL_LOCAL_DIR": str(self.node_folder), "STORE_URL": self.store.url}
         # Connections stay open through the other side's turn.
         options = ("--factory", "--timeout-keep-alive=75")
-        await launcher.start_uvicorn(
-            name, port, f"bench.web.{self.app.factory}", *options, workers=workers, **variables
-        )
+        factory = f"{self.app.package}.{self.app.factory}"
+        await launcher.start_uvicorn(name, port, factory, *options, workers=workers, **variables)
 
     def process_names(self, launcher: Servers) -> list[str]:
         """Return the launcher's names for the web servers and the proxy."""
@@ -146,3 +146,9 @@ async def running_apps(
 def resident_bytes(pid: int) -> int:
     """Return the memory that a process has in RAM."""
     return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
+
+
+def peak_resident_bytes(pid: int) -> int:
+    """Return the most memory that a process has had in RAM."""
+    status = Path(f"/proc/{pid}/status").read_text()
+    return int(status.partition("VmHWM:")[2].split()[0]) * 1024

@@ -36,6 +36,8 @@ class Sizes:
     """The size of the value in `large`."""
     kept_key_count: int = 10_000
     """The keys that the worker of `memory` holds. This is the default `max_keys`."""
+    cache_sizes_mib: tuple[int, ...] = (16, 64)
+    """The values of `max_bytes` in `max-bytes`. The last is the default."""
     move_count: int = 100
     """Moves per round of `handoff`, which moves a busy key between two workers."""
     skew_round_s: float = 8.0
@@ -62,6 +64,7 @@ QUICK: Final = Sizes(
     paced_turn_s=1.0,
     large_value_bytes=1_000_000,
     kept_key_count=200,
+    cache_sizes_mib=(1,),
     move_count=10,
     skew_round_s=1.0,
     skew_warm_up_s=1.0,

@@ -33,7 +33,8 @@ app = ShardMiddleware(
     namespace="counts",
     key="/count/{name}",
     shard_count=256,
-    state=SqlStore(os.environ["DATABASE_URL"], default={"count": 0}),
+    # The memory in kubernetes.yaml follows from max_bytes.
+    state=SqlStore(os.environ["DATABASE_URL"], default={"count": 0}, max_bytes=16 * 2**20),
     ready_path="/ready",
     host=os.environ.get("MACHINE_NAME"),  # for containers, whose hostname is not the machine's
     version=os.environ.get("APP_VERSION", ""),  # so that shards prefer the new version

@@ -70,7 +70,9 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 5
           resources:
-            requests: { cpu: "1", memory: 256Mi }
+            # Each of the WEB_CONCURRENCY workers takes 100Mi, and 20 times the max_bytes of app.py
+            # at worst. See "Memory" in docs/web/stored.md.
+            requests: { cpu: "1", memory: 900Mi }
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
