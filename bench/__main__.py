@@ -21,6 +21,8 @@ COMMANDS: Final = {
     "commands": ("bench.commands", "`shardctl run` under faults, compared with `etcdctl lock`"),
     "fleet": ("bench.fleet", "recovery with the default policy, in virtual time"),
     "incidents": ("bench.incidents", "working time lost in incidents, compared with hashing"),
+    "errors": ("bench.errors.command", "failed web requests in incidents, compared with hashing"),
+    "memory": ("bench.memory.command", "kills for memory, with and without `memory_limit=`"),
     "failover": ("bench.failover", "the outage after the leader or an executor is lost"),
     "handoff": ("bench.handoff", "a planned move, compared with etcd"),
     "deploys": ("bench.deploys", "starts per tenant in a deploy, compared with consistent hashing"),

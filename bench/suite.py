@@ -79,6 +79,8 @@ ARGUMENTS_BY_BENCHMARK: Final = {
         quick="scale_out --size 4 --seeds 0",
     ),
     "incidents": Arguments(full="", quick="--quick"),
+    "errors": Arguments(full="", quick="failing --rounds 1 --seconds 5"),
+    "memory": Arguments(full="", quick="lost --rounds 1 --seconds 5"),
     "failover": Arguments(full="", quick="--rounds 1"),
     "failover-fleet": Arguments(
         full="--fleet 1000 --real 100 --rounds 2", quick="--fleet 10 --real 5 --rounds 1"

@@ -93,6 +93,8 @@ def test_every_command_has_help(name, capsys):
         ("fleet --seeds=5-2", "such as 0-9"),
         ("fleet --size=1", "at least 3"),
         ("incidents nothing", "unknown scene"),
+        ("errors nothing", "unknown scene"),
+        ("memory nothing", "unknown scene"),
         ("incidents --minutes=0", "above 0"),
         ("writes --rounds=0", "above 0"),
         ("scale --shards=5", "at most --shards"),

@@ -1,0 +1,1 @@
+"""Failed web requests in incidents, compared with HAProxy's hashing."""

@@ -1,0 +1,1 @@
+"""Kills for memory, with hashing, by default and with `memory_limit=`."""
