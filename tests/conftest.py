@@ -15,6 +15,9 @@ from shard_coordinator.testing.virtual_time import VirtualTime
 from tests.seeds import how_to_repeat, seed_test, set_start_time
 from tests.skips import fail_unless_expected
 
+# These helpers assert for their callers, and a failure should show the values.
+pytest.register_assert_rewrite("tests.client.cpu_use", "tests.fleet.requirements")
+
 # A fixed seed makes failures reproducible, if the same tests are selected: Hypothesis also draws
 # constants from the product modules that are loaded. Deadlines are off because they measure the
 # machine, not the code. `--hypothesis-profile=explore` tries more examples, at random.

@@ -19,7 +19,7 @@ from fastapi.responses import StreamingResponse
 from shard_coordinator import LoadRecorder, Stored
 from shard_coordinator.asgi import ShardMiddleware
 from tests.client.cluster import NAMESPACE
-from tests.client.support.test_thread_cpu import assert_shares, burn_cpu, compute
+from tests.client.cpu_use import assert_shares, burn_cpu, compute
 from tests.waiting import until
 
 pytestmark = pytest.mark.long

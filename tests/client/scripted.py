@@ -90,3 +90,15 @@ async def scripted_server(*handlers: Handler) -> AsyncIterator[ScriptedServer]:
     with idle_time(), patch.object(Discovery, "_find_endpoint", AsyncMock()):
         yield server
     await runner.cleanup()
+
+
+def snapshot(revision, epoch, cluster="c1", moving_to=None, **headers):
+    """Return a handler that responds with a whole table, in which e1 owns "a" at `epoch`."""
+    body = {
+        "moving": {"a": moving_to} if moving_to else {},
+        "kind": "snapshot",
+        "cursor": f"{cluster}:{revision}",
+        "executors": {"e1": {"address": f"at-{epoch}"}, "e2": {"address": "e2:80"}},
+        "owners": {"a": ["e1", epoch]},
+    }
+    return ok(body, **headers)

@@ -9,8 +9,7 @@ from shard_coordinator import Executor, Router, blocking
 from shard_coordinator._support.rejections import GAP_MAX_S, Rejections
 from shard_coordinator.testing import LocalCluster
 from shard_coordinator.transport import TransportFailed
-from tests.client.scripted import never_respond, scripted_server
-from tests.client.test_router_polling import snapshot
+from tests.client.scripted import never_respond, scripted_server, snapshot
 from tests.client.transports import CountingTransport
 
 SAVE_S = 3.0

@@ -13,11 +13,22 @@ from coordinator.store import router_pauses
 from coordinator.store.router_pauses import PAUSE_MAX_S
 from shard_coordinator import calls
 from shard_coordinator.connection import NOT_MODIFIED
-from tests.client import test_switchboard
-from tests.client.test_switchboard import Process
+from shard_coordinator.testing import LocalCluster
+from tests.client.forwarding_process import Process, process_starter
 
-cluster, start_process = test_switchboard.cluster, test_switchboard.start_process
 SOON_S = PAUSE_MAX_S / 10
+
+
+@pytest.fixture
+async def cluster():
+    async with LocalCluster() as cluster:
+        yield cluster
+
+
+@pytest.fixture
+async def start_process(cluster):
+    async with process_starter(cluster) as start:
+        yield start
 
 
 @pytest.fixture

@@ -19,25 +19,13 @@ from aiohttp import web
 
 from shard_coordinator import Router
 from shard_coordinator.router import REFRESH_EVERY_S
-from tests.client.scripted import never_respond, ok, problem, scripted_server
+from tests.client.scripted import never_respond, ok, problem, scripted_server, snapshot
 from tests.client.transports import FirstEndpointRng
 from tests.waiting import until
 
 
 async def wait_for_epoch(router, epoch):
     await until(lambda: router.owner("a") and router.owner("a").epoch == epoch)
-
-
-def snapshot(revision, epoch, cluster="c1", moving_to=None, **headers):
-    """Return a handler that responds with a whole table, in which e1 owns "a" at `epoch`."""
-    body = {
-        "moving": {"a": moving_to} if moving_to else {},
-        "kind": "snapshot",
-        "cursor": f"{cluster}:{revision}",
-        "executors": {"e1": {"address": f"at-{epoch}"}, "e2": {"address": "e2:80"}},
-        "owners": {"a": ["e1", epoch]},
-    }
-    return ok(body, **headers)
 
 
 async def test_the_timeout_for_retrying_a_failed_poll_grows_with_the_table(monkeypatch):

@@ -4,7 +4,7 @@ import pytest
 
 from tests.fleet.backlog import BACKLOG_SCENARIOS
 from tests.fleet.harness import RunParameters
-from tests.fleet.test_defaults import assert_requirements_met
+from tests.fleet.requirements import assert_requirements_met
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 

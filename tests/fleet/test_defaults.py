@@ -8,30 +8,17 @@ where None is the scenario's own, and `load_file` names the data that shard load
 import pytest
 
 from tests.fleet import scenarios
-from tests.fleet.harness import RunParameters, run_scenario
+from tests.fleet.harness import RunParameters
 from tests.fleet.loads import LOAD_FILES
 from tests.fleet.mixed import mixed
+from tests.fleet.requirements import assert_requirements_met
 from tests.fleet.scenarios import RECOVERY_SCENARIOS
 from tests.fleet.stability import STABILITY_SCENARIOS, poison_start
-from tests.seeds import seed_variables
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
 
 SCENARIOS = [*RECOVERY_SCENARIOS, *STABILITY_SCENARIOS]
-
-
-def assert_requirements_met(scenario, parameters):
-    """Run the scenario. The failure message is the command that replays it with a trace."""
-    size = f" --size {parameters.size}" if parameters.size else ""
-    arguments = (
-        f"{scenario.__name__} --seeds {parameters.seed} --loads {parameters.load_file}{size}"
-    )
-    if parameters.tenant_count:
-        arguments += f" --tenants {parameters.tenant_count}"
-    result = run_scenario(scenario, parameters)
-    command = f"{seed_variables()} python -m bench fleet {arguments} --trace"
-    assert result.unmet_requirements == (), command
 
 
 @pytest.mark.parametrize("scenario", SCENARIOS)

@@ -7,7 +7,7 @@ import pytest
 
 from tests.client.fencing.servers import redis_server
 from tests.docs.pages import ROOT
-from tests.system.test_commands import CELERY_APP
+from tests.system.command_programs import CELERY_APP
 from tests.waiting import until
 
 

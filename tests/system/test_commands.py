@@ -14,6 +14,7 @@ import pytest
 
 from shard_coordinator import Operator
 from tests.system.cluster import NodeProcesses
+from tests.system.command_programs import CELERY_APP, lines
 from tests.waiting import until
 
 pytestmark = [
@@ -24,19 +25,6 @@ pytestmark = [
 NAMESPACE = "jobs"
 POLICY = {"lease_ttl_s": 5.0, "heartbeat_interval_s": 0.5, "initial_hold_s": 0.5}
 PATIENCE_S = 60.0
-CELERY_APP = """
-import os
-from celery import Celery, signals
-
-app = Celery(broker="memory://")
-app.conf.beat_schedule = {"tick": {"task": "tick", "schedule": 0.1}}
-app.conf.beat_max_loop_interval = 0.1
-
-@signals.after_task_publish.connect
-def note(**_):
-    with open("ticks", "a") as ticks:
-        ticks.write(f"{os.environ['REPLICA']} {os.environ['SHARD_EPOCH']}\\n")
-"""
 # Each worker sends itself one job, which lasts until a second after the shutdown has begun.
 CELERY_WORKER = """
 import os, pathlib, time
@@ -97,10 +85,6 @@ async def replicas(tmp_path, processes, monkeypatch):
         await operator.create_namespace(NAMESPACE, policy=POLICY)
         monkeypatch.chdir(tmp_path)
         yield Replicas(processes, nodes.urls, operator)
-
-
-def lines(name):
-    return Path(name).read_text().split("\n")[:-1] if Path(name).exists() else []
 
 
 def with_descendants(pid):

@@ -18,7 +18,7 @@ from tests.asgi.examples import write_examples
 from tests.client.fencing import servers
 from tests.docs.pages import ROOT
 from tests.system.cluster import NodeProcesses
-from tests.system.test_commands import lines
+from tests.system.command_programs import lines
 from tests.waiting import until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]

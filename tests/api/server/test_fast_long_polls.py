@@ -13,7 +13,6 @@ import gc
 from collections import Counter
 from functools import partial
 from pathlib import Path
-from typing import NamedTuple
 
 import pytest
 from aiohttp import web
@@ -38,29 +37,12 @@ from tests.api.raw_http import (
     read_ids_of_ok_responses,
     via_ordinary_path,
 )
+from tests.api.server.polls import create_poll_urls
 from tests.api.tokens_file import write_tokens_file
 from tests.clock import idle_time
 from tests.waiting import PATIENCE_S
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
-
-
-class PollUrls(NamedTuple):
-    """A namespace with the executor e1, and URLs that poll for changes from now on."""
-
-    ns_path: str
-    assignments: str
-    routing: str
-
-
-async def create_poll_urls(api: ApiClient) -> PollUrls:
-    ns_path = await api.create_namespace()
-    await api.join(ns_path, "e1", incarnation="e1-a")
-    assignments = f"{ns_path}/executors/e1/assignments?incarnation=e1-a"
-    assignments += f"&after={(await api.get(assignments)).body['cursor']}"
-    routing = f"{ns_path}/routing"
-    routing += f"?after={(await api.get(routing)).body['cursor']}"
-    return PollUrls(ns_path, assignments, routing)
 
 
 def known_host(node: Node) -> str:

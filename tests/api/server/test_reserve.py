@@ -8,10 +8,8 @@ from aiohttp import web
 
 from coordinator.api.app import APP_CONTEXT
 from coordinator.api.server import listener
-from tests.api.server.test_fast_long_polls import (
-    create_poll_urls,
-    ready_node_and_client,
-)
+from tests.api.client import ready_node_and_client
+from tests.api.server.polls import create_poll_urls
 from tests.hostile.raw_clients import GET, running_listener
 from tests.waiting import until
 

@@ -17,7 +17,7 @@ from shard_coordinator.stored.stores import watched_cache
 from shard_coordinator.stored.table import Row, Table, Write
 from shard_coordinator.stored.urls import find_database
 from tests.client.fencing.databases import run_on_databases
-from tests.client.fencing.test_sql_store import EPOCH, on_all_databases, owner, rows, shard_at
+from tests.client.fencing.sql_counters import EPOCH, on_all_databases, owner, rows, shard_at
 from tests.waiting import until
 
 on_servers = run_on_databases("postgresql", "mariadb")

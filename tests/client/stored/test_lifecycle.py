@@ -27,59 +27,14 @@ from shard_coordinator.stored.codecs import PlainJson
 from shard_coordinator.stored.entries import DELETION, Entry, Loaded
 from shard_coordinator.stored.stores import watched_cache
 from tests.client.handles import running_shard
-from tests.client.stored.test_stored import Store
+from tests.client.stored.counters import DeletingStore, Keys, opened
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
-
-
-class DeletingStore(Store):
-    async def delete(self, _shard, key):
-        await asyncio.sleep(self.delay_s)
-        if self.is_down:
-            raise OSError("cannot delete")
-        self.values.pop(key, None)
 
 
 @pytest.fixture
 def store():
     return DeletingStore()
-
-
-class Keys:
-    """One open shard."""
-
-    def __init__(self, store, *, in_batches=False, **options):
-        options |= {"save_many": store.save_many} if in_batches else {"save": store.save}
-        self.stored = Stored(store.load, **{"delete": store.delete} | options)
-        self.shard, self.state, self.clock = running_shard()
-        self.reports = []
-        self.state.on_failure = lambda _shard, text, _cause: self.reports.append(text)
-
-    def use(self, key="k"):
-        return self.stored.use(self.shard, key)
-
-    async def add(self, key="k", *, waits=False, after_s=0):
-        async with self.use(key) as counter:
-            value = counter.value
-            await asyncio.sleep(after_s)
-            value["count"] += 1
-            if waits:
-                await counter.save()
-            return value["count"]
-
-    @contextlib.asynccontextmanager
-    async def request(self, key="k"):
-        """Yield what the middleware puts in `request.state`."""
-        async with self.stored.borrow(self.shard, key) as stored:
-            with stored.for_request(state := {}):
-                yield state
-
-
-@contextlib.asynccontextmanager
-async def opened(store, **options):
-    keys = Keys(store, **options)
-    async with keys.stored.open(keys.shard):
-        yield keys
 
 
 @pytest.mark.parametrize("steps", range(8))

@@ -9,7 +9,7 @@ from shard_coordinator import FencedOut, Misdirected, OutcomeUnknown, Unavailabl
 from shard_coordinator.fencing import Token
 from shard_coordinator.stored.stores import watched_cache
 from shard_coordinator.stored.values import last_failure
-from tests.client.stored.test_lifecycle import DeletingStore, Keys, opened
+from tests.client.stored.counters import DeletingStore, Keys, opened
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
 

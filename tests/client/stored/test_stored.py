@@ -15,37 +15,9 @@ from shard_coordinator import (
     TimedOut,
     Unavailable,
 )
-from shard_coordinator.fencing import MemoryFence, Token
+from shard_coordinator.fencing import Token
 from shard_coordinator.testing import LocalCluster
-
-
-class Store:
-    """Counters that start at 0. It records the keys of its loads and of each write."""
-
-    def __init__(self):
-        self.values, self.loads, self.writes = {}, [], []
-        self.fence = MemoryFence()
-        self.delay_s, self.is_down, self.refused = 0.01, False, set()
-
-    async def load(self, shard, key):
-        self.loads.append(key)
-        await asyncio.sleep(self.delay_s)
-        if self.is_down or key == "unknown":
-            raise OSError("cannot load")
-        self.fence.admit(shard)
-        return dict(self.values.get(key, {"count": 0}))
-
-    async def save(self, shard, key, value):
-        await self.save_many([(shard, key, value)])
-
-    async def save_many(self, changes):
-        self.writes.append([key for _, key, _ in changes])
-        await asyncio.sleep(self.delay_s)
-        if self.is_down or any(key in self.refused for _, key, _ in changes):
-            raise OSError("cannot save")
-        for shard, _, _ in changes:
-            self.fence.admit(shard)
-        self.values.update({key: value for _, key, value in changes})
+from tests.client.stored.counters import Store
 
 
 class Service:

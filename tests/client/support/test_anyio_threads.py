@@ -15,8 +15,8 @@ from shard_coordinator import LoadRecorder
 from shard_coordinator._support.user_code import run_context
 from shard_coordinator._support.user_code.anyio_threads import anyio_hook
 from shard_coordinator.testing import LocalCluster
+from tests.client.cpu_use import assert_shares, burn_cpu
 from tests.client.executor.test_loop_hooks import executor_with, wait_forever
-from tests.client.support.test_thread_cpu import assert_shares, burn_cpu
 
 ORIGINAL = inspect.unwrap(to_thread.run_sync)
 

@@ -22,7 +22,7 @@ from tests.core.controller.failures.test_cut_offs import (
     world_with_c_cut_off,
 )
 from tests.core.controller.failures.test_task_failures import TaskWorld
-from tests.core.controller.ownership.test_mass_failure_failover import world_in_mass_failure
+from tests.core.controller.ownership.worlds import world_in_mass_failure
 from tests.core.controller_world import NO_BALANCING, TICK_S, World
 
 RARE_PASSES = replace(NO_BALANCING, balancer=replace(NO_BALANCING.balancer, interval_s=60.0))

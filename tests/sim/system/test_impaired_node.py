@@ -16,6 +16,7 @@ from coordinator.consensus.transport.pool import LinkPool
 from coordinator.leader.slow_links import SlowLinkWatch
 from shard_coordinator import Operator, Router, calls
 from tests.sim.system import lines
+from tests.sim.system.congestion import CLIENTS, NODES, congest, links_of
 from tests.sim.system.programs import NAMESPACE, ExecutorProgram, Program
 from tests.sim.system.scripted import last_run_of_node, scripted_scenario, shard_stop_times
 
@@ -24,19 +25,6 @@ pytestmark = pytest.mark.long
 FAULT_AT_S = 25.0
 ASK_AT_S = FAULT_AT_S + 16.0
 END_S = FAULT_AT_S + 45.0
-NODES = ("n1", "n2", "n3")
-CLIENTS = ("e1", "e2", "e3", "e4", "r1", "r2", "o1", "c0", "c1", "c2")
-
-
-def links_of(node, others=NODES + CLIENTS):
-    return [pair for other in others if other != node for pair in ((node, other), (other, node))]
-
-
-def congest(scenario, links, round_trip_s, rise_s=8.0):
-    """Raise the round trip in steps too small to look like silence."""
-    for step in range(1, 101):
-        delays = dict.fromkeys(links, round_trip_s / 2 * step / 100)
-        scenario.world.call_after(rise_s * step / 100, scenario.network.congested.update, delays)
 
 
 def delay(scenario, node, **options):

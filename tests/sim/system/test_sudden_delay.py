@@ -9,9 +9,9 @@ import pytest
 
 from shard_coordinator import Operator
 from tests.sim.system import lines
+from tests.sim.system.congestion import CLIENTS, congest, links_of
 from tests.sim.system.programs import NAMESPACE
 from tests.sim.system.scripted import last_run_of_node, scripted_scenario, shard_stop_times
-from tests.sim.system.test_impaired_node import CLIENTS, congest, links_of
 
 pytestmark = pytest.mark.long
 

@@ -14,7 +14,7 @@ from coordinator.core.model.pools import Pool
 from coordinator.core.planner import BlockedReason, run_to_completion
 from coordinator.core.queries.pools import executors_needed
 from tests.core import command_builders as cmd
-from tests.core.controller.balancing.test_quiet import attention_by_hold
+from tests.core.controller.balancing.quiet_fleets import attention_by_hold
 from tests.core.controller.deploys import shut_down_gracefully
 from tests.core.controller_world import World
 from tests.core.planner.fleets import read_loads

@@ -13,7 +13,7 @@ from coordinator.core.model.policy import BalancerMode, BalancerPolicy, Policy
 from coordinator.core.model.shard import Cause
 from coordinator.core.tracking.deploys import fleet_restart
 from tests.core import command_builders as cmd
-from tests.core.controller.balancing.test_quiet import attention_by_hold
+from tests.core.controller.balancing.quiet_fleets import attention_by_hold
 from tests.core.controller.deploys import moves_since, shut_down_gracefully
 from tests.core.controller_world import World
 

@@ -18,7 +18,7 @@ from tests.core.builders import balancer_policy
 from tests.core.controller_world import World
 from tests.core.queries.test_holds import holds_by_name
 from tests.core.simulated_executor import UNDECLARED_CAPACITY
-from tests.core.tracking.balancing.test_pace import heartbeat
+from tests.core.tracking.balancing.heartbeats import heartbeat
 
 CAPACITY = 2.0
 

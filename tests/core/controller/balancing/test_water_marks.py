@@ -3,7 +3,7 @@
 e1 has 24 shards and e2 has none. Both have a capacity of 100, and the marks are 75 % and 50 %.
 """
 
-from tests.core.controller.balancing.test_quiet import (
+from tests.core.controller.balancing.quiet_fleets import (
     add_empty_executor,
     attention_by_hold,
     is_fleet_quiet,

@@ -17,45 +17,17 @@ import random
 import pytest
 
 from coordinator.core import commands
-from coordinator.core.controller.controller import Controller
 from coordinator.core.model.policy import HandoffPolicy, Policy
 from coordinator.core.model.types import Incarnation
-from coordinator.core.tracking.ownership.timers_across_elections import ClusterTimers
 from tests.core import command_builders as cmd
 from tests.core.command_builders import NS
+from tests.core.controller.ownership.worlds import SHORT_TERM_S, WorldWithElections
 from tests.core.controller.recovery import is_window_closed
 from tests.core.controller_world import LEASE_EXPIRY_S, TICK_S, World
 
-SHORT_TERM_S = 7
 ENDLESS_TERM_S = math.inf
 LEASE_TIMER_MAX_S = SHORT_TERM_S + LEASE_EXPIRY_S + 5 * TICK_S
 """The longest wait for a timer of one lease, which may start only at the next election."""
-
-
-class WorldWithElections(World):
-    """A world that elects a new leader every `term_s`.
-
-    `timers` records when the node first saw each change in the log, and outlives the leaders.
-    """
-
-    def __init__(self, *, term_s=SHORT_TERM_S, **world_options):
-        super().__init__(**world_options)
-        self.timers = ClusterTimers()
-        self.term = 0
-        self.term_s = term_s
-        self.elect_leader()
-
-    def elect_leader(self):
-        self.term += 1
-        self.timers.observe(self.state, self.term, self.now)
-        self.controller = Controller(self.state, self.now, self.timers)
-        self.elected_at = self.wake_at = self.now
-
-    def tick(self):
-        super().tick()
-        self.timers.observe(self.state, self.term, self.now)
-        if self.now >= self.elected_at + self.term_s:
-            self.elect_leader()
 
 
 def run_until_failed_over(world: World, name: str, *, within_s=LEASE_TIMER_MAX_S) -> float:

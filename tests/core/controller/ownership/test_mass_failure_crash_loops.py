@@ -7,9 +7,9 @@ import pytest
 
 from coordinator.core.commands import ProceedMassFailure
 from coordinator.core.model.policy import LeaseLoss
-from tests.core.controller.ownership.test_elections import WorldWithElections
-from tests.core.controller.ownership.test_mass_failure_failover import (
+from tests.core.controller.ownership.worlds import (
     HOLD_LIMIT_S,
+    WorldWithElections,
     world_in_mass_failure,
 )
 

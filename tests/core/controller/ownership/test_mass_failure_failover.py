@@ -15,27 +15,10 @@ test at its time limit.
 import pytest
 
 from coordinator.core.commands import ProceedMassFailure
-from coordinator.core.model.policy import LeaseLoss, Policy
+from coordinator.core.model.policy import LeaseLoss
+from tests.core.controller.ownership.worlds import HOLD_LIMIT_S, world_in_mass_failure
 from tests.core.controller_world import World
 from tests.core.simulated_executor import UNDECLARED_CAPACITY
-
-HOLD_LIMIT_S = Policy().mass_failure_hold_s
-
-
-def world_in_mass_failure(*, silent, capacity=UNDECLARED_CAPACITY, **policy_fields):
-    """e1 to e6 each own two shards of load 1. The first `silent` are partitioned.
-
-    The leader has just begun to hold their failover.
-    """
-    world = World(executors=6, shards=12, policy=Policy(**policy_fields))
-    for executor in world.executors.values():
-        executor.capacity = capacity
-    world.run_until_settled()
-    world.run_for(seconds=30)  # until the leader knows the loads
-    for number in range(1, silent + 1):
-        world.partition(f"e{number}")
-    world.run_until(lambda w: w.namespace.info.mass_failure is not None, within_s=15)
-    return world
 
 
 def reasons_for_ending_the_hold(world: World) -> list[str]:

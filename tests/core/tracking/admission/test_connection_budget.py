@@ -6,7 +6,7 @@ import pytest
 
 from coordinator.core.state_machine import ClusterState
 from coordinator.core.tracking.admission.connection_budget import ConnectionBudget, unused_after_s
-from tests.core.tracking.admission.test_executor_limit import SimulatedLeader
+from tests.core.tracking.admission.simulated_leader import SimulatedLeader
 
 
 @pytest.mark.parametrize(

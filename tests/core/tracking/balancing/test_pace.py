@@ -5,26 +5,11 @@ import pytest
 from coordinator.core.health.exclusions import Fault
 from coordinator.core.model.policy import FixedLimits
 from coordinator.core.model.reports import ProcessSignals
-from coordinator.core.model.types import ExecutorProfile
 from coordinator.core.tracking.balancing.pace import EXTRA_MAX, MovePace
-from coordinator.core.tracking.heartbeat import Heartbeat
 from coordinator.core.tracking.in_flight import wants_start_reports
 from tests.core.builders import balancer_policy
 from tests.core.controller_world import World
-
-
-def heartbeat(received_at=0.1, executor="e1", **fields):
-    return Heartbeat(
-        executor=executor,
-        incarnation="i",
-        sequence=1,
-        joining=False,
-        profile=ExecutorProfile(host="h"),
-        shards={},
-        received_at=received_at,
-        at_ms=0,
-        **fields,
-    )
+from tests.core.tracking.balancing.heartbeats import heartbeat
 
 
 def pace_after_quick_moves(count):
