@@ -70,7 +70,7 @@ def _seems_full(
         return False
     capacity, load = namespace.executors[executor].profile.capacity, max(recent.total, latest)
     return (
-        load >= FULL_RATIO * _full_load(namespace, capacity)
+        load >= FULL_RATIO * full_load(namespace, capacity)
         and bool(namespace.owned(executor))
         and has_known_capacity(namespace, soft, executor)
     )
@@ -85,11 +85,11 @@ def recent_utilisation(namespace: NamespaceState, soft: SoftState, executor: str
     recent = soft.loads.recent(executor)
     if recent is None or not has_known_capacity(namespace, soft, executor):
         return 0.0
-    return recent.total / _full_load(namespace, namespace.executors[executor].profile.capacity)
+    return recent.total / full_load(namespace, namespace.executors[executor].profile.capacity)
 
 
-def _full_load(namespace: NamespaceState, capacity: float) -> float:
-    """A high mark above 1 says that executors can take more than their capacity."""
+def full_load(namespace: NamespaceState, capacity: float) -> float:
+    """The load at which an executor is full. A high mark above 1 raises it above the capacity."""
     high_mark = namespace.info.policy.balancer.high_mark
     return capacity if high_mark is None else capacity * max(1.0, high_mark)
 
@@ -120,7 +120,7 @@ def _measured_usage(
     if measures_time and capacity == 1.0:
         has_limit = False  # that is a recorder's default, and threads may use several cores
     if shards and has_limit:
-        used = max(used, soft.loads.latest(name) / _full_load(namespace, capacity))
+        used = max(used, soft.loads.latest(name) / full_load(namespace, capacity))
     backlog = min(signals.backlog or 0.0, BACKLOG_MAX)
     has_better_sign = measures_time or backlog or used >= FULL_RATIO
     if not has_better_sign and soft.loads.is_saturated(name):

@@ -11,11 +11,11 @@ is cut off at once and without a limit, but only the first rule takes away what 
 from collections import Counter
 from collections.abc import Container, Mapping
 from collections.abc import Set as AbstractSet
-from math import inf
 
-from coordinator.core.health.verdict import judge
+from coordinator.core.health.verdict import Evidence, judge
 from coordinator.core.model.actions import CutOff
 from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.tracking.failures.store_reports import GRACE_S
 from coordinator.core.tracking.soft_state import SoftState
 
 
@@ -46,9 +46,10 @@ def choose_unhealthy(
             room[members[name]] -= 1
 
     def rank(name: str) -> tuple[bool, bool, float, str]:
-        """One that passes again makes room for one that fails. Otherwise nobody changes places."""
-        since = evidence[name].failing_since if name in blamed else inf
-        return name in evidence and name not in blamed, name not in earlier, since, name
+        """Only a worker that has recovered gives up its place. Others may be about to recover."""
+        seen = evidence.get(name, Evidence())
+        has_recovered = seen.worked_at - seen.works_since >= GRACE_S
+        return has_recovered, name not in earlier, seen.failing_since, name
 
     chosen = set()
     for name in sorted(blamed | earlier, key=rank):

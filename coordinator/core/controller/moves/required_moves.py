@@ -23,6 +23,7 @@ from coordinator.core.controller.failures.cut_offs import (
     must_be_emptied,
 )
 from coordinator.core.controller.failures.poison import place_suspects, suspects_among
+from coordinator.core.controller.moves.spare_capacity import without_capacity
 from coordinator.core.controller.ownership.mass_failure import is_withheld
 from coordinator.core.controller.placement.backoffs import open_names
 from coordinator.core.controller.placement.executor_choice import (
@@ -234,6 +235,9 @@ def _plan_within_limit(
     for count in sorted(by_room, reverse=True):
         fleet = build_fleet(namespace, soft, now)
         pending = _with_a_target(fleet, by_room[count])
+        if soft.verdicts.unhealthy:
+            staying = without_capacity(namespace, soft, fleet, (shard for shard, _ in pending))
+            pending = [(shard, cause) for shard, cause in pending if shard.key not in staying]
         if commands := _start_handoffs(namespace, soft, fleet, pending, count=count, at_ms=at_ms):
             return commands
     if not is_sorting:

@@ -42,7 +42,9 @@ def _describe(seen: Observation, ages: dict[str, float], cut_off: dict[str, CutO
     ]
     new = {name for name in ages if cut_off.get(name) is CutOff.NEVER_HEALTHY}
     if emptied := (ages.keys() & cut_off.keys()) - new:
-        sentences.append(f"Cut off, so that others take their shards: {list_names(emptied)}.")
+        sentences.append(
+            f"Cut off, so that others take the shards that fit: {list_names(emptied)}."
+        )
     if new:
         sentences.append(f"Never healthy, and given no shards: {list_names(new)}.")
     if len(ages) > len(emptied) + len(new):

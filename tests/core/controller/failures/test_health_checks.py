@@ -1,0 +1,346 @@
+"""Executors that fail their own health check, on the real controller in virtual time."""
+
+from dataclasses import replace
+
+import pytest
+
+from coordinator.core import commands
+from coordinator.core.controller.failures import cut_offs
+from coordinator.core.model.actions import CutOff
+from coordinator.core.model.pools import Pool
+from coordinator.core.model.reports import HealthReport, ProcessSignals
+from coordinator.core.model.types import ExecutorStatus, TargetKind
+from coordinator.core.queries.failures import error_text
+from coordinator.core.queries.shard_health import Health, executor_health
+from tests.core import command_builders as cmd
+from tests.core.controller.placement.pools_and_ceilings import hold_messages, reason_for_staying
+from tests.core.controller_world import NO_BALANCING, World, fast_balancing_policy
+
+ALL = ["a0", "a1", "b0", "b1"]
+
+
+def set_passing(world: World, *names: str) -> None:
+    for name in names:
+        world.executors[name].report_health = lambda _now: HealthReport(worked_s=1.0)
+
+
+def set_failing(world: World, *names: str, has_passed=True) -> None:
+    since = world.now
+    for name in names:
+        world.executors[name].report_health = lambda now: HealthReport(
+            now - since if has_passed else None, now - since, "disk full"
+        )
+
+
+def set_store(world: World, *names: str, fails=False, is_unsaved=False) -> None:
+    since = world.now
+    for name in names:
+        world.executors[name].unreachable_since = {}  # makes it report its traffic
+        world.executors[name].report_store = lambda now: {
+            "store_worked_s": 1.0,
+            "store_failing_s": now - since if fails else None,
+            "unsaved_s": now - since if is_unsaved else 0.5,
+        }
+
+
+def checked_world(names=ALL, policy=NO_BALANCING, shards_each=3) -> World:
+    """An executor's host and zone are the first letter of its name."""
+    world = World(executors=0, shards=shards_each * len(names), policy=policy)
+    for name in names:
+        world.add_executor(name, host=name[0]).zone = name[0]
+        set_passing(world, name)
+    return world.run_until_settled().run_for(seconds=4)
+
+
+def add_broken(world: World, *names: str) -> None:
+    for name in names:
+        world.add_executor(name)
+    set_failing(world, *names, has_passed=False)
+    world.tick()
+    for name in names:  # the kit sends its second heartbeat at once
+        world.executors[name].next_heartbeat_at = world.now
+
+
+def elect(world: World) -> World:
+    world.lose_leader()
+    world.run_for(seconds=2).elect_leader()
+    return world
+
+
+def cordoned(world: World) -> list[str]:
+    return sorted(cordon.target for cordon in world.namespace.cordons.values())
+
+
+def ever_cordoned(world: World) -> list[str]:
+    return sorted(command.target for command in world.leader_commands(commands.StartCordon))
+
+
+def with_shards(world: World) -> list[str]:
+    return sorted(set(filter(None, world.owners.values())))
+
+
+@pytest.mark.parametrize("has_election", [False, True])
+def test_an_unhealthy_executor_is_emptied_and_returns_after_the_repair(has_election):
+    world = checked_world()
+    set_failing(world, "a0")
+    assert not ever_cordoned(world.run_for(seconds=14))
+    assert with_shards(world.run_for(seconds=8)) == ["a1", "b0", "b1"]
+    assert "cut off for its failing health check" in world.started_handoffs()[0].note
+    if has_election:
+        elect(world)
+    assert cordoned(world.run_for(seconds=30)) == ["a0"] == ever_cordoned(world)
+    set_passing(world, "a0")
+    assert "a0" in hold_messages(world.run_for(seconds=5))["healthy_again"]
+    assert not cordoned(world.run_for(seconds=15))
+    assert hold_messages(world).keys().isdisjoint({"unhealthy", "healthy_again"})
+
+
+def test_operators_see_the_executor_and_its_error_and_no_word_of_a_store():
+    world = checked_world()
+    set_failing(world, "a0")
+    assert "unhealthy" not in hold_messages(world.run_for(seconds=8))
+    namespace, soft, keys = world.namespace, world.soft_state, world.keys_owned_by("a0")
+    assert executor_health(namespace, soft, "a0", world.now) == {Health.FAILING: 3}
+    assert error_text(soft, namespace.shards[keys[0]]) == "the health check fails: disk full"
+    assert "only after 15 s" in hold_messages(world.run_for(seconds=5))["unhealthy"]
+    messages = hold_messages(world.run_for(seconds=9))
+    assert messages["unhealthy"].startswith("The health check fails on 1 of 4 executors: a0.")
+    assert "'disk full'. Cut off" in messages["unhealthy"]
+    assert "returning" not in messages
+    assert "store" not in str([messages, world.namespace.cordons, world.started_handoffs()])
+
+
+@pytest.mark.parametrize("names", [["a0"], ALL])
+def test_nothing_moves_if_all_are_unhealthy_although_they_notice_it_apart(names):
+    world = checked_world(names, fast_balancing_policy())
+    set_failing(world, names[0])
+    set_failing(world.run_for(seconds=10), *names[1:])
+    set_passing(world.run_for(seconds=40), *names[1:])
+    set_passing(world.run_for(seconds=10), names[0])
+    assert not ever_cordoned(world.run_for(seconds=20))
+    assert not world.started_handoffs()
+
+
+def test_a_check_that_passes_now_and_then_moves_nothing():
+    world = checked_world()
+    for _ in range(4):
+        set_failing(world, "a0")
+        set_passing(world.run_for(seconds=12), "a0")
+        world.run_for(seconds=3)
+    assert not ever_cordoned(world)
+
+
+def test_an_executor_without_a_check_is_no_proof_that_the_fault_is_local():
+    world = checked_world(["a0", "b0"])
+    world.executors["b0"].report_health = lambda _now: None
+    set_failing(world, "a0")
+    assert not ever_cordoned(world.run_for(seconds=30))
+
+
+@pytest.mark.parametrize(("size", "emptied"), [(2, 1), (3, 1), (4, 2), (5, 2)])
+def test_at_most_half_of_a_pool_is_emptied_also_after_an_election(size, emptied):
+    names = [f"a{number}" for number in range(size)]
+    world = checked_world(names)
+    set_failing(world, *names[1:])
+    elect(world.run_for(seconds=25)).run_for(seconds=30)
+    assert len(with_shards(world)) == size - emptied
+    assert len(ever_cordoned(world)) == emptied
+
+
+def test_each_pool_has_its_own_limit():
+    pool = Pool(name="gpu", zones=("c",), keys=("0", "1", "2"))
+    world = checked_world([*ALL, "c0", "c1", "c2"], replace(NO_BALANCING, pools=(pool,)))
+    set_failing(world, "a0", "c0", "c1")
+    assert cordoned(world.run_for(seconds=25)) == ["a0", "c0"]
+
+
+def test_an_executor_returns_early_if_the_pool_shrinks_below_twice_the_emptied():
+    world = checked_world()
+    set_failing(world, "a0", "a1")
+    world.run_for(seconds=25).crash("b0")
+    assert cordoned(world.run_for(seconds=7)) == ["a0", "a1"]  # it may only be late
+    assert cordoned(world.run_for(seconds=8)) == ["a0"]
+
+
+def test_the_end_of_a_wide_fault_empties_no_further_executor():
+    world = checked_world()
+    set_failing(world, "a0", "a1", "b0")
+    set_passing(world.run_for(seconds=25), "a0", "a1")
+    set_passing(world.run_for(seconds=6), "b0")
+    assert ever_cordoned(world.run_for(seconds=20)) == ["a0", "a1"]
+
+
+def test_a_repaired_executor_does_not_wait_out_its_delay_while_the_other_fails():
+    world = checked_world(["a0", "b0"])
+    set_failing(world, "a0")
+    world.run_for(seconds=25).soft_state.cut_off["a0"].delay_s = 256.0
+    set_passing(world.run_for(seconds=2), "a0")
+    set_failing(world, "b0")
+    assert with_shards(world.run_for(seconds=25)) == ["a0"]
+
+
+def test_a_silent_unhealthy_executor_stays_cut_off_and_is_not_reported_twice():
+    world = checked_world()
+    set_failing(world, "a0")
+    world.run_for(seconds=25).partition("a0")
+    assert cordoned(world.run_for(seconds=7)) == ["a0"]
+    assert "unhealthy" not in hold_messages(world)
+
+
+def test_stores_have_no_limit_and_use_up_that_of_checks():
+    world = checked_world()
+    set_store(world, *ALL)
+    set_failing(world, "a0")
+    set_store(world.run_for(seconds=25), "a1", "b0", fails=True)
+    assert cordoned(world.run_for(seconds=25)) == ["a1", "b0"]
+    set_store(world, "a0", fails=True)
+    assert with_shards(world.run_for(seconds=25)) == ["b1"]
+
+
+def test_the_cordon_names_the_check_once_the_store_is_repaired():
+    world = checked_world()
+    set_store(world, *ALL)
+    set_store(world, "a0", fails=True)
+    set_failing(world, "a0")
+    set_store(world.run_for(seconds=25), "a0")
+    [cordon] = world.run_for(seconds=30).namespace.cordons.values()
+    assert cordon.reason == CutOff.UNHEALTHY
+
+
+@pytest.mark.parametrize("store_fails", [False, True])
+def test_a_shard_with_unsaved_changes_stays_until_they_are_saved(store_fails):
+    world = checked_world()
+    key = world.keys_owned_by("a0")[0]
+    world.executors["a0"].working = {key}
+    set_store(world, "a0", fails=store_fails, is_unsaved=True)
+    set_failing(world, "a0")
+    elect(world.run_for(seconds=25))
+    assert world.run_for(seconds=20).keys_owned_by("a0") == [key]
+    assert "may have unsaved changes" in reason_for_staying(world, key)
+    assert key not in {move.key for move in world.started_handoffs()}
+    set_store(world, "a0")
+    assert world.run_for(seconds=5).namespace.shards[key].target is not None
+    set_store(world, "a0", is_unsaved=True)
+    assert world.run_for(seconds=8).namespace.shards[key].target is None
+
+
+def test_a_drain_during_the_fault_gives_the_unhealthy_executor_nothing():
+    world = checked_world()
+    set_failing(world, "a0")
+    world.run_for(seconds=25).apply_command(cmd.drain("b", TargetKind.HOST))
+    assert with_shards(world.run_for(seconds=20)) == ["a1"]
+    world.apply_command(cmd.drain("a1"))
+    assert with_shards(world.run_for(seconds=20)) == ["a0"]
+
+
+def test_balancing_waits_while_an_unhealthy_executor_is_in_service():
+    world = checked_world(["a0", "a1"], fast_balancing_policy())
+    set_failing(world, "a0", "a1")
+    add_broken(world.run_for(seconds=3), "b0")
+    assert not world.run_for(seconds=40).started_handoffs()
+    set_passing(world, *world.executors)
+    world.run_until(lambda w: bool(w.keys_owned_by("b0")), within_s=30)
+
+
+def test_a_repaired_executor_is_filled_beside_one_that_stays_unhealthy():
+    world = checked_world(policy=fast_balancing_policy())
+    set_failing(world, "a0", "a1")
+    set_passing(world.run_for(seconds=25), "a0")
+    world.run_until(lambda w: len(w.keys_owned_by("a0")) == 4, within_s=45)
+
+
+def loaded_world(capacity: float) -> World:
+    """Each executor has three shards with a load of 1."""
+    world = checked_world()
+    for executor in world.executors.values():
+        executor.capacity = capacity
+    return world.run_for(seconds=6)
+
+
+@pytest.mark.parametrize(("capacities", "staying"), [((4.5, 4.5), 0), ((4.5, 4.0), 2)])
+def test_only_the_shards_that_fit_into_the_spare_capacity_leave(capacities, staying):
+    world = loaded_world(capacities[1])
+    world.executors["a1"].capacity = capacities[0]
+    set_failing(world, "a0")
+    keys = world.run_for(seconds=30).keys_owned_by("a0")
+    assert len(keys) == staying
+    assert all("has the capacity" in reason_for_staying(world, key) for key in keys)
+
+
+def test_shards_that_fail_at_once_and_report_no_load_do_not_seem_to_fit():
+    world = loaded_world(4.0)
+    keys = world.keys_owned_by("a0")
+    world.load_of = lambda key: float(key not in keys)
+    set_failing(world.run_for(seconds=200), "a0")
+    assert world.run_for(seconds=30).keys_owned_by("a0") == keys
+
+
+def test_a_drain_empties_an_unhealthy_executor_beyond_the_spare_capacity():
+    world = loaded_world(4.0)
+    set_failing(world, "a0")
+    world.run_for(seconds=25).apply_command(cmd.drain("a0"))
+    assert not world.run_for(seconds=10).keys_owned_by("a0")
+
+
+def test_default_job_slots_are_no_limit():
+    world = loaded_world(4.0)
+    for executor in world.executors.values():
+        executor.report_process = lambda: ProcessSignals(job_slots=4)
+    set_failing(world, "a0")
+    assert not world.run_for(seconds=25).keys_owned_by("a0")
+
+
+@pytest.mark.parametrize("has_election", [False, True])
+@pytest.mark.parametrize("old_have_check", [False, True])
+def test_any_number_of_executors_that_never_pass_get_no_shards(old_have_check, has_election):
+    world = checked_world(["a0", "a1"], fast_balancing_policy())
+    for name in () if old_have_check else ("a0", "a1"):
+        world.executors[name].report_health = lambda _now: None
+    add_broken(world, "b0", "b1", "b2")
+    assert "given no shards: b0, b1, b2" in hold_messages(world.run_for(seconds=14))["unhealthy"]
+    if has_election:
+        elect(world)
+    world.executors["a0"].status = ExecutorStatus.LEAVING
+    assert with_shards(world.run_for(seconds=30)) == ["a1"]
+    assert ever_cordoned(world) == ["b0", "b1", "b2"]
+
+
+def test_a_new_executor_is_in_service_as_soon_as_it_passes_and_has_no_record():
+    world = checked_world()
+    world.add_executor("c0").report_health = lambda _now: HealthReport()
+    assert cordoned(world.run_for(seconds=4)) == ["c0"]
+    assert hold_messages(world).keys().isdisjoint({"unhealthy", "healthy_again", "returning"})
+    set_passing(world, "c0")
+    assert not cordoned(world.run_for(seconds=2.5))
+    set_failing(world, "c0")
+    assert world.run_for(seconds=20).soft_state.cut_off["c0"].delay_s == 16.0
+
+
+def test_executors_that_never_pass_do_not_use_up_the_limit():
+    world = checked_world(["a0", "a1"])
+    add_broken(world, "b0", "b1")
+    set_failing(world, "a0")
+    assert with_shards(world.run_for(seconds=25)) == ["a1"]
+
+
+def test_an_executor_that_never_passed_is_used_if_no_healthy_one_is_left():
+    world = checked_world(["a0"])
+    add_broken(world, "b0")
+    world.run_for(seconds=5).crash("a0")
+    assert with_shards(world.run_for(seconds=20)) == ["b0"]
+
+
+def test_of_executors_that_restart_broken_half_are_emptied_and_none_gets_more():
+    world = checked_world()
+    set_failing(world, "a0", "a1", "b0", has_passed=False)
+    elect(world.run_for(seconds=10)).run_for(seconds=30)
+    assert world.shard_counts == {"a0": 0, "a1": 0, "b0": 3, "b1": 9}
+
+
+def test_the_cordon_expires_for_older_leaders_and_is_set_again(monkeypatch):
+    monkeypatch.setattr(cut_offs, "HEALTH_CORDON_MS", 20_000)
+    world = checked_world(policy=fast_balancing_policy())
+    set_failing(world, "a0")
+    since = world.run_for(seconds=22).now
+    assert ever_cordoned(world.run_for(seconds=20)) == ["a0", "a0"]
+    assert "a0" not in world.new_owners_since(since)
