@@ -26,7 +26,7 @@ install_missing() (
 install_for_gate() {
   # prometheus provides promtool, and systemd provides systemd-analyze.
   install_missing postgresql mariadb-server redis-server nginx haproxy prometheus iptables \
-    iproute2 nodejs systemd jq sqlite3 gcc libc6-dev
+    iproute2 nodejs systemd jq sqlite3 gcc libc6-dev busybox
   make setup-extras
 }
 

@@ -13,6 +13,7 @@ import os
 import shutil
 import signal
 import sqlite3
+import subprocess
 import sys
 import time
 from http import HTTPStatus
@@ -35,6 +36,10 @@ pytestmark = pytest.mark.long
 
 FOLDER = Path(shard_coordinator.__file__).parent / "examples"
 on_session_loop = pytest.mark.asyncio(loop_scope="session")
+BUSYBOX, BASH = shutil.which("busybox"), shutil.which("bash")
+needs_shells = pytest.mark.skipif(
+    not (BUSYBOX and BASH and shutil.which("dash")), reason="needs dash, bash and BusyBox"
+)
 
 
 @contextlib.asynccontextmanager
@@ -320,6 +325,7 @@ class ScriptedNode:
         self.acks = []
         self.has_left = False
         self.process = None
+        self.stderr = ""
 
     def calls(self):
         return sorted((self.folder / "calls").read_text().splitlines())
@@ -349,13 +355,30 @@ class ScriptedNode:
 
     async def exit_status(self):
         """Wait until the script and all its descendants have closed their output."""
-        await asyncio.wait_for(self.process.communicate(), PATIENCE_S)
+        _, stderr = await asyncio.wait_for(self.process.communicate(), PATIENCE_S)
+        self.stderr = stderr.decode()
         assert not any((self.folder / "tmp").iterdir())
         return self.process.returncode
 
 
+def accept_keyboard_signals():
+    """The tests themselves may have been started with `&`."""
+    for number in (signal.SIGINT, signal.SIGQUIT):
+        signal.signal(number, signal.SIG_DFL)
+
+
+def only_busybox(folder):
+    """Return a PATH like that of Alpine Linux with curl."""
+    tools = folder / "bin"
+    tools.mkdir()
+    (tools / "curl").symlink_to(shutil.which("curl"))
+    for name in subprocess.check_output([BUSYBOX, "--list"], text=True).split():
+        (tools / name).symlink_to(BUSYBOX)
+    return str(tools)
+
+
 @contextlib.asynccontextmanager
-async def run_shell_executor(folder, keys, code="", *, leads_group=True):
+async def run_shell_executor(folder, keys, code="", *, leads_group=True, shell=("sh",), **env):
     node = ScriptedNode(folder)
     node.states = dict.fromkeys(keys, "run")
     (folder / "tmp").mkdir()
@@ -365,10 +388,12 @@ async def run_shell_executor(folder, keys, code="", *, leads_group=True):
     async with RawTestServer(node.respond) as server:
         url = str(server.make_url("")).rstrip("/")
         node.process = await asyncio.create_subprocess_exec(
-            *(*wrapper, "sh", FOLDER / "executor.sh", url, "t", "a", "sh", "work.sh"),
+            *(*wrapper, *shell, FOLDER / "executor.sh", url, "t", "a", "sh", "work.sh"),
             cwd=folder,
-            env=os.environ | {"TMPDIR": str(folder / "tmp")},
+            env=os.environ | {"TMPDIR": str(folder / "tmp")} | env,
             stdout=asyncio.subprocess.PIPE,
+            stderr=asyncio.subprocess.PIPE,
+            preexec_fn=accept_keyboard_signals,
             start_new_session=True,
         )
         try:
@@ -459,6 +484,69 @@ async def test_a_shell_executor_rejoins_after_an_expiry_and_exits_after_an_evict
         assert await node.exit_status() == 1
         assert node.calls().count("stop k") == len(node.incarnations) == 2
         assert node.has_left
+
+
+# Like most programs, the worker handles a signal only if it did not inherit it as ignored.
+SIGNALLED_WORKER = """
+    if [ "$1" = start ]; then
+        echo $PPID > parent
+        "$PYTHON" -c 'import subprocess; subprocess.Popen(["sh", "worker.sh"])'
+    else
+        kill -s $SIGNAL $(cat pid)
+        until [ -e ended ]; do sleep 0.1; done
+    fi"""
+
+
+@needs_shells
+@pytest.mark.parametrize(
+    ("shell", "has_gnu_env", "name"),
+    [
+        *itertools.product([("dash",), (BASH,), (BUSYBOX, "sh")], [True], ["INT", "QUIT"]),
+        ((BASH,), False, "INT"),
+        ((BASH,), False, "QUIT"),
+        ((BUSYBOX, "sh"), False, "TERM"),
+    ],
+    ids=str,
+)
+async def test_a_shell_executor_can_stop_a_worker_with_a_signal_or_warns(
+    tmp_path, shell, has_gnu_env, name
+):
+    (tmp_path / "worker.sh").write_text(
+        'trap "touch ended; exit" $SIGNAL; echo $$ > new; mv new pid; while :; do sleep 0.1; done'
+    )
+    path = os.environ["PATH"] if has_gnu_env else only_busybox(tmp_path)
+    env = {"PATH": path, "PYTHON": sys.executable, "SIGNAL": name}
+    async with run_shell_executor(tmp_path, ["k"], SIGNALLED_WORKER, shell=shell, **env) as node:
+        await until((tmp_path / "pid").exists)
+        node.states["k"] = "release"
+        await until(lambda: node.acks)
+        node.process.terminate()
+        assert await node.exit_status() == 0
+        assert node.calls() == ["start k", "stop k"]
+        assert int((tmp_path / "parent").read_text()) == node.process.pid
+        assert ("ignore SIGINT and SIGQUIT" in node.stderr) == (name == "TERM")
+
+
+@needs_shells
+@pytest.mark.parametrize("shell", [("dash",), (BASH,), (BUSYBOX, "sh")], ids=str)
+async def test_a_shell_executor_repeats_a_stop_that_ctrl_c_has_ended(tmp_path, shell):
+    code = '[ "$1" = start ] || [ -e begun ] || { : > begun; while :; do sleep 0.1; done; }'
+    async with run_shell_executor(tmp_path, ["k"], code, shell=shell) as node:
+        await until(node.calls)
+        node.states["k"] = "release"
+        await until((tmp_path / "begun").exists)
+        os.killpg(node.process.pid, signal.SIGINT)
+        assert await node.exit_status() == 0
+        assert node.calls() == ["start k", "stop k"]
+
+
+async def test_a_shell_executor_does_not_repeat_a_stop_that_fails_by_itself(tmp_path):
+    code = '[ "$1" = start ] || { echo failed >> calls; exit 130; }'
+    async with run_shell_executor(tmp_path, ["k"], code) as node:
+        await until(node.calls)
+        node.process.send_signal(signal.SIGINT)
+        assert await node.exit_status() == 0
+        assert node.calls() == ["failed", "start k"]
 
 
 def test_every_example_is_listed_and_says_how_it_is_started():

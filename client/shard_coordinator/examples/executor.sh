@@ -9,6 +9,7 @@
 # kills it and exits, and kills its own process group if it leads one.
 #
 # Keys cannot contain quotes or backslashes. Use a lease of 5 s or more, or 10 s without Linux.
+# To stop a worker with SIGINT or SIGQUIT, you need bash or GNU env. The script warns without them.
 #
 # Requests and calls run in the background. The loop at the end never waits for them, so it always
 # notices the end of the lease. Times are in hundredths of a second.
@@ -20,7 +21,9 @@ TAB=$(printf '\t') NL='
 '
 IFS=$NL                  # `for` splits its words into lines
 ended='' closed=''       # set by a signal; the cause of `incarnation_closed`
-trap 'ended=yes' TERM INT HUP
+sigints=0
+trap 'ended=yes' TERM HUP
+trap 'ended=yes sigints=$((sigints + 1))' INT
 work=$(mktemp -d) || exit 1
 trap 'rm -rf "$work"' EXIT
 
@@ -45,6 +48,21 @@ kill_tree() {            # PID: kills a process and its descendants
     done
     kill -s KILL "$1"
 } 2> /dev/null
+
+# Calls. `&` makes a command, and all that it starts, ignore SIGINT and SIGQUIT, so a stop could not
+# end a worker with them. bash can undo that with `trap`. Other shells need GNU env.
+
+call() { (trap - INT QUIT; "$@") < /dev/null & }  # COMMAND...: sets $!
+
+call sh -c 'trap "exit 0" INT; kill -s INT $$; exit 1'
+if wait $!; then
+    :
+elif env --default-signal=INT,QUIT true 2> /dev/null; then
+    set -- env --default-signal=INT,QUIT sh -c 'exec "$@"' sh "$@"  # env misreads a path with `=`
+else
+    echo "executor.sh: warning: calls and their workers ignore SIGINT and SIGQUIT here." \
+        "Stop workers with SIGTERM, or use bash, or install GNU coreutils 8.31 or newer." >&2
+fi
 
 # Requests
 
@@ -82,7 +100,7 @@ is_older() { same_cluster "$1" "$2" && [ "${1##*:}" -lt "${2##*:}" ]; }
 #
 #     held       The shard is starting or running, under the lease.
 #     cancelled  It must stop by its limit, which no renewal extends. Its start may still run.
-#     stopping   Its stop is running.
+#     stoppingN  Its stop is running. It began after the script had got N SIGINTs.
 
 each_shard() {           # FUNCTION...: may change a shard's variables; no phase removes the shard
     rows=$shards shards=''
@@ -109,7 +127,8 @@ advance() {              # COMMAND...: notes the end of a shard's call, and begi
     if has_exited "$pid"; then
         wait "$pid" 2> /dev/null
         case $phase,$?,$ended in
-        stopping,*) phase='' must_apply=yes; return ;;
+        "stopping$sigints",* | stopping*,0,*) phase='' must_apply=yes; return ;;
+        stopping*) phase=cancelled ;;     # Ctrl-C has ended the stop too, so it is repeated
         held,[!0]*,) phase=''; return ;;  # the start has failed, and apply_set repeats it
         esac
         pid=''
@@ -117,9 +136,10 @@ advance() {              # COMMAND...: notes the end of a shard's call, and begi
     [ "$phase" != held ] || return
     limit=$((deadline < limit ? deadline : limit))  # the lease may have become shorter
     if [ -z "$pid" ]; then
-        "$@" stop "$key" "$epoch" < /dev/null &
+        phase=stopping$sigints
+        call "$@" stop "$key" "$epoch"
         read_clock
-        phase=stopping pid=$! grace=$((now + 100))
+        pid=$! grace=$((now + 100))
     elif [ "$phase" = cancelled ] && [ "$now" -ge $((limit - 2 * stop_time)) ]; then
         kill_call        # the start must leave time for the stop
     fi
@@ -254,7 +274,7 @@ apply_set() {            # COMMAND...: starts shards, and collects the acknowled
             [ "$now" -lt "$pause_at" ] || { must_apply=yes; continue; }  # heartbeats go first
             if was_released || contains "$not_renewed" "\"$key\""; then continue; fi
             has_lease || return
-            "$@" start "$key" "$epoch" < /dev/null &
+            call "$@" start "$key" "$epoch"
             phase=held pid=$! limit=0
             save_shard
             ;;
