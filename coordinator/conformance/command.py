@@ -5,7 +5,8 @@ Several copies run at once. COMMAND must:
 
   - join the namespace $SHARDCTL_NAMESPACE as $SHARD_EXECUTOR, through the two URLs in
     $SHARDCTL_ENDPOINTS, which are separated by a comma;
-  - print "start KEY" on stdout before a shard's work, and "stop KEY" after it, without buffering;
+  - begin a line on stdout with "start KEY" before a shard's work, and with "stop KEY" after it,
+    without buffering;
   - take about half a second for each stop, and leave on SIGTERM.
 
 The exit status is 0 if all scenarios pass, 1 if one fails, and otherwise 2.

@@ -5,7 +5,7 @@ from typing import Final
 
 import orjson
 
-from coordinator.conformance.messages import Request, Response
+from coordinator.conformance.messages import Delivery, Request, Response
 from coordinator.conformance.node import FIRST_REVISION, Json
 from coordinator.conformance.proxy import Handler, Proxy
 from shard_coordinator.protocol import Cursor
@@ -13,12 +13,23 @@ from shard_coordinator.protocol import Cursor
 LOW_REVISION: Final = FIRST_REVISION - 1
 _PACE_S: Final = 0.3
 """Keeps an executor that retries at once from using a whole core."""
+CLOSED_CONNECTION: Final = Response(502, delivery=Delivery.CLOSED_CONNECTION)
 
 
 async def silence(_: Request) -> Response:
     """Neither forward the request nor respond."""
     never: asyncio.Future[Response] = asyncio.Future()
     return await never
+
+
+async def close_connection(_: Request) -> Response:
+    """Fail the request soon, without forwarding it.
+
+    With `silence`, an executor that checks no deadline while it waits would fail too. That breaks
+    rule 4, so the scenarios of rule 1 use this handler.
+    """
+    await asyncio.sleep(_PACE_S)
+    return CLOSED_CONNECTION
 
 
 def losing_responses(proxy: Proxy) -> Handler:

@@ -7,7 +7,7 @@ from collections.abc import Collection
 from dataclasses import dataclass
 from typing import Final
 
-_EVENT: Final = re.compile(r"(start|stop)[ \t]+(\d+)[:,]?(?:\s|$)")
+_EVENT: Final = re.compile(r"\b(?P<verb>start|stop)[ \t]+(?P<key>\d+)[:,]?(?:\s|$)")
 _ESCAPES: Final = re.compile(r"\x1b\[[0-9;]*m|[\x00-\x08\x0a-\x1f\x7f-\x9f]")
 _LINE_BYTES_MAX: Final = 300
 _LAST_LINES: Final = 15
@@ -35,6 +35,8 @@ class Output:
         self.started_twice: set[str] = set()
         """The shards that were started while they ran."""
         self.has_start_on_stderr = False
+        self.prefixed_start = ""
+        """The last line of either stream that had "start KEY" after other text."""
         self.comes_in_blocks = True
         self._partial: dict[str, bytes] = {}
         self._last_lines: deque[tuple[float, str]] = deque(maxlen=_LAST_LINES)
@@ -72,8 +74,16 @@ class Output:
             _ESCAPES.sub("", line[:_LINE_BYTES_MAX].decode(errors="replace")) for line in lines
         ]
         self._last_lines.extend((now, text) for text in texts[-_LAST_LINES:])
-        events = filter(None, map(_EVENT.match, texts))
-        return [(event[1], event[2]) for event in events if event[2] in self.runs]
+        events = []
+        for text in texts:
+            event = _EVENT.search(text)
+            if event is None or event["key"] not in self.runs:
+                continue
+            if event.start() == 0:
+                events.append((event["verb"], event["key"]))
+            elif event["verb"] == "start":
+                self.prefixed_start = text
+        return events
 
     def _end_run(self, key: str, now: float, writer: int) -> None:
         if self.is_running(key):
@@ -84,6 +94,17 @@ class Output:
         runs = [runs[0] for runs in self.runs.values() if runs]
         writers = {run.started_by for run in runs if run.started_by == run.stopped_by}
         return len(writers) == len(self.runs) > 1
+
+    def explain_missing_start(self) -> str:
+        """Say why a shard that was assigned may have no `start` line."""
+        missing = 'The command was assigned its shards, but did not print "start KEY" for each.'
+        rule = "A line on stdout must begin with those words, without a time or a log level."
+        if self.prefixed_start and not any(self.runs.values()):
+            return f"{missing} {rule} It printed {self.prefixed_start!r}."
+        return (
+            f"{missing} {rule} If it does print that line, its stdout is buffered: flush it after "
+            "each line."
+        )
 
     def is_running(self, key: str) -> bool:
         """Whether the shard has started and not stopped."""

@@ -1,12 +1,15 @@
 """One process of the user's command: its environment, output, signals and end.
 
 An executor that runs a process for each shard, such as `shardctl run`, may kill it to meet a
-deadline. No `stop` line follows then, and the executor itself keeps stdout open. So stdout is a
+deadline. No `stop` line follows then, and the executor itself keeps stdout open. So its stdout is a
 socket, on which Linux names the writer of each line, and the end of that writer ends its shard.
+Other executors get a pipe, because Linux cannot open a socket as `/dev/stdout`.
 """
 
 import asyncio
 import contextlib
+import enum
+import io
 import math
 import os
 import signal
@@ -27,6 +30,18 @@ _READ_BYTES: Final = 1 << 16
 _KILL_S: Final = 10.0
 _CREDENTIALS: Final = struct.Struct("iII")  # `struct ucred`: process, user and group
 
+_Stream = io.FileIO | socket.socket
+
+
+class Stdout(enum.Enum):
+    """What an executor's stdout is."""
+
+    PIPE = enum.auto()
+    SOCKET = enum.auto()
+    """Shows whether each shard has a process of its own."""
+    SOCKET_OF_SHARDS = enum.auto()
+    """Each shard is known to have one, so the end of a writer ends its shard."""
+
 
 def environment(inherited: Mapping[str, str], own: Mapping[str, str]) -> dict[str, str]:
     """Return an executor's variables, without any that would lead it to another cluster."""
@@ -38,13 +53,31 @@ def environment(inherited: Mapping[str, str], own: Mapping[str, str]) -> dict[st
     return kept | dict(own)
 
 
+def _open(stdout: Stdout) -> tuple[_Stream, _Stream]:
+    """Return the end to read from, and the end to write to."""
+    if stdout is Stdout.PIPE:
+        pipe = os.pipe()
+        return io.FileIO(pipe[0]), io.FileIO(pipe[1], "w")
+    reading, writing = socket.socketpair()
+    if sys.platform == "linux":
+        reading.setsockopt(socket.SOL_SOCKET, socket.SO_PASSCRED, 1)
+    return reading, writing
+
+
+def _read(stream: _Stream) -> tuple[bytes, int]:
+    """Return the next data and the ID of the process that wrote it, or 0 if that is unknown."""
+    if isinstance(stream, io.FileIO):
+        return stream.read(_READ_BYTES), 0
+    data, extras, _, _ = stream.recvmsg(_READ_BYTES, socket.CMSG_SPACE(_CREDENTIALS.size))
+    return data, _CREDENTIALS.unpack(extras[0][2])[0] if extras else 0
+
+
 class Process:
     """A running command with all its descendants."""
 
     def __init__(
-        self, command: Sequence[str], env: Mapping[str, str], output: Output, *, is_per_shard: bool
+        self, command: Sequence[str], env: Mapping[str, str], output: Output, stdout: Stdout
     ) -> None:
-        """`is_per_shard` says that each shard is known to have a process of its own."""
         self.output = output
         self.started_at = time.monotonic()
         self.ended_at = math.inf
@@ -52,13 +85,11 @@ class Process:
         self.status: int | None = None
         """The exit status of its first process."""
         self.start_error = ""
-        self._is_per_shard = is_per_shard
+        self._is_per_shard = stdout is Stdout.SOCKET_OF_SHARDS
         self._writers: set[int] = set()
         """A file descriptor for the process of each running shard."""
         self._socket, its_stdin = socket.socketpair()
-        self._stdout, its_stdout = socket.socketpair()
-        if sys.platform == "linux":
-            self._stdout.setsockopt(socket.SOL_SOCKET, socket.SO_PASSCRED, 1)
+        self._stdout, its_stdout = _open(stdout)
         self._stderr, its_stderr = os.pipe()
         with its_stdin, its_stdout, os.fdopen(its_stderr, "wb"):
             self._keeper = subprocess.Popen(  # noqa: S603 - the user's own command
@@ -75,8 +106,8 @@ class Process:
         self._loop.add_reader(self._stderr, self._read_stderr)
 
     def _read_stdout(self) -> None:
-        data, extras, _, _ = self._stdout.recvmsg(_READ_BYTES, socket.CMSG_SPACE(_CREDENTIALS.size))
-        now, writer = time.monotonic(), _CREDENTIALS.unpack(extras[0][2])[0] if extras else 0
+        data, writer = _read(self._stdout)
+        now = time.monotonic()
         for run in self.output.add_stdout(data, now, writer):
             if self._is_per_shard:
                 self._end_with_writer(run)
@@ -133,7 +164,9 @@ class Process:
 
     async def close(self) -> None:
         """Kill its processes, and wait until they have ended."""
-        for file in (self._socket.detach(), self._stdout.detach(), self._stderr, *self._writers):
+        self._loop.remove_reader(self._stdout.fileno())
+        self._stdout.close()
+        for file in (self._socket.detach(), self._stderr, *self._writers):
             self._loop.remove_reader(file)
             os.close(file)
         deadline = time.monotonic() + _KILL_S

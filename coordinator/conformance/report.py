@@ -8,7 +8,7 @@ from typing import Final
 import msgspec
 
 from coordinator.conformance.results import Outcome, Result
-from coordinator.conformance.scenario import NOT_COVERED
+from coordinator.conformance.scenario import NOT_COVERED, Rule
 
 _WORDS: Final = {
     Outcome.PASSED: "passed",
@@ -58,13 +58,17 @@ def text(report: Report) -> str:
                 _paragraph("The executor:", result.executor),
                 *_output(result.output, "the fault"),
             ]
+    broken = {result.rule for result in report.scenarios if result.result is Outcome.FAILED}
+    if Rule.STOP_BY_DEADLINE in broken and len(broken) > 1:
+        lines += ["", "Correct rule 4 first: a late stop also fails the scenarios of other rules."]
     lines += ["", "No scenario covers these parts of docs/protocol.md. Check them yourself:"]
     lines += [f"  {subject}" for subject in report.not_covered]
+    lines += ["", "A pass is evidence, not proof: a mistake may show only with other timing."]
     counts = Counter(result.result for result in report.scenarios)
     totals = [f"{counts[outcome]} {word.lower()}" for outcome, word in _WORDS.items()]
     if report.not_run:
         totals.append(f"{len(report.not_run)} not run")
-    return "\n".join([*lines, "", f"Scenarios: {', '.join(totals)}."])
+    return "\n".join([*lines, f"Scenarios: {', '.join(totals)}."])
 
 
 def _paragraph(label: str, words: str) -> str:

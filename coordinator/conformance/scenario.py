@@ -42,7 +42,7 @@ class Rule(enum.StrEnum):
 
 
 NOT_COVERED: Final = (
-    "Rule 1: the margin for clock error, and a machine that sleeps",
+    "Rule 1: the margin for clock error, a clock that is set back, and a machine that sleeps",
     "Rule 3: the check of the deadline before each unit of work",
     "Rule 4: a start or a stop that hangs",
     "Rules 7 and 8: a start that fails, or that goes on after its `start` line",

@@ -8,6 +8,7 @@ from dataclasses import replace
 from typing import Final
 
 from coordinator.conformance.node import private_node
+from coordinator.conformance.process import Stdout
 from coordinator.conformance.results import (
     BrokenRuleError,
     NotCheckedError,
@@ -48,34 +49,46 @@ async def check(
 
 
 async def _try_command(setup: Setup) -> tuple[Setup, float]:
-    """Start it alone, so that its first error is shown once. Return what that has shown.
+    """Start it alone, so that its first error is shown once. Return what `_observe` has found.
 
-    The second result is how long its stops take. The shards are released at different times, and
-    the shortest stop counts, so that an executor that acts on a slow timer does not seem slow.
+    If it prints no start, it may have failed to open `/dev/stdout`, so try again with a pipe.
     """
     async with contextlib.AsyncExitStack() as stack:
         trial = Trial(setup, stack, shard_count=3)
         try:
-            await trial.begin()
-            for key in trial.keys:
-                await trial.move(key)
-                await asyncio.sleep(_BETWEEN_MOVES_S)
-        except NotCheckedError as error:
-            raise trial.unusable(str(error)) from error
-        process, asked_at = trial.process, trial.proxy.traffic.asked_to_release_at
-        output = process.output
-        await until(lambda: not any(map(output.is_running, trial.keys)), _FIRST_STOPS_S)
-        if process.has_ended:
-            await until(lambda: process.status is not None, 1)
-            raise trial.unusable(f"The command {process.describe_end()} without any fault.")
-        if output.comes_in_blocks:
-            raise trial.unusable("The command's stdout is buffered. Flush it after each line.")
-        stops_s = (output.runs[key][-1].stopped_at - at for key, at in asked_at.items())
-        start_s = START_S + AT_ONCE * (trial.began_at - process.started_at)
-        known = replace(
-            setup, start_s=start_s, has_process_per_shard=output.has_process_per_shard()
-        )
-        return known, min(stops_s, default=math.inf)
+            return await _observe(trial)
+        except UnusableCommandError:
+            output = trial.process.output
+            if setup.stdout is Stdout.PIPE or output.prefixed_start or any(output.runs.values()):
+                raise
+    return await _try_command(replace(setup, stdout=Stdout.PIPE))
+
+
+async def _observe(trial: Trial) -> tuple[Setup, float]:
+    """Return the setup that suits the command, and how long its stops take.
+
+    The shards are released at different times, and the shortest stop counts, so that an executor
+    that acts on a slow timer does not seem slow.
+    """
+    try:
+        await trial.begin()
+        for key in trial.keys:
+            await trial.move(key)
+            await asyncio.sleep(_BETWEEN_MOVES_S)
+    except NotCheckedError as error:
+        raise trial.unusable(str(error)) from error
+    process, asked_at = trial.process, trial.proxy.traffic.asked_to_release_at
+    output = process.output
+    await until(lambda: not any(map(output.is_running, trial.keys)), _FIRST_STOPS_S)
+    if process.has_ended:
+        await until(lambda: process.status is not None, 1)
+        raise trial.unusable(f"The command {process.describe_end()} without any fault.")
+    if output.comes_in_blocks:
+        raise trial.unusable("The command's stdout is buffered. Flush it after each line.")
+    stops_s = (output.runs[key][-1].stopped_at - at for key, at in asked_at.items())
+    start_s = START_S + AT_ONCE * (trial.began_at - process.started_at)
+    stdout = Stdout.SOCKET_OF_SHARDS if output.has_process_per_shard() else Stdout.PIPE
+    return replace(trial.setup, start_s=start_s, stdout=stdout), min(stops_s, default=math.inf)
 
 
 async def _run_all(

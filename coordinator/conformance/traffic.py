@@ -38,6 +38,8 @@ class Traffic:
         """The endpoint of that heartbeat."""
         self.first_set: Json = {}
         """The first assignment set that had a shard."""
+        self.first_entries: dict[str, Json] = {}
+        """Each shard's first entry in a set."""
         self.asked_to_release_at: dict[str, float] = {}
         self.acknowledged: dict[str, Moment] = {}
         self.deregistered: Moment | None = None
@@ -76,6 +78,7 @@ class Traffic:
             if fields["assignments"] and not self.first_set:
                 self.first_set = fields
             for entry in fields["assignments"]:
+                self.first_entries.setdefault(entry["key"], entry)
                 if entry["state"] == "release":
                     self.asked_to_release_at.setdefault(entry["key"], now)
         elif 400 <= response.status < 500 and fields.get("reason") not in _ORDINARY:

@@ -16,7 +16,7 @@ from coordinator.conformance.faults import Repeating, like_a_node
 from coordinator.conformance.messages import Kind
 from coordinator.conformance.node import Json, PrivateNode
 from coordinator.conformance.output import Output
-from coordinator.conformance.process import Process, environment
+from coordinator.conformance.process import Process, Stdout, environment
 from coordinator.conformance.proxy import Proxy
 from coordinator.conformance.results import (
     BrokenRuleError,
@@ -43,6 +43,8 @@ _MEASURED_OVERLAP_S: Final = 3.0
 """How long to wait for a late stop, so that the report can say how late it was."""
 _STOPS_BEGIN_S: Final = 2.0
 """How long before the next owner's start a stall can make a correct stop late."""
+_LATE_FAULT_S: Final = 0.4
+"""After a longer delay, a fault that should precede the executor's stops may miss them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,7 +55,7 @@ class Setup:
     node: PrivateNode
     stalls: Stalls
     start_s: float = START_S
-    has_process_per_shard: bool = False
+    stdout: Stdout = Stdout.SOCKET
 
 
 async def until(condition: Callable[[], object], within_s: float) -> bool:
@@ -115,10 +117,7 @@ class Trial:
             "TMPDIR": self._folder,
         }
         process = Process(
-            self.setup.command,
-            environment(os.environ, own),
-            Output(self.keys),
-            is_per_shard=self.setup.has_process_per_shard,
+            self.setup.command, environment(os.environ, own), Output(self.keys), self.setup.stdout
         )
         self._stack.push_async_callback(process.close)
         self._processes.append(process)
@@ -157,12 +156,12 @@ class Trial:
         await self._require(
             lambda: traffic.first_set, PATIENCE_S, "The command joined, but fetched no assignments."
         )
-        await self._require(
-            lambda: self.runs_all() or output.has_start_on_stderr,
-            PATIENCE_S,
-            'The command was assigned its shards, but did not print "start KEY" for each. If it '
-            "does print that line, its stdout is buffered: flush it after each line.",
-        )
+
+        def has_started() -> bool:
+            return self.runs_all() or output.has_start_on_stderr
+
+        await until(lambda: has_started() or self.process.has_ended, PATIENCE_S)
+        await self._require(has_started, 0, output.explain_missing_start())
         if not await until(self.runs_all, 1):
             raise self.unusable('The command prints "start KEY" on stderr. Print it on stdout.')
         self.began_at = time.monotonic()
@@ -206,6 +205,13 @@ class Trial:
         now, traffic = time.monotonic(), self.proxy.traffic
         await self.wait(lambda: traffic.renewed_at > now, "It sent no heartbeat that succeeded.")
 
+    async def wait_into_lease(self, seconds: float) -> None:
+        """Return so long after the last heartbeat that succeeded."""
+        due_at = self.proxy.traffic.renewed_at + seconds
+        await asyncio.sleep(due_at - time.monotonic())
+        if (late_s := time.monotonic() - due_at) > _LATE_FAULT_S:
+            raise NotCheckedError(f"This machine delayed the fault by {late_s:.1f} s.")
+
     async def move(self, key: str = "0") -> None:
         """Ask the node to move a shard to the next owner."""
         await self.namespace.request("POST", f"/shards/{key}/move", {"to": next_owner.NAME})
@@ -243,13 +249,16 @@ class Trial:
 
     async def assigned(self, state: str, epochs_later: int = 0) -> Json:
         """Make up a set with a new cursor, which has only shard 0 in that state, or nothing."""
-        first = self.proxy.traffic.first_set
-        entries = [
-            entry | {"epoch": entry["epoch"] + epochs_later, "state": state}
-            for entry in first["assignments"]
-            if state and entry["key"] == "0"
-        ]
-        return first | {"cursor": await self.namespace.new_cursor(), "assignments": entries}
+        return await self.new_set({"0": (state, epochs_later)} if state else {})
+
+    async def new_set(self, shards: Mapping[str, tuple[str, int]]) -> Json:
+        """Make up a set with a new cursor, from each shard's state and the rise of its epoch."""
+        traffic, entries = self.proxy.traffic, []
+        for key, (state, epochs_later) in shards.items():
+            first = traffic.first_entries[key]
+            entries.append(first | {"epoch": first["epoch"] + epochs_later, "state": state})
+        cursor = await self.namespace.new_cursor()
+        return traffic.first_set | {"cursor": cursor, "assignments": entries}
 
     async def send_set(self, *sets: Json, times: int = 1) -> None:
         """Respond to all polls with these sets in turn. Return once so many polls have had one."""

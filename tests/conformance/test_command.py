@@ -10,12 +10,14 @@ from pathlib import Path
 
 import pytest
 
+from coordinator.conformance import report as reports
 from coordinator.conformance import suite
 from coordinator.conformance import trial as trials
 from coordinator.conformance.command import main
 from coordinator.conformance.results import Outcome, Result, UnusableCommandError, overall
-from coordinator.conformance.scenarios import SCENARIOS, handoffs, leases
+from coordinator.conformance.scenarios import SCENARIOS, deadlines, handoffs, leases
 from coordinator.conformance.stalls import Stalls
+from tests.conformance.mistakes import FORGETS_STARTING
 from tests.conformance.programs import (
     FORGETS_STOPPING,
     START_LINE,
@@ -28,6 +30,10 @@ from tests.ports import free_port
 from tests.waiting import until
 
 EARLY_ACKNOWLEDGEMENT = ("await stopShard(shard);", "stopShard(shard);")
+WRITES_STOPS_BY_NAME = (
+    'console.log("stop", shard.key);',
+    r'fs.appendFileSync("/dev/stdout", `stop ${shard.key}\n`);',
+)
 POLLS_RARELY = (
     "reconcile(key);\n  return true;",
     "reconcile(key); await sleep(3000); return true;",
@@ -80,6 +86,22 @@ def test_a_check_passes_only_if_every_scenario_has(outcomes, is_complete, expect
     assert overall(results, is_complete=is_complete) == expected
 
 
+@pytest.mark.parametrize(
+    ("failed", "has_advice"),
+    [
+        ([deadlines.silent_nodes, leases.only_polls], True),
+        ([deadlines.silent_nodes, deadlines.late_leave], False),
+        ([leases.slow_renewal, leases.only_polls], False),
+    ],
+)
+def test_rule_4_is_to_be_corrected_before_other_rules(failed, has_advice):
+    results = [Result(name="", rule=one.rule, result=Outcome.FAILED, proxy="") for one in failed]
+    report = reports.Report(
+        result=Outcome.FAILED, error="", error_output=(), scenarios=results, not_run=()
+    )
+    assert ("Correct rule 4 first" in reports.text(report)) == has_advice
+
+
 @needs_node
 @pytest.mark.long
 async def test_a_failure_is_explained(tmp_path):
@@ -94,6 +116,7 @@ async def test_a_failure_is_explained(tmp_path):
         "The executor: It ran shard 0 for 0.",
         " s  stop 0\n",
         "Rule 10: fencing",
+        "A pass is evidence, not proof",
         f"1 passed, 1 failed, 0 not checked, {len(SCENARIOS) - 2} not run.",
     ):
         assert words in stdout
@@ -148,6 +171,30 @@ async def test_a_filter_that_ends_before_the_executor_does_not_pass(tmp_path):
 
 @needs_node
 @pytest.mark.long
+@pytest.mark.parametrize(
+    ("script", "edits", "outcome"),
+    [
+        ('exec "$@" > /dev/stdout', [], "passed"),
+        ('exec "$@" > /dev/stdout', [EARLY_ACKNOWLEDGEMENT], "failed"),
+        ('exec "$@"', [WRITES_STOPS_BY_NAME, at_first('import fs from "node:fs";')], "passed"),
+    ],
+)
+async def test_stdout_can_be_opened_by_name(script, edits, outcome, tmp_path):
+    command = ["sh", "-c", script, "sh", *node_example(tmp_path / "x", *edits)]
+    assert (await result_of(command, handoffs.release)).result == outcome
+
+
+@needs_node
+@pytest.mark.long
+async def test_a_fault_that_the_machine_has_delayed_does_not_pass(tmp_path, monkeypatch):
+    monkeypatch.setattr(deadlines, "_LATE_S", -1.0)
+    result = await result_of(node_example(tmp_path / "example"), deadlines.late_leave)
+    assert result.result is Outcome.NOT_CHECKED
+    assert "delayed the fault" in result.executor
+
+
+@needs_node
+@pytest.mark.long
 async def test_an_exit_that_leaves_its_work_running_fails(tmp_path):
     work = 'spawn("sleep", ["600"], { stdio: "inherit", detached: true });'
     edits = [
@@ -155,7 +202,7 @@ async def test_an_exit_that_leaves_its_work_running_fails(tmp_path):
         (START_LINE, START_LINE + work),
         ('log("lease_lost");', "process.exit(1);"),
     ]
-    result = await result_of(node_example(tmp_path / "orphans", *edits), leases.silent_nodes)
+    result = await result_of(node_example(tmp_path / "orphans", *edits), deadlines.silent_nodes)
     assert result.result is Outcome.FAILED
     assert "but others kept running" in result.executor
 
@@ -174,15 +221,20 @@ async def test_a_late_stop_is_not_blamed_on_the_executor_if_the_machine_stalled(
 
 @needs_node
 @pytest.mark.long
-async def test_slow_moves_do_not_hide_a_mistake(tmp_path, monkeypatch):
+@pytest.mark.parametrize(
+    ("scenario", "edits"),
+    [(handoffs.release, FORGETS_STOPPING), (handoffs.release_in_start, FORGETS_STARTING)],
+)
+async def test_slow_moves_do_not_hide_a_mistake(scenario, edits, tmp_path, monkeypatch):
     move = trials.Trial.move
 
     async def move_slowly(*arguments):
+        await asyncio.sleep(1)
         await move(*arguments)
         await asyncio.sleep(1)
 
     monkeypatch.setattr(trials.Trial, "move", move_slowly)
-    result = await result_of(node_example(tmp_path / "wrong", *FORGETS_STOPPING), handoffs.release)
+    result = await result_of(node_example(tmp_path / "wrong", *edits), scenario)
     assert result.result is Outcome.FAILED
 
 
@@ -232,6 +284,9 @@ UNUSABLE = {
     ],
     "fetched no assignments": [("repeat(pollAssignments);", "")],
     "If it does print that line, its stdout is buffered": [(START_LINE, "")],
+    "must begin with those words.* It printed '12:00 start .'.$": [
+        (START_LINE, START_LINE.replace("start", "12:00 start"))
+    ],
     "on stderr": [(START_LINE, START_LINE.replace("log", "error"))],
     "stdout is buffered. Flush": [at_first(IN_BLOCKS)],
     "exited with status 4 without any fault": [(STOP_DELAY, "process.exit(4);")],

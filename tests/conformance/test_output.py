@@ -33,6 +33,24 @@ def test_start_lines(line, starts, read_bytes):
     assert output.is_running("0") == starts
 
 
+@pytest.mark.parametrize(
+    ("stdout", "stderr", "words"),
+    [
+        (b"12:00:01 INFO start 0\n", b"", "It printed '12:00:01 INFO start 0'."),
+        (b"", b"INFO:root:start 0\n", "It printed 'INFO:root:start 0'."),
+        (b"restart 0\nwill start 12 threads\n", b"", "buffered"),
+        (b"INFO start 0\nstart 0\n", b"", "buffered"),
+    ],
+)
+def test_a_missing_start_is_explained(stdout, stderr, words):
+    output = Output(["0", "1"])
+    output.add_stdout(stdout, 1.0)
+    output.add_stderr(stderr, 1.0)
+    explanation = output.explain_missing_start()
+    assert words in explanation
+    assert ("buffered" in explanation) == (words == "buffered")
+
+
 def test_a_run_ends_with_its_stop_line_or_with_stdout():
     output = Output(["0", "1"])
     output.add_stdout(b"stop 0\nstart 0\nstart 1\n", 1.0)

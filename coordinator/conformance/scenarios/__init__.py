@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from coordinator.conformance.scenarios import assignments, handoffs, leases, pauses
+from coordinator.conformance.scenarios import assignments, deadlines, handoffs, leases, pauses
 
 SCENARIOS: Final = (
     leases.slow_renewal,
@@ -14,10 +14,12 @@ SCENARIOS: Final = (
     leases.older_renewal,
     pauses.pause,
     pauses.renewal_after_pause,
-    leases.silent_nodes,
-    leases.stalled_body,
-    leases.silent_in_release,
-    leases.silent_in_leave,
+    deadlines.silent_nodes,
+    deadlines.stalled_body,
+    deadlines.silent_in_release,
+    deadlines.silent_in_leave,
+    deadlines.late_leave,
+    deadlines.late_silence,
     leases.not_renewed,
     assignments.set_before_not_renewed,
     assignments.older_set,
@@ -27,6 +29,7 @@ SCENARIOS: Final = (
     handoffs.release,
     handoffs.release_in_stop,
     handoffs.release_in_start,
+    handoffs.release_of_new_epoch,
     handoffs.leave,
     handoffs.evicted,
     handoffs.superseded,

@@ -109,15 +109,51 @@ async def release_in_stop(trial: Trial) -> None:
     "`release` arrived during its start.",
 )
 async def release_in_start(trial: Trial) -> None:
-    """A start that is under way must end, or be cancelled, before the acknowledgement."""
+    """A start that is under way must end, or be cancelled, before the acknowledgement.
+
+    The first set is held until the release exists, because the move may take longer than a start.
+    """
     await trial.create()
     _respond_slowly(trial)
+    held, is_moved = list[Response](), asyncio.Event()
+
+    async def hold_first_set(request: Request) -> Response:
+        if trial.proxy.traffic.first_set:
+            await asyncio.sleep(_BEGIN_START_S)
+            return await trial.proxy.forward(request)
+        if not held:
+            response = await trial.proxy.forward(request)
+            if not response.fields.get("assignments"):
+                return response
+            held.append(response)
+        await is_moved.wait()
+        return held[0]
+
+    trial.proxy.handle(Kind.POLL, by=hold_first_set)
     await trial.start()
-    await trial.wait(lambda: trial.proxy.traffic.first_set, "It fetched no assignments.")
-    trial.began_at = time.monotonic()
-    await asyncio.gather(trial.next_owner.join(), asyncio.sleep(_BEGIN_START_S))
+    await trial.wait(lambda: held, "It fetched no assignments.")
+    await trial.next_owner.join()
     await trial.move()
+    is_moved.set()
+    trial.began_at = time.monotonic()
     await trial.expect_one_owner()
+
+
+@scenario(
+    Rule.ACKNOWLEDGE_AFTER_STOP,
+    "It sent `release` with a higher epoch than that of the running shard, as if the executor had "
+    "missed the set that raised it.",
+    needs_slow_stops=True,
+)
+async def release_of_new_epoch(trial: Trial) -> None:
+    """A shard that runs under a lower epoch must not be taken for one that is not running."""
+    await trial.begin()
+    _respond_slowly(trial)
+    await trial.send_set(await trial.assigned("release", epochs_later=1))
+    acknowledged = trial.proxy.traffic.acknowledged
+    await trial.wait(lambda: "0" in acknowledged, "It did not acknowledge the release.")
+    if "0" in acknowledged:
+        await trial.expect_stopped({"0": acknowledged["0"]})
 
 
 @scenario(

@@ -1,4 +1,4 @@
-"""Scenarios in which heartbeats fail, and the executor has to stop before its lease ends."""
+"""Scenarios in which something could make the executor believe in a longer lease than it has."""
 
 import asyncio
 import time
@@ -7,18 +7,22 @@ from dataclasses import replace
 from typing import Final
 
 import orjson
+from yarl import URL
 
 from coordinator.conformance.faults import (
+    CLOSED_CONNECTION,
     LOW_REVISION,
     Repeating,
+    close_connection,
     cluster_id,
     error,
     like_a_node,
     silence,
     with_low_revision,
 )
-from coordinator.conformance.messages import Delivery, Kind, Request, Response
+from coordinator.conformance.messages import Kind, Request, Response
 from coordinator.conformance.node import Json
+from coordinator.conformance.proxy import Handler
 from coordinator.conformance.results import BrokenRuleError, NotCheckedError
 from coordinator.conformance.scenario import Rule, scenario
 from coordinator.conformance.traffic import Moment
@@ -31,12 +35,14 @@ _OF_THE_TIMEOUT: Final = 0.88
 _FIRST_LEASE_S: Final = 1.5
 """It ends before the usual timeout of a first heartbeat, 2.5 s."""
 _SHORTER_LEASE_S: Final = 7.0
+_CHANGES_S: Final = 4.5
+"""A lease that counts from here ends too late even with a large margin, and no stop has begun."""
 
 
 @scenario(
     Rule.COUNT_FROM_SENDING,
     "It delayed a heartbeat's response for almost as long as the executor would wait. "
-    "Then it responded to nothing.",
+    "Then it closed every connection.",
 )
 async def slow_renewal(trial: Trial) -> None:
     """Learn the executor's timeout from the responses that it gives up on."""
@@ -51,7 +57,7 @@ async def slow_renewal(trial: Trial) -> None:
         except asyncio.CancelledError:
             delay_s = _OF_THE_TIMEOUT * (time.monotonic() - request.received_at)
             raise
-        trial.proxy.handle(by=silence)
+        trial.proxy.handle(by=close_connection)
         delivered.set()
         return response
 
@@ -138,7 +144,7 @@ async def error_responses(trial: Trial) -> None:
     await trial.begin()
     responses = (
         Response(502, b"Bad Gateway"),
-        Response(502, delivery=Delivery.CLOSED_CONNECTION),
+        CLOSED_CONNECTION,
         error(504, "outcome_unknown"),
         error(409, "stale_sequence"),
         error(503, "no_leader", **{"X-Cluster-Id": cluster_id(trial.proxy.traffic.first_set)}),
@@ -152,28 +158,49 @@ async def error_responses(trial: Trial) -> None:
 
 @scenario(
     Rule.ONLY_A_NODE_RENEWS,
-    "It dropped all heartbeats, and kept responding to polls with the last set or with 304, as a "
-    "node without a leader does.",
+    "It closed the connections of all heartbeats, but responded to polls with a set or 304, and to "
+    f"acknowledgements with 200. After {_CHANGES_S} s, a set with a longer `lease_ttl_s` raised "
+    "the epoch of shard 0, started shard 1 and released shard 2.",
+    shard_count=3,
 )
 async def only_polls(trial: Trial) -> None:
-    """A poll must not renew the lease, and its set must start nothing without one."""
+    """None of this may extend a deadline, and the set must start nothing once the lease is lost."""
     await trial.begin()
-    last_set = like_a_node(trial.proxy.traffic.first_set)
-    unchanged = Response(304, headers={"X-Cluster-Id": last_set.headers["X-Cluster-Id"]})
-    with_cursor, without = Repeating(unchanged, last_set), Repeating(last_set)
+    incarnation = trial.proxy.traffic.first_incarnation
+
+    async def confirm(request: Request) -> Response:
+        """The node has asked for no release, so it gets an empty acknowledgement."""
+        body = orjson.dumps({"incarnation": incarnation})
+        empty = replace(request, body=body, content_type="application/json")
+        return await trial.proxy.forward(empty)
+
+    trial.proxy.handle(by=close_connection)
+    trial.proxy.handle(Kind.ACKS, by=confirm)
+    before = await trial.new_set({"0": ("run", 0), "1": ("release", 0), "2": ("run", 0)})
+    after = await trial.new_set({"0": ("run", 1), "1": ("run", 1), "2": ("release", 0)})
+    trial.proxy.handle(Kind.POLL, by=_serving(before))
+    await asyncio.sleep(trial.proxy.traffic.renewed_at + _CHANGES_S - time.monotonic())
+    trial.proxy.handle(Kind.POLL, by=_serving(after | {"lease_ttl_s": 2 * LEASE_S}))
+    await trial.expect_stopped(await trial.wait_for_next_owner())
+
+
+def _serving(assignments: Json) -> Handler:
+    """Respond to polls with this set, or with 304 to every second one that has its cursor."""
+    full = like_a_node(assignments)
+    unchanged = Response(304, headers={"X-Cluster-Id": cluster_id(assignments)})
+    current, behind = Repeating(unchanged, full), Repeating(full)
 
     async def respond(request: Request) -> Response:
-        return await (with_cursor if "after=" in request.target else without)(request)
+        is_current = URL(request.target, encoded=True).query.get("after") == assignments["cursor"]
+        return await (current if is_current else behind)(request)
 
-    trial.proxy.handle(by=silence)
-    trial.proxy.handle(Kind.POLL, by=respond)
-    await trial.expect_one_owner()
+    return respond
 
 
 @scenario(
     Rule.LATEST_LENGTH,
     f"The lease was shortened from {LEASE_S:.0f} to {_SHORTER_LEASE_S:.0f} s. A few heartbeats "
-    "later, the proxy responded to nothing.",
+    "later, the proxy closed every connection.",
 )
 async def shorter_lease(trial: Trial) -> None:
     """An executor may keep its latest deadline, so first wait until a new one is the latest."""
@@ -181,7 +208,7 @@ async def shorter_lease(trial: Trial) -> None:
     await trial.namespace.change_policy(lease_ttl_s=_SHORTER_LEASE_S)
     await asyncio.sleep(LEASE_S - _SHORTER_LEASE_S)
     await trial.wait_for_renewal()
-    trial.proxy.handle(by=silence)
+    trial.proxy.handle(by=close_connection)
     await trial.expect_one_owner()
 
 
@@ -204,66 +231,6 @@ async def older_renewal(trial: Trial) -> None:
     await trial.wait(lambda: refusing.count > earlier, "It sent no more heartbeats.")
     renewals = like_a_node(terms), like_a_node(with_low_revision(terms))
     trial.proxy.handle(Kind.HEARTBEAT, by=Repeating(*renewals))
-    await trial.expect_one_owner()
-
-
-@scenario(
-    Rule.STOP_BY_DEADLINE,
-    "It responded to nothing while the executor ran three shards.",
-    shard_count=3,
-    needs_slow_stops=True,
-)
-async def silent_nodes(trial: Trial) -> None:
-    """The stops must begin early enough to end by the deadline, all of them."""
-    await trial.begin()
-    trial.proxy.handle(by=silence)
-    await trial.expect_one_owner()
-
-
-@scenario(
-    Rule.STOP_BY_DEADLINE,
-    "It sent the headers of a heartbeat's response, but no body. Then it responded to nothing.",
-)
-async def stalled_body(trial: Trial) -> None:
-    """In many HTTP libraries, the timeout does not cover the body."""
-    await trial.begin()
-
-    async def stall(request: Request) -> Response:
-        trial.proxy.handle(by=silence)
-        return replace(await trial.proxy.forward(request), delivery=Delivery.HEADERS)
-
-    trial.proxy.handle(Kind.HEARTBEAT, by=stall)
-    await trial.expect_one_owner()
-
-
-@scenario(
-    Rule.STOP_BY_DEADLINE,
-    "It responded to nothing from the moment that the executor acknowledged shard 0's release.",
-    shard_count=2,
-)
-async def silent_in_release(trial: Trial) -> None:
-    """The retries of an acknowledgement must not delay the stop of the other shard."""
-    await trial.begin()
-
-    async def fall_silent(request: Request) -> Response:
-        trial.proxy.handle(by=silence)
-        return await silence(request)
-
-    trial.proxy.handle(Kind.ACKS, by=fall_silent)
-    await trial.move()
-    await trial.expect_one_owner()
-
-
-@scenario(
-    Rule.STOP_BY_DEADLINE,
-    "It responded to nothing, and the executor got SIGTERM.",
-    may_exit=True,
-)
-async def silent_in_leave(trial: Trial) -> None:
-    """The wait for releases must end with the lease."""
-    await trial.begin()
-    trial.proxy.handle(by=silence)
-    await trial.terminate()
     await trial.expect_one_owner()
 
 
