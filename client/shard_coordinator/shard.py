@@ -127,6 +127,7 @@ class HandleState:
         "on_failure",
         "on_finish",
         "on_measurement",
+        "refuse_memory",
         "stores",
         "was_prepared",
     )
@@ -142,6 +143,7 @@ class HandleState:
         self.was_prepared = False
         self.meter = LoadMeter(now)
         self.memory: int | None = None
+        self.refuse_memory: Callable[[], object] | None = None  # set if the kit measures `memory`
         self.stores: StoreReports | None = None
         self.handle: Shard | None = None
         self.on_measurement: Callable[[], object] = lambda: None  # called from any thread
@@ -381,9 +383,15 @@ class Shard:
         self._state.on_measurement()
 
     def set_memory(self, amount: float) -> None:
-        """Report the shard's memory in the unit of the memory ceiling. It is rounded up."""
+        """Report the shard's memory in the unit of the memory ceiling. It is rounded up.
+
+        With the executor's `memory_limit`, it only logs a warning.
+        """
         if not 0 <= amount <= MEMORY_MAX:
             raise ValueError(f"memory must be between 0 and {MEMORY_MAX}, got {amount!r}")
+        if self._state.refuse_memory is not None:
+            self._state.refuse_memory()
+            return
         self._state.memory = math.ceil(amount)
         self._state.on_measurement()
 

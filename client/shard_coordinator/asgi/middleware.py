@@ -54,6 +54,11 @@ from shard_coordinator.asgi.stored import StoredKeys
 from shard_coordinator.asgi.worker import Worker, WorkerSettings
 from shard_coordinator.executor.executor import CONCURRENT_CALLBACKS_MAX
 from shard_coordinator.executor.key_lists.source import KeySource
+from shard_coordinator.executor.loads.memory_limit import (
+    ceiling_for,
+    parse_memory_limit,
+    process_bytes,
+)
 from shard_coordinator.executor.session.health_check import HealthFunction, validate_health
 from shard_coordinator.hashing import shard_for
 from shard_coordinator.load import LoadRecorder
@@ -62,6 +67,7 @@ from shard_coordinator.stored import Stored
 _log: Final = logging.getLogger("client.asgi")
 
 TIMEOUT_S: Final = 25.0  # longer than a failover, a slow handoff or the start of a new namespace
+_STORED_GROWTH: Final = 15  # a process grows by up to so many times the size of its stored values
 _FORWARDED: Final = "shard_coordinator.forwarded"  # in the scope; its value is the namespace
 _NO_LIFESPAN: Final = (
     "no lifespan events arrive; add ShardMiddleware to the outermost application instead of a"
@@ -114,7 +120,8 @@ class ShardMiddleware:
         long_polls: A function from `Request` to whether the client would simply repeat it. A move
             or an exit does not wait for such a request: it cancels the handler, and sends 503.
             Undeclared polls count as running work, and keep their keys from being balanced.
-        **executor_options: Some options of `Executor`, such as `token_file`, `tls` and `lock_dir`.
+        **executor_options: Some options of `Executor`, such as `token_file`, `tls` and
+            `memory_limit`.
 
     """
 
@@ -149,6 +156,7 @@ class ShardMiddleware:
             _check_options(shard_count, executor_options)
             _check_owner_header(owner_header, key)
             validate_health(health)
+            _check_memory_limit(executor_options, state)
             address = read_address(address, os.environ)
             self._always = Always(always, shard_count)
             self._read_key = _reader(
@@ -365,6 +373,16 @@ def _check_options(shard_count: int | None, others: ExecutorOptions) -> None:
         )
     if unknown := others.keys() - ExecutorOptions.__annotations__.keys():
         raise TypeError(f"ShardMiddleware has no option {', '.join(sorted(unknown))}")
+
+
+def _check_memory_limit(options: ExecutorOptions, state: object) -> None:
+    limit = parse_memory_limit(options.get("memory_limit"), options.get("max_memory"))
+    if limit is not None and isinstance(state, Stored):
+        max_bytes = ceiling_for(limit, process_bytes() or 0) // _STORED_GROWTH
+        raise ValueError(
+            "memory_limit cannot be combined with a `Stored` state, whose cache does not depend on"
+            f" the shards; to stay within {limit >> 20}Mi, give the store `max_bytes={max_bytes}`"
+        )
 
 
 def _check_owner_header(header: object, key: object) -> None:

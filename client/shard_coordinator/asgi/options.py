@@ -22,6 +22,7 @@ class ExecutorOptions(Access, total=False):
     labels: Mapping[str, str] | None
     max_shards: int | None
     max_memory: int | None
+    memory_limit: int | str | None
     loads: LoadsCallback | None
     recorder: LoadRecorder | None
     backlog: BacklogCallback | None

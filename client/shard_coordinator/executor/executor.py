@@ -56,6 +56,7 @@ from shard_coordinator.executor.key_lists.creation import router_access
 from shard_coordinator.executor.key_lists.follower import READ_EVERY_S
 from shard_coordinator.executor.key_lists.idle_hint import explain_idleness
 from shard_coordinator.executor.key_lists.source import KeySource
+from shard_coordinator.executor.loads.memory_limit import parse_memory_limit
 from shard_coordinator.executor.loads.process_monitor import BacklogCallback
 from shard_coordinator.executor.loads.sampling import LoadsCallback
 from shard_coordinator.executor.runs.callbacks import ShardCallback
@@ -65,6 +66,7 @@ from shard_coordinator.executor.runs.tasks import FINISH_TIMEOUT_S, ShardTask
 from shard_coordinator.executor.session.health_check import HealthCheck, HealthFunction
 from shard_coordinator.executor.session.heartbeats import START_NODES
 from shard_coordinator.executor.session.loop_watchdog import LoopWatchdog
+from shard_coordinator.executor.session.memory_monitor import MemoryMonitor, start_monitor
 from shard_coordinator.executor.session.profile import ExecutorProfile, unique_name
 from shard_coordinator.executor.shutdown import GracefulShutdown, validate_back_within
 from shard_coordinator.lease import LeaseState
@@ -129,6 +131,9 @@ class Executor:
             interfaces with `:PORT`. See `Executor.health`.
         health: A plain or async function that is called every 3 s. If it returns False, raises or
             takes over 5 s, the executor is unhealthy. After 15 s, its shards move to healthy ones.
+        memory_limit: The size at which this process would be killed, in bytes or like "512Mi".
+            The kit then measures its memory, and gets no more shards than fit. With
+            `idle_timeout_s`, unused shards end early when memory is short. Needs Linux.
         router_token_file: With `keys`, a router's token, unless the executor's has the worker role.
             Without `endpoints`, it defaults to `SHARDCTL_ROUTER_TOKEN_FILE`.
         **access: `token`, `token_file` and `tls`; see `Access`.
@@ -215,6 +220,7 @@ class Executor:
         labels: Mapping[str, str] | None = None,
         max_shards: int | None = None,
         max_memory: int | None = None,
+        memory_limit: int | str | None = None,
         loads: LoadsCallback | None = None,
         recorder: LoadRecorder | None = None,
         backlog: BacklogCallback | None = None,
@@ -239,6 +245,7 @@ class Executor:
     ) -> None:
         _reject_unknown_options(access)
         rng = rng or new_rng()
+        self._memory_limit: Final = parse_memory_limit(memory_limit, max_memory)
         self._recorder: Final = recorder
         self._code: Final = ShardCode(on_start, on_stop, on_prepare)
         self._concurrency: Final = max_concurrent_callbacks
@@ -543,6 +550,7 @@ class Executor:
         if self._scheduler.jobs:
             self._scheduler.attach()
         self._forks.separate_from_parent()  # a server in C may fork without Python's hooks
+        memory = self._start_memory_monitor()
         self._take_port_and_lock()
         self._health.attach()
         self._undo.callback(self._health.detach)
@@ -554,6 +562,24 @@ class Executor:
         if not self._is_simulated:
             self._protect_lease()
             self._spawn(keep_repairing_async_connections())
+        self._spawn_session(memory)
+        try:
+            await self._join()
+        except BaseException:
+            await self._shut_down(self._shutdown.stop_all())  # shards may have started already
+            raise
+        if self._key_list is not None:
+            self._spawn(self._follow_keys(self._key_list))
+        elif not (self._profile.address or self._is_simulated):  # else lookups create the shards
+            self._spawn(explain_idleness(self._profile.namespace, self._components))
+        if self._scheduler.jobs:
+            self._spawn(self._scheduler.run())
+        if memory is not None:
+            self._spawn(memory.check_policy(self._profile.namespace, self._components.connection))
+        self._is_entered = True
+        return self
+
+    def _spawn_session(self, memory: MemoryMonitor | None) -> None:
         for work in (
             self._components.heartbeats.run(),
             self._components.poller.run(),
@@ -569,6 +595,8 @@ class Executor:
             self._spawn(work)
         if self._health_check is not None:
             self._spawn(self._health_check.run())
+        if memory is not None:
+            self._spawn(memory.run(self._components.heartbeats, self._components.retirements))
         if isinstance(lock := self._components.lock, MachineLock):
             siblings = SiblingWatcher(
                 self._profile.namespace,
@@ -580,19 +608,12 @@ class Executor:
             self._spawn(siblings.run())
         if isinstance(lock, TaskLock):
             self._spawn(lock.keep_restoring())
-        try:
-            await self._join()
-        except BaseException:
-            await self._shut_down(self._shutdown.stop_all())  # shards may have started already
-            raise
-        if self._key_list is not None:
-            self._spawn(self._follow_keys(self._key_list))
-        elif not (self._profile.address or self._is_simulated):  # else lookups create the shards
-            self._spawn(explain_idleness(self._profile.namespace, self._components))
-        if self._scheduler.jobs:
-            self._spawn(self._scheduler.run())
-        self._is_entered = True
-        return self
+
+    def _start_memory_monitor(self) -> MemoryMonitor | None:
+        if (limit := self._memory_limit) is None:
+            return None
+        profile, runner = self._profile, self._components.runner
+        return start_monitor(limit, profile, runner, self._clock, is_simulated=self._is_simulated)
 
     async def _follow_keys(self, key_list: CompleteList) -> None:
         async with self._router:

@@ -76,7 +76,10 @@ class Readiness:
         if facts.obstacle:
             return facts.obstacle
         if facts.backoff == "crashes":
-            return "the executor has crashed repeatedly"
+            return (
+                "the executor has crashed repeatedly; if its log has no error, it may have been"
+                " killed for its memory, so pass `memory_limit`"
+            )
         if is_failing and (facts.backoff or not self._is_proven):
             return "most of the shards that came to this executor have failed; see its log"
         if self._is_proven:

@@ -391,7 +391,8 @@ class HeartbeatSender:
         return {key: round(ages[key], 1) for key in oldest if ages[key] >= _WORK_AGE_MIN_S}
 
     def _warnings(self) -> str:
-        return join_texts([self.warning(), self._runner.stores.warning()])
+        of_memory = "" if self._runner.memory is None else self._runner.memory.warning
+        return join_texts([self.warning(), self._runner.stores.warning(), of_memory])
 
     def _notices(self) -> str:
         of_lock = "" if self.lock is None else self.lock.notice()

@@ -33,6 +33,9 @@ _POLL_S: Final = 0.02  # also the time in which finished shards gather into a ba
 # Idle shards are sought eight times per TTL, within these limits.
 _SWEEP_MIN_S: Final = 0.25
 _SWEEP_MAX_S: Final = 10.0
+# When memory is short, a shard must have been unused for this long: a request may be on its way.
+_SHORT_IDLE_S: Final = 0.5
+_SHARDS_PER_S: Final = 10_000  # a sweep visits every shard, so large executors make room less often
 
 
 class RetirementReporter:
@@ -53,7 +56,9 @@ class RetirementReporter:
         self._incarnation: Final = incarnation
         self._clock: Final = clock
         self._finished: dict[Shard, float] = {}  # the time of each shard's next report
-        self._idle: dict[Shard, None] = {}  # found by the last sweep, and not reported yet
+        # Found by the last sweep and not reported yet, with how long each must have been unused.
+        self._idle: dict[Shard, float] = {}
+        self._keep: int | None = None  # how many shards the next sweep leaves, at most
         self._reported: dict[Shard, float] = {}  # until when each release is expected
         self._swept_at = -math.inf
 
@@ -66,7 +71,16 @@ class RetirementReporter:
                 await self._report_idle(ttl_s)
             await self._wait()
 
+    def make_room(self, keep: int) -> None:
+        """End the least recently used shards beyond this number, if idle shards may end."""
+        is_due = self._clock() >= self._swept_at + self._runner.live_count / _SHARDS_PER_S
+        if self._runner.idle_ttl_s and is_due:
+            self._keep = keep
+            self._runner.retirement_due.set()
+
     def _sweep_at(self, ttl_s: float) -> float:
+        if self._keep is not None:
+            return -math.inf
         return self._swept_at + min(max(ttl_s / 8, _SWEEP_MIN_S), _SWEEP_MAX_S)
 
     async def _wait(self) -> None:
@@ -112,19 +126,28 @@ class RetirementReporter:
         )
         shard.activity.finished_at = None
 
+    def _sweep(self, ttl_s: float) -> None:
+        keep, self._keep, self._swept_at = self._keep, None, self._clock()
+        least_s = ttl_s if keep is None else min(ttl_s, _SHORT_IDLE_S)
+        idle = [shard for shard in self._runner.started() if shard.activity.idle_s >= least_s]
+        idle = [shard for shard in idle if not shard.activity.is_kept()]
+        idle.sort(key=lambda shard: shard.activity.idle_s)
+        excess = 0 if keep is None else len(self._runner.granted()) - keep
+        self._idle = {
+            shard: min(ttl_s, max(least_s, shard.activity.idle_s))
+            for place, shard in enumerate(idle)
+            if place >= len(idle) - excess or shard.activity.idle_s >= ttl_s
+        }
+
     async def _report_idle(self, ttl_s: float) -> None:
         if self._clock() >= self._sweep_at(ttl_s):
-            self._swept_at = self._clock()
-            idle = [shard for shard in self._runner.started() if shard.activity.idle_s >= ttl_s]
-            idle = [shard for shard in idle if not shard.activity.is_kept()]
-            self._idle = dict.fromkeys(sorted(idle, key=lambda shard: shard.activity.idle_s))
+            self._sweep(ttl_s)
         while candidates := self._next_batch(reversed(self._idle)):
-            for shard in candidates:
-                del self._idle[shard]
+            idle_s = {shard: self._idle.pop(shard) for shard in candidates}
             batch = [
                 shard
                 for shard in candidates
-                if shard.may_act() and shard.activity.close_if_idle(ttl_s, RELEASE_WAIT_S)
+                if shard.may_act() and shard.activity.close_if_idle(idle_s[shard], RELEASE_WAIT_S)
             ]
             kept = await self._send(batch, is_idle=True)
             for shard in batch:

@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Callable, Collection, Coroutine
 from functools import partial
 from itertools import islice
-from typing import Any, Final, assert_never
+from typing import Any, Final, Protocol, assert_never
 
 from shard_coordinator._support.alarm import Alarm
 from shard_coordinator._support.store_reports import StoreReports
@@ -69,6 +69,18 @@ _RELEASE_TIMED_OUT: Final = "the release timed out; raise handoff.release_timeou
 _STILL_IN_USE: Final = "work that could not be cancelled was still running when the shard stopped"
 
 
+class MeasuredMemory(Protocol):
+    """The part of `memory_limit` in the life of each shard."""
+
+    warning: str
+
+    def add(self, state: HandleState) -> None:
+        """Take over the size of a new shard."""
+
+    def remove(self, key: str) -> None:
+        """Forget a shard."""
+
+
 class ShardRunner:
     """Runs one executor's shards, across its incarnations."""
 
@@ -116,6 +128,7 @@ class ShardRunner:
         self.loop_notice: Callable[[], str] = str  # describes a recent block of the event loop
         self.pauses: Final = MovePauses()
         self.jobs: ScheduledJobs | None = None
+        self.memory: MeasuredMemory | None = None
         self.stores: Final = StoreReports()
         self.finished: Final[deque[Shard]] = deque()  # any thread appends to it
         self._namespace: Final = namespace
@@ -573,7 +586,14 @@ class ShardRunner:
         handle.activity.on_begin = partial(self._used.add, key)
         self._shards[key] = ShardRun(handle, state, self._code, self.failures, self._work_changed)
         self.held.note_run(self._shards[key])
+        if self.memory is not None:
+            self.memory.add(state)
         return self._shards[key]
+
+    def _remove(self, key: str) -> None:
+        del self._shards[key]
+        if self.memory is not None:
+            self.memory.remove(key)
 
     def _report_crash(self, handle: Shard, error: str, exception: BaseException | None) -> None:
         self.report_failure(handle, "crashed", error, exception)
@@ -609,7 +629,7 @@ class ShardRunner:
         self.observe_lease()  # before deleting the shard, which a lease loss may revoke
         if ended.error is not None:
             shard.revoke()
-            del self._shards[key]
+            self._remove(key)
             return ended
         self.starts.wake(key)
         if is_start:
@@ -667,5 +687,5 @@ class ShardRunner:
             self.report_failure(handle, "late")
         self.stops.finish(handle)
         self.failures.forget(handle)
-        del self._shards[shard.key]
+        self._remove(shard.key)
         self.feed(CallbackEnded(shard.key, error))

@@ -1,0 +1,129 @@
+"""The background task of `memory_limit`: it reports the shards' sizes, and ends idle shards."""
+
+import asyncio
+import logging
+import os
+from collections.abc import Callable
+from typing import Final
+
+from shard_coordinator import calls, errors
+from shard_coordinator.connection import Connection
+from shard_coordinator.executor.loads.memory_limit import ceiling_for, process_bytes
+from shard_coordinator.executor.loads.memory_shares import MemoryShare, ReportedSizes
+from shard_coordinator.executor.session.heartbeats import HeartbeatSender
+from shard_coordinator.executor.session.profile import ExecutorProfile
+from shard_coordinator.executor.session.retirement import RetirementReporter
+from shard_coordinator.executor.shards.runner import ShardRunner
+from shard_coordinator.shard import HandleState
+
+_log: Final = logging.getLogger("client.executor")
+
+_INTERVAL_S: Final = 0.25  # a crawl can load hundreds of MB in a second
+_URGENT_RATIO: Final = 0.1  # sizes for this part of the ceiling do not wait for a heartbeat
+_POLICY_TIMEOUT_S: Final = 5.0
+_OTHER_UNIT_RATIO: Final = 100  # a policy's ceiling that is so many times lower is not in bytes
+_SET_MEMORY_IGNORED: Final = (
+    "`Shard.set_memory` is ignored, because `memory_limit` measures the sizes; remove one of them"
+)
+
+# An executor that replaces an evicted one finds the process grown, and its freed memory kept.
+_earlier: Final[dict[tuple[int, str, int], tuple[int, MemoryShare]]] = {}
+
+
+def start_monitor(
+    limit: int,
+    profile: ExecutorProfile,
+    runner: ShardRunner,
+    clock: Callable[[], float],
+    *,
+    is_simulated: bool,
+) -> "MemoryMonitor | None":
+    """Set the executor's ceiling. Return None if the system cannot measure the process."""
+    if (base := process_bytes()) is None:
+        _log.warning("memory_limit_ignored hint=%s", "measuring memory needs Linux's /proc")
+        return None
+    earlier = {} if is_simulated else _earlier
+    process = os.getpid(), profile.namespace, limit
+    if process not in earlier:
+        earlier[process] = base, MemoryShare(ceiling_for(limit, base))
+    base, share = earlier[process]
+    profile.max_memory = share.ceiling
+    runner.memory = monitor = MemoryMonitor(base, share, runner, clock)
+    return monitor
+
+
+class MemoryMonitor:
+    """Measures the process for one executor. A measurement visits only the shards that change."""
+
+    def __init__(
+        self, base: int, share: MemoryShare, runner: ShardRunner, clock: Callable[[], float]
+    ) -> None:
+        self.warning = ""
+        """A mix of units, for operators."""
+        self._base: Final = base
+        self._share: Final = share
+        self._sizes: Final = ReportedSizes(share.ceiling)
+        self._runner: Final = runner
+        self._clock: Final = clock
+        self._states: Final[dict[str, HandleState]] = {}
+        self._starting: set[str] = set()
+
+    def add(self, state: HandleState) -> None:
+        """Take over the size of a new shard."""
+        self._states[state.key] = state
+        self._starting.add(state.key)
+        self._sizes.add(state.key, self._clock())
+        state.refuse_memory = self._refuse_set_memory
+
+    def remove(self, key: str) -> None:
+        """Forget a shard."""
+        del self._states[key]
+        self._starting.discard(key)
+        self._sizes.remove(key)
+
+    async def run(self, heartbeats: HeartbeatSender, retirements: RetirementReporter) -> None:
+        """Follow the process's memory until cancelled."""
+        while True:
+            await asyncio.sleep(_INTERVAL_S)
+            if (total := process_bytes()) is None:
+                continue
+            used, held = max(0, total - self._base), len(self._states)
+            self._starting = {key for key in self._starting if not self._states[key].is_started}
+            self._share.update(used, held=held, started=held - len(self._starting))
+            if self._resize(used) > _URGENT_RATIO * self._share.ceiling:
+                heartbeats.send_now()
+            if (keep := self._share.shards_to_keep(held)) < held:
+                retirements.make_room(keep)
+
+    def _resize(self, used: int) -> int:
+        """Give the shards the sizes that are due. Return the sum of the changes."""
+        keys = self._sizes.update(self._clock(), used, self._share.bytes, self._starting)
+        size, change = self._sizes.size, 0
+        for state in map(self._states.__getitem__, keys):
+            change += abs(size - (state.memory or 0))
+            state.memory = size
+        if keys:
+            self._runner.held.note_figure()
+        return change
+
+    async def check_policy(self, namespace: str, connection: Connection) -> None:
+        """Warn if the policy's ceiling has another unit."""
+        if connection.has_credentials:
+            return  # the executor role may not read the policy, and refusals raise an alert
+        try:
+            view = await connection.send(calls.namespace(namespace), timeout_s=_POLICY_TIMEOUT_S)
+        except errors.ShardCoordinatorError:
+            return  # the heartbeats report that
+        ceiling = view.policy.max_memory_per_executor
+        if ceiling is not None and ceiling * _OTHER_UNIT_RATIO < self._share.ceiling:
+            _log.warning(
+                "memory_units_differ namespace=%s max_memory_per_executor=%d hint=%s",
+                namespace,
+                ceiling,
+                "`memory_limit` reports bytes, so no shard will fit; remove that policy field",
+            )
+
+    def _refuse_set_memory(self) -> None:
+        if not self.warning:
+            self.warning = _SET_MEMORY_IGNORED
+            _log.warning("set_memory_ignored hint=%s", _SET_MEMORY_IGNORED)
