@@ -210,6 +210,18 @@ def test_the_web_service_requests_the_memory_of_full_workers() -> None:
     assert requested_mib > int(variables["WEB_CONCURRENCY"]) * peak_mib
 
 
+def test_the_worker_is_told_the_memory_limit_of_its_container() -> None:
+    container = first_container("worker/kubernetes.yaml")
+    program = (CONFIGS / "worker/worker.py").read_text()
+    name = re.search(r'memory_limit=os.environ.get\("(\w+)"\)', program)[1]
+    # Without a divisor, the value is in bytes. Without a limit, it would be the machine's memory.
+    source = {"resourceFieldRef": {"resource": "limits.memory"}}
+    assert {"name": name, "valueFrom": source} in container["env"]
+    assert container["resources"]["limits"] == {
+        "memory": container["resources"]["requests"]["memory"]
+    }
+
+
 # systemd.
 
 

@@ -57,6 +57,10 @@ spec:
             - name: WORKER_VERSION
               valueFrom:
                 fieldRef: { fieldPath: "metadata.labels['pod-template-hash']" }
+            # In bytes. The worker then gets no more tenants than fit.
+            - name: WORKER_MEMORY_LIMIT
+              valueFrom:
+                resourceFieldRef: { resource: limits.memory }
           startupProbe:
             httpGet: { path: /livez, port: health }
             periodSeconds: 2
@@ -74,6 +78,8 @@ spec:
             failureThreshold: 6
           resources:
             requests: { cpu: "1", memory: 256Mi }
+            # Set both so that the tenants fit in one pod fewer than `replicas`.
+            limits: { memory: 256Mi }
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

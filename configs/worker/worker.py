@@ -17,6 +17,7 @@ executor = Executor(
     host=os.environ["WORKER_HOST"],
     version=os.environ["WORKER_VERSION"],
     health_address=os.environ["WORKER_HEALTH_ADDRESS"],
+    memory_limit=os.environ.get("WORKER_MEMORY_LIMIT"),
 )
 
 

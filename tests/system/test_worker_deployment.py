@@ -104,6 +104,7 @@ async def test_a_worker_token_creates_shards_and_an_executor_token_does_not(tmp_
             "SHARDCTL_CA_FILE": tmp_path / "cluster/clients/api-ca.pem",
             "SHARDCTL_TOKEN_FILE": tmp_path / f"cluster/clients/{role}.token",
             "WORKER_HEALTH_ADDRESS": f"127.0.0.1:{port}",
+            "WORKER_MEMORY_LIMIT": 256 * 2**20,  # as Kubernetes passes it
         }
         await start(processes, role, [f"{FOLDER}/worker.py"], environ)
         await wait_for(port, route, expected)
