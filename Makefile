@@ -57,7 +57,9 @@ smoke: setup ## in about a minute, run the scenarios and the quick tests of the 
 	@$(BIN)/python -m tests.smoke $(ARGS)
 
 test: setup ## run the quick tests (ARGS="tests/core -k name" selects tests, ARGS="-n 0" uses one process)
-	@$(PYTEST) -m "not slow and not long" --numprocesses auto --dist loadfile $(ARGS)
+	@$(PYTEST) -m "not slow and not long" --numprocesses auto --dist loadfile $(ARGS) || { status=$$?; \
+	test $$status != 5 || echo "No quick test was selected. To include long and slow ones, run $(BIN)/pytest with the same arguments." >&2; \
+	exit $$status; }
 
 test-long: setup ## run the long tests: clusters of real processes, simulations and examples
 	@$(PYTEST) -m "long and not slow" --numprocesses 2 --dist loadfile $(ARGS)
