@@ -8,8 +8,7 @@ from starlette.websockets import WebSocket, WebSocketDisconnect
 from shard_coordinator import Executor, LoadRecorder
 from shard_coordinator.asgi.local import LocalShards
 from shard_coordinator.testing import LocalCluster
-from tests.client.executor.test_run_ends import forever, new_executor
-from tests.client.executor.test_self_stopping import move_for_balance, reported_work
+from tests.client.executor.run_kinds import forever, move_for_balance, new_executor, reported_work
 
 
 class Client:

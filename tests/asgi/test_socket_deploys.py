@@ -22,7 +22,7 @@ import pytest
 
 from shard_coordinator import shard_for
 from tests.asgi.room_clients import CONNECTION_ERRORS, FRAME_S, LINE_MIN_S, RoomClients
-from tests.asgi.test_matrix import SERVERS
+from tests.asgi.server_commands import SERVERS
 from tests.ports import free_port
 from tests.waiting import until
 

@@ -29,7 +29,7 @@ from tests.core.builders import (
 from tests.core.command_builders import NS
 from tests.core.controller_world import World
 from tests.core.heartbeats import build_heartbeat, force_recovery, new_soft_state
-from tests.core.test_transfer import BEGIN_RESTORE, END_RESTORE, restore_command
+from tests.core.transfer_commands import BEGIN_RESTORE, END_RESTORE, restore_command
 
 MAKE_STANDBY = replace(BEGIN_RESTORE, makes_standby=True)
 

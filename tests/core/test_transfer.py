@@ -35,22 +35,14 @@ from tests.core.builders import (
 from tests.core.command_builders import NS
 from tests.core.controller_world import World
 from tests.core.queries.world_queries import current_holds, explain_shard
-
-NOW_MS = 100
-COMMON_FIELDS = {"namespace": NS, "by": "ops", "at_ms": NOW_MS}
-BEGIN_RESTORE = commands.BeginRestore(
-    **COMMON_FIELDS, kind=NamespaceKind.FIXED, shard_count=3, policy=Policy(), pause=None
+from tests.core.transfer_commands import (
+    BEGIN_RESTORE,
+    COMMON_FIELDS,
+    END_RESTORE,
+    NOW_MS,
+    import_command,
+    restore_command,
 )
-END_RESTORE = commands.EndRestore(**COMMON_FIELDS)
-FAR_FUTURE_MS = 2**50
-
-
-def import_command(*rows, wait_until_ms=FAR_FUTURE_MS):
-    return commands.ImportShards(**COMMON_FIELDS, shards=rows, wait_until_ms=wait_until_ms)
-
-
-def restore_command(*rows, drains=(), cordons=()):
-    return commands.RestoreRecords(**COMMON_FIELDS, shards=rows, drains=drains, cordons=cordons)
 
 
 def import_hold_reasons(world: World) -> list[str]:

@@ -12,8 +12,8 @@ import sys
 from collections import Counter
 from pathlib import Path
 
-from tests.client.cli.test_operations_page import ANY_LINES, parse_transcript
 from tests.docs.pages import ROOT
+from tests.docs.transcripts import ANY_LINES, parse_transcript
 from tests.ports import free_port_pair
 from tests.waiting import until
 

@@ -4,9 +4,9 @@ import re
 
 import pytest
 
-from tests.client.cli.test_operations_page import parse_transcript
 from tests.docs.pages import ROOT, markdown_nodes
 from tests.docs.shell import WAIT_S, free_port_mapper, open_shell
+from tests.docs.transcripts import parse_transcript
 from tests.waiting import until
 
 PAGE = ROOT / "docs/http-tutorial.md"

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from shard_coordinator.testing import private_node
-from tests.client.executor.test_health import get
+from tests.client.health_port import get
 from tests.ports import free_port, free_port_pair
 from tests.system.doc_scripts import DOCS, run_script
 from tests.waiting import until

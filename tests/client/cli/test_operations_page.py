@@ -13,7 +13,6 @@ import io
 import os
 import re
 import shlex
-from typing import NamedTuple
 
 import pytest
 
@@ -21,6 +20,7 @@ from shard_coordinator import Operator
 from shard_coordinator.cli.commands import root
 from tests.client.callback_log import CallbackLog
 from tests.docs.pages import ROOT
+from tests.docs.transcripts import ANY_LINES, parse_transcript
 from tests.waiting import until
 
 PAGES = [ROOT / "docs" / name for name in ("operations.md", "draining.md")]
@@ -34,8 +34,6 @@ POLICY = {
     "initial_hold_s": 0.0,
     "balancer": {"mode": "off", "high_mark": 0.85, "smoothing_horizon_s": 0.1},
 }
-ANY_LINES = "…"
-"""In a transcript, this stands for any number of lines."""
 _VOLATILE = (
     (r"\d{4}-\d\d-\d\dT[0-9:.]+Z", "TIME"),
     (r"d-[0-9a-f]{12}", "DRAIN"),
@@ -62,21 +60,6 @@ def matches(printed: list[str], expected: list[str]) -> bool:
         pattern += "(?:.*\n)*?" if line == ANY_LINES else re.escape(normalize(line)) + "\n"
     text = "".join(f"{normalize(line)}\n" for line in printed)
     return re.fullmatch(pattern, text) is not None
-
-
-class Example(NamedTuple):
-    command: str
-    output: list[str]
-
-
-def parse_transcript(block: str) -> list[Example]:
-    examples: list[Example] = []
-    for line in block.splitlines():
-        if line.startswith("$ "):
-            examples.append(Example(line.removeprefix("$ "), output=[]))
-        else:
-            examples[-1].output.append(line)
-    return examples
 
 
 def run_with_merged_output(line: str, *common: str) -> tuple[int, list[str]]:

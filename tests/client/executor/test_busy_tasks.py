@@ -13,7 +13,7 @@ from shard_coordinator.executor.shards.reconciler import Reconciler
 from shard_coordinator.executor.shards.work import WorkWait
 from shard_coordinator.testing import LocalCluster
 from tests.client.executor.idioms import spawn
-from tests.client.executor.test_run_ends import forever, new_executor
+from tests.client.executor.run_kinds import forever, new_executor
 
 
 class Backlog:

@@ -23,7 +23,7 @@ from tests.client.executor.consumers import (
     spawn,
     stop,
 )
-from tests.client.executor.test_run_ends import forever, new_executor
+from tests.client.executor.run_kinds import forever, new_executor
 
 LONGEST_S = 4.5  # of a message's work, and the step in which `stop` measures
 SEMAPHORES = ["semaphore", "bounded_semaphore"]

@@ -15,7 +15,7 @@ import pytest
 from shard_coordinator import Executor, Stored
 from shard_coordinator.testing import LocalCluster
 from tests.client.executor.inference import switch_off_inference
-from tests.client.executor.test_run_ends import new_executor
+from tests.client.executor.run_kinds import new_executor
 from tests.docs.pages import ROOT
 
 TENANTS = 6

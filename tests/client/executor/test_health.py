@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import http.client
 import shutil
 import socket
 import subprocess
@@ -17,6 +16,7 @@ from shard_coordinator.executor.health.report import format_metrics
 from shard_coordinator.executor.health.server import CONNECTIONS_MAX, parse_address
 from shard_coordinator.executor.jobs.metrics import RunCounts
 from shard_coordinator.testing import LocalCluster
+from tests.client.health_port import get
 from tests.ports import free_port
 
 WORKING = {"assigned": 4, "started": 4}
@@ -68,13 +68,6 @@ def test_an_executor_asks_for_a_probe_until_a_shard_has_worked():
         readiness.check(Facts(**CRASHED, **facts), 60 * minute)
         asks.append(readiness.wants_probe)
     assert asks == [True, True, False]
-
-
-def get(port, path):
-    with contextlib.closing(http.client.HTTPConnection("127.0.0.1", port, timeout=20)) as client:
-        client.request("GET", path)
-        response = client.getresponse()
-        return response.status, response.read().decode()
 
 
 def new_executor(cluster, port):

@@ -14,28 +14,7 @@ from shard_coordinator.executor.key_lists.holds import is_mass_removal
 from shard_coordinator.executor.key_lists.partial import PartialList
 from shard_coordinator.executor.key_lists.source import StrictKeys
 from shard_coordinator.testing import LocalCluster
-
-SIX = set("abcdef")
-
-
-async def forever(_shard=None):
-    await asyncio.Event().wait()
-
-
-def follower(cluster, keys, name="a", task=forever, **options):
-    executor = Executor(cluster.endpoints, namespace="test", name=name, keys=keys, **options)
-    executor.task(task)
-    return executor
-
-
-class Table:
-    def __init__(self, rows):
-        self.rows = set(rows)
-
-    async def __call__(self):
-        if isinstance(self.rows, Exception):
-            raise self.rows
-        return self.rows
+from tests.client.executor.followers import SIX, Table, follower, forever
 
 
 async def test_shards_follow_a_sql_table(tmp_path):

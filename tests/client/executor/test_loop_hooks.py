@@ -8,10 +8,9 @@ import anyio
 import httpx
 import pytest
 
-from shard_coordinator import Executor, LoadRecorder
+from shard_coordinator import LoadRecorder
 from shard_coordinator.testing import LocalCluster
-
-EAGER = getattr(asyncio, "eager_task_factory", None)
+from tests.client.support.hooked_executors import EAGER, executor_with, wait_forever
 
 
 def own_factory(loop, work, **options):
@@ -21,16 +20,6 @@ def own_factory(loop, work, **options):
 def hooks():
     loop = asyncio.get_running_loop()
     return loop.get_task_factory(), loop.run_in_executor, sys.get_asyncgen_hooks().firstiter
-
-
-async def wait_forever(_shard):
-    await asyncio.Event().wait()
-
-
-def executor_with(cluster, name, task):
-    executor = Executor(cluster.endpoints, namespace="test", name=name, recorder=LoadRecorder())
-    executor.task(task, owns_tasks=True)
-    return executor
 
 
 @pytest.mark.parametrize("factory", dict.fromkeys([None, own_factory, EAGER]))

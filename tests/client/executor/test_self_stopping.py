@@ -10,11 +10,18 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from shard_coordinator import LoadRecorder, Stored, blocking
-from shard_coordinator.executor.shards.events import AssignmentSet, SetArrived
 from shard_coordinator.testing import LocalCluster, private_node
 from tests.client.executor.consumers import spawn
-from tests.client.executor.test_run_ends import forever, log_of_move, new_executor, saving
-from tests.client.executor.test_tasks import failed_stops
+from tests.client.executor.run_kinds import (
+    failed_stops,
+    forever,
+    interruptions,
+    log_of_move,
+    move_for_balance,
+    new_executor,
+    reported_work,
+    saving,
+)
 
 KIND, OWNER = "stops_itself", "stops_itself_owner"
 
@@ -41,22 +48,6 @@ async def withdraw_a_drain(cluster):
     await drain(cluster)
     await cluster.operator().undrain_executor("test", "a")
     await cluster.advance(3)
-
-
-def move_for_balance(executor):
-    runner, release = executor._components.runner, {"0": (executor.running()["0"], "release")}
-    runner.feed(SetArrived(AssignmentSet(runner.reconciler.cursor, release, {"0": "balance"})))
-
-
-def reported_work(executor):
-    runner = executor._components.runner
-    return [work.what for work in runner.waits.waiting(runner._clock()).values()]
-
-
-def interruptions(cluster):
-    node = cluster._node
-    soft = node._leader._controller.soft_state(node.state.namespaces["test"], cluster.now())
-    return soft.stats.interrupted_total
 
 
 async def work(shard, log, duration_s):

@@ -12,6 +12,7 @@ from shard_coordinator import Executor, FencedOut, LoadRecorder, Misdirected, St
 from shard_coordinator.executor.shards.failures import RECOVERED_S, FailureLog, fence_epoch
 from shard_coordinator.protocol import EpochRef
 from shard_coordinator.testing import LocalCluster, LoneShard
+from tests.client.executor.run_kinds import failed_stops
 
 
 def task_executor(cluster, function, name="a", **options):
@@ -22,11 +23,6 @@ def task_executor(cluster, function, name="a", **options):
 
 async def forever(_shard=None):
     await asyncio.Event().wait()
-
-
-async def failed_stops(cluster):
-    page = await cluster.operator().events("test")
-    return [(event.cause, event.detail) for event in page.events if event.kind == "stop_failed"]
 
 
 def failing(executor):

@@ -16,7 +16,7 @@ from shard_coordinator._support.user_code import run_context
 from shard_coordinator._support.user_code.anyio_threads import anyio_hook
 from shard_coordinator.testing import LocalCluster
 from tests.client.cpu_use import assert_shares, burn_cpu
-from tests.client.executor.test_loop_hooks import executor_with, wait_forever
+from tests.client.support.hooked_executors import executor_with, wait_forever
 
 ORIGINAL = inspect.unwrap(to_thread.run_sync)
 

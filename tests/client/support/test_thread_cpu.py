@@ -25,7 +25,7 @@ from shard_coordinator._support.user_code.thread_cpu import ThreadCpu
 from shard_coordinator.testing import LocalCluster
 from tests.client.callback_log import noop
 from tests.client.cpu_use import assert_shares, burn_cpu, compute
-from tests.client.executor.test_loop_hooks import EAGER
+from tests.client.support.hooked_executors import EAGER
 
 
 @pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])

@@ -13,7 +13,7 @@ from tests.core import command_builders as cmd
 from tests.core.builders import apply_ok, balancer_policy
 from tests.core.command_builders import NS
 from tests.core.controller.deploys import shut_down_gracefully
-from tests.core.controller.failures.test_cut_offs import (
+from tests.core.controller.failures.cut_off_worlds import (
     A,
     B,
     C,
@@ -21,7 +21,7 @@ from tests.core.controller.failures.test_cut_offs import (
     web_world,
     world_with_c_cut_off,
 )
-from tests.core.controller.failures.test_task_failures import TaskWorld
+from tests.core.controller.failures.task_worlds import TaskWorld
 from tests.core.controller.ownership.worlds import world_in_mass_failure
 from tests.core.controller_world import NO_BALANCING, TICK_S, World
 

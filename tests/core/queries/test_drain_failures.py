@@ -16,8 +16,8 @@ from coordinator.core.planner import run_to_completion
 from coordinator.store import added_fields
 from coordinator.store.codec import encode_snapshot, read_snapshot
 from tests.core import command_builders as cmd
-from tests.core.controller.failures.test_cut_offs import block
-from tests.core.controller.failures.test_store_cut_offs import (
+from tests.core.controller.failures.cut_off_worlds import (
+    block,
     set_failing,
     set_working,
     stored_world,

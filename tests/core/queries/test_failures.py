@@ -7,7 +7,7 @@ from coordinator.core.model.shard import Cause, Shard, ShardState, Strike, Strik
 from coordinator.core.queries.failures import describe_errors, error_pattern, last_error, shown_note
 from coordinator.core.queries.shard_health import all_failing_keys
 from tests.core.controller_world import World
-from tests.core.queries.test_faults import send_heartbeat
+from tests.core.queries.findings import send_heartbeat
 
 
 @pytest.mark.parametrize(

@@ -3,36 +3,16 @@
 from dataclasses import replace
 
 import pytest
-from msgspec import structs
 
 from coordinator.core import commands
 from coordinator.core.model.events import StopFailure
 from coordinator.core.model.policy import HandoffPolicy
 from coordinator.core.model.reports import TrafficReport
 from coordinator.core.model.types import CloseCause
-from coordinator.core.queries.conditions.model import Severity
-from coordinator.core.tracking.intake import record_heartbeat
 from tests.core import command_builders as cmd
 from tests.core.controller_world import NO_BALANCING, World
-from tests.core.queries.test_holds import holds_by_name
+from tests.core.queries.findings import holds_by_name, notice, send_heartbeat, warning
 from tests.core.simulated_executor import SimExecutor
-
-
-def warning(world: World, kind: str) -> str:
-    hold = holds_by_name(world).get(f"{kind}/{kind}")
-    assert hold is None or hold.needs_attention
-    return "" if hold is None else hold.message
-
-
-def notice(world: World, name: str) -> str:
-    hold = holds_by_name(world).get(name)
-    assert hold is None or hold.severity is Severity.NOTICE
-    return "" if hold is None else hold.message
-
-
-def send_heartbeat(world: World, executor: str, **fields) -> None:
-    heartbeat = structs.replace(world._next_heartbeat(world.executors[executor]), **fields)
-    record_heartbeat(world.namespace, world.soft_state, heartbeat)
 
 
 def settled_world(executors=3, policy=NO_BALANCING) -> World:

@@ -16,8 +16,6 @@ Its `needs_attention` says whether an operator should act, and `retry_in_s` when
 it has three executors and 12 shards, each with a load of 1.
 """
 
-import re
-import shlex
 from dataclasses import replace
 
 import pytest
@@ -36,30 +34,12 @@ from coordinator.core.tracking.balancing.urgency import CHANGE_WINDOW_S
 from coordinator.core.tracking.capacity import is_saturated
 from coordinator.core.tracking.failures.last_errors import fenced_epoch
 from shard_coordinator.fencing.tokens import Token, fenced_out
-from tests.client.cli_run import commands_by_name
 from tests.core import command_builders as cmd
 from tests.core.builders import balancer_policy
 from tests.core.controller_world import World, fast_balancing_policy
-from tests.core.queries.world_queries import current_holds, explain_shard, rebalance_obstacle
+from tests.core.queries.findings import assert_advice_uses_real_commands, holds_by_name
+from tests.core.queries.world_queries import explain_shard, rebalance_obstacle
 from tests.core.simulated_executor import UNDECLARED_CAPACITY
-
-
-def holds_by_name(world: World):
-    """The current holds. Also checks the advice that operators get for each."""
-    holds = current_holds(world)
-    for hold in holds:
-        assert_advice_uses_real_commands(hold.reason)
-    return {f"{hold.kind}/{hold.reason}": hold for hold in holds}
-
-
-def assert_advice_uses_real_commands(reason):
-    """Assert that the `shardctl` commands and options in a hold's advice exist."""
-    advice = remedy("jobs", reason)  # for a namespace named "jobs"
-    for command_line in re.findall(r"`shardctl (?:-n jobs )?(.*?)`", advice):
-        group, verb, *arguments = shlex.split(command_line)
-        command = commands_by_name()[f"{group} {verb}"]
-        known_options = {option for param in command.params for option in param.opts}
-        assert {word for word in arguments if word.startswith("--")} <= known_options
 
 
 def crash_executors(world: World, count):

@@ -9,7 +9,7 @@ from coordinator.core.queries.pools import executors_needed
 from coordinator.core.tracking.balancing.overload import WAIT_MAX_S, OverloadTracker, Usage
 from tests.core.builders import balancer_policy
 from tests.core.controller.feedback import Hosts
-from tests.core.queries.test_holds import holds_by_name
+from tests.core.queries.findings import holds_by_name
 
 
 def overloaded_fleet(size=16, **arguments):

@@ -16,7 +16,7 @@ from coordinator.core.tracking.capacity import is_saturated
 from tests.core import command_builders as cmd
 from tests.core.builders import balancer_policy
 from tests.core.controller_world import World
-from tests.core.queries.test_holds import holds_by_name
+from tests.core.queries.findings import holds_by_name
 from tests.core.simulated_executor import UNDECLARED_CAPACITY
 from tests.core.tracking.balancing.heartbeats import heartbeat
 

@@ -14,7 +14,7 @@ from tests.core import command_builders as cmd
 from tests.core.builders import apply_ok, balancer_policy
 from tests.core.controller.feedback import CAPACITY, Hosts
 from tests.core.controller.placement.pools_and_ceilings import change_policy, reason_for_staying
-from tests.core.queries.test_holds import holds_by_name
+from tests.core.queries.findings import holds_by_name
 
 BROKEN = 0.02
 

@@ -5,13 +5,12 @@ letter of its name. `block` makes workers report others from 2.5 s on, as the mi
 """
 
 from dataclasses import replace
-from itertools import permutations, product
+from itertools import permutations
 
 import pytest
 from msgspec import structs
 
 from coordinator.core import commands
-from coordinator.core.model.policy import Policy
 from coordinator.core.model.pools import Pool
 from coordinator.core.model.reports import ProcessSignals, TrafficReport
 from coordinator.core.model.types import ExecutorStatus, TargetKind
@@ -19,48 +18,25 @@ from coordinator.core.rules import admin
 from coordinator.core.tracking.failures.traffic_reports import TrafficTracker
 from tests.core import command_builders as cmd
 from tests.core.builders import namespace_of, state_with
+from tests.core.controller.failures.cut_off_worlds import (
+    A,
+    B,
+    C,
+    block,
+    cut_off,
+    ever_cordoned,
+    web_world,
+    world_with_c_cut_off,
+)
 from tests.core.controller.placement.pools_and_ceilings import hold_messages, reason_for_staying
 from tests.core.controller_world import NO_BALANCING, World, fast_balancing_policy
 from tests.core.heartbeats import build_heartbeat
 from tests.core.simulated_executor import NO_TRAFFIC, SimExecutor
 
-A, B, C = ["a0", "a1"], ["b0", "b1"], ["c0", "c1"]
-
-
-def web_world(names=(*A, *B, *C), policy: Policy = NO_BALANCING) -> World:
-    world = World(executors=0, shards=2 * len(names), policy=policy)
-    for name in names:
-        worker = world.add_executor(name, host=name[0])
-        worker.unreachable_since, worker.zone = {}, name[0]
-        world.run_for(seconds=0.3)  # so that the heartbeats are spread out
-    return world.run_until_settled()
-
-
-def block(world: World, reporters, targets, *, both_ways=False) -> None:
-    for reporter, target in product(reporters, targets):
-        world.executors[reporter].unreachable_since.setdefault(target, world.now)
-    if both_ways:
-        block(world, targets, reporters)
-
 
 def repair(world: World) -> None:
     for worker in world.executors.values():
         worker.unreachable_since.clear()
-
-
-def cut_off(world: World) -> list[str]:
-    return sorted(world.soft_state.cut_off)
-
-
-def ever_cordoned(world: World) -> list[str]:
-    return sorted(command.target for command in world.leader_commands(commands.StartCordon))
-
-
-def world_with_c_cut_off(policy: Policy = NO_BALANCING) -> World:
-    world = web_world(policy=policy)
-    block(world, A + B, C, both_ways=True)
-    assert cut_off(world.run_for(seconds=18)) == C
-    return world
 
 
 @pytest.mark.parametrize(

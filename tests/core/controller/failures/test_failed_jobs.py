@@ -15,10 +15,8 @@ from coordinator.core.health.jobs import FailedJob, JobHealth, is_outage
 from coordinator.core.model.reports import JobFailure, JobReport, TaskFailures
 from coordinator.core.queries.shard_health import Health, all_failing_keys, namespace_health
 from tests.core import command_builders as cmd
-from tests.core.controller.failures.test_readiness import regressions
 from tests.core.controller_world import NO_BALANCING, World, fast_balancing_policy
-from tests.core.queries.test_faults import notice, send_heartbeat
-from tests.core.queries.test_holds import holds_by_name
+from tests.core.queries.findings import holds_by_name, notice, regressions, send_heartbeat
 
 RETRY_S = 4
 KITS = pytest.mark.parametrize("old_kits", [(), ("e1",), ("e2", "e3"), ("e1", "e2", "e3")], ids=str)

@@ -16,62 +16,24 @@ from math import ceil, log
 import pytest
 
 from coordinator.core.controller.failures.poison import count_suspected
-from coordinator.core.model.policy import BalancerMode, Policy
-from coordinator.core.model.shard import ShardState
 from coordinator.core.model.types import ExecutorStatus
 from coordinator.core.state.poison import STRIKE_TTL_S
 from tests.core import command_builders as cmd
-from tests.core.controller_world import TICK_S, World, fast_balancing_policy
+from tests.core.controller.failures.poison_worlds import (
+    SHORT_LEASE,
+    SHORT_LEASE_NO_BALANCING,
+    has_parked_shard,
+    make_poisonous,
+    parked_keys,
+    supervised_world,
+)
+from tests.core.controller_world import TICK_S, World
 
 pytestmark = pytest.mark.long
-
-SHORT_LEASE = fast_balancing_policy(
-    Policy(lease_ttl_s=4.0, heartbeat_interval_s=1.0, initial_hold_s=1.0)
-)
-SHORT_LEASE_NO_BALANCING = replace(
-    SHORT_LEASE, balancer=replace(SHORT_LEASE.balancer, mode=BalancerMode.OFF)
-)
-
-
-def supervised_world(
-    *,
-    executors: int,
-    shards: int,
-    restart_after_s: float = 0.5,
-    proves_predecessor_dead: bool = True,
-    policy: Policy = SHORT_LEASE_NO_BALANCING,
-) -> World:
-    """A settled world in which a supervisor restarts every crashed process.
-
-    With `proves_predecessor_dead`, the new process need not wait for the lease of the old one.
-    """
-    world = World(executors=executors, shards=shards, policy=policy)
-    for executor in world.executors.values():
-        executor.restarts_after_s = restart_after_s
-        executor.proves_predecessor_dead = proves_predecessor_dead
-    return world.run_until_settled()
-
-
-def make_poisonous(world: World, *keys: str) -> None:
-    """Make these shards crash any executor that runs or starts them."""
-    for executor in world.executors.values():
-        executor.crashes_on_start = set(keys)
-        if any(key in executor.running for key in keys):
-            executor.crash(world.now)
 
 
 def total_crashes(world: World) -> int:
     return sum(executor.crash_count for executor in world.executors.values())
-
-
-def parked_keys(world: World) -> list[str]:
-    return [
-        key for key, record in world.namespace.shards.items() if record.state is ShardState.PARKED
-    ]
-
-
-def has_parked_shard(world: World) -> bool:
-    return bool(parked_keys(world))
 
 
 def keys_with_strikes(world: World) -> list[str]:

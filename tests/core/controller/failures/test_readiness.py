@@ -3,17 +3,12 @@
 import pytest
 from msgspec import structs
 
-from coordinator.core.controller.failures.readiness import backoff_cause, count_regressions
+from coordinator.core.controller.failures.readiness import backoff_cause
 from coordinator.core.health.exclusions import Fault
 from coordinator.core.tracking.failures.crashes import PROBATION_S
-from tests.core.controller.failures.test_task_failures import TaskWorld
+from tests.core.controller.failures.task_worlds import TaskWorld
 from tests.core.controller_world import fast_balancing_policy
-
-
-def regressions(world):
-    namespace, soft = world.namespace, world.soft_state
-    counts = {name: count_regressions(namespace, soft, name) for name in namespace.executors}
-    return {name: count for name, count in counts.items() if count}
+from tests.core.queries.findings import regressions
 
 
 def test_shards_that_a_move_has_cured_still_count_up_to_half_a_share():

@@ -10,22 +10,19 @@ from coordinator.core.model.pools import Pool
 from coordinator.core.model.types import TargetKind
 from coordinator.core.queries.shard_health import Health, executor_health, health_of
 from tests.core import command_builders as cmd
-from tests.core.controller.failures.test_cut_offs import (
+from tests.core.controller.failures.cut_off_worlds import (
     A,
     B,
     C,
     block,
     cut_off,
     ever_cordoned,
-    web_world,
+    set_failing,
+    set_working,
+    stored_world,
 )
 from tests.core.controller.placement.pools_and_ceilings import hold_messages, reason_for_staying
 from tests.core.controller_world import NO_BALANCING, World, fast_balancing_policy
-
-
-def set_working(world: World, names) -> None:
-    for name in names:
-        world.executors[name].report_store = lambda _now: {"store_worked_s": 1.0}
 
 
 def set_idle(world: World, names) -> None:
@@ -33,23 +30,6 @@ def set_idle(world: World, names) -> None:
     since = world.now
     for name in names:
         world.executors[name].report_store = lambda now: {"store_worked_s": now - since}
-
-
-def set_failing(world: World, names, *, has_worked=True, has_unsaved=False) -> None:
-    since = world.now
-    for name in names:
-        world.executors[name].report_store = lambda now: {
-            "store_worked_s": now - since if has_worked else None,
-            "store_failing_s": now - since,
-            "store_error": "connection refused",
-            "unsaved_s": now - since if has_unsaved else 0.0,
-        }
-
-
-def stored_world(**options) -> World:
-    world = web_world(**options)
-    set_working(world, world.executors)
-    return world.run_for(seconds=4)
 
 
 @pytest.mark.parametrize("failing", [["c0"], C, B + C])

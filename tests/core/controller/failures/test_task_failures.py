@@ -4,7 +4,7 @@
 failures, and stops a shard that it is told to give up.
 """
 
-from dataclasses import dataclass, replace
+from dataclasses import replace
 
 import pytest
 from msgspec import structs
@@ -14,125 +14,24 @@ from coordinator.core.controller.balancing.planner_input import (
     build_planner_input,
     with_tried_shards,
 )
-from coordinator.core.controller.placement.backoffs import backed_off
 from coordinator.core.health.verdict import Signal
 from coordinator.core.model.reports import KeyListRecord
-from coordinator.core.model.shard import ShardState
 from coordinator.core.planner import run_to_completion
 from coordinator.core.queries.conditions.balancing import why_idle
 from coordinator.core.queries.conditions.executors import SLOW_START_S
-from coordinator.core.queries.explain import explain
 from coordinator.core.queries.shard_health import (
     Health,
     failing_keys,
-    health_of,
-    namespace_health,
 )
 from coordinator.core.tracking.failures import last_errors
 from coordinator.core.tracking.failures.last_errors import LastErrors
 from coordinator.core.tracking.intake import record_heartbeat
 from tests.core import command_builders as cmd
-from tests.core.controller_world import NO_BALANCING, World, fast_balancing_policy
+from tests.core.controller.failures.task_worlds import ERROR, Failures, TaskWorld
+from tests.core.controller_world import NO_BALANCING, fast_balancing_policy
 from tests.core.heartbeats import reported_epochs
-from tests.core.queries.test_faults import warning
+from tests.core.queries.findings import warning
 from tests.core.queries.world_queries import current_holds
-
-ERROR = "OperationalError: no such table"
-
-
-@dataclass
-class Failures:
-    count: int
-    for_s: float
-    ran_s: float = 0.0
-    running_s: float = 0.0
-    error: str = ERROR
-    did_work: bool | None = None
-    needs_job: bool = False
-    may_have_worked: bool = False
-    worked_before: bool = False
-    is_scheduled: bool = False
-
-
-@dataclass
-class Task:
-    started_at: float
-    first_failed_at: float = 0.0
-    count: int = 0
-
-
-class TaskWorld(World):
-    """`fails(executor, key)` says whether an attempt fails, after running for `attempt_s`.
-
-    The `revoked` keys fail everywhere, and at once.
-    """
-
-    def __init__(self, *, attempt_s=0.0, policy=NO_BALANCING, **options):
-        self.fails = lambda _executor, _key: False
-        self.attempt_s = attempt_s
-        self.did_work = False
-        self.flags = {}
-        self.revoked = set()
-        self.old_kits = set()
-        self.tasks = {}
-        super().__init__(policy=policy, **options)
-        self.run_until_settled().run_for(10)
-
-    def _next_heartbeat(self, executor):
-        heartbeat = super()._next_heartbeat(executor)
-        if executor.name in self.old_kits:
-            return heartbeat
-        failing = {}
-        for key, epoch in executor.running.items():
-            task = self.tasks.setdefault((key, epoch), Task(self.now))
-            attempt_s = 0.0 if key in self.revoked else self.attempt_s
-            fails = key in self.revoked or self.fails(executor.name, key)
-            if fails and self.now >= task.started_at + attempt_s:
-                task.first_failed_at = task.first_failed_at if task.count else self.now
-                task.started_at = self.now + min(2.0**task.count, 25.0)
-                task.count += 1
-            running_s = max(0.0, self.now - task.started_at)
-            if running_s >= 120:
-                task.count = 0
-            if task.count:
-                for_s = self.now - task.first_failed_at
-                failing[key] = Failures(
-                    task.count, for_s, attempt_s, running_s, did_work=self.did_work, **self.flags
-                )
-            if task.count and not running_s:
-                heartbeat.shards[key] = replace(heartbeat.shards[key], load=0.0)
-        return structs.replace(heartbeat, failing=failing)
-
-    def _send_heartbeat(self, controller, executor):
-        super()._send_heartbeat(controller, executor)
-        if failed := self.soft_state.tasks.to_give_up(executor.name):
-            for key, epoch in failed:
-                del executor.running[key]
-                executor.stopped.add((key, epoch))
-            ack = cmd.acknowledge(executor.name, incarnation=executor.incarnation, failed=failed)
-            self.apply_command(ack)
-
-    def health(self, key):
-        return health_of(self.namespace, self.soft_state, self.namespace.shards[key], self.now)
-
-    @property
-    def counts(self):
-        return +namespace_health(self.namespace, self.soft_state, self.now)
-
-    @property
-    def warning(self):
-        return warning(self, "failing")
-
-    @property
-    def backed_off(self):
-        return set(backed_off(self.namespace, self.soft_state, self.now))
-
-    def why_no_move(self, key):
-        shard = self.namespace.shards[key]
-        return explain(self.namespace, self.soft_state, shard, self.now, self.wall_ms).stays
-
-    def is_parked(self, key):
-        return self.namespace.shards[key].state is ShardState.PARKED
 
 
 @pytest.fixture

@@ -1,43 +1,13 @@
 """A backed-off executor still gets the shards that no other executor lists."""
 
 import pytest
-from msgspec import structs
 
 from coordinator.core.controller.moves.required_moves import plan_last_resort
 from coordinator.core.health.exclusions import Fault
-from coordinator.core.model.reports import KeyListRecord
 from coordinator.core.queries.shard_health import Health
 from tests.core import command_builders as cmd
-from tests.core.controller.failures.test_task_failures import TaskWorld
+from tests.core.controller.failures.task_worlds import ListedTaskWorld
 from tests.core.controller_world import fast_balancing_policy
-
-
-class ListedTaskWorld(TaskWorld):
-    """`lacks` has the keys that each executor's list lacks."""
-
-    def __init__(self, **options):
-        self.lacks = {}
-        super().__init__(**options)
-
-    def _next_heartbeat(self, executor):
-        keys = sorted(self.lacks.get(executor.name, ()))
-        report = KeyListRecord(str(keys), unlisted=keys, declined=keys)
-        return structs.replace(super()._next_heartbeat(executor), key_list=report)
-
-    def break_e1(self, own_count):
-        """Make all tasks fail on e1. Return so many of its keys, which only it lists."""
-        own = set(self.keys_owned_by("e1")[:own_count])
-        self.lacks = {"e2": own, "e3": own}
-        self.fails = lambda executor, _key: executor == "e1"
-        self.run_until(lambda w: w.shard_counts["e1"] == 0, within_s=200)
-        return own
-
-    def repair(self):
-        self.fails = lambda _executor, _key: False
-
-    def back_off(self, *names, fault=Fault.FAILURES):
-        for name in names:
-            self.soft_state.exclusions.exclude(fault, name, self.now).epoch = float("inf")
 
 
 @pytest.mark.parametrize("has_election", [False, True])
