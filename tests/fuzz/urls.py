@@ -16,7 +16,7 @@ from shard_coordinator.asgi.link.addresses import (
     host_of,
     read_address,
 )
-from shard_coordinator.stored.urls import find_database
+from shard_coordinator.stored.database.urls import find_database
 from tests.fuzz.target import Target, text_of
 
 SECRET: Final = "s3cr3t"  # marks both ends of a password
@@ -98,7 +98,7 @@ def fuzz_worker_address(data: bytes) -> None:
 TARGETS: Final = {
     "sql_url": Target(
         fuzz_sql_url,
-        ("shard_coordinator.stored.urls", "urllib.parse"),
+        ("shard_coordinator.stored.database.urls", "urllib.parse"),
         [
             b"postgresql://app:p%40@a:1,b:2/app?sslmode=require",
             b"postgres+psycopg://[::1]/app?host=/run/postgresql",

@@ -28,8 +28,8 @@ from typing import Any, Final, NamedTuple
 
 from shard_coordinator.shard import Shard
 from shard_coordinator.stored.charges import Charges
-from shard_coordinator.stored.codecs import Codec
-from shard_coordinator.stored.fingerprints import fingerprint
+from shard_coordinator.stored.codec.codecs import Codec
+from shard_coordinator.stored.codec.fingerprints import fingerprint
 from shard_coordinator.stored.late_saves import LateSaves
 from shard_coordinator.stored.uses import Uses
 

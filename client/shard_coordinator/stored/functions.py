@@ -13,7 +13,7 @@ from shard_coordinator._support.user_code.thread_cpu import charged_as_caller
 from shard_coordinator.errors import FencedOut
 from shard_coordinator.shard import Shard
 from shard_coordinator.stored.backends import BATCH_MAX, Abilities, Comparison, UnsavableError
-from shard_coordinator.stored.codecs import Codec
+from shard_coordinator.stored.codec.codecs import Codec
 from shard_coordinator.stored.entries import DELETION, Entry, Loaded
 
 _BATCH_WRITERS: Final = 2

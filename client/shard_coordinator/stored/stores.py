@@ -14,16 +14,17 @@ from shard_coordinator.activity import STATE_USE
 from shard_coordinator.errors import Misdirected
 from shard_coordinator.hashing import shard_for
 from shard_coordinator.shard import Shard, store_reports
-from shard_coordinator.stored import codecs, other_keys
+from shard_coordinator.stored import other_keys
 from shard_coordinator.stored.backends import Backend, Limits
 from shard_coordinator.stored.cache import Cache
+from shard_coordinator.stored.codec import codecs
+from shard_coordinator.stored.codec.value_options import codec_and_default
+from shard_coordinator.stored.database.shared_tables import TableUser
+from shard_coordinator.stored.database.sql import SqlBackend
+from shard_coordinator.stored.database.table import schema
+from shard_coordinator.stored.database.urls import find_database
 from shard_coordinator.stored.functions import Change, Functions
 from shard_coordinator.stored.key_shard import KeyShard
-from shard_coordinator.stored.shared_tables import TableUser
-from shard_coordinator.stored.sql import SqlBackend
-from shard_coordinator.stored.table import schema
-from shard_coordinator.stored.urls import find_database
-from shard_coordinator.stored.value_options import codec_and_default
 from shard_coordinator.stored.values import (
     ForeignValue,
     StoredValue,

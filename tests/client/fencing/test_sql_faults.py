@@ -11,11 +11,11 @@ import pytest
 
 from shard_coordinator import OutcomeUnknown, Refused, SqlStore, Unavailable
 from shard_coordinator.fencing import Token
-from shard_coordinator.stored import databases, pool, refusals, sql
-from shard_coordinator.stored.databases import connect
+from shard_coordinator.stored.database import databases, pool, refusals, sql
+from shard_coordinator.stored.database.databases import connect
+from shard_coordinator.stored.database.table import Row, Table, Write
+from shard_coordinator.stored.database.urls import find_database
 from shard_coordinator.stored.stores import watched_cache
-from shard_coordinator.stored.table import Row, Table, Write
-from shard_coordinator.stored.urls import find_database
 from tests.client.fencing.databases import run_on_databases
 from tests.client.fencing.sql_counters import EPOCH, on_all_databases, owner, rows, shard_at
 from tests.waiting import until

@@ -12,10 +12,10 @@ from collections import Counter
 import pytest
 
 from shard_coordinator import SqlStore
-from shard_coordinator.stored import sql
-from shard_coordinator.stored.databases import connect
-from shard_coordinator.stored.table import Table
-from shard_coordinator.stored.urls import find_database
+from shard_coordinator.stored.database import sql
+from shard_coordinator.stored.database.databases import connect
+from shard_coordinator.stored.database.table import Table
+from shard_coordinator.stored.database.urls import find_database
 from tests.client.fencing.databases import run_on_databases
 from tests.client.stored.model import KEYS, LIMITS, InjectedError, Model, Version
 

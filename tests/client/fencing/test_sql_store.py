@@ -16,9 +16,9 @@ import pytest
 
 from shard_coordinator import FencedOut, SqlStore
 from shard_coordinator.fencing import Token
-from shard_coordinator.stored import sql
+from shard_coordinator.stored.database import sql
+from shard_coordinator.stored.database.table import Table
 from shard_coordinator.stored.entries import DELETION, Entry
-from shard_coordinator.stored.table import Table
 from tests.client.fencing.databases import run_on_databases
 from tests.client.fencing.sql_counters import (
     EPOCH,

@@ -23,7 +23,7 @@ from shard_coordinator import (
     shard_for,
 )
 from shard_coordinator.fencing import Token
-from shard_coordinator.stored.codecs import PlainJson
+from shard_coordinator.stored.codec.codecs import PlainJson
 from shard_coordinator.stored.entries import DELETION, Entry, Loaded
 from shard_coordinator.stored.stores import watched_cache
 from tests.client.handles import running_shard

@@ -5,9 +5,9 @@ import types
 import pytest
 
 from shard_coordinator.fencing import Token
+from shard_coordinator.stored.database.receipts import Receipt, Verdict, judge, next_write
+from shard_coordinator.stored.database.table import Found, Row
 from shard_coordinator.stored.entries import DELETION
-from shard_coordinator.stored.receipts import Receipt, Verdict, judge, next_write
-from shard_coordinator.stored.table import Found, Row
 
 SEEN, NEXT, EDITED = Row(3, 1), Row(4, 5), Row(4, 0)
 

@@ -8,9 +8,9 @@ import time
 import pytest
 
 from shard_coordinator import Executor, SqlStore
-from shard_coordinator.stored import pool
-from shard_coordinator.stored.databases import connect
-from shard_coordinator.stored.table import Table
+from shard_coordinator.stored.database import pool
+from shard_coordinator.stored.database.databases import connect
+from shard_coordinator.stored.database.table import Table
 from shard_coordinator.testing import LocalCluster
 
 

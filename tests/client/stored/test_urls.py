@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from shard_coordinator.stored.urls import find_database, mysql_tls
+from shard_coordinator.stored.database.urls import find_database, mysql_tls
 
 SECRET = "s3cr3t"
 

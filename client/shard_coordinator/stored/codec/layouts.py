@@ -10,9 +10,9 @@ from collections.abc import Iterator, Mapping
 from itertools import chain, compress, repeat
 from typing import Any, Final, NamedTuple
 
-from shard_coordinator.stored import json_values
-from shard_coordinator.stored.item_pairs import pair_with_json
-from shard_coordinator.stored.parts import (
+from shard_coordinator.stored.codec import json_values
+from shard_coordinator.stored.codec.item_pairs import pair_with_json
+from shard_coordinator.stored.codec.parts import (
     JSON_SCALARS,
     MISSING,
     SEQUENCES,

@@ -14,8 +14,8 @@ from typing import Any, Final, NamedTuple
 
 from shard_coordinator.fencing.sql import MYSQL_TABLE_OPTIONS, SqlFence, require_table_name
 from shard_coordinator.fencing.tokens import Token
-from shard_coordinator.stored.databases import Columns, Connection, LockedError
-from shard_coordinator.stored.urls import Database
+from shard_coordinator.stored.database.databases import Columns, Connection, LockedError
+from shard_coordinator.stored.database.urls import Database
 
 _FENCE_COLUMNS: Final[Columns] = {"ns": str, "shard": str, "fence": int}
 _READ_COLUMNS: Final[Columns] = _FENCE_COLUMNS | {"name": str, "place": int}

@@ -5,8 +5,8 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from shard_coordinator.fencing.tokens import Token
+from shard_coordinator.stored.database.table import Found, Row, Write
 from shard_coordinator.stored.entries import DELETION, Entry
-from shard_coordinator.stored.table import Found, Row, Write
 
 _EDITED_BY_HAND: Final = 0  # the epoch that the manual asks for
 

@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from shard_coordinator.stored import json_values
+from shard_coordinator.stored.codec import json_values
 
 SEQUENCES: Final = (list, tuple, deque, set, frozenset)
 MISSING: Final = object()

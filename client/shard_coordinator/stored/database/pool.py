@@ -7,9 +7,14 @@ from collections.abc import Callable
 from typing import Final, TypeVar
 
 from shard_coordinator._support.user_code.callbacks import CallbackThread
-from shard_coordinator.stored.databases import Connection, LockedError, RefusedError, connect
-from shard_coordinator.stored.table import Table
-from shard_coordinator.stored.urls import Database
+from shard_coordinator.stored.database.databases import (
+    Connection,
+    LockedError,
+    RefusedError,
+    connect,
+)
+from shard_coordinator.stored.database.table import Table
+from shard_coordinator.stored.database.urls import Database
 
 T = TypeVar("T")
 

@@ -6,8 +6,8 @@ import math
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
-from shard_coordinator.stored.json_values import Path, colliding_keys, path_text
-from shard_coordinator.stored.parts import (
+from shard_coordinator.stored.codec.json_values import Path, colliding_keys, path_text
+from shard_coordinator.stored.codec.parts import (
     JSON_SCALARS,
     MISSING,
     find_step,

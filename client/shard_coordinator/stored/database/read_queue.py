@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
 from shard_coordinator.stored.backends import BATCH_MAX, start_task
-from shard_coordinator.stored.table import Found, Read
+from shard_coordinator.stored.database.table import Found, Read
 
 
 class ReadQueue:

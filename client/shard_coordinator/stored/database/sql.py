@@ -18,8 +18,8 @@ from shard_coordinator.stored.backends import (
     UnsavableError,
     changed_outside,
 )
-from shard_coordinator.stored.codecs import Codec
-from shard_coordinator.stored.databases import (
+from shard_coordinator.stored.codec.codecs import Codec
+from shard_coordinator.stored.database.databases import (
     CONNECT_S,
     LOCK_WAIT_S,
     DeniedError,
@@ -27,13 +27,13 @@ from shard_coordinator.stored.databases import (
     RefusedError,
     TooLargeError,
 )
+from shard_coordinator.stored.database.pool import Pool
+from shard_coordinator.stored.database.read_queue import ReadQueue
+from shard_coordinator.stored.database.receipts import Receipt, Verdict, judge, next_write
+from shard_coordinator.stored.database.refusals import Refusals
+from shard_coordinator.stored.database.table import Found, Read, Table, Write
+from shard_coordinator.stored.database.urls import Database
 from shard_coordinator.stored.entries import DELETION, Entry, Loaded, Unreadable
-from shard_coordinator.stored.pool import Pool
-from shard_coordinator.stored.read_queue import ReadQueue
-from shard_coordinator.stored.receipts import Receipt, Verdict, judge, next_write
-from shard_coordinator.stored.refusals import Refusals
-from shard_coordinator.stored.table import Found, Read, Table, Write
-from shard_coordinator.stored.urls import Database
 
 _log: Final = logging.getLogger("client.stored")
 

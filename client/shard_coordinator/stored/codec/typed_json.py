@@ -10,11 +10,11 @@ from typing import Any, Final
 
 import msgspec
 
-from shard_coordinator.stored import json_values
-from shard_coordinator.stored.codecs import Codec, UserCodec
-from shard_coordinator.stored.differences import MASK, differences
-from shard_coordinator.stored.field_warnings import FieldWarnings
-from shard_coordinator.stored.unknown_fields import Field, UnknownFields, has_more
+from shard_coordinator.stored.codec import json_values
+from shard_coordinator.stored.codec.codecs import Codec, UserCodec
+from shard_coordinator.stored.codec.differences import MASK, differences
+from shard_coordinator.stored.codec.field_warnings import FieldWarnings
+from shard_coordinator.stored.codec.unknown_fields import Field, UnknownFields, has_more
 
 
 class TypedJson(UserCodec):

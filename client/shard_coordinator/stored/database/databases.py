@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from shard_coordinator.stored.urls import Database, mysql_tls
+from shard_coordinator.stored.database.urls import Database, mysql_tls
 
 CONNECT_S: Final = 5
 LOCK_WAIT_S: Final = 1  # on a server, for the few locks that a statement cannot skip

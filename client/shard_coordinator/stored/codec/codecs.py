@@ -10,10 +10,15 @@ import uuid
 from collections.abc import Callable
 from typing import Any, Final
 
-from shard_coordinator.stored import json_values
-from shard_coordinator.stored.differences import MASK, differences, is_comparable, require_true_row
-from shard_coordinator.stored.field_warnings import FieldWarnings
-from shard_coordinator.stored.fingerprints import fingerprint
+from shard_coordinator.stored.codec import json_values
+from shard_coordinator.stored.codec.differences import (
+    MASK,
+    differences,
+    is_comparable,
+    require_true_row,
+)
+from shard_coordinator.stored.codec.field_warnings import FieldWarnings
+from shard_coordinator.stored.codec.fingerprints import fingerprint
 
 _log: Final = logging.getLogger("client.stored")
 

@@ -13,8 +13,8 @@ import math
 from typing import Final
 from weakref import WeakKeyDictionary
 
+from shard_coordinator.stored.database.table import Write
 from shard_coordinator.stored.entries import Entry, Phase
-from shard_coordinator.stored.table import Write
 
 _ALONE_S: Final = 60.0  # how long a refused key is retried if no other key is written or refused
 

@@ -5,9 +5,15 @@ import functools
 from collections.abc import Callable
 from typing import Any
 
-from shard_coordinator.stored import json_values
-from shard_coordinator.stored.codecs import Codec, Converted, Converter, JsonOrBytes, PlainJson
-from shard_coordinator.stored.typed_json import TypedJson
+from shard_coordinator.stored.codec import json_values
+from shard_coordinator.stored.codec.codecs import (
+    Codec,
+    Converted,
+    Converter,
+    JsonOrBytes,
+    PlainJson,
+)
+from shard_coordinator.stored.codec.typed_json import TypedJson
 
 
 def codec_and_default(
