@@ -64,8 +64,11 @@ test: setup ## run the quick tests (ARGS="tests/core -k name" selects tests, ARG
 test-long: setup ## run the long tests: clusters of real processes, simulations and examples
 	@$(PYTEST) -m "long and not slow" --numprocesses 2 --dist loadfile $(ARGS)
 
+# `test-compat` runs the slow tests of these folders, which start database servers.
+SQL_FOLDERS := client/fencing client/stored/database
+
 test-slow: setup ## run the longest fault tests and all fleet scenarios (ARGS="--part 3/8" runs an eighth)
-	@$(PYTEST) -m slow --numprocesses 2 $(addprefix --ignore=tests/,compat client/fencing browser installed recipes) $(ARGS)
+	@$(PYTEST) -m slow --numprocesses 2 $(addprefix --ignore=tests/,compat $(SQL_FOLDERS) browser installed recipes) $(ARGS)
 
 gate-%: setup ## run a stage of .ci/run: ownership, growth, databases, processes or upgrade
 	@$(SEEDED) $(BIN)/python -m tests.gate $* $(ARGS)
@@ -99,7 +102,7 @@ $(PASSED)/%:
 	@mkdir -p $(@D) && touch $@
 
 test-compat: setup ## test the rolling upgrade, fencing on SQL servers, and the API without its fast path
-	@$(PYTEST) -m slow tests/compat tests/client/fencing --numprocesses 2 --dist loadfile
+	@$(PYTEST) -m slow tests/compat $(addprefix tests/,$(SQL_FOLDERS)) --numprocesses 2 --dist loadfile
 	@$(PYTEST) -m "not slow" tests/api --public-aiohttp --numprocesses auto --dist loadfile
 
 test-wheel: setup ## install and run the wheel with the lowest and highest allowed dependency versions

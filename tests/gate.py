@@ -16,7 +16,7 @@ from tests.rig.releases import RELEASE_COMMITS
 STAGES = {
     "ownership": [
         *sorted({bug.check for bug in BUGS.values()}),
-        "tests/client/executor/test_plain_programs.py",
+        "tests/client/whole_programs/test_plain_programs.py",
         "tests/consensus/storage/test_failing_writes.py",
         "tests/core/test_properties.py",
         "tests/core/test_replicas.py",
@@ -31,9 +31,9 @@ STAGES = {
     "databases": [
         "--dist=loadfile",  # each file starts its own servers
         "tests/asgi/test_stored_faults.py",
-        "tests/client/fencing/test_sql_faults.py",
-        "tests/client/fencing/test_sql_model.py",
-        "tests/client/fencing/test_sql_store.py",
+        "tests/client/stored/database/test_sql_faults.py",
+        "tests/client/stored/database/test_sql_model.py",
+        "tests/client/stored/database/test_sql_store.py",
     ],
     "processes": [
         "tests/asgi/test_exits.py::test_open_streams_do_not_keep_a_server_process_from_exiting",

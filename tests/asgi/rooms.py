@@ -8,7 +8,12 @@ from starlette.websockets import WebSocket, WebSocketDisconnect
 from shard_coordinator import Executor, LoadRecorder
 from shard_coordinator.asgi.local import LocalShards
 from shard_coordinator.testing import LocalCluster
-from tests.client.executor.run_kinds import forever, move_for_balance, new_executor, reported_work
+from tests.client.executor.runs.run_kinds import (
+    forever,
+    move_for_balance,
+    new_executor,
+    reported_work,
+)
 
 
 class Client:

@@ -16,7 +16,7 @@ from shard_coordinator.asgi import open_requests
 from shard_coordinator.asgi.counts import RequestCounts
 from shard_coordinator.asgi.sockets.clean_ups import CleanUps
 from tests.asgi.rooms import Client, open_rooms
-from tests.client.executor.run_kinds import forever, interruptions
+from tests.client.executor.runs.run_kinds import forever, interruptions
 
 
 async def subscribe(socket):

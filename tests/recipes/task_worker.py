@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 
 from shard_coordinator import Executor
-from tests.client.executor.inference import switch_off_inference
+from tests.client.whole_programs.inference import switch_off_inference
 
 PAGE = Path(__file__).parents[2] / "docs/workers/task-libraries.md"
 TENANTS = ("1", "2")

@@ -46,14 +46,3 @@ def db(request, kind, tmp_path):
         database.execute(SqlFence().schema)
         database.execute("CREATE TABLE jobs (shard TEXT, state TEXT)")
         yield database
-
-
-@pytest.fixture
-def url(db):
-    """The URL of `db` for a `SqlStore`, whose tables do not exist yet."""
-    db.execute("DROP TABLE IF EXISTS shard_state")
-    db.execute("DROP TABLE shard_fence")
-    if db.kind == "sqlite":
-        return f"sqlite:///{db.login['database']}"
-    options = "?ssl_disabled=true" if db.kind == "mariadb" else ""
-    return "{}://{user}:{password}@{host}:{port}/fence{}".format(db.kind, options, **db.login)

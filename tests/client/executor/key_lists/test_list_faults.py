@@ -8,7 +8,7 @@ import pytest
 from shard_coordinator import calls
 from shard_coordinator.executor.key_lists import versions
 from shard_coordinator.testing import LocalCluster
-from tests.client.executor.followers import SIX, Table, follower, forever
+from tests.client.executor.key_lists.followers import SIX, Table, follower, forever
 
 
 class SlowTable(Table):

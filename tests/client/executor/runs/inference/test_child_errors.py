@@ -8,7 +8,7 @@ import pytest
 
 from shard_coordinator import LoadRecorder
 from shard_coordinator.testing import LocalCluster
-from tests.client.executor.run_kinds import forever, new_executor
+from tests.client.executor.runs.run_kinds import forever, new_executor
 
 
 async def ignore(_shard, _child, _queue):

@@ -17,7 +17,7 @@ from shard_coordinator.stored.database.table import Row, Table, Write
 from shard_coordinator.stored.database.urls import find_database
 from shard_coordinator.stored.stores import watched_cache
 from tests.client.fencing.databases import run_on_databases
-from tests.client.fencing.sql_counters import EPOCH, on_all_databases, owner, rows, shard_at
+from tests.client.stored.database.sql_counters import EPOCH, on_all_databases, owner, rows, shard_at
 from tests.waiting import until
 
 on_servers = run_on_databases("postgresql", "mariadb")

@@ -12,7 +12,7 @@ from shard_coordinator import Executor, FencedOut, LoadRecorder, Misdirected, St
 from shard_coordinator.executor.shards.failures import RECOVERED_S, FailureLog, fence_epoch
 from shard_coordinator.protocol import EpochRef
 from shard_coordinator.testing import LocalCluster, LoneShard
-from tests.client.executor.run_kinds import failed_stops
+from tests.client.executor.runs.run_kinds import failed_stops
 
 
 def task_executor(cluster, function, name="a", **options):

@@ -32,7 +32,7 @@ from shard_coordinator.executor.shards.events import (
 )
 from shard_coordinator.executor.shards.local_shard import START_TRIES_MAX
 from tests.client.assignments import to_release, to_run
-from tests.client.executor.reconciler_driver import (
+from tests.client.executor.shards.reconciler_driver import (
     Driver,
     ack_failed,
     ack_released,

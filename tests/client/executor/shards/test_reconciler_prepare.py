@@ -21,7 +21,7 @@ from shard_coordinator.executor.shards.events import (
 )
 from shard_coordinator.executor.shards.local_shard import PREPARED_LINGER_S
 from tests.client.assignments import to_prepare, to_run
-from tests.client.executor.reconciler_driver import (
+from tests.client.executor.shards.reconciler_driver import (
     ack_failed,
     ack_prepared,
     assigned,

@@ -9,8 +9,8 @@ import pytest
 
 from shard_coordinator import LoadRecorder
 from shard_coordinator.testing import LocalCluster
-from tests.client.executor.idioms import Shared, fail, listen_on_a_pooled_connection
-from tests.client.executor.run_kinds import forever, log_of_move, new_executor, saving
+from tests.client.executor.runs.idioms import Shared, fail, listen_on_a_pooled_connection
+from tests.client.executor.runs.run_kinds import forever, log_of_move, new_executor, saving
 
 
 async def save_at_end(log):

@@ -14,7 +14,7 @@ from shard_coordinator.executor.key_lists.holds import is_mass_removal
 from shard_coordinator.executor.key_lists.partial import PartialList
 from shard_coordinator.executor.key_lists.source import StrictKeys
 from shard_coordinator.testing import LocalCluster
-from tests.client.executor.followers import SIX, Table, follower, forever
+from tests.client.executor.key_lists.followers import SIX, Table, follower, forever
 
 
 async def test_shards_follow_a_sql_table(tmp_path):

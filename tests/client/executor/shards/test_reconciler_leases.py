@@ -28,7 +28,7 @@ from shard_coordinator.executor.shards.events import (
 from shard_coordinator.executor.shards.local_shard import HUNG_STOP
 from shard_coordinator.protocol import Cursor
 from tests.client.assignments import to_prepare, to_release, to_run
-from tests.client.executor.reconciler_driver import (
+from tests.client.executor.shards.reconciler_driver import (
     ack_failed,
     ack_released,
     assigned,

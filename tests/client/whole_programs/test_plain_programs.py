@@ -10,8 +10,8 @@ import pytest
 
 from shard_coordinator import LoadRecorder
 from shard_coordinator.testing import LocalCluster
-from tests.client.executor.idioms import IDIOMS, Shared
-from tests.client.executor.run_kinds import new_executor
+from tests.client.executor.runs.idioms import IDIOMS, Shared
+from tests.client.executor.runs.run_kinds import new_executor
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
 

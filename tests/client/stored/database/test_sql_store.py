@@ -20,7 +20,8 @@ from shard_coordinator.stored.database import sql
 from shard_coordinator.stored.database.table import Table
 from shard_coordinator.stored.entries import DELETION, Entry
 from tests.client.fencing.databases import run_on_databases
-from tests.client.fencing.sql_counters import (
+from tests.client.handles import running_shard
+from tests.client.stored.database.sql_counters import (
     EPOCH,
     TIMEOUT_S,
     on_all_databases,
@@ -28,7 +29,6 @@ from tests.client.fencing.sql_counters import (
     rows,
     shard_at,
 )
-from tests.client.handles import running_shard
 from tests.waiting import until
 
 

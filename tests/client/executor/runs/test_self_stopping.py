@@ -11,8 +11,8 @@ import pytest
 
 from shard_coordinator import LoadRecorder, Stored, blocking
 from shard_coordinator.testing import LocalCluster, private_node
-from tests.client.executor.consumers import spawn
-from tests.client.executor.run_kinds import (
+from tests.client.executor.runs.consumers import spawn
+from tests.client.executor.runs.run_kinds import (
     failed_stops,
     forever,
     interruptions,

@@ -12,7 +12,7 @@ import anyio
 
 from shard_coordinator.executor.shards.events import AssignmentSet, SetArrived
 from shard_coordinator.testing import LocalCluster
-from tests.client.executor.run_kinds import forever, new_executor
+from tests.client.executor.runs.run_kinds import forever, new_executor
 
 SLOTS = 4
 BATCH = 10

@@ -30,7 +30,7 @@ from shard_coordinator.testing import LocalCluster
 from tests.client import cli_run
 from tests.client.callback_log import noop
 
-DOCS = Path(__file__).parents[2] / "docs"
+DOCS = Path(__file__).parents[3] / "docs"
 GUIDES = (
     "workers/client.md",
     "workers/tasks.md",
@@ -391,7 +391,7 @@ async def test_the_commands_do_what_the_guide_says(cluster, operator, tmp_path, 
 
 
 def test_the_documented_lease_states_and_errors_exist():
-    reference = (Path(__file__).parents[2] / "docs/workers/kit.md").read_text()
+    reference = (Path(__file__).parents[3] / "docs/workers/kit.md").read_text()
     for word in ("SUSPENDED", "LOST", "CONTINUED"):
         assert word in reference
         assert LeaseState[word]

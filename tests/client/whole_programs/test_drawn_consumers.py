@@ -14,8 +14,8 @@ import pytest
 
 from shard_coordinator import Executor, Stored
 from shard_coordinator.testing import LocalCluster
-from tests.client.executor.inference import switch_off_inference
-from tests.client.executor.run_kinds import new_executor
+from tests.client.executor.runs.run_kinds import new_executor
+from tests.client.whole_programs.inference import switch_off_inference
 from tests.docs.pages import ROOT
 
 TENANTS = 6
@@ -258,7 +258,7 @@ async def test_a_lost_lease_gives_no_overlap(seed):
     assert_no_overlap(queues)
 
 
-# The complete programs run in tests/client/test_client_docs.py and tests/recipes.
+# The complete programs run in tests/client/whole_programs/test_client_docs.py and tests/recipes.
 EXAMPLES = [
     source
     for page in ("workers/tasks.md", "workers/running-work.md")

@@ -12,7 +12,7 @@ import pytest
 
 from shard_coordinator import LeaseLost, Misdirected
 from shard_coordinator.testing import LocalCluster
-from tests.client.executor.consumers import (
+from tests.client.executor.runs.consumers import (
     BATCH,
     EVENTS,
     FINISH_S,
@@ -23,7 +23,7 @@ from tests.client.executor.consumers import (
     spawn,
     stop,
 )
-from tests.client.executor.run_kinds import forever, new_executor
+from tests.client.executor.runs.run_kinds import forever, new_executor
 
 LONGEST_S = 4.5  # of a message's work, and the step in which `stop` measures
 SEMAPHORES = ["semaphore", "bounded_semaphore"]

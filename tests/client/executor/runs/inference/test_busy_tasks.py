@@ -12,8 +12,8 @@ from shard_coordinator.executor.shards.events import AssignmentSet, SetArrived
 from shard_coordinator.executor.shards.reconciler import Reconciler
 from shard_coordinator.executor.shards.work import WorkWait
 from shard_coordinator.testing import LocalCluster
-from tests.client.executor.idioms import spawn
-from tests.client.executor.run_kinds import forever, new_executor
+from tests.client.executor.runs.idioms import spawn
+from tests.client.executor.runs.run_kinds import forever, new_executor
 
 
 class Backlog:

@@ -1,0 +1,18 @@
+"""The database servers of the fencing tests, and an empty database for each test."""
+
+import pytest
+
+from tests.client.fencing import conftest as fencing
+
+postgresql, mariadb, db = fencing.postgresql, fencing.mariadb, fencing.db
+
+
+@pytest.fixture
+def url(db):
+    """The URL of `db` for a `SqlStore`, whose tables do not exist yet."""
+    db.execute("DROP TABLE IF EXISTS shard_state")
+    db.execute("DROP TABLE shard_fence")
+    if db.kind == "sqlite":
+        return f"sqlite:///{db.login['database']}"
+    options = "?ssl_disabled=true" if db.kind == "mariadb" else ""
+    return "{}://{user}:{password}@{host}:{port}/fence{}".format(db.kind, options, **db.login)
