@@ -30,13 +30,13 @@ STAGES = {
     "growth": ["tests/growth"],
     "databases": [
         "--dist=loadfile",  # each file starts its own servers
-        "tests/asgi/test_stored_faults.py",
+        "tests/asgi/whole_programs/test_stored_faults.py",
         "tests/client/stored/database/test_sql_faults.py",
         "tests/client/stored/database/test_sql_model.py",
         "tests/client/stored/database/test_sql_store.py",
     ],
     "processes": [
-        "tests/asgi/test_exits.py::test_open_streams_do_not_keep_a_server_process_from_exiting",
+        "tests/asgi/servers/test_exits.py::test_open_streams_do_not_keep_a_server_process_from_exiting",
         "tests/conformance/test_command.py::test_a_failure_is_explained",
         "tests/system/test_fenced_work.py",
         "tests/system/test_handoff_failovers.py::test_a_leader_killed_in_a_phase_leaves_one_owner",

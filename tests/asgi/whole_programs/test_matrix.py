@@ -25,9 +25,9 @@ import aiohttp
 import pytest
 
 from tests.asgi.counters import read_journal
-from tests.asgi.response_clients import KINDS, Result
-from tests.asgi.scenes import Case, Fleet, Scene
 from tests.asgi.server_commands import SERVERS
+from tests.asgi.whole_programs.response_clients import KINDS, Result
+from tests.asgi.whole_programs.scenes import Case, Fleet, Scene
 from tests.asgi.workers import WebWorkers
 from tests.client.cluster import NAMESPACE
 from tests.docs.pages import ROOT

@@ -84,7 +84,7 @@ async def test_the_manuals_subscription_delays_nothing(caplog):
         await socket.send_text(topic)
         await forever(socket)
 
-    manual = (Path(__file__).parents[2] / "docs/web/web.md").read_text()
+    manual = (Path(__file__).parents[3] / "docs/web/web.md").read_text()
     names = {"asyncio": asyncio, "WebSocket": WebSocket, "send_news": send_news}
     source = re.search(r"(?s)async def subscribe.*?(?=```)", manual)[0]
     exec(source.replace("await socket.accept()", ""), names)  # noqa: S102 - the manual

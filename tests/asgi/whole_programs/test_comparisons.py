@@ -24,8 +24,10 @@ from tests.waiting import until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(240)]
 
-UVICORN = "uvicorn --factory tests.asgi.test_comparisons:create_app --port {port}"
-HYPERCORN = "hypercorn -w 0 -b 127.0.0.1:{port} tests.asgi.test_comparisons:create_app()"
+UVICORN = "uvicorn --factory tests.asgi.whole_programs.test_comparisons:create_app --port {port}"
+HYPERCORN = (
+    "hypercorn -w 0 -b 127.0.0.1:{port} tests.asgi.whole_programs.test_comparisons:create_app()"
+)
 
 
 async def save_slowly(_shard):

@@ -21,8 +21,8 @@ import aiohttp
 import pytest
 
 from shard_coordinator import shard_for
-from tests.asgi.room_clients import CONNECTION_ERRORS, FRAME_S, LINE_MIN_S, RoomClients
 from tests.asgi.server_commands import SERVERS
+from tests.asgi.sockets.room_clients import CONNECTION_ERRORS, FRAME_S, LINE_MIN_S, RoomClients
 from tests.ports import free_port
 from tests.waiting import until
 
@@ -66,7 +66,7 @@ class SocketDeploy:
         argv = [
             *self.server.command.format(port=port, workers=1).split(),
             *self.server.websocket_options.split(),
-            "tests.asgi.socket_app:app",
+            "tests.asgi.sockets.socket_app:app",
         ]
         await self.servers.start(
             name, port, *argv, SHARDCTL_WORKER_NAME=name, ROOM_SHARDS=str(SHARDS)

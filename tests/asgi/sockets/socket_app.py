@@ -20,7 +20,7 @@ from starlette.routing import Route, WebSocketRoute
 from starlette.websockets import WebSocketDisconnect
 
 from shard_coordinator.asgi import ShardMiddleware
-from tests.asgi import room_programs
+from tests.asgi.sockets import room_programs
 
 WORKER = os.environ["SHARDCTL_WORKER_NAME"]
 

@@ -22,7 +22,7 @@ from typing import NamedTuple
 import aiohttp
 
 from shard_coordinator.asgi.sessions.ids import tag_of
-from tests.asgi.response_clients import KINDS, WAIT_S, Client, Result
+from tests.asgi.whole_programs.response_clients import KINDS, WAIT_S, Client, Result
 from tests.ports import free_port
 
 HOLD_S = 6.0
@@ -66,7 +66,7 @@ class Fleet:
     async def start(self):
         folder = self.servers.folder
         (folder / "app.py").write_text(
-            "from tests.asgi.responses import create_app\napp = create_app()\n"
+            "from tests.asgi.whole_programs.responses import create_app\napp = create_app()\n"
         )
         (folder / f"watched-{self.mode}").mkdir()
         (folder / f"watched-{self.mode}/touched.py").touch()

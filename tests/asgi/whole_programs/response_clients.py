@@ -7,7 +7,7 @@ from pathlib import Path
 
 import aiohttp
 
-from tests.asgi.responses import FIRST, LARGE_BYTES, REST
+from tests.asgi.whole_programs.responses import FIRST, LARGE_BYTES, REST
 
 WAIT_S = 60
 KINDS = {

@@ -18,7 +18,7 @@ from tests.waiting import until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(240)]
 
-APP = "tests.asgi.test_children:create_app"
+APP = "tests.asgi.servers.test_children:create_app"
 COMMANDS = {
     "uvicorn": f"uvicorn --factory {APP} --port {{port}}",
     "hypercorn": f"hypercorn -w 0 -b 127.0.0.1:{{port}} {APP}()",

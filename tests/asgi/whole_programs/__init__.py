@@ -1,0 +1,1 @@
+"""Whole web services under real servers, through deploys, crashes and restarts."""
