@@ -6,7 +6,7 @@ from functools import partial
 import pytest
 
 from tests.fleet.incidents.play import play
-from tests.fleet.incidents.scenes import bad_release, crash_loop
+from tests.fleet.incidents.scenes import bad_release, brief_crash_loop, crash_loop, poison_tenant
 from tests.fleet.incidents.setup import Setup
 
 pytestmark = [pytest.mark.long, pytest.mark.parametrize("names", ["default", "fixed"])]
@@ -34,6 +34,28 @@ def test_one_bad_host_gets_no_healthy_tenant_parked(names):
 def test_a_worker_that_works_between_crashes_is_used_if_the_others_have_no_room(names):
     outcome = play(crash_loop, Setup(names=names, use=0.85, duration_s=600))
     assert outcome.ours.lost <= 2 * outcome.hashing.lost
+
+
+@pytest.mark.parametrize(("workers", "use"), [(4, 0.8), (2, 0.7)])
+def test_a_full_pool_gets_its_workers_back_soon_after_their_last_crash(names, workers, use):
+    incident = partial(brief_crash_loop, slots=range(workers // 2))
+    outcome = play(incident, Setup(names=names, workers=workers, use=use, duration_s=360))
+    assert outcome.ours.lost <= 0.06
+    assert (min(outcome.final_counts), outcome.healthy_parked) == (6, set())
+
+
+def test_a_pool_in_which_most_crash_does_not_wait_for_leases(names):
+    incident = partial(bad_release, uptime_s=20, slots=(0, 1, 2))
+    outcome = play(incident, Setup(names=names, duration_s=300))
+    assert outcome.ours.lost <= 1.5 * outcome.hashing.lost
+    assert (outcome.healthy_parked, outcome.double_owner_count) == (set(), 0)
+
+
+def test_no_trial_clears_the_poison_tenant_of_two_workers(names):
+    outcome = play(poison_tenant, Setup(names=names, workers=2))
+    # With fixed names, balancing brings the last suspects together again, which delays the park.
+    assert outcome.ours.lost < {"default": 0.9, "fixed": 1.05}[names] * outcome.hashing.lost
+    assert outcome.healthy_parked == set()
 
 
 def test_elections_during_a_crash_loop_cost_little_and_get_no_tenant_parked(names):

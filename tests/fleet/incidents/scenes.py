@@ -15,14 +15,29 @@ Range = tuple[float, float]
 
 
 async def crash_loop(
-    fleet: Fleet[Any], slot: int = 0, uptime_s: Range = (60, 120), times: int | None = None
+    fleet: Fleet[Any],
+    slot: int = 0,
+    uptime_s: Range = (60, 120),
+    times: int | None = None,
+    *,
+    needs_tenants: bool = False,
 ) -> None:
-    """The slot's processes are killed after a random uptime, whatever they run."""
+    """The slot's processes are killed after a random uptime, whatever they run.
+
+    With `needs_tenants`, the uptime counts from the end of a process's first start of a tenant.
+    """
     fleet.targets.add(slot)
     rng = fleet.rng(slot)
     for _ in itertools.islice(itertools.count(), times):
+        if needs_tenants:
+            await fleet.workers[slot].has_worked.wait()
         await asyncio.sleep(rng.uniform(*uptime_s))
         await fleet.crash(slot)
+
+
+async def brief_crash_loop(fleet: Fleet[Any], slots: Sequence[int] = (0, 1)) -> None:
+    """These slots crash four times, about 3 s after each start, and then stay up."""
+    await asyncio.gather(*(crash_loop(fleet, slot, (2.4, 3.6), times=4) for slot in slots))
 
 
 async def bad_release(fleet: Fleet[Any], uptime_s: float, slots: Sequence[int] = (0,)) -> None:

@@ -50,6 +50,8 @@ class Worker(ABC):
         self.tenants: Final[set[str]] = set()
         """Those that have loaded their state here, and still run."""
         self.faults: Final[set[Fault]] = set()
+        self.has_worked: Final = asyncio.Event()
+        """Set when the first tenant has loaded its state here."""
         self.has_ended: Final = asyncio.Event()
         self._environment: Final = environment
         self._setup: Final = environment.setup
@@ -123,6 +125,7 @@ class Worker(ABC):
     def _running(self, key: str) -> Iterator[None]:
         if not self.has_ended.is_set():
             self.tenants.add(key)
+            self.has_worked.set()
         self._environment.on_change()
         try:
             yield

@@ -7,6 +7,11 @@ probably not in the workers, and all stay in service.
 
 The estimate of room varies with the load, and with each move. To keep shards from going back and
 forth, a backoff begins only at a crash. An executor that is spared stays so until its next one.
+
+A crash loop can end by itself, and a full pool cannot wait minutes to learn that. So a worker that
+died within seconds gets its probe as soon as a process has stayed up. It does not simply return to
+service, because it may have stayed up only for want of shards. If it then crashes, its uptime
+counts from the probe, and it still dies within seconds.
 """
 
 from collections.abc import Collection
@@ -82,14 +87,25 @@ def count_against_executor(
     if not successions.record_crash(namespace, record, incarnation, heard_at, now):
         return True
     if not _runs_shard_on_trial(namespace, soft, executor, now):
-        # Shards that it inherits prove nothing, so only a probe ends this backoff.
-        incident = f"{executor}/{incarnation}"
-        row = soft.exclusions.record_incident(Fault.CRASHES, executor, incident, inf, now)
-        row.uptime_s = heard_at - successions.joined_at(executor, incarnation)
-        row.spared = None
-        soft.crashes.needs_review = True
+        _record_incident(soft, executor, incarnation, heard_at, now)
     successions.find_successor(namespace, executor, now)
     return True
+
+
+def _record_incident(
+    soft: SoftState, executor: str, incarnation: str, heard_at: float, now: float
+) -> None:
+    """Add a crash to the executor's row. A process that had a probe has run since that probe."""
+    running_since = soft.successions.joined_at(executor, incarnation)
+    earlier = soft.successions.crash_row(executor)
+    if earlier is not None and earlier.tested_at is not None:
+        running_since = max(running_since, earlier.tested_at)
+    # Shards that it inherits prove nothing, so only a probe ends this backoff.
+    incident = f"{executor}/{incarnation}"
+    row = soft.exclusions.record_incident(Fault.CRASHES, executor, incident, inf, now)
+    row.uptime_s = heard_at - running_since
+    row.spared = None
+    soft.crashes.needs_review = True
 
 
 def _has_crashed(soft: SoftState, record: Executor, incarnation: str) -> bool:
@@ -129,13 +145,13 @@ def excuse_for_parks(namespace: NamespaceState, soft: SoftState) -> None:
 
 
 def review_crash_loops(namespace: NamespaceState, soft: SoftState, now: float) -> None:
-    """Return the crashing executors to service that their pools cannot do without."""
+    """Spare or probe the crashing executors that their pools cannot do without."""
     soft.crashes.needs_review = False
     soft.successions.forget_old(namespace, now)
-    crashing: dict[str, list[Exclusion]] = {}
+    crashing: dict[str, dict[str, Exclusion]] = {}
     for name, row in soft.exclusions.active(Fault.CRASHES).items():
         if (place := soft.successions.place(namespace, name)) is not None:
-            crashing.setdefault(place.pool, []).append(row)
+            crashing.setdefault(place.pool, {})[name] = row
     if not crashing:
         return
     fleet = build_fleet(namespace, soft, now)
@@ -147,17 +163,32 @@ def review_crash_loops(namespace: NamespaceState, soft: SoftState, now: float) -
         others = [one for one in executors if one.name in steady]
         working = [one for one in others if one.name not in failing]
         if len(rows) > max(1, len(others)):
-            for row in rows:
+            for row in rows.values():
                 row.spared = Spared.MOST_CRASH
         elif not _have_room(namespace, soft, fleet, working, executors):
-            for row in rows:
+            for name, row in rows.items():
                 if not working or not dies_within_seconds(namespace, row):
                     row.spared = Spared.NO_ROOM
+                elif _has_stayed_up(namespace, soft, name):
+                    row.until = min(row.until, now)  # its probe is due
 
 
 def dies_within_seconds(namespace: NamespaceState, row: Exclusion) -> bool:
     """Whether the last process of a crash loop ran too briefly to be of use."""
-    return row.uptime_s < USEFUL_LEASES * namespace.info.lease_bound_s
+    return row.uptime_s < _useful_uptime_s(namespace)
+
+
+def _has_stayed_up(namespace: NamespaceState, soft: SoftState, executor: str) -> bool:
+    """Whether the present process of a crash loop has run for long enough to be of use."""
+    record = namespace.executors.get(executor)
+    if record is None:
+        return False
+    joined_at = soft.successions.joined_at(executor, record.incarnation)
+    return soft.heard_at(executor) - joined_at >= _useful_uptime_s(namespace)
+
+
+def _useful_uptime_s(namespace: NamespaceState) -> float:
+    return USEFUL_LEASES * namespace.info.lease_bound_s
 
 
 def _have_room(

@@ -19,7 +19,7 @@ from coordinator.core.controller.failures.crash_loops import (
 )
 from coordinator.core.controller.failures.failed_starts_and_tasks import DECISION_INTERVAL_S
 from coordinator.core.controller.messages import COORDINATOR
-from coordinator.core.controller.placement.backoffs import on_crash_trial
+from coordinator.core.controller.placement.backoffs import backed_off, on_crash_trial
 from coordinator.core.controller.placement.fleet_summary import Fleet
 from coordinator.core.controller.placement.last_resort import find_last_resort
 from coordinator.core.health.parks import is_parked_for_crashes
@@ -250,13 +250,8 @@ def place_suspects(
     peers = namespace.strikes.with_crashes(crash_count)
     owners = Counter(namespace.shards[key].executor for key in peers)
     counts = {member.name: owners[member.name] for member in executors}
-    room = len(peers)
-    if len(executors) == 1 and crash_count >= (
-        namespace.info.policy.poison_threshold or crash_count + 1
-    ):
-        trial_s = TRIAL_LEASES * namespace.info.lease_bound_s
-        if now < soft.crashes.trial_end(now, trial_s):
-            room = ceil(len(peers) / 2)
+    is_halved = len(executors) == 1 and _is_in_trial(namespace, soft, crash_count, now)
+    room = ceil(len(peers) / 2) if is_halved else len(peers)
     capacities = {member.name: member.capacity for member in executors}
     crashes = namespace.strikes.crashes_by_executor()
 
@@ -285,3 +280,15 @@ def place_suspects(
         placements.append(Placement(shard.key, executor))
         heappush(turns, turn(executor))
     return placements
+
+
+def _is_in_trial(namespace: NamespaceState, soft: SoftState, crash_count: int, now: float) -> bool:
+    """Whether the only open executor must first survive half of the suspects. Begins that trial.
+
+    A trial also clears a shard that needs longer to kill its executor. So there is none beside a
+    backed-off executor, which will return and can then share the suspects.
+    """
+    threshold = namespace.info.policy.poison_threshold
+    if threshold is None or crash_count < threshold or backed_off(namespace, soft, now):
+        return False
+    return now < soft.crashes.trial_end(now, TRIAL_LEASES * namespace.info.lease_bound_s)

@@ -120,24 +120,36 @@ def record_exit(
 ) -> bool:
     """End the lease of a process that has provably exited. Return whether it is still registered.
 
-    The lease stays if a shard may be causing the crashes, which would otherwise kill executors
-    faster than they restart. Storms and mass failures record no strikes that could rule that out.
+    The lease stays during a mass failure. It also stays while a shard may be causing the crashes,
+    which would otherwise kill executors faster than they restart. Once the process has been
+    replaced, that reason is gone, as it is for one that returns under its name.
     """
     record = namespace.executors.get(exited.executor)
     if record is None or exited.incarnation not in (record.incarnation, record.predecessor):
         return False
+    count_against_executor(namespace, soft, record.id, exited.incarnation, now)
+    if namespace.info.mass_failure is not None:
+        return True
+    is_replaced = soft.successions.latest(record.id) != record.id
+    if is_replaced or not _may_hold_poison(namespace, soft, record.id, now, at_ms):
+        soft.leases.end(record.id, exited.incarnation, now)
+    return True
+
+
+def _may_hold_poison(
+    namespace: NamespaceState, soft: SoftState, executor: str, now: float, at_ms: int
+) -> bool:
+    """Whether a shard of the exited executor was in another crash within the last lease."""
+    if now < soft.crashes.storm_until:
+        return True  # a storm records no strikes that could rule it out
     policy = namespace.info.policy
     since_ms = at_ms - 1000 * policy.lease_ttl_s
     exited_ms = at_ms - 1000 * min(REPORT_DELAY_S, policy.heartbeat_interval_s / 2)
-    has_recent_crash = any(
+    return any(
         strike.kind is StrikeKind.CRASH and since_ms < strike.at_ms < exited_ms
-        for key in namespace.strikes.owned(record.id)
+        for key in namespace.strikes.owned(executor)
         for strike in namespace.shards[key].strikes
     )
-    if not (has_recent_crash or now < soft.crashes.storm_until or namespace.info.mass_failure):
-        soft.leases.end(record.id, exited.incarnation, now)
-    count_against_executor(namespace, soft, record.id, exited.incarnation, now)
-    return True
 
 
 UNBATCHED_MAX = 2_000

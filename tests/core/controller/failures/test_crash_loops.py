@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 import pytest
 
 from coordinator.core.commands import ParkPoison
-from coordinator.core.controller.failures.poison import _awaits_healthy_executor
+from coordinator.core.controller.failures.poison import _awaits_healthy_executor, _is_in_trial
 from coordinator.core.controller.failures.readiness import backoff_cause
 from coordinator.core.controller.ownership.membership import record_exit
 from coordinator.core.controller.placement.backoffs import backed_off
@@ -64,9 +64,7 @@ class Worker:
         new.capacity, new.zone, new.version = old.capacity, old.zone, version
         new.crashes_on_start = old.crashes_on_start
         if self.has_lock:
-            exited = Incarnation(old.name, old.incarnation)
-            record_exit(world.namespace, world.soft_state, exited, world.now, world.wall_ms)
-            world.wake()
+            report_exit(world, old.name)
 
     def crash(self, times=1, *, uptime_s=20.0, down_s=1.0):
         """Each new process runs for `uptime_s`, also the last."""
@@ -76,6 +74,12 @@ class Worker:
             self.start()
             self.world.run_for(uptime_s)
         return self
+
+
+def report_exit(world, name):
+    exited = Incarnation(name, world.executors[name].incarnation)
+    record_exit(world.namespace, world.soft_state, exited, world.now, world.wall_ms)
+    world.wake()
 
 
 def fleet(capacities=(None,) * 4, *, shards=24, host="", **policy_fields):
@@ -244,6 +248,32 @@ def test_a_reported_exit_counts_at_once_although_its_lease_stays():
     assert world.soft_state.successions.fleet_size(world.namespace) == 4
 
 
+@pytest.mark.parametrize(("host", "is_replaced"), [("h-e1", True), ("other", False)])
+@pytest.mark.parametrize("cause", ["strike", "storm"])
+def test_a_reported_exit_needs_no_lease_once_the_process_is_replaced(cause, host, is_replaced):
+    world = fleet()
+    if cause == "storm":
+        world.soft_state.crashes.storm_until = world.now + 60
+    else:
+        world.crash("e2")
+        report_exit(world, "e2")
+        world.run_for(1)
+    world.crash("e1")
+    world.run_for(1).add_executor("new", host)
+    report_exit(world.run_for(0.5), "e1")
+    assert ("e1" not in world.run_for(0.5).namespace.executors) == is_replaced
+
+
+def test_a_replaced_process_keeps_its_lease_during_a_mass_failure():
+    world = fleet()
+    world.crash("e1", "e2", "e3")
+    world.run_until(lambda _: world.namespace.info.mass_failure is not None, 9)
+    world.add_executor("new", "h-e1")
+    report_exit(world.run_for(0.3), "e1")
+    assert world.soft_state.successions.latest("e1") == "new"
+    assert "e1" not in dict(world.soft_state.leases.expired(world.now))
+
+
 def test_a_crash_loop_counts_as_a_worker_while_its_restart_is_delayed():
     world = fleet()
     world.crash(Worker(world, "e1").crash().name)
@@ -390,6 +420,40 @@ def test_a_worker_that_dies_within_seconds_is_backed_off_without_room(has_fixed_
     world = fleet((7,) * 4)
     worker = Worker(world, "e1", has_fixed_name).crash(8, uptime_s=3)
     assert (excluded(world), worker.shards) == ({worker.name}, 0)
+
+
+@both_kinds_of_name
+@pytest.mark.parametrize(("capacity", "is_probed"), [(7, True), (10, False)])
+def test_only_a_full_pool_probes_a_worker_as_soon_as_it_stays_up(
+    has_fixed_name, capacity, is_probed
+):
+    world = fleet((capacity,) * 4)
+    worker = Worker(world, "e1", has_fixed_name).crash(4, uptime_s=3)
+    world.run_for(10)
+    assert worker.shards == 0
+    world.run_for(12)
+    assert (excluded(world), worker.shards) == ({worker.name}, int(is_probed))
+    assert (excluded(world.run_for(20)) == set()) == is_probed
+
+
+@both_kinds_of_name
+def test_a_worker_that_dies_only_with_shards_gets_nothing_but_probes(has_fixed_name):
+    world = fleet((7,) * 4)
+    worker = Worker(world, "e1", has_fixed_name).crash(4, uptime_s=3)
+    for _ in range(5):
+        world.run_until(lambda _: worker.shards > 0, 30)
+        world.run_for(3)
+        assert (excluded(world), worker.shards) == ({worker.name}, 1)
+        worker.crash(uptime_s=12)
+    assert parked(world) == []
+
+
+def test_a_full_pool_probes_nothing_while_the_restart_is_delayed():
+    world = fleet((7,) * 4)
+    name = Worker(world, "e1").crash(4, uptime_s=3).name
+    world.crash(name)
+    assert name not in world.run_for(30).namespace.executors
+    assert world.soft_state.exclusions.probe_at(name) > world.now
 
 
 def test_a_backoff_ends_when_the_load_grows_and_begins_again_only_at_a_crash():
@@ -547,6 +611,16 @@ def test_a_park_for_failed_starts_excuses_no_crash(has_fixed_name):
         )
     )
     assert (excluded(world.run_for(3)), parked(world)) == ({worker.name}, [shard.key])
+
+
+@pytest.mark.parametrize("has_backed_off_peer", [False, True])
+def test_only_a_worker_without_peers_gives_suspects_a_trial(has_backed_off_peer):
+    world = fleet((None,) * (1 + has_backed_off_peer), shards=8)
+    if has_backed_off_peer:
+        Worker(world, "e2").crash(2)
+    threshold = world.namespace.info.policy.poison_threshold
+    is_in_trial = _is_in_trial(world.namespace, world.soft_state, threshold, world.now)
+    assert is_in_trial != has_backed_off_peer
 
 
 def test_a_lone_worker_that_dies_within_seconds_gets_its_poison_shard_parked():
