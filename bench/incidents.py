@@ -2,7 +2,8 @@
 
 Each incident is played twice in virtual time, with the same faults. One fleet has the real kit and
 leader, with default settings. In the other, each worker has a fixed share of the tenants, as with
-`hash(id) % n`. bench/README.md describes the model.
+`hash(id) % n`. After the chosen scenes, crash incidents are drawn at random. bench/README.md
+describes the model.
 
 The run fails only if a tenant has two owners.
 """
@@ -19,14 +20,19 @@ from bench.cli import Result, make_parser, positive_int, print_result
 from bench.fleet import parse_seeds
 from bench.samples import Samples
 from tests.fleet.incidents import scenes
+from tests.fleet.incidents.draws import DURATION_S, draw, loss_limit
 from tests.fleet.incidents.fleet import Incident
-from tests.fleet.incidents.play import play
+from tests.fleet.incidents.play import Outcome, play
 from tests.fleet.incidents.setup import Setup
 from tests.fleet.incidents.worker import Fault
-from tests.rig.results import print_progress
+from tests.rig.results import Table, print_progress
 
 MINUTES: Final = 10
 QUICK_MINUTES: Final = 2
+DRAWS: Final = 100
+QUICK_DRAWS: Final = 2
+TIE_MARGIN: Final = 0.005
+"""Shares of the working time that differ by no more are a tie."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,6 +50,15 @@ SCENES: Final = {
     ),
     "half_crashing": Scene(
         "Two crash 20 s after each start", partial(scenes.bad_release, uptime_s=20, slots=(0, 1))
+    ),
+    "most_crashing": Scene(
+        "Three crash 20 s after each start",
+        partial(scenes.bad_release, uptime_s=20, slots=(0, 1, 2)),
+    ),
+    "brief_loop": Scene(
+        "Two crash four times and then stay up, at 80 % of the fleet's capacity",
+        scenes.brief_crash_loop,
+        Setup(use=0.8),
     ),
     "rare_crashes": Scene("One is killed every 1 to 2 min", scenes.crash_loop),
     "no_room": Scene(
@@ -84,10 +99,7 @@ def measure(
         scene = SCENES[name]
         setup = replace(scene.setup, seed=seed, duration_s=60 * minutes)
         outcome = play(scene.incident, setup, trace=print_progress if traces else None)
-        print_progress(
-            f"{name}, seed {seed}: {outcome.ours.lost:.2%} lost,"
-            f" and {outcome.hashing.lost:.2%} with hashing"
-        )
+        print_progress(f"{name}, seed {seed}: {_describe(outcome)}")
         shares = {
             "Shard Coordinator": outcome.ours.lost,
             "Hashing": outcome.hashing.lost,
@@ -102,6 +114,34 @@ def measure(
     return Result({"incidents": table}, failures)
 
 
+def measure_draws(seeds: Sequence[int]) -> Result:
+    """Play the drawn incident of each seed, and count those that we win, tie and lose."""
+    outcomes, failures = {}, []
+    for seed in seeds:
+        outcome = outcomes[seed] = draw(seed).play()
+        print_progress(f"draw {seed}: {_describe(outcome)}: {draw(seed)}")
+        if outcome.double_owner_count:
+            failures.append(f"draw {seed}: {outcome.double_owner_count} double owners")
+    gaps = {seed: one.ours.lost - one.hashing.lost for seed, one in outcomes.items()}
+    worst = max(gaps, key=gaps.__getitem__)
+    counts = {
+        f"Drawn incidents of {DURATION_S / 60:g} min": len(outcomes),
+        "We win": sum(gap < -TIE_MARGIN for gap in gaps.values()),
+        "Tie": sum(abs(gap) <= TIE_MARGIN for gap in gaps.values()),
+        "We lose": sum(gap > TIE_MARGIN for gap in gaps.values()),
+        "Over the limit": sum(one.ours.lost > loss_limit(one) for one in outcomes.values()),
+        "Healthy tenants parked": sum(len(one.healthy_parked) for one in outcomes.values()),
+    }
+    line = [*map(str, counts.values()), f"{_describe(outcomes[worst])}: {draw(worst)}"]
+    table = Table(head=[*counts, "The worst"], lines=[line])
+    return Result({"incidents-drawn": table}, failures)
+
+
+def _describe(outcome: Outcome) -> str:
+    ours, hashing = 100 * outcome.ours.lost, 100 * outcome.hashing.lost
+    return f"{ours:.2f} % lost, and {hashing:.2f} % with hashing"
+
+
 def main(argv: Sequence[str]) -> int:
     parser = make_parser("incidents", __doc__)
     parser.epilog = "\n".join(f"{name:18} {scene.label}" for name, scene in SCENES.items())
@@ -109,7 +149,15 @@ def main(argv: Sequence[str]) -> int:
     parser.add_argument("--seeds", type=parse_seeds, metavar="A-B", help="default: 0-2")
     parser.add_argument("--minutes", type=positive_int, help=f"of each run; default: {MINUTES}")
     parser.add_argument(
-        "--quick", action="store_true", help=f"default to seed 0 and {QUICK_MINUTES} minutes"
+        "--draws",
+        type=parse_seeds,
+        metavar="A-B",
+        help=f"play these drawn incidents, and only the named scenes; default: 0-{DRAWS - 1}",
+    )
+    parser.add_argument(
+        "--quick",
+        action="store_true",
+        help=f"default to seed 0, {QUICK_MINUTES} minutes and {QUICK_DRAWS} draws",
     )
     parser.add_argument(
         "--trace", action="store_true", help="print our fleet's faults, events and holds"
@@ -121,5 +169,12 @@ def main(argv: Sequence[str]) -> int:
     minutes = args.minutes or (QUICK_MINUTES if args.quick else MINUTES)
     logging.basicConfig(level=logging.ERROR)
     gc.set_threshold(50_000)  # the simulation creates many short-lived objects
-    result = measure(args.names or list(SCENES), seeds, minutes, traces=args.trace)
-    return print_result(result, as_json=args.json)
+    names, draws = args.names, args.draws
+    if not names and not draws:
+        names, draws = list(SCENES), range(QUICK_DRAWS if args.quick else DRAWS)
+    parts = [measure(names, seeds, minutes, traces=args.trace)] if names else []
+    if draws:
+        parts.append(measure_draws(draws))
+    tables = {name: table for part in parts for name, table in part.tables.items()}
+    failures = [failure for part in parts for failure in part.failures]
+    return print_result(Result(tables, failures), as_json=args.json)

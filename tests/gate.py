@@ -21,6 +21,7 @@ STAGES = {
         "tests/core/test_properties.py",
         "tests/core/test_replicas.py",
         "tests/fleet/test_crash_loops.py",
+        "tests/fleet/test_drawn_incidents.py",
         "tests/fleet/test_lives.py::test_a_generated_life_keeps_its_promises",
         "tests/sim/system/test_recovery.py",
         "tests/sim/system/test_rules.py",

@@ -8,6 +8,7 @@ import pytest
 from bench import incidents
 from bench.cli import Result
 from bench.page import PAGE_PATH
+from tests.fleet.incidents.draws import Draw
 
 
 def test_a_selected_scene_gets_a_row_even_if_it_is_a_tie(capsys):
@@ -26,6 +27,25 @@ def test_a_double_owner_fails_the_run(monkeypatch):
     monkeypatch.setattr(incidents, "play", play_with_a_double_owner)
     result = incidents.measure(["hang"], seeds=[4], minutes=1)
     assert result.failures == ["hang, seed 4: 1 double owners"]
+
+
+def test_the_draws_are_counted_and_the_worst_is_named(monkeypatch, capsys):
+    hang = incidents.SCENES["hang"]
+    outcome = incidents.play(hang.incident, replace(hang.setup, duration_s=1))
+    shares = [(0.01, 0.2), (0.104, 0.1), (0.5, 0.45), (0.04, 0.01)]
+
+    def play_the_shares(draw):
+        ours, hashing = (replace(outcome.ours, lost=lost) for lost in shares[draw.setup.seed])
+        return replace(outcome, ours=ours, hashing=hashing, double_owner_count=draw.setup.seed // 3)
+
+    monkeypatch.setattr(Draw, "play", play_the_shares)
+    assert incidents.main(["--draws=0-3", "--json"]) == 1
+    result = msgspec.json.decode(capsys.readouterr().out, type=Result)
+    worst = f"50.00 % lost, and 45.00 % with hashing: {incidents.draw(2)}"
+    assert {name: table.lines for name, table in result.tables.items()} == {
+        "incidents-drawn": [["4", "1", "1", "2", "1", "0", worst]]
+    }
+    assert result.failures == ["draw 3: 1 double owners"]
 
 
 def test_the_page_has_a_row_for_every_scene():
