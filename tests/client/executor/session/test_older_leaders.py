@@ -7,6 +7,8 @@ docs/contributing.md says how to add a field.
 import asyncio
 import json
 from dataclasses import replace
+from itertools import chain, repeat
+from unittest.mock import AsyncMock
 
 import msgspec
 import pytest
@@ -139,6 +141,7 @@ async def run_worker(kind, first=None, then=None):
                 store_error="down",
             )
             options |= {"recorder": LoadRecorder(), "traffic": lambda: traffic}
+            options["health"] = AsyncMock(side_effect=chain([True], repeat(False)))
             executor = Executor(cluster.endpoints, keys=["working", "failing", "slow"], **options)
             executor.task(serve)
         if first:
