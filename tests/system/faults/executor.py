@@ -30,6 +30,8 @@ class Behaviour(msgspec.Struct, frozen=True):
     failing_tasks: list[str] = []
     failing_starts: list[str] = []
     hanging_starts: list[str] = []
+    is_healthy: bool | None = None
+    """What its health check finds. Whether it has one is read only once."""
     has_failing_stops: bool = False
     has_hanging_stops: bool = False
 
@@ -67,6 +69,12 @@ async def run(path: Path, options: dict) -> None:
     def loads():
         return behaviour().loads
 
+    def check_health():
+        if not behaviour().is_healthy:
+            raise OSError("the volume is read-only")
+
+    if behaviour().is_healthy is not None:
+        options["health"] = check_health
     if behaviour().hanging_work:
         ages = ShardRunner.work_ages
         ShardRunner.work_ages = lambda runner, now: ages(runner, now + 900)

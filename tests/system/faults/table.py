@@ -565,6 +565,16 @@ async def one_executor_cannot_start_shards(site):
     await site.wait_for_scrapes(int(PROOF_S))
 
 
+@fault("ExecutorUnhealthy", warning="the volume is read-only")
+async def one_executor_fails_its_health_check(site):
+    await site.start_fleet(2, Behaviour(has_task=True, is_healthy=True))
+    site.set_behaviour("e2", Behaviour(has_task=True, is_healthy=False))
+    await site.wait_for_owners(["e1"])
+    yield
+    site.set_behaviour("e2", Behaviour(has_task=True, is_healthy=True))
+    await site.wait_for_owners(["e1", "e2"])
+
+
 @fault("ShardsWaiting", "Unassigned", warning="shard(s) wait")
 async def ceiling_leaves_no_room(site):
     await site.start_fleet(2, max_shards_per_executor=6)

@@ -344,3 +344,28 @@ def test_the_cordon_expires_for_older_leaders_and_is_set_again(monkeypatch):
     since = world.run_for(seconds=22).now
     assert ever_cordoned(world.run_for(seconds=20)) == ["a0", "a0"]
     assert "a0" not in world.new_owners_since(since)
+
+
+def test_a_restart_does_not_lift_the_cordon_before_the_new_process_has_reported():
+    world = checked_world()
+    add_broken(world, "c0")
+    broken = world.run_for(seconds=12).executors["c0"]
+    broken.restarts_after_s, broken.proves_predecessor_dead = 0.5, True
+    world.crash("c0")
+    assert cordoned(world.run_for(seconds=15)) == ["c0"] == ever_cordoned(world)
+
+
+def test_a_restarted_fleet_waits_for_first_results_before_its_shards_are_placed():
+    world = checked_world(["a0", "a1", "a2"])
+    for name in list(world.executors):
+        world.executors[name].status = ExecutorStatus.LEAVING
+    world.run_for(seconds=2.5)
+    for name in list(world.executors):
+        world.stop_and_leave(name)
+    for name in ("b0", "b1"):
+        world.add_executor(name).report_health = lambda _now: HealthReport()
+    world.run_for(seconds=2.5).add_executor("b2")
+    set_passing(world, "b2")
+    assert not with_shards(world.run_for(seconds=2.5))
+    set_passing(world, "b0", "b1")
+    assert world.run_for(seconds=5).shard_counts == {"b0": 3, "b1": 3, "b2": 3}
