@@ -87,6 +87,15 @@ def test_only_the_tests_of_the_benchmarks_import_them() -> None:
     assert {name for name in importers if not name.startswith("tests.bench.")} == set()
 
 
+def test_no_module_imports_a_test_file() -> None:
+    """Shared helpers have modules of their own."""
+    graph = grimp.build_graph("tests", "bench", cache_dir=None)
+    test_files = [name for name in graph.modules if name.rpartition(".")[2].startswith("test_")]
+    importers = {name: graph.find_modules_that_directly_import(name) for name in test_files}
+    assert test_files
+    assert {name: found for name, found in importers.items() if found} == {}
+
+
 KIT_DEPENDENCIES = "import aiohttp, cronsim, msgspec, orjson, zoneinfo"
 NEED_MORE = ("asgi", "cli", "examples", "testing")
 """The kit's packages that a base install need not be able to import."""

@@ -266,12 +266,13 @@ def test_a_reported_exit_needs_no_lease_once_the_process_is_replaced(cause, host
 
 def test_a_replaced_process_keeps_its_lease_during_a_mass_failure():
     world = fleet()
-    world.crash("e1", "e2", "e3")
+    world.crash("e2", "e3")
+    world.run_for(3).crash("e1")
     world.run_until(lambda _: world.namespace.info.mass_failure is not None, 9)
     world.add_executor("new", "h-e1")
     report_exit(world.run_for(0.3), "e1")
     assert world.soft_state.successions.latest("e1") == "new"
-    assert "e1" not in dict(world.soft_state.leases.expired(world.now))
+    assert world.soft_state.leases.deadline("e1", "e1-1") > world.now
 
 
 def test_a_crash_loop_counts_as_a_worker_while_its_restart_is_delayed():
