@@ -422,7 +422,12 @@ groups:
             and on (job, cluster) changes(shard_coordinator_raft_term[5m]) > 0
         labels: { severity: page }
         annotations:
-          summary: "Executors in {{ $labels.namespace }} fail their own health check. `shardctl cluster check` names them and the error."
+          # The name and the error are not labels of the alert, or each change would page again.
+          summary: >-
+            Executors in {{ $labels.namespace }} fail their own health check
+            {{- with printf "shard_coordinator_unhealthy_longest_seconds{job=%q,cluster=%q,namespace=%q}" $labels.job $labels.cluster $labels.namespace | query }}
+            {{- with first . }}, such as {{ .Labels.executor }} ({{ .Labels.error }}){{ end }}{{ end }}.
+            `shardctl executor list` shows each one's error.
           runbook: docs/runbook.md#shardcoordinatorexecutorunhealthy
       - alert: ShardCoordinatorChangesUnsaved
         expr: |-

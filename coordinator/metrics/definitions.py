@@ -191,6 +191,10 @@ LEADER_GAUGES: Final[Definitions] = {
     "executor_heartbeat_age_seconds": ("Time since the executor's last heartbeat", _BY_EXECUTOR),
     "executor_loop_lag_seconds": ("Event loop lag, if the executor reports it", _BY_EXECUTOR),
     "executor_cpu_cores": ("CPU use of the executor's process, if it reports it", _BY_EXECUTOR),
+    "unhealthy_longest_seconds": (
+        "Time for which a health check has failed, only for the executor where that is longest",
+        (*_BY_EXECUTOR, "error"),
+    ),
     "worker_keys": ("Keys in a web worker's memory", _BY_EXECUTOR),
     "worker_unsaved_seconds": ("Age of a web worker's oldest unsaved change", _BY_EXECUTOR),
     "workers_cut_off": (

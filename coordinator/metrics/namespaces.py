@@ -17,8 +17,10 @@ from coordinator.core.controller.placement.fleet_summary import (
 from coordinator.core.model.eligibility import Obstacle
 from coordinator.core.model.shard import Cause, ShardState
 from coordinator.core.planner import BlockedReason
+from coordinator.core.queries.conditions.health_checks import unhealthy_ages
 from coordinator.core.queries.conditions.model import Severity
 from coordinator.core.queries.conditions.table import CONDITIONS
+from coordinator.core.queries.failures import error_pattern
 from coordinator.core.queries.holds import list_holds
 from coordinator.core.queries.pools import executors_needed, pool_statuses
 from coordinator.core.queries.shard_health import namespace_health
@@ -119,6 +121,7 @@ def add_soft_state(
     _add_limits(families, name, namespace, soft, fleet)
     _add_leader_stats(families, name, soft, now)
     _add_reachability(families, name, namespace, soft)
+    _add_unhealthy(families, name, namespace, soft, now)
     return LeaderView(
         namespace,
         soft,
@@ -260,6 +263,16 @@ def _add_reachability(
     for one in unreachable_hosts(namespace, soft)[:NAMES_MAX]:
         labels = (one.host, list_names(one.addresses), list_names(one.from_hosts))
         families.add("workers_unreachable", len(one.from_hosts), name, *labels)
+
+
+def _add_unhealthy(
+    families: MetricFamilies, name: str, namespace: NamespaceState, soft: SoftState, now: float
+) -> None:
+    """Add one executor for an alert's text. Each new error makes a series, so IDs are masked."""
+    if ages := unhealthy_ages(namespace, soft, now):
+        executor = next(iter(ages))
+        error = error_pattern("", soft.health.error(executor))
+        families.add("unhealthy_longest_seconds", ages[executor], name, executor, error)
 
 
 def _add_traffic(families: MetricFamilies, view: LeaderView, executor: str) -> None:

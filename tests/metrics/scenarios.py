@@ -223,8 +223,8 @@ SCENARIOS: Final = {
         },
         labels=ORDERS_LABELS | {"cause": "timeout"},
     ),
-    "ExecutorUnhealthy": hold("unhealthy", fires_after_minutes=1),
     "StoreFailing": hold("store_failing", fires_after_minutes=1),
+    "ExecutorUnhealthy": hold("unhealthy", fires_after_minutes=1),
     "ChangesUnsaved": Scenario(
         fires_after_minutes=1,
         increase_per_minute={f'{P}worker_unsaved_seconds{{namespace="orders",executor="e1"}}': 60},

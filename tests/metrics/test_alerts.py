@@ -168,6 +168,39 @@ def test_the_alert_for_a_firewall_names_hosts_and_ports_and_outlasts_an_election
 
 
 @needs_promtool
+def test_the_alert_for_a_health_check_names_an_executor_and_its_present_error(tmp_path: Path):
+    longest = PREFIX + 'unhealthy_longest_seconds{{namespace="{}",executor="{}",error="{}"}}'
+    series = {
+        f'{PREFIX}hold{{namespace="orders",kind="unhealthy"}}': "1 1 1 1 stale",
+        longest.format("orders", "e1", "disk full"): "10 70 130 stale",
+        longest.format("orders", "e2", "timeout"): "_ _ _ 20 stale",
+        longest.format("carts", "e3", "refused"): "1x9",
+    }
+    summary = (
+        "Executors in orders fail their own health check{}."
+        " `shardctl executor list` shows each one's error."
+    )
+    annotations = RULES["ExecutorUnhealthy"]["annotations"]
+    examples = {"2m": ", such as e1 (disk full)", "3m": ", such as e2 (timeout)", "4m": ""}
+    checks = [
+        {
+            "alertname": f"{ALERT_PREFIX}ExecutorUnhealthy",
+            "eval_time": at,
+            "exp_alerts": [
+                {
+                    "exp_labels": {"namespace": "orders", "severity": "page"},
+                    "exp_annotations": annotations | {"summary": summary.format(example)},
+                }
+            ],
+        }
+        for at, example in examples.items()
+    ]
+    inputs = [{"series": name, "values": values} for name, values in series.items()]
+    test = {"interval": "1m", "input_series": inputs, "alert_rule_test": checks}
+    assert_rule_tests_pass(tmp_path, {"rule_files": [str(ALERTS_FILE)], "tests": [test]})
+
+
+@needs_promtool
 @pytest.mark.parametrize("scrape_s", [15, 30, 60])
 @pytest.mark.parametrize(("fault_minutes", "pages"), [(1, False), (6, True)])
 def test_failing_requests_page_only_while_they_fail(tmp_path, scrape_s, fault_minutes, pages):

@@ -6,22 +6,32 @@ from typing import Final
 from coordinator.core.model.actions import CutOff
 from coordinator.core.queries.conditions.model import Finding, Observation, Severity
 from coordinator.core.queries.traffic import list_names
+from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.tracking.soft_state import SoftState
 
 UNHEALTHY_S: Final = 10.0
 """A check that has failed for less is not reported, unless its executor is being emptied."""
 
 
-def unhealthy_executors(seen: Observation) -> Iterator[Finding]:
-    """Executors that fail their own health check."""
-    namespace, soft = seen.namespace, seen.soft
-    silent = soft.leases.silent(namespace.info.policy.lease_ttl_s, seen.now)
+def unhealthy_ages(namespace: NamespaceState, soft: SoftState, now: float) -> dict[str, float]:
+    """For how long the check has failed on each executor that is reported, longest first."""
+    silent = soft.leases.silent(namespace.info.policy.lease_ttl_s, now)
     ages = {
         name: report.failing_s or 0.0
         for name, report in soft.health.failing.items()
         if name in namespace.executors and name not in silent
     }
-    emptied = soft.verdicts.unhealthy
-    ages = {name: age_s for name, age_s in ages.items() if age_s >= UNHEALTHY_S or name in emptied}
+    return {
+        name: ages[name]
+        for name in sorted(ages, key=lambda name: (-ages[name], name))
+        if ages[name] >= UNHEALTHY_S or name in soft.verdicts.unhealthy
+    }
+
+
+def unhealthy_executors(seen: Observation) -> Iterator[Finding]:
+    """Executors that fail their own health check."""
+    namespace, soft = seen.namespace, seen.soft
+    ages = unhealthy_ages(namespace, soft, seen.now)
     cut_off = {name: row.cause for name, row in soft.cut_off.items() if name in namespace.executors}
     if ages:
         yield Finding(_describe(seen, ages, cut_off))
@@ -33,7 +43,7 @@ def unhealthy_executors(seen: Observation) -> Iterator[Finding]:
 
 
 def _describe(seen: Observation, ages: dict[str, float], cut_off: dict[str, CutOff]) -> str:
-    longest = max(sorted(ages), key=ages.__getitem__)
+    longest = next(iter(ages))
     error = seen.soft.health.failing[longest].error
     total = len(seen.namespace.executors)
     sentences = [
