@@ -80,6 +80,19 @@ def _health_error(row: Row) -> object:
     return _shortened(row.get("health_error", ""), _ERROR_CHARS_MAX) or None
 
 
+def _memory_use(row: Row) -> object:
+    if row.get("max_memory") is None:
+        return None
+    return f"{_format_memory(row['memory'])}/{_format_memory(row['max_memory'])}"
+
+
+def _format_memory(amount: int) -> str:
+    """Abbreviate amounts that are so large that they are probably bytes."""
+    if amount < 2**20:
+        return str(amount)
+    return f"{amount / 2**20:.0f}Mi" if amount < 10 * 2**30 else f"{amount / 2**30:.1f}Gi"
+
+
 def _count_column(field: str) -> Column:
     """Build a column that appears once any row has a count above zero."""
     return Column(field.upper(), lambda row: row.get(field), needs=field)
@@ -165,6 +178,7 @@ EXECUTORS: Final = TableLayout(
         field_column("incarnation", wide=True),
         # New columns go last, since scripts count columns.
         Column("RECENT", _recent, needs="load recent_load"),
+        Column("MEMORY/CEILING", _memory_use, needs="max_memory"),
         Column("HEALTH-ERROR", _health_error, needs="health_error"),
     ),
 )

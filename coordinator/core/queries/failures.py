@@ -19,6 +19,11 @@ LARGE_SHARE: Final = 0.2
 GROUPS_NAMED_MAX: Final = 2
 """Errors quoted in one message, which is a single line."""
 
+MEMORY_ADVICE: Final = (
+    "A crash without an error in the log may be a kill for lack of memory: then pass"
+    " `memory_limit=` to the executors, or give them more memory."
+)
+
 _ERROR_IN_NOTE: Final = "; last error: "
 _KEY_CHARS_MIN: Final = 4  # a shorter key is more likely a part of a word, or a status code
 # UUIDs, addresses of objects, times of day, and numbers that are too long to be an error code.

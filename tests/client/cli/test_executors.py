@@ -128,3 +128,30 @@ async def test_web_workers_and_their_faults_are_shown(shardctl, new_executor):
             assert check.status == 1
             assert "Workers on h1 cannot reach h2 at 10.0.0.2:7100." in check.out
             assert "unsaved for up to 75 s on w1" in check.out
+
+
+async def test_memory_is_shown_last_once_an_executor_has_a_ceiling(shardctl, new_executor):
+    async with new_executor("a"):
+        assert "CEILING" not in (await shardctl("executor list")).out
+        async with (
+            new_executor("b", max_memory=2000),
+            new_executor("c", max_memory=400 * 2**20),
+            new_executor("d", max_memory=24 * 2**30),
+        ):
+            last = [row[-1] for row in (await shardctl("executor list")).rows]
+    assert last == ["MEMORY/CEILING", "-", "0/2000", "0/400Mi", "0/24.0Gi"]
+
+
+async def test_an_unhealthy_executor_is_shown_with_its_error(shardctl, new_executor):
+    def check():
+        raise OSError("read-only")
+
+    async def rows_with_error():
+        rows = (await shardctl("executor list")).rows
+        return rows if rows[0][-1] == "HEALTH-ERROR" else None
+
+    async with new_executor("a", health=lambda: True), new_executor("b", health=check):
+        _, healthy, unhealthy = await until(rows_with_error, 60)
+    assert healthy[-1] == "-"
+    assert unhealthy[1].endswith(",unhealthy")
+    assert unhealthy[-2:] == ["OSError:", "read-only"]

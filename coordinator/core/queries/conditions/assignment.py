@@ -8,6 +8,7 @@ from typing import Final
 from coordinator.core.controller.ownership.mass_failure_failover import hold_limit_s
 from coordinator.core.controller.placement.imported_shards import awaited_executors
 from coordinator.core.health.verdict import Signal
+from coordinator.core.model.eligibility import Obstacle
 from coordinator.core.model.shard import Cause
 from coordinator.core.queries.conditions.blame import are_few
 from coordinator.core.queries.conditions.imports import unmatched_executors
@@ -16,12 +17,15 @@ from coordinator.core.queries.shard_health import (
     EXAMINED_MAX,
 )
 from coordinator.core.queries.traffic import list_names
-from coordinator.core.state.room import describe_wait
+from coordinator.core.state.room import current_room, describe_wait
 
 UNASSIGNED_S: Final = 60.0
 """How long shards may be without an owner. A failover or a new namespace takes less."""
 
 HANDOFF_STUCK_S: Final = 120.0
+
+OTHER_UNIT_RATIO: Final = 100
+"""No machine is so much larger than a ceiling that is meant for it."""
 
 REFUSED_JOIN_S: Final = 60.0
 """How long a refused join is reported. The kit retries at least every 15 s."""
@@ -142,8 +146,28 @@ def no_room(seen: Observation) -> Iterator[Finding]:
     for obstacle in sorted({pool.obstacle for pool in seen.pools if pool.obstacle}):
         affected = [pool for pool in seen.pools if pool.obstacle is obstacle]
         count, key = sum(pool.waiting for pool in affected), affected[0].example or ""
-        message = f"{count} shard(s) wait, such as {key!r}: {describe_wait(seen.namespace, key)}."
-        yield Finding(message, obstacle.value)
+        waits = "wait for memory" if obstacle is Obstacle.MAX_MEMORY else "wait"
+        why = describe_wait(seen.namespace, key)
+        yield Finding(f"{count} shard(s) {waits}, such as {key!r}: {why}.", obstacle.value)
+
+
+def mixed_memory_units(seen: Observation) -> Iterator[Finding]:
+    """A policy whose memory ceiling seems to be in another unit than the executors' own."""
+    ceiling = seen.namespace.info.policy.max_memory_per_executor
+    if ceiling is None or (room := current_room(seen.namespace)) is None:
+        return
+    names = [
+        name
+        for name, record in seen.namespace.executors.items()
+        if (record.profile.max_memory or 0) >= OTHER_UNIT_RATIO * ceiling
+        and room.usage(name).memory > ceiling
+    ]
+    if names:
+        yield Finding(
+            f"max_memory_per_executor is {ceiling}, but these executors exceed it, and declare"
+            f" at least {OTHER_UNIT_RATIO} times as much: {list_names(names)}. They probably use"
+            " another unit, so adding executors will not help."
+        )
 
 
 def misplaced(seen: Observation) -> Iterator[Finding]:

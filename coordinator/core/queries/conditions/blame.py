@@ -10,6 +10,7 @@ from coordinator.core.controller.balancing.decide import STARTS_FAILING
 from coordinator.core.controller.failures.readiness import keeps_crashing_under_its_name
 from coordinator.core.controller.placement.backoffs import backed_off
 from coordinator.core.health.exclusions import BACKOFFS, Fault, Spared
+from coordinator.core.health.parks import is_parked_for_crashes
 from coordinator.core.health.retries import FailedShard, Standing
 from coordinator.core.health.verdict import Signal
 from coordinator.core.model.actions import CutOff
@@ -21,6 +22,7 @@ from coordinator.core.queries.failures import (
     FEW_SHARDS,
     FEW_SHARDS_RATIO,
     LARGE_SHARE,
+    MEMORY_ADVICE,
     describe_errors,
 )
 from coordinator.core.queries.shard_health import EXAMINED_MAX, failing_keys
@@ -128,6 +130,8 @@ def broken_shards(seen: Observation) -> Iterator[Finding]:
         message += f" Of these, {len(new)} broke in the last {RECENT_MINUTES} minutes."
     examined = seen.namespace.shards.get_all(islice(new or keys, EXAMINED_MAX))
     message += f" {describe_errors(seen.soft, examined)}"
+    if any(shard.is_auto_parked and is_parked_for_crashes(shard) for shard in examined):
+        message += f" {MEMORY_ADVICE}"
     retries = map(seen.soft.parks.retry_at, seen.namespace.strikes.auto_parked)
     left_s = _soonest(retries, seen.now)
     if left_s is not None:

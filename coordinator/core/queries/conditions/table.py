@@ -18,6 +18,7 @@ from coordinator.core.queries.conditions import (
     vanished,
 )
 from coordinator.core.queries.conditions.model import Alert, Condition, Severity
+from coordinator.core.queries.failures import MEMORY_ADVICE
 
 _FIX_TASK: Final = "Fix the error: see `{ctl} shard list --health failing`. Tasks are retried."
 _FIX_JOB: Final = (
@@ -184,7 +185,7 @@ CONDITIONS: Final = (
         executors.crashes,
         Severity.WARNING,
         Alert("ExecutorsLost", "ticket"),
-        {"executors_lost": "See `{ctl} executor list` and those executors' logs."},
+        {"executors_lost": "See `{ctl} executor list` and those executors' logs. " + MEMORY_ADVICE},
     ),
     Condition(
         "unassigned",
@@ -253,6 +254,17 @@ CONDITIONS: Final = (
         },
     ),
     Condition(
+        "memory_units",
+        assignment.mixed_memory_units,
+        Severity.NOTICE,
+        alert=None,
+        remedies={
+            "memory_units": "`memory_limit` reports bytes. Run `{set}"
+            " max_memory_per_executor=null`, or give that and default_shard_memory in the"
+            " executors' unit."
+        },
+    ),
+    Condition(
         "no_room",
         assignment.no_room,
         Severity.BLOCKING,
@@ -261,9 +273,10 @@ CONDITIONS: Final = (
             "pool": "Start, undrain or uncordon an executor of the pool: see `{ctl} pool list`.",
             "max_shards": "Add executors, or raise max_shards_per_executor or the executors'"
             " max_shards.",
-            "max_memory": "Add executors, or raise max_memory_per_executor or the executors'"
-            " max_memory. If a shard is smaller at its start, run `{ctl} shard drain KEY` and"
-            " `undrain` it.",
+            "max_memory": "`{ctl} executor list` shows each executor's memory. Add executors, or"
+            " give them more memory and raise their memory_limit or max_memory, or the policy's"
+            " max_memory_per_executor. If a shard is smaller at its start, run `{ctl} shard drain"
+            " KEY` and `undrain` it.",
         },
     ),
     Condition(
@@ -271,7 +284,10 @@ CONDITIONS: Final = (
         assignment.misplaced,
         Severity.BLOCKING,
         Alert("ShardsMisplaced", "ticket", for_minutes=15),
-        {"misplaced": "They move when an eligible executor has room: see `{ctl} pool list`."},
+        {
+            "misplaced": "They move when an eligible executor has room: see `{ctl} pool list` and"
+            " `executor list`."
+        },
     ),
     Condition(
         "starts_failing",
@@ -362,9 +378,10 @@ CONDITIONS: Final = (
             "failed_starts": "Fix the error in the executor's log. A successful probe ends the"
             " hold. If none is under way, a restart of the executor brings it forward.",
             "crashes": "Fix the crash in the executor's log. A successful probe ends the hold."
-            " If none is under way, `{ctl} shard move KEY --to EXECUTOR` begins one.",
+            " If none is under way, `{ctl} shard move KEY --to EXECUTOR` begins one. "
+            + MEMORY_ADVICE,
             "crashes_in_service": "Fix the crash in the executor's log. Until then, add executors"
-            " that can take its shards. They do so at its next crash.",
+            " that can take its shards. They do so at its next crash. " + MEMORY_ADVICE,
         },
     ),
     Condition(

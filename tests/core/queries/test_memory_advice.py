@@ -1,0 +1,60 @@
+"""What operators are told when executors may lack memory."""
+
+from dataclasses import replace
+
+import pytest
+
+from coordinator.core.queries.holds import remedy
+from tests.core.controller.failures.task_worlds import TaskWorld
+from tests.core.controller.placement.pools_and_ceilings import hold_messages, world_with_executors
+from tests.core.controller_world import NO_BALANCING, World
+from tests.core.simulated_executor import SimExecutor
+
+
+@pytest.mark.parametrize("reason", ["executors_lost", "crashes", "crashes_in_service"])
+def test_the_advice_after_crashes_names_memory_and_the_option(reason):
+    assert "lack of memory: then pass `memory_limit=`" in remedy("orders", reason)
+
+
+def test_a_park_after_crashes_names_memory():
+    world = World(executors=4, policy=NO_BALANCING).run_until_settled()
+    for executor in world.executors.values():
+        executor.restarts_after_s = 1.0
+        executor.crashes_on_start.add("7")
+    world.stop_and_leave(world.owners["7"])
+    world.run_until(lambda w: w.namespace.shards["7"].is_auto_parked, within_s=600)
+    assert "`memory_limit=`" in hold_messages(world)["poison"]
+
+
+def test_a_park_after_errors_does_not_name_memory():
+    world = TaskWorld()
+    world.fails = lambda _executor, key: key in ("0", "1")
+    world.run_until(lambda w: w.is_parked("0"), within_s=150)
+    assert "memory" not in hold_messages(world)["poison"]
+
+
+def test_shards_that_wait_for_memory_are_named_as_such():
+    world = world_with_executors(["e1", "e2"], shards=2, max_memory_per_executor=100)
+    world.shard_memory = {"0": 60, "1": 60}
+    world.run_for(seconds=5).crash("e1")
+    assert "1 shard(s) wait for memory" in hold_messages(world.run_for(seconds=15))["max_memory"]
+    assert "memory_limit" in remedy("orders", "max_memory")
+
+
+@pytest.mark.parametrize(
+    ("in_policy", "declared", "size", "is_mixed"),
+    [
+        pytest.param(8000, 2**29, 2**20, True, id="MB and bytes"),
+        pytest.param(2**21, 2**24, 2**20, False, id="a full fleet"),
+        pytest.param(8000, 2**29, 20, False, id="a ceiling that means no limit"),
+        pytest.param(8000, None, 2**20, False, id="no ceiling of its own"),
+        pytest.param(None, 2**29, 2**20, False, id="no policy"),
+    ],
+)
+def test_a_ceiling_in_another_unit_is_a_notice(monkeypatch, in_policy, declared, size, is_mixed):
+    plain = SimExecutor.profile.fget
+    profile = property(lambda executor: replace(plain(executor), max_memory=declared))
+    monkeypatch.setattr(SimExecutor, "profile", profile)
+    world = world_with_executors(["e1"], shards=3, max_memory_per_executor=in_policy)
+    world.shard_memory = dict.fromkeys("012", size)
+    assert ("memory_units" in hold_messages(world.run_for(seconds=5))) is is_mixed
