@@ -82,6 +82,7 @@ class SimExecutor:
     capacity: float = UNDECLARED_CAPACITY
     zone: str = ""
     max_shards: int | None = None
+    max_memory: int | None = None
     predecessor_dead: str = ""
     """The incarnation that its heartbeats report as certainly dead, or ""."""
     joining: bool = True
@@ -115,6 +116,7 @@ class SimExecutor:
             capacity=self.capacity,
             zone=self.zone,
             max_shards=self.max_shards,
+            max_memory=self.max_memory,
             status=self.status,
             back_within_s=self.back_within_s,
             version=self.version,

@@ -1,14 +1,11 @@
 """What operators are told when executors may lack memory."""
 
-from dataclasses import replace
-
 import pytest
 
 from coordinator.core.queries.holds import remedy
 from tests.core.controller.failures.task_worlds import TaskWorld
 from tests.core.controller.placement.pools_and_ceilings import hold_messages, world_with_executors
 from tests.core.controller_world import NO_BALANCING, World
-from tests.core.simulated_executor import SimExecutor
 
 
 @pytest.mark.parametrize("reason", ["executors_lost", "crashes", "crashes_in_service"])
@@ -51,10 +48,8 @@ def test_shards_that_wait_for_memory_are_named_as_such():
         pytest.param(None, 2**29, 2**20, False, id="no policy"),
     ],
 )
-def test_a_ceiling_in_another_unit_is_a_notice(monkeypatch, in_policy, declared, size, is_mixed):
-    plain = SimExecutor.profile.fget
-    profile = property(lambda executor: replace(plain(executor), max_memory=declared))
-    monkeypatch.setattr(SimExecutor, "profile", profile)
+def test_a_ceiling_in_another_unit_is_a_notice(in_policy, declared, size, is_mixed):
     world = world_with_executors(["e1"], shards=3, max_memory_per_executor=in_policy)
+    world.executors["e1"].max_memory = declared
     world.shard_memory = dict.fromkeys("012", size)
     assert ("memory_units" in hold_messages(world.run_for(seconds=5))) is is_mixed

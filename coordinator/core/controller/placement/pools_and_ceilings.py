@@ -24,6 +24,9 @@ RECORD_INTERVAL_S: Final = 1.0
 RESET_INTERVAL_S: Final = 300.0
 """Time for memory to become free, before a shard is tried where it does not seem to fit."""
 
+OTHER_UNIT_RATIO: Final = 100
+"""An amount of memory that is so many times a ceiling is taken to be in another unit."""
+
 
 def plan_memory(namespace: NamespaceState, soft: SoftState, now: float) -> list[Command]:
     """Replicate the next changed sizes. If the command is lost, heartbeats report them again."""
@@ -39,8 +42,9 @@ def plan_memory_reset(namespace: NamespaceState, soft: SoftState, now: float) ->
     """Reset the memory of unassigned shards that fit nowhere because of their last report.
 
     Only a running shard reports its memory, so they would wait forever. One that outgrew every
-    executor was smaller at its start, and is reset at once. Others may really need that much, so
-    they are tried one at a time, smallest first.
+    executor was smaller at its start, and is reset at once. So is a size in another unit, as after
+    a rollback from bytes to MB. Others may really need that much, so they are tried one at a time,
+    smallest first.
     """
     limits = soft.limits
     if limits.index is None or now < limits.next_reset_check_at:
@@ -57,7 +61,12 @@ def plan_memory_reset(namespace: NamespaceState, soft: SoftState, now: float) ->
     if not stalled:
         limits.next_reset_at = inf
         return []
-    keys = sorted(
+    in_other_unit = (
+        key
+        for (pool, _), group in limits.index.unassigned.items()
+        for key in group.above(OTHER_UNIT_RATIO * ceilings.get(pool, inf))
+    )
+    keys = [*islice(in_other_unit, BATCH_SHARDS)] or sorted(
         key
         for key in limits.outgrown
         if any(key in group for group, _ in stalled)

@@ -7,6 +7,7 @@ from typing import Final
 
 from coordinator.core.controller.ownership.mass_failure_failover import hold_limit_s
 from coordinator.core.controller.placement.imported_shards import awaited_executors
+from coordinator.core.controller.placement.pools_and_ceilings import OTHER_UNIT_RATIO
 from coordinator.core.health.verdict import Signal
 from coordinator.core.model.eligibility import Obstacle
 from coordinator.core.model.shard import Cause
@@ -23,9 +24,6 @@ UNASSIGNED_S: Final = 60.0
 """How long shards may be without an owner. A failover or a new namespace takes less."""
 
 HANDOFF_STUCK_S: Final = 120.0
-
-OTHER_UNIT_RATIO: Final = 100
-"""No machine is so much larger than a ceiling that is meant for it."""
 
 REFUSED_JOIN_S: Final = 60.0
 """How long a refused join is reported. The kit retries at least every 15 s."""

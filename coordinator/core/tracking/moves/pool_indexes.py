@@ -57,6 +57,11 @@ class UnassignedShards:
         for index in reversed(range(bisect_right(self.sizes, size))):
             yield from self._by_size[self.sizes[index]]
 
+    def above(self, size: float) -> Iterator[str]:
+        """Yield the shards with more memory than this, smallest first."""
+        for index in range(bisect_right(self.sizes, size), len(self.sizes)):
+            yield from self._by_size[self.sizes[index]]
+
     def smallest_above(self, size: float) -> tuple[int, str]:
         """Return the memory and key of the smallest shard with more than this. One must exist."""
         found = self.sizes[bisect_right(self.sizes, size)]

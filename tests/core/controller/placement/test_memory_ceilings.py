@@ -107,6 +107,27 @@ def test_shards_too_large_for_the_remaining_executor_are_retried_one_per_interva
     assert world.shard_counts == {"small": 2}
 
 
+@pytest.mark.parametrize("has_election", [False, True])
+def test_no_shard_waits_after_a_rollback_from_bytes_to_megabytes(has_election):
+    world = world_with_executors(["e1", "e2"], shards=6)
+    for executor in world.executors.values():
+        executor.max_memory = 2**29
+    world.shard_memory = dict.fromkeys("012345", 20 * 2**20)
+    world.run_for(seconds=8)
+    assert world.namespace.memory.by_key == world.shard_memory
+    world.stop_and_leave("e1")
+    world.add_executor("e3").max_memory = 512
+    world.run_for(seconds=5).stop_and_leave("e2")
+    world.add_executor("e4").max_memory = 512
+    world.shard_memory = dict.fromkeys("012345", 20)
+    if has_election:
+        world.lose_leader()
+        world.run_for(seconds=2).elect_leader()
+    world.run_for(seconds=15)
+    assert all(map(world.executors_running, "012345"))
+    assert world.namespace.memory.by_key == world.shard_memory
+
+
 def world_waiting_for_free_memory():
     """Return a world with 30 of memory free, and two waiting shards that last reported 40."""
     world = world_with_executors(["e1", "e2"], shards=3, max_memory_per_executor=100)
