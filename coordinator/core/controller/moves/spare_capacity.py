@@ -26,7 +26,8 @@ def without_capacity(
         owner = namespace.executors[shard.executor or ""]
         if owner.id in soft.verdicts.unhealthy and not namespace.is_draining(owner):
             leaving.setdefault(namespace.pool_of(owner), []).append(shard)
-    pools = by_pool(fleet.open_executors.values())
+    # An executor that fails too looks idle, so its spare capacity says nothing.
+    pools = by_pool(e for e in fleet.open_executors.values() if e.name not in soft.health.failing)
     return {
         key
         for pool in leaving.keys() & pools.keys()

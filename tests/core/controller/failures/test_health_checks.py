@@ -275,6 +275,14 @@ def test_shards_that_fail_at_once_and_report_no_load_do_not_seem_to_fit():
     assert world.run_for(seconds=30).keys_owned_by("a0") == keys
 
 
+def test_the_capacity_of_an_executor_that_fails_too_does_not_count():
+    world = loaded_world(4.0)
+    world.executors["b0"].capacity = 20.0
+    set_failing(world, "a0", "a1", "b0")
+    assert cordoned(world.run_for(seconds=30)) == ["a0", "a1"]
+    assert not world.started_handoffs()
+
+
 def test_a_drain_empties_an_unhealthy_executor_beyond_the_spare_capacity():
     world = loaded_world(4.0)
     set_failing(world, "a0")
