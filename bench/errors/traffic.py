@@ -3,9 +3,10 @@
 import asyncio
 import contextlib
 import itertools
+import random
 import time
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
 import aiohttp
@@ -37,8 +38,19 @@ class Request(NamedTuple):
     """None unless it got status 200 within `TIMEOUT_S`."""
 
 
+def shuffled_passes(keys: Sequence[str]) -> Iterator[str]:
+    """Yield all keys again and again, each time in another order. Every run has the same orders.
+
+    A fixed order would keep step with the proxy's round robin. Each key would then always arrive
+    at the same host, and a frozen host might get no requests for the keys of the others.
+    """
+    rng = random.Random(0)
+    while True:
+        yield from rng.sample(keys, len(keys))
+
+
 async def send_requests(url: str, keys: Sequence[str], count: int) -> list[Request]:
-    """Request the keys in turn, each time on a new connection. Nothing is retried."""
+    """Request the keys equally often, each time on a new connection. Nothing is retried."""
     connector = aiohttp.TCPConnector(limit=0, force_close=True)
     async with aiohttp.ClientSession(url, connector=connector, raise_for_status=True) as http:
 
@@ -51,7 +63,7 @@ async def send_requests(url: str, keys: Sequence[str], count: int) -> list[Reque
 
         began_at, tasks = time.monotonic(), []
         async with asyncio.TaskGroup() as group:
-            for number, key in zip(range(count), itertools.cycle(keys)):
+            for number, key in enumerate(itertools.islice(shuffled_passes(keys), count)):
                 due_s = number / REQUESTS_PER_S
                 await asyncio.sleep(began_at + due_s - time.monotonic())
                 tasks.append(group.create_task(send(key, due_s)))

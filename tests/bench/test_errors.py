@@ -1,5 +1,7 @@
 """The scoring of the web incidents, and the proxy's configuration."""
 
+import itertools
+
 import pytest
 
 from bench.errors import command, traffic
@@ -36,6 +38,13 @@ def test_failures_are_counted_only_for_the_given_keys():
     requests = served_by("A---") + served_by("BBBB", key="b")
     assert traffic.failed_percent(requests, ["a", "b"]) == 37.5
     assert traffic.failed_percent(requests, ["b"]) == 0
+
+
+def test_keys_are_requested_equally_often_and_round_robin_brings_each_to_every_host():
+    keys = [f"key-{number}" for number in range(len(HOSTS) * traffic.KEYS_PER_HOST)]
+    order = list(itertools.islice(traffic.shuffled_passes(keys), 60 * len(keys)))
+    assert sorted(order) == sorted(keys * 60)
+    assert set(zip(order, itertools.cycle(HOSTS))) == set(itertools.product(keys, HOSTS))
 
 
 def test_each_host_gets_equally_many_keys_or_none_are_chosen():
