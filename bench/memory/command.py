@@ -72,14 +72,15 @@ def to_result(
         else:
             samples.add(f"{label}: kills", column, outcome.kill_count)
             samples.add(f"{label}: time lost", column, round(100 * outcome.lost_share, 1), "%")
-            shares_at_rest += outcome.shares_at_rest
+            if run.system != "hashing":  # its workers are smaller, because they lack the kit
+                shares_at_rest += outcome.shares_at_rest
+    _add_parked_row(samples, outcomes)
     notes = []
     if shares_at_rest:
         notes.append(
-            f"Before the scenes, the workers used {100 * mean(shares_at_rest):.0f} % of their"
+            f"Before the scenes, our workers used {100 * mean(shares_at_rest):.0f} % of their"
             f" limit on average, and at most {100 * max(shares_at_rest):.0f} %."
         )
-        _add_parked_row(samples, outcomes)
     return Result({"memory": samples.to_table("Workers with a memory limit")}, failures, notes)
 
 

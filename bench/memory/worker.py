@@ -12,8 +12,6 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
-from shard_coordinator import Executor, Shard
-
 NAMESPACE: Final = "tenants"
 HOSTS: Final = ("host1", "host2", "host3")
 LIMIT_MIB: Final = 190
@@ -64,6 +62,9 @@ async def run_fixed_share(host: str) -> None:
 
 
 async def run_executor(host: str, **options: Any) -> None:
+    # Imported here, because the time and memory of that import are costs of our side only.
+    from shard_coordinator import Executor, Shard
+
     executor = Executor(namespace=NAMESPACE, host=host, keys=list(SIZE_MIB_BY_TENANT), **options)
 
     @executor.task

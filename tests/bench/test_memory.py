@@ -3,6 +3,8 @@
 import io
 import json
 import signal
+import subprocess
+import sys
 from types import SimpleNamespace
 
 import pytest
@@ -10,11 +12,18 @@ import pytest
 from bench.memory import command, fleet, worker
 from bench.memory.command import FleetOutcome, Run
 from bench.web.cache_app import KINDS, VALUE_BYTES
+from tests.rig.releases import ROOT
 
 
 def test_hashing_gives_each_worker_the_same_memory():
     sizes = list(worker.SIZE_MIB_BY_TENANT.values())
     assert [sum(sizes[index::3]) for index in range(3)] == [100, 100, 100]
+
+
+@pytest.mark.parametrize("module", ["bench.memory.worker", "bench.errors.app"])
+def test_a_restart_with_hashing_does_not_import_the_kit(module):
+    code = f"import sys, {module}; print('shard_coordinator' in sys.modules)"
+    assert subprocess.check_output([sys.executable, "-c", code], cwd=ROOT, text=True) == "False\n"
 
 
 async def test_only_a_worker_above_the_limit_is_killed_and_dead_tenants_lose_time(monkeypatch):
