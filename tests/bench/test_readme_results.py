@@ -78,6 +78,11 @@ def test_the_incidents_match_and_hashing_wins_the_second():
     assert float(ours.removesuffix(" %")) > float(hashing.removesuffix(" %"))
 
 
+def test_the_drawn_incidents_match():
+    wins, _, losses, *_ = cells("incidents-drawn", "100")
+    assert f"Of 100 drawn crash incidents, we win {wins} and lose {losses}." in result("incidents")
+
+
 def test_the_times_to_replace_a_leader_match():
     row = result("leader-failover-and-shard-moves")
     (killed,) = cells("failover", "Leader killed: until a write succeeds")
