@@ -252,6 +252,7 @@ receive_poll() {
 }
 
 was_released() {         # rule 8
+    # shellcheck disable=SC2013  # IFS splits into lines
     for line in $(grep -F -e " $key" "$work/released"); do
         [ "${line#* }" = "$key" ] && [ "${line%% *}" -ge "$epoch" ] && return
     done
@@ -317,7 +318,7 @@ while :; do
         has_lease && [ -z "$poll_pid" ] && [ "$now" -ge "$poll_at" ] && send_poll
         [ -z "$ack_pid" ] && [ -n "$acks" ] && send_acks
     elif [ -z "$shards$beat_pid" ]; then  # rule 7: every stop has ended
-        [ -z "$ended" ] && [ "$closed" = expired ] || break
+        if [ -n "$ended" ] || [ "$closed" != expired ]; then break; fi
         join
     fi
     sleep 0.1
