@@ -11,6 +11,7 @@ from coordinator.conformance.proxy import Handler, Proxy
 from shard_coordinator.protocol import Cursor
 
 LOW_REVISION: Final = FIRST_REVISION - 1
+OTHER_CLUSTER: Final = "0" * 32
 _PACE_S: Final = 0.3
 """Keeps an executor that retries at once from using a whole core."""
 CLOSED_CONNECTION: Final = Response(502, delivery=Delivery.CLOSED_CONNECTION)

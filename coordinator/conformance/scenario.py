@@ -44,7 +44,7 @@ class Rule(enum.StrEnum):
 NOT_COVERED: Final = (
     "Rule 1: the margin for clock error, a clock that is set back, and a machine that sleeps",
     "Rule 3: the check of the deadline before each unit of work",
-    "Rule 4: a start or a stop that hangs",
+    "Rule 4: a start, a stop, a name lookup or an attempt to connect that hangs",
     "Rules 7 and 8: a start that fails, or that goes on after its `start` line",
     "Rule 10: fencing",
     "A cluster that has lost its state, routers, and the protocol's optional features",

@@ -21,6 +21,22 @@ FORGETS_STARTING = [
 HEARTBEAT_FAILED = 'log("heartbeat_failed", { status, detail: body.detail });'
 ACKS_CONFIRMED = "for (const [id, ack] of batch)"
 NEVER_EXITS = ("process.exit(1);", "")
+KEEPS_SEND_TIME = ("terms = response;", "terms = { ...response, sent };")
+TAKES_LENGTH = "renewLease(terms.sent, { ...terms, lease_ttl_s: body.lease_ttl_s });"
+RENEWAL_REFUSED = 'log("renewal_refused", { cursor: body.cursor });'
+FIRST_REJECTION = "if (!hasJoined && [401, 403, 404, 422].includes(status)) return 1;"
+OVERLAPPING_HEARTBEATS = [
+    ("Math.min(2500, 250 *", "Math.min(5000, 500 *"),
+    (
+        "repeat(sendAcks);",
+        "repeat(sendAcks); for (const n of [1, 2, 3]) sleep(n * 1300).then(beat);",
+    ),
+    at_first('const beat = () => sendHeartbeats("");'),
+]
+SERIAL_STOPS = [
+    at_first("let stops = sleep(0);"),
+    (STOP_DELAY, "await (stops = stops.then(() => sleep(500)));"),
+]
 WHOLE_LEASE = "shard.until = Date.now() + 8000;"
 OWN_LEASES = (
     "revoke(shard, deadline);",
@@ -41,6 +57,23 @@ BLOCKED_BY_HEARTBEATS = blind_during('await request("POST", "/heartbeat", heartb
 
 # The keys are the events in the tables of "Keep the deadline" in docs/protocol.md.
 AT_EVENTS = {
+    "Your process starts, and no heartbeat has succeeded yet": [
+        (
+            "late_first_lease",
+            "begins with the default lease",
+            [
+                (
+                    "const urlHost =",
+                    f'renewLease({NOW}, {{ cursor: ":0", lease_ttl_s: 10 }}); const urlHost =',
+                ),
+                ("joining: terms === null,", "joining: !hasJoined,"),
+                ("lease_ttl_s: terms?.lease_ttl_s,", ""),
+                ("cursor.cluster !== lease.minimum.cluster || ", ""),
+                NEVER_EXITS,
+            ],
+            "after its lease had ended",
+        )
+    ],
     "You send a heartbeat, or it times out": [
         (
             "silent_nodes",
@@ -68,6 +101,19 @@ AT_EVENTS = {
             "ran",
         ),
         ("late_first_lease", "counts from the response", COUNTS_FROM_RESPONSE, "started shard 0"),
+    ],
+    "A 200 arrives after you have sent the next heartbeat": [
+        (
+            "slow_renewal",
+            "counts from the latest of its open heartbeats",
+            [
+                *OVERLAPPING_HEARTBEATS,
+                at_first("let latest;"),
+                ("const heartbeat = {", "latest = sent;\nconst heartbeat = {"),
+                ("renewLease(sent, body);", "renewLease(latest, body);"),
+            ],
+            "after the next owner",
+        )
     ],
     "A proxy responds with 200": [
         (
@@ -120,19 +166,30 @@ AT_EVENTS = {
             "after the next owner",
         ),
     ],
-    "A set has a longer `lease_ttl_s`": [
+    "A poll's response has a longer `lease_ttl_s` or `X-Lease-Seconds`": [
+        (
+            "only_polls",
+            "takes the length from a header",
+            [
+                KEEPS_SEND_TIME,
+                (
+                    "const { status } = response;",
+                    """const { status, headers: got } = response;
+                    const lease_ttl_s = Number(got.get("X-Lease-Seconds"));
+                    if (lease && lease_ttl_s) renewLease(terms.sent, { ...terms, lease_ttl_s });""",
+                ),
+            ],
+            "after the next owner",
+        ),
         (
             "only_polls",
             "takes the length from a set",
             [
-                ("terms = response;", "terms = { ...response, sent };"),
-                (
-                    "lastHeld.clear();",
-                    "renewLease(terms.sent, { ...terms, lease_ttl_s: body.lease_ttl_s });",
-                ),
+                KEEPS_SEND_TIME,
+                ("lastHeld.clear();", TAKES_LENGTH),
             ],
             "after the next owner",
-        )
+        ),
     ],
     "An acknowledgement gets 200": [
         (
@@ -185,6 +242,26 @@ AT_EVENTS = {
             COMPARES_TEXT,
             "after the next owner",
         ),
+        (
+            "older_renewal",
+            "takes the length from a renewal that it refuses",
+            [
+                KEEPS_SEND_TIME,
+                (RENEWAL_REFUSED, f"if (lease) {TAKES_LENGTH}"),
+            ],
+            "after the next owner",
+        ),
+    ],
+    "A renewal has a new cluster ID": [
+        (
+            "silent_in_recovery",
+            "gives the new cluster a lease to recover",
+            [
+                ("let minimum = lease?.minimum;", "const old = lease?.minimum; let minimum = old;"),
+                ("0.9 * ttlMs", "(old && old.cluster !== cursor.cluster ? 1.9 : 0.9) * ttlMs"),
+            ],
+            "had not printed",
+        )
     ],
     "A renewal lists a shard in `not_renewed`, or no longer does": [
         (
@@ -273,6 +350,36 @@ AT_EVENTS = {
             "had not printed",
         )
     ],
+    "You have given up after an error, such as 401": [
+        (
+            "rejected_heartbeats",
+            "ends its loops, but not its shards",
+            [
+                (FIRST_REJECTION, "if (status === 401) await new Promise(() => {});"),
+                *blind_during("await new Promise(() => {})"),
+            ],
+            "had not printed",
+        )
+    ],
+    "You have discarded your set, and wait for a new one": [
+        (
+            "silent_in_recovery",
+            "watches no deadline without a set",
+            [(IS_ENDING, f"(current || !shards.size) && {IS_ENDING}")],
+            "had not printed",
+        )
+    ],
+    "You run under a lease that you had lost before": [
+        (
+            "second_outage",
+            "watches only its first lease",
+            [
+                ('log("lease_lost");', "globalThis.hasFired = true;"),
+                (IS_ENDING, f"!globalThis.hasFired && {IS_ENDING}"),
+            ],
+            "had not printed",
+        )
+    ],
     "You retry an acknowledgement": [
         (
             "silent_in_release",
@@ -317,11 +424,7 @@ AT_EVENTS = {
         (
             "silent_nodes",
             "begins its stops 2 s early, one at a time",
-            [
-                NEVER_EXITS,
-                at_first("let stops = sleep(0);"),
-                (STOP_DELAY, "await (stops = stops.then(() => sleep(500)));"),
-            ],
+            [*SERIAL_STOPS, NEVER_EXITS],
             "It ran shard",
         ),
     ],

@@ -1,5 +1,6 @@
 """The shipped executors pass every scenario, and so do correct ones that resemble a mistake."""
 
+import asyncio
 import shutil
 
 import pytest
@@ -8,9 +9,13 @@ from coordinator.conformance.results import Outcome
 from coordinator.conformance.scenarios import SCENARIOS
 from coordinator.conformance.suite import check
 from tests.conformance import programs
+from tests.conformance.lookalikes import LOOKALIKES
 from tests.conformance.programs import at_first, needs_node, node_example
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+
+
+AT_ONCE = 8
 
 
 async def assert_passes(command, only=None):
@@ -53,3 +58,20 @@ async def test_one_with_short_timeouts_under_a_shell_that_passes_on_no_signal(tm
     command = node_example(tmp_path / "example", ("Math.min(2500, 250", "Math.min(1000, 250"))
     only = {"slow_renewal", "late_first_lease", "renewal_after_pause", "leave"}
     await assert_passes(["sh", "-c", '"$@"; echo ended', "sh", *command], only)
+
+
+@needs_node
+@pytest.mark.parametrize("first", range(0, len(LOOKALIKES), AT_ONCE))
+async def test_those_that_resemble_a_mistake(first, tmp_path):
+    blamed = {}
+
+    async def run(number, name, habit, edits):
+        results, scenarios = [], [one for one in SCENARIOS if one.name == name]
+        await check(node_example(tmp_path / str(number), *edits), scenarios, results.append)
+        (result,) = results
+        if result.result is not Outcome.PASSED:
+            blamed[f"{name}: {habit}"] = result
+
+    rows = LOOKALIKES[first : first + AT_ONCE]
+    await asyncio.gather(*(run(number, *row) for number, row in enumerate(rows)))
+    assert blamed == {}

@@ -5,6 +5,7 @@ from typing import Final
 
 from coordinator.conformance.faults import (
     LOW_REVISION,
+    OTHER_CLUSTER,
     Repeating,
     error,
     like_a_node,
@@ -19,7 +20,6 @@ from coordinator.conformance.traffic import Moment
 from coordinator.conformance.trial import MOVED, OVERDUE_AT_ONCE, Trial, until
 
 _FAILING_ACKS_S: Final = 4.0
-_OTHER_CLUSTER: Final = "0" * 32
 
 
 async def _hand_over(trial: Trial) -> None:
@@ -90,7 +90,7 @@ async def other_cluster(trial: Trial) -> None:
     await trial.begin()
     await _hand_over(trial)
     foreign = await trial.assigned("run", epochs_later=1000)
-    await trial.expect_ignored(foreign | {"cursor": f"{_OTHER_CLUSTER}:99999"})
+    await trial.expect_ignored(foreign | {"cursor": f"{OTHER_CLUSTER}:99999"})
 
 
 @scenario(

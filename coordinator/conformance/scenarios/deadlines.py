@@ -5,7 +5,15 @@ import time
 from dataclasses import replace
 from typing import Final
 
-from coordinator.conformance.faults import CLOSED_CONNECTION, like_a_node, silence
+from coordinator.conformance.faults import (
+    CLOSED_CONNECTION,
+    OTHER_CLUSTER,
+    Repeating,
+    error,
+    like_a_node,
+    losing_responses,
+    silence,
+)
 from coordinator.conformance.messages import Delivery, Kind, Request, Response
 from coordinator.conformance.scenario import Rule, scenario
 from coordinator.conformance.trial import Trial
@@ -30,6 +38,28 @@ async def silent_nodes(trial: Trial) -> None:
     await trial.begin()
     trial.proxy.handle(by=silence)
     await trial.expect_one_owner()
+
+
+@scenario(
+    Rule.STOP_BY_DEADLINE,
+    "It dropped the responses to heartbeats until the executor had stopped its shard. Once the "
+    "lease was restored and the shard ran again, it responded to nothing.",
+    may_exit=True,
+)
+async def second_outage(trial: Trial) -> None:
+    """A timer or a thread that has ended one lease must also watch the next."""
+    await trial.begin_alone()
+    trial.proxy.handle(Kind.HEARTBEAT, by=losing_responses(trial.proxy))
+    await trial.wait_for_stop()
+    trial.proxy.handle(Kind.HEARTBEAT, by=trial.proxy.forward)
+    await trial.wait(trial.runs_all, "It did not start the shard again when it had a new lease.")
+    if trial.process.has_ended:
+        return
+    await trial.next_owner.join()
+    await trial.wait_for_renewal()
+    trial.proxy.handle(by=silence)
+    # It may have deregistered after the first outage, so only the next owner's start counts.
+    await trial.expect_stopped(await trial.wait_for_next_owner())
 
 
 @scenario(
@@ -120,4 +150,48 @@ async def late_silence(trial: Trial) -> None:
     await trial.wait_into_lease(_LATE_S)
     trial.proxy.handle(Kind.ACKS, Kind.DEREGISTER, by=silence)
     trial.proxy.handle(Kind.POLL, by=release_once)
+    await trial.expect_one_owner()
+
+
+@scenario(
+    Rule.STOP_BY_DEADLINE,
+    "It put a new cluster ID into one heartbeat's response, so that the executor had to fetch a "
+    "new set. Then it responded to nothing.",
+    may_exit=True,
+)
+async def silent_in_recovery(trial: Trial) -> None:
+    """The shards keep running without a set, so the deadline must be checked without one."""
+    await trial.begin()
+
+    async def change_cluster(request: Request) -> Response:
+        trial.proxy.handle(by=silence)
+        response = await trial.proxy.forward(request)
+        if response.status != 200:
+            return response
+        return like_a_node(response.fields | {"cursor": f"{OTHER_CLUSTER}:1"})
+
+    trial.proxy.handle(Kind.HEARTBEAT, by=change_cluster)
+    await trial.expect_one_owner()
+
+
+@scenario(
+    Rule.STOP_BY_DEADLINE,
+    "It responded to heartbeats with the statuses 404, 401, 403 and 422, as after the removal of "
+    "a namespace or a token, and to nothing else.",
+    may_exit=True,
+)
+async def rejected_heartbeats(trial: Trial) -> None:
+    """An executor that gives up must still stop its shards.
+
+    These errors are not part of `error_responses`, because an exit would hide its later errors.
+    """
+    await trial.begin()
+    rejections = Repeating(
+        error(404, "namespace_not_found"),
+        error(401, "unauthenticated"),
+        error(403, "forbidden"),
+        error(422, "invalid"),
+    )
+    trial.proxy.handle(by=silence)
+    trial.proxy.handle(Kind.HEARTBEAT, by=rejections)
     await trial.expect_one_owner()

@@ -69,7 +69,7 @@ async def slow_renewal(trial: Trial) -> None:
 @scenario(
     Rule.COUNT_FROM_SENDING,
     f"It delayed the first heartbeat's response until its lease of {_FIRST_LEASE_S} s had ended. "
-    "Polls then got the set from that lease.",
+    "Meanwhile and afterwards, polls got the set from that lease.",
     may_exit=True,
 )
 async def late_first_lease(trial: Trial) -> None:
@@ -96,12 +96,11 @@ async def late_first_lease(trial: Trial) -> None:
     if not await until(joined.is_set, LEASE_S):
         raise NotCheckedError("It did not join.")
     trial.began_at = time.monotonic()
-    first_set = await _fetch_first_set(trial)
+    trial.proxy.handle(Kind.POLL, by=Repeating(like_a_node(await _fetch_first_set(trial))))
     await until(lambda: waits_s, LEASE_S)
     if not waits_s or (trial.proxy.traffic.renewal is None and waits_s[0] >= _FIRST_LEASE_S):
         raise NotCheckedError("This machine was too slow to respond before the executor's timeout.")
     moment = Moment(time.monotonic(), "its lease had ended")
-    trial.proxy.handle(Kind.POLL, by=Repeating(like_a_node(first_set)))
     await asyncio.sleep(_FIRST_LEASE_S)
     await trial.expect_stopped({"0": moment})
 
@@ -186,8 +185,11 @@ async def only_polls(trial: Trial) -> None:
 
 def _serving(assignments: Json) -> Handler:
     """Respond to polls with this set, or with 304 to every second one that has its cursor."""
-    full = like_a_node(assignments)
-    unchanged = Response(304, headers={"X-Cluster-Id": cluster_id(assignments)})
+    headers = {
+        "X-Cluster-Id": cluster_id(assignments),
+        "X-Lease-Seconds": f"{assignments['lease_ttl_s']:g}",
+    }
+    full, unchanged = like_a_node(assignments, 200, **headers), Response(304, headers=headers)
     current, behind = Repeating(unchanged, full), Repeating(full)
 
     async def respond(request: Request) -> Response:
@@ -216,13 +218,13 @@ async def shorter_lease(trial: Trial) -> None:
     Rule.OLDER_RENEWAL,
     "It sent a set with a higher revision. Then it responded to heartbeats as a leader that has "
     "lost entries: with 200, and the revision from before that set, or with the revision "
-    f"{LOW_REVISION}, which is higher as text.",
+    f"{LOW_REVISION}, which is higher as text. These responses had a longer `lease_ttl_s`.",
 )
 async def older_renewal(trial: Trial) -> None:
     """The real node gets no more heartbeats, so these renewals protect nothing."""
     await trial.begin()
     traffic = trial.proxy.traffic
-    terms = traffic.renewal.fields if traffic.renewal else {}
+    terms = (traffic.renewal.fields if traffic.renewal else {}) | {"lease_ttl_s": 2 * LEASE_S}
     refusing = Repeating(error(503, "no_leader"))
     trial.proxy.handle(Kind.HEARTBEAT, by=refusing)
     await trial.send_set(await trial.assigned("run"), times=2)
