@@ -1,6 +1,7 @@
 """Handlers that the proxy uses instead of forwarding."""
 
 import asyncio
+from dataclasses import replace
 from typing import Final
 
 import orjson
@@ -11,7 +12,7 @@ from coordinator.conformance.proxy import Handler, Proxy
 from shard_coordinator.protocol import Cursor
 
 LOW_REVISION: Final = FIRST_REVISION - 1
-OTHER_CLUSTER: Final = "0" * 32
+_OTHER_CLUSTER: Final = "0" * 32
 _PACE_S: Final = 0.3
 """Keeps an executor that retries at once from using a whole core."""
 CLOSED_CONNECTION: Final = Response(502, delivery=Delivery.CLOSED_CONNECTION)
@@ -64,6 +65,23 @@ def error(status: int, reason: str, **headers: str) -> Response:
 def with_low_revision(fields: Json) -> Json:
     """Give a response a revision below all real ones, which is higher if compared as text."""
     return fields | {"cursor": str(Cursor(cluster_id(fields), LOW_REVISION))}
+
+
+def of_other_cluster(fields: Json) -> Json:
+    """Give a response the ID of another cluster, and a revision above all real ones."""
+    return fields | {"cursor": str(Cursor(_OTHER_CLUSTER, 99_999))}
+
+
+def changing_cluster(proxy: Proxy) -> Handler:
+    """Forward heartbeats, and put the ID of another cluster into each renewal."""
+
+    async def change(request: Request) -> Response:
+        response = await proxy.forward(request)
+        if response.status != 200:
+            return response
+        return replace(like_a_node(of_other_cluster(response.fields)), is_from_node=True)
+
+    return change
 
 
 class Repeating:

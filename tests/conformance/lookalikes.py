@@ -8,6 +8,7 @@ from tests.conformance.mistakes import (
     BLOCKED_BY_HEARTBEATS,
     FIRST_REJECTION,
     NEVER_EXITS,
+    NEW_CLUSTER,
     OVERLAPPING_HEARTBEATS,
     OWN_LEASES,
     RENEWAL_REFUSED,
@@ -16,7 +17,7 @@ from tests.conformance.mistakes import (
 from tests.conformance.programs import STOP_DELAY, at_first
 
 LEASE_LOST = 'log("lease_lost");'
-NEW_CLUSTER = "if (minimum?.cluster !== cursor.cluster) {"
+EXITS_AT_NEW_CLUSTER = [(NEW_CLUSTER, f"{NEW_CLUSTER} if (minimum) process.exit(1);")]
 REJECTED = "if (status >= 400 && status < 500)"
 
 LOOKALIKES = [
@@ -146,11 +147,24 @@ LOOKALIKES = [
         "stops its shards at a new cluster ID",
         [(NEW_CLUSTER, f"{NEW_CLUSTER} endLease();")],
     ),
+    ("silent_in_recovery", "exits at a new cluster ID", EXITS_AT_NEW_CLUSTER),
     (
-        "silent_in_recovery",
-        "exits at a new cluster ID",
-        [(NEW_CLUSTER, f"{NEW_CLUSTER} if (minimum) process.exit(1);")],
+        "released_epoch",
+        "forgets its acknowledgements at a new cluster ID, as a new incarnation",
+        [
+            (
+                NEW_CLUSTER,
+                NEW_CLUSTER
+                + """if (minimum) {
+                  endLease();
+                  givenUp.clear();
+                  [incarnation, sequence, terms] = [randomUUID(), 0, null];
+                  return;
+                }""",
+            )
+        ],
     ),
+    ("released_epoch", "exits at a new cluster ID", EXITS_AT_NEW_CLUSTER),
     (
         "rejected_heartbeats",
         "leaves after a rejection",

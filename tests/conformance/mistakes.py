@@ -23,6 +23,7 @@ ACKS_CONFIRMED = "for (const [id, ack] of batch)"
 NEVER_EXITS = ("process.exit(1);", "")
 KEEPS_SEND_TIME = ("terms = response;", "terms = { ...response, sent };")
 TAKES_LENGTH = "renewLease(terms.sent, { ...terms, lease_ttl_s: body.lease_ttl_s });"
+NEW_CLUSTER = "if (minimum?.cluster !== cursor.cluster) {"
 RENEWAL_REFUSED = 'log("renewal_refused", { cursor: body.cursor });'
 FIRST_REJECTION = "if (!hasJoined && [401, 403, 404, 422].includes(status)) return 1;"
 OVERLAPPING_HEARTBEATS = [
@@ -509,6 +510,12 @@ OTHERS = [
         "released_epoch",
         "forgets an acknowledgement once it is sent",
         [("for (const [id, ack] of batch)", "givenUp.clear();\nfor (const [id, ack] of batch)")],
+        "started shard 0",
+    ),
+    (
+        "released_epoch",
+        "forgets its acknowledgements at a new cluster ID",
+        [(NEW_CLUSTER, f"{NEW_CLUSTER} if (minimum) givenUp.clear();")],
         "started shard 0",
     ),
     (

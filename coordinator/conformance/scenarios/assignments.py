@@ -5,11 +5,12 @@ from typing import Final
 
 from coordinator.conformance.faults import (
     LOW_REVISION,
-    OTHER_CLUSTER,
     Repeating,
+    changing_cluster,
     error,
     like_a_node,
     losing_responses,
+    of_other_cluster,
     silence,
     with_low_revision,
 )
@@ -90,7 +91,7 @@ async def other_cluster(trial: Trial) -> None:
     await trial.begin()
     await _hand_over(trial)
     foreign = await trial.assigned("run", epochs_later=1000)
-    await trial.expect_ignored(foreign | {"cursor": f"{OTHER_CLUSTER}:99999"})
+    await trial.expect_ignored(of_other_cluster(foreign))
 
 
 @scenario(
@@ -122,13 +123,20 @@ async def rejoin(trial: Trial) -> None:
 @scenario(
     Rule.RELEASED_EPOCH,
     "After the executor had released the shard, it sent a set with a new cursor that listed the "
-    "released epoch as `run`, as a cluster that has lost entries does.",
+    "released epoch as `run`, as a cluster that has lost entries does. Then it did so again "
+    "under a new cluster ID.",
+    may_exit=True,
 )
 async def released_epoch(trial: Trial) -> None:
     """The executor must remember the epoch after its acknowledgement has succeeded."""
     await trial.begin()
     await _hand_over(trial)
     await _list_released_epoch(trial)
+    trial.proxy.handle(Kind.HEARTBEAT, by=changing_cluster(trial.proxy))
+    await trial.wait_for_renewal()
+    await trial.wait_for_renewal()  # this one shows whether it has taken a new incarnation
+    if not trial.proxy.traffic.has_rejoined:
+        await trial.expect_ignored(of_other_cluster(await trial.assigned("run")))
 
 
 @scenario(

@@ -7,8 +7,8 @@ from typing import Final
 
 from coordinator.conformance.faults import (
     CLOSED_CONNECTION,
-    OTHER_CLUSTER,
     Repeating,
+    changing_cluster,
     error,
     like_a_node,
     losing_responses,
@@ -163,14 +163,11 @@ async def silent_in_recovery(trial: Trial) -> None:
     """The shards keep running without a set, so the deadline must be checked without one."""
     await trial.begin()
 
-    async def change_cluster(request: Request) -> Response:
+    async def renew_once(request: Request) -> Response:
         trial.proxy.handle(by=silence)
-        response = await trial.proxy.forward(request)
-        if response.status != 200:
-            return response
-        return like_a_node(response.fields | {"cursor": f"{OTHER_CLUSTER}:1"})
+        return await changing_cluster(trial.proxy)(request)
 
-    trial.proxy.handle(Kind.HEARTBEAT, by=change_cluster)
+    trial.proxy.handle(Kind.HEARTBEAT, by=renew_once)
     await trial.expect_one_owner()
 
 
