@@ -8,6 +8,7 @@ import pytest
 from coordinator.core import commands
 from coordinator.core.controller import controller, idle_turns
 from coordinator.core.controller.idle_turns import IDLE_S
+from coordinator.core.model.reports import HealthReport
 from coordinator.core.model.types import NamespaceKind
 from tests.core import command_builders as cmd
 from tests.core.builders import apply_ok, balancer_policy
@@ -126,8 +127,12 @@ def crash_before_an_election(world):
     world.run_for(12).elect_leader()
 
 
+def failing_check(world):
+    world.executors["e1"].report_health = lambda _now: HealthReport(worked_s=9.0, failing_s=6.0)
+
+
 @pytest.mark.parametrize(
-    "cause", [waiting_move, drain, pin_that_waits, ceiling, crash_before_an_election]
+    "cause", [waiting_move, drain, pin_that_waits, ceiling, crash_before_an_election, failing_check]
 )
 @pytest.mark.usefixtures("among_1000")
 def test_a_namespace_that_waits_for_reports_or_timers_keeps_a_turn_every_second(cause):

@@ -24,7 +24,7 @@ def without_capacity(
     leaving: dict[str, list[Shard]] = {}
     for shard in shards:
         owner = namespace.executors[shard.executor or ""]
-        if owner.id in soft.verdicts.unhealthy and not namespace.is_draining(owner):
+        if owner.id in soft.verdicts.unhealthy:
             leaving.setdefault(namespace.pool_of(owner), []).append(shard)
     # An executor that fails too looks idle, so its spare capacity says nothing.
     pools = by_pool(e for e in fleet.open_executors.values() if e.name not in soft.health.failing)

@@ -185,6 +185,16 @@ def test_a_silent_unhealthy_executor_stays_cut_off_and_is_not_reported_twice():
     world.run_for(seconds=25).partition("a0")
     assert cordoned(world.run_for(seconds=7)) == ["a0"]
     assert "unhealthy" not in hold_messages(world)
+    assert not world.soft_state.verdicts.unhealthy  # its last report is no evidence any more
+
+
+def test_the_failure_of_an_executor_that_has_left_is_forgotten():
+    world = checked_world()
+    set_failing(world, "a0", has_passed=False)
+    world.run_for(seconds=5).stop_and_leave("a0")
+    health = world.run_for(seconds=3).soft_state.health
+    assert not health.failing
+    assert not health.never_passed
 
 
 def test_stores_have_no_limit_and_use_up_that_of_checks():
@@ -201,8 +211,10 @@ def test_the_cordon_names_the_check_once_the_store_is_repaired():
     world = checked_world()
     set_store(world, *ALL)
     set_store(world, "a0", fails=True)
+    [cordon] = world.run_for(seconds=25).namespace.cordons.values()
+    assert cordon.reason == CutOff.NO_STORE
     set_failing(world, "a0")
-    set_store(world.run_for(seconds=25), "a0")
+    set_store(world.run_for(seconds=5), "a0")
     [cordon] = world.run_for(seconds=30).namespace.cordons.values()
     assert cordon.reason == CutOff.UNHEALTHY
 
@@ -322,6 +334,29 @@ def test_a_new_executor_is_in_service_as_soon_as_it_passes_and_has_no_record():
     assert not cordoned(world.run_for(seconds=2.5))
     set_failing(world, "c0")
     assert world.run_for(seconds=20).soft_state.cut_off["c0"].delay_s == 16.0
+
+
+def test_a_new_executor_is_cordoned_without_a_wait_for_the_next_verdict():
+    world = checked_world()
+    world.soft_state.links.next_at = world.now + 60
+    add_broken(world, "c0")
+    assert cordoned(world.run_for(seconds=2)) == ["c0"]
+
+
+def test_a_new_leader_keeps_the_cordon_until_it_has_heard_from_the_executor():
+    world = checked_world()
+    add_broken(world, "c0")
+    world.run_for(seconds=5).executors["c0"].next_heartbeat_at = world.now + 6
+    assert cordoned(elect(world).run_for(seconds=3)) == ["c0"]
+    assert ever_cordoned(world.run_for(seconds=10)) == ["c0"]
+
+
+def test_neither_a_failing_nor_an_untried_executor_keeps_shards_from_one_that_never_passed():
+    world = checked_world(["a0"])
+    set_failing(world, "a0")
+    world.run_for(seconds=3).add_executor("b0")
+    add_broken(world, "c0")
+    assert not ever_cordoned(world.run_for(seconds=10))
 
 
 def test_executors_that_never_pass_do_not_use_up_the_limit():
