@@ -44,6 +44,8 @@ class Use:
 
     is_counted = False
     """Whether it was counted as interrupted."""
+    is_unsaved = False
+    """Whether it stands for changes that a move could lose."""
     scope: "ShardTaskScope | None" = None
     """The run of the shard's task that it belongs to."""
     needs_task = False

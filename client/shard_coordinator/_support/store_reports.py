@@ -33,16 +33,21 @@ class StoreReports:
     """The stores of one executor."""
 
     def __init__(self) -> None:
-        self._shards: Final[dict[Store, set[str]]] = {}
+        self._open: Final[set[tuple[Store, str]]] = set()
+        self._shards: Final[dict[Store, set[str]]] = {}  # of the stores that have a probe
         self._shared: list[Store] = []
         self._has_had_several_shards = False
 
-    def add(self, store: Store, shard: str) -> None:
+    def add(self, store: Store, shard: str, *, has_probe: bool) -> None:
         """Record that a shard has opened the store."""
-        self._shards.setdefault(store, set()).add(shard)
+        self._open.add((store, shard))
+        # Without a probe, an outage looks the same as a `load` that raises for unknown keys.
+        if has_probe:
+            self._shards.setdefault(store, set()).add(shard)
 
     def remove(self, store: Store, shard: str) -> None:
         """Record that a shard has closed the store."""
+        self._open.discard((store, shard))
         shards = self._shards.get(store, set())
         shards.discard(shard)
         if not shards:
@@ -62,6 +67,11 @@ class StoreReports:
             store_failing_s=worst.store_failing_s,
             store_error=worst.store_error,
         )
+
+    def unsaved_s(self) -> float:
+        """Return the age of the oldest unsaved change in any open store, shared or not."""
+        stores = {store for store, _ in self._open}
+        return max((store.report().unsaved_s for store in stores), default=0.0)
 
     def warning(self) -> str:
         """Describe the first failing store that `traffic` leaves out. Empty if there is none."""

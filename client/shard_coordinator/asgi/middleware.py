@@ -67,7 +67,7 @@ from shard_coordinator.stored import Stored
 _log: Final = logging.getLogger("client.asgi")
 
 TIMEOUT_S: Final = 25.0  # longer than a failover, a slow handoff or the start of a new namespace
-_STORED_GROWTH: Final = 15  # a process grows by up to so many times the size of its stored values
+_STORED_GROWTH: Final = 20  # a process grows by up to so many times the size of its stored values
 _FORWARDED: Final = "shard_coordinator.forwarded"  # in the scope; its value is the namespace
 _NO_LIFESPAN: Final = (
     "no lifespan events arrive; add ShardMiddleware to the outermost application instead of a"

@@ -9,6 +9,7 @@ class LateSaves(Use):
     """The keys of a shard whose save is failing or slow. They count as work, so a move waits."""
 
     __slots__ = ("_activity", "_entries", "_is_counted")
+    is_unsaved = True
 
     def __init__(self, activity: Activity) -> None:
         self._activity: Final = activity

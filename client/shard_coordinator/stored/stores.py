@@ -168,9 +168,8 @@ class Stored(Generic[T]):
             cache.open_shard(shard, ends_when_idle=ends_when_idle, shard_of=shard_of)
             if self._table_user is not None:
                 self._table_user.open(shard, cache.shards[shard].entries)
-            # Without a probe, an outage looks the same as a `load` that raises for unknown keys.
-            if reports is not None and cache.health.has_probe:
-                reports.add(cache, shard.key)
+            if reports is not None:
+                reports.add(cache, shard.key, has_probe=cache.health.has_probe)
 
         async def leave() -> None:
             cache = self._cache()

@@ -402,13 +402,21 @@ class HeartbeatSender:
         if not self.features.accepts_traffic:
             return UNSET
         try:
-            if (traffic := self._traffic()) is None:
+            if (traffic := self._with_all_unsaved(self._traffic())) is None:
                 return UNSET
             traffic = bounded(replace(traffic, store_error=redacted(traffic.store_error)))
             return traffic if self.features.accepts_store else without_store(traffic)
         except Exception:  # noqa: BLE001 - user code must not cost the lease
             _log.exception("callback_failed callback=traffic")
             return UNSET
+
+    def _with_all_unsaved(self, traffic: Traffic | None) -> Traffic | None:
+        """While `health` fails, add the tenants' own stores, or a move could lose their changes."""
+        if self.health_check is None or not self.health_check.is_failing:
+            return traffic
+        own = traffic or Traffic()
+        unsaved_s = self._runner.stores.unsaved_s()
+        return replace(own, unsaved_s=unsaved_s) if unsaved_s > own.unsaved_s else traffic
 
     def _with_work(self, heartbeat: Heartbeat, now: float) -> Heartbeat:
         waits, other = self._runner.waits, self._other_work

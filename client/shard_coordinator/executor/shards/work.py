@@ -434,8 +434,12 @@ class WorkWaits:
                 use.interrupt()
 
     def busy(self, shards: Iterable[Shard], now: float) -> list[str]:
-        """Return the keys of the shards that balancing should not choose."""
-        return [shard.key for shard in shards if self.is_enabled and _has_long_work(shard, now)]
+        """Return the keys of the shards that balancing should not choose.
+
+        Those with unsaved changes are included even if moves do not wait for work.
+        """
+        is_busy = _has_long_work if self.is_enabled else _has_unsaved_changes
+        return [shard.key for shard in shards if is_busy(shard, now)]
 
     def waiting(self, now: float) -> dict[str, Work]:
         """Describe the work for which stops wait."""
@@ -459,6 +463,10 @@ def _is_request(use: object) -> bool:
 def _has_long_work(shard: Shard, now: float) -> bool:
     work = shard.activity.work()
     return bool(work) and any(_is_long(use, now - at) for use, at in work.items())
+
+
+def _has_unsaved_changes(shard: Shard, _now: float) -> bool:
+    return any(isinstance(use, Use) and use.is_unsaved for use in shard.activity.requests())
 
 
 def _is_long(use: object, age_s: float) -> bool:
