@@ -88,6 +88,8 @@ nav:
       - docs/workers/serving.md
       - docs/workers/load.md
       - docs/workers/running-work.md
+      - docs/workers/health.md
+      - docs/workers/memory.md
       - docs/workers/frameworks.md
       - docs/workers/task-libraries.md
       - docs/workers/queue-consumer.md

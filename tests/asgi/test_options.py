@@ -14,8 +14,8 @@ import pytest
 from aiohttp import web
 from fastapi import FastAPI
 
-from shard_coordinator import Executor, errors, proxies
-from shard_coordinator.asgi import ShardMiddleware, worker
+from shard_coordinator import Executor, SqlStore, errors, proxies
+from shard_coordinator.asgi import ShardMiddleware, middleware, worker
 from shard_coordinator.asgi.link.addresses import PeerAddress, read_address
 from shard_coordinator.asgi.options import ExecutorOptions
 from shard_coordinator.connection import Access
@@ -33,6 +33,8 @@ from tests.waiting import until
         {"long_polls": "/poll"},
         {"finish_timeout_s": -1},
         {"idle_timeout_s": 0},
+        {"memory_limit": "lots"},
+        {"health": "/health"},
         {"state": dict},  # not a generator function
         {"shard_count": 0},
         {"peer_host": "0.0.0.0"},
@@ -49,6 +51,13 @@ def test_the_error_for_a_wrong_option_names_it(option):
     (name,) = option
     with pytest.raises((TypeError, ValueError), match=name):
         ShardMiddleware(None, **{"namespace": "n", "key": "/{k}"} | option)
+
+
+def test_a_memory_limit_beside_a_stored_state_names_the_max_bytes_that_fits(monkeypatch):
+    monkeypatch.setattr(middleware, "process_bytes", lambda: 140 * 2**20)
+    state = SqlStore("sqlite:///unused.db")
+    with pytest.raises(ValueError, match=f"within 400Mi, give the store `max_bytes={10 * 2**20}`"):
+        ShardMiddleware(None, namespace="n", key="/{k}", state=state, memory_limit="400Mi")
 
 
 def test_an_address_comes_from_the_options_or_else_from_the_environment():

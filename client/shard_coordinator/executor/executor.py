@@ -574,8 +574,6 @@ class Executor:
             self._spawn(explain_idleness(self._profile.namespace, self._components))
         if self._scheduler.jobs:
             self._spawn(self._scheduler.run())
-        if memory is not None:
-            self._spawn(memory.check_policy(self._profile.namespace, self._components.connection))
         self._is_entered = True
         return self
 

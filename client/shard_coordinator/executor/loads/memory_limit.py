@@ -18,7 +18,7 @@ _STATM: Final = Path("/proc/self/statm")
 
 def parse_memory_limit(limit: object, max_memory: int | None = None) -> int | None:
     """Return the limit in bytes, or None if there is none. Raises ValueError."""
-    text = str(limit).strip().lower()
+    text = str(limit).strip().strip("\"'").lower()
     if limit is None or text in _NO_LIMIT:
         return None
     size = 0.0

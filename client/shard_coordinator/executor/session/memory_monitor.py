@@ -6,8 +6,6 @@ import os
 from collections.abc import Callable
 from typing import Final
 
-from shard_coordinator import calls, errors
-from shard_coordinator.connection import Connection
 from shard_coordinator.executor.loads.memory_limit import ceiling_for, process_bytes
 from shard_coordinator.executor.loads.memory_shares import MemoryShare, ReportedSizes
 from shard_coordinator.executor.session.heartbeats import HeartbeatSender
@@ -20,8 +18,6 @@ _log: Final = logging.getLogger("client.executor")
 
 _INTERVAL_S: Final = 0.25  # a crawl can load hundreds of MB in a second
 _URGENT_RATIO: Final = 0.1  # sizes for this part of the ceiling do not wait for a heartbeat
-_POLICY_TIMEOUT_S: Final = 5.0
-_OTHER_UNIT_RATIO: Final = 100  # a policy's ceiling that is so many times lower is not in bytes
 _SET_MEMORY_IGNORED: Final = (
     "`Shard.set_memory` is ignored, because `memory_limit` measures the sizes; remove one of them"
 )
@@ -105,23 +101,6 @@ class MemoryMonitor:
         if keys:
             self._runner.held.note_figure()
         return change
-
-    async def check_policy(self, namespace: str, connection: Connection) -> None:
-        """Warn if the policy's ceiling has another unit."""
-        if connection.has_credentials:
-            return  # the executor role may not read the policy, and refusals raise an alert
-        try:
-            view = await connection.send(calls.namespace(namespace), timeout_s=_POLICY_TIMEOUT_S)
-        except errors.ShardCoordinatorError:
-            return  # the heartbeats report that
-        ceiling = view.policy.max_memory_per_executor
-        if ceiling is not None and ceiling * _OTHER_UNIT_RATIO < self._share.ceiling:
-            _log.warning(
-                "memory_units_differ namespace=%s max_memory_per_executor=%d hint=%s",
-                namespace,
-                ceiling,
-                "`memory_limit` reports bytes, so no shard will fit; remove that policy field",
-            )
 
     def _refuse_set_memory(self) -> None:
         if not self.warning:

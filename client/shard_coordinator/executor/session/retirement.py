@@ -59,6 +59,8 @@ class RetirementReporter:
         # Found by the last sweep and not reported yet, with how long each must have been unused.
         self._idle: dict[Shard, float] = {}
         self._keep: int | None = None  # how many shards the next sweep leaves, at most
+        # Those that the coordinator would not end. Each report makes their requests wait.
+        self._refused: set[Shard] = set()
         self._reported: dict[Shard, float] = {}  # until when each release is expected
         self._swept_at = -math.inf
 
@@ -128,9 +130,14 @@ class RetirementReporter:
 
     def _sweep(self, ttl_s: float) -> None:
         keep, self._keep, self._swept_at = self._keep, None, self._clock()
+        self._refused = set(filter(self._runner.holds, self._refused))
         least_s = ttl_s if keep is None else min(ttl_s, _SHORT_IDLE_S)
-        idle = [shard for shard in self._runner.started() if shard.activity.idle_s >= least_s]
-        idle = [shard for shard in idle if not shard.activity.is_kept()]
+        idle = [
+            shard
+            for shard in self._runner.started()
+            if shard.activity.idle_s >= (ttl_s if shard in self._refused else least_s)
+            and not shard.activity.is_kept()
+        ]
         idle.sort(key=lambda shard: shard.activity.idle_s)
         excess = 0 if keep is None else len(self._runner.granted()) - keep
         self._idle = {
@@ -154,6 +161,7 @@ class RetirementReporter:
                 if kept is None:
                     shard.activity.reopen()
                 elif shard.key in kept:
+                    self._refused.add(shard)
                     shard.activity.touch()  # report it again after another TTL
                     shard.activity.reopen()
             if kept is None:

@@ -1,0 +1,267 @@
+"""Fleets with `memory_limit`, in virtual time. See `memory_fleet.py` for what is simulated."""
+
+import asyncio
+import contextlib
+import itertools
+
+import pytest
+
+from shard_coordinator import Switchboard
+from shard_coordinator.executor.session import memory_monitor
+from tests.client.executor.session.memory_fleet import BASE, MIB, memory_fleet
+
+LIMIT = 180 * MIB
+BALANCED = {"balancer": {"mode": "on"}}
+WEIGHTS = [5, 20, 9, 16, 12, 13, 7, 18]
+
+
+@pytest.fixture
+def full_fleet(monkeypatch):
+    """Three workers at 77 % of their limit, with tenants that differ fourfold."""
+
+    @contextlib.asynccontextmanager
+    async def start(limit=LIMIT, count=24, *, loading=None, **options):
+        unit = 3 * (0.77 * limit - BASE) / (count * 12.5)
+        sizes = {f"t{n:03}": WEIGHTS[(n // 3 + n % 3 * 3) % 8] * unit for n in range(count)}
+        loading = loading or {}
+        async with memory_fleet(monkeypatch, limit, sizes.get, policy=BALANCED, **loading) as fleet:
+            for name in "abc":
+                await fleet.start(name, **options)
+            await fleet.cluster.declare(*sizes)
+            await fleet.cluster.advance(40 + sum(loading.values()))
+            assert len(fleet.running) == count
+            yield fleet
+
+    return start
+
+
+async def lose_a_machine(fleet):
+    await fleet.lose("a")
+    await fleet.cluster.advance(25)
+    await fleet.start("d")
+
+
+async def lose_a_machine_after_an_election(fleet):
+    await fleet.cluster.elect()
+    await lose_a_machine(fleet)
+
+
+async def deploy(fleet, **options):
+    for name in list(fleet.processes):
+        await fleet.stop(name)
+        await fleet.cluster.advance(3)
+        await fleet.start(f"{name}2", **options)
+        await fleet.cluster.advance(10)
+
+
+async def restart_all(fleet):
+    await asyncio.gather(*map(fleet.stop, "abc"))
+    for name in "def":
+        await fleet.start(name)
+        await fleet.cluster.advance(6)
+
+
+@pytest.mark.parametrize("incident", [lose_a_machine_after_an_election, deploy, restart_all])
+@pytest.mark.parametrize(
+    ("limit_mib", "count", "loading"),
+    [
+        (180, 24, {}),
+        pytest.param(96, 24, {"loads_after_s": 8}, marks=pytest.mark.long),
+        pytest.param(180, 24, {"loads_after_s": 20}, marks=pytest.mark.long),
+        pytest.param(8192, 240, {"loads_in_s": 60}, marks=pytest.mark.long),
+    ],
+)
+async def test_a_fleet_that_fits_stays_within_its_limit(
+    full_fleet, incident, limit_mib, count, loading
+):
+    async with full_fleet(limit_mib * MIB, count, loading=loading) as fleet:
+        await incident(fleet)
+        await fleet.cluster.advance(20 + sum(loading.values()))
+        assert len(fleet.running) == count
+        assert fleet.peak_ratio < 0.95
+
+
+async def test_without_the_option_that_fleet_exceeds_its_limit(full_fleet):
+    async with full_fleet(memory_limit=None) as fleet:
+        await lose_a_machine(fleet)
+        assert fleet.peak_ratio > 1
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("before", "after"), [(None, LIMIT), (LIMIT, None), (LIMIT, 2 * LIMIT)])
+async def test_a_deploy_that_changes_the_option_leaves_no_shard_waiting(full_fleet, before, after):
+    async with full_fleet(memory_limit=before) as fleet:
+        await deploy(fleet, memory_limit=after)
+        assert len(fleet.running) == 24
+
+
+@pytest.mark.long
+async def test_a_fleet_at_rest_writes_no_log_entries(full_fleet):
+    async with full_fleet() as fleet:
+        entries = fleet.log_entries
+        for step in range(600):
+            fleet.processes["a"].other = step % 3 * MIB  # requests' buffers
+            await fleet.cluster.advance(0.5)
+        assert fleet.log_entries == entries
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_returned", [True, False])
+async def test_the_hour_after_a_spike_is_quiet(full_fleet, is_returned):
+    async with full_fleet() as fleet:
+        fleet.processes["a"].other = 0.18 * LIMIT
+        await fleet.cluster.advance(10)
+        if is_returned:
+            fleet.processes["a"].other = 0
+        await fleet.cluster.advance(300)
+        entries = fleet.log_entries
+        await fleet.cluster.advance(3300)
+        assert (fleet.log_entries, len(fleet.running)) == (entries, 24)
+        assert len(fleet.stops) <= 4
+        await lose_a_machine(fleet)
+        await fleet.cluster.advance(20)
+        assert len(fleet.running) == 24
+        assert fleet.peak_ratio < 1
+
+
+@pytest.mark.long
+async def test_the_memory_of_scheduled_jobs_does_not_move_tenants_again_and_again(full_fleet):
+    runs = []
+
+    def add_job(process):
+        @process.executor.job(every=60)
+        async def report(shard):
+            runs.append(shard.key)
+            process.other += 10 * MIB
+            await asyncio.sleep(3)
+            process.other -= 10 * MIB
+
+    async with full_fleet(prepare=add_job, max_concurrent_jobs=2) as fleet:
+        await fleet.cluster.advance(300)
+        stops, count = len(fleet.stops), len(runs)
+        await fleet.cluster.advance(600)
+        assert len(fleet.stops) == stops
+        assert len(runs) - count == pytest.approx(240, abs=3)
+        assert fleet.peak_ratio < 1
+
+
+# Keys that end early
+
+
+@pytest.fixture
+def web_worker(monkeypatch):
+    """One worker, whose keys of 6 MiB are created by requests."""
+
+    @contextlib.asynccontextmanager
+    async def start(**options):
+        async with memory_fleet(monkeypatch, LIMIT, lambda _key: 6 * MIB) as fleet:
+            process = await fleet.start("a", address="a", **{"idle_timeout_s": 600} | options)
+            async with fleet.cluster.router() as router:
+                board = Switchboard(process.executor, router)
+
+                @contextlib.asynccontextmanager
+                async def serving(key):
+                    await router.lookup(key, timeout_s=2)
+                    async with board.serving(key, timeout_s=2) as shard:
+                        yield shard
+
+                yield fleet, serving
+
+    return start
+
+
+async def crawl(serving, keys):
+    for key in keys:
+        async with serving(key):
+            await asyncio.sleep(0.25)
+
+
+async def test_a_crawl_ends_the_least_recently_used_keys(web_worker):
+    async with web_worker() as (fleet, serving):
+        for n in range(30):
+            await crawl(serving, [f"d{n:02}", "popular"])
+        assert fleet.peak_ratio < 0.85
+        assert sorted(fleet.stops) == [f"d{n:02}" for n in range(len(fleet.stops))]
+        assert len(fleet.running) >= 12
+
+
+async def test_a_key_in_use_never_ends_for_memory(web_worker):
+    async with web_worker() as (fleet, serving), contextlib.AsyncExitStack() as requests:
+        await crawl(serving, ["unused"])
+        for key in "abc":
+            await requests.enter_async_context(serving(key))
+        await asyncio.sleep(5)
+        for step in range(10):
+            fleet.processes["a"].other = (120 + step) * MIB
+            await asyncio.sleep(1)
+        assert (fleet.stops, fleet.running) == (["unused"], set("abc"))
+        await crawl(serving, "abc")  # they also admit further requests
+
+
+async def test_a_key_that_is_used_while_it_waits_for_its_end_stays(web_worker):
+    async with web_worker(max_concurrent_callbacks=1) as (fleet, serving):
+        await crawl(serving, "abcd")
+        await asyncio.sleep(5)
+        fleet.stops_in_s, fleet.processes["a"].other = 0.2, 120 * MIB
+        await fleet.cluster.until(lambda: fleet.stops)
+        async with serving("b"):
+            await asyncio.sleep(10)
+            assert fleet.running == set("bd")
+
+
+async def test_keys_end_early_only_with_an_idle_timeout(web_worker):
+    async with web_worker(idle_timeout_s=None) as (fleet, serving):
+        await crawl(serving, "abc")
+        fleet.processes["a"].other = 120 * MIB
+        await asyncio.sleep(10)
+        assert fleet.running == set("abc")
+
+
+async def test_declared_shards_stay_and_do_not_shield_the_others(web_worker):
+    async with web_worker() as (fleet, serving):
+        await fleet.cluster.declare(*"abcdef")
+        await asyncio.sleep(5)
+        await crawl(serving, map(str, range(30)))
+        assert fleet.running > set("abcdef")
+        assert fleet.peak_ratio < 0.9
+
+
+async def test_a_shard_that_the_leader_keeps_is_not_offered_again(web_worker, monkeypatch):
+    async with web_worker() as (fleet, _):
+        retirements, offered = fleet.processes["a"].executor._components.retirements, []
+
+        async def request_end(refs, *, send=retirements.request_end, **options):
+            offered.extend(ref.key for ref in refs)
+            return await send(refs, **options)
+
+        monkeypatch.setattr(retirements, "request_end", request_end)
+        await fleet.cluster.declare(*"abcd")
+        fleet.processes["a"].other = 80 * MIB
+        await asyncio.sleep(20)
+        assert (sorted(offered), fleet.running) == (list("abcd"), set("abcd"))
+
+
+# Other units
+
+
+async def test_set_memory_is_ignored_with_a_warning_for_operators(web_worker, caplog):
+    async with web_worker() as (fleet, serving):
+        await crawl(serving, "a")
+        await asyncio.sleep(40)
+        for _ in range(2):
+            async with serving("a") as shard:
+                shard.set_memory(6)
+        await asyncio.sleep(10)
+        operator = fleet.cluster.operator()
+        assert (await operator.shard("test", "a")).memory == 6 * MIB
+        assert "set_memory` is ignored" in str(await operator.balance("test"))
+    assert caplog.text.count("set_memory_ignored") == 1
+
+
+async def test_a_system_that_cannot_measure_runs_without_a_ceiling(monkeypatch, caplog):
+    async with memory_fleet(monkeypatch, LIMIT, int) as fleet:
+        monkeypatch.setattr(memory_monitor, "process_bytes", itertools.repeat(None).__next__)
+        await fleet.start("a")
+        await fleet.cluster.declare("1")
+        await fleet.cluster.until(lambda: fleet.running)
+    assert "memory_limit_ignored" in caplog.text
