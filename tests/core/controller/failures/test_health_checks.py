@@ -102,6 +102,7 @@ def test_operators_see_the_executor_and_its_error_and_no_word_of_a_store():
     namespace, soft, keys = world.namespace, world.soft_state, world.keys_owned_by("a0")
     assert executor_health(namespace, soft, "a0", world.now) == {Health.FAILING: 3}
     assert error_text(soft, namespace.shards[keys[0]]) == "the health check fails: disk full"
+    assert [soft.health.error(name) for name in ("a0", "a1")] == ["disk full", ""]
     assert "only after 15 s" in hold_messages(world.run_for(seconds=5))["unhealthy"]
     messages = hold_messages(world.run_for(seconds=9))
     assert messages["unhealthy"].startswith("The health check fails on 1 of 4 executors: a0.")
@@ -346,7 +347,8 @@ def test_a_new_executor_is_cordoned_without_a_wait_for_the_next_verdict():
 def test_a_new_leader_keeps_the_cordon_until_it_has_heard_from_the_executor():
     world = checked_world()
     add_broken(world, "c0")
-    world.run_for(seconds=5).executors["c0"].next_heartbeat_at = world.now + 6
+    world.run_for(seconds=5)
+    world.executors["c0"].next_heartbeat_at = world.now + 6
     assert cordoned(elect(world).run_for(seconds=3)) == ["c0"]
     assert ever_cordoned(world.run_for(seconds=10)) == ["c0"]
 
