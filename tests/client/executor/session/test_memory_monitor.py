@@ -3,11 +3,13 @@
 import asyncio
 import contextlib
 import itertools
+from types import SimpleNamespace
 
 import pytest
 
 from shard_coordinator import Switchboard
 from shard_coordinator.executor.session import memory_monitor
+from shard_coordinator.executor.session.profile import ExecutorProfile
 from tests.client.executor.session.memory_fleet import BASE, MIB, memory_fleet
 
 LIMIT = 180 * MIB
@@ -185,6 +187,22 @@ async def test_a_crawl_ends_the_least_recently_used_keys(web_worker):
         assert len(fleet.running) >= 12
 
 
+@pytest.mark.long
+async def test_many_keys_that_come_and_go_add_few_log_entries(monkeypatch):
+    async def entries(**options):
+        async with memory_fleet(monkeypatch, LIMIT, lambda _key: 80_000) as fleet:
+            await fleet.start("a", address="a", **options)
+            async with fleet.cluster.router() as router:
+                for first in range(0, 3000, 25):
+                    await asyncio.gather(*(router.lookup(first + n) for n in range(25)))
+                    await asyncio.sleep(0.5)
+            assert 900 < len(fleet.running) < 1300
+            return fleet.log_entries
+
+    without = await entries(memory_limit=None, idle_timeout_s=20)
+    assert await entries(idle_timeout_s=600) <= without + 2 * 60  # two a second
+
+
 async def test_a_key_in_use_never_ends_for_memory(web_worker):
     async with web_worker() as (fleet, serving), contextlib.AsyncExitStack() as requests:
         await crawl(serving, ["unused"])
@@ -265,3 +283,12 @@ async def test_a_system_that_cannot_measure_runs_without_a_ceiling(monkeypatch, 
         await fleet.cluster.declare("1")
         await fleet.cluster.until(lambda: fleet.running)
     assert "memory_limit_ignored" in caplog.text
+
+
+def test_an_executor_that_replaces_an_evicted_one_keeps_the_ceiling(monkeypatch):
+    monkeypatch.setattr(memory_monitor, "_earlier", {})
+    monkeypatch.setattr(memory_monitor, "process_bytes", iter([BASE, LIMIT]).__next__)
+    profiles = [ExecutorProfile("test", name) for name in ("evicted", "next")]
+    for profile in profiles:
+        memory_monitor.start_monitor(LIMIT, profile, SimpleNamespace(), float, is_simulated=False)
+    assert [profile.max_memory for profile in profiles] == [113 * MIB] * 2
