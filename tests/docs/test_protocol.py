@@ -20,7 +20,7 @@ from coordinator.api.schemas.data_plane import (
     HeartbeatResponse,
     RoutingResponse,
 )
-from coordinator.core.model.reports import RunningWork, TaskFailures, TrafficReport
+from coordinator.core.model.reports import HealthReport, RunningWork, TaskFailures, TrafficReport
 from shard_coordinator import shard_for
 from tests.api.responses import OPENAPI_DOCUMENT
 from tests.docs.pages import ROOT
@@ -92,7 +92,7 @@ def test_openapi_has_every_header_on_the_page(text):
 
 
 @pytest.mark.parametrize(
-    "schema", [AcksRequest, CursorResponse, TaskFailures, RunningWork, TrafficReport]
+    "schema", [AcksRequest, CursorResponse, TaskFailures, RunningWork, TrafficReport, HealthReport]
 )
 def test_every_field_of_the_other_reports_is_named(schema):
     assert [
@@ -114,6 +114,7 @@ def test_json_examples_match_their_schemas():
         AcksRequest,
         HeartbeatRequest,
         TrafficReport,
+        HealthReport,
     )
     for example, schema in zip(examples, schemas, strict=True):
         decoded = json.loads(msgspec.json.encode(msgspec.json.decode(example, type=schema)))
