@@ -100,3 +100,11 @@ def test_a_size_falls_late():
     sizes = sized("a", "b")
     assert not sizes.update(LOADING_S, 100, 50, [])
     assert (set(sizes.update(LOADING_S + 1, 100, 50, [])), sizes.size) == ({"a", "b"}, 50)
+
+
+def test_a_size_falls_at_once_when_new_shards_have_loaded():
+    sizes = sized("a")
+    sizes.add("b", 0)
+    sizes.update(1, 100, 50, [])
+    sizes.update(LOADING_S, 100, 50, [])
+    assert sizes.size == 50

@@ -259,6 +259,19 @@ async def test_a_shard_that_the_leader_keeps_is_not_offered_again(web_worker, mo
         assert (sorted(offered), fleet.running) == (list("abcd"), set("abcd"))
 
 
+async def test_a_large_growth_does_not_wait_for_a_heartbeat(web_worker):
+    async with web_worker() as (fleet, serving):
+        await crawl(serving, "a")
+        await asyncio.sleep(40)
+        process = fleet.processes["a"]
+        for grown in (15, 30, 45, 60):
+            process.other = grown * MIB
+            await asyncio.sleep(0.3)
+            assert process.executor._components.runner.held.memory == {"a": (6 + grown) * MIB}
+        await asyncio.sleep(2)
+        assert (await fleet.cluster.operator().shard("test", "a")).memory == 66 * MIB
+
+
 # Other units
 
 
