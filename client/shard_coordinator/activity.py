@@ -197,6 +197,7 @@ class Activity:
         "blocks_done",
         "clock",
         "finished_at",
+        "flushes",
         "has_block_failed",
         "has_only_refused",
         "holds_messages",
@@ -232,6 +233,8 @@ class Activity:
         self.finished_at: float | None = None
         """When `Shard.finish` takes effect. The shard is closed from then on."""
         self._saves = 0
+        self.flushes: Final[dict[object, Callable[[], object]]] = {}
+        """For each open store, what saves the shard's changes now and counts them as work."""
         self.scope: ShardTaskScope | None = None
         """The current run of the shard's task, if it has one."""
         self.is_kept: Callable[[], bool] = bool

@@ -6,6 +6,7 @@ database, which says nothing about the executor. Its failure is only a warning.
 """
 
 import math
+from collections.abc import Callable
 from typing import Final, Protocol
 
 from shard_coordinator.traffic import Traffic
@@ -33,6 +34,7 @@ class StoreReports:
     """The stores of one executor."""
 
     def __init__(self) -> None:
+        self.on_open: Callable[[], object] = lambda: None
         self._open: Final[set[tuple[Store, str]]] = set()
         self._shards: Final[dict[Store, set[str]]] = {}  # of the stores that have a probe
         self._shared: list[Store] = []
@@ -41,6 +43,7 @@ class StoreReports:
     def add(self, store: Store, shard: str, *, has_probe: bool) -> None:
         """Record that a shard has opened the store."""
         self._open.add((store, shard))
+        self.on_open()
         # Without a probe, an outage looks the same as a `load` that raises for unknown keys.
         if has_probe:
             self._shards.setdefault(store, set()).add(shard)

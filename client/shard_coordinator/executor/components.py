@@ -20,6 +20,7 @@ from shard_coordinator.executor.loads.recorded_load import RecordedLoad
 from shard_coordinator.executor.loads.sampling import LoadSampler, LoadsCallback
 from shard_coordinator.executor.loads.shard_reports import ShardReports
 from shard_coordinator.executor.runs.code import ShardCode
+from shard_coordinator.executor.runs.tasks import FINISH_TIMEOUT_S
 from shard_coordinator.executor.session.assignments import AckSender, AssignmentPoller
 from shard_coordinator.executor.session.health_check import HealthCheck
 from shard_coordinator.executor.session.heartbeats import HeartbeatSender
@@ -100,6 +101,8 @@ class Components:
             if self.heartbeats.features.accepts_health:
                 self.heartbeats.send_now()
 
+        # The check causes moves just when saves may fail, so those moves must be able to wait.
+        self.runner.stores.on_open = lambda: self.runner.waits.enable(FINISH_TIMEOUT_S)
         self.heartbeats.health_check, check.on_change = check, follow
         follow()
 

@@ -243,10 +243,12 @@ class Cache:
             raise RuntimeError(f"shard {shard.key!r} is already open; open it once, when it starts")
         run = OpenShard(shard, ends_when_idle, shard_of, LateSaves(shard.activity), Charges(shard))
         self.shards[shard] = self._runs_by_name[shard.namespace, shard.key] = run
+        shard.activity.flushes[self] = lambda: self.saver.flush(run)
         self.memory.end_if_empty(run, self.limits.idle_s)
 
     async def close_shard(self, shard: Shard) -> None:
         """Save and drop the shard's keys. Raises `OutcomeUnknown` if some were not saved."""
+        shard.activity.flushes.pop(self, None)
         try:
             await Stop(self.shards[shard], self.memory, self.loader, self.limits).run()
         finally:

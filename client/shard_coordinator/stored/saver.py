@@ -25,7 +25,7 @@ from shard_coordinator._support.log_throttle import LogThrottle
 from shard_coordinator._support.user_code.callbacks import error_text, is_cancelling
 from shard_coordinator.errors import FencedOut, LeaseLost, Misdirected, Refused
 from shard_coordinator.stored.backends import Backend, Limits, UnsavableError
-from shard_coordinator.stored.entries import DELETION, Entry, Phase
+from shard_coordinator.stored.entries import DELETION, Entry, OpenShard, Phase
 from shard_coordinator.stored.health import HealthTracker
 from shard_coordinator.stored.uses import PAUSE_S
 from shard_coordinator.stored.write_queue import WriteQueue
@@ -154,6 +154,14 @@ class Saver:
             self._loop.call_soon(self._check_for_waiters, entry)
         self._await_snapshot[entry].append(waiter)
         return waiter
+
+    def flush(self, run: OpenShard) -> None:
+        """Save the shard's changes now. A move waits for them, as it does for late saves."""
+        for entry in list(run.entries.values()):
+            may_differ = entry in self._due or entry in self._postponed or entry in self.unsaved
+            if may_differ and entry.phase in _RESUMING and self.differs(entry):
+                run.late_saves.add(entry)
+                self.request(entry)
 
     def delete(self, entry: Entry) -> Waiter:
         """Delete the key. The result is None once it is deleted, or else the error."""

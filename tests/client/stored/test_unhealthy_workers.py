@@ -1,22 +1,24 @@
 """Unsaved changes on a worker whose `health` function fails. The kit and the leader are real."""
 
 import asyncio
+import contextlib
 from functools import partial
 
 import pytest
 
-from shard_coordinator import Executor, Stored
+from shard_coordinator import Executor, Misdirected, Stored
+from shard_coordinator.executor.shards.work import WorkWaits
 from shard_coordinator.testing import LocalCluster
-from tests.client.stored.counters import Store
+from tests.client.stored.counters import DeletingStore, Store, opened
 
 
 class Worker:
     """Its tenants share one `Stored`, or have one each."""
 
-    def __init__(self, cluster, name, *, is_shared):
+    def __init__(self, cluster, name, *, is_shared=True, **options):
         self.is_healthy, self.uses, self.database = True, {}, Store()
         self.executor = Executor(
-            cluster.endpoints, namespace="test", name=name, host=name, health=self.check
+            cluster.endpoints, namespace="test", name=name, host=name, health=self.check, **options
         )
         shared = Stored(self.database.load, save=self.database.save)
 
@@ -55,3 +57,60 @@ async def test_a_shard_stays_on_an_unhealthy_worker_until_it_is_saved(is_shared,
             a.database.refused = set()
             await cluster.until(lambda: len(b.executor.running()) == 4)
             assert a.database.values == {"0": {"count": 1}, "1": {"count": 1}}
+
+
+@pytest.mark.parametrize("options", [{}, {"finish_timeout_s": 60}], ids=["default", "waiting"])
+async def test_a_change_just_before_the_move_is_not_lost(options):
+    keys = [str(number) for number in range(30)]
+    async with LocalCluster(shard_count=len(keys)) as cluster:
+        a, b = Worker(cluster, "a", **options), Worker(cluster, "b", **options)
+        async with a.executor, b.executor:
+            await cluster.place(dict.fromkeys(keys, "a"))
+            for key in keys:
+                await a.add(key)
+            await asyncio.sleep(2)
+            a.is_healthy, a.database.refused, changed = False, set(keys), []
+            await asyncio.sleep(14)
+            for key in keys:  # the moves begin among these changes
+                with contextlib.suppress(Misdirected):
+                    await a.add(key)
+                    changed.append(key)
+                await asyncio.sleep(0.2)
+            assert 0 < len(changed) < len(keys)
+            await asyncio.sleep(150)  # longer than a stop retries its saves
+            assert [key for key in keys if cluster.owners().get(key) == "a"] == changed
+            a.database.refused = set()
+            await cluster.until(lambda: len(b.executor.running()) == len(keys))
+            assert [key for key in keys if a.database.values[key]["count"] == 2] == changed
+
+
+@pytest.mark.parametrize("save_s", [0.01, 0.5, 2])
+async def test_a_key_that_keeps_changing_leaves_promptly_if_its_store_works(save_s):
+    async with LocalCluster(shard_count=1) as cluster:
+        a, b = Worker(cluster, "a"), Worker(cluster, "b")
+        async with a.executor, b.executor:
+            await cluster.place({"0": "a"})
+            a.is_healthy, a.database.delay_s, count = False, save_s, 0
+            async with asyncio.timeout(40):
+                while not b.executor.running():
+                    if (shard := a.executor.owned("0")) is not None:
+                        with contextlib.suppress(Misdirected), shard.in_use():
+                            await a.add("0")
+                            count += 1
+                    await asyncio.sleep(0.05)
+            assert a.database.values == {"0": {"count": count}}
+
+
+async def test_failing_saves_make_a_shard_busy_even_if_moves_do_not_wait(virtual_time):
+    waits, store = WorkWaits(None, on_reopen=print, on_waiting=print), DeletingStore()
+    async with opened(store) as keys:
+        await keys.add()
+        store.is_down = True
+        await asyncio.sleep(5)
+        busy = waits.busy([keys.shard], keys.shard.activity.clock())
+        store.is_down = False
+        await asyncio.sleep(30)
+        assert (busy, waits.busy([keys.shard], keys.shard.activity.clock())) == (
+            [keys.shard.key],
+            [],
+        )

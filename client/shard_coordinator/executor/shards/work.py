@@ -8,6 +8,10 @@ serves again. Only the time limit of a required move or of an exit closes a shar
 At that moment, a `MessageHold` lets the shard's WebSockets finish their messages. If one is slow,
 the shard serves requests again, and the stop gives up its turn, because an exit has no time to wait
 for one room after another. The stop then needs a second moment without work.
+
+A stop that has begun cannot be withdrawn, and loses the changes that it cannot save. An unhealthy
+worker may well be unable to save, and would notice that only a second after a change. Its stores
+therefore save once before the stop begins. If that fails, the changes are work, and the stop waits.
 """
 
 import contextlib
@@ -74,6 +78,7 @@ class WorkWait:
         self._hold: Final = MessageHold(shard.activity)
         self._failed_holds = 0  # those that other work has outlasted
         self._is_reported = False
+        self._has_flushed = False
         self.follow_task()
 
     def follow_task(self) -> None:
@@ -163,6 +168,8 @@ class WorkWait:
             self._hold_messages(now)
         if now < self._hold.finished_at:
             return self._wait_for_messages(work, now)
+        if not work and has_turn:
+            work = self._flush_if_unhealthy()
         if not work:
             return Step.STOP if not has_turn or activity.close_if_no_work() else Step.PAUSE
         step = self._review_work(work, now, has_turn=has_turn)
@@ -171,6 +178,19 @@ class WorkWait:
             # If the work is part of a message, the socket's next one would only begin more.
             self._hold.release(only_idle=True)
         return step
+
+    def _flush_if_unhealthy(self) -> dict[object, float]:
+        """Begin the saves that must precede the stop, and return them as work.
+
+        One success shows that the store works. More would never let a busy key stop.
+        """
+        if self._waits.failing_since == NEVER or self._has_flushed:
+            return {}
+        for flush in self._activity.flushes.values():
+            flush()
+        work = self._activity.work()
+        self._has_flushed = bool(work)
+        return work
 
     def _review_work(self, work: Mapping[object, float], now: float, *, has_turn: bool) -> Step:
         if not self._is_reported and self.describe(now) is not None:
