@@ -66,4 +66,5 @@ async def test_own_errors_follow_the_policy_of_the_application(workers: WebWorke
     for response in responses:
         allowed = response.headers.get("access-control-allow-origin")
         assert allowed == (PAGE if origin == PAGE else None)
+        assert response.headers["access-control-allow-credentials"] == "true"
         assert response.headers["vary"] == "Origin"
