@@ -56,7 +56,8 @@ def test_the_error_for_a_wrong_option_names_it(option):
 def test_a_memory_limit_beside_a_stored_state_names_the_max_bytes_that_fits(monkeypatch):
     monkeypatch.setattr(middleware, "process_bytes", lambda: 140 * 2**20)
     state = SqlStore("sqlite:///unused.db")
-    with pytest.raises(ValueError, match=f"within 400Mi, give the store `max_bytes={10 * 2**20}`"):
+    advice = f"within 400Mi, remove memory_limit and give the store `max_bytes={10 * 2**20}`"
+    with pytest.raises(ValueError, match=advice):
         ShardMiddleware(None, namespace="n", key="/{k}", state=state, memory_limit="400Mi")
 
 

@@ -381,7 +381,8 @@ def _check_memory_limit(options: ExecutorOptions, state: object) -> None:
         max_bytes = ceiling_for(limit, process_bytes() or 0) // _STORED_GROWTH
         raise ValueError(
             "memory_limit cannot be combined with a `Stored` state, whose cache does not depend on"
-            f" the shards; to stay within {limit >> 20}Mi, give the store `max_bytes={max_bytes}`"
+            f" the shards; to stay within {limit >> 20}Mi, remove memory_limit and give the store"
+            f" `max_bytes={max_bytes}`"
         )
 
 
