@@ -200,7 +200,7 @@ CASES = {
 }
 """Rule -> the scenario that fails without it."""
 UNIT_TESTS: Mapping[str, str] = {
-    "cursor-floor": "client/executor/test_reconciler.py::"
+    "cursor-floor": "client/executor/shards/test_reconciler.py::"
     "test_after_a_lost_lease_assignments_older_than_the_next_renewal_start_nothing",
 }
 """Rule -> its unit test, for rules whose absence another rule masks in the whole system."""
