@@ -77,6 +77,7 @@ REQUESTS: list[tuple[Record, Record]] = [
     (protocol.Failures, reports.TaskFailures),
     (traffic.Traffic, reports.TrafficReport),
     (protocol.KeyListReport, reports.KeyListRecord),
+    (protocol.HealthReport, reports.HealthReport),
     (protocol.Heartbeat, data_plane.HeartbeatRequest),
     (protocol.EpochRef, data_plane.ClaimRecord),
     (protocol.FailedStart, data_plane.FailedClaim),
