@@ -54,7 +54,7 @@ def test_a_seed_decides_when_a_fleets_clock_starts(monkeypatch):
 def test_a_failure_prints_its_seeds(tmp_path):
     (tmp_path / "test_it.py").write_text("def test_it(): assert False")
     run = subprocess.run(
-        [sys.executable, "-m", "pytest", "-p", "tests.conftest"],
+        [sys.executable, "-m", "pytest", "-p", "tests.conftest", "--basetemp=temporary"],
         cwd=tmp_path,
         env=os.environ | {"TEST_SEED": "7", "PYTHONHASHSEED": "8", "PYTHONPATH": str(ROOT)},
         capture_output=True,

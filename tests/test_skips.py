@@ -26,7 +26,7 @@ def test_only_a_listed_skip_passes(tmp_path, source, is_strict, does_pass):
     (tmp_path / "test_skipped.py").write_text(f"import pytest\n{source}\n")
     (tmp_path / "test_passing.py").write_text("def test_other(): pass\n")
     result = subprocess.run(
-        [sys.executable, "-m", "pytest", "-p", "tests.conftest"],
+        [sys.executable, "-m", "pytest", "-p", "tests.conftest", "--basetemp=temporary"],
         cwd=tmp_path,
         env=os.environ
         | {

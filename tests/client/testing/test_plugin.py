@@ -30,6 +30,8 @@ def run_user_tests(folder, files, *options):
     plugins = ("-p", "shard_coordinator.testing.plugin", *options, "-p", "no:cacheprovider")
     # Keep this repository's pytest configuration out of the run.
     isolation = ("--rootdir", str(folder), "-c", os.devnull, "--import-mode=importlib")
+    # By default, pytest ends by deleting the folders of earlier runs, which can take minutes.
+    isolation += (f"--basetemp={folder / 'temporary'}",)
     result = subprocess.run(
         [sys.executable, "-m", "pytest", "-q", "-W", "error", *plugins, *isolation, *files],
         capture_output=True,
