@@ -234,7 +234,7 @@ class Activity:
         """When `Shard.finish` takes effect. The shard is closed from then on."""
         self._saves = 0
         self.flushes: Final[dict[object, Callable[[], object]]] = {}
-        """For each open store, what saves the shard's changes now and counts them as work."""
+        """For each open store, a function that saves the shard's changes as running work."""
         self.scope: ShardTaskScope | None = None
         """The current run of the shard's task, if it has one."""
         self.is_kept: Callable[[], bool] = bool

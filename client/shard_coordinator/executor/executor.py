@@ -162,8 +162,8 @@ class Executor:
         finish_timeout_s: Makes moves wait for running work: `Shard.in_use` blocks and the calls of
             a `Switchboard`. The shard keeps serving meanwhile. Balancing never interrupts work,
             and a drain or another required move does so after this many seconds. With `task` or
-            `job`, it defaults to 300, or to a job's longer `timeout_s`. So it does with `health`,
-            once a shard opens a `Stored`.
+            `job`, it defaults to 300, or to a job's longer `timeout_s`. With `health`, it
+            defaults to 300 once a shard opens a `Stored`.
         idle_timeout_s: Ends the shards that are unused for this many seconds, in place of the
             namespace's `idle_shard_ttl_s`.
         leave_timeout_s: The time for all stops on exit. The most recently used shards go first, and

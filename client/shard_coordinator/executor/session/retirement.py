@@ -59,7 +59,8 @@ class RetirementReporter:
         # Found by the last sweep and not reported yet, with how long each must have been unused.
         self._idle: dict[Shard, float] = {}
         self._keep: int | None = None  # how many shards the next sweep leaves, at most
-        # Those that the coordinator would not end. Each report makes their requests wait.
+        # Shards that the coordinator refused to end. They are not reported early again, because
+        # each report makes their requests wait.
         self._refused: set[Shard] = set()
         self._reported: dict[Shard, float] = {}  # until when each release is expected
         self._swept_at = -math.inf

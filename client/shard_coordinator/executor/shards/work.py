@@ -182,7 +182,8 @@ class WorkWait:
     def _flush_if_unhealthy(self) -> dict[object, float]:
         """Begin the saves that must precede the stop, and return them as work.
 
-        One success shows that the store works. More would never let a busy key stop.
+        A stop flushes only once: a successful save shows that the store works, and a busy key
+        would always have new changes to wait for.
         """
         if self._waits.failing_since == NEVER or self._has_flushed:
             return {}

@@ -25,7 +25,7 @@ RESET_INTERVAL_S: Final = 300.0
 """Time for memory to become free, before a shard is tried where it does not seem to fit."""
 
 OTHER_UNIT_RATIO: Final = 100
-"""An amount of memory that is so many times a ceiling is taken to be in another unit."""
+"""An amount of memory that exceeds a ceiling by this factor is assumed to be in another unit."""
 
 
 def plan_memory(namespace: NamespaceState, soft: SoftState, now: float) -> list[Command]:

@@ -14,7 +14,7 @@ UNHEALTHY_S: Final = 10.0
 
 
 def unhealthy_ages(namespace: NamespaceState, soft: SoftState, now: float) -> dict[str, float]:
-    """For how long the check has failed on each executor that is reported, longest first."""
+    """Return the seconds for which each unhealthy executor's check has failed, longest first."""
     silent = soft.leases.silent(namespace.info.policy.lease_ttl_s, now)
     ages = {
         name: report.failing_s or 0.0
