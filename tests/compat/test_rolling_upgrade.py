@@ -42,6 +42,7 @@ NEWEST_FORMAT = {
     "0.13.0": 7,
     "0.14.0": 7,
     "0.15.0": 7,
+    "0.16.0": 7,
 }
 """The highest format that each release can read."""
 CURRENT_SERVER = ("-m", "tests.system.compacting")

@@ -99,6 +99,8 @@ async def test_each_version_begins_and_continues_sessions_on_the_other(
         ("0.14.0", "unix"),
         ("0.15.0", "tls"),
         ("0.15.0", "unix"),
+        ("0.16.0", "tls"),
+        ("0.16.0", "unix"),
     ],
     indirect=["release_version"],
 )

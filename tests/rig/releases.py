@@ -20,6 +20,7 @@ RELEASE_COMMITS: Final = {
     "0.13.0": "3e0930fd8730f95dc10ab5d0f9286f7aa31ac950",
     "0.14.0": "dfa77d2bda68e98ceea3ab13b8d6ed97c227be3a",
     "0.15.0": "6f7267b556f7644aadb70f009cc1af5e76c154d4",
+    "0.16.0": "15f58d6560e6ca3409c5810b0f0ae979b4282982",
 }
 ROOT: Final = Path(__file__).parents[2]
 
