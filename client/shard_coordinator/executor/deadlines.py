@@ -25,7 +25,7 @@ _LEASE_MARGIN_S: Final = 0.1  # so that a task ends before the next owner starts
 _REPEAT_MIN_S: Final = 0.05  # a loop that catches every cancellation must not use a whole core
 _ABANDONED_THREAD_S: Final = 15.0  # less than the time for an exit
 _THREAD_S: Final = 300.0
-_UNHEALTHY_S: Final = 15.0  # as for the leader, a shorter failure of `health` changes nothing
+HEALTH_GRACE_S: Final = 15.0  # as for the leader, a shorter failure of `health` changes nothing
 
 
 class StopLimits(NamedTuple):
@@ -50,6 +50,13 @@ class Deadlines(NamedTuple):
     repeat_at: float  # a cancellation that was lost is repeated
     cancel_all_at: float  # the run's tasks no longer wait for each other
     cut_at: float  # they are cancelled even in their clean-up
+
+
+class UnhealthyDeadlines(NamedTuple):
+    """The earlier steps of a stop, while the health check fails."""
+
+    close_at: float  # the shard admits no more work
+    interrupt_at: float  # the request that began at `began_at` is cancelled
 
 
 def stop_deadlines(
@@ -93,13 +100,15 @@ def stop_deadlines(
 
 def unhealthy_deadlines(
     work_s: float, *, failing_since: float, required_at: float, began_at: float = -math.inf
-) -> tuple[float, float]:
+) -> UnhealthyDeadlines:
     """Return when an unhealthy worker closes a shard, and interrupts a request of `began_at`.
 
     Its requests may all hang. They get `work_s`, in two halves as in an exit.
     """
-    since = max(required_at, failing_since + _UNHEALTHY_S)
-    return since + work_s / 2, max(since + work_s, began_at + work_s / 2)
+    since = max(required_at, failing_since + HEALTH_GRACE_S)
+    return UnhealthyDeadlines(
+        close_at=since + work_s / 2, interrupt_at=max(since + work_s, began_at + work_s / 2)
+    )
 
 
 def thread_deadline(abandoned_at: float, timed_out_at: float, cancelled_at: float) -> float:
