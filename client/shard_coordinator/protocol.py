@@ -273,7 +273,7 @@ class HeartbeatAnswer(Struct, frozen=True):
     can_hand_off: bool = True  # false if the executor is leaving and no other takes shards
     accepts_waiting: bool = False  # older nodes reject the heartbeat's fields from `busy` on
     accepts_traffic: bool = False  # older nodes reject `Heartbeat.traffic`
-    is_cut_off: bool = False  # other executors cannot reach this one, or it cannot reach them
+    is_cut_off: bool = False  # it gets no shards, because its links, store or health check fail
     accepts_failing: bool = False  # older nodes reject `failing`, `warning` and `fence_epoch`
     give_up: list[EpochRef] = []  # failing shards to stop, and then to acknowledge as `failed`
     accepts_store: bool = False  # older nodes reject the `store_*` fields of `Traffic`
@@ -289,6 +289,7 @@ class HeartbeatAnswer(Struct, frozen=True):
     has_job_runs: bool = False  # a `JobsRequest` would return requested runs
     follows_crash: bool = False  # at a join: the previous incarnation crashed soon after its start
     accepts_health: bool = False  # nodes before 0.16.0 reject `Heartbeat.health`
+    cut_off_cause: str = ""  # with `is_cut_off`; nodes before 0.17.0 omit it
 
 
 class Assignment(Struct, frozen=True):

@@ -685,6 +685,8 @@ class Executor:
 
     async def _shut_down(self, stops: Coroutine[object, object, None]) -> None:
         """Await `stops`, deregister and cancel the background tasks."""
+        if self._health_check is not None:
+            self._health_check.stop()
         try:
             await stops
             await self._scheduler.write_last_records()

@@ -67,7 +67,8 @@ def heartbeat_response(
     if give_up := soft.tasks.to_give_up(name):
         response.give_up = [*starmap(ClaimRecord, give_up)]
     if any(soft.exclusions.rows.values()):
-        response.is_cut_off = name in soft.cut_off or UNSET
+        if (cut_off := soft.cut_off.get(name)) is not None:
+            response.is_cut_off, response.cut_off_cause = True, cut_off.cause.name.lower()
         response.backoff = backoff_cause(soft, name) or UNSET
     if soft.verdicts.outages:
         response.is_outage = True

@@ -181,6 +181,9 @@ class HeartbeatResponse(Struct, kw_only=True):
     """True if the executor gets no shards, because it and other executors cannot reach each other,
     or because its store or its health check fails while theirs works. It should then fail its
     readiness check. Otherwise omitted."""
+    cut_off_cause: str | UnsetType = UNSET
+    """With `is_cut_off`: `unreachable`, `no_store`, `unhealthy` or `never_healthy`. Nodes before
+    0.17.0 omit this."""
     idle_shard_ttl_s: float | UnsetType = UNSET
     """If present, acknowledge a shard as `idle` once it has been unused for this many seconds."""
     report_interval_s: float = 0.0

@@ -16,6 +16,7 @@ from shard_coordinator.executor.components import Components
 from shard_coordinator.executor.health.readiness import Facts, Readiness
 from shard_coordinator.executor.health.report import Health, format_metrics
 from shard_coordinator.executor.jobs.scheduler import Scheduler
+from shard_coordinator.executor.session.cut_off import CutOff
 from shard_coordinator.executor.session.profile import ExecutorProfile
 from shard_coordinator.lease import LeaseState
 from shard_coordinator.protocol import Failures
@@ -26,6 +27,12 @@ _RESPONSE_S: Final = 0.5  # half of Kubernetes' default timeout for a probe
 _RECOVERED_S: Final = 10.0  # by how much a run must outlast the failed one, as for the leader
 _BLOCKS: Final = "in_use()"  # a task's blocks count as one job with this name
 _NOT_JOINED: Final = "the executor has not joined; see its log"
+_CUT_OFF_REASONS: Final = {
+    CutOff.UNREACHABLE: "the executor cannot reach its peers",
+    CutOff.NO_STORE: "the executor cannot reach its store",
+    CutOff.UNHEALTHY: "the `health` function has failed; see the executor's log",
+    CutOff.NEVER_HEALTHY: "the coordinator has not seen the `health` function pass yet",
+}
 
 
 class HealthMonitor:
@@ -115,11 +122,8 @@ class HealthMonitor:
             return "the lease has expired"
         if (check := self._heartbeats.health_check) is not None and not check.has_passed:
             return "the `health` function has not passed yet; see the executor's log"
-        if self._heartbeats.is_cut_off_for_health:
-            return "the `health` function has failed; see the executor's log"
-        if self._heartbeats.response.is_cut_off:
-            return "the executor cannot reach its store or peers"
-        return ""
+        cause = self._heartbeats.cut_off
+        return "" if cause is None else _CUT_OFF_REASONS[cause]
 
     def _update(self) -> None:
         runner, response, now = self._runner, self._heartbeats.response, self._clock()

@@ -113,6 +113,8 @@ class HealthCheck:
         self._passed_at: float | None = None
         self._error = ""
         self._hung: list[_Call] = []
+        self._stopped_at = math.inf
+        self._calls: asyncio.Task[None] | None = None
 
     @property
     def has_passed(self) -> bool:
@@ -134,11 +136,22 @@ class HealthCheck:
         worked_s = None if self._passed_at is None else max(0.0, round(now - self._passed_at, 3))
         if not self.is_failing:
             return HealthReport(worked_s)
-        return HealthReport(worked_s, max(0.0, round(now - self.failing_since, 3)), self._error)
+        failing_s = min(now, self._stopped_at) - self.failing_since
+        return HealthReport(worked_s, max(0.0, round(failing_s, 3)), self._error)
+
+    def stop(self) -> None:
+        """Cancel `run`, because an exiting program may close what the function uses.
+
+        The last result stays. If that is a failure, its reported duration no longer grows.
+        """
+        self._stopped_at = min(self._stopped_at, self._clock())
+        if self._calls is not None:
+            self._calls.cancel()
 
     async def run(self) -> None:
-        """Call the function until cancelled."""
-        while True:
+        """Call the function until `stop`. This needs a task of its own."""
+        self._calls = asyncio.current_task()
+        while self._stopped_at == math.inf:
             began_at, call = self._clock(), _Call(self._function)
             try:
                 await asyncio.wait({call.task}, timeout=TIMEOUT_S)

@@ -21,6 +21,7 @@ from shard_coordinator.connection import Connection, decoded_answer
 from shard_coordinator.executor.crashes.name_lock import NameLock
 from shard_coordinator.executor.loads.process_monitor import ProcessMonitor
 from shard_coordinator.executor.loads.shard_reports import ShardReports
+from shard_coordinator.executor.session.cut_off import CutOff, cut_off_cause
 from shard_coordinator.executor.session.health_check import HealthCheck
 from shard_coordinator.executor.session.profile import ExecutorProfile
 from shard_coordinator.executor.shards.runner import ShardRunner
@@ -97,7 +98,7 @@ class HeartbeatSender:
         self.on_key_list_response: Callable[[KeyListReport, list[str]], None] = lambda *_: None
         self.runs_tasks = False
         self.health_check: HealthCheck | None = None
-        self.is_cut_off_for_health = False  # also in the time from the repair to its return
+        self.cut_off: CutOff | None = None  # also in the time from the repair to its return
         self.interval_s = _INTERVAL_S
         self.response = _NO_RESPONSE  # the last one
         # The same, without the `accepts_*` flags that a rejected heartbeat has since disproved.
@@ -234,6 +235,7 @@ class HeartbeatSender:
             return
         cursor = _checked_cursor(renewal, response.status, seen)
         self._cluster_id = cursor.cluster_id
+        self.cut_off = cut_off_cause(renewal, heartbeat, self.cut_off)
         self._apply_settings(renewal)
         self._is_joining = False
         self._silent_since = None
@@ -289,7 +291,8 @@ class HeartbeatSender:
     def _apply_settings(self, renewal: HeartbeatAnswer) -> None:
         if not self.has_response:
             self.follows_crash = renewal.follows_crash
-        self._follow_health(renewal)
+        if self.health_check and renewal.accepts_health and not self.response.accepts_health:
+            self.send_now()  # until then, the leader takes this executor for healthy
         self.response = self.features = renewal
         self._lease_ttl_s = renewal.lease_ttl_s
         self.interval_s = max(0.01, renewal.heartbeat_interval_s)
@@ -315,14 +318,6 @@ class HeartbeatSender:
         self._reports.schedule.set_interval(renewal.report_interval_s)
         if self._runner.jobs is not None:
             self._runner.jobs.follow_leader(renewal)
-
-    def _follow_health(self, renewal: HeartbeatAnswer) -> None:
-        if (check := self.health_check) is None:
-            return
-        if renewal.accepts_health and not self.response.accepts_health:
-            self.send_now()  # until then, the leader takes this executor for healthy
-        was_or_is_failing = self.is_cut_off_for_health or check.is_failing
-        self.is_cut_off_for_health = renewal.is_cut_off and was_or_is_failing
 
     def _build_heartbeat(self, now: float) -> Heartbeat:
         profile, features = self._profile, self.features

@@ -114,6 +114,49 @@ async def test_the_reason_for_a_cut_off_names_the_check_until_the_return(fake):
         await until(lambda: executor.health().is_ready)
 
 
+@pytest.mark.parametrize(
+    ("cause", "reason"),
+    [
+        ("unreachable", "cannot reach its peers"),
+        ("no_store", "cannot reach its store"),
+        ("unhealthy", "`health` function has failed"),
+        ("never_healthy", "has not seen the `health` function pass"),
+        ("of_a_later_release", "cannot reach its peers"),
+    ],
+)
+async def test_the_reason_is_the_cause_that_the_leader_names(fake, cause, reason):
+    async with fake.new_executor(health=Check()) as executor:
+        await asyncio.sleep(5)
+        fake.flags |= {"is_cut_off": True, "cut_off_cause": cause}
+        await asyncio.sleep(5)
+        assert reason in executor.health().reason
+
+
+async def test_a_slow_first_call_is_the_cause_if_an_older_leader_names_none(fake):
+    fake.flags["is_cut_off"] = True
+    async with fake.new_executor(health=Check(takes_s=3)) as executor:
+        for _ in range(10):
+            await asyncio.sleep(0.5)
+            assert "`health` function" in executor.health().reason
+
+
+@pytest.mark.parametrize("outcome", [True, False])
+async def test_an_exit_ends_the_calls_and_keeps_the_last_result(fake, outcome):
+    async def slow_stop(_shard):
+        await asyncio.sleep(20)
+
+    check = Check(outcome)
+    async with fake.new_executor(health=check, on_stop=slow_stop) as executor:
+        fake.assign(a=(1, "run"))
+        await until(executor.running)
+        await asyncio.sleep(4)
+        calls, check.outcome, left_at = len(check.called_at), not outcome, fake.clock()
+    assert fake.clock() >= left_at + 20
+    assert len(check.called_at) == calls
+    assert ("error" not in reported(fake)) == outcome
+    assert reported(fake).get("failing_s", 0) < 5  # or the leader would cut it off
+
+
 class HungThreads:
     """A plain check. Its calls hang for as long as the test runs, until `is_repaired`."""
 
