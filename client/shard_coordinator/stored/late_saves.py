@@ -6,23 +6,30 @@ from shard_coordinator.activity import Activity, Use
 
 
 class LateSaves(Use):
-    """The keys of a shard whose save is failing or slow. They count as work, so a move waits."""
+    """The keys of a shard whose save is failing or slow. They count as work, so a move waits.
 
-    __slots__ = ("_activity", "_entries", "_is_counted")
-    is_unsaved = True
+    Only the failing ones count as unsaved. A stop completes a save that is merely slow, and moving
+    shards away is the remedy for a worker whose saves queue up.
+    """
+
+    __slots__ = ("_activity", "_entries", "_failing", "_is_counted", "is_unsaved")
 
     def __init__(self, activity: Activity) -> None:
         self._activity: Final = activity
         self._entries: Final[set[object]] = set()
-        self._is_counted = False
+        self._failing: Final[set[object]] = set()
+        self._is_counted = self.is_unsaved = False
 
     @property
     def what(self) -> str:
         """A short description for operators."""
         return "saves that are failing"
 
-    def add(self, entry: object) -> None:
-        """Record a late save."""
+    def add(self, entry: object, *, is_failing: bool = False) -> None:
+        """Record a late save. One that has failed counts as failing until `discard`."""
+        if is_failing:
+            self._failing.add(entry)
+            self.is_unsaved = True
         if not self._entries:
             self._is_counted = True
             self._activity.begin(self)
@@ -31,6 +38,8 @@ class LateSaves(Use):
     def discard(self, entry: object) -> None:
         """Record that the key is saved or gone."""
         self._entries.discard(entry)
+        self._failing.discard(entry)
+        self.is_unsaved = bool(self._failing)
         if not self._entries:
             self.interrupt()
 

@@ -354,7 +354,7 @@ class Saver:
             self._abandoned.discard(entry)
             if entry.phase is not Phase.ENDED:
                 retried.append(entry)
-                entry.run.late_saves.add(entry)
+                entry.run.late_saves.add(entry, is_failing=True)
                 self._health.record_failure(entry.key, error)
                 self._log_failure(entry, len(errors), error)
         self.queue.retry_later(retried)
@@ -391,8 +391,8 @@ class Saver:
             if now - since < min(_LATE_S, self._limits.timeout_s):
                 break
             run = entry.run
-            run.late_saves.add(entry)
             is_overdue = now - since >= self._limits.timeout_s
+            run.late_saves.add(entry, is_failing=is_overdue)
             if is_overdue and now - run.reported_at >= _REPORT_INTERVAL_S:
                 run.reported_at = now
                 error = unsaved_reason(entry)
