@@ -13,6 +13,8 @@ import contextlib
 import shutil
 from pathlib import Path
 
+from coordinator.api.app import APP_CONTEXT
+from coordinator.api.auth.permissions import Caller, Role
 from coordinator.config.settings import load_settings
 from coordinator.provision import authority
 from tests.api.nodes import running_nodes
@@ -78,4 +80,5 @@ async def running_leader():
 
 def reported_faults(node):
     """Return the problems with its files that a node reports to `cluster check`, as one text."""
-    return "; ".join(node.store.stats.config_faults())
+    revoked = node.app[APP_CONTEXT].access.faults_for(Caller("", Role.OPERATOR))
+    return "; ".join(node.store.stats.config_faults() + revoked)

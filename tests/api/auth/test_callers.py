@@ -11,6 +11,7 @@ hosts for which it may act.
 import asyncio
 import logging
 from collections.abc import AsyncIterator
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
@@ -309,3 +310,35 @@ async def test_host_scoped_token_cannot_take_another_hosts_reservation(
     rejoin = JOIN_ON_H1 | {"incarnation": "i3"}
     assert (await api.post(f"{path}/heartbeat", rejoin, **h1_token)).status == 200
     assert list(node.store.state.namespaces["jobs"].owned("e1")) == ["a"]
+
+
+@pytest.mark.parametrize("ending", ["removed", "expired"])
+@pytest.mark.parametrize(
+    ("scope", "told"),
+    [
+        ({"namespaces": ["mail-out"]}, {"boss", "mail"}),
+        ({"namespaces": ["news", "sh*"]}, {"boss", "shop"}),
+        ({"namespaces": ["news"]}, {"boss"}),
+        ({}, {"boss", "mail", "shop"}),
+    ],
+)
+async def test_an_ended_token_in_use_is_a_fault_only_for_those_who_share_a_namespace(
+    tokens: TokensFile, node: Node, api: ApiClient, *, ending: str, scope: dict, told: set[str]
+):
+    for team in ("mail", "shop"):
+        tokens.add(team, role="operator", namespaces=[f"{team}-*"])
+    if ending == "expired":
+        scope = scope | {"expires_at": datetime.now(UTC) - timedelta(minutes=1)}
+    tokens.add("ended", role="worker", **scope)
+    await until(lambda: "ended" in loaded_labels(node))
+    if ending == "removed":
+        tokens.revoke("ended")
+        await until(lambda: "ended" not in loaded_labels(node))
+    assert (await api.get("/v1/cluster", **tokens.bearer("ended"))).status == 401
+
+    faults = {
+        label: str((await api.get("/v1/cluster", **tokens.bearer(label))).body["config_faults"])
+        for label in ("boss", "mail", "shop")
+    }
+    assert {label for label, text in faults.items() if text != "[]"} == told
+    assert [label for label, text in faults.items() if "'ended'" in text] == ["boss"]
