@@ -210,8 +210,17 @@ def test_the_web_service_requests_the_memory_of_full_workers() -> None:
     assert requested_mib > int(variables["WEB_CONCURRENCY"]) * peak_mib
 
 
-def test_the_worker_is_told_the_memory_limit_of_its_container() -> None:
+def test_the_worker_has_no_memory_limit_by_default() -> None:
+    # With a shared model or cache, the option makes tenants wait that would fit.
     container = first_container("worker/kubernetes.yaml")
+    assert "WORKER_MEMORY_LIMIT" not in {variable["name"] for variable in container["env"]}
+    assert "limits" not in container["resources"]
+
+
+def test_the_commented_lines_tell_the_worker_the_memory_limit_of_its_container() -> None:
+    manifest = (CONFIGS / "worker/kubernetes.yaml").read_text()
+    enabled = re.sub(r"# (?=[ -]*\w+:)", "", manifest)
+    (container,) = next(yaml.safe_load_all(enabled))["spec"]["template"]["spec"]["containers"]
     program = (CONFIGS / "worker/worker.py").read_text()
     name = re.search(r'memory_limit=os.environ.get\("(\w+)"\)', program)[1]
     # Without a divisor, the value is in bytes. Without a limit, it would be the machine's memory.

@@ -57,10 +57,11 @@ spec:
             - name: WORKER_VERSION
               valueFrom:
                 fieldRef: { fieldPath: "metadata.labels['pod-template-hash']" }
-            # In bytes. The worker then gets no more tenants than fit.
-            - name: WORKER_MEMORY_LIMIT
-              valueFrom:
-                resourceFieldRef: { resource: limits.memory }
+            # If the tenants' own state fills the memory, read docs/workers/memory.md. Then add
+            # this, and `limits` below. The worker then gets no more tenants than fit.
+            # - name: WORKER_MEMORY_LIMIT
+            #   valueFrom:
+            #     resourceFieldRef: { resource: limits.memory }
           startupProbe:
             httpGet: { path: /livez, port: health }
             periodSeconds: 2
@@ -78,8 +79,8 @@ spec:
             failureThreshold: 6
           resources:
             requests: { cpu: "1", memory: 256Mi }
-            # Set both so that the tenants fit in one pod fewer than `replicas`.
-            limits: { memory: 256Mi }
+            # For WORKER_MEMORY_LIMIT. Set both so that the tenants fit in one pod fewer than `replicas`.
+            # limits: { memory: 256Mi }
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
