@@ -40,7 +40,7 @@ def parse_memory_limit(limit: object, max_memory: int | None = None) -> int | No
 
 
 def process_bytes() -> int | None:
-    """Return the resident memory without mapped files, which the kernel can drop. Needs Linux."""
+    """Return the resident memory without mapped files and shared memory. Needs Linux."""
     try:
         _, resident, files, *_ = _STATM.read_bytes().split()
     except OSError:  # also while the process has too many open files
@@ -54,6 +54,9 @@ def ceiling_for(limit: int, base: int) -> int:
     if ceiling < 1:
         raise ValueError(
             f"memory_limit is {limit >> 20}Mi, which leaves no room for shards: the process uses"
-            f" {base >> 20}Mi without any, and {1 - USABLE_RATIO:.0%} are kept free"
+            f" {base >> 20}Mi without any, and {1 - USABLE_RATIO:.0%} are kept free. Raise"
+            " the limit, or remove it. With gunicorn's --preload, each worker counts all of the"
+            " preloaded memory: give each that amount, plus its part of the rest of the"
+            " container's limit"
         )
     return ceiling

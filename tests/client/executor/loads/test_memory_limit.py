@@ -56,7 +56,7 @@ def test_an_empty_variable_is_no_limit_and_allows_max_memory():
 
 def test_the_ceiling_leaves_out_the_margin_and_the_empty_process():
     assert ceiling_for(200 * MIB, 40 * MIB) == 130 * MIB
-    with pytest.raises(ValueError, match=r"100Mi, which leaves no room.*uses 90Mi"):
+    with pytest.raises(ValueError, match=r"100Mi, which leaves no room.*uses 90Mi.*--preload"):
         ceiling_for(100 * MIB, 90 * MIB)
 
 
