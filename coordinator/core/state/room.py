@@ -99,7 +99,7 @@ def describe_wait(namespace: NamespaceState, key: str) -> str:
     if room is None or (obstacle := room.why_waiting(key, accepting(namespace))) is None:
         return ""
     where = f" of pool {namespace.pools.of_key(key)!r}" if namespace.info.policy.pools else ""
-    memory = room.limits.memory_of(key)
+    memory = format_memory(room.limits.memory_of(key))
     return {
         Obstacle.POOL: f"no executor{where} accepts shards",
         Obstacle.MAX_SHARDS: f"every available executor{where} is at its shard ceiling",
@@ -110,12 +110,20 @@ def describe_wait(namespace: NamespaceState, key: str) -> str:
 def describe_obstacle(room: Room, key: str, executor: str) -> str:
     """Explain why the executor may not take the shard. Empty if it may."""
     usage, limits = room.usage(executor), room.limits
+    needed, used = format_memory(limits.memory_of(key)), format_memory(usage.memory)
     return {
         None: "",
         Obstacle.POOL: f"shard {key!r} belongs to pool {limits.pools.of_key(key)!r}, but executor"
         f" {executor!r} to pool {usage.pool!r}",
         Obstacle.MAX_SHARDS: f"executor {executor!r} is at its ceiling of {usage.max_shards}"
         " shards",
-        Obstacle.MAX_MEMORY: f"shard {key!r} needs {limits.memory_of(key)} of memory, but executor"
-        f" {executor!r} already uses {usage.memory} of {usage.max_memory}",
+        Obstacle.MAX_MEMORY: f"shard {key!r} needs {needed} of memory, but executor {executor!r}"
+        f" already uses {used} of {format_memory(usage.max_memory)}",
     }[room.obstacle(key, executor)]
+
+
+def format_memory(amount: float) -> str:
+    """Abbreviate amounts that are so large that they are probably bytes, as `shardctl` does."""
+    if amount < 2**20:
+        return str(amount)
+    return f"{amount / 2**20:.0f}Mi" if amount < 10 * 2**30 else f"{amount / 2**30:.1f}Gi"

@@ -3,6 +3,8 @@
 import pytest
 
 from coordinator.core.queries.holds import remedy
+from coordinator.core.state.room import current_room, describe_obstacle
+from shard_coordinator.cli.output import _format_memory
 from tests.core.controller.failures.task_worlds import TaskWorld
 from tests.core.controller.placement.pools_and_ceilings import hold_messages, world_with_executors
 from tests.core.controller_world import NO_BALANCING, World
@@ -35,7 +37,24 @@ def test_shards_that_wait_for_memory_are_named_as_such():
     world.shard_memory = {"0": 60, "1": 60}
     world.run_for(seconds=5).crash("e1")
     assert "1 shard(s) wait for memory" in hold_messages(world.run_for(seconds=15))["max_memory"]
-    assert "memory_limit" in remedy("orders", "max_memory")
+    advice = remedy("orders", "max_memory")
+    assert "With memory_limit, sizes are estimates" in advice
+    assert "load that before the executor joins, or remove the option" in advice
+
+
+@pytest.mark.parametrize(
+    ("size", "shown"), [(2**20 - 1, "1048575"), (123_456_789, "118Mi"), (25 * 2**29, "12.5Gi")]
+)
+def test_a_reason_prints_sizes_as_the_list_of_executors_does(size, shown):
+    world = world_with_executors(["e1", "e2"], shards=2, max_memory_per_executor=size)
+    world.shard_memory = {"0": size, "1": size}
+    key = next(key for key, owner in world.run_for(seconds=5).owners.items() if owner == "e1")
+    assert describe_obstacle(current_room(world.namespace), key, "e2").endswith(
+        f"needs {shown} of memory, but executor 'e2' already uses {shown} of {shown}"
+    )
+    world.crash("e1")
+    assert f"has {shown} of memory free" in hold_messages(world.run_for(seconds=15))["max_memory"]
+    assert _format_memory(size) == shown
 
 
 @pytest.mark.parametrize(

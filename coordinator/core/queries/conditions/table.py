@@ -276,7 +276,9 @@ CONDITIONS: Final = (
             "max_memory": "`{ctl} executor list` shows each executor's memory. Add executors, or"
             " give them more memory and raise their memory_limit or max_memory, or the policy's"
             " max_memory_per_executor. If a shard is smaller at its start, run `{ctl} shard drain"
-            " KEY` and `undrain` it.",
+            " KEY` and `undrain` it. With memory_limit, sizes are estimates that include memory"
+            " which the shards share, such as a model or a cache: load that before the executor"
+            " joins, or remove the option.",
         },
     ),
     Condition(
