@@ -106,24 +106,19 @@ class _LoopThread:
             raise
 
 
-_lock: Final = threading.Lock()
+# By process ID, and created at first use. A lock from before a fork may be held forever. One from
+# before gevent's patch would block all greenlets, including the one that is starting the thread.
+_locks: Final[dict[int, threading.Lock]] = {}
 _current: _LoopThread | None = None
 
 
 def _loop() -> _LoopThread:
     """Return this process's loop thread, starting it if necessary."""
     global _current  # noqa: PLW0603 - one loop per process
-    with _lock:
+    with _locks.setdefault(os.getpid(), threading.Lock()):
         if _current is None or _current.pid != os.getpid():  # uWSGI may run no fork hooks
             _current = _LoopThread()
         return _current
-
-
-if hasattr(os, "register_at_fork"):
-    # Forking while another thread holds the lock would leave it locked forever in the child.
-    os.register_at_fork(
-        before=_lock.acquire, after_in_parent=_lock.release, after_in_child=_lock.release
-    )
 
 
 class _Facade(Generic[A]):
