@@ -9,7 +9,7 @@ import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property, partial
-from typing import Final, Protocol
+from typing import Any, Final, Protocol
 from urllib.parse import unquote
 
 import aiohttp
@@ -18,7 +18,8 @@ from yarl import URL
 from shard_coordinator import proxies
 from shard_coordinator._support.connection.connector import CONNECTED_IP, NodeConnector
 from shard_coordinator._support.connection.host_names import host_name
-from shard_coordinator._support.connection.tls_files import DelegatingContext, TlsFiles, TlsReloader
+from shard_coordinator._support.connection.tls_contexts import DelegatingContext
+from shard_coordinator._support.connection.tls_files import TlsFiles, TlsReloader
 
 # Size limit of a response body. The largest is a routing snapshot: about 60 MiB for a million
 # shards.
@@ -34,9 +35,7 @@ _CERTIFICATE_ADVICE: Final = {
     62: "use a name that the certificate has, or add this one with `cert renew --name`",
     64: "use a name that the certificate has, or add this address with `cert renew --name`",
 }
-_CA_ADVICE: Final = (
-    "name a private CA in SHARDCTL_CA_FILE, or in `tls` if your code passes `endpoints`"
-)
+_CA: Final = "the CA of the nodes' certificates, which `init` writes to clients/api-ca.pem"
 
 
 @dataclass(frozen=True, slots=True)
@@ -158,7 +157,7 @@ class AiohttpTransport:
         self._endpoints: Final = endpoints
         self._connector: NodeConnector | None = None
         self._files: Final = tls if isinstance(tls, TlsFiles) else None
-        self._fixed_context: Final = None if isinstance(tls, TlsFiles) else tls
+        self._fixed_context: Final = None if isinstance(tls, TlsFiles | bool) else tls
         self._socket_path: Final = socket_path
         self._session: aiohttp.ClientSession | None = None
 
@@ -264,6 +263,9 @@ class AiohttpTransport:
         name = host_name(target.raw_host or "")
         if connector is not None:
             connector.observe_no_response(target, ip)
+        if isinstance(error, aiohttp.ClientConnectorCertificateError):
+            what = self._describe_certificate(error.certificate_error)
+            return TransportFailed(what, was_sent=False)
         if isinstance(error, aiohttp.ClientConnectorError):
             return TransportFailed(_describe(error), was_sent=False)
         if isinstance(error, aiohttp.ConnectionTimeoutError):
@@ -306,22 +308,35 @@ class AiohttpTransport:
         """Created at the first HTTPS request, so that other clients do not load any CAs."""
         return TlsReloader(self._files)
 
-    def _context(self) -> ssl.SSLContext:
-        if self._fixed_context:
-            return self._fixed_context
+    def _context(self) -> ssl.SSLContext | aiohttp.Fingerprint:
+        if self._fixed_context and not hasattr(self._fixed_context, "wrap_bio"):
+            return self._fixed_context  # aiohttp accepts a fingerprint, and rejects anything else
         context = DelegatingContext(ssl.PROTOCOL_TLS_CLIENT)
-        context.choose = lambda: self._reloader.current().context
+        context.begin = self._begin_session
         return context
+
+    def _begin_session(self, *arguments: Any, **options: Any) -> ssl.SSLObject:
+        return (self._fixed_context or self._reloader).wrap_bio(*arguments, **options)
+
+    def _describe_certificate(self, error: Exception) -> str:
+        """Say why a node's certificate is not trusted, and what to do."""
+        if self._fixed_context:
+            ca_advice = f"the context in `tls` must trust {_CA}"
+        elif ca_file := self._reloader.ca_file:
+            ca_advice = f"only {ca_file} is trusted, so it must contain {_CA}"
+        else:
+            ca_advice = (
+                f"pass {_CA}: in SHARDCTL_CA_FILE, or as `tls=TlsFiles(FILE)` if your code passes"
+                " `endpoints`"
+            )
+        advice = _CERTIFICATE_ADVICE.get(getattr(error, "verify_code", 0), ca_advice)
+        reason = getattr(error, "verify_message", error)
+        return f"its certificate is not trusted: {reason} ({advice})"
 
 
 def _describe(error: aiohttp.ClientError) -> str:
     """Return a short description of a connection error."""
     # Check TLS errors first: their errno is OpenSSL's, and 1 would read "Operation not permitted".
-    if isinstance(error, aiohttp.ClientConnectorCertificateError):
-        cause = error.certificate_error
-        reason = getattr(cause, "verify_message", cause)
-        advice = _CERTIFICATE_ADVICE.get(getattr(cause, "verify_code", 0), _CA_ADVICE)
-        return f"its certificate is not trusted: {reason} ({advice})"
     if isinstance(error, aiohttp.ClientConnectorSSLError):
         return f"TLS handshake failed: {getattr(error.os_error, 'reason', error.os_error)}"
     if isinstance(error, aiohttp.ClientConnectorDNSError):

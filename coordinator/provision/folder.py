@@ -14,6 +14,7 @@ from coordinator.api.auth.tls import handshake
 from coordinator.api.auth.tokens import generate_token, hash_token
 from coordinator.provision import authority
 from coordinator.provision.authority import ProvisionError
+from shard_coordinator._support.connection.tls_contexts import StandardContext
 
 
 class Certificate(NamedTuple):
@@ -70,8 +71,8 @@ def write_certificate(folder: Path, staging: Path, certificate: Certificate, day
 def _require_handshake(certificate: Path, trusted: Path) -> None:
     """Load the files as a node does. The `openssl` command may accept what Python rejects."""
     server, client = (
-        ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER),
-        ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT),
+        StandardContext(ssl.PROTOCOL_TLS_SERVER),
+        StandardContext(ssl.PROTOCOL_TLS_CLIENT),
     )
     client.check_hostname = False
     client.minimum_version = ssl.TLSVersion.TLSv1_3

@@ -6,6 +6,8 @@ from collections.abc import Iterable
 from datetime import UTC, datetime
 from typing import Final, NamedTuple
 
+from shard_coordinator._support.connection.tls_contexts import StandardContext
+
 WARN_BEFORE_S: Final = 7 * 86_400.0
 WARN_EVERY_S: Final = 86_400.0
 """A certificate's expiry is logged daily, starting a week before."""
@@ -22,7 +24,7 @@ def read_ca_expiries(*paths: str) -> list[Expiry]:
     """Return the expiries of the root and intermediate CAs in these PEM files."""
     expiries = []
     for path in filter(None, paths):
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context = StandardContext(ssl.PROTOCOL_TLS_CLIENT)
         with contextlib.suppress(OSError):  # the file is being replaced, and will be read again
             context.load_verify_locations(path)
         for certificate in context.get_ca_certs():

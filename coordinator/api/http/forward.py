@@ -9,6 +9,7 @@ import io
 import ssl
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager
+from functools import cached_property
 from typing import Final
 
 import aiohttp
@@ -18,6 +19,8 @@ from yarl import URL
 from coordinator.api.http.peer_http import LeaderResponse, exchange
 from coordinator.api.http.problems import ApiError
 from coordinator.consensus import ConsensusNode, Multiplexer
+from shard_coordinator._support.connection.strict_connector import StrictConnector
+from shard_coordinator._support.connection.tls_contexts import client_context
 
 HOP_HEADER: Final = "X-Forwarded-By"
 """Names the forwarding node. A request with this header is never forwarded again."""
@@ -152,15 +155,19 @@ class Forwarder:
             headers=headers,
             timeout=aiohttp.ClientTimeout(sock_connect=CONNECT_TIMEOUT_S),
             allow_redirects=False,
-            ssl=self.tls or True,
+            ssl=(self.tls or self._system_tls) if url.startswith("https://") else True,
         ) as response:
             chunks = response.content.iter_any()
             yield LeaderResponse(response.status, response.headers, response.content_length, chunks)
 
+    @cached_property
+    def _system_tls(self) -> ssl.SSLContext:
+        return client_context(None)
+
     def _pool(self) -> aiohttp.ClientSession:
         if self._session is None:
             self._session = aiohttp.ClientSession(
-                connector=aiohttp.TCPConnector(limit=CONNECTIONS_MAX),
+                connector=StrictConnector(None, limit=CONNECTIONS_MAX),
                 cookie_jar=aiohttp.DummyCookieJar(),
                 auto_decompress=False,
                 skip_auto_headers=("Accept", "Accept-Encoding", "User-Agent", "Content-Type"),

@@ -21,6 +21,7 @@ from coordinator.runtime.secure_files import (
     file_stamp,
     has_safe_mode,
 )
+from shard_coordinator._support.connection.tls_contexts import StandardContext
 
 READ_BYTES: Final = 16 << 10
 """The size of one TLS record, which is the most that one read returns."""
@@ -227,7 +228,7 @@ class Certificates:
         return client, server, expires_at_s
 
     def _context(self, protocol: int) -> ssl.SSLContext:
-        context = ssl.SSLContext(protocol)
+        context = StandardContext(protocol)
         context.minimum_version = ssl.TLSVersion.TLSv1_3
         # LinkPool compares names itself, the same way on both sides and without wildcards.
         context.check_hostname = False

@@ -94,11 +94,19 @@ def running_server(folder, command, connect, stop_signal=signal.SIGKILL, *, drop
         process.wait(TIMEOUT_S)
 
 
+def copy_certificate(stem, folder):
+    """Give the server's user the files `STEM.pem` and `STEM.key`, as `tls.pem` and `tls.key`."""
+    for suffix in (".pem", ".key"):
+        path = shutil.copy(stem.with_suffix(suffix), folder / f"tls{suffix}")
+        os.chown(path, unprivileged_user().get("user", -1), -1)
+
+
 @contextlib.contextmanager
-def postgresql(host=HOST):
+def postgresql(host=HOST, certificate=None):
     """Run a server with the database `fence`, and yield the arguments to connect with.
 
-    `host` can be this machine's address in a test's private network.
+    `host` can be this machine's address in a test's private network. With `certificate`, the
+    server offers TLS.
     """
     initdb, server = find_program("initdb", "postgresql"), find_program("postgres", "postgresql")
     with folder_and_port(setup=PASSWORD) as (folder, port):
@@ -108,6 +116,10 @@ def postgresql(host=HOST):
         login = {"host": host, "port": port, "user": USER, "password": PASSWORD}
         # -F turns fsync off, and the empty -k turns the Unix socket off.
         command = [server, "-D", "data", "-F", "-h", host, "-p", str(port), "-k", ""]
+        if certificate:
+            copy_certificate(certificate, folder)
+            command += ["-l", f"--ssl_cert_file={folder}/tls.pem"]
+            command += [f"--ssl_key_file={folder}/tls.key"]
 
         def connect():
             return psycopg.connect(**login, dbname="postgres", autocommit=True)
@@ -120,7 +132,7 @@ def postgresql(host=HOST):
 
 
 @contextlib.contextmanager
-def mariadb():
+def mariadb(certificate=None):
     """Run a server with the database `fence`, and yield the arguments to connect with."""
     install = find_program("mariadb-install-db", "mariadb-server")
     server = find_program("mariadbd", "mariadb-server")
@@ -144,6 +156,9 @@ def mariadb():
         # From MariaDB 11.6 on, snapshot isolation would turn a stale snapshot into a server error.
         options += ["--loose-innodb-snapshot-isolation=OFF"]
         options += [f"--init-file={folder}/setup"]
+        if certificate:
+            copy_certificate(certificate, folder)
+            options += [f"--ssl-cert={folder}/tls.pem", f"--ssl-key={folder}/tls.key"]
         with running_server(folder, [server, *options], lambda: pymysql.connect(**login)):
             yield login
 

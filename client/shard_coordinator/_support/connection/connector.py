@@ -22,6 +22,7 @@ from yarl import URL
 from shard_coordinator._support.connection.address_choice import AddressChoice
 from shard_coordinator._support.connection.endpoints import MEMBERS_MAX
 from shard_coordinator._support.connection.host_names import host_name, ip_of
+from shard_coordinator._support.connection.strict_connector import StrictConnector
 from shard_coordinator._support.user_code.callbacks import cancel_tasks
 from shard_coordinator._support.user_code.run_context import shared_context
 
@@ -62,18 +63,18 @@ class _Server:
             _discard(self.idle.pop())
 
 
-class NodeConnector(aiohttp.TCPConnector):
+class NodeConnector(StrictConnector):
     """Resolves names ahead of their use, and completes the TLS handshakes that it starts."""
 
-    def __init__(self, tls: ssl.SSLContext, endpoints: Sequence[str]) -> None:
+    def __init__(self, tls: ssl.SSLContext | aiohttp.Fingerprint, endpoints: Sequence[str]) -> None:
         options: dict[str, Any] = {}
         is_uvloop = not isinstance(asyncio.get_running_loop(), asyncio.BaseEventLoop)
         if is_uvloop and _HAS_SOCKET_FACTORY and hasattr(socket, "AF_UNIX"):
             options["socket_factory"] = _make_socket
         self._servers: Final[defaultdict[_Origin, _Server]] = defaultdict(_Server)
         super().__init__(
+            tls,
             limit=100,
-            ssl=tls,
             keepalive_timeout=KEEPALIVE_S,
             resolver=_Resolver(self._servers),
             use_dns_cache=False,

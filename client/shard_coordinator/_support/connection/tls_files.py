@@ -24,6 +24,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
 
+from shard_coordinator._support.connection.tls_contexts import client_context
 from shard_coordinator._support.parsing.values import expand_home
 
 _log: Final = logging.getLogger("client.tls_files")
@@ -117,7 +118,7 @@ class TlsReloader:
         self._was_accepted = False  # the certificate of `_newest`
         self._previous: LoadedTls | None = None  # an accepted certificate, with no removed CA
         self._use_previous_until = -math.inf
-        self._chains: Final = WeakKeyDictionary({self._newest.context: self._newest.chain})
+        self._chains: Final = WeakKeyDictionary[ssl.SSLContext, bytes | None]()
 
     def current(self) -> LoadedTls:
         """Return what to connect with, checking the files for changes at most once per second."""
@@ -128,6 +129,19 @@ class TlsReloader:
         if self._previous is not None and now < self._use_previous_until:
             return self._previous
         return self._newest
+
+    @property
+    def ca_file(self) -> str | None:
+        """The file of the trusted CAs, or None for the system's."""
+        return self._paths.ca_file
+
+    def wrap_bio(self, *arguments: Any, **options: Any) -> ssl.SSLObject:
+        """Begin a session with the current files, and remember its certificate."""
+        loaded = self.current()
+        session = loaded.context.wrap_bio(*arguments, **options)
+        # A context of `truststore` only wraps the one that its sessions have.
+        self._chains[session.context] = loaded.chain
+        return session
 
     def has_untried_certificate(self) -> bool:
         """Whether the current certificate replaces an accepted one, and is not yet accepted."""
@@ -193,21 +207,7 @@ class TlsReloader:
         else:
             self._previous = None  # its context trusts a CA that was removed
         self._newest = loaded
-        self._chains[loaded.context] = loaded.chain
         _log.info("tls_files_read files=%s", self._paths)
-
-
-class DelegatingContext(ssl.SSLContext):
-    """Starts each handshake with the context that `choose` returns. It trusts nothing itself.
-
-    aiohttp pools connections by their context, so passing it a new one would abandon them all.
-    """
-
-    choose: Callable[[], ssl.SSLContext]
-
-    def wrap_bio(self, *arguments: Any, **options: Any) -> ssl.SSLObject:
-        """Begin a session. The event loop calls this for each new connection."""
-        return self.choose().wrap_bio(*arguments, **options)
 
 
 @functools.lru_cache(maxsize=1)
@@ -217,7 +217,7 @@ def _system_files(_ca_file: str | None) -> TlsFiles:
 
 
 def _load(paths: _Paths, password: str | None) -> LoadedTls:
-    context = ssl.create_default_context(cafile=paths.ca_file)
+    context = client_context(paths.ca_file)
     if paths.ca_file is not None:
         context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # the CA may be an intermediate
     if paths.certificate is not None:

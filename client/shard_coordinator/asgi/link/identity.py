@@ -17,6 +17,7 @@ from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 
+from shard_coordinator._support.connection.tls_contexts import StandardContext
 from shard_coordinator._support.forks import register_after_fork
 from shard_coordinator._support.private_folder import private_folder
 from shard_coordinator.asgi.link.addresses import WorkerAddress
@@ -105,7 +106,7 @@ class Credentials:
 
     def server_context(self) -> ssl.SSLContext:
         """Return the TLS context of the private port."""
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        context = StandardContext(ssl.PROTOCOL_TLS_SERVER)
         context.minimum_version = ssl.TLSVersion.TLSv1_3
         # `ssl` loads keys only from files, so the key is written encrypted.
         password, pem = os.urandom(32).hex().encode(), serialization.Encoding.PEM

@@ -18,6 +18,7 @@ from typing import Any, Final
 from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator._support.connection.host_names import Address, host_name
 from shard_coordinator._support.connection.race import first_result
+from shard_coordinator._support.connection.tls_contexts import StandardContext
 from shard_coordinator._support.user_code.callbacks import cancel_tasks
 from shard_coordinator.asgi.link import unix
 from shard_coordinator.asgi.link.addresses import WorkerAddress, host_of
@@ -39,7 +40,7 @@ class PeerClient:
 
     def __init__(self, credentials: Credentials) -> None:
         self._credentials: Final = credentials
-        self._context: Final = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        self._context: Final = StandardContext(ssl.PROTOCOL_TLS_CLIENT)
         # The certificate is compared with the fingerprint in the address instead.
         self._context.check_hostname, self._context.verify_mode = False, ssl.CERT_NONE
         self._context.minimum_version = ssl.TLSVersion.TLSv1_3

@@ -9,6 +9,7 @@ import contextlib
 import hashlib
 import importlib
 import socket
+import ssl
 import time
 from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
@@ -36,6 +37,9 @@ _MYSQL_DENIALS: Final = {1142, 1143}  # for a table, and for a column
 # A duplicate, a value that is too long, two for foreign keys, SIGNAL, and two for CHECK.
 _MYSQL_REFUSALS: Final = {1062, 1406, 1451, 1452, 1644, 3819, 4025}
 _MYSQL_PACKET_OVERHEAD: Final = 16
+_MYSQL_CA_ADVICE: Final = (
+    "the URL's `ssl_ca` must name the CA of the server's certificate, and no other is then trusted"
+)
 
 Columns = dict[str, type]
 """Each is `int`, `str`, or `bytes` for a text in UTF-8 that may be large."""
@@ -300,16 +304,21 @@ class _Mysql(Connection):
         self._pymysql: Final = importlib.import_module("pymysql")
         tls = mysql_tls(options)
         plain = {name: options[name] for name in options if not name.startswith("ssl_")}
-        self._connection: Final = self._pymysql.connect(
-            **plain,
-            ssl=tls,
-            ssl_disabled=options.get("ssl_disabled"),
-            charset="utf8mb4",
-            autocommit=True,
-            connect_timeout=CONNECT_S,
-            read_timeout=timeout_s,
-            write_timeout=timeout_s,
-        )
+        try:
+            self._connection: Final = self._pymysql.connect(
+                **plain,
+                ssl=tls,
+                ssl_disabled=options.get("ssl_disabled"),
+                charset="utf8mb4",
+                autocommit=True,
+                connect_timeout=CONNECT_S,
+                read_timeout=timeout_s,
+                write_timeout=timeout_s,
+            )
+        except self._pymysql.OperationalError as error:
+            if isinstance(error.__context__, ssl.SSLCertVerificationError):
+                error.args = (*error.args[:-1], f"{error.args[-1]}; {_MYSQL_CA_ADVICE}")
+            raise
         self._packet_max = 1 << 20
         with contextlib.ExitStack() as on_error:
             on_error.callback(self.close)

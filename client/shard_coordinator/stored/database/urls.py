@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 from urllib.parse import parse_qsl, unquote, urlsplit
 
+from shard_coordinator._support.connection.tls_contexts import client_context
 from shard_coordinator._support.extras import install_command
 
 _log: Final = logging.getLogger("client.stored")
@@ -175,7 +176,7 @@ def mysql_tls(options: dict[str, Any]) -> ssl.SSLContext | None:
     """Return the context that the options ask for, with the meanings of the `mysql` program."""
     if options.get("ssl_disabled") or not _asks_for_tls(options):
         return None
-    context = ssl.create_default_context(cafile=options.get("ssl_ca"))
+    context = client_context(options.get("ssl_ca"))
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # MySQL's generated certificates fail it
     context.check_hostname = options.get("ssl_verify_identity", False)
     if not (context.check_hostname or options.get("ssl_verify_cert", "ssl_ca" in options)):
