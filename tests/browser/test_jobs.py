@@ -2,7 +2,7 @@
 
 import asyncio
 import shlex
-from urllib.parse import urlencode
+from urllib.parse import quote, urlencode
 
 import pytest
 
@@ -85,11 +85,12 @@ async def test_the_suggested_commands_work_as_they_are_shown(open_tab, key, job)
     async with ready_node_and_client() as (_, api):
         path = await api.create_namespace()
         executor = Executor(api.base_url, namespace=namespace_name(path), keys=[key])
-        has_run = asyncio.Event()
 
         @executor.job(every=1, name=job)
-        async def run(_shard):
-            has_run.set()
+        async def run(_shard): ...
+
+        async def has_record():
+            return (await api.get(f"{path}/shards/{quote(key)}")).body.get("jobs")
 
         async def read_commands(expected, **subject):
             tab = await open_tab(
@@ -104,7 +105,8 @@ async def test_the_suggested_commands_work_as_they_are_shown(open_tab, key, job)
             return await until(read_if_complete, TIMEOUT_S)
 
         async with executor:
-            await has_run.wait()
+            # A dialog shows what the leader knew when it opened. A run is recorded seconds later.
+            await until(has_record, TIMEOUT_S)
             (list_job,) = await read_commands("job list", job=job)
             inspect, park, run_job = await read_commands("job run", shard=key)
             for line in (list_job, inspect, run_job, park):
