@@ -8,6 +8,7 @@ PYTHONHASHSEED ?= $(TEST_SEED)
 SEEDED := env TEST_SEED=$(TEST_SEED) PYTHONHASHSEED=$(PYTHONHASHSEED)
 PYTEST := $(SEEDED) $(BIN)/python -m pytest
 INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check --editable
+FETCH_NPM := .ci/fetch-npm-file.sh $(VENV)
 # `pip install .` replaces the editable install with a copy, and later edits would then have no effect.
 IMPORTS_A_COPY := $(BIN)/python -I -c 'import importlib.util, os, sys; kit = importlib.util.find_spec("shard_coordinator"); \
   sys.exit(not kit or os.path.samefile(kit.submodule_search_locations[0], "client/shard_coordinator"))'
@@ -137,12 +138,12 @@ format: setup ## format the code and apply ruff's fixes
 
 browser: setup ## test the dashboard, cookies and CORS, and write screenshots/ (needs chromium; accessibility checks need npm)
 	@$(INSTALL) '.[browser]'
-	@test -e $(VENV)/package/axe.min.js || ! command -v npm >/dev/null || npm pack --silent axe-core@4.10.2 --pack-destination $(VENV) >/dev/null && tar -xzf $(VENV)/axe-core-4.10.2.tgz -C $(VENV) package/axe.min.js || true
+	@$(FETCH_NPM) axe-core@4.10.2 axe.min.js || echo "npm could not fetch axe-core, so accessibility is not checked." >&2
 	@$(PYTEST) tests/browser --screenshots screenshots $$(test -e $(VENV)/package/axe.min.js && echo --axe $(VENV)/package/axe.min.js) $(ARGS)
 
 docs: setup ## build the manual as a searchable site in build/site (ARGS=serve shows it; diagrams need npm)
 	@$(INSTALL) '.[docs]'
-	@test -e $(VENV)/package/dist/mermaid.tiny.js || { npm pack --silent @mermaid-js/tiny@11.17.1 --pack-destination $(VENV) >/dev/null && tar -xzf $(VENV)/mermaid-js-tiny-11.17.1.tgz -C $(VENV) package/dist/mermaid.tiny.js; } || echo "npm could not fetch Mermaid, so diagrams are shown as text." >&2
+	@$(FETCH_NPM) @mermaid-js/tiny@11.17.1 dist/mermaid.tiny.js || echo "npm could not fetch Mermaid, so diagrams are shown as text." >&2
 	@NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs $(or $(ARGS),build) --config-file docs/site/mkdocs.yml
 
 bench: setup ## run the benchmarks (about two hours) and update bench/README.md (ARGS=--quick: small sizes)
