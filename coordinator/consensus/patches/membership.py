@@ -6,6 +6,7 @@ entries that carried it.
 """
 
 from collections.abc import Iterable, Mapping
+from typing import NamedTuple
 
 from coordinator.consensus.base.adapter import Entry, ResultCallback, logger
 from coordinator.consensus.base.codec import Message
@@ -34,6 +35,14 @@ from coordinator.consensus.patches.peers_setting import (
 from coordinator.consensus.storage.disk import JournalRefused
 
 
+class _LoggedList(NamedTuple):
+    """A member list, and the log entry that carries it."""
+
+    entry_index: int
+    term: int
+    membership: Membership
+
+
 class MembershipChanges(RaftPatch):
     """Changes one member at a time, and accepts each member only at its latest address.
 
@@ -43,8 +52,8 @@ class MembershipChanges(RaftPatch):
     name = "membership-gate"
 
     def __init__(self) -> None:
-        self._uncommitted: list[tuple[int, int, Membership]] = []
-        """Index, term and content of the membership entries that may still be truncated."""
+        self._uncommitted: list[_LoggedList] = []
+        """The membership entries that may still be truncated."""
         self._goal_index = 0
         self._goal_ends_s = 0.0
         self._warnings: list[str] = []
@@ -116,19 +125,27 @@ class MembershipChanges(RaftPatch):
         for command, index, term in entries:
             if command[0] == MEMBERSHIP_ENTRY:
                 membership, _ = decode_entry(command)
-                if membership is not None and (index, term, membership) not in self._uncommitted:
-                    self._uncommitted.append((index, term, membership))
+                if membership is None:
+                    continue
+                if (entry := _LoggedList(index, term, membership)) not in self._uncommitted:
+                    self._uncommitted.append(entry)
         if self._uncommitted:
             self._update()
 
     def _update(self, learned: Membership | None = None) -> None:
         raft, engine, quorum = self.raft, self.raft.engine, self.raft.quorum
-        logged = [entry for entry in self._uncommitted if engine.entry_term(entry[0]) == entry[1]]
+        logged = [
+            entry
+            for entry in self._uncommitted
+            if engine.entry_term(entry.entry_index) == entry.term
+        ]
         # A leader appends a list only after the previous one is committed.
-        self._uncommitted = [entry for entry in logged[-1:] if entry[0] > engine.commit_index]
-        known = [entry[2] for entry in logged if entry not in self._uncommitted]
+        self._uncommitted = [
+            entry for entry in logged[-1:] if entry.entry_index > engine.commit_index
+        ]
+        known = [entry.membership for entry in logged if entry not in self._uncommitted]
         committed = _newest([quorum.committed, learned or quorum.committed, *known])
-        latest = _newest([committed, *(entry[2] for entry in self._uncommitted)])
+        latest = _newest([committed, *(entry.membership for entry in self._uncommitted)])
         before = quorum.committed
         if (committed, latest) == (before, quorum.latest):
             return
