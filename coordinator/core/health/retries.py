@@ -74,6 +74,11 @@ class FailedShard:
     """Since when it has run without a failure."""
     first_executor: str = ""
 
+    @property
+    def is_task_given_up(self) -> bool:
+        """Whether its last failure was in its task, and not in a start."""
+        return self.starts is None
+
     def is_only_tried(self, *, is_first_executor_at_fault: bool) -> bool:
         """Whether the shard is likely to fail on its owner too, and to leave again."""
         if self.standing in (Standing.WORKS, Standing.PARKED):

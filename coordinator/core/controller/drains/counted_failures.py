@@ -97,10 +97,10 @@ def _task_severity(namespace: NamespaceState, soft: SoftState, shard: Shard) -> 
         severity = REPEATED if series.is_recurring and not series.may_be_interruption else ONCE
     if known is None or known.standing is Standing.WORKS:
         return severity
-    if known.starts is None and not known.futile_runs and _was_interrupted(namespace, shard):
+    if known.is_task_given_up and not known.futile_runs and _was_interrupted(namespace, shard):
         return severity  # it left its owner for the interruptions that it had before the drain
     # It has failed on an earlier owner. Only after a failed start does a start show that it works.
-    return REPEATED if known.starts is None or known.works_since == inf else severity
+    return REPEATED if known.is_task_given_up or known.works_since == inf else severity
 
 
 def _is_harm(namespace: NamespaceState, shard: Shard, series: FailureSeries) -> bool:

@@ -41,13 +41,15 @@ def evidence_of_starts(
     failing_anywhere = 0
     for failures in soft.failures.in_slices():
         for _, known in failures:
-            if known.starts is None or known.standing is Standing.PARKED:
+            if known.is_task_given_up or known.standing is Standing.PARKED:
                 continue
             if known.failed_everywhere:
-                failing_anywhere += known.works_since == inf
+                if known.works_since == inf:  # it has not run since
+                    failing_anywhere += 1
                 continue
             for executor, epoch in known.executors.items():
-                failing[executor] += epoch > soft.unstarted.started_epoch(executor)
+                if epoch > soft.unstarted.started_epoch(executor):  # no later start has worked
+                    failing[executor] += 1
         yield len(failures)
     # Shards that started before the failures do not show that starts still work.
     starts_work = not soft.failures.unexplained()
@@ -68,5 +70,6 @@ def _of_tasks(
         for name, by_signal in soft.tasks.evidence.items()
         if name not in silent
     }
-    given_up = (known for known in soft.failures.values() if known.starts is None)
-    return FleetEvidence(by_executor, sum(known.standing is Standing.SUSPECT for known in given_up))
+    given_up = (known for known in soft.failures.values() if known.is_task_given_up)
+    suspects = sum(1 for known in given_up if known.standing is Standing.SUSPECT)
+    return FleetEvidence(by_executor, suspects)

@@ -82,7 +82,7 @@ def are_few(seen: Observation, failing: int, newly_broken: int = 0) -> bool:
 def _is_expected_to_fail(known: FailedShard) -> bool:
     """Whether a shard counts as failing during its next attempt, which may take minutes to fail."""
     if known.standing is Standing.UNDECIDED:
-        return known.failed_everywhere and known.futile_runs > 0 and known.starts is None
+        return known.failed_everywhere and known.futile_runs > 0 and known.is_task_given_up
     return known.standing is Standing.SUSPECT
 
 
@@ -92,7 +92,7 @@ def _keeps_failing(soft: SoftState, shard: Shard) -> bool:
     if known is not None and _is_expected_to_fail(known):
         return True
     if series is None:  # it waits for a retry; another condition describes failed starts
-        return known is not None and known.failed_everywhere and known.starts is None
+        return known is not None and known.failed_everywhere and known.is_task_given_up
     has_failed_before = standing is not Standing.WORKS and series.signal is Signal.TASK
     return series.keeps_failing() or has_failed_before
 
