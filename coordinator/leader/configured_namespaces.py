@@ -26,7 +26,10 @@ class ConfiguredNamespaces:
             if existing is None:
                 self._missing[name] = config
                 self._wanted[name] = with_implied_fields(policy, config.policy)
-            elif existing.info.policy_version == 1 or added_fields.needed(policy) > state.format:
+            elif (
+                existing.info.policy_version == 1
+                or added_fields.format_needed(policy) > state.format
+            ):
                 # No operator can have set these fields. Implied values are left out: an upgrade
                 # with unchanged settings must not raise the format and so prevent a rollback.
                 self._wanted[name] = policy
@@ -54,7 +57,7 @@ class ConfiguredNamespaces:
             if name not in state.namespaces:
                 continue
             info = state.namespaces[name].info
-            policy = added_fields.filled(info.policy, wanted)
+            policy = added_fields.with_added_from(info.policy, wanted)
             if policy != info.policy:
                 commands.append(
                     SetPolicy(

@@ -223,11 +223,11 @@ class LeaderLoop:
                     configured.create_command(name, self._store.state.format, at_ms)
                 )
         for command in configured.policy_commands(self._store.state, at_ms):
-            if added_fields.needed(command) > consensus.format_for_all:
+            if added_fields.format_needed(command) > consensus.format_for_all:
                 log.warning(
                     "policy_deferred namespace=%s fields=%s why=%s",
                     command.namespace,
-                    ",".join(path for _, path in added_fields.used(command.policy)),
+                    ",".join(path for _, path in added_fields.added_parts(command.policy)),
                     "these settings apply once every node is up and upgraded",
                 )
 
@@ -240,7 +240,7 @@ class LeaderLoop:
     async def _complete_policies(self, configured: ConfiguredNamespaces) -> None:
         """Set the configured policy fields whose format has become writable."""
         for command in configured.policy_commands(self._store.state, self._clock.wall_ms()):
-            if added_fields.needed(command) > self._store.consensus.format_for_all:
+            if added_fields.format_needed(command) > self._store.consensus.format_for_all:
                 continue
             with contextlib.suppress(OutcomeUnknown, Overloaded):  # the next step tries again
                 outcome = await self._store.execute(command)

@@ -20,30 +20,30 @@ def newest_format(hint: Any) -> int:
     return max(map(newest_format, get_args(hint)), default=FIRST_FORMAT)
 
 
-def used(value: Any, prefix: str = "") -> Iterator[tuple[int, str]]:
+def added_parts(value: Any, prefix: str = "") -> Iterator[tuple[int, str]]:
     """The format and path of each added enum value, and each added field that is not default."""
     if isinstance(value, Enum) and format_of_member(value) > FIRST_FORMAT:
         yield format_of_member(value), f"{prefix.rstrip('.')} {value.value!r}"
     if isinstance(value, tuple):
         for item in value:
-            yield from used(item, prefix)
+            yield from added_parts(item, prefix)
     for field in _affected(value.__class__):
         item = getattr(value, field.name)
         if not _is_omitted(field, item):
             if format_of(field) > FIRST_FORMAT:
                 yield format_of(field), prefix + field.name
-            yield from used(item, f"{prefix}{field.name}.")
+            yield from added_parts(item, f"{prefix}{field.name}.")
 
 
-def needed(value: Any) -> int:
+def format_needed(value: Any) -> int:
     """The oldest format that can express the fields of this value."""
-    return max((number for number, _ in used(value)), default=FIRST_FORMAT)
+    return max((number for number, _ in added_parts(value)), default=FIRST_FORMAT)
 
 
-def stored(value: Any) -> Any:
+def without_added_defaults(value: Any) -> Any:
     """The value to encode: without the added fields that have their defaults."""
     if isinstance(value, tuple | list):
-        return [stored(item) for item in value]
+        return [without_added_defaults(item) for item in value]
     affected = _affected(value.__class__)
     if not affected:
         return value
@@ -52,7 +52,7 @@ def stored(value: Any) -> Any:
         if _is_omitted(field, record[field.name]):
             del record[field.name]
         else:
-            record[field.name] = stored(record[field.name])
+            record[field.name] = without_added_defaults(record[field.name])
     return record
 
 
@@ -68,12 +68,12 @@ def limited_to(value: _Record, readable: int) -> _Record:
     return cast("_Record", record)
 
 
-def filled(value: _Record, source: _Record) -> _Record:
+def with_added_from(value: _Record, source: _Record) -> _Record:
     """Return the record, with added fields that are still at their default copied from `source`."""
     record: Any = value
     for field in _affected(record.__class__):
         own, other = getattr(record, field.name), getattr(source, field.name)
-        item = other if _is_omitted(field, own) else filled(own, other)
+        item = other if _is_omitted(field, own) else with_added_from(own, other)
         record = replace(record, **{field.name: item})
     return cast("_Record", record)
 

@@ -173,13 +173,13 @@ class Formats:
         """Encode an entry. Raises NotReadableYetError if it needs a format above `readable`."""
         command = entry.command if isinstance(entry, Once) else entry
         tag = COMMAND_TAGS[type(command)]
-        since, subject = max([(self._since[tag], tag), *added_fields.used(command)])
+        since, subject = max([(self._since[tag], tag), *added_fields.added_parts(command)])
         if since > readable:
             raise NotReadableYetError(
                 f"{subject} needs format {since}, but a node is down or runs an older version"
                 f" (the cluster supports format {readable}). Upgrade every node first"
             )
-        body = added_fields.stored(command)
+        body = added_fields.without_added_defaults(command)
         if isinstance(entry, Once):
             return _encode((since, _ONCE, (entry.key, entry.digest, tag, body)))
         return _encode((since, tag, body))
@@ -351,7 +351,9 @@ def encode_snapshot(image: ClusterImage) -> Iterator[bytes]:
     """Yield the parts of a snapshot. Equal states give equal bytes on every node."""
     count = 0
     for tag, body in _parts(image):
-        yield _encode((tag, added_fields.stored(body) if tag in _EXTENDED_PARTS else body))
+        yield _encode(
+            (tag, added_fields.without_added_defaults(body) if tag in _EXTENDED_PARTS else body)
+        )
         count += 1
     yield _encode(("end", _End(count)))
 

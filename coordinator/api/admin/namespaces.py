@@ -185,7 +185,7 @@ def _merge_policy(ctx: RequestContext[Any], base: Policy, fields: PolicyFields) 
     # During an upgrade, a value that the user did not set must not get the request rejected.
     implied = with_implied_fields(policy, fields)
     readable = ctx.app.store.consensus.format_for_all
-    return added_fields.filled(added_fields.limited_to(implied, readable), policy)
+    return added_fields.with_added_from(added_fields.limited_to(implied, readable), policy)
 
 
 def _growth_warning(stored: Policy, fields: PolicyFields) -> str | None:

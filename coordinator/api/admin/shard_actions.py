@@ -137,7 +137,10 @@ async def park(ctx: RequestContext[ReasonRequest]) -> web.Response:
     may_be_auto_parked = shard is not None and (
         shard.is_auto_parked or (shard.state is ShardState.VACANT and bool(shard.strikes))
     )
-    if may_be_auto_parked and added_fields.needed(replacing) <= store.consensus.format_for_all:
+    if (
+        may_be_auto_parked
+        and added_fields.format_needed(replacing) <= store.consensus.format_for_all
+    ):
         command = replacing
 
     async def execute(entry: Entry) -> Outcome:
