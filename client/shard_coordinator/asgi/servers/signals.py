@@ -21,10 +21,15 @@ _DELAYS: Final = "delays_exit_signals"  # marks a handler, for a second middlewa
 class ExitSignals:
     """Calls `notify` on the event loop at SIGTERM and SIGINT, in addition to the server's handlers.
 
-    A server with a lifespan waits for the shards to stop. It gets SIGINT at once, and SIGTERM at
-    `stop_server`. Otherwise, or if there is no handler, the signal takes effect at `release`. A
-    later Ctrl-C does not wait. SIGHUP, which a closing terminal sends, counts only if it would
-    end the process.
+    A *held* SIGTERM reaches the server at `stop_server`. A *delayed* signal reaches it at
+    `release`.
+
+    A server with a lifespan waits for the shards to stop, so it gets SIGINT at once, and its
+    SIGTERM is only held. Any other server would exit before they have stopped, so both signals are
+    delayed. So is a signal for which the server has no handler.
+
+    A later Ctrl-C is not delayed. SIGHUP, which a closing terminal sends, is delayed if it would
+    end the process, and is otherwise left alone.
     """
 
     def __init__(self, notify: Callable[[], None], *, has_lifespan: bool) -> None:
