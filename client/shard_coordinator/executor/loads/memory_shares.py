@@ -25,14 +25,22 @@ class MemoryShare:
     shards would therefore make them swell as others leave, until they fit nowhere. So the share
     rises only by its part of the process's growth. While freed memory is kept, regaining a small
     loss is no growth, or each large request would raise the share a little further.
+
+    After an update with any shard held, `bytes <= _bound`, and `bytes * held <= used`.
     """
 
     def __init__(self, ceiling: int) -> None:
         self.ceiling: Final = ceiling
         self.bytes = 0.0
-        self._bound = 0.0  # unlike `bytes`, it is not lowered by a start, which may still fail
+        """The estimate: `min(_bound, used / held)`."""
+        self._bound = 0.0
+        """The highest plausible share. It rises by `growth / held`, and is at most
+        `used / started`. That limit ignores starting shards, because a start may fail."""
         self._peak = 0.0
+        """The size above which `used` counts as growth. It follows `used`, but after a fall it
+        stays higher by the freed memory, `used - _bound * started`, and by at most `_SWING`."""
         self._has_grown_when_full = False
+        """Whether the last update with a shard found growth, and `used` above the ceiling."""
 
     def update(self, used: int, *, held: int, started: int) -> None:
         """Follow a measurement. `held` also counts the shards that are starting or prepared."""
@@ -61,17 +69,26 @@ class ReportedSizes:
     have no size until the process has stopped growing. A pause looks the same, so the less they
     have loaded, the longer the wait. Meanwhile they lower the others' share, whose size therefore
     falls only after `LOADING_S`.
+
+    Each shard is either in `_new` or in `_sized`, and it never returns to `_new`.
     """
 
     def __init__(self, ceiling: int) -> None:
         self.size = 0
+        """The size of every shard in `_sized`: the first share in `_peaks`, rounded up. Once it is
+        above 0, it changes only if that changes the shards' total by more than `_NOISE`."""
         self._ceiling: Final = ceiling
         self._sized: Final[set[str]] = set()
         self._new: Final[dict[str, float]] = {}  # when each arrived, in that order
-        self._peaks: Final[deque[tuple[float, float]]] = deque()  # times, with falling shares
+        self._peaks: Final[deque[tuple[float, float]]] = deque()
+        """The time and value of each share of the last `LOADING_S` that exceeds all later ones.
+        The first is thus the highest. They are forgotten when the new shards have loaded."""
         self._used = 0  # at the last update
         self._used_before_new = 0
-        self._level, self._level_at = 0, -math.inf  # where the last growth or arrival has left it
+        """`used` when `_new` was last empty. The growth since is what new shards have loaded."""
+        self._level, self._level_at = 0, -math.inf
+        """`used` and the time at the last arrival, or at the last growth by more than
+        `_GROWTH_RATIO` of what was loaded. The process has been quiet since then."""
 
     def __len__(self) -> int:
         return len(self._sized) + len(self._new)
@@ -112,6 +129,12 @@ class ReportedSizes:
         return self._sized if is_changed else due
 
     def _is_loaded(self, now: float, used: int) -> bool:
+        """Whether the process has been quiet for `LOADING_S * room**3`, and at least a second.
+
+        `room` is the part of the ceiling that the new shards have not filled. The cube shortens
+        the wait quickly: it is 30 s if they have loaded nothing, 15 s at a fifth of the ceiling,
+        and 4 s at half of it.
+        """
         loaded = max(0, used - self._used_before_new)
         if used > self._level + _GROWTH_RATIO * loaded:
             self._level, self._level_at = used, now
