@@ -111,7 +111,7 @@ class ConsensusNode:
         self._monotonic = monotonic
         self._cluster_id = self._raft.engine.log.notes.get("cluster_id")
         self._started_empty = self._cluster_id is None
-        self.is_restarting: Callable[[], bool] = bool
+        self.is_restarting: Callable[[], bool] = lambda: False
         """The value of `Hello.is_restarting`."""
         self._linked: tuple[Membership, Membership] | None = None
         self._format_in_force = 0

@@ -55,7 +55,7 @@ class GcTuner:
     The collector is global, so this affects every node in the process.
     """
 
-    def __init__(self, count_live: Callable[[], int] = int) -> None:
+    def __init__(self, count_live: Callable[[], int] = lambda: 0) -> None:
         """`count_live` estimates the number of long-lived objects in use."""
         self._count_live = count_live
         self._foreign_count = 0

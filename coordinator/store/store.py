@@ -96,7 +96,7 @@ class StateMachine:
         self.on_format: Callable[[int], None] = lambda _format: None
         self.on_marker: Callable[[str], None] = lambda _round: None
         """Called at each `digest_marker`, with a name that is the same on every node."""
-        self.connections: Callable[[], int] = int
+        self.connections: Callable[[], int] = lambda: 0
         """Counts open API connections, for the GC tuner."""
         self.reclaimer = Reclaimer()
         self.gc_tuner = GcTuner(self._count_long_lived)

@@ -76,7 +76,7 @@ class ThreadGate:
             if self._refilling.locked():
                 self._arrivals.put(None)
 
-    def wait(self, is_pointless: Callable[[], bool] = bool) -> None:
+    def wait(self, is_pointless: Callable[[], bool] = lambda: False) -> None:
         """Block this thread until its next step may begin, or until `is_pointless`."""
         if not self._leases or threading.active_count() <= _FEW_THREADS:
             return

@@ -40,7 +40,7 @@ class ProcessMonitor:
         backlog: BacklogCallback | None = None,
         cpu_clock: Callable[[], float] = time.process_time,
         recorded: RecordedLoad | None = None,
-        paused_s: Callable[[], float] = float,
+        paused_s: Callable[[], float] = lambda: 0.0,
         *,
         move_cost_s: float = 0.0,
     ) -> None:
@@ -49,7 +49,7 @@ class ProcessMonitor:
         self.recorded: Final = recorded
         self._clock: Final = clock
         self._backlog: Final = backlog
-        self.job_backlog: Callable[[], int] = int  # the overdue runs of scheduled jobs
+        self.job_backlog: Callable[[], int] = lambda: 0  # the overdue runs of scheduled jobs
         self.job_slots: JobSlots | None = None
         self._cpu_clock: Final = cpu_clock
         self._cpu_s = cpu_clock()

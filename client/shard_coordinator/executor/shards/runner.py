@@ -125,7 +125,9 @@ class ShardRunner:
         self.idle_ttl_s = self._own_idle_ttl_s = idle_timeout_s
         self.is_kept: Callable[[str], bool] = lambda _key: False  # see `Activity.is_kept`
         self.retirement_due: Final = asyncio.Event()  # wakes the retirement reporter
-        self.loop_notice: Callable[[], str] = str  # describes a recent block of the event loop
+        self.loop_notice: Callable[[], str] = lambda: (
+            ""
+        )  # describes a recent block of the event loop
         self.pauses: Final = MovePauses()
         self.jobs: ScheduledJobs | None = None
         self.memory: MeasuredMemory | None = None
