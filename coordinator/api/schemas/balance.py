@@ -127,8 +127,8 @@ class BalanceResponse(Struct, frozen=True, kw_only=True):
     skipped: str | None
     """Why balancing is suspended, if it is: `recovering`, `off`, `paused`, `no_executors`,
     `mass_failure`, `suspect_executor` (no heartbeat for half a lease), `mixed_versions` (a deploy),
-    `restarting`, `stale_data`, `listening`, `starts_failing`, `tasks_failing`,
-    `store_failing` or `unhealthy`."""
+    `restarting`, `stale_data`, `listening`, `starts_failing`, `tasks_failing` or
+    `store_failing`. Nodes of 0.16.0 also report `unhealthy`."""
     skipped_why: str | None  #: Explanation of `skipped`.
     saturated: list[str]  #: Executors at capacity, or with event loop lag or a lasting backlog.
     last_pass: PassView | None  #: This leader's latest balancing pass.

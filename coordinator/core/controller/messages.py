@@ -44,7 +44,6 @@ SKIPS: Final[Mapping[str, str]] = {
     "stale_data": "too many shards have no recent load report",
     "listening": "fine tuning waits for a longer sample of the loads",
     "store_failing": "workers cannot use their store",
-    "unhealthy": "executors that are in service fail their health check",
     "tasks_failing": "most tasks are failing",
     "starts_failing": "shards fail to start, and no start has succeeded since",
 }

@@ -25,7 +25,7 @@ STALE_RATIO_MAX: Final = 0.05
 STALE_DATA: Final = "stale_data"
 LISTENING: Final = "listening"
 STARTS_FAILING: Final = "starts_failing"
-OUTAGE_SKIPS: Final = (STARTS_FAILING, "tasks_failing", "store_failing", "unhealthy")
+OUTAGE_SKIPS: Final = (STARTS_FAILING, "tasks_failing", "store_failing")
 
 
 class Choice(NamedTuple):
@@ -95,9 +95,6 @@ def why_stopped(namespace: NamespaceState, soft: SoftState, now: float, at_ms: i
         return "suspect_executor"
     if soft.traffic.has_failing_store(besides=soft.cut_off):
         return "store_failing"  # a move would drop keys from memory that cannot be loaded again
-    unhealthy = soft.health.failing.keys() & namespace.executors
-    if any(namespace.accepts(namespace.executors[name]) for name in unhealthy):
-        return "unhealthy"  # an executor that fails fast looks idle, and would attract shards
     if Signal.TASK in soft.verdicts.outages:
         return "tasks_failing"
     return STARTS_FAILING if Signal.START in soft.verdicts.outages else ""

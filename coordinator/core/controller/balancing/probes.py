@@ -60,12 +60,13 @@ def _probe_starts(namespace: NamespaceState, soft: SoftState, now: float) -> Han
     soft.failures.probe_at = soft.failures.probe_at or now + delays.first_s
     if now < soft.failures.probe_at:
         return None
-    fleet = build_fleet(namespace, soft, now)
+    fleet, unreliable = build_fleet(namespace, soft, now), soft.health.unreliable(now)
     targets = (
         executor.name
         for pool in by_pool(fleet.open_executors.values()).values()
         for executor in pool
         if len(pool) > 1
+        and executor.name not in unreliable
         and (fleet.room is None or fleet.room.usage(executor.name).largest_fit >= 0)
     )
     target = min(targets, key=fleet.counts.__getitem__, default="")
@@ -100,7 +101,7 @@ def _unproven_target(namespace: NamespaceState, soft: SoftState, now: float) -> 
     if not empty:
         return ""
     receiving = {namespace.shards[key].target for key in namespace.in_flight}
-    names = (empty & open_names(namespace, soft, now)) - receiving
+    names = (empty & open_names(namespace, soft, now)) - receiving - soft.health.unreliable(now)
     return min((name for name in names if not soft.exclusions.backoffs(name)), default="")
 
 
@@ -111,7 +112,7 @@ def _lightest_move(
 
     It is taken from the executor with the most shards in the target's pool.
     """
-    if not target:
+    if not target or target in soft.health.unreliable(now):
         return None
     fleet = build_fleet(namespace, soft, now)
     pool = namespace.pool_of(namespace.executors[target])

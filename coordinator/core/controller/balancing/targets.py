@@ -17,13 +17,19 @@ long. They would undo its relief."""
 def close_unfit_targets(
     mode: Mode, soft: SoftState, executors: tuple[PlanExecutor, ...], now: float
 ) -> tuple[PlanExecutor, ...]:
-    """Close the executors that have no list of keys yet, or may be fuller than their loads say."""
+    """Close the executors that have no list of keys yet, or may be fuller than their loads say.
+
+    Those with an unreliable health check are closed in every mode.
+    """
     closed = set(soft.key_lists.unread)
     if not mode.is_relief:
         overloads, since = soft.overloads, now - UNEXPLAINED_S
         closed |= {name for name, at in overloads.unexplained_at.items() if at > since}
         closed |= {name for name in overloads.full if _has_shed(overloads.measured(name))}
-    if not closed or mode in (OPERATOR, REFILL):
+    if mode in (OPERATOR, REFILL):
+        closed.clear()
+    closed |= soft.health.unreliable(now)
+    if not closed:
         return executors
     return tuple(replace(one, is_open=False) if one.name in closed else one for one in executors)
 

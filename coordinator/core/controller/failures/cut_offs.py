@@ -164,6 +164,7 @@ def _decide(namespace: NamespaceState, soft: SoftState, now: float) -> None:
             row.until = now + scale * row.delay_s
         elif now >= row.until:
             soft.exclusions.release(Fault.CUT_OFF, name, now)
+            soft.health.forgive(name)
     _decide_on_new_workers(namespace, soft, pools, now)
 
 

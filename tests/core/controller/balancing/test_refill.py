@@ -10,6 +10,7 @@ import pytest
 
 from coordinator.core.commands import ResumeBalancer
 from coordinator.core.model.policy import BalancerMode, BalancerPolicy, Policy
+from coordinator.core.model.reports import HealthReport
 from coordinator.core.model.shard import Cause
 from coordinator.core.tracking.deploys import fleet_restart
 from tests.core import command_builders as cmd
@@ -222,6 +223,19 @@ def test_nothing_is_given_back_while_balancing_is_paused():
     assert world.run_for(seconds=20).shard_counts["e1"] == 0
     world.apply_command(ResumeBalancer(namespace=cmd.NS))
     assert world.run_for(seconds=3).shard_counts["e1"] == 10
+
+
+@pytest.mark.parametrize("balancer", [DRY_RUN, MARKS])
+def test_a_restarted_executor_gets_shards_only_once_its_health_check_passes(balancer):
+    world = world_with(balancer)
+    stop(world, "e1")
+    world.executors["e1"].report_health = lambda _now: HealthReport(5.0, 2.0, "disk full")
+    world.apply_command(cmd.pause_balancer())  # a first heartbeat cannot report the check
+    start(world, "e1")
+    world.apply_command(ResumeBalancer(namespace=cmd.NS))
+    assert world.run_for(seconds=6).shard_counts["e1"] == 0
+    world.executors["e1"].report_health = lambda _now: HealthReport(1.0)
+    assert world.run_for(seconds=120).shard_counts["e1"] >= 8
 
 
 def test_a_shard_that_fails_on_its_former_owner_is_not_given_back_again():

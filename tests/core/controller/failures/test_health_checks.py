@@ -7,6 +7,7 @@ import pytest
 from coordinator.core import commands
 from coordinator.core.controller.failures import cut_offs
 from coordinator.core.model.actions import CutOff
+from coordinator.core.model.policy import Policy
 from coordinator.core.model.pools import Pool
 from coordinator.core.model.reports import HealthReport, ProcessSignals
 from coordinator.core.model.types import ExecutorStatus, TargetKind
@@ -246,13 +247,82 @@ def test_a_drain_during_the_fault_gives_the_unhealthy_executor_nothing():
     assert with_shards(world.run_for(seconds=20)) == ["a0"]
 
 
-def test_balancing_waits_while_an_unhealthy_executor_is_in_service():
+def test_balancing_gives_an_unhealthy_executor_in_service_nothing():
     world = checked_world(["a0", "a1"], fast_balancing_policy())
     set_failing(world, "a0", "a1")
     add_broken(world.run_for(seconds=3), "b0")
     assert not world.run_for(seconds=40).started_handoffs()
     set_passing(world, *world.executors)
     world.run_until(lambda w: bool(w.keys_owned_by("b0")), within_s=30)
+
+
+def test_a_sick_pool_does_not_keep_the_others_from_filling_a_new_executor():
+    pool = Pool(name="gpu", zones=("c",), keys=("0",))
+    world = checked_world(["a0", "a1", "c0"], replace(fast_balancing_policy(), pools=(pool,)))
+    set_failing(world, "c0")
+    world.run_for(seconds=30).add_executor("b0")
+    set_passing(world, "b0")
+    world.run_until(lambda w: len(w.keys_owned_by("b0")) >= 2, within_s=30)
+    assert not ever_cordoned(world)
+
+
+def flap(world: World, name: str, failing_s: float, passing_s: float, *, for_s: float) -> None:
+    ends_at = world.now + for_s
+    while world.now < ends_at:
+        set_failing(world, name)
+        set_passing(world.run_for(seconds=failing_s), name)
+        world.run_for(seconds=passing_s)
+
+
+@pytest.mark.parametrize(("failing_s", "passing_s"), [(4, 4), (12, 4), (4, 12), (12, 40)])
+def test_a_flapping_check_attracts_no_shards_until_it_keeps_passing(failing_s, passing_s):
+    world = checked_world(policy=fast_balancing_policy(), shards_each=6)
+    idle = world.keys_owned_by("a0")
+    world.load_of = lambda key: 0.6 if key in idle else 1.0
+    flap(world, "a0", failing_s, passing_s, for_s=150)
+    assert "a0" not in {move.target for move in world.started_handoffs()}
+    assert not ever_cordoned(world)
+    world.run_until(lambda w: len(w.keys_owned_by("a0")) > 6, within_s=90)
+
+
+def test_a_new_executor_is_filled_although_one_call_fails_now_and_then():
+    world = checked_world(["a0", "a1"], fast_balancing_policy())
+    world.add_executor("b0")
+    flap(world, "b0", 3, 27, for_s=60)
+    assert len(world.keys_owned_by("b0")) == 2
+
+
+def test_an_executor_that_has_stopped_flapping_is_filled_like_a_new_one():
+    world = checked_world(policy=Policy(), shards_each=20)
+    world.add_executor("c0")
+    flap(world, "c0", 8, 4, for_s=400)
+    assert len(world.keys_owned_by("c0")) < 10
+    assert len(world.run_for(seconds=90).keys_owned_by("c0")) >= 15
+
+
+def test_a_slow_first_pass_does_not_delay_the_filling_of_a_new_executor():
+    world = checked_world(["a0", "a1"], fast_balancing_policy())
+    add_broken(world, "b0")
+    set_passing(world.run_for(seconds=20), "b0")
+    world.run_until(lambda w: len(w.keys_owned_by("b0")) == 2, within_s=20)
+
+
+@pytest.mark.parametrize(("failing_s", "kept"), [(4, 3), (12, 3), (25, 0)])
+def test_a_restarted_executor_has_as_much_time_to_pass_as_any_other(failing_s, kept):
+    world = checked_world()
+    set_failing(world, "a0", has_passed=False)
+    set_passing(world.run_for(seconds=failing_s), "a0")
+    assert len(world.run_for(seconds=5).keys_owned_by("a0")) == kept
+
+
+def test_a_backed_off_executor_is_probed_only_once_its_check_passes():
+    world = checked_world(["a0", "a1"], fast_balancing_policy())
+    world.add_executor("b0").fails_to_start = set(world.owners)
+    world.run_until(lambda w: w.soft_state.exclusions.backoffs("b0"), within_s=60)
+    world.run_for(seconds=5).executors["b0"].fails_to_start, since = set(), world.now
+    flap(world, "b0", 8, 4, for_s=120)
+    assert not world.started_handoffs(since)
+    world.run_until(lambda w: bool(w.keys_owned_by("b0")), within_s=90)
 
 
 def test_a_repaired_executor_is_filled_beside_one_that_stays_unhealthy():
