@@ -14,6 +14,12 @@ class Link:
         self.is_passing.set()
         self._server_port = server_port
         self._writers: set[asyncio.StreamWriter] = set()
+        self._dropped: set[asyncio.StreamWriter] = set()
+
+    def drop(self) -> None:
+        """Stall new connections, and let the open ones pass nothing even after a repair."""
+        self._dropped |= self._writers
+        self.is_passing.clear()
 
     def refuse(self) -> None:
         """Close all connections and refuse new ones, as a server does that shuts down."""
@@ -38,5 +44,6 @@ class Link:
         with contextlib.suppress(OSError), contextlib.closing(writer):
             while data := await reader.read(65536):
                 await self.is_passing.wait()
-                writer.write(data)
+                if writer not in self._dropped:
+                    writer.write(data)
         self._writers.discard(writer)
