@@ -33,6 +33,7 @@ from shard_coordinator.executor.deadlines import (
     SOON_S,
     Deadlines,
     StopLimits,
+    UnhealthyDeadlines,
     stop_deadlines,
     unhealthy_deadlines,
 )
@@ -129,9 +130,9 @@ class WorkWait:
         interrupt_at = self._deadlines(use, work_began_at=began_at).interrupt_at
         if not _is_request(use):
             return interrupt_at
-        return min(interrupt_at, self._unhealthy_deadlines(began_at)[1])
+        return min(interrupt_at, self._unhealthy_deadlines(began_at).interrupt_at)
 
-    def _unhealthy_deadlines(self, began_at: float = -math.inf) -> tuple[float, float]:
+    def _unhealthy_deadlines(self, began_at: float = -math.inf) -> UnhealthyDeadlines:
         return unhealthy_deadlines(
             self._waits.unhealthy_requests_s,
             failing_since=min(self._failing_since, self._waits.failing_since),
@@ -140,12 +141,16 @@ class WorkWait:
         )
 
     def _unhealthy_close_at(self, work: Mapping[object, float]) -> float:
-        """Other work keeps its time, so beside it only a request that is out of time closes."""
+        """Return when a failing health check closes the shard.
+
+        If only requests run, that is after half of their time. If other work runs too, it is only
+        when the oldest request is out of time.
+        """
         if self._waits.failing_since == NEVER:
             return NEVER
         requests = [at for use, at in work.items() if _is_request(use)]
-        close_at, interrupt_at = self._unhealthy_deadlines(min(requests, default=NEVER))
-        return close_at if len(requests) == len(work) else interrupt_at
+        deadlines = self._unhealthy_deadlines(min(requests, default=NEVER))
+        return deadlines.close_at if len(requests) == len(work) else deadlines.interrupt_at
 
     def _interrupt_late(self, work: Mapping[object, float], now: float) -> bool:
         """Interrupt the work that is out of time. Return whether that was all."""
@@ -330,7 +335,9 @@ class WorkWait:
             now, work = activity.clock(), activity.work()
             latest_at = max(work.values(), default=NEVER)
             deadlines = self._deadlines(work_began_at=latest_at, overdue_at=overdue_at)
-            interrupt_at = deadlines.interrupt_at if work else began_at
+            # An unhealthy worker's requests have less time, also those that ignore a cancellation.
+            work_ends_at = max(map(self._interrupt_at, work, work.values()), default=began_at)
+            interrupt_at = min(deadlines.interrupt_at, work_ends_at) if work else began_at
             sockets = [use for use in uses if isinstance(use, Socket)]
             # A poll that has just left its block still needs a moment for its response.
             if (had_work and not work) or any(socket.is_queued for socket in sockets):
