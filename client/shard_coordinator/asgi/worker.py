@@ -42,6 +42,7 @@ from shard_coordinator.asgi.servers.signals import ExitSignals
 from shard_coordinator.asgi.sessions.placement import Sessions
 from shard_coordinator.executor.executor import Executor
 from shard_coordinator.executor.key_lists.creation import router_access
+from shard_coordinator.executor.session.cut_off import CutOff
 from shard_coordinator.executor.session.health_check import HealthCheck, HealthFunction
 from shard_coordinator.lease import LeaseState
 from shard_coordinator.local_node import LocalTransport
@@ -194,10 +195,10 @@ class Worker:
     @property
     def is_cut_off(self) -> bool:
         """Whether the coordinator blames this worker for links that fail."""
-        if self.executor is None or not self.executor.is_cut_off:
+        if self.executor is None:
             return False
-        is_unhealthy = self._health_check is not None and self._health_check.is_failing
-        return self._store_health().works is not False and not is_unhealthy
+        heartbeats = self.executor._components.heartbeats  # noqa: SLF001 - part of the kit
+        return heartbeats.cut_off is CutOff.UNREACHABLE
 
     def _store_health(self) -> StoreHealth:
         stored = self.shards.stored
@@ -323,6 +324,8 @@ class Worker:
             self._signals.stop_server()
 
     def _leave(self) -> None:
+        if self._health_check is not None:
+            self._health_check.stop()
         if not self._should_leave.is_set():
             self._should_leave.set()
             self._left_at = lease_now_s()
