@@ -212,6 +212,7 @@ class Acks(Struct, frozen=True, omit_defaults=True):
     finished: list[EpochRef] = []
     failed_stops: list[FailedStop] = []
     is_repeat: bool = False  # these failed stops were counted before
+    is_early: bool = False  # `idle` ends for lack of memory; nodes before 0.17.0 reject this
 
 
 class JobProgress(Struct, frozen=True, gc=False, omit_defaults=True):
