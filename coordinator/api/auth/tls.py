@@ -18,6 +18,7 @@ from coordinator.runtime.secure_files import (
     file_stamp,
     read_secure_file,
 )
+from shard_coordinator._support.connection.tls_contexts import StandardContext
 
 _FILE_BYTES_MAX: Final = 1 << 20
 _EXPIRED: Final = "certificate has expired"
@@ -142,7 +143,7 @@ def _server_context(security: SecuritySettings) -> ssl.SSLContext | None:
         )
     except SecureFileError as error:
         raise TlsFileError(str(error)) from None
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context = StandardContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.set_alpn_protocols(["http/1.1"])
     try:
@@ -163,7 +164,7 @@ def _server_context(security: SecuritySettings) -> ssl.SSLContext | None:
 def _client_context(security: SecuritySettings) -> ssl.SSLContext | None:
     if not security.api_ca:
         return None
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # verifies the certificate and host name
+    context = StandardContext(ssl.PROTOCOL_TLS_CLIENT)  # verifies the certificate and host name
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     _load_ca(context, security.api_ca)
     return context
@@ -171,7 +172,7 @@ def _client_context(security: SecuritySettings) -> ssl.SSLContext | None:
 
 def _verifier(trusted: str, host: str | None, advice: str) -> _Verifier:
     """Trust every certificate in the file `trusted`, or the system's CAs if it is empty."""
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context = StandardContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = host is not None
     if trusted:
         _load_ca(context, trusted)
