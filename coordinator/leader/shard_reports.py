@@ -21,16 +21,19 @@ class ShardReports:
         self._store = store
         self._clock = clock
 
-    async def end_shards(self, command: EndShards) -> Outcome:
+    async def end_shards(self, command: EndShards, *, is_early: bool = False) -> Outcome:
         """Commit an owner's request to retire shards, unless it would change nothing."""
         view, outcome = self._loop.view(command.namespace), self._store.check(command)
         if view is None or isinstance(outcome, Refused) or not outcome.count:
             return outcome
 
         async def commit() -> Outcome:
-            outcome, totals = await self._store.execute(command), view[1].stats.ended_total
+            outcome, stats = await self._store.execute(command), view[1].stats
             if isinstance(outcome, Applied):
+                totals = stats.ended_total
                 totals[command.cause] = totals.get(command.cause, 0) + outcome.count
+                if is_early:
+                    stats.ended_early_total += outcome.count
             return outcome
 
         return await run_shielded(commit())

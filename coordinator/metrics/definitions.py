@@ -191,6 +191,11 @@ LEADER_GAUGES: Final[Definitions] = {
     "executor_heartbeat_age_seconds": ("Time since the executor's last heartbeat", _BY_EXECUTOR),
     "executor_loop_lag_seconds": ("Event loop lag, if the executor reports it", _BY_EXECUTOR),
     "executor_cpu_cores": ("CPU use of the executor's process, if it reports it", _BY_EXECUTOR),
+    "executor_memory": (
+        "Size of the executor's shards, if it has a memory ceiling; bytes with `memory_limit`",
+        _BY_EXECUTOR,
+    ),
+    "executor_memory_ceiling": ("The executor's memory ceiling, in the same unit", _BY_EXECUTOR),
     "unhealthy_longest_seconds": (
         "Time for which a health check has failed, only for the executor where that is longest",
         (*_BY_EXECUTOR, "error"),
@@ -230,6 +235,10 @@ LEADER_COUNTERS: Final[Definitions] = {
     "passes": ("Balancing passes, by why they stopped or were skipped", ("namespace", "outcome")),
     "handoffs": ("Finished and aborted handoffs", ("namespace", "outcome")),
     "shards_ended": ("Shards retired because they were idle or finished", ("namespace", "reason")),
+    "shards_ended_early": (
+        "Those of `shards_ended_total` that `memory_limit` ended before their idle timeout",
+        _BY_NAMESPACE,
+    ),
     "stops_failed": ("Stops that may not have saved the shard's state", ("namespace", "reason")),
     "work_interrupted": ("Requests and blocks cut by a stop or a lost owner", _BY_NAMESPACE),
     "lease_expirations": ("Executors lost to lease expiry", _BY_NAMESPACE),

@@ -27,6 +27,7 @@ from coordinator.core.queries.shard_health import namespace_health
 from coordinator.core.queries.status import recent_load
 from coordinator.core.queries.traffic import NAMES_MAX, list_names, unreachable_hosts
 from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.state.room import live_limits
 from coordinator.core.tracking.capacity import is_saturated
 from coordinator.core.tracking.heartbeat import ERROR_CAUSES
 from coordinator.core.tracking.soft_state import SoftState
@@ -37,7 +38,7 @@ NAMESPACES_MAX: Final = 100
 """Namespaces with their own series (about 100 each). Bounds the cardinality in Prometheus."""
 
 EXECUTORS_MAX: Final = 1_000
-"""Executors with their own series (6 each, or 23 for a web worker), across all namespaces."""
+"""Executors with their own series (up to 8 each, or 25 for a web worker), across all namespaces."""
 
 _MOVE_CAUSES: Final = (Cause.BALANCE, Cause.RESTART, *REQUIRED_CAUSES)
 
@@ -238,6 +239,7 @@ def _add_leader_stats(families: MetricFamilies, name: str, soft: SoftState, now:
     families.add("task_failures", soft.tasks.failures_total, name)
     families.add_by_label("moves", _from_zero(_MOVE_CAUSES, stats.moves_total), name)
     families.add_by_label("shards_ended", _from_zero(("idle", "finished"), stats.ended_total), name)
+    families.add("shards_ended_early", stats.ended_early_total, name)
     families.add_by_label("stops_failed", stats.failed_stops_total, name)
     families.add("work_interrupted", stats.interrupted_total, name)
     families.add_by_label("moves_blocked", _from_zero(BlockedReason, stats.blocked), name)
@@ -290,6 +292,18 @@ def _add_traffic(families: MetricFamilies, view: LeaderView, executor: str) -> N
         families.add("worker_unsaved_seconds", traffic.unsaved_s, *labels)
 
 
+def _add_memory(families: MetricFamilies, view: LeaderView, executor: str) -> None:
+    if not view.namespace.has_limits:
+        return
+    usage, labels = (
+        live_limits(view.namespace).usage[executor],
+        (view.namespace.info.name, executor),
+    )
+    if usage.max_memory < inf:
+        families.add("executor_memory", usage.memory, *labels)
+        families.add("executor_memory_ceiling", usage.max_memory, *labels)
+
+
 def add_executors(families: MetricFamilies, view: LeaderView, listed: Iterable[str]) -> None:
     """Add per-executor series, skipping executors removed since `view` was computed."""
     name, fleet, soft = view.namespace.info.name, view.fleet, view.soft
@@ -302,6 +316,7 @@ def add_executors(families: MetricFamilies, view: LeaderView, listed: Iterable[s
         if age_s is not None:
             families.add("executor_heartbeat_age_seconds", age_s, name, executor)
         _add_traffic(families, view, executor)
+        _add_memory(families, view, executor)
         signals = soft.loads.process(executor)
         if executor not in view.silent and signals is not None and signals.cpu_cores is not None:
             families.add("executor_cpu_cores", signals.cpu_cores, name, executor)

@@ -223,6 +223,11 @@ def build_components(
         on_assigned=starts.watch,
     )
     retirements = RetirementReporter(
-        profile, connection, runner, incarnation=incarnation, clock=clock
+        profile,
+        connection,
+        runner,
+        incarnation=incarnation,
+        term=lambda: heartbeats.response.term,
+        clock=clock,
     )
     return Components(connection, runner, heartbeats, poller, starts, acks, retirements, loads)

@@ -103,18 +103,22 @@ async def _record_failed_stops(ctx: RequestContext[AcksRequest]) -> bool:
 async def _end_idle_shards(
     ctx: RequestContext[AcksRequest], claims: list[ClaimRecord]
 ) -> list[str]:
-    namespace = ctx.namespace
+    namespace, is_early = ctx.namespace, ctx.body.is_early
     if namespace.info.policy.idle_shard_ttl_s is not None:
-        return await _end_shards(ctx, claims, is_idle=True)
+        return await _end_shards(ctx, claims, is_idle=True, is_early=is_early)
     # The executor has its own timeout. The rule for idle shards needs the policy's, so the
     # temporary ones end as finished.
     temporary = [claim for claim in claims if claim.key in namespace.temporary]
     declared = [claim.key for claim in claims if claim.key not in namespace.temporary]
-    return declared + await _end_shards(ctx, temporary, is_idle=False)
+    return declared + await _end_shards(ctx, temporary, is_idle=False, is_early=is_early)
 
 
 async def _end_shards(
-    ctx: RequestContext[AcksRequest], claims: list[ClaimRecord], *, is_idle: bool
+    ctx: RequestContext[AcksRequest],
+    claims: list[ClaimRecord],
+    *,
+    is_idle: bool,
+    is_early: bool = False,
 ) -> list[str]:
     """Begin to retire shards, and return the keys of those that are exempt."""
     if not claims:
@@ -127,7 +131,7 @@ async def _end_shards(
         is_idle=is_idle,
         at_ms=ctx.app.clock.wall_ms(),
     )
-    outcome = await ctx.app.leader.shard_reports.end_shards(command)
+    outcome = await ctx.app.leader.shard_reports.end_shards(command, is_early=is_early)
     if isinstance(outcome, Refused):
         raise refused(outcome)
     namespace = ctx.namespace

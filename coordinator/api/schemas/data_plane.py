@@ -259,6 +259,9 @@ class AcksRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True)
     failed_stops: Annotated[list[FailedStopRecord], Meta(max_length=1000)] = []
     """Recorded as `stop_failed` events, also for a closed incarnation. This releases nothing."""
     is_repeat: bool = False  #: Set after `repeat_failed_stops`, so that they are counted only once.
+    is_early: bool = False
+    """The `idle` shards end before their timeout, for lack of memory. It only affects a metric.
+    Nodes before 0.17.0 reject the field."""
 
 
 class CursorResponse(Struct, frozen=True, kw_only=True):

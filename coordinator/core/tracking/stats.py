@@ -52,6 +52,8 @@ class LeaderStats:
     moves_total: dict[str, int] = field(default_factory=dict)
     ended_total: dict[str, int] = field(default_factory=dict)
     """Shards retired at their owner's request, by cause."""
+    ended_early_total: int = 0
+    """Those of them that ended before their idle timeout, because their owner lacked memory."""
     failed_stops_total: dict[str, int] = field(
         default_factory=lambda: dict.fromkeys(StopFailure, 0)  # an alert needs the first increase
     )

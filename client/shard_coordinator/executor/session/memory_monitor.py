@@ -43,6 +43,11 @@ def start_monitor(
     if process not in earlier:
         earlier[process] = base, MemoryShare(ceiling_for(limit, base))
     base, share = earlier[process]
+    _log.info(
+        "memory_ceiling namespace=%s ceiling=%dMi limit=%dMi used_at_start=%dMi",
+        profile.namespace,
+        *(round(size / 2**20) for size in (share.ceiling, limit, base)),
+    )
     profile.max_memory = share.ceiling
     runner.memory = monitor = MemoryMonitor(base, share, runner, clock)
     return monitor

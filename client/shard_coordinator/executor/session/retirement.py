@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 from shard_coordinator import calls, errors
+from shard_coordinator._support.log_throttle import LogThrottle
 from shard_coordinator.connection import Connection, decoded_answer
 from shard_coordinator.executor.session.profile import ExecutorProfile
 from shard_coordinator.executor.shards.runner import ShardRunner
@@ -36,6 +37,7 @@ _SWEEP_MAX_S: Final = 10.0
 # When memory is short, a shard must have been unused for this long: a request may be on its way.
 _SHORT_IDLE_S: Final = 0.5
 _SHARDS_PER_S: Final = 10_000  # a sweep visits every shard, so large executors make room less often
+_EARLY_LOG_S: Final = 60.0  # between log lines about shards that end early
 
 
 class RetirementReporter:
@@ -48,16 +50,22 @@ class RetirementReporter:
         runner: ShardRunner,
         *,
         incarnation: Callable[[], str],
+        term: Callable[[], int],
         clock: Callable[[], float],
     ) -> None:
         self._profile: Final = profile
         self._connection: Final = connection
         self._runner: Final = runner
         self._incarnation: Final = incarnation
+        self._term: Final = term
         self._clock: Final = clock
         self._finished: dict[Shard, float] = {}  # the time of each shard's next report
         # Found by the last sweep and not reported yet, with how long each must have been unused.
         self._idle: dict[Shard, float] = {}
+        self._early: set[Shard] = set()  # those of them whose timeout has not passed
+        self._early_total = 0
+        self._early_log: Final = LogThrottle(_EARLY_LOG_S)
+        self._older_term: int | None = None  # the term of a leader that rejects `is_early`
         self._keep: int | None = None  # how many shards the next sweep leaves, at most
         # Shards that the coordinator refused to end. They are not reported early again, because
         # each report makes their requests wait.
@@ -146,18 +154,21 @@ class RetirementReporter:
             for place, shard in enumerate(idle)
             if place >= len(idle) - excess or shard.activity.idle_s >= ttl_s
         }
+        self._early = {shard for shard, idle_s in self._idle.items() if idle_s < ttl_s}
 
     async def _report_idle(self, ttl_s: float) -> None:
         if self._clock() >= self._sweep_at(ttl_s):
             self._sweep(ttl_s)
         while candidates := self._next_batch(reversed(self._idle)):
+            is_early = candidates[0] in self._early  # a report has shards of only one kind
+            candidates = [shard for shard in candidates if (shard in self._early) == is_early]
             idle_s = {shard: self._idle.pop(shard) for shard in candidates}
             batch = [
                 shard
                 for shard in candidates
                 if shard.may_act() and shard.activity.close_if_idle(idle_s[shard], RELEASE_WAIT_S)
             ]
-            kept = await self._send(batch, is_idle=True)
+            kept = await self._send(batch, is_idle=True, is_early=is_early)
             for shard in batch:
                 if kept is None:
                     shard.activity.reopen()
@@ -167,6 +178,18 @@ class RetirementReporter:
                     shard.activity.reopen()
             if kept is None:
                 self._idle.clear()
+            elif is_early:
+                self._log_early_ends(sum(shard.key not in kept for shard in batch))
+
+    def _log_early_ends(self, count: int) -> None:
+        self._early_total += count
+        if count and self._early_log.allows(self._clock()):
+            _log.warning(
+                "shards_ended_early namespace=%s total=%d hint=%s",
+                self._profile.namespace,
+                self._early_total,
+                "the process is near its memory_limit, so the least recently used keys end",
+            )
 
     def _next_batch(self, shards: Iterable[Shard]) -> list[Shard]:
         """Return those shards whose stop could begin at once."""
@@ -176,25 +199,35 @@ class RetirementReporter:
             return []
         return self._runner.stops.with_room(shards, self._reported, now)[:BATCH_MAX]
 
-    async def _send(self, batch: list[Shard], *, is_idle: bool) -> set[str] | None:
+    async def _send(
+        self, batch: list[Shard], *, is_idle: bool, is_early: bool = False
+    ) -> set[str] | None:
         if not batch:
             return set()
         refs = [EpochRef(shard.key, shard.epoch) for shard in batch]
-        kept = await self.request_end(refs, is_idle=is_idle)
+        kept = await self.request_end(refs, is_idle=is_idle, is_early=is_early)
         if kept is not None:
             until = self._clock() + RELEASE_WAIT_S
             self._reported |= {shard: until for shard in batch if shard.key not in kept}
         return kept
 
-    async def request_end(self, refs: list[EpochRef], *, is_idle: bool) -> set[str] | None:
+    async def request_end(
+        self, refs: list[EpochRef], *, is_idle: bool, is_early: bool = False
+    ) -> set[str] | None:
         """Report shards. Return the keys that are kept, or None if a retry may succeed."""
-        incarnation = self._incarnation()
-        acks = Acks(incarnation, idle=refs) if is_idle else Acks(incarnation, finished=refs)
+        incarnation, term = self._incarnation(), self._term()
+        if is_idle:
+            acks = Acks(incarnation, idle=refs, is_early=is_early and term != self._older_term)
+        else:
+            acks = Acks(incarnation, finished=refs)
         call = calls.acks(self._profile.namespace, self._profile.name, acks)
         try:
             response = await self._connection.once(call, timeout_s=_TIMEOUT_S)
             return set(decoded_answer(call, response).kept)
         except (errors.Invalid, errors.Conflict) as error:  # a node does not support the report
+            if acks.is_early:
+                self._older_term = term
+                return await self.request_end(refs, is_idle=True)
             _log.warning("acks_refused executor=%s error=%s", self._profile.name, error)
             return {ref.key for ref in refs}
         except errors.ShardCoordinatorError as error:

@@ -3,6 +3,8 @@
 import asyncio
 import contextlib
 import itertools
+import json
+import logging
 from types import SimpleNamespace
 
 import pytest
@@ -10,6 +12,9 @@ import pytest
 from shard_coordinator import Switchboard
 from shard_coordinator.executor.session import memory_monitor
 from shard_coordinator.executor.session.profile import ExecutorProfile
+from shard_coordinator.testing.wire import WireTransport
+from shard_coordinator.transport import Response
+from tests.api.scraping import Metrics
 from tests.client.executor.session.memory_fleet import BASE, MIB, memory_fleet
 
 LIMIT = 180 * MIB
@@ -270,6 +275,82 @@ async def test_a_large_growth_does_not_wait_for_a_heartbeat(web_worker):
             assert process.executor._components.runner.held.memory == {"a": (6 + grown) * MIB}
         await asyncio.sleep(2)
         assert (await fleet.cluster.operator().shard("test", "a")).memory == 66 * MIB
+
+
+# What operators see
+
+
+async def read_metric(cluster, name, **labels):
+    url = f"{cluster.url}/metrics"
+    response = await cluster.transport().request("GET", url, headers={}, body=None, timeout_s=5)
+    return Metrics(response.body.decode()).value(name, namespace=cluster.namespace, **labels)
+
+
+async def test_the_ceiling_is_logged_and_has_gauges(web_worker, caplog):
+    caplog.set_level(logging.INFO, "client.executor")
+    async with web_worker() as (fleet, serving):
+        await crawl(serving, "ab")
+        await fleet.start("plain", memory_limit=None)
+        await asyncio.sleep(40)
+        for name, size in (("executor_memory", 12 * MIB), ("executor_memory_ceiling", 113 * MIB)):
+            assert await read_metric(fleet.cluster, name, executor="a") == size
+            assert await read_metric(fleet.cluster, name, executor="plain") is None
+    assert [line for line in caplog.messages if "memory_ceiling" in line] == [
+        "memory_ceiling namespace=test ceiling=113Mi limit=180Mi used_at_start=40Mi"
+    ]
+
+
+@pytest.mark.parametrize(("policy_ttl_s", "reason"), [(None, "finished"), (600, "idle")])
+async def test_early_ends_are_counted_apart_and_logged_once_a_minute(
+    web_worker, caplog, policy_ttl_s, reason
+):
+    async with web_worker() as (fleet, serving):
+        await fleet.cluster.operator().change_policy("test", {"idle_shard_ttl_s": policy_ttl_s})
+        await fleet.cluster.declare("declared")
+        await crawl(serving, map(str, range(280)))  # for a little over a minute
+        await asyncio.sleep(5)
+        early = len(fleet.stops)
+        assert early > 250
+        await asyncio.sleep(620)
+        assert fleet.running == {"declared"}
+        assert await read_metric(fleet.cluster, "shards_ended_early_total") == early
+        assert await read_metric(fleet.cluster, "shards_ended_total", reason=reason) == 280
+    assert caplog.text.count("shards_ended_early") == 2
+
+
+async def test_an_idle_key_is_not_counted_with_those_that_end_early_beside_it(web_worker):
+    async with web_worker(idle_timeout_s=80) as (fleet, serving):  # it sweeps every 10 s
+        await crawl(serving, "a")
+        await asyncio.sleep(40)
+        await crawl(serving, "bc")
+        await asyncio.sleep(40)
+        assert not fleet.stops
+        fleet.processes["a"].other = 120 * MIB
+        await asyncio.sleep(2)
+        assert fleet.stops == ["a", "b"]
+        assert await read_metric(fleet.cluster, "shards_ended_early_total") == 1
+
+
+async def test_keys_end_early_under_a_leader_that_cannot_count_them(web_worker, monkeypatch):
+    send, rejected = WireTransport.request, []
+
+    async def send_to_older_leader(self, method, url, *, body, **options):
+        if b"is_early" not in (body or b""):
+            return await send(self, method, url, body=body, **options)
+        rejected.append(url)
+        return Response(400, body=json.dumps({"reason": "invalid_request"}).encode())
+
+    async with web_worker() as (fleet, serving):
+        with monkeypatch.context() as patch:
+            patch.setattr(WireTransport, "request", send_to_older_leader)
+            await crawl(serving, [f"d{n:02}" for n in range(30)])
+        assert len(rejected) == 1
+        assert fleet.peak_ratio < 0.85
+        assert "d00" in fleet.stops
+        await fleet.cluster.elect()
+        await asyncio.sleep(10)
+        await crawl(serving, "abcdef")
+        assert await read_metric(fleet.cluster, "shards_ended_early_total") > 0
 
 
 # Other units
