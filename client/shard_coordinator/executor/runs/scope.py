@@ -61,7 +61,7 @@ class Scope(Generic[M]):
     _limits = StopLimits()
     _member_class: type[Any] = Member
     _main: M | None = None  # of a task function
-    _owns_all = False
+    _owns_all_children = False  # the option `owns_tasks=True`
 
     def __init__(self, shard: Shard, survivors: Survivors | None) -> None:
         self.ending = Ending.NOT_ASKED
@@ -168,7 +168,7 @@ class Scope(Generic[M]):
         result.add_done_callback(abandon)
 
     def _threads_awaited_until(self) -> float:
-        calls = self._thread_calls.copy().values() if self._owns_all else ()
+        calls = self._thread_calls.copy().values() if self._owns_all_children else ()
         abandoned_at = max((at for _, at in calls), default=-NEVER)
         return thread_deadline(abandoned_at, self._timed_out_at, self._cancelled_at)
 
@@ -195,7 +195,7 @@ class Scope(Generic[M]):
             return pause
         member.note_step(error)
         signals.keep_handlers(now - self._began_at)
-        thread_count = threading.active_count() if self._owns_all else 0
+        thread_count = threading.active_count() if self._owns_all_children else 0
         try:
             member.awaited = resume(error)
         except (Exception, asyncio.CancelledError) as raised:
@@ -276,7 +276,7 @@ class Scope(Generic[M]):
         try:
             await self._wait_for_members()
             # One at a time, because a generator's clean-up may use those that it iterates.
-            while self._owns_all and self._close_oldest_generator():
+            while self._owns_all_children and self._close_oldest_generator():
                 await self._wait_for_members()
         except asyncio.CancelledError:
             for member in self._awaited():

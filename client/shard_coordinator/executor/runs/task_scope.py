@@ -2,12 +2,13 @@
 
 import abc
 import asyncio
+import math
 import threading
 from collections.abc import Coroutine
 from typing import Any
 
 from shard_coordinator.activity import ShardTaskScope, Use, current_task
-from shard_coordinator.executor.deadlines import CLEANUP_S, NEVER, StopLimits
+from shard_coordinator.executor.deadlines import CLEANUP_S, StopLimits
 from shard_coordinator.executor.runs.members import Role
 from shard_coordinator.executor.runs.scope import Ending, M, Scope
 from shard_coordinator.executor.runs.survivors import Survivors, name_of
@@ -22,15 +23,17 @@ class TaskScope(Scope[M], ShardTaskScope):
     def __init__(self, survivors: Survivors, shard: Shard, *, owns_tasks: bool | None) -> None:
         super().__init__(shard, None if owns_tasks is False else survivors)
         self.activity = shard.activity
-        self._owns_all = bool(owns_tasks)
+        self._owns_all_children = bool(owns_tasks)
         self._loop, self._thread = asyncio.get_running_loop(), threading.get_ident()
         self._main: M = self._member_class()
         self._main.role = Role.OWNED
         self._main.is_from_library = self._main.is_from_callback = False
         self._waits_for_blocks = True
-        self.asked_at = -NEVER
-        """When a task that stops itself was asked to return. Its time limits count from then."""
-        self.was_told = False
+        self.asked_at = -math.inf
+        """When a task that stops itself was asked to return. Its time limits count from then.
+
+        Until then, and for other tasks, it is before all times, so that it extends no limit."""
+        self.knows_of_stop = False
         """Whether any of the run's code was cancelled or refused a block, or has seen the stop."""
         self.has_held_refusal = False
         """Whether a thread's `Misdirected` was kept from the task until its cancellation."""
@@ -55,19 +58,19 @@ class TaskScope(Scope[M], ShardTaskScope):
             self.activity.unwatch(self._alarm.wake)
 
     def _classify(self, member: M, parent: M | None) -> None:
-        if self._owns_all and (parent is None or parent.role is not Role.SHARED):
+        if self._owns_all_children and (parent is None or parent.role is not Role.SHARED):
             member.role = Role.OWNED
 
     def owns_caller(self) -> bool:
         """Whether the running code belongs to this run, and does not just have its context."""
         is_in_thread = threading.get_ident() != self._thread
-        return self._owns_all or is_in_thread or current_task() in self._members
+        return self._owns_all_children or is_in_thread or current_task() in self._members
 
     # The stop
 
     def set_stop_seen(self, *, is_seen: bool) -> None:
         """Note whether the current task knows of the stop."""
-        self.was_told |= is_seen
+        self.knows_of_stop |= is_seen
 
     @abc.abstractmethod
     def set_move_queued(self, *, is_queued: bool) -> None:
@@ -79,7 +82,7 @@ class TaskScope(Scope[M], ShardTaskScope):
     def is_request_delayed(self, *, is_urgent: bool) -> bool:
         """Whether the queued stop waits for other work before it ends the task."""
         # A task that ends when it sees the stop would end again after each restart.
-        if is_urgent or self.was_told:
+        if is_urgent or self.knows_of_stop:
             return False
         return any(isinstance(use, Use) and use.needs_task for use in self.activity.work())
 
@@ -95,7 +98,7 @@ class TaskScope(Scope[M], ShardTaskScope):
 
     def _cancel_main(self) -> None:
         self.begin_clean_up()
-        self.was_told = True
+        self.knows_of_stop = True
         self._main.cancel()
 
     def _cancel_children(self, *, is_late: bool) -> None:

@@ -71,7 +71,7 @@ class TaskRun(Run):
         self.scope.end()
         if self.scope.is_in_thread:
             await asyncio.wait({self._task}, timeout=THREAD_HINT_S)
-            if not (self._task.done() or self.scope.was_told):
+            if not (self._task.done() or self.scope.knows_of_stop):
                 _explain_wait_for_thread(self._shard.namespace)
         await self.wait()
         if self._stop_error is not None:
@@ -111,7 +111,7 @@ class TaskRun(Run):
                 self.scope.release_variables(error)
             await self.scope.close_run(waits_for_blocks=is_stop_near)
         # Code that knew of no stop has an ordinary failure, unless a store failed to save.
-        may_have_cost_state = self.scope.was_told or isinstance(error, OutcomeUnknown)
+        may_have_cost_state = self.scope.knows_of_stop or isinstance(error, OutcomeUnknown)
         if is_stop_near and may_have_cost_state and isinstance(error, Exception):
             self._stop_error = error
         elif is_stop_near and self.scope.error is not None:

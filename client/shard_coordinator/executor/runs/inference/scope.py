@@ -139,7 +139,7 @@ class InferringScope(TaskScope[WatchedMember]):
             self._alarm.wake()
             return True
         if isinstance(error, Exception) and member.role is Role.OWNED and error is not self.error:
-            is_needed = self._owns_all or self.blocks.has_ended_block(member.task)
+            is_needed = self._owns_all_children or self.blocks.has_ended_block(member.task)
             may_restart = is_needed and not member.is_from_callback
             self._errors.add(ChildError(member.task, error, may_restart=may_restart))
         return False
@@ -192,7 +192,7 @@ class InferringScope(TaskScope[WatchedMember]):
 
     def refuse_work(self) -> None:
         """End the run, because its code has asked for a block that it may not begin."""
-        self.was_told = True
+        self.knows_of_stop = True
         task = current_task()
         if task is None or task.get_loop() is not self._loop:
             with contextlib.suppress(RuntimeError):  # the event loop has closed
