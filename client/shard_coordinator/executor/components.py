@@ -25,6 +25,7 @@ from shard_coordinator.executor.session.assignments import AckSender, Assignment
 from shard_coordinator.executor.session.health_check import HealthCheck
 from shard_coordinator.executor.session.heartbeats import HeartbeatSender
 from shard_coordinator.executor.session.loop_watchdog import LoopWatchdog
+from shard_coordinator.executor.session.memory_monitor import MemoryMonitor
 from shard_coordinator.executor.session.profile import ExecutorProfile
 from shard_coordinator.executor.session.retirement import RetirementReporter
 from shard_coordinator.executor.session.start_reports import StartReporter
@@ -43,6 +44,7 @@ _MOVE_COST_MAX_S: Final = 86_400
 class Components:
     """The internal components of one executor."""
 
+    profile: ExecutorProfile
     connection: Connection
     runner: ShardRunner
     heartbeats: HeartbeatSender
@@ -105,6 +107,11 @@ class Components:
         self.runner.stores.on_open = lambda: self.runner.waits.enable(FINISH_TIMEOUT_S)
         self.heartbeats.health_check, check.on_change = check, follow
         follow()
+
+    def connect_memory(self, monitor: MemoryMonitor) -> None:
+        """Declare the ceiling of `memory_limit`, and let its monitor set the shards' sizes."""
+        self.profile.max_memory = monitor.ceiling
+        self.runner.memory = monitor
 
     def end_messages_at(self, at: float) -> None:
         """Let no WebSocket's message delay a stop beyond that time."""
@@ -230,4 +237,6 @@ def build_components(
         term=lambda: heartbeats.response.term,
         clock=clock,
     )
-    return Components(connection, runner, heartbeats, poller, starts, acks, retirements, loads)
+    return Components(
+        profile, connection, runner, heartbeats, poller, starts, acks, retirements, loads
+    )

@@ -66,7 +66,7 @@ from shard_coordinator.executor.runs.tasks import FINISH_TIMEOUT_S, ShardTask
 from shard_coordinator.executor.session.health_check import HealthCheck, HealthFunction
 from shard_coordinator.executor.session.heartbeats import START_NODES
 from shard_coordinator.executor.session.loop_watchdog import LoopWatchdog
-from shard_coordinator.executor.session.memory_monitor import MemoryMonitor, start_monitor
+from shard_coordinator.executor.session.memory_monitor import MemoryMonitor, create_monitor
 from shard_coordinator.executor.session.profile import ExecutorProfile, unique_name
 from shard_coordinator.executor.shutdown import GracefulShutdown, validate_back_within
 from shard_coordinator.lease import LeaseState
@@ -551,7 +551,7 @@ class Executor:
         if self._scheduler.jobs:
             self._scheduler.attach()
         self._forks.separate_from_parent()  # a server in C may fork without Python's hooks
-        memory = self._start_memory_monitor()
+        memory = self._connect_memory_monitor()
         self._take_port_and_lock()
         self._health.attach()
         self._undo.callback(self._health.detach)
@@ -608,11 +608,16 @@ class Executor:
         if isinstance(lock, TaskLock):
             self._spawn(lock.keep_restoring())
 
-    def _start_memory_monitor(self) -> MemoryMonitor | None:
+    def _connect_memory_monitor(self) -> MemoryMonitor | None:
         if (limit := self._memory_limit) is None:
             return None
-        profile, runner = self._profile, self._components.runner
-        return start_monitor(limit, profile, runner, self._clock, is_simulated=self._is_simulated)
+        namespace, runner = self._profile.namespace, self._components.runner
+        monitor = create_monitor(
+            limit, namespace, runner, self._clock, is_simulated=self._is_simulated
+        )
+        if monitor is not None:
+            self._components.connect_memory(monitor)
+        return monitor
 
     async def _follow_keys(self, key_list: CompleteList) -> None:
         async with self._router:

@@ -9,7 +9,6 @@ from typing import Final
 from shard_coordinator.executor.loads.memory_limit import ceiling_for, process_bytes
 from shard_coordinator.executor.loads.memory_shares import MemoryShare, ReportedSizes
 from shard_coordinator.executor.session.heartbeats import HeartbeatSender
-from shard_coordinator.executor.session.profile import ExecutorProfile
 from shard_coordinator.executor.session.retirement import RetirementReporter
 from shard_coordinator.executor.shards.runner import ShardRunner
 from shard_coordinator.shard import HandleState
@@ -26,31 +25,29 @@ _SET_MEMORY_IGNORED: Final = (
 _earlier: Final[dict[tuple[int, str, int], tuple[int, MemoryShare]]] = {}
 
 
-def start_monitor(
+def create_monitor(
     limit: int,
-    profile: ExecutorProfile,
+    namespace: str,
     runner: ShardRunner,
     clock: Callable[[], float],
     *,
     is_simulated: bool,
 ) -> "MemoryMonitor | None":
-    """Set the executor's ceiling. Return None if the system cannot measure the process."""
+    """Measure the process without shards. Return None if the system cannot do that."""
     if (base := process_bytes()) is None:
         _log.warning("memory_limit_ignored hint=%s", "measuring memory needs Linux's /proc")
         return None
     earlier = {} if is_simulated else _earlier
-    process = os.getpid(), profile.namespace, limit
+    process = os.getpid(), namespace, limit
     if process not in earlier:
         earlier[process] = base, MemoryShare(ceiling_for(limit, base))
     base, share = earlier[process]
     _log.info(
         "memory_ceiling namespace=%s ceiling=%dMi limit=%dMi used_at_start=%dMi",
-        profile.namespace,
+        namespace,
         *(round(size / 2**20) for size in (share.ceiling, limit, base)),
     )
-    profile.max_memory = share.ceiling
-    runner.memory = monitor = MemoryMonitor(base, share, runner, clock)
-    return monitor
+    return MemoryMonitor(base, share, runner, clock)
 
 
 class MemoryMonitor:
@@ -59,6 +56,7 @@ class MemoryMonitor:
     def __init__(
         self, base: int, share: MemoryShare, runner: ShardRunner, clock: Callable[[], float]
     ) -> None:
+        self.ceiling: Final = share.ceiling
         self.warning = ""
         """A mix of units, for operators."""
         self._base: Final = base
@@ -91,7 +89,7 @@ class MemoryMonitor:
             used, held = max(0, total - self._base), len(self._states)
             self._starting = {key for key in self._starting if not self._states[key].is_started}
             self._share.update(used, held=held, started=held - len(self._starting))
-            if self._resize(used) > _URGENT_RATIO * self._share.ceiling:
+            if self._resize(used) > _URGENT_RATIO * self.ceiling:
                 heartbeats.send_now()
             if (keep := self._share.shards_to_keep(held)) < held:
                 retirements.make_room(keep)

@@ -11,7 +11,6 @@ import pytest
 
 from shard_coordinator import Switchboard
 from shard_coordinator.executor.session import memory_monitor
-from shard_coordinator.executor.session.profile import ExecutorProfile
 from shard_coordinator.testing.wire import WireTransport
 from shard_coordinator.transport import Response
 from tests.api.scraping import Metrics
@@ -382,7 +381,8 @@ async def test_a_system_that_cannot_measure_runs_without_a_ceiling(monkeypatch, 
 def test_an_executor_that_replaces_an_evicted_one_keeps_the_ceiling(monkeypatch):
     monkeypatch.setattr(memory_monitor, "_earlier", {})
     monkeypatch.setattr(memory_monitor, "process_bytes", iter([BASE, LIMIT]).__next__)
-    profiles = [ExecutorProfile("test", name) for name in ("evicted", "next")]
-    for profile in profiles:
-        memory_monitor.start_monitor(LIMIT, profile, SimpleNamespace(), float, is_simulated=False)
-    assert [profile.max_memory for profile in profiles] == [113 * MIB] * 2
+    evicted, following = (
+        memory_monitor.create_monitor(LIMIT, "test", SimpleNamespace(), float, is_simulated=False)
+        for _ in range(2)
+    )
+    assert evicted.ceiling == following.ceiling == 113 * MIB
