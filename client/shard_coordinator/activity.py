@@ -237,7 +237,7 @@ class Activity:
         """For each open store, a function that saves the shard's changes as running work."""
         self.scope: ShardTaskScope | None = None
         """The current run of the shard's task, if it has one."""
-        self.is_kept: Callable[[], bool] = bool
+        self.is_kept: Callable[[], bool] = lambda: False
         """Whether a list of keys keeps the shard, however long it is idle."""
         self.on_begin: Callable[[], object] = lambda: None
         """Called in the thread of each request, once `requests` includes it."""

@@ -49,7 +49,7 @@ class LocalShards:
         self.counts: Final = RequestCounts() if self.stored is None else self.stored.counts
         self.owner_header: tuple[bytes, bytes] | None = None
         """Added to every response."""
-        self.is_exiting: Callable[[], bool] = bool
+        self.is_exiting: Callable[[], bool] = lambda: False
         """Whether the worker has begun to exit."""
         self._open_state: Final = _as_context_manager(state, concurrency)
         self._states: Final[dict[Shard, tuple[object, _Measure, ResponseTime, CleanUps]]] = {}

@@ -28,7 +28,9 @@ class CleanUps:
 
     __slots__ = ("_batch", "_counts", "_has_logged", "_shared_left", "is_exiting")
 
-    def __init__(self, counts: RequestCounts, is_exiting: Callable[[], bool] = bool) -> None:
+    def __init__(
+        self, counts: RequestCounts, is_exiting: Callable[[], bool] = lambda: False
+    ) -> None:
         self._counts: Final = counts
         self.is_exiting: Final = is_exiting
         """Whether the worker exits. Its server may then close some sockets before the stop does."""
