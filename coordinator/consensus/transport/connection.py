@@ -36,7 +36,7 @@ class LinkPolicy:
     ping_after_s: float = 3600.0
     """Time without a write after which a link is pinged. PySyncObj sends no pings."""
     dead_after_s: float = 3.5
-    extra_timeout_s: Callable[[], float] = float
+    extra_timeout_s: Callable[[], float] = lambda: 0.0
     """Returns what `AdaptiveTimeout` currently adds to `dead_after_s`."""
     redial_min_s: float = 5.0
     redial_max_s: float = 5.0
