@@ -32,7 +32,7 @@ async def test_log_lines_and_traces_name_their_tenant(kind, monkeypatch, capsys)
     provider.add_span_processor(processor)
     monkeypatch.setattr("opentelemetry.trace.get_tracer_provider", lambda: provider)
     monkeypatch.setattr(logging.getLogger(), "handlers", [])
-    working_on, tracer = run_block("opentelemetry")["working_on"], provider.get_tracer("library")
+    working_on, tracer = run_block("def working_on")["working_on"], provider.get_tracer("library")
 
     def query(key):
         with tracer.start_as_current_span(key):
