@@ -14,6 +14,7 @@ from typing import Any, Final, NamedTuple, Protocol, TypeVar
 import msgspec
 
 from shard_coordinator import calls, errors, proxies, views
+from shard_coordinator._support.outcomes import outcome_of
 from shard_coordinator._support.parsing.keys import key_text
 from shard_coordinator.calls import Call
 from shard_coordinator.protocol import decoded, encoded
@@ -348,8 +349,8 @@ async def _send_removals(
         *(calls.shard_verb(name, key, "undrain", {"reason": reason}) for key in removed.parks),
     ]
     for start in range(0, len(requests), CONCURRENT_REMOVALS):
-        sent = map(send_one, requests[start : start + CONCURRENT_REMOVALS])
-        for error in filter(None, await asyncio.gather(*sent, return_exceptions=True)):
+        sent = [outcome_of(send_one, one) for one in requests[start : start + CONCURRENT_REMOVALS]]
+        for error in filter(None, await asyncio.gather(*sent)):
             raise error
     return is_confirmed
 

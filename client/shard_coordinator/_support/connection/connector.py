@@ -23,6 +23,7 @@ from shard_coordinator._support.connection.address_choice import AddressChoice
 from shard_coordinator._support.connection.endpoints import MEMBERS_MAX
 from shard_coordinator._support.connection.host_names import host_name, ip_of
 from shard_coordinator._support.connection.strict_connector import StrictConnector
+from shard_coordinator._support.outcomes import outcome_of
 from shard_coordinator._support.user_code.callbacks import cancel_tasks
 from shard_coordinator._support.user_code.run_context import shared_context
 
@@ -52,7 +53,7 @@ class _Server:
 
     addresses: AddressChoice = field(default_factory=AddressChoice)
     idle: set[asyncio.Transport] = field(default_factory=set)
-    abandoned: list[asyncio.Task[Connection]] = field(default_factory=list)
+    abandoned: list[asyncio.Task[Connection | Exception]] = field(default_factory=list)
     """Running handshakes whose request has given up."""
     opened_at: float = -math.inf
     reconnects: int = 0
@@ -195,7 +196,7 @@ class NodeConnector(StrictConnector):
         else:
             limits = aiohttp.ClientTimeout(connect=HANDSHAKE_MAX_S, ceil_threshold=math.inf)
             handshake = asyncio.create_task(
-                self._acquire(server, request, limits), context=shared_context()
+                outcome_of(self._acquire, server, request, limits), context=shared_context()
             )
         try:
             async with asyncio.timeout(wait_s):
@@ -204,14 +205,16 @@ class NodeConnector(StrictConnector):
             server.abandoned.append(handshake)
             handshake.add_done_callback(partial(_release_if_abandoned, server))
             raise
-        return handshake.result()
+        if isinstance(outcome := handshake.result(), Exception):
+            raise outcome
+        return outcome
 
 
-def _release_if_abandoned(server: _Server, handshake: asyncio.Task[Connection]) -> None:
+def _release_if_abandoned(server: _Server, handshake: asyncio.Task[Connection | Exception]) -> None:
     if handshake in server.abandoned:
         server.abandoned.remove(handshake)
-        if not handshake.cancelled() and handshake.exception() is None:
-            handshake.result().release()
+        if not handshake.cancelled() and isinstance(outcome := handshake.result(), Connection):
+            outcome.release()
 
 
 def _discard(transport: asyncio.Transport) -> None:

@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Callable, Coroutine, Iterable
 from typing import Any, Final, TypeVar
 
+from shard_coordinator._support.outcomes import outcome_of
 from shard_coordinator._support.user_code.callbacks import cancel_tasks
 
 C = TypeVar("C")
@@ -24,12 +25,12 @@ async def first_result(
 
     Without a result, this raises the error of the first candidate that has one, or returns None.
     """
-    tasks: list[asyncio.Task[T | None]] = []
+    tasks: list[asyncio.Task[T | Exception | None]] = []
     returned = None
     try:
         try:
             for candidate in candidates:
-                tasks.append(asyncio.create_task(attempt(candidate)))
+                tasks.append(asyncio.create_task(outcome_of(attempt, candidate)))
                 if len(tasks) == 1:
                     await asyncio.wait(tasks, timeout=HEAD_START_S)
                     if _results(tasks):
@@ -43,7 +44,8 @@ async def first_result(
             returned = results[0]
             return returned
         for task in tasks:
-            task.result()  # raises its error
+            if isinstance(outcome := task.result(), Exception):
+                raise outcome
         return None
     finally:
         for result in _results(tasks):
@@ -51,7 +53,6 @@ async def first_result(
                 discard(result)
 
 
-def _results(tasks: Iterable[asyncio.Task[T | None]]) -> list[T]:
-    ended = [task for task in tasks if task.done() and not task.cancelled()]
-    results = [task.result() for task in ended if task.exception() is None]
-    return [result for result in results if result is not None]
+def _results(tasks: Iterable[asyncio.Task[T | Exception | None]]) -> list[T]:
+    outcomes = [task.result() for task in tasks if task.done() and not task.cancelled()]
+    return [one for one in outcomes if one is not None and not isinstance(one, Exception)]
