@@ -37,6 +37,7 @@ STAGES = {
         "tests/client/stored/database/test_sql_store.py",
     ],
     "processes": [
+        "tests/patched",
         "tests/asgi/servers/test_exits.py::test_open_streams_do_not_keep_a_server_process_from_exiting",
         "tests/conformance/test_command.py::test_a_failure_is_explained",
         "tests/system/test_fenced_work.py",

@@ -17,7 +17,12 @@ from shard_coordinator import errors, protocol, proxies
 from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator._support.connection.consistency import IS_LINEARIZABLE
 from shard_coordinator._support.connection.endpoints import LOCAL, Endpoints, parse_endpoints
-from shard_coordinator._support.connection.environment import read_endpoints, read_tls, read_token
+from shard_coordinator._support.connection.environment import (
+    connection_variables,
+    read_endpoints,
+    read_tls,
+    read_token,
+)
 from shard_coordinator._support.connection.retry import (
     RetryBudget,
     full_jitter_s,
@@ -26,6 +31,7 @@ from shard_coordinator._support.connection.retry import (
 from shard_coordinator._support.connection.tls_files import TlsFiles
 from shard_coordinator._support.connection.token_file import TokenFile
 from shard_coordinator._support.forks import new_rng
+from shard_coordinator._support.secret_values import Secret, hide
 from shard_coordinator.calls import Call
 from shard_coordinator.discovery import Discovery
 from shard_coordinator.transport import Response, Transport, TransportFailed, transport_to
@@ -89,11 +95,13 @@ class Connection:
         mint: Callable[[], str] = lambda: uuid.uuid4().hex,
         attempt_timeout_s: float = ATTEMPT_TIMEOUT_S,
     ) -> None:
+        token = hide(token)
         if endpoints is None:
-            tls = tls or read_tls(os.environ)
-            endpoints = read_endpoints(os.environ, has_tls=tls is not None)
+            environment = connection_variables()
+            tls = tls or read_tls(environment)
+            endpoints = read_endpoints(environment, has_tls=tls is not None)
             if token is None and token_file is None:
-                token, token_file = read_token(os.environ)
+                token, token_file = read_token(environment)
         else:
             endpoints = parse_endpoints(endpoints, has_tls=tls is not None)
         self._rng: Final = rng or new_rng()
@@ -432,7 +440,7 @@ def _headers(call: Call[T], key: str, token: str | None) -> dict[str, str]:
     if call.body is not None:
         headers["Content-Type"] = "application/json"
     if token:
-        headers["Authorization"] = f"Bearer {token}"
+        headers["Authorization"] = Secret(f"Bearer {token}")
     if key:
         headers["Idempotency-Key"] = key
     if call.if_match:

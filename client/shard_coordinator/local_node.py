@@ -30,6 +30,7 @@ from shard_coordinator._support.forks import register_after_fork
 from shard_coordinator._support.local import local_folder
 from shard_coordinator._support.local.local_choice import FolderChoice
 from shard_coordinator._support.local.local_marks import Mark, mark_client
+from shard_coordinator._support.secret_values import HiddenFrames, hidden_environment
 from shard_coordinator._support.user_code.child_processes import kits_own_child
 from shard_coordinator.transport import AiohttpTransport, Response, TransportFailed
 
@@ -233,15 +234,17 @@ def _has_server() -> bool:
 @kits_own_child()
 def _spawn(choice: FolderChoice, lock: int, log: BinaryIO) -> "subprocess.Popen[bytes]":
     """Run the node in its own session. Of the caller's descriptors, it gets only the lock."""
+    environment = hidden_environment()
     # The node must not report to systemd in the name of the caller's service.
-    environment = {name: text for name, text in os.environ.items() if name != "NOTIFY_SOCKET"}
+    environment.pop("NOTIFY_SOCKET", None)
     environment[local_folder.FOLDER_VARIABLE] = choice.chosen_as
-    return subprocess.Popen(  # noqa: S603 - this interpreter
-        [sys.executable, "-P", "-c", _PROGRAM, str(choice.folder), str(lock)],
-        stdin=subprocess.DEVNULL,
-        stdout=log,
-        stderr=log,
-        pass_fds=[lock],
-        env=environment,
-        start_new_session=True,
-    )
+    with HiddenFrames():
+        return subprocess.Popen(  # noqa: S603 - this interpreter
+            [sys.executable, "-P", "-c", _PROGRAM, str(choice.folder), str(lock)],
+            stdin=subprocess.DEVNULL,
+            stdout=log,
+            stderr=log,
+            pass_fds=[lock],
+            env=environment,
+            start_new_session=True,
+        )

@@ -20,6 +20,7 @@ from shard_coordinator._support.connection.connector import CONNECTED_IP, NodeCo
 from shard_coordinator._support.connection.host_names import host_name
 from shard_coordinator._support.connection.tls_contexts import DelegatingContext
 from shard_coordinator._support.connection.tls_files import TlsFiles, TlsReloader
+from shard_coordinator._support.secret_values import HiddenFrames
 
 # Size limit of a response body. The largest is a routing snapshot: about 60 MiB for a million
 # shards.
@@ -231,15 +232,16 @@ class AiohttpTransport:
         sent_at = time.monotonic()
         CONNECTED_IP.set(None)
         try:
-            async with self._get_session().request(
-                method,
-                target,
-                headers=headers,
-                data=body,
-                timeout=timeout,
-                allow_redirects=False,
-            ) as response:
-                content = await _read_body(response)
+            with HiddenFrames():
+                async with self._get_session().request(
+                    method,
+                    target,
+                    headers=headers,
+                    data=body,
+                    timeout=timeout,
+                    allow_redirects=False,
+                ) as response:
+                    content = await _read_body(response)
         except (aiohttp.ClientError, OSError, ValueError) as error:
             raise self._record_failure(target, error, timeout_s) from error
         lowercased = {name.lower(): value for name, value in response.headers.items()}

@@ -16,7 +16,10 @@ from pathlib import Path
 import pytest
 from aiohttp import web
 
+from tests.api import conftest as api
 from tests.rig.nodes import make_certificates
+
+refusing_address = api.refusing_address
 
 SERVERS = ("ours", "public", "stranger")
 

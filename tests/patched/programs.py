@@ -1,4 +1,4 @@
-"""Programs whose `ssl.SSLContext` is replaced: `python programs.py NAME PATCH ARGUMENT...`.
+"""Programs that a library has patched: `python programs.py NAME PATCH ARGUMENT...`.
 
 PATCH is `LIBRARY:WHEN`. The library patches the process before the kit's import (`first`), after it
 (`imported`), or once the clients exist (`created`). Each program prints its result as JSON. The
@@ -7,6 +7,7 @@ working directory is that of the `certificates` fixture.
 
 import contextlib
 import json
+import os
 import sys
 import warnings
 
@@ -172,6 +173,40 @@ def first_calls(url):
     calls = gevent.joinall([gevent.spawn(operator.holds) for _ in range(2)], raise_error=True)
     operator.close()
     return len(calls)
+
+
+def sentry(*urls):
+    """Report an error for each URL. Return the events that Sentry has with those, and without."""
+    import asyncio
+
+    import sentry_sdk
+    from sentry_sdk.integrations.asyncio import AsyncioIntegration
+
+    from shard_coordinator import Operator, errors
+    from shard_coordinator.asgi.link.identity import Credentials
+    from shard_coordinator.asgi.link.peers import PeerClient
+
+    events, reported = [], []
+
+    class Transport(sentry_sdk.Transport):
+        def capture_envelope(self, envelope):
+            events.extend(filter(None, [envelope.get_event()]))
+
+    async def main():
+        integrations = [AsyncioIntegration()]
+        sentry_sdk.init("http://key@127.0.0.1/1", transport=Transport, integrations=integrations)
+        for url in urls:
+            async with Operator(url, token_file=os.environ["TOKEN_FILE"], timeout_s=1) as operator:
+                try:
+                    await operator.holds()
+                except errors.ShardCoordinatorError:
+                    sentry_sdk.capture_exception()
+                    reported.append(events.pop())
+        gone = Credentials().address("127.0.0.1", int(urls[0].rpartition(":")[2]))
+        await PeerClient(Credentials()).probe(gone, "caller")
+
+    asyncio.run(main())
+    return {"reported": [*map(str, reported)], "others": [*map(str, events)]}
 
 
 if __name__ == "__main__":

@@ -17,6 +17,7 @@ from shard_coordinator._support.connection.environment import load_tls
 from shard_coordinator._support.connection.tls_files import TlsFiles
 from shard_coordinator._support.connection.token_file import TokenFile, TokenFileError
 from shard_coordinator._support.plurals import counted
+from shard_coordinator._support.secret_values import hide
 from shard_coordinator.calls import Call
 from shard_coordinator.cli import errors as cli_errors
 from shard_coordinator.cli import output
@@ -331,7 +332,7 @@ def credentials(
     """Return the token and TLS arguments for `Operator`. A token file overrides SHARDCTL_TOKEN."""
     options: dict[str, Any] = {"tls": _tls_files(ca_file, certificate, key)}
     if token_file is None:
-        return options | {"token": os.environ.get(TOKEN_VARIABLE, "").strip() or None}
+        return options | {"token": hide(os.environ.get(TOKEN_VARIABLE, "").strip() or None)}
     try:
         TokenFile(token_file)
     except TokenFileError as error:

@@ -16,6 +16,7 @@ from typing import IO, Any, Final, NamedTuple, TypedDict, Unpack
 
 from shard_coordinator._support.clock import system_now_s
 from shard_coordinator._support.forks import close_in_children
+from shard_coordinator._support.secret_values import HiddenFrames, hidden_environment
 from shard_coordinator._support.user_code.child_processes import kits_own_child, proof_descriptors
 from shard_coordinator.command import exits, messages
 from shard_coordinator.command.messages import Channel
@@ -180,22 +181,22 @@ class _Run:
 
     @kits_own_child()
     def _spawn(self, files: tuple[int, ...], options: ProcessOptions) -> subprocess.Popen[bytes]:
-        environment = options.get("env")
         variables = {
             "SHARD_NAMESPACE": self._shard.namespace,
             "SHARD_KEY": self._shard.key,
             "SHARD_EPOCH": str(self._epoch),
         }
-        return subprocess.Popen(  # noqa: S603 - the user's own command
-            [sys.executable, "-I", "-S", _LAUNCHER, *map(str, files), *self._command],
-            env={**(os.environ if environment is None else environment), **variables},
-            cwd=options.get("cwd"),
-            stdin=subprocess.DEVNULL,
-            stdout=options.get("stdout"),
-            stderr=options.get("stderr"),
-            pass_fds=[*files, *proof_descriptors()],
-            start_new_session=True,  # Ctrl-C and Ctrl-Z then reach only the executor
-        )
+        with HiddenFrames():
+            return subprocess.Popen(  # noqa: S603 - the user's own command
+                [sys.executable, "-I", "-S", _LAUNCHER, *map(str, files), *self._command],
+                env=hidden_environment(options.get("env")) | variables,
+                cwd=options.get("cwd"),
+                stdin=subprocess.DEVNULL,
+                stdout=options.get("stdout"),
+                stderr=options.get("stderr"),
+                pass_fds=[*files, *proof_descriptors()],
+                start_new_session=True,  # Ctrl-C and Ctrl-Z then reach only the executor
+            )
 
     async def wait(self) -> None:
         """Wait until all processes have ended, even if cancelled. Raises as `run_command` does."""

@@ -21,6 +21,7 @@ from coordinator.api.http.problems import ApiError
 from coordinator.consensus import ConsensusNode, Multiplexer
 from shard_coordinator._support.connection.strict_connector import StrictConnector
 from shard_coordinator._support.connection.tls_contexts import client_context
+from shard_coordinator._support.secret_values import Secret
 
 HOP_HEADER: Final = "X-Forwarded-By"
 """Names the forwarding node. A request with this header is never forwarded again."""
@@ -70,6 +71,8 @@ _FAILED: Final = (aiohttp.ClientError, TimeoutError, ConnectionError, EOFError)
 def forwarded_headers(headers: Mapping[str, str], request_id: str) -> dict[str, str]:
     """Return the headers of a client's request that the leader needs."""
     forwarded = {name: headers[name] for name in _REQUEST_HEADERS if name in headers}
+    if "Authorization" in forwarded:
+        forwarded["Authorization"] = Secret(forwarded["Authorization"])
     forwarded["X-Request-Id"] = request_id
     return forwarded
 

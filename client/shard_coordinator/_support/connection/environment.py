@@ -3,14 +3,24 @@
 An empty variable counts as unset.
 """
 
+import os
 from collections.abc import Mapping
 from typing import Final
 
 from shard_coordinator._support.connection.endpoints import DEFAULT_PORT, parse_endpoints
 from shard_coordinator._support.connection.tls_files import TlsFiles
 from shard_coordinator._support.connection.token_file import TokenFile, TokenFileError
+from shard_coordinator._support.secret_values import Secret, hide
 
 DEFAULT_ENDPOINT: Final = f"http://127.0.0.1:{DEFAULT_PORT}"
+_TLS_VARIABLES: Final = ("SHARDCTL_CA_FILE", "SHARDCTL_CERTIFICATE", "SHARDCTL_KEY")
+
+
+def connection_variables() -> dict[str, str]:
+    """Return what the functions below read. The `repr` of `os.environ` would show the token."""
+    names = ("SHARDCTL_ENDPOINTS", "SHARDCTL_TOKEN_FILE", *_TLS_VARIABLES)
+    variables = {name: os.environ.get(name, "") for name in names}
+    return variables | {"SHARDCTL_TOKEN": Secret(os.environ.get("SHARDCTL_TOKEN", ""))}
 
 
 def read_endpoints(environ: Mapping[str, str], *, has_tls: bool) -> tuple[str, ...]:
@@ -31,19 +41,18 @@ def read_token(environ: Mapping[str, str]) -> tuple[str | None, str | None]:
             raise TokenFileError(f"SHARDCTL_TOKEN_FILE: {error}") from None
         return None, token_file
     # A secret created from a file usually ends with a line break.
-    return environ.get("SHARDCTL_TOKEN", "").strip() or None, None
+    return hide(environ.get("SHARDCTL_TOKEN", "").strip() or None), None
 
 
 def read_tls(environ: Mapping[str, str]) -> TlsFiles | None:
     """Load the configured CA and client certificate. Raises ValueError."""
-    names = ("SHARDCTL_CA_FILE", "SHARDCTL_CERTIFICATE", "SHARDCTL_KEY")
-    ca_file, certificate, key = (environ.get(name) or None for name in names)
+    ca_file, certificate, key = (environ.get(name) or None for name in _TLS_VARIABLES)
     if key is not None and certificate is None:
         raise ValueError("SHARDCTL_KEY requires SHARDCTL_CERTIFICATE")
     try:
         return load_tls(ca_file, certificate, key)
     except ValueError as error:
-        raise ValueError(f"{', '.join(filter(environ.get, names))}: {error}") from None
+        raise ValueError(f"{', '.join(filter(environ.get, _TLS_VARIABLES))}: {error}") from None
 
 
 def load_tls(ca_file: str | None, certificate: str | None, key: str | None) -> TlsFiles | None:

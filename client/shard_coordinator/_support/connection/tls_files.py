@@ -26,6 +26,7 @@ from weakref import WeakKeyDictionary
 
 from shard_coordinator._support.connection.tls_contexts import client_context
 from shard_coordinator._support.parsing.values import expand_home
+from shard_coordinator._support.secret_values import SecretBytes
 
 _log: Final = logging.getLogger("client.tls_files")
 
@@ -222,8 +223,9 @@ def _load(paths: _Paths, password: str | None) -> LoadedTls:
         context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # the CA may be an intermediate
     if paths.certificate is not None:
         context.load_cert_chain(paths.certificate, paths.key, password)
-    bundle = (_content(paths.ca_file or paths.system_ca_file) or b"").replace(codecs.BOM_UTF8, b"")
-    cas = {b"".join(block.split()) for block in _PEM_CERTIFICATE.findall(bundle)}
+    bundle = _content(paths.ca_file or paths.system_ca_file) or b""
+    blocks = _PEM_CERTIFICATE.findall(bundle.replace(codecs.BOM_UTF8, b""))
+    cas = {b"".join(block.split()) for block in blocks}
     return LoadedTls(context, cas, _content(paths.certificate))
 
 
@@ -248,8 +250,9 @@ def _load_changed(paths: _Paths) -> LoadedTls:
 
 
 def _content(path: str | None) -> bytes | None:
+    """Read a file. That of a certificate may have its private key too."""
     try:
-        return Path(path).read_bytes() if path and _stamp(path) else None
+        return SecretBytes(Path(path).read_bytes()) if path and _stamp(path) else None
     except OSError:
         return None
 

@@ -17,6 +17,7 @@ from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator._support.parsing.values import (
     expand_home,
 )
+from shard_coordinator._support.secret_values import Secret, SecretBytes
 
 _log: Final = logging.getLogger("client.token_file")
 
@@ -104,14 +105,14 @@ def _read(path: Path) -> str:
     try:
         with path.open("rb") as file:
             mode = stat.S_IMODE(os.fstat(file.fileno()).st_mode)
-            data = file.read(BYTES_MAX + 1)
+            data = SecretBytes(file.read(BYTES_MAX + 1))
     except OSError as error:
         raise TokenFileError(f"the token file {path} cannot be read: {error.strerror}") from None
     if os.name == "posix" and mode & _FORBIDDEN:
         raise TokenFileError(
             f"the token file {path} has unsafe permissions (mode {mode:04o}); run: chmod 600 {path}"
         )
-    token = data.removeprefix(codecs.BOM_UTF8).decode("ascii", "replace").strip()
+    token = Secret(data.removeprefix(codecs.BOM_UTF8).decode("ascii", "replace").strip())
     # The token must be a valid header value. Do not put the file's content in the error.
     if len(data) > BYTES_MAX or not token or not token.isascii() or not token.isprintable():
         raise TokenFileError(

@@ -20,6 +20,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey,
 from shard_coordinator._support.connection.tls_contexts import StandardContext
 from shard_coordinator._support.forks import register_after_fork
 from shard_coordinator._support.private_folder import private_folder
+from shard_coordinator._support.secret_values import Secret, SecretBytes
 from shard_coordinator.asgi.link.addresses import WorkerAddress
 
 _WORKERS_MAX: Final = 4096
@@ -109,7 +110,7 @@ class Credentials:
         context = StandardContext(ssl.PROTOCOL_TLS_SERVER)
         context.minimum_version = ssl.TLSVersion.TLSv1_3
         # `ssl` loads keys only from files, so the key is written encrypted.
-        password, pem = os.urandom(32).hex().encode(), serialization.Encoding.PEM
+        password, pem = SecretBytes(os.urandom(32).hex().encode()), serialization.Encoding.PEM
         encryption = serialization.BestAvailableEncryption(password)
         with tempfile.NamedTemporaryFile(dir=private_folder()) as file:
             file.write(self._key.private_bytes(pem, serialization.PrivateFormat.PKCS8, encryption))
@@ -120,8 +121,8 @@ class Credentials:
 
     def proof_for(self, address: str, purpose: Purpose = Purpose.TLS_CALL) -> str:
         """Return a proof of this worker's identity that only the worker at `address` accepts."""
-        signature = self._key.sign(purpose.value + WorkerAddress.parse(address).fingerprint)
-        return _encode(signature + self._der)
+        message = purpose.value + WorkerAddress.parse(address).fingerprint
+        return Secret(_encode(self._key.sign(message) + self._der))
 
     def accepts(self, proof: str, address: str, purpose: Purpose = Purpose.TLS_CALL) -> bool:
         """Whether the worker that registered `address` made the proof for this worker."""

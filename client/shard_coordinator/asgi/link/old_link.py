@@ -12,6 +12,7 @@ import aiohttp
 from aiohttp import web
 
 from shard_coordinator._support.forks import close_in_children
+from shard_coordinator._support.secret_values import HiddenFrames, Secret
 from shard_coordinator.asgi.link.addresses import WorkerAddress
 from shard_coordinator.asgi.link.channels import Link, OnOpen
 
@@ -78,8 +79,8 @@ class OldLinkServer:
         protocol.connection_made(transport)
 
     async def _accept(self, request: web.Request) -> web.StreamResponse:
-        headers = request.headers
-        name, proof = headers.get("X-Worker", ""), headers.get("X-Worker-Proof", "")
+        name = request.headers.get("X-Worker", "")
+        proof = Secret(request.headers.get("X-Worker-Proof", ""))
         _, refusal = await self._check_caller(name, proof)
         if refusal:
             response = web.Response(status=403, text=refusal)
@@ -101,13 +102,14 @@ async def run_old_link(
     target = WorkerAddress.parse(address)
     async with aiohttp.ClientSession() as session:
         try:
-            socket = await session.ws_connect(
-                f"wss://{target.endpoint}{_PATH}",
-                ssl=aiohttp.Fingerprint(target.fingerprint),
-                headers={"X-Worker": name, "X-Worker-Proof": proof},
-                heartbeat=_PING_INTERVAL_S,
-                max_msg_size=0,
-            )
+            with HiddenFrames():
+                socket = await session.ws_connect(
+                    f"wss://{target.endpoint}{_PATH}",
+                    ssl=aiohttp.Fingerprint(target.fingerprint),
+                    headers={"X-Worker": name, "X-Worker-Proof": proof},
+                    heartbeat=_PING_INTERVAL_S,
+                    max_msg_size=0,
+                )
         except aiohttp.ClientError as error:
             raise ConnectionError(f"{type(error).__name__}: {error}") from error
         link = WebSocketLink(socket)

@@ -11,6 +11,7 @@ from typing import Any, Final, cast
 import msgspec
 
 from shard_coordinator._support.forks import close_in_children
+from shard_coordinator._support.secret_values import Secret
 from shard_coordinator.asgi.link.channels import EMPTY_BATCH, Link, OnOpen
 
 PROTOCOL: Final = "shard-link/2"  # for ALPN; workers before 0.4.0 name none
@@ -105,14 +106,15 @@ class Wire(asyncio.Protocol):
 
     def write_handshake(self, *texts: str) -> None:
         """Send this side's part of the handshake."""
-        self.write(msgspec.msgpack.encode(texts))
+        self.write(msgspec.msgpack.encode([*map(str, texts)]))
 
     async def read_handshake(self) -> tuple[str, str]:
         """Return the other side's part of the handshake. Raises ConnectionError."""
         try:
-            return msgspec.msgpack.decode(await self._handshake, type=tuple[str, str])
+            text, proof = msgspec.msgpack.decode(await self._handshake, type=tuple[str, str])
         except msgspec.DecodeError:
             raise ConnectionResetError("the connection ended during the handshake") from None
+        return text, Secret(proof)
 
     def open_link(self, on_open: OnOpen | None = None) -> Link:
         """End the handshake, and return the link that uses this connection."""

@@ -16,6 +16,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from shard_coordinator._support.secret_values import HiddenFrames
 from shard_coordinator.stored.database.urls import Database, mysql_tls
 
 CONNECT_S: Final = 5
@@ -101,7 +102,8 @@ class Connection(abc.ABC):
 def connect(database: Database, timeout_s: float) -> Connection:
     """Connect. `timeout_s` limits each statement."""
     kinds = {"sqlite": _Sqlite, "postgresql": _Postgresql, "mysql": _Mysql}
-    return kinds[database.kind](database.options, timeout_s)  # type: ignore[abstract]
+    with HiddenFrames():
+        return kinds[database.kind](database.options, timeout_s)  # type: ignore[abstract]
 
 
 def _flatten(rows: Sequence[Sequence[object]]) -> list[object]:

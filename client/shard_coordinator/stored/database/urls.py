@@ -11,6 +11,7 @@ from urllib.parse import parse_qsl, unquote, urlsplit
 
 from shard_coordinator._support.connection.tls_contexts import client_context
 from shard_coordinator._support.extras import install_command
+from shard_coordinator._support.secret_values import Secret, SecretBytes
 
 _log: Final = logging.getLogger("client.stored")
 
@@ -124,14 +125,16 @@ def _postgresql_options(rest: str) -> dict[str, Any]:
     )
     if is_split or ("@" in options.get("dbname", "") and "user" not in options):
         raise ValueError(_MALFORMED)
-    return options
+    # libpq marks the options that must not be displayed, such as `password` and `sslpassword`.
+    secret = {one.keyword.decode() for one in psycopg.pq.Conninfo.parse(b"") if one.dispchar}
+    return {name: Secret(text) if name in secret else text for name, text in options.items()}
 
 
 def _mysql_options(rest: str) -> dict[str, Any]:
     try:
         url = urlsplit(f"//{rest}")
         port = None if "@" in url.path + url.fragment else url.port or 3306
-        password = unquote(url.password or "").encode()
+        password = SecretBytes(unquote(url.password or "").encode())
     except ValueError:
         port = None
     if port is None or ("@" in url.query and not url.path):
