@@ -1,7 +1,8 @@
 """Metric names and units follow Prometheus conventions.
 
 `METRICS` maps each name to its help text and labels. A gauge without a unit in its name must be
-listed here as a count, a flag (0 or 1) or a load, so that adding one is a deliberate choice.
+listed here as a count, a flag (0 or 1) or a reported figure, so that adding one is a deliberate
+choice.
 """
 
 import re
@@ -25,21 +26,23 @@ FLAGS = {
     "claims_open", "balance_paused", "balance_blocked", "hold", "state_has_diverged",
     "state_is_outvoted", "hold_affects_few",
 }  # fmt: skip
-LOADS = {
+REPORTED = {
     "fleet_load_max",
     "fleet_load_mean",
     "fleet_load_min",
     "fleet_load_floor",
     "executor_load",
     "executor_recent_load",
+    "executor_memory",
+    "executor_memory_ceiling",
 }
 """These use the unit that executors report."""
 
 
-def test_gauges_have_a_unit_unless_counts_flags_or_loads() -> None:
+def test_gauges_have_a_unit_unless_counts_flags_or_reported() -> None:
     with_unit = {name for name in GAUGES if name.rpartition("_")[2] in UNITS}
-    assert with_unit | COUNTS | FLAGS | LOADS == set(GAUGES)
-    assert not with_unit & (COUNTS | FLAGS | LOADS)
+    assert with_unit | COUNTS | FLAGS | REPORTED == set(GAUGES)
+    assert not with_unit & (COUNTS | FLAGS | REPORTED)
 
 
 def test_help_texts_follow_the_conventions_and_names_use_base_units() -> None:
