@@ -342,10 +342,11 @@ async def test_keys_end_early_under_a_leader_that_cannot_count_them(web_worker, 
     async with web_worker() as (fleet, serving):
         with monkeypatch.context() as patch:
             patch.setattr(WireTransport, "request", send_to_older_leader)
-            await crawl(serving, [f"d{n:02}" for n in range(30)])
+            await crawl(serving, [f"d{n:02}" for n in range(18)])  # still below the ceiling
+            assert "d00" in fleet.stops
+            await crawl(serving, [f"d{n:02}" for n in range(18, 30)])
         assert len(rejected) == 1
         assert fleet.peak_ratio < 0.85
-        assert "d00" in fleet.stops
         await fleet.cluster.elect()
         await asyncio.sleep(10)
         await crawl(serving, "abcdef")
