@@ -81,6 +81,28 @@ def test_flask_sqlalchemy_3(run, versions, check):
     assert run(versions, *FLASK, check) == 0
 
 
+@pytest.mark.parametrize(
+    "check",
+    [
+        *(f"tenants_have_own_transactions {kind}" for kind in KINDS),
+        *(f"a_stop_saves_what_its_start_has_loaded {kind}" for kind in WITH_STOP),
+        "named_sessions_are_separate_too",
+        "async_runs_have_own_transactions",
+        "async_runs_have_own_async_sessions",
+        "more_async_runs_than_connections_can_read",
+        "more_tasks_than_connections_can_read",
+        "a_change_to_an_object_of_the_command_is_reported",
+        "a_failed_teardown_leaks_no_connection",
+        "dicts_with_other_contents_are_shared",
+        "a_dict_with_a_session_for_each_tenant_is_still_found",
+        "a_dict_of_connections_is_not_shared_if_the_program_can_open_them",
+    ],
+)
+def test_flask_sqlalchemy_lite(run, check):
+    app = "tests.recipes.flask_lite_program"
+    assert run("current", "flask", "--app", app, "check", *check.split()) == 0
+
+
 @pytest.mark.parametrize("versions", VERSIONS)
 @pytest.mark.parametrize(
     "check",

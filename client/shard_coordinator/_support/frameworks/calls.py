@@ -5,10 +5,10 @@ from typing import Any, Final, Generic, TypeVar
 
 from shard_coordinator._support.frameworks import django_connections, django_locals
 from shard_coordinator._support.frameworks.flask_context import OwnAppContext, current_app
+from shard_coordinator._support.frameworks.flask_extensions import sessions_of
 from shard_coordinator._support.frameworks.flask_sessions import (
     ShardSession,
     explain_session_timeout,
-    sessions_of,
     watch_task_session,
 )
 
@@ -49,7 +49,7 @@ def _enter() -> OwnAppContext | None:
 
 
 class StartAndStop:
-    """Passes the Flask-SQLAlchemy session of a shard's start on to its stop."""
+    """Passes the `db.session` of a shard's start on to its stop."""
 
     _session: ShardSession | None = None
 

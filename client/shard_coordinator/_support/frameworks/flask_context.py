@@ -3,6 +3,9 @@
 `g` and Flask-SQLAlchemy's session belong to the application context, and a copy of the context
 variables refers to the same one. Empty variables would separate them, but would hide `current_app`
 and whatever the program has put in `g`. The new context's `g` therefore borrows those values.
+
+It does not borrow a connection, or a dict of sessions such as that of Flask-SQLAlchemy-Lite,
+because one tenant's commit would save the unfinished work of another.
 """
 
 import contextvars
@@ -11,11 +14,16 @@ import logging
 import sys
 from typing import Any, Final
 
-from shard_coordinator._support.frameworks.flask_sessions import (
-    existing_session,
-    forget_session_with,
-    report_unsaved_changes,
+from shard_coordinator._support.frameworks.flask_extensions import (
+    LiteSessions,
+    has_transactions,
+    holds_only_sessions,
     sessions_of,
+)
+from shard_coordinator._support.frameworks.flask_sessions import (
+    can_have_sessions_on_loop,
+    report_shared_session,
+    report_unsaved_changes,
 )
 
 _log: Final = logging.getLogger("client.callbacks")
@@ -35,20 +43,30 @@ class OwnAppContext:
     abandoned one in any thread, and so tear down the context of another tenant.
     """
 
-    def __init__(self) -> None:
-        outer = sys.modules["flask"].g
-        values = dict(getattr(outer, "__dict__", {}))
-        connections = {name: value for name, value in values.items() if _has_transactions(value)}
-        self._borrowed: Final = {name: values[name] for name in values if name not in connections}
-        self._outer_session: Final = existing_session(current_app())
+    def __init__(self, *, shared: object = None) -> None:
+        """`shared` is a dict of sessions in `g` that is borrowed nevertheless."""
+        values = dict(getattr(sys.modules["flask"].g, "__dict__", {}))
+        withheld = {
+            name: value
+            for name, value in values.items()
+            if has_transactions(value) or (holds_only_sessions(value) and value is not shared)
+        }
+        self._borrowed: Final = {name: values[name] for name in values if name not in withheld}
+        self._sessions: Final = sessions_of(current_app())
+        self._outer_session: Final = (
+            self._sessions.existing() if self._sessions and shared is None else None
+        )
         self._context: Final = current_app().app_context()
         self._fallbacks: Final = {
-            name: value for name, value in connections.items() if not name.startswith("_")
+            name: value
+            for name, value in withheld.items()
+            if not (has_transactions(value) and name.startswith("_"))
         }
         if self._fallbacks:
             self._context.g = _with_fallbacks(type(self._context.g), self._fallbacks)
         vars(self._context.g).update(self._borrowed)
-        forget_session_with(self._context)
+        if self._sessions is not None:
+            self._sessions.forget_with(self._context)
         # Flask pops only in the `Context` that has pushed, and no thread can enter that of a task.
         self._variables: Final = contextvars.copy_context()
         self._variables.run(self._context.push)
@@ -67,29 +85,49 @@ class OwnAppContext:
             self._variables.run(self._context.pop, error)
         except Exception:  # noqa: BLE001 - the call's work is done, and must not be repeated
             _log.exception("callback_failed callback=teardown_appcontext")
-            if sessions := sessions_of(self._context.app):  # Flask skips the other functions
-                inside.run(sessions.remove)
+            if self._sessions is not None:  # Flask skips the other functions
+                inside.run(self._sessions.close)
         report_unsaved_changes(self._outer_session)
 
 
-def _has_transactions(value: object) -> bool:
-    return hasattr(type(value), "commit") and hasattr(type(value), "rollback")
+def context_for_async_run(run_count: int) -> OwnAppContext | None:
+    """Enter a context for one of so many concurrent coroutines, unless they must share one."""
+    if (app := current_app()) is None:
+        return None
+    sessions = sessions_of(app)
+    if sessions is None or can_have_sessions_on_loop(sessions, run_count):
+        return OwnAppContext()
+    if not isinstance(sessions, LiteSessions):
+        report_shared_session(app)
+        return None
+    # Each run still needs its own `db.async_session`, which does not block the loop.
+    if shared := sessions.container():
+        report_shared_session(app)
+    return OwnAppContext(shared=shared or None)
 
 
-def _with_fallbacks(base: Any, connections: dict[str, object]) -> object:
-    """Return a `g` that lacks the connections, but has them for code that asks for `g.db` anyway.
+def _with_fallbacks(base: Any, withheld: dict[str, object]) -> object:
+    """Return a `g` that lacks these values, but has them for code that asks for `g.db` anyway.
 
     Flask's manual opens a connection after `"db" not in g` or `getattr(g, "_database", None)`, and
     both then open one for this call. A program without such code has no other connection to use.
+
+    A dict may be the program's own, with a session for each tenant. So every read finds it, without
+    a warning, and only `not in g` and `g.setdefault` lead to a new one.
     """
 
     def find(_self: object, name: str) -> object:
-        if name not in connections:
+        if name not in withheld:
             raise AttributeError(name)
-        _warn_of_shared_connection(name)
-        return connections[name]
+        if has_transactions(withheld[name]):
+            _warn_of_shared_connection(name)
+        return withheld[name]
 
-    return type(base.__name__, (base,), {"__getattr__": find})()
+    def get(self: object, name: str, default: object = None) -> object:
+        is_container = name in withheld and not has_transactions(withheld[name])
+        return base.get(self, name, withheld[name] if is_container else default)
+
+    return type(base.__name__, (base,), {"__getattr__": find, "get": get})()
 
 
 @functools.cache

@@ -1,8 +1,8 @@
-"""Shares a small pool of connections among the Flask-SQLAlchemy sessions of many shards.
+"""Shares a small pool of connections among the `db.session` objects of many shards.
 
-There is one session per application context, or before version 3, per thread. Its first query takes
-a connection, which it keeps until its transaction ends. Code that only reads has no reason to
-commit, so a few shards would hold the whole pool, and the others would never run.
+There is one session per application context, or before Flask-SQLAlchemy 3, per thread. Its first
+query takes a connection, which it keeps until its transaction ends. Code that only reads has no
+reason to commit, so a few shards would hold the whole pool, and the others would never run.
 
 This module therefore *commits the user's session* at two moments: after a shard's start, and before
 a plain task waits while the pool is exhausted. Closing it or rolling it back would detach or expire
@@ -13,7 +13,7 @@ SQLAlchemy does not tell whether a statement has written, so `ShardSession` clas
 statement is a read if it returns rows, does not stream them, and does not match `_WRITES_OR_LOCKS`.
 A `SELECT` that calls a function which writes is thus taken for a read, and is committed.
 
-The other functions find the application's sessions and pools, and explain their misuse in the log.
+The other functions find the application's pools, and explain their misuse in the log.
 Flask and SQLAlchemy are optional, so they are looked up in `sys.modules` and never imported.
 """
 
@@ -22,10 +22,10 @@ import logging
 import re
 import sys
 import threading
-import weakref
 from collections.abc import Iterator
 from typing import Any, Final
 
+from shard_coordinator._support.frameworks.flask_extensions import Sessions, sessions_of
 from shard_coordinator._support.hints import log_hint
 
 _log: Final = logging.getLogger("client.callbacks")
@@ -44,44 +44,21 @@ _WRITES_OR_LOCKS: Final = re.compile(
 _task_thread: Final = threading.local()  # has `pools` and `session` in the thread of a plain task
 
 
-def _extension(app: Any) -> Any:
-    extension = None if app is None else app.extensions.get("sqlalchemy")
-    is_known = "flask_sqlalchemy" in sys.modules  # other extensions use the same key
-    return getattr(extension, "db", extension) if is_known else None  # version 2 wraps it
-
-
-def sessions_of(app: Any) -> Any:
-    """Return the application's `db.session`, or None."""
-    sessions = getattr(_extension(app), "session", None)
-    return sessions if hasattr(sessions, "registry") else None
-
-
-def forget_session_with(context: Any) -> None:
-    """Drop a session that a background task opens after the teardown, when the context is freed.
-
-    Its key is the context's `id`, which a later context could get.
-    """
-    if (sessions := sessions_of(context.app)) and isinstance(sessions.registry.registry, dict):
-        weakref.finalize(context, sessions.registry.registry.pop, id(context), None)
-
-
-def can_have_sessions_on_loop(app: Any, count: int) -> bool:
+def can_have_sessions_on_loop(sessions: Sessions, count: int) -> bool:
     """Whether so many coroutines can each have a session.
 
     With too few connections, one would block the event loop while it waits for the pool, and the
     others could never return theirs.
     """
-    if sessions_of(app) is None:
-        return True
-    if not hasattr(_extension(app), "engines"):  # version 2
+    if sessions.engines is None:
         return False
-    return all(limit > count for _, limit in _limited_pools(app))  # the outer context may hold one
+    # The outer context may hold a connection too.
+    return all(limit > count for _, limit in _limited_pools(sessions))
 
 
-def _limited_pools(app: Any) -> Iterator[tuple[Any, int]]:
-    """Yield each pool that has a limit, with that limit. Version 2 does not list its pools."""
-    engines = getattr(_extension(app), "engines", {})
-    for engine in engines.values():
+def _limited_pools(sessions: Sessions) -> Iterator[tuple[Any, int]]:
+    """Yield each pool that has a limit, with that limit."""
+    for engine in (sessions.engines or {}).values():
         if isinstance(engine.pool, sys.modules["sqlalchemy.pool"].QueuePool):
             size = engine.pool.size()
             # No public name has it, and the application's settings are only one of its sources.
@@ -125,12 +102,6 @@ def _explain_shared_session() -> None:
     log_hint(_log, "flask_session_shared hint=%s", remedy)
 
 
-def existing_session(app: Any) -> Any:
-    """Return the current context's session, or None if it has not used one."""
-    sessions = sessions_of(app)
-    return sessions() if sessions and sessions.registry.has() else None
-
-
 def report_unsaved_changes(outer_session: Any) -> None:
     """Say once that the session around the executor has changes, which no call's commit saves."""
     if outer_session is not None and outer_session.identity_map.check_modified():
@@ -149,7 +120,8 @@ def _explain_unsaved_changes() -> None:
 def watch_task_session(app: Any) -> None:
     """Let `free_last_connection` act on the session of this thread, which runs only one task."""
     if sessions := sessions_of(app):
-        _task_thread.pools, _task_thread.session = list(_limited_pools(app)), ShardSession(sessions)
+        _task_thread.pools = list(_limited_pools(sessions))
+        _task_thread.session = ShardSession(sessions)
 
 
 def free_last_connection() -> None:
@@ -182,9 +154,9 @@ class ShardSession:
     than connections. So an implicit transaction that has only read ends with the start.
     """
 
-    def __init__(self, sessions: Any) -> None:
+    def __init__(self, sessions: Sessions) -> None:
         self._sessions: Final = sessions
-        self._session: Final = sessions()
+        self._session: Final = sessions.current()
         self._events: Final = sys.modules["sqlalchemy.event"]
         self._needs_transaction = False  # whether it has run a statement that is not a read
         self._is_suspended = False
@@ -218,15 +190,14 @@ class ShardSession:
     def suspend(self) -> None:
         """After the start: take the session out of the reach of the context's teardown."""
         self.end_reading()
-        if self._sessions() is self._session:  # unless the start has replaced it
+        if self._sessions.current() is self._session:  # unless the start has replaced it
             self._is_suspended = True
-            self._sessions.registry.clear()
+            self._sessions.detach()
 
     def resume(self) -> None:
         """Before the stop: make it the current session."""
         if self._is_suspended:
-            self._sessions.remove()
-            self._sessions.registry.set(self._session)
+            self._sessions.attach(self._session)
 
     def _has_only_read(self) -> bool:
         session = self._session

@@ -18,11 +18,13 @@ from shard_coordinator._support.frameworks.django_connections import (
     refresh_connections,
 )
 from shard_coordinator._support.frameworks.django_locals import copy_locals
-from shard_coordinator._support.frameworks.flask_context import OwnAppContext, current_app
+from shard_coordinator._support.frameworks.flask_context import (
+    OwnAppContext,
+    context_for_async_run,
+    current_app,
+)
 from shard_coordinator._support.frameworks.flask_sessions import (
-    can_have_sessions_on_loop,
     explain_session_timeout,
-    report_shared_session,
 )
 from shard_coordinator._support.thread_gate import thread_gate
 from shard_coordinator._support.user_code.callbacks import CallbackThread
@@ -208,12 +210,7 @@ class Attempt(Use):
 
     def _separate_from_other_runs(self) -> None:
         copy_locals()
-        if (app := current_app()) is None:
-            return
-        if can_have_sessions_on_loop(app, self._slots):
-            self._app_context = OwnAppContext()
-        else:
-            report_shared_session(app)
+        self._app_context = context_for_async_run(self._slots)
 
     def _call_function(self) -> object:
         self.shard.require_owned()  # the process may have been paused since the run was chosen
