@@ -100,6 +100,7 @@ def _count_crash(
     namespace: NamespaceState, soft: SoftState, executor: str, incarnation: str, now: float
 ) -> None:
     """Count an end without a deregistration. Its shards were down from its last heartbeat."""
+    soft.traffic.unsaved.record_crash(namespace, executor, incarnation)
     record = namespace.executors[executor]
     if record.evicted and record.incarnation == incarnation:
         return

@@ -1,6 +1,7 @@
 """Keeps each worker's last traffic report.
 
-`request_rates`, `broken_links` and `store_reports` each interpret one part of these reports.
+`request_rates`, `broken_links`, `store_reports` and `unsaved_changes` each interpret one part of
+these reports.
 """
 
 from collections.abc import Container, Iterator
@@ -15,6 +16,7 @@ from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.failures.broken_links import LinkFailure
 from coordinator.core.tracking.failures.request_rates import Rates, RateWindow, RecentCounts, Sample
 from coordinator.core.tracking.failures.store_reports import to_evidence, working_since
+from coordinator.core.tracking.failures.unsaved_changes import UnsavedChanges
 from coordinator.core.tracking.heartbeat import Heartbeat
 
 LATE_S: Final = 1.0
@@ -44,10 +46,12 @@ class TrafficTracker:
 
     def __init__(self) -> None:
         self._workers: dict[str, _Worker] = {}
+        self.unsaved: Final = UnsavedChanges()
 
     def record(self, namespace: NamespaceState, heartbeat: Heartbeat) -> None:
         """Replace the executor's report."""
         name, traffic, at = heartbeat.executor, heartbeat.traffic, heartbeat.received_at
+        self.unsaved.record(heartbeat)
         if traffic is None:
             self._workers.pop(name, None)
             return
@@ -71,6 +75,7 @@ class TrafficTracker:
     def forget(self, executor: str) -> None:
         """Drop the report of an incarnation that has ended."""
         self._workers.pop(executor, None)
+        self.unsaved.forget(executor)
 
     def of(self, executor: str) -> TrafficReport | None:
         """The executor's last report."""

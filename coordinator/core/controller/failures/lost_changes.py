@@ -1,0 +1,33 @@
+"""Records failed stops for an executor that has crashed while it could not save."""
+
+from itertools import islice
+from typing import Final
+
+from coordinator.core.commands import Command, FailedStop, RecordFailedStops
+from coordinator.core.model.events import StopFailure
+from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.tracking.soft_state import SoftState
+
+SHARDS_MAX: Final = 1000
+"""As many as an executor may report in one request."""
+
+
+def plan_lost_changes(namespace: NamespaceState, soft: SoftState, at_ms: int) -> list[Command]:
+    """Name the shards. Only the first has the explanation, so that the others can share events."""
+    commands: list[Command] = []
+    for loss in soft.traffic.unsaved.take_losses():
+        error = (
+            f"the executor ended with changes that had been unsaved for {loss.unsaved_s:.0f} s,"
+            f" in up to {len(loss.epochs)} shard(s)"
+        )
+        stops = tuple(
+            FailedStop(key, epoch, StopFailure.CRASHED, "" if number else error)
+            for number, (key, epoch) in enumerate(islice(loss.epochs.items(), SHARDS_MAX))
+        )
+        soft.stats.failed_stops_total[StopFailure.CRASHED] += len(stops)
+        commands.append(
+            RecordFailedStops(
+                namespace=namespace.info.name, executor=loss.executor, stops=stops, at_ms=at_ms
+            )
+        )
+    return commands

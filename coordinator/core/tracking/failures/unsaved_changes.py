@@ -1,0 +1,68 @@
+"""Remembers the executors that cannot save, because one that is killed cannot report its loss.
+
+An executor that is still retrying a save has lost nothing, so it reports no failed stop. If it then
+ends without leaving, the leader records the failed stops in its place.
+"""
+
+from collections.abc import Container
+from typing import Final, NamedTuple
+
+from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.tracking.heartbeat import Heartbeat
+
+OVERDUE_S: Final = 10.0
+"""Any crash can lose the last moment's changes. An older unsaved change shows that saves fail."""
+
+
+class Loss(NamedTuple):
+    """The shards of a crashed executor that may have had unsaved changes."""
+
+    executor: str
+    unsaved_s: float
+    epochs: dict[str, int]
+
+
+class _Report(NamedTuple):
+    incarnation: str
+    unsaved_s: float
+    keys: Container[str]
+
+
+class UnsavedChanges:
+    """One namespace's executors whose last heartbeat had an overdue change."""
+
+    def __init__(self) -> None:
+        self._reports: dict[str, _Report] = {}
+        self._losses: list[Loss] = []
+
+    def record(self, heartbeat: Heartbeat) -> None:
+        """Replace the incarnation's report. That of a predecessor stays until it is closed."""
+        name, traffic = heartbeat.executor, heartbeat.traffic
+        if traffic is not None and traffic.unsaved_s >= OVERDUE_S:
+            keys = frozenset((*heartbeat.busy, *heartbeat.stopping))
+            self._reports[name] = _Report(heartbeat.incarnation, traffic.unsaved_s, keys)
+        elif name in self._reports and self._reports[name].incarnation == heartbeat.incarnation:
+            del self._reports[name]
+
+    def forget(self, executor: str) -> None:
+        """Drop the report of an executor that has ended."""
+        self._reports.pop(executor, None)
+
+    def record_crash(self, namespace: NamespaceState, executor: str, incarnation: str) -> None:
+        """Take the incarnation's overdue changes as lost.
+
+        Heartbeats do not name their shards. But late saves are work, so those are busy or stopping.
+        """
+        report = self._reports.get(executor)
+        if report is None or report.incarnation != incarnation:
+            return
+        del self._reports[executor]
+        owned = sorted(namespace.owned(executor))
+        if keys := [key for key in owned if key in report.keys] or owned:
+            epochs = {key: namespace.shards[key].epoch for key in keys}
+            self._losses.append(Loss(executor, report.unsaved_s, epochs))
+
+    def take_losses(self) -> list[Loss]:
+        """Return each loss once."""
+        losses, self._losses = self._losses, []
+        return losses

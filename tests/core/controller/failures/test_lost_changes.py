@@ -1,0 +1,102 @@
+"""The leader records failed stops for an executor that crashes while it cannot save."""
+
+import pytest
+
+from coordinator.core import commands
+from coordinator.core.controller.failures import lost_changes
+from coordinator.core.model.events import EventKind
+from tests.core.controller.failures.cut_off_worlds import set_failing, set_working, stored_world
+
+
+def world_in_outage(seconds=15):
+    """Return a world in which `a0` has unsaved changes, and the shards of `a0`."""
+    world = stored_world()
+    set_failing(world, world.executors)
+    set_failing(world, ["a0"], has_unsaved=True)
+    keys = sorted(world.keys_owned_by("a0"))
+    world.executors["a0"].working = {keys[0]}
+    return world.run_for(seconds), keys
+
+
+def failed_stops(world):
+    events = world.run_for(seconds=30).namespace.events.rare
+    return [event for event in events if event.kind is EventKind.STOP_FAILED]
+
+
+@pytest.mark.parametrize("successor", [None, "waits", "has proof"])
+def test_a_crash_with_overdue_changes_is_recorded_once_for_the_busy_shards(successor):
+    world, keys = world_in_outage()
+    epoch = world.epochs[keys[0]]
+    world.crash("a0")
+    if successor:
+        set_working(world, ["a0"])
+        world.executors["a0"].restart(is_proven_dead=successor == "has proof")
+    (event,) = failed_stops(world)
+    assert (event.executor, event.shard, event.epoch) == ("a0", keys[0], epoch)
+    assert "changes that had been unsaved for 1" in event.detail
+    assert world.soft_state.stats.failed_stops_total["crashed"] == 1
+
+
+def test_a_new_leader_learns_of_the_changes_from_one_heartbeat():
+    world, _ = world_in_outage()
+    world.elect_leader()
+    world.run_for(seconds=4).crash("a0")
+    assert len(failed_stops(world)) == 1
+
+
+@pytest.mark.parametrize("shards_max", [1, 1000])
+def test_all_shards_up_to_a_limit_are_named_if_none_was_busy(monkeypatch, shards_max):
+    monkeypatch.setattr(lost_changes, "SHARDS_MAX", shards_max)
+    world, keys = world_in_outage()
+    world.executors["a0"].working = set()
+    world.run_for(seconds=4).crash("a0")
+    events = failed_stops(world)
+    assert [event.shard for event in events] == keys[:shards_max]
+    assert f"in up to {len(keys)} shard(s)" in events[0].detail
+
+
+def saves_and_then_crashes(world):
+    set_working(world, world.executors)
+    world.run_for(seconds=4).crash("a0")
+
+
+def leaves_and_reports_for_itself(world):
+    world.stop_and_leave("a0")
+
+
+def another_crashes(world):
+    world.crash("b0")
+
+
+def misses_heartbeats_but_keeps_its_lease(world):
+    world.partition("a0")
+    world.run_for(seconds=4).heal_partition("a0")
+
+
+@pytest.mark.parametrize(
+    "event",
+    [
+        saves_and_then_crashes,
+        leaves_and_reports_for_itself,
+        another_crashes,
+        misses_heartbeats_but_keeps_its_lease,
+    ],
+)
+def test_nothing_is_recorded_without_such_a_crash(event):
+    world, _ = world_in_outage()
+    event(world)
+    assert failed_stops(world) == []
+
+
+def test_a_crash_with_only_recent_changes_is_no_failed_stop():
+    world, _ = world_in_outage(seconds=5)
+    world.crash("a0")
+    assert failed_stops(world) == []
+
+
+def test_an_executor_without_shards_has_no_failed_stop():
+    world, _ = world_in_outage()
+    world.add_executor("empty").unreachable_since = {}
+    set_failing(world, ["empty"], has_unsaved=True)
+    world.run_for(seconds=15).crash("empty")
+    assert world.run_for(seconds=30).leader_commands(commands.RecordFailedStops) == []
