@@ -2,7 +2,8 @@
 
 A store that most shards share is the executor's own. Its failure is reported as a web worker's is,
 so that the shards move to executors that can reach it. Any other store may be one tenant's
-database, which says nothing about the executor. Its failure is only a warning.
+database, which says nothing about the executor. Its failure is only a warning, and its
+unsaved changes count only once they are old.
 """
 
 import math
@@ -25,6 +26,9 @@ class Store(Protocol):
 
     def unwatch(self) -> None:
         """Undo one `watch`."""
+
+    def mark_reported(self) -> None:
+        """Record that heartbeats have the age of the oldest unsaved change."""
 
     def report(self) -> Traffic:
         """Return the store's health and the figures of its keys."""
@@ -57,15 +61,20 @@ class StoreReports:
             self._shards.pop(store, None)
 
     def traffic(self) -> Traffic | None:
-        """Return the report on the shared stores, or None if there are none."""
+        """Return the report on the shared stores and on old unsaved changes, if there are any."""
         self._find_shared()
+        old_s = 0.0
+        for store in self._shards:
+            store.mark_reported()
+            if (unsaved_s := store.report().unsaved_s) >= _WARN_AFTER_S:
+                old_s = max(old_s, unsaved_s)
         reports = [store.report() for store in self._shared]
         if not reports:
-            return None
+            return Traffic(unsaved_s=old_s) if old_s else None
         worst = max(reports, key=_severity)
         return Traffic(
             keys=sum(report.keys for report in reports),
-            unsaved_s=max(report.unsaved_s for report in reports),
+            unsaved_s=max(old_s, *(report.unsaved_s for report in reports)),
             store_worked_s=worst.store_worked_s,
             store_failing_s=worst.store_failing_s,
             store_error=worst.store_error,

@@ -55,6 +55,10 @@ class Cache:
         self._watchers -= 1
         self._close_if_unused()
 
+    def mark_reported(self) -> None:
+        """Record that heartbeats have the age of the oldest unsaved change."""
+        self.saver.is_age_reported = True
+
     def report(self) -> Traffic:
         """Return the store's health and the figures of its keys."""
         health, now = self.health.health(), self.loop.time()

@@ -56,6 +56,8 @@ class Saver:
         on_end: Callable[[Entry, Exception], None],
     ) -> None:
         self.queue: Final = WriteQueue(backend.abilities, self._write)
+        self.is_age_reported = False
+        """Whether heartbeats have the age of the oldest unsaved change."""
         self._backend: Final = backend
         self._limits: Final = limits
         self._health: Final = health
@@ -378,14 +380,15 @@ class Saver:
         if entry.phase is Phase.ENDED:
             return
         if entry.phase is not Phase.LOADING and self.differs(entry):
-            shard = entry.run.shard
-            _log.error("changes_lost shard=%r key=%r error=%s", shard.key, entry.key, error)
-            text = f"key {entry.key!r} lost its unsaved changes: {error_text(error)}"
-            shard.report_failure(text, cause=error)
+            _report_loss(entry, error)
         self._on_end(entry, error)
 
     def review_unsaved(self) -> None:
-        """Let moves wait for late saves, and report overdue ones. Call this at every tick."""
+        """Let moves wait for late saves, and report overdue ones. Call this at every tick.
+
+        A save that is being retried has lost nothing. The age in heartbeats says so, and ends with
+        the save. A failed stop pages and marks a drain `lost`, so it is only the last resort.
+        """
         now = self._loop.time()
         for entry, since in self.unsaved.items():
             if now - since < min(_LATE_S, self._limits.timeout_s):
@@ -398,7 +401,18 @@ class Saver:
                 error = unsaved_reason(entry)
                 self._health.record_failure(entry.key, error)
                 self._log_failure(entry, len(self.unsaved), error)
-                run.shard.report_failure(f"key {entry.key!r} is not saved: {error_text(error)}")
+                if not self.is_age_reported:
+                    text = f"key {entry.key!r} is not saved: {error_text(error)}"
+                    run.shard.report_failure(text)
+
+    def report_end_of_retries(self, run: OpenShard) -> None:
+        """Report the overdue changes of a shard that closes, unless `review_unsaved` has done so.
+
+        The stop's error is not enough: the program may catch it, and a task is only restarted.
+        """
+        entry = next(filter(self.is_overdue, run.entries.values()), None)
+        if entry is not None and self.is_age_reported:
+            _report_loss(entry, unsaved_reason(entry))
 
     def _log_failure(self, entry: Entry, count: int, error: Exception) -> None:
         if self._log_throttle.allows(self._loop.time()):
@@ -414,6 +428,13 @@ def unsaved_reason(entry: Entry) -> Exception:
 def deleted_error(entry: Entry) -> Exception:
     """Return the error for a use of a key that has been deleted."""
     return Misdirected(f"key {entry.key!r} was deleted")
+
+
+def _report_loss(entry: Entry, error: Exception) -> None:
+    shard = entry.run.shard
+    _log.error("changes_lost shard=%r key=%r error=%s", shard.key, entry.key, error)
+    text = f"key {entry.key!r} lost its unsaved changes: {error_text(error)}"
+    shard.report_failure(text, cause=error)
 
 
 def _resolve(waiters: dict[Entry, list[Waiter]], entry: Entry, error: Exception | None) -> None:

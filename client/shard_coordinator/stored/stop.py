@@ -45,6 +45,7 @@ class Stop:
             await self._save_all()
         finally:
             run.shard.activity.saves -= 1
+            self._saver.report_end_of_retries(run)
             for entry in [*run.entries.values(), *run.dropped.values()]:
                 self._memory.end(entry, self._stopped)
                 self._loader.cancel(entry, self._stopped)

@@ -258,9 +258,13 @@ def open_shard(
 
 @contextlib.asynccontextmanager
 async def watched_cache(stored: Stored[Any]) -> AsyncIterator[Cache]:
-    """Keep this event loop's cache, and probe its store, even while no shard is open."""
+    """Keep this event loop's cache, and probe its store, even while no shard is open.
+
+    The caller must put the age of its unsaved changes into heartbeats.
+    """
     cache = stored._cache()  # noqa: SLF001 - as above
     cache.watch()
+    cache.mark_reported()
     try:
         yield cache
     finally:

@@ -79,6 +79,11 @@ class Service:
         page = await self.operator.events("counts", kinds=["stop_failed"])
         return " ".join(event.detail or "" for event in page.events)
 
+    async def has_overdue_change(self):
+        """Whether a worker reports a change that has been unsaved for longer than `timeout_s`."""
+        workers = await self.operator.executors("counts")
+        return any(one.traffic and one.traffic.unsaved_s > 11 for one in workers)
+
     @contextlib.contextmanager
     def outage(self):
         """SQLite is locked. PostgreSQL closes all connections, and refuses new ones."""
@@ -182,12 +187,41 @@ async def test_a_database_outage_with_a_drain_loses_nothing(service: Service):
         assert all(await count_all())
         while any(await count_all()):  # until new work is refused
             pass
-        await service.operator.drain_executor("counts", old, reason="test")
+        drain = await service.operator.drain_executor("counts", old, reason="test")
         while time.monotonic() < ends_at:
             assert not any(await count_all())
-        assert "is not saved" in await service.reports()
+        await until(service.has_overdue_change, within_s=60)
     await service.wait_for_new_owner(keys[0], old)
     while not all(await count_all()):
         pass
+
+    async def result():
+        return (await service.operator.drain("counts", drain.id)).result
+
+    await until(result, within_s=90)
+    assert await result() == "ok"
     await asyncio.gather(*map(service.servers.stop, "ab"))
     assert service.saved() == counts
+    assert await service.reports() == ""
+
+
+@pytest.mark.parametrize(
+    ("signal_number", "report"),
+    [(signal.SIGTERM, ""), (signal.SIGKILL, "ended with changes that had been unsaved")],
+    ids=["exit", "kill"],
+)
+async def test_a_worker_that_ends_during_an_outage_is_reported(service, signal_number, report):
+    await service.start("a")
+    assert await service.count("x", via="a", waits=True) == 1
+
+    async def failed_stops():
+        return (await service.operator.events("counts", kinds=["stop_failed"])).events
+
+    with service.outage():
+        assert await service.count("x", via="a") == 2
+        await until(service.has_overdue_change, within_s=60)
+        assert not await failed_stops()
+        service.servers.processes.send_signal("a", signal_number)
+        await until(failed_stops, within_s=90)
+        assert shard_for("x", 4) in {event.shard for event in await failed_stops()}
+        assert report in await service.reports()

@@ -7,7 +7,7 @@ import time
 
 import pytest
 
-from shard_coordinator import Executor, SqlStore
+from shard_coordinator import Executor, OutcomeUnknown, SqlStore
 from shard_coordinator.stored.database import pool
 from shard_coordinator.stored.database.databases import connect
 from shard_coordinator.stored.database.table import Table
@@ -91,3 +91,108 @@ async def test_an_empty_executor_takes_the_shards_of_one_without_its_database(tm
         async with executor_with(cluster, "b", lambda _key: working) as b:
             await asyncio.sleep(90)
             assert len(b.running()) == 8
+
+
+class Outage:
+    """Executor "a", whose shards each make one change once their database has failed."""
+
+    def __init__(self, cluster, monkeypatch, store_of, *, catches=False):
+        self.operator, self.is_down, self.stores = cluster.operator(), False, {}
+        self.executor = Executor(cluster.endpoints, namespace="test", name="a", host="a")
+        run_call = pool.Pool.run
+
+        async def run_unless_down(*args):
+            if self.is_down:
+                raise ConnectionError("the database is away")
+            return await run_call(*args)
+
+        monkeypatch.setattr(pool.Pool, "run", run_unless_down)
+
+        @self.executor.shard
+        async def run(shard):
+            store = self.stores[shard.key] = store_of(shard.key)
+            with contextlib.suppress(*[OutcomeUnknown] * catches):
+                async with store.open(shard):
+                    yield
+
+    async def begin(self):
+        for self.is_down in (False, True):
+            for key, store in self.stores.items():
+                async with store.use(self.executor.owned(key)) as stored:
+                    stored.value["count"] = stored.value.get("count", 0) + 1
+            await asyncio.sleep(2)
+
+    async def faults(self):
+        return {hold.kind for hold in await self.operator.holds() if hold.needs_attention}
+
+    async def failed_stops(self):
+        return (await self.operator.events("test", kinds=["stop_failed"])).events
+
+
+@pytest.mark.parametrize(
+    ("shard_count", "is_shared"),
+    [(4, True), (4, False), (1, True)],
+    ids=["shared", "own", "single"],
+)
+async def test_a_retried_save_is_reported_as_unsaved_until_it_succeeds(
+    tmp_path, monkeypatch, caplog, shard_count, is_shared
+):
+    shared = SqlStore(tmp_path / "db")
+    async with LocalCluster(shard_count=shard_count) as cluster:
+        outage = Outage(
+            cluster, monkeypatch, lambda key: shared if is_shared else SqlStore(tmp_path / key)
+        )
+        async with outage.executor:
+            await cluster.settle()
+            await outage.begin()
+            await asyncio.sleep(30)
+            await cluster.elect()
+            await asyncio.sleep(40)
+            assert "unsaved" in await outage.faults()
+            outage.is_down = False
+            await asyncio.sleep(30)
+            assert await outage.faults() == set()
+        assert await outage.failed_stops() == []
+    assert "save_failed" in caplog.text
+
+
+@pytest.mark.parametrize("ending", ["exit", "move", "move with a caught error"])
+async def test_a_save_that_is_given_up_is_a_failed_stop(tmp_path, monkeypatch, ending):
+    store = SqlStore(tmp_path / "db")
+    async with LocalCluster(shard_count=2) as cluster:
+        outage = Outage(cluster, monkeypatch, lambda _key: store, catches="caught" in ending)
+        async with outage.executor:
+            await cluster.settle()
+            await outage.begin()
+            await asyncio.sleep(20)
+            assert await outage.failed_stops() == []
+            if ending != "exit":
+                async with Executor(cluster.endpoints, namespace="test", on_start=str, on_stop=str):
+                    await outage.operator.drain_executor("test", "a", reason="test", force=True)
+                    await asyncio.sleep(200)
+        assert {event.shard for event in await outage.failed_stops()} == {"0", "1"}
+
+
+async def test_changes_that_a_failed_task_loses_are_a_failed_stop(tmp_path, monkeypatch):
+    store = SqlStore(tmp_path / "db")
+    async with LocalCluster(shard_count=1) as cluster:
+        outage = Outage(cluster, monkeypatch, str)
+        executor = Executor(cluster.endpoints, namespace="test")
+
+        @executor.task
+        async def count(shard):
+            async with store.open(shard):
+                while True:
+                    async with store.use(shard) as stored:  # it raises once a change is overdue
+                        stored.value["count"] = stored.value.get("count", 0) + 1
+                    await asyncio.sleep(1)
+
+        async with executor:
+            await cluster.settle()
+            await asyncio.sleep(5)
+            outage.is_down = True
+            await asyncio.sleep(60)
+            assert await outage.failed_stops() == []
+            await asyncio.sleep(100)
+            (event,) = await outage.failed_stops()
+            assert "key '0' lost its unsaved changes" in event.detail

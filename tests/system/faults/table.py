@@ -475,7 +475,6 @@ async def host_loses_the_database(site):
 @fault(
     "StoreFailing",
     "ChangesUnsaved",
-    "StopFailed",
     "WorkerRequestsFailing",
     warning="Changes have been unsaved",
 )
