@@ -99,11 +99,12 @@ def describe_wait(namespace: NamespaceState, key: str) -> str:
     if room is None or (obstacle := room.why_waiting(key, accepting(namespace))) is None:
         return ""
     where = f" of pool {namespace.pools.of_key(key)!r}" if namespace.info.policy.pools else ""
-    memory = format_memory(room.limits.memory_of(key))
+    memory = room.limits.memory_of(key)
+    free = f"{format_memory(memory)} of memory" if memory else "any memory"
     return {
         Obstacle.POOL: f"no executor{where} accepts shards",
         Obstacle.MAX_SHARDS: f"every available executor{where} is at its shard ceiling",
-        Obstacle.MAX_MEMORY: f"no available executor{where} has {memory} of memory free",
+        Obstacle.MAX_MEMORY: f"no available executor{where} has {free} free",
     }[obstacle]
 
 

@@ -3,7 +3,7 @@
 import pytest
 
 from coordinator.core.queries.holds import remedy
-from coordinator.core.state.room import current_room, describe_obstacle
+from coordinator.core.state.room import current_room, describe_obstacle, describe_wait
 from shard_coordinator.cli.output import _format_memory
 from tests.core.controller.failures.task_worlds import TaskWorld
 from tests.core.controller.placement.pools_and_ceilings import hold_messages, world_with_executors
@@ -55,6 +55,13 @@ def test_a_reason_prints_sizes_as_the_list_of_executors_does(size, shown):
     world.crash("e1")
     assert f"has {shown} of memory free" in hold_messages(world.run_for(seconds=15))["max_memory"]
     assert _format_memory(size) == shown
+
+
+def test_a_shard_without_a_size_is_not_said_to_need_zero():
+    world = world_with_executors(["e1"], shards=1, max_memory_per_executor=100)
+    world.shard_memory = {"0": 101}
+    reason = describe_wait(world.run_for(seconds=5).namespace, "new")
+    assert reason == "no available executor has any memory free"
 
 
 @pytest.mark.parametrize(
