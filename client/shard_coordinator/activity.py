@@ -46,6 +46,8 @@ class Use:
     """Whether it was counted as interrupted."""
     is_unsaved = False
     """Whether it stands for changes that a move could lose."""
+    may_be_connection = True
+    """Whether a move could disconnect a client, if it has been open for long."""
     scope: "ShardTaskScope | None" = None
     """The run of the shard's task that it belongs to."""
     needs_task = False
@@ -409,8 +411,10 @@ class Activity:
     @property
     def is_connected(self) -> bool:
         """Whether a request has been open for so long that it may be a WebSocket or a stream."""
-        began = list(self.awaited_requests().values()) if self._requests else []
-        return bool(began) and self.clock() - began[0] >= _CONNECTION_S
+        for use, began_at in self.awaited_requests().items() if self._requests else ():
+            if not isinstance(use, Use) or use.may_be_connection:
+                return self.clock() - began_at >= _CONNECTION_S
+        return False
 
     @property
     def idle_s(self) -> float:

@@ -1,11 +1,11 @@
 """The ASGI middleware admits a waiting request only if its shard is still running.
 
-`LocalShards.admit` makes a request wait for the next iteration of the event loop, so that a backlog
-cannot delay heartbeats. The shard may begin to stop during that wait, which clears its `is_granted`
-flag.
+`LocalShards.admit` makes a request wait for its turn on a busy event loop. The shard may begin to
+stop after it was woken, which clears its `is_granted` flag.
 """
 
 import asyncio
+import time
 
 import pytest
 
@@ -24,7 +24,11 @@ async def test_a_waiting_request_is_admitted_only_if_no_stop_has_begun(is_grante
         recorder=LoadRecorder(),
     )
     admission = asyncio.create_task(shards.admit(shard, {"type": "http"}))
+    assert await shards.admit(shard, {"type": "http"})
+    time.sleep(0.03)  # noqa: ASYNC251 - that request uses up the slice
     await asyncio.sleep(0)
+    while shards.turns._queues:  # noqa: ASYNC110 - until it is woken
+        await asyncio.sleep(0)
     assert not admission.done()
     shard_state.is_granted = is_granted
     is_admitted = await admission

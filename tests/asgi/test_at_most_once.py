@@ -58,6 +58,7 @@ class Pair:
             lifespan={},
             executor=SimpleNamespace(owned=lambda key: key),
             shards=SimpleNamespace(
+                slots=None,
                 admit=lambda *_: asyncio.sleep(0, self.admits),
                 wait_for_turn=lambda: asyncio.sleep(0),
                 serve=lambda _shard, app, *call: app(*call),

@@ -6,15 +6,27 @@ A request whose shard runs here goes to `LocalShards.serve`. Any other goes thro
 """
 
 import asyncio
+import contextlib
 import logging
 import math
+import zlib
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Final
 
 from shard_coordinator import errors, proxies
 from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator._support.log_throttle import LogThrottle
 from shard_coordinator._support.parsing.keys import is_valid_key
+from shard_coordinator.asgi.claims import (
+    CLAIM,
+    SESSION,
+    WAITED_S,
+    is_last_of_body,
+    needs_slot,
+    read_small_body,
+    wait_for_disconnect,
+)
 from shard_coordinator.asgi.forwarding import (
     OwnerError,
     OwnerLostError,
@@ -24,11 +36,12 @@ from shard_coordinator.asgi.forwarding import (
     portable_scope,
 )
 from shard_coordinator.asgi.link.channels import Link
-from shard_coordinator.asgi.messages import App, Receive, Scope, Send, prepend
-from shard_coordinator.asgi.responses import respond
-from shard_coordinator.asgi.servers.body_limit import SENDER_LIMIT, limit_setter
+from shard_coordinator.asgi.messages import App, Message, Receive, Scope, Send, prepend
+from shard_coordinator.asgi.responses import UNAVAILABLE, respond
+from shard_coordinator.asgi.servers.body_limit import SENDER_LIMIT, limit_setter, stated_length
 from shard_coordinator.asgi.sessions.ids import SessionId
 from shard_coordinator.asgi.sessions.placement import Destination, Forward
+from shard_coordinator.asgi.slots import Claim
 from shard_coordinator.asgi.worker import Worker
 from shard_coordinator.shard import Shard
 from shard_coordinator.switchboard import wait_for_shard
@@ -68,19 +81,43 @@ class Delivery:
         self, worker: Worker, key: str | SessionId, scope: Scope, receive: Receive, send: Send
     ) -> None:
         """Run the request here, or forward it, or respond with an error."""
+        shards, first = worker.shards, None
+        shards.turns.has_new_request = True
+        if shards.slots is not None and needs_slot(scope):
+            first = await _add_claim(key, scope, receive)
+            if first is not None and first["type"] == "http.disconnect":
+                with contextlib.suppress(OSError):  # an outer middleware may need a response
+                    await respond(self._app, scope, send, 503, UNAVAILABLE)
+                return
         if isinstance(key, str) and worker.executor is not None:
             shard = worker.executor.owned(key)
-            if shard is not None and await worker.shards.admit(shard, scope):
+            if shard is not None and await shards.admit(shard, scope):
                 worker.counts.local += 1
-                await worker.shards.serve(shard, self._app, scope, receive, send)
+                await shards.serve(shard, self._app, scope, prepend(first, receive), send)
                 return
+        await self._route(worker, key, scope, receive, send, first=first)
+
+    async def _route(
+        self,
+        worker: Worker,
+        key: str | SessionId,
+        scope: Scope,
+        receive: Receive,
+        send: Send,
+        *,
+        first: Message | None,
+    ) -> None:
+        """Deliver a request that cannot run here at present. `first` was already read."""
         portable = portable_scope(scope, worker.lifespan)
         if not self._has_checked_order:
             self._check_order(scope, portable, worker.lifespan)
-        first = await receive() if has_small_body(scope) else None
+        if first is None and has_small_body(scope):
+            first = await receive()
         set_limit = limit_setter(scope, receive, send) if SENDER_LIMIT in portable else None
 
         def forward_on_link(link: Link, key: str) -> Awaitable[None]:
+            if CLAIM in scope:
+                portable[WAITED_S] = lease_now_s() - scope[CLAIM].arrived_at
             return forward(
                 link,
                 key,
@@ -119,9 +156,7 @@ class Delivery:
             worker.counts.forwarded += 1
             return
         worker.counts.local += 1
-        if first is not None:
-            receive = prepend(first, receive)
-        await self._serve_here(worker, destination, scope, receive, send)
+        await self._serve_here(worker, destination, scope, prepend(first, receive), send)
 
     async def _serve_here(
         self,
@@ -164,6 +199,7 @@ class Delivery:
         if isinstance(key, str) and not is_valid_key(key):
             raise errors.Invalid(INVALID_KEY)
         began_at, forwarded_s, delay_s = lease_now_s(), 0.0, _RETRY_S
+        ends_at = (scope[CLAIM].arrived_at if CLAIM in scope else began_at) + self._timeout_s
 
         async def forward_to_address(address: str, key: str) -> None:
             nonlocal forwarded_s
@@ -187,8 +223,7 @@ class Delivery:
                         if not _expects_room(error):
                             raise
                         delay_s = _RETRY_MAX_S
-                    is_late = lease_now_s() >= began_at + self._timeout_s
-                    if is_late or self._is_full or _is_futile(worker, key):
+                    if lease_now_s() >= ends_at or self._is_full or _is_futile(worker, key):
                         raise
                 await self._wait(worker, key, delay_s)
                 delay_s = min(delay_s * 2, _RETRY_MAX_S)
@@ -225,7 +260,7 @@ class Delivery:
             cause = "unreachable"
         else:
             cause = "outage" if worker.is_in_outage else "timeout"
-        return cause, 503, "The shard is unavailable."
+        return cause, 503, UNAVAILABLE
 
     async def _attempt(
         self, worker: Worker, key: str, scope: Scope, forward_to_address: Forward
@@ -279,6 +314,18 @@ class Delivery:
 def is_test_client(scope: Scope) -> bool:
     """Whether the request is from Starlette's or Litestar's `TestClient`."""
     return tuple(scope.get("client") or ()) == ("testclient", 50000)
+
+
+async def _add_claim(key: str | SessionId, scope: Scope, receive: Receive) -> Message | None:
+    """Let the request wait for a slot. Return its body if that is small, or else None."""
+    first = None
+    if has_small_body(scope) or stated_length(scope) == 0:
+        first = await read_small_body(receive)
+    client_left = partial(wait_for_disconnect, receive) if is_last_of_body(first) else None
+    scope[CLAIM] = Claim(lease_now_s(), client_left)
+    if isinstance(key, SessionId):
+        scope[SESSION] = zlib.crc32(key.value)
+    return first
 
 
 def _check_test_has_coordinator(worker: Worker, scope: Scope) -> None:

@@ -4,6 +4,7 @@ import asyncio
 import functools
 from typing import Any, Final
 
+from shard_coordinator.asgi.claims import SESSION, SMALL_BODY_BYTES, is_last_of_body
 from shard_coordinator.asgi.exchange import LONG_POLL, Exchange, ResponseInterrupted
 from shard_coordinator.asgi.link.channels import Channel, Kind, Link
 from shard_coordinator.asgi.link.portable import plain_items, rebuild_error
@@ -31,6 +32,7 @@ from shard_coordinator.errors import Misdirected
 
 _SCOPE_KEYS: Final = {
     LONG_POLL,
+    SESSION,
     STORED_KEY,
     *("type", "asgi", "http_version", "method", "scheme", "path", "raw_path", "query_string"),
     *("root_path", "app_root_path", "headers", "client", "server", "subprotocols"),
@@ -38,7 +40,6 @@ _SCOPE_KEYS: Final = {
 # Other extensions refer to files of the owner's machine or objects of the server.
 _EXTENSIONS: Final = {"websocket.http.response", "http.response.trailers", "tls"}
 _DISCONNECTS: Final = {"http.disconnect", "websocket.disconnect"}
-_SMALL_BODY_BYTES: Final = 64 * 1024
 _ABNORMAL_CLOSURE: Final = 1006
 _LAST_MESSAGES_S: Final = 1.0  # for the owner to accept what a closed WebSocket has left unread
 
@@ -86,7 +87,7 @@ def has_small_body(scope: Scope) -> bool:
         return False
     headers = dict(scope["headers"])
     length = headers.get(b"content-length", b"")
-    return b"expect" not in headers and length.isdigit() and float(length) <= _SMALL_BODY_BYTES
+    return b"expect" not in headers and length.isdigit() and float(length) <= SMALL_BODY_BYTES
 
 
 async def forward(
@@ -284,6 +285,16 @@ class ForwardedRequest:
         is_open = self.scope["type"] == "http" and self._channel.last is None
         if is_open and (self._came_with_body or stated_length(self.scope) == 0):
             self._request_messages()
+
+    async def client_left(self) -> bool:
+        """Wait until the client or its forwarder has left, while the request can still be rejected.
+
+        The forwarder must not read any of the body for that, or it could not retry the request.
+        """
+        if is_last_of_body(self._first):
+            self._request_messages()
+        await self._channel.get()
+        return True
 
     def _request_messages(self) -> None:
         if not self._is_reading:

@@ -6,6 +6,8 @@ import logging
 from typing import Any, Final, Protocol
 
 from shard_coordinator import errors
+from shard_coordinator._support.clock import lease_now_s
+from shard_coordinator.asgi.claims import CLAIM, WAITED_S, needs_slot
 from shard_coordinator.asgi.exchange import ResponseInterrupted
 from shard_coordinator.asgi.forwarding import ForwardedRequest
 from shard_coordinator.asgi.link.channels import Channel, Kind
@@ -15,6 +17,7 @@ from shard_coordinator.asgi.local import LocalShards
 from shard_coordinator.asgi.messages import App, Scope
 from shard_coordinator.asgi.polls import CHANNEL, is_long_poll
 from shard_coordinator.asgi.sessions.placement import Sessions
+from shard_coordinator.asgi.slots import Claim
 from shard_coordinator.executor.executor import Executor
 from shard_coordinator.shard import Shard
 from shard_coordinator.switchboard import Switchboard
@@ -58,8 +61,7 @@ async def serve_forwarded(worker: Owner, channel: Channel, payload: Any) -> None
         request = ForwardedRequest(channel, payload, worker.lifespan)
         key, scope, shards = request.key, request.scope, worker.shards
         control = _CONTROLS.get(key)
-        if is_long_poll(scope):
-            scope[CHANNEL] = channel
+        _prepare(request, channel, has_slots=shards.slots is not None)
         if control is None:
             shard = None if worker.executor is None else worker.executor.owned(key)
             if shard is None:
@@ -95,6 +97,15 @@ async def serve_forwarded(worker: Owner, channel: Channel, payload: Any) -> None
         channel.close(*outcome)
 
 
+def _prepare(request: ForwardedRequest, channel: Channel, *, has_slots: bool) -> None:
+    scope = request.scope
+    waited_s = scope.pop(WAITED_S, 0.0)
+    if is_long_poll(scope):
+        scope[CHANNEL] = channel
+    elif has_slots and needs_slot(scope):
+        scope[CLAIM] = Claim(lease_now_s() - waited_s, request.client_left)
+
+
 def _is_wanted(scope: Scope) -> bool:
     """Return False for a long poll that was ended while it waited to begin."""
     return CHANNEL not in scope or not scope[CHANNEL].is_unwanted
@@ -104,6 +115,8 @@ async def _answer(worker: Owner, question: Control) -> tuple[Kind, object]:
     """Return the frame that answers a question about this worker."""
     if question is Control.HAS_LEASE:
         return Kind.END, worker.is_connected
+    if question is Control.HAS_SLOTS:
+        return Kind.END, worker.shards.slots is not None
     if question is Control.LOAD:
         await worker.shards.wait_for_turn()  # as a session would have to
         if worker.sessions.admit(question):

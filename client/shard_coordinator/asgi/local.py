@@ -5,10 +5,11 @@ import contextlib
 import inspect
 import logging
 import math
-import time
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator
+from functools import partial
 from typing import Any, Final
 
+from shard_coordinator.asgi.claims import CLAIM
 from shard_coordinator.asgi.counts import RequestCounts
 from shard_coordinator.asgi.exchange import Exchange
 from shard_coordinator.asgi.messages import App, Receive, Scope, Send, with_header
@@ -17,9 +18,11 @@ from shard_coordinator.asgi.rejection import OpenState, RejectedShard, as_reject
 from shard_coordinator.asgi.response_time import ResponseTime
 from shard_coordinator.asgi.responses import respond
 from shard_coordinator.asgi.servers.signals import let_children_be_terminated
+from shard_coordinator.asgi.slots import Outcome, Slots
 from shard_coordinator.asgi.sockets.clean_ups import CleanUps
 from shard_coordinator.asgi.sockets.exchange import SocketExchange
 from shard_coordinator.asgi.stored import StoredKeys
+from shard_coordinator.asgi.turns import Turns, admits_requests
 from shard_coordinator.executor.runs.threads import in_one_thread
 from shard_coordinator.load import LoadRecorder
 from shard_coordinator.shard import Shard
@@ -31,7 +34,6 @@ _Measure = Callable[[Any], Awaitable[Any]]
 
 KEYS_BEFORE_WARNING: Final = 2_000
 _LOADS_PER_REQUEST: Final = (RejectedShard, StoredKeys)
-_SLICE_S: Final = 0.02  # how long new requests may occupy one iteration of the event loop
 _HANDSHAKE_RETRY_S: Final = 0.25
 
 
@@ -54,8 +56,9 @@ class LocalShards:
         self._open_state: Final = _as_context_manager(state, concurrency)
         self._states: Final[dict[Shard, tuple[object, _Measure, ResponseTime, CleanUps]]] = {}
         self._warns_at = KEYS_BEFORE_WARNING
-        self._slice_ends_at = -math.inf
-        self._is_slice_due = False
+        # Each `Worker` replaces these two, because they belong to its event loop.
+        self.turns = Turns(recorder)
+        self.slots: Slots | None = None
 
     async def run_shard(self, shard: Shard) -> AsyncGenerator[None, None]:
         """The executor's shard generator."""
@@ -104,36 +107,35 @@ class LocalShards:
 
     async def admit(self, shard: Shard, scope: Scope) -> bool:
         """Wait until a request for a running shard may begin. If False, route it again."""
-        activity = shard.activity
-        if time.monotonic() >= self._slice_ends_at:
-            await self.wait_for_turn()
-            if not shard.may_act() or activity.is_closed:
+        if self.slots is not None and (claim := scope.get(CLAIM)) is not None:
+            await self.slots.acquire(shard, claim)
+            return claim.outcome is not Outcome.MOVED
+        if not self.turns.try_request(shard):
+            has_turn = await self.turns.wait(shard, follows_key=True)
+            if not (has_turn and admits_requests(shard)):
                 return False
-        if activity.holds_messages and scope["type"] == "websocket":
+        if shard.activity.holds_messages and scope["type"] == "websocket":
             # It would be closed without a response, and lose what its client had sent.
             await asyncio.sleep(_HANDSHAKE_RETRY_S)
             return False
         return True
 
     async def wait_for_turn(self) -> None:
-        """Wait until a request may begin.
+        """Wait until a request without a shard may begin."""
+        if not self.turns.try_request(None):
+            await self.turns.wait(None)
 
-        A backlog of CPU-bound requests would otherwise run in one iteration of the event loop, and
-        delay the heartbeats until the lease is lost.
-        """
-        while time.monotonic() >= self._slice_ends_at:
-            if not self._is_slice_due:
-                self._is_slice_due = True
-                asyncio.get_running_loop().call_soon(self._begin_slice)
-            await asyncio.sleep(0)
+    def serve(
+        self, shard: Shard, app: App, scope: Scope, receive: Receive, send: Send
+    ) -> Awaitable[None]:
+        """Run the application, or refuse the request. The caller must not suspend after `admit`."""
+        if self.slots is None or CLAIM not in scope:
+            return self._serve(shard, app, scope, receive, send)
+        return self.slots.run(partial(self._serve, shard, app), app, scope, receive, send)
 
-    def _begin_slice(self) -> None:
-        self._slice_ends_at, self._is_slice_due = time.monotonic() + _SLICE_S, False
-
-    async def serve(
+    async def _serve(
         self, shard: Shard, app: App, scope: Scope, receive: Receive, send: Send
     ) -> None:
-        """Run the application. The caller must not suspend after `admit`."""
         if (entry := self._states.get(shard)) is None:  # the state generator failed, and was logged
             self.counts.errors["shard_failed"] += 1
             await respond(app, scope, send, 503, "The shard has failed.")
@@ -147,7 +149,9 @@ class LocalShards:
         exchange: Exchange
         if scope["type"] == "websocket":
             clean_ups.reset()  # no stop is closing sockets, or `admit` would have refused this one
-            exchange = SocketExchange(scope, receive, send, clean_ups, busy)
+            exchange = SocketExchange(
+                scope, receive, send, clean_ups, busy, turns=self.turns, shard=shard
+            )
             receive = exchange.receive
         elif is_long_poll(scope):
             exchange = PollExchange(scope, receive, send, shard.activity)

@@ -73,8 +73,10 @@ def with_header(send: Send, header: tuple[bytes, bytes]) -> Send:
     return add_and_send
 
 
-def prepend(message: Message, receive: Receive) -> Receive:
-    """Return a `receive` that first returns a message which was already read."""
+def prepend(message: Message | None, receive: Receive) -> Receive:
+    """Return a `receive` that first returns a message which was already read, if there is one."""
+    if message is None:
+        return receive
     unread = [message]
 
     async def receive_next() -> Message:

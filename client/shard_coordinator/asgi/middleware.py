@@ -67,6 +67,7 @@ from shard_coordinator.stored import Stored
 _log: Final = logging.getLogger("client.asgi")
 
 TIMEOUT_S: Final = 25.0  # longer than a failover, a slow handoff or the start of a new namespace
+_SLOTS_MAX: Final = 1_000_000
 _STORED_GROWTH: Final = 20  # a process grows by up to so many times the size of its stored values
 _FORWARDED: Final = "shard_coordinator.forwarded"  # in the scope; its value is the namespace
 _NO_LIFESPAN: Final = (
@@ -99,6 +100,9 @@ class ShardMiddleware:
         health: A plain or async function that each worker calls every 3 s. If it returns False,
             raises or takes over 5 s, the worker is unhealthy. After 15 s, its keys move to healthy
             workers.
+        max_concurrent_requests: How many requests with a key one worker runs at once, such as the
+            size of its database pool. The others wait for up to `timeout_s`, and their keys take
+            turns. Keys are then balanced by the time that their requests run.
         endpoints: The coordinator's nodes. See `Access` for the default.
         owner_header: A response header in which to name the executor that ran the request, so
             that a proxy can learn where each key lives. Its name must contain "owner".
@@ -114,7 +118,8 @@ class ShardMiddleware:
             Defaults to `SHARDCTL_ADVERTISE_PORT`.
         router_token_file: The token with the router role. Without `endpoints`, it defaults to
             `SHARDCTL_ROUTER_TOKEN_FILE`. Otherwise the executor's token is used.
-        timeout_s: How long a request waits for its shard to run before it gets a 503.
+        timeout_s: How long a request waits for its shard to run, and for its place within
+            `max_concurrent_requests`, before it gets a 503.
         finish_timeout_s: How long a drain or another required move waits for a request, its
             background tasks or a `Shard.in_use` block before cancelling it. Defaults to 300.
         long_polls: A function from `Request` to whether the client would simply repeat it. A move
@@ -136,6 +141,7 @@ class ShardMiddleware:
         shard_count: int | None = None,
         ready_path: str | None = None,
         health: HealthFunction | None = None,
+        max_concurrent_requests: int | None = None,
         endpoints: str | Sequence[str] | None = None,
         owner_header: str | None = None,
         name: str | None = None,
@@ -155,6 +161,7 @@ class ShardMiddleware:
         try:
             _check_options(shard_count, executor_options)
             _check_owner_header(owner_header, key)
+            _check_max_concurrent_requests(max_concurrent_requests)
             validate_health(health)
             _check_memory_limit(executor_options, state)
             address = read_address(address, os.environ)
@@ -207,6 +214,8 @@ class ShardMiddleware:
             has_bounded_keys=shard_count is not None or self._is_stored,
             owner_header=owner_header,
             health=health,
+            slot_count=max_concurrent_requests,
+            timeout_s=timeout_s,
         )
         self._worker: Worker | None = None
         self._litestar: Final = find_litestar(app)
@@ -371,8 +380,20 @@ def _check_options(shard_count: int | None, others: ExecutorOptions) -> None:
             "idle_timeout_s must be more than 0 seconds, and cannot be combined with shard_count,"
             " whose shards never end"
         )
+    if others.get("loads") is not None and others.get("recorder") is not None:
+        raise ValueError("pass either `loads` or `recorder`, not both")
     if unknown := others.keys() - ExecutorOptions.__annotations__.keys():
         raise TypeError(f"ShardMiddleware has no option {', '.join(sorted(unknown))}")
+
+
+def _check_max_concurrent_requests(count: object) -> None:
+    if count is None:
+        return
+    if isinstance(count, bool) or not isinstance(count, int) or not 1 <= count <= _SLOTS_MAX:
+        raise ValueError(
+            f"max_concurrent_requests must be an integer from 1 to {_SLOTS_MAX}, or None for no"
+            f" limit, got {count!r}"
+        )
 
 
 def _check_memory_limit(options: ExecutorOptions, state: object) -> None:

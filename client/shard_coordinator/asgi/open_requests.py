@@ -8,12 +8,15 @@ from typing import Final
 
 from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator.activity import Activity
+from shard_coordinator.asgi.claims import CLAIM
 from shard_coordinator.asgi.counts import RequestCounts
 from shard_coordinator.asgi.exchange import Exchange
 from shard_coordinator.asgi.messages import App, Receive, Scope, Send
 from shard_coordinator.asgi.polls import ForwardedPoll, PollExchange, is_long_poll
+from shard_coordinator.asgi.slots import Slots
 from shard_coordinator.asgi.sockets.clean_ups import CleanUps
 from shard_coordinator.asgi.sockets.exchange import SocketExchange
+from shard_coordinator.asgi.turns import Turns
 from shard_coordinator.executor.deadlines import CLEANUP_S, NEVER
 from shard_coordinator.executor.shards.message_hold import MessageHold
 
@@ -25,8 +28,16 @@ _POLL_S: Final = 0.05
 class OpenRequests:
     """Requests that use no shard of this worker: those that it forwards, or those of sessions."""
 
-    def __init__(self, outer_app: App, counts: RequestCounts) -> None:
+    def __init__(
+        self,
+        outer_app: App,
+        counts: RequestCounts,
+        turns: Turns | None = None,
+        slots: Slots | None = None,
+    ) -> None:
         """`outer_app` only supplies the CORS headers of error responses."""
+        self._turns: Final = turns
+        self._slots: Final = slots
         self._counts: Final = counts
         self.activity: Final = Activity(lease_now_s)
         self._outer_app: Final = outer_app
@@ -39,12 +50,14 @@ class OpenRequests:
     async def serve(self, app: App, scope: Scope, receive: Receive, send: Send) -> None:
         """Run the application until it returns or an exit ends it."""
         if scope["type"] == "websocket":
-            socket = SocketExchange(scope, receive, send, self._clean_ups)
+            socket = SocketExchange(scope, receive, send, self._clean_ups, turns=self._turns)
             await self.run(socket, functools.partial(app, scope, socket.receive))
         elif is_long_poll(scope):
             poll = PollExchange(scope, receive, send, self.activity)
             await self.run(poll, functools.partial(app, scope, poll.receive))
         else:
+            if self._slots is not None and CLAIM in scope:
+                app = functools.partial(self._slots.run_for_session, app)
             await self.run(Exchange(scope, send), functools.partial(app, scope, receive))
 
     async def run(self, exchange: Exchange, handler: Callable[[Send], Awaitable[None]]) -> None:

@@ -109,7 +109,13 @@ class RejectedShard:
             self._finish_later()
 
     def _finish_later(self) -> None:
-        self._timer = asyncio.get_running_loop().call_later(_LINGER_S, self._shard.finish)
+        self._timer = asyncio.get_running_loop().call_later(_LINGER_S, self._finish_if_unused)
+
+    def _finish_if_unused(self) -> None:
+        if self._shard.activity.requests():  # such as those that wait for a slot
+            self._finish_later()
+        else:
+            self._shard.finish()
 
     def _cancel_finish(self) -> None:
         if self._timer is not None:

@@ -6,6 +6,7 @@ from typing import Final
 from shard_coordinator.asgi.cors import cors_headers
 from shard_coordinator.asgi.messages import App, Scope, Send
 
+UNAVAILABLE: Final = "The shard is unavailable."
 _TRY_AGAIN_LATER: Final = 1013
 
 

@@ -40,8 +40,12 @@ from shard_coordinator.asgi.readiness import NO_STORE, compare_with_peers, has_n
 from shard_coordinator.asgi.servers.listeners import Listener, find_listeners
 from shard_coordinator.asgi.servers.signals import ExitSignals
 from shard_coordinator.asgi.sessions.placement import Sessions
+from shard_coordinator.asgi.slot_survey import SlotSurvey
+from shard_coordinator.asgi.slots import Slots
+from shard_coordinator.asgi.turns import Turns
 from shard_coordinator.executor.executor import Executor
 from shard_coordinator.executor.key_lists.creation import router_access
+from shard_coordinator.executor.loads.request_slots import RequestSlots
 from shard_coordinator.executor.session.cut_off import CutOff
 from shard_coordinator.executor.session.health_check import HealthCheck, HealthFunction
 from shard_coordinator.lease import LeaseState
@@ -60,6 +64,7 @@ _LAST_REQUESTS_S: Final = 0.5
 # A supervisor's port stays open until its workers have exited, and connections that no worker has
 # accepted are then reset. So the server gets SIGTERM only after the handoff, or after this long.
 _HANDOFF_S: Final = 3.0
+_COMMON_EXIT_S: Final = 1.0  # until the routing table shows who else has got the same signal
 _LOCAL_START_S: Final = 20.0  # gunicorn replaces a worker whose startup takes 30 s
 _WITHOUT_LEASE: Final = {LeaseState.LOST, LeaseState.CONTINUED}
 _MISCONFIGURED: Final = (errors.Unauthenticated, errors.Forbidden, errors.Invalid)
@@ -80,6 +85,8 @@ class WorkerSettings:
     has_bounded_keys: bool = False
     owner_header: str | None = None
     health: HealthFunction | None = None
+    slot_count: int | None = None
+    timeout_s: float = math.inf
 
 
 class Worker:
@@ -102,6 +109,9 @@ class Worker:
         self._settings: Final = settings
         self.shards = shards
         self.counts: Final = shards.counts
+        shards.turns = Turns(shards.recorder)
+        if settings.slot_count is not None:
+            shards.slots = Slots(settings.slot_count, settings.timeout_s, shards.turns, self.counts)
         self.relays: Final = OpenRequests(app, self.counts)
         self.lifespan = lifespan
         self._prefix: Final = settings.name or socket.gethostname()
@@ -115,7 +125,10 @@ class Worker:
         self._number: Final = WorkerNumber(f"{settings.namespace}+{self._prefix}")
         self.peers: Final = PeerClient(self._credentials)
         self._repair: Final = LinkRepair(self.router, self.peers)
-        self.sessions = Sessions(self, self.router, self.peers, OpenRequests(app, self.counts))
+        self._survey: Final = SlotSurvey(self.router, self.peers)
+        self._slot_reports: RequestSlots | None = None  # of the last executor
+        of_sessions = OpenRequests(app, self.counts, shards.turns, shards.slots)
+        self.sessions = Sessions(self, self.router, self.peers, of_sessions)
         self.executor: Executor | None = None  # the last one that joined
         self.switchboard: Switchboard | None = None  # of that executor
         # It outlasts an executor, which the worker replaces after an eviction.
@@ -136,6 +149,7 @@ class Worker:
         self._resources: Final = contextlib.AsyncExitStack()
         self._resources.push_async_callback(self.peers.close)
         self._resources.push_async_callback(self._repair.close)
+        self._resources.push_async_callback(self._survey.close)
         self._signals: Final = ExitSignals(self._on_signal, has_lifespan="type" in lifespan)
         # Forwarded requests inherit this context, so it must not be that of another request.
         self._task: Final = asyncio.create_task(self._run(), context=contextvars.Context())
@@ -329,6 +343,7 @@ class Worker:
         if not self._should_leave.is_set():
             self._should_leave.set()
             self._left_at = lease_now_s()
+            self._follow_slots()
             if not self._is_member:
                 self._task.cancel()
 
@@ -361,6 +376,9 @@ class Worker:
             if not has_timeout and not self._settings.has_bounded_keys:
                 self.shards.warn_if_piled_up()
             self.sessions.sample()
+            self._follow_slots()
+            if self._has_own_loads:
+                self._discard_measurements()
             self._number.restore()
             if any(listener.is_closed for listener in self._listeners or ()):
                 self._leave()
@@ -372,6 +390,36 @@ class Worker:
                 self.sessions.requests.end_connections()
                 begun_by = self._settings.limits.endless_if_begun_by(self._left_at, lease_now_s())
                 self.shards.stop_waiting_for_endless_requests(begun_by)
+
+    def _follow_slots(self) -> None:
+        if (slots := self.shards.slots) is None or self._slot_reports is None:
+            return
+        if self.is_leaving:
+            slots.set_last_worker(is_last=self._may_be_last_worker())
+        elif self._is_member:
+            self._survey.update(self.name)
+            self._slot_reports.set_capacity(is_capacity=bool(self._survey.do_all_have_slots))
+
+    def _may_be_last_worker(self) -> bool:
+        """Whether an exit must run the requests that wait for a slot, and still has the time."""
+        now = lease_now_s()
+        if now >= self._settings.limits.save_at(self._left_at):
+            return False
+        others = (row for row in self.router.executors().values() if row.address != self._address)
+        has_successor = any(
+            row.status == "active" and row.address not in self.peers.departed for row in others
+        )
+        return not (has_successor and self.is_connected and now >= self._left_at + _COMMON_EXIT_S)
+
+    @property
+    def _has_own_loads(self) -> bool:
+        return self._settings.executor_options.get("loads") is not None
+
+    def _discard_measurements(self) -> None:
+        """No heartbeat takes them, and the turns need recent ones."""
+        self.shards.recorder.window()
+        if self.shards.slots is not None:
+            self.shards.slots.take_held_time()
 
     async def _compare_while_without_lease(self) -> None:
         while True:
@@ -478,7 +526,7 @@ class Worker:
             namespace=self._settings.namespace,
             name=self.name,
             address=address,
-            recorder=self.shards.recorder,
+            recorder=None if self._has_own_loads else self.shards.recorder,
             finish_timeout_s=limits.finish_s,
             other_work=self.sessions.requests.activity if self._settings.has_sessions else None,
             traffic=self._traffic,
@@ -488,6 +536,11 @@ class Worker:
         components.connect_kept_keys(self._is_kept)
         if self._health_check is not None:
             components.connect_health_check(self._health_check, requests_s=limits.exit_work_s)
+        if (slots := self.shards.slots) is not None:
+            self._slot_reports = RequestSlots(
+                slots.count, take_held_time=slots.take_held_time, waiting=lambda: slots.waiting
+            )
+            components.connect_request_slots(self._slot_reports, slots.move_wait_s)
         executor.shard(self.shards.run_shard)
         self.counts.count_cancelled_clean_up = executor.count_interruption
         if header := self._settings.owner_header:
@@ -496,6 +549,7 @@ class Worker:
             async with executor:
                 self.executor, self.switchboard = executor, Switchboard(executor, self.router)
                 self._is_member = True
+                self._follow_slots()
                 await self._should_leave.wait()
                 components.end_messages_at(limits.save_at(self._left_at))
                 if not self._signals.is_holding:

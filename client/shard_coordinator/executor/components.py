@@ -17,6 +17,7 @@ from shard_coordinator.executor.crashes.name_lock import NameLock
 from shard_coordinator.executor.loads.job_slots import JobSlots
 from shard_coordinator.executor.loads.process_monitor import BacklogCallback, ProcessMonitor
 from shard_coordinator.executor.loads.recorded_load import RecordedLoad
+from shard_coordinator.executor.loads.request_slots import RequestSlots
 from shard_coordinator.executor.loads.sampling import LoadSampler, LoadsCallback
 from shard_coordinator.executor.loads.shard_reports import ShardReports
 from shard_coordinator.executor.runs.code import ShardCode
@@ -112,6 +113,15 @@ class Components:
         """Declare the ceiling of `memory_limit`, and let its monitor set the shards' sizes."""
         self.profile.max_memory = monitor.ceiling
         self.runner.memory = monitor
+
+    def connect_request_slots(self, slots: RequestSlots, move_wait_s: Callable[[], float]) -> None:
+        """Report the slots of a web worker, and let its moves wait longer while it has a queue."""
+        monitor, stops = self.heartbeats.monitor, self.runner.stops
+        monitor.request_slots, slots.on_change = slots, self.heartbeats.send_now
+        if monitor.recorded is not None:
+            monitor.recorded.slots = slots
+        # Heartbeats do not report that wait, so it counts toward the time for the release.
+        self.runner.waits.move_wait_s = lambda: min(move_wait_s(), stops.release_timeout_s / 3)
 
     def end_messages_at(self, at: float) -> None:
         """Let no WebSocket's message delay a stop beyond that time."""

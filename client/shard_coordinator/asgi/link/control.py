@@ -15,3 +15,4 @@ class Control(enum.StrEnum):
     LOAD = "\0load"  # how busy are you?
     HAS_LEASE = "\0lease"  # is your lease being renewed?
     END_POLL = "\0end-poll"  # end the long poll on the channel that the scope names; since 0.13.0
+    HAS_SLOTS = "\0slots"  # do you have `max_concurrent_requests`? since 0.17.0

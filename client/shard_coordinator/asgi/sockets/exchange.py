@@ -3,10 +3,13 @@
 A handler is *in a message* from the `receive` that returns one until it calls `receive` again.
 `MessageHold` decides how long a stop waits for that, and `SocketTraffic` which sockets are exempt.
 A handler that is receiving gets its disconnect before any send to its socket fails.
+
+Queued messages arrive without a suspension, so each one waits for a turn on the event loop. That
+lets a stop begin in the middle of a backlog. The client of an upload would not resend the rest of
+it, so such a backlog counts as one message, which began with the hold.
 """
 
 import asyncio
-import contextlib
 import contextvars
 import enum
 import logging
@@ -22,9 +25,11 @@ from shard_coordinator.asgi.sockets.clean_ups import CleanUps
 from shard_coordinator.asgi.sockets.inbox import SocketInbox
 from shard_coordinator.asgi.sockets.tasks import Role, SocketTasks
 from shard_coordinator.asgi.sockets.traffic import SocketTraffic
+from shard_coordinator.asgi.turns import Turns
 from shard_coordinator.executor.deadlines import CLEANUP_S, MESSAGE_S, QUICK_MESSAGE_S
 from shard_coordinator.executor.shards.message_hold import Socket
 from shard_coordinator.load import Busy
+from shard_coordinator.shard import Shard
 
 _log: Final = logging.getLogger("client.asgi")
 
@@ -61,6 +66,8 @@ class SocketExchange(Exchange, Socket):
     _on_finished: Callable[[], object]  # while `FINISHING`
     _left_queue: asyncio.Event  # while `QUEUED`
     _serves_quick = False  # while `_HOLDING`
+    _held_at: float  # while `_HOLDING`
+    _is_behind = False  # a message waits for a turn, and was queued when the one before it ended
     _has_disconnect = False  # `receive` has returned the stop's disconnect
     _ends_by_error = False  # the handler was not receiving, and its own send has failed
     _sends_after_close = 0  # to this socket
@@ -73,8 +80,13 @@ class SocketExchange(Exchange, Socket):
         send: Send,
         clean_ups: CleanUps,
         busy: Busy | None = None,
+        *,
+        turns: Turns | None = None,
+        shard: Shard | None = None,
     ) -> None:
         super().__init__(scope, send, busy)
+        self._turns: Final = turns
+        self._shard: Final = shard
         self._inbox: Final = SocketInbox(receive, self._task)
         self._clean_ups: Final = clean_ups
         self._reads: Final = SocketCalls()
@@ -86,7 +98,11 @@ class SocketExchange(Exchange, Socket):
     @property
     def message_at(self) -> float | None:
         """When the handler got the message that it is in."""
-        return self._traffic.message_at if self.is_open_websocket else None
+        if not self.is_open_websocket:
+            return None
+        if self._is_behind and self.phase not in _ENDING and self._is_upload:
+            return self._held_at if self.phase in _HOLDING else lease_now_s()
+        return self._traffic.message_at
 
     @property
     def is_work(self) -> bool:
@@ -118,9 +134,8 @@ class SocketExchange(Exchange, Socket):
         if self.phase is Phase.FINISHING:
             self.phase = Phase.HELD
             self._on_finished()
-        with contextlib.suppress(CallTimeoutError):
-            if (message := await self._reads.run(self._next_message())) is not None:
-                return message
+        if (message := await self._read()) is not None:
+            return message
         if self.phase is not Phase.CLEANING_UP:
             self.phase = Phase.QUEUED
             self._left_queue = left_queue = asyncio.Event()
@@ -134,8 +149,17 @@ class SocketExchange(Exchange, Socket):
         self._has_disconnect = True
         return {"type": "websocket.disconnect", "code": SERVICE_RESTART, "reason": ""}
 
+    async def _read(self) -> Message | None:
+        while True:
+            try:
+                return await self._reads.run(self._next_message())
+            except CallTimeoutError:
+                # A close also ends the wait for a turn, and an upload then gets its last messages.
+                if not (self._inbox.messages and self._is_finishing_upload):
+                    return None
+
     async def _next_message(self) -> Message | None:
-        unread = self._inbox.messages
+        unread, has_turn = self._inbox.messages, False
         while self.phase not in _ENDING or self._is_finishing_upload:
             if not unread:
                 await self._inbox.read()
@@ -146,10 +170,23 @@ class SocketExchange(Exchange, Socket):
                 return None if is_restart or self.phase in _ENDING else unread.pop(0)
             elif self._holds_next_message:
                 await self._wait_while_held()
-            else:
+                has_turn = False
+            elif has_turn or (turns := self._turns) is None or self._may_begin(turns):
                 self._traffic.begin_message(lease_now_s())
                 return unread.pop(0)
+            else:
+                has_turn = await self._wait_for_turn(turns)  # a stop may begin meanwhile
         return None
+
+    def _may_begin(self, turns: Turns) -> bool:
+        return self.phase in _ENDING or turns.try_message(self._shard)
+
+    async def _wait_for_turn(self, turns: Turns) -> bool:
+        self._is_behind = self._traffic.has_just_ended_message(lease_now_s())
+        try:
+            return await turns.wait(self._shard)
+        finally:
+            self._is_behind = False
 
     async def _wait_while_held(self) -> None:
         """Wait for the release, or for a further message that could show an upload."""
@@ -264,6 +301,7 @@ class SocketExchange(Exchange, Socket):
             return
         if self.phase is Phase.SERVING:
             self._released = asyncio.get_running_loop().create_future()
+            self._held_at = lease_now_s()
             self._writes.limit(_SEND_S)
         self.phase, self._serves_quick = Phase.HELD, serves_quick
         if on_finished is not None:

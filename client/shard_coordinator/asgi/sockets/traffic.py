@@ -16,6 +16,7 @@ from shard_coordinator.executor.deadlines import QUICK_MESSAGE_S
 
 # Two messages without a response are common elsewhere: a token or a pong, and then a request.
 _UPLOAD_MESSAGES_MIN: Final = 3
+_AT_ONCE_S: Final = 0.001  # less than the wait for a message that was not queued yet
 _WRITER_S: Final = 0.01  # a writer task responds just after the message has ended
 
 
@@ -52,6 +53,10 @@ class SocketTraffic:
         # A recent message then shows that the client is still sending.
         has_recent_message = now - self._last_ended_at < QUICK_MESSAGE_S
         return has_recent_message and self._answered < self._received
+
+    def has_just_ended_message(self, now: float) -> bool:
+        """Whether a message that is at hand now was already queued when the last one ended."""
+        return now < self._last_ended_at + _AT_ONCE_S
 
     def begin_message(self, now: float) -> None:
         """Record that the handler gets a message."""

@@ -15,6 +15,7 @@ from msgspec import UNSET, UnsetType
 
 from shard_coordinator.executor.loads.job_slots import JobSlots
 from shard_coordinator.executor.loads.recorded_load import RecordedLoad
+from shard_coordinator.executor.loads.request_slots import RequestSlots
 from shard_coordinator.protocol import ProcessSignals
 
 BacklogCallback = Callable[[], float]
@@ -29,6 +30,7 @@ class _Reading(NamedTuple):
     cpu_s: float
     loop_s: float = 0.0
     paused_s: float = 0.0
+    slots_s: float = 0.0
 
 
 class ProcessMonitor:
@@ -51,6 +53,7 @@ class ProcessMonitor:
         self._backlog: Final = backlog
         self.job_backlog: Callable[[], int] = lambda: 0  # the overdue runs of scheduled jobs
         self.job_slots: JobSlots | None = None
+        self.request_slots: RequestSlots | None = None
         self._cpu_clock: Final = cpu_clock
         self._cpu_s = cpu_clock()
         self._since = clock()
@@ -69,13 +72,20 @@ class ProcessMonitor:
         backlog = self._read_backlog()
         if overdue := self.job_backlog():
             backlog = (backlog or 0.0) + overdue
+        if self.request_slots is not None and (waiting := self.request_slots.backlog()) is not None:
+            backlog = (backlog or 0.0) + waiting
         return ProcessSignals(
             cpu_cores=used_s / window_s if window_s > 0.0 else UNSET,
             event_loop_lag_s=self._lag_s,
             backlog=UNSET if backlog is None else backlog,
             busy_ratio=self._read_busy_ratio(now),
-            job_slots=0 if self.job_slots is None else self.job_slots.count,
+            job_slots=self._slot_count(),
         )
+
+    def _slot_count(self) -> int:
+        if self.job_slots is not None:
+            return self.job_slots.count
+        return 0 if self.recorded is None else self.recorded.slot_count
 
     def acknowledge(self) -> None:
         """Start a new window after a heartbeat was acknowledged."""
@@ -89,12 +99,15 @@ class ProcessMonitor:
         recorded.measure(now)
         if recorded.is_simulated:
             return UNSET
+        slots_s = 0.0 if recorded.slots is None else recorded.slots.held_s
         end = self._reading = _Reading(
-            now, self._cpu_clock(), recorded.loop_busy_s, self._paused_s()
+            now, self._cpu_clock(), recorded.loop_busy_s, self._paused_s(), slots_s
         )
         is_short = now - self._acknowledged.at < _BUSY_WINDOW_MIN_S
         start = self._earlier if is_short else self._acknowledged
         window_s = max(now - start.at, _BUSY_WINDOW_MIN_S)
+        if recorded.slot_count:  # a lack of CPU shows in the loads
+            return min(1.0, (end.slots_s - start.slots_s) / window_s / recorded.slot_count)
         # Tasks cannot use the time for which they are paused for a renewal.
         usable_s = max(window_s - (end.paused_s - start.paused_s), window_s / 2)
         cpu_ratio = recorded.cpu_ratio((end.cpu_s - start.cpu_s) / window_s)

@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping
 from typing import Final
 
 from shard_coordinator._support.user_code.anyio_threads import anyio_hook
+from shard_coordinator.executor.loads.request_slots import RequestSlots
 from shard_coordinator.load import LoadRecorder
 from shard_coordinator.protocol import UNDECLARED_CAPACITY
 
@@ -27,6 +28,7 @@ class RecordedLoad:
         self.is_simulated: Final = cpu_limit is None
         self.is_cpu_only = False
         """Whether to report as executors do that measure only CPU time, and know of no limit."""
+        self.slots: RequestSlots | None = None
         self._recorder: Final = recorder
         self._namespace: Final = namespace
         self._declared: Final = capacity
@@ -34,9 +36,20 @@ class RecordedLoad:
         self._limit, self._limit_read_at = math.inf, -math.inf
         self._limit_read_busy_s = 0.0
         self._loads: Mapping[str, float] = {}
+        self._measured_at, self._measured_busy_s = -math.inf, 0.0
 
     @property
     def capacity(self) -> float:
+        """The capacity in the unit of the loads."""
+        return float(self.slot_count) or self._cores
+
+    @property
+    def slot_count(self) -> int:
+        """The slots for requests if loads are in that unit, or else 0."""
+        return self.slots.count if self.slots is not None and self.slots.is_capacity else 0
+
+    @property
+    def _cores(self) -> float:
         """The declared capacity, or else one core, or the CPU limit if that is lower."""
         if self._declared is not UNDECLARED_CAPACITY:
             return self._declared
@@ -62,9 +75,20 @@ class RecordedLoad:
         if self._read_limit is not None and (is_old or has_worked):
             self._limit_read_busy_s = self.loop_busy_s
             self._limit, self._limit_read_at = self._read_limit(), now
-        loop_cores = 0.0 if self.is_cpu_only or self.is_simulated else min(1.0, self.capacity)
+        loop_cores = 0.0 if self.is_cpu_only or self.is_simulated else min(1.0, self._cores)
         self._recorder._loop_cores = loop_cores  # noqa: SLF001
         self._loads = self._recorder.take(self._namespace)
+        if self.slots is not None:
+            self._loads = self.slots.measure(self._loads, self._busy_s(now))
+
+    def _busy_s(self, now: float) -> float:
+        """Return for how long the loads since the last call would fill the process."""
+        window_s, loop_s = now - self._measured_at, self.loop_busy_s - self._measured_busy_s
+        self._measured_at, self._measured_busy_s = now, self.loop_busy_s
+        if not 0.0 < window_s < math.inf:
+            return 0.0
+        cpu_ratio = self.cpu_ratio(sum(self._loads.values()) / window_s)
+        return min(window_s, max(loop_s, cpu_ratio * window_s))
 
     def take(self) -> Mapping[str, float]:
         """Return and reset the seconds that `measure` has charged to each shard."""

@@ -5,6 +5,10 @@ requests are paused while all running work is recent. If that work outlasts the 
 serves again. Only the time limit of a required move or of an exit closes a shard that has work.
 `TaskScope` decides how a shard's task ends.
 
+A web worker whose requests queue for its slots needs its busy keys to move, and those always have
+a request running. It grants a `move_wait_s`: work counts as recent for so much longer, and a pause
+may last as long. The paused requests would have waited in the queue anyway.
+
 At that moment, a `MessageHold` lets the shard's WebSockets finish their messages. If one is slow,
 the shard serves requests again, and the stop gives up its turn, because an exit has no time to wait
 for one room after another. The stop then needs a second moment without work.
@@ -80,6 +84,7 @@ class WorkWait:
         self._failed_holds = 0  # those that other work has outlasted
         self._is_reported = False
         self._has_flushed = False
+        self._move_wait_s: Final = waits.move_wait_s()
         self.follow_task()
 
     def follow_task(self) -> None:
@@ -261,7 +266,7 @@ class WorkWait:
             self._close_at(work),
             self._paused_until,
             self._pause_again_at,
-            min(work.values()) + LONG_WORK_S,  # `describe` changes
+            min(work.values()) + LONG_WORK_S + self._move_wait_s,  # `describe` changes
             now + self._activity.work_changes_in_s(),
         ]
         if self._closed_at < NEVER or not self._shard.may_act():
@@ -283,7 +288,7 @@ class WorkWait:
             return Step.WAIT
         # The running work probably takes as long as the work before it.
         pause_s = _PAUSE_S + 1.25 * self._longest_s
-        pause_s = pause_s if pause_s <= _PAUSE_MAX_S else _PAUSE_S
+        pause_s = max(pause_s if pause_s <= _PAUSE_MAX_S else _PAUSE_S, self._move_wait_s)
         oldest_s = now - min(work.values())
         if oldest_s >= pause_s:
             self._awaited, self._longest_s = work, oldest_s
@@ -312,7 +317,11 @@ class WorkWait:
             waited_s = min(waited_s, now - self._task.asked_at)
             is_long = _has_long_work(self._shard, now) or waited_s >= _BALANCE_WAIT_S
         else:
-            is_long = now >= began_at + LONG_WORK_S or waited_s >= _PAUSE_MAX_S
+            is_long = (
+                now >= began_at + LONG_WORK_S + self._move_wait_s
+                or waited_s >= _PAUSE_MAX_S + self._move_wait_s
+                or (now >= began_at + LONG_WORK_S and _has_unsaved_changes(self._shard))
+            )
         return _describe(work, now, self._interrupt_at(oldest, began_at)) if is_long else None
 
     async def finish(self, *, is_overdue: bool) -> bool:
@@ -395,6 +404,8 @@ class WorkWaits:
         """When an exit must save, whatever WebSockets are doing."""
         self.failing_since, self.unhealthy_requests_s = NEVER, math.inf
         """Since when `health` has failed, and how long a move then waits for requests."""
+        self.move_wait_s: Callable[[], float] = lambda: 0.0
+        """For how much longer than usual a move may now wait for work, with its shard paused."""
         self.interrupted = 0
         """The requests and blocks that were interrupted, and that no heartbeat has reported yet."""
         self.on_reopen: Final = on_reopen
@@ -466,8 +477,10 @@ class WorkWaits:
 
         Those with unsaved changes are included even if moves do not wait for work.
         """
-        is_busy = _has_long_work if self.is_enabled else _has_unsaved_changes
-        return [shard.key for shard in shards if is_busy(shard, now)]
+        if not self.is_enabled:
+            return [shard.key for shard in shards if _has_unsaved_changes(shard)]
+        move_wait_s = self.move_wait_s()
+        return [shard.key for shard in shards if _has_long_work(shard, now, move_wait_s)]
 
     def waiting(self, now: float) -> dict[str, Work]:
         """Describe the work for which stops wait."""
@@ -488,19 +501,20 @@ def _is_request(use: object) -> bool:
     return isinstance(use, Use) and use.is_request
 
 
-def _has_long_work(shard: Shard, now: float) -> bool:
+def _has_long_work(shard: Shard, now: float, move_wait_s: float = 0.0) -> bool:
     work = shard.activity.work()
-    return bool(work) and any(_is_long(use, now - at) for use, at in work.items())
+    return bool(work) and any(_is_long(use, now - at, move_wait_s) for use, at in work.items())
 
 
-def _has_unsaved_changes(shard: Shard, _now: float) -> bool:
+def _has_unsaved_changes(shard: Shard) -> bool:
     return any(isinstance(use, Use) and use.is_unsaved for use in shard.activity.requests())
 
 
-def _is_long(use: object, age_s: float) -> bool:
+def _is_long(use: object, age_s: float, move_wait_s: float) -> bool:
     if isinstance(use, Use) and use.scope is not None:
         return use.scope.is_long(use, age_s)
-    return age_s >= LONG_WORK_S
+    is_unsaved = isinstance(use, Use) and use.is_unsaved
+    return age_s >= LONG_WORK_S + (0.0 if is_unsaved else move_wait_s)
 
 
 def _describe(work: Mapping[object, float], now: float, ends_at: float) -> Work:

@@ -1,0 +1,175 @@
+"""The order in which requests and messages begin on a busy event loop, on a manual clock.
+
+A request "computes" by moving that clock, and is charged for it as a recorder would do.
+"""
+
+import asyncio
+from types import SimpleNamespace
+
+import pytest
+
+from shard_coordinator import LoadRecorder
+from shard_coordinator.asgi import turns
+from shard_coordinator.asgi.local import LocalShards
+from shard_coordinator.lease import Lease
+from shard_coordinator.shard import HandleState, Shard
+from tests.client.handles import ManualClock
+
+HEAVY_S, LIGHT_S = 0.06, 0.0002
+
+
+class Loop:
+    """One worker's admission. `log` has the requests that began, and those that were rerouted."""
+
+    def __init__(self, clock):
+        self.clock, self.log, self.tasks = clock, [], []
+        self.recorder = LoadRecorder()
+        self.shards = LocalShards(None, 1, self.recorder)
+        self.states, self._handles = {}, {}
+
+    def shard(self, key):
+        if key not in self._handles:
+            lease = Lease()
+            lease.renew(sent_at=0.0, ttl_s=1e6, interval_s=1e5)
+            state = self.states[key] = HandleState(key=key, epoch=1, lease=lease, now=0.0)
+            state.is_granted = True
+            self._handles[key] = Shard("web", state, self.clock)
+        return self._handles[key]
+
+    def compute(self, key, seconds):
+        held = self.recorder._threads.loop_time().held
+        held["web", key] = held.get(("web", key), 0.0) + seconds
+        self.clock.now += seconds
+
+    def send(self, key, seconds, count=1, *, awaits=0):
+        async def request(number):
+            if not await self.shards.admit(self.shard(key), {"type": "http"}):
+                self.log.append(("rerouted", key, number))
+                return
+            for _ in range(awaits):
+                await asyncio.sleep(0)
+            self.log.append((key, number))
+            self.compute(key, seconds)
+
+        for _ in range(count):
+            self.tasks.append(asyncio.create_task(request(len(self.tasks))))
+
+    def connect(self, key, seconds, count):
+        async def socket():
+            for number in range(count):
+                if not self.shards.turns.try_message(self.shard(key)):
+                    await self.shards.turns.wait(self.shard(key))
+                self.log.append((key, number))
+                self.compute(key, seconds)
+
+        self.tasks.append(asyncio.create_task(socket()))
+
+    async def until_begun(self, count):
+        while len(self.log) < count:  # noqa: ASYNC110 - it counts iterations
+            await asyncio.sleep(0)
+
+    async def finish(self):
+        """Return the longest iteration until all requests have ended."""
+        longest_s = 0.0
+        while not all(task.done() for task in self.tasks):
+            before = self.clock.now
+            await asyncio.sleep(0)
+            longest_s = max(longest_s, self.clock.now - before)
+        return longest_s
+
+    def keys(self):
+        return [entry[0] for entry in self.log]
+
+
+@pytest.fixture
+def loop(monkeypatch):
+    clock = ManualClock()
+    monkeypatch.setattr(turns, "time", SimpleNamespace(monotonic=clock))
+    return Loop(clock)
+
+
+@pytest.mark.parametrize("awaits", [0, 1, 3])
+async def test_another_key_waits_for_at_most_two_requests_of_a_hot_one(loop, awaits):
+    loop.send("hot", HEAVY_S, awaits=awaits)
+    await loop.finish()
+    loop.send("hot", HEAVY_S, 100, awaits=awaits)
+    await loop.until_begun(10)
+    loop.send("other", LIGHT_S, awaits=awaits)
+    assert await loop.finish() < 2.5 * HEAVY_S
+    assert loop.keys().index("other") <= 12
+    assert [number for key, number in loop.log if key == "hot"] == list(range(101))
+
+
+async def test_a_flood_of_light_requests_gets_one_slice_at_a_time(loop):
+    loop.send("hot", LIGHT_S, 5000)
+    await loop.until_begun(1000)
+    begun = len(loop.log)
+    loop.send("other", LIGHT_S)
+    await loop.finish()
+    assert (loop.keys().index("other") - begun) * LIGHT_S < 0.045
+
+
+async def test_light_requests_of_many_keys_keep_their_order_of_arrival(loop):
+    for key in "abcdefgh":
+        loop.send(key, LIGHT_S, 60)
+    await loop.finish()
+    loop.log.clear()
+    for key in "abcdefgh":
+        loop.send(key, LIGHT_S, 50)
+    assert await loop.finish() < 0.045
+    numbers = [number for _, number in loop.log]
+    assert numbers == sorted(numbers)
+
+
+async def test_a_request_on_an_idle_loop_begins_without_a_wait(loop):
+    for _ in range(3):
+        assert loop.shards.turns.try_request(loop.shard("a"))
+        await asyncio.sleep(0)
+        loop.clock.now += 1
+
+
+async def test_requests_get_whole_slices_beside_a_task_that_fills_every_iteration(loop):
+    async def background():
+        while len(loop.log) < 1000:
+            loop.clock.now += 0.05
+            await asyncio.sleep(0)
+
+    loop.tasks.append(asyncio.create_task(background()))
+    loop.send("a", LIGHT_S, 1000, awaits=2)
+    loop.send("b", LIGHT_S, 1000)
+    await loop.until_begun(1000)
+    assert loop.clock.now < 3
+    await loop.finish()
+
+
+async def test_a_burst_of_messages_lets_the_loop_and_other_rooms_go_on(loop):
+    loop.connect("big", HEAVY_S, 100)
+    await loop.until_begun(5)
+    loop.connect("quiet", LIGHT_S, 50)
+    assert await loop.finish() < 2 * HEAVY_S
+    assert "quiet" not in loop.keys()[5 + 2 + 50 :]
+
+
+@pytest.mark.parametrize("event", ["stop", "pause"])
+async def test_the_waiting_requests_of_a_key_that_moves_are_routed_again_at_once(loop, event):
+    loop.send("hot", HEAVY_S, 50)
+    loop.send("other", HEAVY_S, 50)
+    await loop.until_begun(10)
+    begun = loop.keys().count("hot")
+    if event == "stop":
+        loop.states["hot"].is_granted = False
+    else:
+        loop.shard("hot").activity.pause_until(1e5)
+    await loop.finish()
+    assert (loop.keys().count("hot"), loop.keys().count("other")) == (begun, 50)
+    assert loop.keys().count("rerouted") == 50 - begun
+    assert set(loop.keys()[-40:]) == {"other"}
+
+
+async def test_cancelled_requests_do_not_hold_up_the_others(loop):
+    loop.send("a", HEAVY_S, 20)
+    await loop.until_begun(2)
+    for task in loop.tasks[2:19]:
+        task.cancel()
+    await loop.finish()
+    assert loop.log == [("a", 0), ("a", 1), ("a", 19)]
