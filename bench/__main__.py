@@ -22,6 +22,7 @@ COMMANDS: Final = {
     "fleet": ("bench.fleet", "recovery with the default policy, in virtual time"),
     "incidents": ("bench.incidents", "working time lost in incidents, compared with hashing"),
     "errors": ("bench.errors.command", "failed web requests in incidents, compared with hashing"),
+    "skew": ("bench.skew.command", "slow web requests with hot keys, compared with hashing"),
     "memory": ("bench.memory.command", "kills for memory, with and without `memory_limit=`"),
     "failover": ("bench.failover", "the outage after the leader or an executor is lost"),
     "handoff": ("bench.handoff", "a planned move, compared with etcd"),
@@ -34,7 +35,7 @@ COMMANDS: Final = {
     "scale": ("bench.scale", "bulk work and memory with up to a million shards"),
     "leader": ("bench.leader.command", "an old, busy cluster, and 1,000 idle namespaces"),
     "capacity": ("bench.capacity.command", "the nodes' CPU at rest, and the largest fleet"),
-    "web": ("bench.web.command", "the ASGI middleware, compared with Redis, PostgreSQL and nginx"),
+    "web": ("bench.web.command", "the ASGI middleware, compared with Redis and PostgreSQL"),
     "stored": ("bench.web.stored", "`SqlStore` with ever new keys, compared with Redis"),
 }
 """The module and summary of each command. Modules are imported on use: some need extras."""

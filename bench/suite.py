@@ -80,6 +80,7 @@ ARGUMENTS_BY_BENCHMARK: Final = {
     ),
     "incidents": Arguments(full="", quick="--quick"),
     "errors": Arguments(full="", quick="failing --rounds 1 --seconds 5"),
+    "skew": Arguments(full="", quick="hot --quick"),
     "memory": Arguments(full="", quick="lost --rounds 1 --seconds 5"),
     "failover": Arguments(full="", quick="--rounds 1"),
     "failover-fleet": Arguments(
@@ -114,8 +115,6 @@ PRINTED_ONLY: Final = {
     "stored",
     "web-documents",
     "web-rooms",
-    "web-skew",
-    "web-step",
 }
 """The runs that have no table on the page, because no claim or advice rests on them."""
 

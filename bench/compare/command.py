@@ -3,6 +3,8 @@
 It measures a heartbeat, a lookup, a long poll's wake-up, a drain, and the filling of a second
 worker. Each side runs its own nodes and kit on the installed packages, and the two take turns. A
 ratio is the median over those pairs of turns: above 1, the working tree is slower.
+
+`--only middleware` measures light web requests at full speed instead.
 """
 
 import asyncio
@@ -21,6 +23,7 @@ from bench.cli import (
     positive_int,
     run_benchmark,
 )
+from bench.compare.middleware import run_turn, running_counter
 from bench.compare.moves import has_local_node, time_drain, time_second_worker
 from bench.compare.requests import SHARDS_EACH, Leader, running_leader
 from bench.samples import Samples
@@ -40,6 +43,8 @@ REQUESTS: Final[dict[str, tuple[Callable[[Leader], Awaitable[float]], str]]] = {
 }
 TENANT_COUNTS: Final = (2, 20)
 PARTS: Final = ("requests", "drain", "second-worker")
+"""The default parts. Every release has what they need."""
+MIDDLEWARE_TURNS: Final = 5
 
 Side = TypeVar("Side")
 Value = TypeVar("Value")
@@ -65,7 +70,8 @@ class Comparison:
 
     def add(self, row: str, pairs: Sequence[tuple[float, float]], unit: str) -> None:
         """Record a round. Each pair has the working tree's value, and then the commit's."""
-        ratio = median(now / before for now, before in pairs)
+        is_rate = unit == "/s"
+        ratio = median(before / now if is_rate else now / before for now, before in pairs)
         self.samples.add(row, "Working tree", median(now for now, _ in pairs), unit)
         self.samples.add(row, self._commit, median(before for _, before in pairs), unit)
         self.samples.add(row, "Ratio", ratio)
@@ -79,6 +85,18 @@ class Comparison:
             for row, (turn, unit) in REQUESTS.items():
                 pairs = [await take_turns(turn, now, before, n) for n in range(REQUEST_TURNS)]
                 self.add(row, pairs, unit)
+
+    async def middleware(self, workers: int) -> None:
+        async with (
+            running_counter(ROOT, self._new_folder(), workers) as now,
+            running_counter(self._tree, self._new_folder(), workers) as before,
+        ):
+            for connections in (32, 256):
+                turn = partial(run_turn, connections=connections)
+                pairs = [await take_turns(turn, now, before, n) for n in range(MIDDLEWARE_TURNS)]
+                row = f"`--workers {workers}`, {connections} connections"
+                self.add(f"{row}: rate", [(new.per_s, old.per_s) for new, old in pairs], "/s")
+                self.add(f"{row}: p99", [(new.p99_s, old.p99_s) for new, old in pairs], "s")
 
     async def drain(self, number: int, shards: int) -> None:
         async def turn(tree: Path) -> float:
@@ -107,6 +125,9 @@ async def measure(comparison: Comparison, parts: Sequence[str], rounds: int, sha
             await comparison.drain(number, shards)
         if "second-worker" in parts:
             await comparison.second_worker(number)
+        if "middleware" in parts:
+            await comparison.middleware(workers=1)
+            await comparison.middleware(workers=2)
     return Result({"compare": comparison.samples.to_table()})
 
 
@@ -118,7 +139,9 @@ def main(argv: Sequence[str]) -> int:
         default=[*RELEASE_COMMITS][-1],
         help="a released version or a git revision (default %(default)s)",
     )
-    parser.add_argument("--only", choices=PARTS, action="append", help="may be repeated")
+    parser.add_argument(
+        "--only", choices=[*PARTS, "middleware"], action="append", help="may be repeated"
+    )
     parser.add_argument(
         "--shards", type=positive_int, default=1_000, help="to drain (default 1000)"
     )

@@ -1,1 +1,1 @@
-"""Measures the ASGI middleware under uvicorn, and compares it with Redis and nginx."""
+"""Measures the ASGI middleware under uvicorn, and compares it with Redis and PostgreSQL."""

@@ -1,8 +1,7 @@
 """The applications that the web benchmark measures, as factories for uvicorn.
 
-The counters count the requests for each key. The two tenant applications only compute or block,
-and show how evenly load is spread. Responses include the worker's PID, so that the benchmark can
-tell which process served a request.
+The counters count the requests for each key. Responses include the worker's PID, so that the
+benchmark can tell which process served a request.
 
 `response_model=None` keeps FastAPI from validating responses. The guide's example has no type
 annotations, so its responses are not validated either.
@@ -11,7 +10,6 @@ annotations, so its responses are not validated either.
 import asyncio
 import os
 import sqlite3
-import time
 from collections import Counter
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, closing
@@ -181,29 +179,6 @@ def bare_counter() -> FastAPI:
         return {"name": name, "count": counts[name], "worker": os.getpid()}
 
     return with_probes(app)
-
-
-def tenants() -> FastAPI:
-    """An application that computes for `cpu_s`, blocks for `block_s`, and returns its PID."""
-    app = FastAPI()
-
-    @app.get("/tenants/{_tenant}")
-    async def compute(_tenant: str, cpu_s: float = 0.0, block_s: float = 0.0) -> int:
-        if block_s:
-            time.sleep(block_s)  # noqa: ASYNC251 - as a synchronous driver does
-        ends_at = time.thread_time() + cpu_s
-        while time.thread_time() < ends_at:
-            pass
-        return os.getpid()
-
-    return app
-
-
-def sharded_tenants() -> FastAPI:
-    """The `tenants` application behind the middleware, with one shard per tenant."""
-    app = tenants()
-    app.add_middleware(ShardMiddleware, namespace="tenants", key="/tenants/{tenant}")
-    return app
 
 
 def stored_app(default: object, shard_count: int | None = SHARD_COUNT, **limits: Any) -> FastAPI:

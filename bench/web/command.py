@@ -18,8 +18,6 @@ fails on a wrong or lost count, and the other parts still run.
 - large: what reads and changes of a 20 MB value cost a worker
 - memory: a worker's memory and garbage collection pauses with 10,000 keys
 - max-bytes: by how much a worker grows for each byte of `max_bytes`, for six kinds of values
-- skew: the balance of unequal, CPU-bound tenants, compared with nginx's consistent hash
-- step: the slow requests after one tenant becomes much busier, compared with the same hash
 """
 
 import dataclasses
@@ -41,8 +39,7 @@ from bench.cli import (
     run_benchmark,
 )
 from bench.samples import Samples
-from bench.web import cache_growth, crash, handoff, keys, rates, skew, step, values, workloads
-from bench.web.deployments import NGINX
+from bench.web import cache_growth, crash, handoff, keys, rates, values, workloads
 from bench.web.sizes import QUICK, Sizes
 from tests.rig.owner_proxy import HAPROXY
 from tests.rig.results import print_progress
@@ -62,11 +59,9 @@ TABLES: Final[dict[str, tuple[str, Mapping[str, Part]]]] = {
     "large": ("One value in a `SqlStore`", {"large": values.measure_large_value}),
     "memory": ("Keys in one worker", {"memory": values.measure_memory}),
     "max-bytes": ("Values in a full `SqlStore`", {"max-bytes": cache_growth.measure}),
-    "skew": ("Skewed tenants", {"skew": skew.measure}),
-    "step": ("Web workers after a step", {"step": step.measure}),
 }
 """The heading and the parts of each table."""
-_PROXY_BY_PART: Final = {"proxy8": HAPROXY, "rooms-proxy": HAPROXY, "skew": NGINX, "step": NGINX}
+_PROXY_BY_PART: Final = {"proxy8": HAPROXY, "rooms-proxy": HAPROXY}
 
 
 async def measure(folder: Path, names: Sequence[str], sizes: Sizes) -> Result:

@@ -40,15 +40,6 @@ class Sizes:
     """The values of `max_bytes` in `max-bytes`. The last is the default."""
     move_count: int = 100
     """Moves per round of `handoff`, which moves a busy key between two workers."""
-    skew_round_s: float = 8.0
-    """The duration of a round of `skew`, in which a few tenants send most of the requests."""
-    skew_warm_up_s: float = 40.0
-    """Unmeasured traffic before the first round of `skew`, so that the balancer learns loads."""
-    skew_name_set_count: int = 51
-    """How many sets of tenant names to try. `skew` compares the middleware with nginx's hash, whose
-    balance depends on the names, so it uses the set with the median imbalance."""
-    step_phase_s: float = 60.0
-    """The duration of the traffic before the step of `step`, and of that after it."""
 
 
 QUICK: Final = Sizes(
@@ -66,9 +57,5 @@ QUICK: Final = Sizes(
     kept_key_count=200,
     cache_sizes_mib=(1,),
     move_count=10,
-    skew_round_s=1.0,
-    skew_warm_up_s=1.0,
-    skew_name_set_count=3,
-    step_phase_s=3.0,
 )
 """The sizes for `--quick`, which only checks that the benchmark works."""

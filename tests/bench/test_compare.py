@@ -32,3 +32,9 @@ def test_an_unknown_commit_is_explained(capsys):
     with pytest.raises(SystemExit, match=r"^2$"):
         main(["no-such-commit"])
     assert "cannot read no-such-commit" in capsys.readouterr().err
+
+
+def test_a_lower_rate_has_a_ratio_above_one(tmp_path):
+    comparison = Comparison(tmp_path, "0.16.0", tmp_path)
+    comparison.add("rate", [(200, 300)], "/s")
+    assert comparison.samples.to_table().lines == [["rate", "200 /s", "300 /s", "1.5"]]

@@ -94,6 +94,7 @@ def test_every_command_has_help(name, capsys):
         ("fleet --size=1", "at least 3"),
         ("incidents nothing", "unknown scene"),
         ("errors nothing", "unknown scene"),
+        ("skew nothing", "unknown scene"),
         ("memory nothing", "unknown scene"),
         ("incidents --minutes=0", "above 0"),
         ("writes --rounds=0", "above 0"),

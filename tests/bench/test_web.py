@@ -15,7 +15,7 @@ from types import SimpleNamespace
 import pytest
 
 from bench.samples import Samples
-from bench.web import command, rates, step, value_app
+from bench.web import command, rates, value_app
 from bench.web.client import CounterResponse, require_consecutive_counts
 from bench.web.comparison import Turn
 from bench.web.document_apps import new_document
@@ -149,16 +149,3 @@ async def test_the_minimal_redis_client_matches_replies_to_requests():
     assert (first, second) == (7, 12)
     assert str(refused) == "INCR c: b'-ERR wrong type'"
     assert "connection was lost" in str(unanswered)
-
-
-def test_a_step_scores_only_the_later_requests_and_counts_changes_of_owner():
-    rows = [
-        (-1, "a", 9, 1),
-        (1, "a", 0.1, 2),
-        (2, "b", 2, None),
-        (3, "a", 0.1, 3),
-        (4, "b", 0.1, 1),
-    ]
-    samples = Samples()
-    step.add_scores(samples, "", [step.Response(step.Request(*row[:2]), *row[2:]) for row in rows])
-    assert [cell for _, cell in samples.to_table().lines] == ["25 %", "2 s", "1", "1"]
