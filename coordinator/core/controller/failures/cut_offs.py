@@ -2,11 +2,12 @@
 
 Such a worker cannot reach the others or its own store, or it fails its health check. The leader
 cordons it, which tells routers and later leaders. Its shards leave by ordinary handoffs, so a wrong
-choice costs moves but cannot give a shard two owners.
+choice costs moves but cannot give a shard two owners. `RULES` has what differs between the causes.
 """
 
 from collections.abc import Set as AbstractSet
-from typing import Final
+from enum import Enum, auto
+from typing import Final, NamedTuple
 
 from coordinator.core.commands import Command, EndCordon, StartCordon
 from coordinator.core.controller.failures.failed_starts_and_tasks import DECISION_INTERVAL_S
@@ -28,22 +29,82 @@ from coordinator.core.tracking.soft_state import SoftState
 SETTLE_ROUNDS_MAX: Final = 3
 """The longest wait for the pairs to settle. Reports about busy workers may never end."""
 
-NO_STORE_CORDON_MS: Final = 3_600_000
-"""The life of a cordon that an older leader would not end. A current leader sets it again."""
-
-HEALTH_CORDON_MS: Final = 300_000
-"""Likewise. It is shorter, because every release before 0.16.0 would keep a repaired worker out."""
-
 SAVE_S: Final = 3.0
 """An unhealthy worker whose change stays unsaved for so long may be unable to save it."""
 
-_FOR_HEALTH: Final = (CutOff.UNHEALTHY, CutOff.NEVER_HEALTHY)
-_DESCRIPTIONS: Final = {
-    CutOff.UNREACHABLE: "from other workers",
-    CutOff.NO_STORE: "from its store",
-    CutOff.UNHEALTHY: "for its failing health check",
-    CutOff.NEVER_HEALTHY: "until its health check passes",
+
+class Emptied(Enum):
+    """When a cut-off worker must give up its shards."""
+
+    ALWAYS = auto()
+    WHILE_BLAMED = auto()
+    """Only while it fails and a peer works."""
+    NEVER = auto()
+
+
+class Limit(Enum):
+    """How many workers may be cut off. In any case, each pool keeps one in service."""
+
+    HALF_OF_NAMESPACE = auto()
+    """`_decide_on_pairs` applies it while it chooses the side of each broken link."""
+    HALF_OF_POOL = auto()
+    """Those that are emptied for other causes count too."""
+    NONE = auto()
+
+
+class Returns(Enum):
+    """When a cut-off ends."""
+
+    AFTER_DELAY = auto()
+    """Its fault must stay away for a delay, which doubles at each relapse."""
+    AT_ONCE = auto()
+
+
+class Rules(NamedTuple):
+    """How the leader treats one cause."""
+
+    emptied: Emptied
+    limit: Limit
+    cordon_ms: int | None
+    """When the cordon expires, because a leader that does not know its reason would never end it.
+    A current leader sets it again."""
+    returns: Returns
+    description: str
+    """The words after "cut off" in a message."""
+
+
+RULES: Final = {
+    CutOff.UNREACHABLE: Rules(
+        emptied=Emptied.ALWAYS,
+        limit=Limit.HALF_OF_NAMESPACE,
+        cordon_ms=None,
+        returns=Returns.AFTER_DELAY,
+        description="from other workers",
+    ),
+    CutOff.NO_STORE: Rules(
+        emptied=Emptied.WHILE_BLAMED,
+        limit=Limit.NONE,
+        cordon_ms=3_600_000,
+        returns=Returns.AFTER_DELAY,
+        description="from its store",
+    ),
+    CutOff.UNHEALTHY: Rules(
+        emptied=Emptied.WHILE_BLAMED,
+        limit=Limit.HALF_OF_POOL,
+        cordon_ms=300_000,  # short, because no release before 0.16.0 knows the reason
+        returns=Returns.AFTER_DELAY,
+        description="for its failing health check",
+    ),
+    CutOff.NEVER_HEALTHY: Rules(
+        emptied=Emptied.NEVER,
+        limit=Limit.NONE,
+        cordon_ms=300_000,
+        returns=Returns.AT_ONCE,
+        description="until its health check passes",
+    ),
 }
+
+_FOR_HEALTH: Final = (CutOff.UNHEALTHY, CutOff.NEVER_HEALTHY)
 
 
 def plan_cut_offs(
@@ -91,9 +152,8 @@ def _is_outdated(cordon: Cordon, cause: CutOff | None) -> bool:
 
 
 def _cordon_expiry_ms(cause: CutOff, at_ms: int) -> int | None:
-    if cause is CutOff.UNREACHABLE:
-        return None
-    return at_ms + (NO_STORE_CORDON_MS if cause is CutOff.NO_STORE else HEALTH_CORDON_MS)
+    life_ms = RULES[cause].cordon_ms
+    return None if life_ms is None else at_ms + life_ms
 
 
 def known_cut_offs(namespace: NamespaceState) -> list[str]:
@@ -104,18 +164,22 @@ def known_cut_offs(namespace: NamespaceState) -> list[str]:
 
 
 def must_be_emptied(soft: SoftState, executor: str) -> bool:
-    """Whether its shards are better off elsewhere. Not so once it works again, or all fail."""
+    """Whether a cut-off worker must give up its shards.
+
+    Unless its links are broken, it keeps them once it works again, or if all workers fail.
+    """
     row = soft.cut_off.get(executor)
     if row is None:
         return False
+    emptied = RULES[row.cause].emptied
     is_blamed = executor in soft.verdicts.without_store or executor in soft.verdicts.unhealthy
-    return is_blamed or row.cause is CutOff.UNREACHABLE
+    return emptied is Emptied.ALWAYS or (emptied is Emptied.WHILE_BLAMED and is_blamed)
 
 
 def describe_cut_off(soft: SoftState, executor: str) -> str:
     """The words after "cut off" in a message."""
     row = soft.cut_off.get(executor)
-    return _DESCRIPTIONS[CutOff.UNREACHABLE if row is None else row.cause]
+    return RULES[CutOff.UNREACHABLE if row is None else row.cause].description
 
 
 def gives_up_busy_shards(soft: SoftState, worker: str) -> bool:
@@ -150,13 +214,22 @@ def _decide(namespace: NamespaceState, soft: SoftState, now: float) -> None:
     without_store = _decide_on_stores(soft, live, unreachable)
     _cut_off(soft, without_store, CutOff.NO_STORE, scale, now)
     faulty = unreachable | without_store
-    unhealthy, too_many = choose_unhealthy(namespace, soft, pools, silent=silent, faulty=faulty)
+    limited = {n for n, row in soft.cut_off.items() if RULES[row.cause].limit is Limit.HALF_OF_POOL}
+    unhealthy, too_many = choose_unhealthy(
+        namespace,
+        soft,
+        pools,
+        silent=silent,
+        faulty=faulty,
+        earlier=(limited & pools.keys()) - faulty,
+        emptied=_emptied(soft),
+    )
     soft.verdicts.unhealthy = unhealthy
     _cut_off(soft, unhealthy, CutOff.UNHEALTHY, scale, now)
     for name, row in soft.cut_off.items():
         if name in unreachable:
             row.cause = CutOff.UNREACHABLE
-        if row.cause is CutOff.NEVER_HEALTHY:
+        if RULES[row.cause].returns is Returns.AT_ONCE:
             continue
         if name in too_many:
             soft.exclusions.release(Fault.CUT_OFF, name, now)
@@ -168,6 +241,12 @@ def _decide(namespace: NamespaceState, soft: SoftState, now: float) -> None:
     _decide_on_new_workers(namespace, soft, pools, now)
 
 
+def _emptied(soft: SoftState) -> set[str]:
+    """The workers that are cut off for a cause that takes their shards away."""
+    rows = soft.cut_off
+    return {name for name in rows if RULES[rows[name].cause].emptied is not Emptied.NEVER}
+
+
 def _cut_off(
     soft: SoftState, names: AbstractSet[str], cause: CutOff, scale: float, now: float
 ) -> None:
@@ -175,7 +254,7 @@ def _cut_off(
     rows = soft.cut_off
     for name in names:
         row = rows.get(name)
-        if row is None or row.cause is CutOff.NEVER_HEALTHY:
+        if row is None or RULES[row.cause].returns is Returns.AT_ONCE:
             row = soft.exclusions.exclude(Fault.CUT_OFF, name, now, scale)
         row.cause = cause
 
@@ -198,9 +277,9 @@ def _decide_on_new_workers(
     namespace: NamespaceState, soft: SoftState, pools: dict[str, str], now: float
 ) -> None:
     """Cut off the workers that have never been healthy. Each returns as soon as it is."""
-    waiting = choose_never_healthy(namespace, soft, pools, now)
+    waiting = choose_never_healthy(namespace, soft, pools, now, emptied=_emptied(soft))
     for name, row in soft.cut_off.items():
-        if row.cause is CutOff.NEVER_HEALTHY and name not in waiting:
+        if RULES[row.cause].returns is Returns.AT_ONCE and name not in waiting:
             soft.exclusions.release(Fault.CUT_OFF, name, now)
     for name in waiting:
         soft.exclusions.exclude_until_healthy(name, now)

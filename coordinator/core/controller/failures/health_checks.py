@@ -13,7 +13,6 @@ from collections.abc import Container, Mapping
 from collections.abc import Set as AbstractSet
 
 from coordinator.core.health.verdict import Evidence, judge
-from coordinator.core.model.actions import CutOff
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.failures.store_reports import GRACE_S
 from coordinator.core.tracking.soft_state import SoftState
@@ -26,14 +25,15 @@ def choose_unhealthy(
     *,
     silent: Container[str],
     faulty: AbstractSet[str],
+    earlier: set[str],
+    emptied: Container[str],
 ) -> tuple[set[str], set[str]]:
     """Return the workers to empty, and those that must return early to keep within the limit.
 
     `pools` has the pool of each worker that no operator has taken out of service. The `faulty` ones
-    have a broken link or a failing store.
+    have a broken link or a failing store. The `earlier` ones are already being emptied for their
+    health check alone, and the `emptied` ones for any cause.
     """
-    causes = {name: row.cause for name, row in soft.cut_off.items() if name in pools}
-    earlier = {name for name in causes.keys() - faulty if causes[name] is CutOff.UNHEALTHY}
     if not (earlier or soft.health.failing):
         return set(), set()
     unused = {name for name in soft.health.never_passed - earlier if not namespace.owned(name)}
@@ -42,11 +42,15 @@ def choose_unhealthy(
     blamed = judge(evidence, members, earlier).blamed
     room = {pool: size // 2 for pool, size in Counter(members.values()).items()}
     for name in members.keys() - earlier - blamed:
-        if name in causes and causes[name] is not CutOff.NEVER_HEALTHY:
+        if name in emptied:
             room[members[name]] -= 1
 
     def rank(name: str) -> tuple[bool, bool, float, str]:
-        """Only a worker that has recovered gives up its place. Others may be about to recover."""
+        """Order the candidates for the half that may be emptied.
+
+        Those already emptied come first, and then the longest failures. Those that have passed for
+        `GRACE_S` come last: only they give up their place, because the others may soon recover too.
+        """
         seen = evidence.get(name, Evidence())
         has_recovered = seen.worked_at - seen.works_since >= GRACE_S
         return has_recovered, name not in earlier, seen.failing_since, name
@@ -60,21 +64,22 @@ def choose_unhealthy(
 
 
 def choose_never_healthy(
-    namespace: NamespaceState, soft: SoftState, pools: Mapping[str, str], now: float
+    namespace: NamespaceState,
+    soft: SoftState,
+    pools: Mapping[str, str],
+    now: float,
+    *,
+    emptied: AbstractSet[str],
 ) -> set[str]:
     """Return the workers that have not passed yet, in pools that have a healthy one in service."""
-    cut_off = soft.cut_off
-    waiting = soft.health.never_passed | {
-        name
-        for name, row in cut_off.items()
-        if row.cause is CutOff.NEVER_HEALTHY and soft.is_unheard(namespace, name, now)
-    }
+    earlier = soft.cut_off.keys() - emptied
+    unheard = {name for name in earlier if soft.is_unheard(namespace, name, now)}
+    waiting = soft.health.never_passed | unheard
     if not waiting:
         return set()
-    out = {name for name, row in cut_off.items() if row.cause is not CutOff.NEVER_HEALTHY}
-    peers = pools.keys() - waiting - out
+    peers = pools.keys() - waiting - emptied
     served = {pools[name] for name in peers if _is_healthy(namespace, soft, name)}
-    return {name for name in waiting - out if pools.get(name) in served}
+    return {name for name in waiting - emptied if pools.get(name) in served}
 
 
 def _is_healthy(namespace: NamespaceState, soft: SoftState, name: str) -> bool:

@@ -7,9 +7,10 @@ from coordinator.core.model.actions import CutOff
 from coordinator.core.queries.conditions.model import Finding, Observation, Severity
 from coordinator.core.queries.traffic import list_names
 from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.tracking.failures.store_reports import GRACE_S
 from coordinator.core.tracking.soft_state import SoftState
 
-UNHEALTHY_S: Final = 10.0
+REPORT_AFTER_S: Final = 10.0
 """A check that has failed for less is not reported, unless its executor is being emptied."""
 
 
@@ -24,7 +25,7 @@ def unhealthy_ages(namespace: NamespaceState, soft: SoftState, now: float) -> di
     return {
         name: ages[name]
         for name in sorted(ages, key=lambda name: (-ages[name], name))
-        if ages[name] >= UNHEALTHY_S or name in soft.verdicts.unhealthy
+        if ages[name] >= REPORT_AFTER_S or name in soft.verdicts.unhealthy
     }
 
 
@@ -59,7 +60,7 @@ def _describe(seen: Observation, ages: dict[str, float], cut_off: dict[str, CutO
         sentences.append(f"Never healthy, and given no shards: {list_names(new)}.")
     if len(ages) > len(emptied) + len(new):
         sentences.append(
-            "Shards leave only after 15 s in which another executor passes, and at most half of a"
-            " pool is emptied."
+            f"Shards leave only after {GRACE_S:g} s in which another executor passes, and at most"
+            " half of a pool is emptied."
         )
     return " ".join(sentences)

@@ -13,6 +13,8 @@ from coordinator.core.model.reports import HealthReport, ProcessSignals
 from coordinator.core.model.types import ExecutorStatus, TargetKind
 from coordinator.core.queries.failures import error_text
 from coordinator.core.queries.shard_health import Health, executor_health
+from coordinator.core.tracking.failures.store_reports import GRACE_S
+from shard_coordinator.executor.deadlines import HEALTH_GRACE_S
 from tests.core import command_builders as cmd
 from tests.core.controller.placement.pools_and_ceilings import hold_messages, reason_for_staying
 from tests.core.controller_world import NO_BALANCING, World, fast_balancing_policy
@@ -121,6 +123,10 @@ def test_nothing_moves_if_all_are_unhealthy_although_they_notice_it_apart(names)
     set_passing(world.run_for(seconds=10), names[0])
     assert not ever_cordoned(world.run_for(seconds=20))
     assert not world.started_handoffs()
+
+
+def test_the_kit_and_the_leader_tolerate_a_failing_check_for_the_same_time():
+    assert HEALTH_GRACE_S == GRACE_S
 
 
 def test_a_check_that_passes_now_and_then_moves_nothing():
@@ -453,7 +459,8 @@ def test_of_executors_that_restart_broken_half_are_emptied_and_none_gets_more():
 
 
 def test_the_cordon_expires_for_older_leaders_and_is_set_again(monkeypatch):
-    monkeypatch.setattr(cut_offs, "HEALTH_CORDON_MS", 20_000)
+    rules = cut_offs.RULES[CutOff.UNHEALTHY]._replace(cordon_ms=20_000)
+    monkeypatch.setitem(cut_offs.RULES, CutOff.UNHEALTHY, rules)
     world = checked_world(policy=fast_balancing_policy())
     set_failing(world, "a0")
     since = world.run_for(seconds=22).now

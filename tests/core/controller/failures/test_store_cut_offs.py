@@ -6,6 +6,7 @@ import pytest
 
 from coordinator.core import commands
 from coordinator.core.controller.failures import cut_offs
+from coordinator.core.model.actions import CutOff
 from coordinator.core.model.pools import Pool
 from coordinator.core.model.types import TargetKind
 from coordinator.core.queries.shard_health import Health, executor_health, health_of
@@ -163,7 +164,8 @@ def test_a_worker_that_is_also_unreachable_stays_cut_off_after_its_store_is_repa
 
 
 def test_the_cordon_expires_for_older_leaders_and_is_set_again(monkeypatch):
-    monkeypatch.setattr(cut_offs, "NO_STORE_CORDON_MS", 20_000)
+    rules = cut_offs.RULES[CutOff.NO_STORE]._replace(cordon_ms=20_000)
+    monkeypatch.setitem(cut_offs.RULES, CutOff.NO_STORE, rules)
     world = stored_world()
     set_failing(world, ["c0"])
     since = world.run_for(seconds=22).now
