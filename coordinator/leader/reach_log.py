@@ -1,4 +1,4 @@
-"""Logs the network faults between workers, and which workers are cut off."""
+"""Logs the network faults between workers, and which workers are cut off for any cause."""
 
 import logging
 from collections.abc import Iterable

@@ -14,7 +14,7 @@ from collections.abc import Set as AbstractSet
 
 from coordinator.core.health.verdict import Evidence, judge
 from coordinator.core.state.namespace import NamespaceState
-from coordinator.core.tracking.failures.store_reports import GRACE_S
+from coordinator.core.tracking.failures.evidence import GRACE_S
 from coordinator.core.tracking.soft_state import SoftState
 
 

@@ -6,7 +6,7 @@ from typing import Final, NamedTuple
 
 from coordinator.core.health.verdict import Evidence
 from coordinator.core.model.reports import HealthReport
-from coordinator.core.tracking.failures.store_reports import GRACE_S, to_evidence, working_since
+from coordinator.core.tracking.failures.evidence import GRACE_S, to_evidence, working_since
 from coordinator.core.tracking.heartbeat import Heartbeat
 
 PASSING_PER_FAILING: Final = 4.0

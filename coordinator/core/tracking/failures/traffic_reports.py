@@ -2,6 +2,7 @@
 
 `request_rates`, `broken_links`, `store_reports` and `unsaved_changes` each interpret one part of
 these reports.
+`request_rates`, `broken_links` and `evidence` each interpret one part of these reports.
 """
 
 from collections.abc import Container, Iterator
@@ -14,8 +15,8 @@ from coordinator.core.model.reports import TrafficReport
 from coordinator.core.planner.cover import Pair
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.failures.broken_links import LinkFailure
+from coordinator.core.tracking.failures.evidence import to_evidence, working_since
 from coordinator.core.tracking.failures.request_rates import Rates, RateWindow, RecentCounts, Sample
-from coordinator.core.tracking.failures.store_reports import to_evidence, working_since
 from coordinator.core.tracking.failures.unsaved_changes import UnsavedChanges
 from coordinator.core.tracking.heartbeat import Heartbeat
 

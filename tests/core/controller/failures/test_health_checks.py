@@ -13,7 +13,7 @@ from coordinator.core.model.reports import HealthReport, ProcessSignals
 from coordinator.core.model.types import ExecutorStatus, TargetKind
 from coordinator.core.queries.failures import error_text
 from coordinator.core.queries.shard_health import Health, executor_health
-from coordinator.core.tracking.failures.store_reports import GRACE_S
+from coordinator.core.tracking.failures.evidence import GRACE_S
 from shard_coordinator.executor.deadlines import HEALTH_GRACE_S
 from tests.core import command_builders as cmd
 from tests.core.controller.placement.pools_and_ceilings import hold_messages, reason_for_staying

@@ -1,6 +1,6 @@
-"""Turns a worker's reports about its store into evidence for the verdict on what is broken.
+"""Turns a worker's reports about its store or its health check into evidence for the verdict.
 
-A health check is reported by the same two ages, and interpreted in the same way.
+Both are reported by two ages: since the last success, and since the failures began.
 """
 
 from math import inf
