@@ -1,13 +1,10 @@
-"""Parks shards that crash executors or fail everywhere, and spreads suspects to identify them.
+"""Parks shards that crash executors or fail everywhere.
 
 A shard is parked only while it is unassigned after a failure. A running shard is never parked.
 """
 
-from collections import Counter
-from collections.abc import Iterator, Sequence
-from heapq import heapify, heappop, heappush
+from collections.abc import Iterator
 from itertools import islice
-from math import ceil
 from typing import Final
 from zlib import crc32
 
@@ -19,19 +16,16 @@ from coordinator.core.controller.failures.crash_loops import (
 )
 from coordinator.core.controller.failures.failed_starts_and_tasks import DECISION_INTERVAL_S
 from coordinator.core.controller.messages import COORDINATOR
-from coordinator.core.controller.placement.backoffs import backed_off, on_crash_trial
-from coordinator.core.controller.placement.fleet_summary import Fleet
+from coordinator.core.controller.placement.backoffs import on_crash_trial
 from coordinator.core.controller.placement.last_resort import find_last_resort
 from coordinator.core.health.parks import is_parked_for_crashes
 from coordinator.core.health.retries import MEMORY_S, FailedShard, Standing
 from coordinator.core.model.shard import Cause, Shard, poison_note
-from coordinator.core.model.types import Placement
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state.poison import (
     PoisonContext,
     failed_starts_of,
     is_poison,
-    most_crashes,
 )
 from coordinator.core.state.strike_index import crashed_executors, crashes_of
 from coordinator.core.tracking.failures.crashes import SCAN_MAX, CrashTracker
@@ -223,72 +217,3 @@ def count_suspected(namespace: NamespaceState) -> int:
     """How many shards have reached the poison threshold but are not parked."""
     threshold = namespace.info.policy.poison_threshold
     return 0 if threshold is None else namespace.strikes.suspected(threshold)
-
-
-# -- placing suspects ------------------------------------------------------------------------
-
-
-def suspects_among(vacant: Sequence[Shard]) -> list[Shard]:
-    """The unpinned shards with the highest crash count, if it is above one."""
-    crash_count = most_crashes(vacant)
-    return [
-        shard
-        for shard in vacant
-        if crash_count > 1 and crashes_of(shard) == crash_count and not shard.pin
-    ]
-
-
-def place_suspects(
-    namespace: NamespaceState, soft: SoftState, fleet: Fleet, suspects: Sequence[Shard], now: float
-) -> list[Placement]:
-    """Spread suspects evenly by count, so that the next crash narrows them down.
-
-    A lone executor gets half of them first. The other half stays unassigned during the trial.
-    """
-    executors = [*fleet.open_executors.values()]
-    crash_count = most_crashes(suspects)
-    peers = namespace.strikes.with_crashes(crash_count)
-    owners = Counter(namespace.shards[key].executor for key in peers)
-    counts = {member.name: owners[member.name] for member in executors}
-    is_halved = len(executors) == 1 and _is_in_trial(namespace, soft, crash_count, now)
-    room = ceil(len(peers) / 2) if is_halved else len(peers)
-    capacities = {member.name: member.capacity for member in executors}
-    crashes = namespace.strikes.crashes_by_executor()
-
-    def turn(name: str) -> tuple[int, int, float, str]:
-        # Avoid executors that crash by themselves: they would add false evidence. This goes by
-        # name, or a deploy that kills each worker in turn would keep the suspects just ahead of it.
-        return counts[name], crashes[name], fleet.loads[name] / capacities[name], name
-
-    turns = [turn(name) for name in capacities]
-    heapify(turns)
-    placements: list[Placement] = []
-    for shard in suspects:
-        if counts[turns[0][-1]] >= room:
-            break  # every executor is full
-        skipped = []
-        while turns and not fleet.admit(shard.key, turns[0][-1]):
-            skipped.append(heappop(turns))
-        executor = heappop(turns)[-1] if turns else None
-        for entry in skipped:
-            heappush(turns, entry)
-        if executor is None:
-            continue
-        counts[executor] += 1
-        fleet.counts[executor] += 1
-        fleet.loads[executor] += soft.load_of(shard, fleet.mean)
-        placements.append(Placement(shard.key, executor))
-        heappush(turns, turn(executor))
-    return placements
-
-
-def _is_in_trial(namespace: NamespaceState, soft: SoftState, crash_count: int, now: float) -> bool:
-    """Whether the only open executor must first survive half of the suspects. Begins that trial.
-
-    A trial also clears a shard that needs longer to kill its executor. So there is none beside a
-    backed-off executor, which will return and can then share the suspects.
-    """
-    threshold = namespace.info.policy.poison_threshold
-    if threshold is None or crash_count < threshold or backed_off(namespace, soft, now):
-        return False
-    return now < soft.crashes.trial_end(now, TRIAL_LEASES * namespace.info.lease_bound_s)

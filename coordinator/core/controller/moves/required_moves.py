@@ -22,7 +22,7 @@ from coordinator.core.controller.failures.cut_offs import (
     gives_up_busy_shards,
     must_be_emptied,
 )
-from coordinator.core.controller.failures.poison import place_suspects, suspects_among
+from coordinator.core.controller.failures.suspects import place_suspects, suspects_among
 from coordinator.core.controller.moves.spare_capacity import without_capacity
 from coordinator.core.controller.ownership.mass_failure import is_withheld
 from coordinator.core.controller.placement.backoffs import open_names

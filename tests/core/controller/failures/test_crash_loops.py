@@ -10,8 +10,9 @@ from dataclasses import dataclass, replace
 import pytest
 
 from coordinator.core.commands import ParkPoison
-from coordinator.core.controller.failures.poison import _awaits_healthy_executor, _is_in_trial
+from coordinator.core.controller.failures.poison import _awaits_healthy_executor
 from coordinator.core.controller.failures.readiness import backoff_cause
+from coordinator.core.controller.failures.suspects import _is_in_trial
 from coordinator.core.controller.ownership.membership import record_exit
 from coordinator.core.controller.placement.backoffs import backed_off
 from coordinator.core.health.exclusions import DELAYS, Fault

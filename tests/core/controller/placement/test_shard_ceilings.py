@@ -13,7 +13,7 @@ from unittest.mock import patch
 
 import pytest
 
-from coordinator.core.controller.failures.poison import place_suspects
+from coordinator.core.controller.failures.suspects import place_suspects
 from coordinator.core.health.exclusions import Fault
 from coordinator.core.model.policy import BalancerMode, BalancerPolicy, InitialPlacement
 from coordinator.core.queries.pools import total_needed
