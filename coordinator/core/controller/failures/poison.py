@@ -148,13 +148,13 @@ def _to_park(namespace: NamespaceState, soft: SoftState, now: float) -> list[Sha
     if crash_count >= threshold and namespace.strikes.at_least(crash_count) == 1:  # no tie
         context = _poison_context(namespace, soft, threshold)
         poison = [s for s in _waiting_suspects(namespace) if is_poison(s, context)]
-        if poison and not _awaits_healthy_executor(namespace, soft, poison[0], now):
+        if poison and not _awaits_other_executor(namespace, soft, poison[0], now):
             return poison
     blamed = map(namespace.shards.__getitem__, soft.failures.blamed_among(namespace.strikes.failed))
     return [*islice((s for s in blamed if _fails_everywhere(soft, s, threshold)), PARKS_MAX)]
 
 
-def _awaits_healthy_executor(
+def _awaits_other_executor(
     namespace: NamespaceState, soft: SoftState, shard: Shard, now: float
 ) -> bool:
     """Whether only backed-off executors have crashed with the shard, and it can run on another.
@@ -190,9 +190,11 @@ def _poison_context(namespace: NamespaceState, soft: SoftState, threshold: int) 
 
 
 def _series_to_compare(namespace: NamespaceState, soft: SoftState) -> dict[str, str]:
-    """A lone executor has no peer to compare with. If it dies within seconds, each name counts.
+    """Map each crashed executor to its series.
 
-    Its shards get almost no work done, so a wrong park costs little. A right one saves the others.
+    If the only series dies within seconds, treat each process as an executor of its own, so that a
+    poison shard can still be parked. Its shards get almost no work done, so a wrong park costs
+    little. A right one saves the others.
     """
     series, successions = _known_series(namespace, soft), soft.successions
     if len({*series.values(), *map(successions.series, namespace.executors)}) > 1:

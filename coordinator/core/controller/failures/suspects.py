@@ -40,8 +40,11 @@ def place_suspects(
     peers = namespace.strikes.with_crashes(crash_count)
     owners = Counter(namespace.shards[key].executor for key in peers)
     counts = {member.name: owners[member.name] for member in executors}
-    is_halved = len(executors) == 1 and _is_in_trial(namespace, soft, crash_count, now)
-    room = ceil(len(peers) / 2) if is_halved else len(peers)
+    room = len(peers)
+    if len(executors) == 1 and _needs_trial(namespace, soft, crash_count, now):
+        trial_s = TRIAL_LEASES * namespace.info.lease_bound_s
+        if now < soft.crashes.begin_trial(now, trial_s):
+            room = ceil(len(peers) / 2)
     capacities = {member.name: member.capacity for member in executors}
     crashes = namespace.strikes.crashes_by_executor()
 
@@ -72,13 +75,13 @@ def place_suspects(
     return placements
 
 
-def _is_in_trial(namespace: NamespaceState, soft: SoftState, crash_count: int, now: float) -> bool:
-    """Whether the only open executor must first survive half of the suspects. Begins that trial.
+def _needs_trial(namespace: NamespaceState, soft: SoftState, crash_count: int, now: float) -> bool:
+    """Whether the only open executor must first survive half of the suspects.
 
     A trial also clears a shard that needs longer to kill its executor. So there is none beside a
     backed-off executor, which will return and can then share the suspects.
     """
     threshold = namespace.info.policy.poison_threshold
-    if threshold is None or crash_count < threshold or backed_off(namespace, soft, now):
+    if threshold is None or crash_count < threshold:
         return False
-    return now < soft.crashes.trial_end(now, TRIAL_LEASES * namespace.info.lease_bound_s)
+    return not backed_off(namespace, soft, now)

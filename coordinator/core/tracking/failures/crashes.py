@@ -138,8 +138,8 @@ class CrashTracker:
         """Whether this incarnation's crash is already recorded."""
         return (executor, incarnation) in self._crashes
 
-    def trial_end(self, now: float, trial_s: float) -> float:
-        """When the trial of suspect shards ends. The first call after a crash starts it."""
+    def begin_trial(self, now: float, trial_s: float) -> float:
+        """Begin the trial of suspect shards, unless the last crash has had one. Return its end."""
         if self._trial[0] != self.last_at:
             self._trial = (self.last_at, now + trial_s)
         return self._trial[1]

@@ -10,9 +10,9 @@ from dataclasses import dataclass, replace
 import pytest
 
 from coordinator.core.commands import ParkPoison
-from coordinator.core.controller.failures.poison import _awaits_healthy_executor
+from coordinator.core.controller.failures.poison import _awaits_other_executor
 from coordinator.core.controller.failures.readiness import backoff_cause
-from coordinator.core.controller.failures.suspects import _is_in_trial
+from coordinator.core.controller.failures.suspects import _needs_trial
 from coordinator.core.controller.ownership.membership import record_exit
 from coordinator.core.controller.placement.backoffs import backed_off
 from coordinator.core.health.exclusions import DELAYS, Fault
@@ -582,7 +582,7 @@ def test_a_shard_of_two_backed_off_workers_is_parked_only_if_no_other_may_run_it
         Worker(world, name, has_fixed_name=True).crash(2)
     strikes = [Strike(kind=StrikeKind.CRASH, executor=name, at_ms=0) for name in ("e1", "e2")]
     suspect = shard.replace(strikes=tuple(strikes))
-    assert _awaits_healthy_executor(world.namespace, soft, suspect, world.now) != is_parked
+    assert _awaits_other_executor(world.namespace, soft, suspect, world.now) != is_parked
 
 
 @both_kinds_of_name
@@ -621,8 +621,8 @@ def test_only_a_worker_without_peers_gives_suspects_a_trial(has_backed_off_peer)
     if has_backed_off_peer:
         Worker(world, "e2").crash(2)
     threshold = world.namespace.info.policy.poison_threshold
-    is_in_trial = _is_in_trial(world.namespace, world.soft_state, threshold, world.now)
-    assert is_in_trial != has_backed_off_peer
+    needs_trial = _needs_trial(world.namespace, world.soft_state, threshold, world.now)
+    assert needs_trial != has_backed_off_peer
 
 
 def test_a_lone_worker_that_dies_within_seconds_gets_its_poison_shard_parked():
