@@ -270,13 +270,13 @@ def _service(path: str, operation_id: str, handler: Handler, summary: str, **fie
 
 _VERBOSE: Final = Parameter("verbose", "List each check's result.", "boolean", may_be_empty=True)
 _NOT_FOUND: Final = ("route_not_found",)
-_health_check = partial(_service, parameters=(_VERBOSE,), statuses=(200, 503))
+_probe = partial(_service, parameters=(_VERBOSE,), statuses=(200, 503))
 _dashboard = partial(_service, audience="dashboard", statuses=(200, 304))
 
 _SYSTEM: Final = (
-    _health_check("/livez", "service.livez", system.livez, "Check that the process responds."),
-    _health_check("/readyz", "service.readyz", system.readyz, "Check that the node can serve."),
-    _health_check("/leader", "service.leader", system.leader, "Check that the node is the leader."),
+    _probe("/livez", "service.livez", system.livez, "Check that the process responds."),
+    _probe("/readyz", "service.readyz", system.readyz, "Check that the node can serve."),
+    _probe("/leader", "service.leader", system.leader, "Check that the node is the leader."),
     _service(
         "/metrics",
         "service.metrics",

@@ -1,4 +1,4 @@
-"""`--ping`: a health check for container images without a shell.
+"""`--ping`: a probe for container images without a shell.
 
 It requests the local `/livez`, which does not depend on other nodes. Otherwise a supervisor would
 restart every node during a network partition.

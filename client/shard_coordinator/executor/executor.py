@@ -130,7 +130,8 @@ class Executor:
         health_address: Serves `/livez`, `/readyz` and `/metrics` at this `HOST:PORT`, or on all
             interfaces with `:PORT`. See `Executor.health`.
         health: A plain or async function that is called every 3 s. If it returns False, raises or
-            takes over 5 s, the executor is unhealthy. After 15 s, its shards move to healthy ones.
+            takes over 5 s, the executor is unhealthy. After 15 s, those of its shards move that
+            fit on healthy ones.
         memory_limit: The size at which this process would be killed, in bytes or like "512Mi".
             The kit then measures its memory, and gets no more shards than fit. With
             `idle_timeout_s`, unused shards end early when memory is short. Needs Linux.

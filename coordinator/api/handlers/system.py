@@ -1,4 +1,4 @@
-"""Handlers for health checks, metrics and the API's own documentation."""
+"""Handlers for liveness, readiness, metrics and the API's own documentation."""
 
 import hashlib
 from typing import Any

@@ -1,6 +1,7 @@
-"""Collects an executor's facts on its event loop, for health checks from any thread.
+"""Collects an executor's facts on its event loop, for liveness and readiness from any thread.
 
-It does nothing between checks. If the loop is too busy to respond, a check uses the last facts.
+It does nothing between probes. If the loop is too busy to respond, a probe gets the last facts.
+The program's own health check is in `session/health_check.py`.
 """
 
 import asyncio
@@ -36,7 +37,7 @@ _CUT_OFF_REASONS: Final = {
 
 
 class HealthMonitor:
-    """Answers the health checks of one executor."""
+    """Reports the liveness, readiness and metrics of one executor."""
 
     def __init__(
         self,

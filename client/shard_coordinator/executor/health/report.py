@@ -14,7 +14,7 @@ _GAUGES: Final = {
     "shards_failing": "Started shards whose task or scheduled job is failing.",
     "oldest_work_seconds": "Age of the oldest running job or in_use() block.",
     "job_late_seconds": "How long the most overdue scheduled run has waited.",
-    "loop_blocked_seconds": "How long a health check has been waiting for the event loop.",
+    "loop_blocked_seconds": "How long liveness and readiness have waited for the event loop.",
 }
 
 

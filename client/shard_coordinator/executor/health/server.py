@@ -41,8 +41,8 @@ def _listen(host: str, port: int) -> socket.socket:
         cause = os.strerror(error.errno) if error.errno and error.errno > 0 else "unknown host"
         raise OSError(
             error.errno,
-            f"cannot serve health checks on {host}:{port}: {cause}; give each worker its own port,"
-            " on an address of this machine",
+            f"cannot serve liveness and readiness on {host}:{port}: {cause};"
+            " give each worker its own port, on an address of this machine",
         ) from None
 
 

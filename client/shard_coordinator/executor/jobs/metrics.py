@@ -7,7 +7,7 @@ BUCKETS_S: Final = (0.01, 0.1, 0.3, 1.0, 3.0, 10.0, 30.0, 100.0, 300.0, 1000.0, 
 
 
 class RunCounts(NamedTuple):
-    """The totals of one job. They are immutable, because health checks read them in any thread."""
+    """The totals of one job. They are immutable, because probes read them in any thread."""
 
     runs: int = 0
     failures: int = 0

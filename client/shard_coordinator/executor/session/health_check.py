@@ -70,7 +70,8 @@ class _Call:
         return self.task.done() and not self._in_threads
 
     def _follow(self, work: Future[Any], _result: object = None) -> None:
-        if not self.task.done():  # a task that it has left in a library's pool has its context
+        # A library's background task inherits this context. Ignore its threads after the call.
+        if not self.task.done():
             self._in_threads.add(work)
             work.add_done_callback(self._in_threads.discard)
 
@@ -174,7 +175,8 @@ class HealthCheck:
         self._hung.append(call)
 
     def _record(self, error: BaseException | None, began_at: float) -> None:
-        has_changed = not self.has_result or self.is_failing == (error is None)
+        fails = error is not None
+        has_changed = not self.has_result or fails != self.is_failing
         if error is None:
             if self.is_failing:
                 _log.info("health_check_passed failed_s=%.0f", self._clock() - self.failing_since)

@@ -133,9 +133,7 @@ async def test_a_port_in_use_is_a_clear_error_and_is_free_after_the_exit(port):
         second = new_executor(cluster, port)
         async with new_executor(cluster, port):
             assert get(port, "/livez")[0] == 200
-            with pytest.raises(
-                OSError, match=f"health checks on 127.0.0.1:{port}: .* its own port"
-            ):
+            with pytest.raises(OSError, match=f"readiness on 127.0.0.1:{port}: .* its own port"):
                 await second.__aenter__()
         async with second:
             assert get(port, "/livez")[0] == 200
