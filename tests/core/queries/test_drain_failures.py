@@ -10,7 +10,7 @@ from coordinator.core.controller.drains.pace import failing_in_flight
 from coordinator.core.health.exclusions import Fault
 from coordinator.core.health.retries import FailedShard, FailedStarts
 from coordinator.core.model.jobs import JobRecord
-from coordinator.core.model.reports import JobFailure, JobReport, TaskFailures
+from coordinator.core.model.reports import HealthReport, JobFailure, JobReport, TaskFailures
 from coordinator.core.model.types import TargetKind
 from coordinator.core.planner import run_to_completion
 from coordinator.store import added_fields
@@ -33,6 +33,7 @@ from tests.core.drains import (
 
 FAILED_ONCE = JobFailure(for_s=1.0, last_s=1.0)
 FAILED_TWICE = JobFailure(for_s=2.0, last_s=1.0)
+NEVER_PASSED = HealthReport(None, 5.0, "no such table")
 INHERITED = JobFailure(for_s=1.0, is_inherited=True)
 
 
@@ -242,6 +243,21 @@ def test_a_worker_that_no_other_reaches_fails_a_strict_drain():
     block(world, ["a0", "a1", "b0", "b1", "c1"], ["c0"])
     begin_drain(world.run_for(25), "a0").run_for(65)
     assert (strict(world), result_of(world).backed_off) == ("failing", ["c0"])
+
+
+@pytest.mark.parametrize("pause_s", [0.0, 0.3, 0.6, 3.0])
+@pytest.mark.parametrize(
+    ("update", "result"), [(HealthReport(1.0), "ok"), (NEVER_PASSED, "failing")]
+)
+def test_a_health_check_shows_a_bad_update_at_the_next_drain(world, update, result, pause_s):
+    for executor in world.executors.values():
+        executor.report_health = lambda _now: HealthReport(1.0)
+    begin_drain(world).run_for(20).executors["e1"].report_health = lambda _now: update
+    assert strict(world.run_for(20 + pause_s)) == "ok"
+    world.apply_command(cmd.undrain("e1"))
+    begin_drain(world, "e2").run_for(65)
+    assert strict(world) == result
+    assert ("e1" in {move.target for move in world.started_handoffs()}) == (result == "ok")
 
 
 @pytest.fixture

@@ -112,6 +112,7 @@ def plan_cut_offs(
 ) -> list[Command]:
     """Cordon the workers that are cut off, and end the cordons of those that have returned."""
     health = soft.health
+    _notice_untried_workers(namespace, soft)
     if now >= soft.links.next_at or health.is_decision_due:
         soft.links.next_at, health.is_decision_due = now + DECISION_INTERVAL_S, False
         soft.verdicts.outages.discard(Signal.STORE)
@@ -139,6 +140,15 @@ def plan_cut_offs(
         if worker in namespace.executors and (kind, worker) not in cordons
     ]
     return ends + starts[: max(0, admin.TARGETS_MAX - len(cordons))]
+
+
+def _notice_untried_workers(namespace: NamespaceState, soft: SoftState) -> None:
+    """Decide at once if a worker that has never passed enters service, as after a drain."""
+    health = soft.health
+    records = filter(None, map(namespace.executors.get, health.never_passed))
+    in_service = {record.id for record in records if namespace.accepts(record)}
+    health.is_decision_due |= not in_service <= health.untried_in_service
+    health.untried_in_service = in_service
 
 
 def _is_outdated(cordon: Cordon, cause: CutOff | None) -> bool:

@@ -35,6 +35,8 @@ class HealthTracker:
         """The executors whose check has no result yet, or has only failed."""
         self.is_decision_due = False
         """Whether `never_passed` has changed. The next step could give such an executor shards."""
+        self.untried_in_service: set[str] = set()
+        """Those of `never_passed` that could get shards at the last step."""
         self._reliable_at: dict[str, float] = {}
 
     def record(self, heartbeat: Heartbeat) -> None:
