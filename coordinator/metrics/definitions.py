@@ -201,6 +201,14 @@ LEADER_GAUGES: Final[Definitions] = {
         (*_BY_EXECUTOR, "error"),
     ),
     "worker_keys": ("Keys in a web worker's memory", _BY_EXECUTOR),
+    "worker_running_requests": (
+        "Mean number of requests that hold a slot of a web worker's `max_concurrent_requests`",
+        _BY_EXECUTOR,
+    ),
+    "worker_waiting_requests": (
+        "Requests that wait for such a slot, plus the worker's own `backlog`",
+        _BY_EXECUTOR,
+    ),
     "worker_unsaved_seconds": ("Age of a web worker's oldest unsaved change", _BY_EXECUTOR),
     "workers_cut_off": (
         "Workers that get no shards because of their links, their store or their health check",

@@ -290,6 +290,11 @@ def _add_traffic(families: MetricFamilies, view: LeaderView, executor: str) -> N
     if executor not in view.silent:
         families.add("worker_keys", traffic.keys, *labels)
         families.add("worker_unsaved_seconds", traffic.unsaved_s, *labels)
+        process = view.soft.loads.process(executor)
+        if process is not None and process.job_slots:
+            running = (process.busy_ratio or 0.0) * process.job_slots
+            families.add("worker_running_requests", running, *labels)
+            families.add("worker_waiting_requests", process.backlog or 0.0, *labels)
 
 
 def _add_memory(families: MetricFamilies, view: LeaderView, executor: str) -> None:

@@ -54,8 +54,8 @@ def test_newest_executors_are_omitted_first() -> None:
     assert listed_executors(namespace_of(state), limit=-1) == []
 
 
-def test_the_limits_allow_at_most_thirty_thousand_series() -> None:
+def test_the_limits_allow_at_most_thirty_five_thousand_series() -> None:
     # The approximate number of series that each one adds.
-    per_namespace, per_executor = 80, 22  # a web worker; others have 5
+    per_namespace, per_executor = 80, 27  # a web worker with slots and a ceiling; others have 6
     assert NAMESPACES_MAX * per_namespace <= 8_000
-    assert EXECUTORS_MAX * per_executor <= 22_000
+    assert EXECUTORS_MAX * per_executor <= 27_000

@@ -405,9 +405,9 @@ class Worker:
         now = lease_now_s()
         if now >= self._settings.limits.save_at(self._left_at):
             return False
-        others = (row for row in self.router.executors().values() if row.address != self._address)
-        has_successor = any(
-            row.status == "active" and row.address not in self.peers.departed for row in others
+        has_successor = any(  # the table may still list workers that have left
+            row.status == "active" and self.peers.open_link(row.address)
+            for row in self.router.executors().values()
         )
         return not (has_successor and self.is_connected and now >= self._left_at + _COMMON_EXIT_S)
 

@@ -43,8 +43,9 @@ class ProcessSignals(Struct, frozen=True, gc=False, forbid_unknown_fields=True, 
     move_pause_s: Measurement | None = None
     """How long a shard's stop and start usually take together. Needs `accepts_extensions`."""
     job_slots: Count = 0
-    """Its slots for scheduled jobs, unless its user has declared a capacity. A capacity that comes
-    from them is not enforced. Needs `accepts_jobs`."""
+    """Its slots for scheduled jobs, unless its user has declared a capacity, or for web requests.
+    `busy_ratio` is then the share of them in use. A capacity that comes from them is not enforced.
+    Needs `accepts_jobs`."""
 
 
 class RunningWork(Struct, frozen=True, gc=False, forbid_unknown_fields=True, omit_defaults=True):
