@@ -92,9 +92,9 @@ class HeartbeatSender:
         self.leave_acknowledged: Final = asyncio.Event()
         self.reports_stops = False  # whether the last response advertised support
         # `Components.connect_key_list` sets the next four.
-        self.warning: Callable[[], str] = str  # returns a problem that operators should see
+        self.warning: Callable[[], str] = lambda: ""  # returns a problem that operators should see
         self.key_list: Callable[[], KeyListReport | None] = lambda: None
-        self.list_notice: Callable[[], str] = str
+        self.list_notice: Callable[[], str] = lambda: ""
         self.on_key_list_response: Callable[[KeyListReport, list[str]], None] = lambda *_: None
         self.runs_tasks = False
         self.health_check: HealthCheck | None = None
