@@ -14,6 +14,7 @@ from coordinator.api.http.problems import ApiError
 from shard_coordinator import Operator, TlsFiles, calls, errors
 from shard_coordinator._support.connection import tls_files
 from shard_coordinator._support.connection.token_file import TokenFile, TokenFileError
+from shard_coordinator.asgi import ShardMiddleware
 from shard_coordinator.asgi.link.identity import Credentials
 from shard_coordinator.asgi.link.old_link import run_old_link
 from shard_coordinator.command.runner import run_command
@@ -179,6 +180,12 @@ async def test_a_command_that_cannot_start_does_not_show_the_environment(monkeyp
     with pytest.raises(FileNotFoundError) as raised:
         await run_command(shard_at(1), [sys.executable], cwd="/missing")
     assert places_of(SECRET, raised.value) == []
+
+
+def test_the_middlewares_settings_do_not_show_the_token():
+    middleware = ShardMiddleware(print, namespace="n", key="/{key}", token=SECRET)
+    assert SECRET not in repr(vars(middleware))
+    assert middleware._settings.executor_options["token"] == SECRET
 
 
 async def test_a_failed_forwarding_does_not_show_the_callers_token(refusing_address):

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable
 from enum import EnumType
 from typing import Final
 
+from shard_coordinator._support.outcomes import outcome_of
 from shard_coordinator._support.parsing.keys import Key, is_valid_key, key_text
 from shard_coordinator.executor.key_lists.partial import PartialList
 from shard_coordinator.executor.key_lists.source import KeySource
@@ -70,8 +71,8 @@ async def start_all(shard_count: int, router: Router, is_needed: Callable[[], bo
         if is_needed():
             keys = map(str, range(shard_count))
             missing = (key for key in keys if not (router.owner(key) or router.is_parked(key)))
-            lookups = map(router.lookup, itertools.islice(missing, _LOOKUPS_MAX))
-            for result in await asyncio.gather(*lookups, return_exceptions=True):
+            batch = itertools.islice(missing, _LOOKUPS_MAX)
+            for result in await asyncio.gather(*(outcome_of(router.lookup, key) for key in batch)):
                 if isinstance(result, Exception):
                     _log.warning("shards_not_started error=%s", result)
                     break

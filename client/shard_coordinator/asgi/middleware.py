@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final, Unpack
 
 from shard_coordinator._support.parsing.keys import is_valid_key
+from shard_coordinator._support.secret_values import hide
 from shard_coordinator._support.user_code.callbacks import is_async
 from shard_coordinator._support.user_code.thread_cpu import WorkForNoShard
 from shard_coordinator.asgi.always import Always
@@ -156,6 +157,8 @@ class ShardMiddleware:
         **executor_options: Unpack[ExecutorOptions],
     ) -> None:
         self.app: Final = app
+        if "token" in executor_options:
+            executor_options["token"] = hide(executor_options["token"])
         self._option_error: Exception | None = None
         address = PeerAddress(peer_host, peer_port, advertise_host, advertise_port)
         try:

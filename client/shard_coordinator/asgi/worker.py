@@ -19,7 +19,7 @@ from urllib.parse import quote
 from shard_coordinator import errors, proxies
 from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator._support.connection.endpoints import LOCAL, parse_endpoints
-from shard_coordinator._support.connection.environment import read_endpoints
+from shard_coordinator._support.connection.environment import connection_variables, read_endpoints
 from shard_coordinator._support.private_folder import private_folder
 from shard_coordinator._support.user_code.callbacks import cancel_tasks
 from shard_coordinator.asgi.always import Always, start_all
@@ -118,7 +118,7 @@ class Worker:
         self._credentials: Final = Credentials()
         self.router: Final = _create_router(settings)
         self._urls: Final = (
-            read_endpoints(os.environ, has_tls=False)
+            read_endpoints(connection_variables(), has_tls=False)
             if settings.endpoints is None
             else parse_endpoints(settings.endpoints, has_tls=False)
         )
