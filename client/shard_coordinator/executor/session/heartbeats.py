@@ -22,6 +22,7 @@ from shard_coordinator.executor.crashes.name_lock import NameLock
 from shard_coordinator.executor.loads.process_monitor import ProcessMonitor
 from shard_coordinator.executor.loads.shard_reports import ShardReports
 from shard_coordinator.executor.session.cut_off import CutOff, cut_off_cause
+from shard_coordinator.executor.session.features import NO_RESPONSE, admits, without_newest
 from shard_coordinator.executor.session.health_check import HealthCheck
 from shard_coordinator.executor.session.profile import ExecutorProfile
 from shard_coordinator.executor.shards.runner import ShardRunner
@@ -38,10 +39,6 @@ from shard_coordinator.traffic import Traffic, bounded, without_store
 _log: Final = logging.getLogger("client.heartbeats")
 
 _UNDO_BY_STATUS: Final = {"cordoned": "uncordon", "draining": "undrain", "drained": "undrain"}
-# The API's defaults, used until the first response.
-_LEASE_TTL_S: Final = 10.0
-_INTERVAL_S: Final = 2.0
-_NO_RESPONSE: Final = HeartbeatAnswer(_LEASE_TTL_S, _INTERVAL_S, cursor="")
 # The longest lease accepted, far above any valid policy. A corrupt response must not grant an
 # endless lease.
 _LEASE_TTL_MAX_S: Final = 86_400.0
@@ -90,7 +87,6 @@ class HeartbeatSender:
         self.wants_probe = False  # set by the readiness check
         self.joined: Final = asyncio.Event()  # set by the first acknowledged heartbeat
         self.leave_acknowledged: Final = asyncio.Event()
-        self.reports_stops = False  # whether the last response advertised support
         # `Components.connect_key_list` sets the next four.
         self.warning: Callable[[], str] = lambda: ""  # returns a problem that operators should see
         self.key_list: Callable[[], KeyListReport | None] = lambda: None
@@ -99,10 +95,10 @@ class HeartbeatSender:
         self.runs_tasks = False
         self.health_check: HealthCheck | None = None
         self.cut_off: CutOff | None = None  # also in the time from the repair to its return
-        self.interval_s = _INTERVAL_S
-        self.response = _NO_RESPONSE  # the last one
+        self.interval_s = NO_RESPONSE.heartbeat_interval_s
+        self.response = NO_RESPONSE  # the last one
         # The same, without the `accepts_*` flags that a rejected heartbeat has since disproved.
-        self.features = _NO_RESPONSE
+        self.features = NO_RESPONSE
         self.last_error: errors.ShardCoordinatorError | None = None
         self._profile: Final = profile
         self._connection: Final = connection
@@ -116,7 +112,7 @@ class HeartbeatSender:
         self._other_work: Final = other_work
         self._traffic: Final = traffic or runner.stores.traffic
         self._on_rejoin: Final = on_rejoin
-        self._lease_ttl_s = _LEASE_TTL_S
+        self._lease_ttl_s = NO_RESPONSE.lease_ttl_s
         self._sequence = 0
         self._is_joining = True
         self._is_leaving = False
@@ -140,12 +136,17 @@ class HeartbeatSender:
     @property
     def has_response(self) -> bool:
         """Whether `response` came from a leader. Until then it holds defaults."""
-        return self.response is not _NO_RESPONSE
+        return self.response is not NO_RESPONSE
+
+    @property
+    def reports_stops(self) -> bool:
+        """Whether the leader accepts reports of stops, also in acknowledgements."""
+        return admits(self.features, "stopping")
 
     @property
     def has_unreported_interruptions(self) -> bool:
         """Whether the next heartbeat would report interrupted work."""
-        return self.features.accepts_waiting and self._runner.waits.interrupted > 0
+        return admits(self.features, "interrupted") and self._runner.waits.interrupted > 0
 
     def may_continue(self) -> bool:
         """Whether shards may keep running after the lease expires.
@@ -207,12 +208,12 @@ class HeartbeatSender:
         sent_at = self._clock()
         heartbeat = self._build_heartbeat(sent_at)
         key_list = self.key_list()
-        if key_list is not None and not self.features.accepts_extensions:
+        if key_list is not None and not admits(self.features, "key_list.is_stale"):
             key_list = replace(key_list, is_stale=False) if key_list.digest else None
-        if key_list is not None and self.features.accepts_notice:
+        if key_list is not None and admits(self.features, "key_list"):
             heartbeat = replace(heartbeat, key_list=key_list)
         heartbeat, report = self._reports.complete(
-            heartbeat, sent_at, self.interval_s, with_starting=self.features.accepts_starting
+            heartbeat, sent_at, self.interval_s, with_starting=admits(self.features, "starting")
         )
         self._reports.schedule.set_interval(0.0)  # after a failure, the next heartbeat has a report
         call = calls.heartbeat(self._profile.namespace, self._profile.name, heartbeat)
@@ -229,8 +230,9 @@ class HeartbeatSender:
         except (errors.Invalid, errors.Unreachable) as error:
             # A proxy may have a lower limit for bodies than the nodes.
             is_rejected = isinstance(error, errors.Invalid) or error.status == _TOO_LARGE
-            if not (is_rejected and self._omit_newest_fields(heartbeat)):
+            if not is_rejected or (older := without_newest(self.features, heartbeat)) is None:
                 raise
+            self.features = older
             await self._send()  # loads stay unacknowledged, so this heartbeat includes them
             return
         cursor = _checked_cursor(renewal, response.status, seen)
@@ -253,40 +255,12 @@ class HeartbeatSender:
         self._runner.give_up(renewal.give_up)
         # An older leader knows no other lists. A newer one must first receive the report.
         if key_list is not None and (
-            heartbeat.key_list is key_list or not self.features.accepts_notice
+            heartbeat.key_list is key_list or not admits(self.features, "key_list")
         ):
             self.on_key_list_response(key_list, renewal.listed_elsewhere)
         self.joined.set()
         if was_leaving:
             self.leave_acknowledged.set()
-
-    def _omit_newest_fields(self, rejected: Heartbeat) -> bool:
-        """Stop sending the fields that an older leader may have rejected. Return False if none."""
-        has_work = rejected.busy or rejected.waiting or rejected.interrupted
-        has_did_work = any(f.did_work is not None for f in (rejected.failing or {}).values())
-        process = rejected.process or ProcessSignals()
-        has_time_fields = process.busy_ratio is not UNSET or process.move_pause_s is not UNSET
-        has_task_fields = has_did_work or rejected.job_ages or rejected.runs_tasks
-        if rejected.health is not UNSET:
-            self.features = replace(self.features, accepts_health=False)  # 0.15.0 leads now
-        elif rejected.jobs or rejected.wants_probe:
-            self.features = replace(self.features, accepts_jobs=False)  # 0.7.0 leads now
-        elif has_time_fields or rejected.child_errors or _has_recovery_fields(rejected):
-            self.features = replace(self.features, accepts_extensions=False)  # 0.6.0 leads now
-        elif has_task_fields or rejected.key_list is not UNSET or rejected.notice:
-            self.features = replace(self.features, accepts_notice=False)  # 0.5.0 leads now
-        elif rejected.failing is not UNSET or rejected.warning:  # a node of 0.4.0 leads now
-            self.features = replace(self.features, accepts_failing=False)
-        elif has_work or rejected.other_work is not UNSET or rejected.traffic is not UNSET:
-            # A node of 0.3.0 leads now, and needs `stopping`.
-            self.features = replace(self.features, accepts_waiting=False, accepts_traffic=False)
-        elif any((rejected.starting, rejected.memory, rejected.stopping, rejected.connected)):
-            # An older node leads now, or the `starting` field made the body too large.
-            self.features = replace(self.features, accepts_starting=False)
-            self.reports_stops = False
-        else:
-            return False
-        return True
 
     def _apply_settings(self, renewal: HeartbeatAnswer) -> None:
         if not self.has_response:
@@ -311,7 +285,6 @@ class HeartbeatSender:
             recorded.is_cpu_only = renewal.wants_cpu_loads or not renewal.accepts_extensions
         if (slots := self.monitor.job_slots) is not None and slots.follow(renewal, self._clock()):
             self.send_now()
-        self.reports_stops = renewal.release_timeout_s is not None
         self.continues_on_loss = renewal.on_lease_loss == "continue"
         self._runner.stops.release_timeout_s = renewal.release_timeout_s or RELEASE_TIMEOUT_S
         self._runner.set_idle_ttl(renewal.idle_shard_ttl_s)
@@ -327,8 +300,8 @@ class HeartbeatSender:
         heartbeat = Heartbeat(
             incarnation=self.incarnation,
             sequence=self._sequence,
-            stopping=stopping if self.reports_stops else [],
-            connected=connected if self.reports_stops else [],  # the same nodes accept both
+            stopping=stopping if admits(features, "stopping") else [],
+            connected=connected if admits(features, "connected") else [],
             last_held=self._runner.reconciler.last_held(),
             status="leaving" if self._is_leaving else "active",
             back_within_s=self._back_within_s,
@@ -343,37 +316,39 @@ class HeartbeatSender:
             labels=dict(profile.labels),
             max_shards=profile.max_shards,
             max_memory=profile.max_memory,
-            runs_tasks=self.runs_tasks and features.accepts_notice,
-            wants_probe=self.wants_probe and features.accepts_jobs,
+            runs_tasks=self.runs_tasks and admits(features, "runs_tasks"),
+            wants_probe=self.wants_probe and admits(features, "wants_probe"),
             process=process,
             traffic=self._read_traffic(),
-            warning=self._warnings() if features.accepts_failing else "",
-            notice=self._notices() if features.accepts_notice else "",
+            warning=self._warnings() if admits(features, "warning") else "",
+            notice=self._notices() if admits(features, "notice") else "",
             child_errors=self._runner.child_errors(_CHILD_ERRORS_MAX)
-            if features.accepts_extensions
+            if admits(features, "child_errors")
             else {},
-            job_ages=self._work_ages(now) if features.accepts_notice else {},
+            job_ages=self._work_ages(now) if admits(features, "job_ages") else {},
         )
-        if features.accepts_health and self.health_check is not None:
+        if admits(features, "health") and self.health_check is not None:
             heartbeat = replace(heartbeat, health=self.health_check.report(now))
-        if features.accepts_jobs and self._runner.jobs is not None:
+        if admits(features, "jobs") and self._runner.jobs is not None:
             heartbeat = replace(heartbeat, jobs=self._runner.jobs.report())
         failing = self._runner.failures.report(
-            now, with_work=features.accepts_notice, with_extensions=features.accepts_extensions
+            now,
+            with_work=admits(features, "failing.*.did_work"),
+            with_extensions=admits(features, "failing.*.needs_job"),
         )
         # An empty report tells the leader that tasks work here. Plain callbacks cannot tell that.
-        if features.accepts_failing and self._runner.failures.is_in_use:
+        if admits(features, "failing") and self._runner.failures.is_in_use:
             heartbeat = replace(heartbeat, failing=failing)
         # The first heartbeat includes `other_work`, or an early drain would not wait for that work.
         # A leader before 0.4.0 rejects that heartbeat, which is then repeated without the field.
-        reports_work = features.accepts_waiting or features is _NO_RESPONSE
+        reports_work = admits(features, "waiting") or features is NO_RESPONSE
         return self._with_work(heartbeat, now) if reports_work else heartbeat
 
     def _read_process(self, now: float) -> ProcessSignals:
         process = self.monitor.read(now)
-        if process.job_slots and not self.features.accepts_jobs:
+        if process.job_slots and not admits(self.features, "process.job_slots"):
             process = replace(process, job_slots=0, busy_ratio=UNSET)
-        if not self.features.accepts_extensions:
+        if not admits(self.features, "process.busy_ratio"):
             return replace(process, busy_ratio=UNSET)
         pause_s = self._runner.pauses.typical_s()
         if pause_s is None:
@@ -394,13 +369,14 @@ class HeartbeatSender:
         return join_texts([self.list_notice(), *self._runner.notices(), of_lock])
 
     def _read_traffic(self) -> Traffic | UnsetType:
-        if not self.features.accepts_traffic:
+        if not admits(self.features, "traffic"):
             return UNSET
         try:
             if (traffic := self._with_all_unsaved(self._traffic())) is None:
                 return UNSET
             traffic = bounded(replace(traffic, store_error=redacted(traffic.store_error)))
-            return traffic if self.features.accepts_store else without_store(traffic)
+            has_store = admits(self.features, "traffic.store_error")
+            return traffic if has_store else without_store(traffic)
         except Exception:  # noqa: BLE001 - user code must not cost the lease
             _log.exception("callback_failed callback=traffic")
             return UNSET
@@ -527,14 +503,6 @@ def join_texts(texts: list[str]) -> str:
             parts[index] = parts[index][: share - len("...")] + "..."
         room -= len(parts[index])
     return "; ".join(parts)
-
-
-def _has_recovery_fields(heartbeat: Heartbeat) -> bool:
-    """Whether its failures or its list have a field that nodes of 0.6.0 reject."""
-    if heartbeat.key_list is not UNSET and heartbeat.key_list.is_stale:
-        return True
-    failures = (heartbeat.failing or {}).values()
-    return any(one.needs_job or one.may_have_worked or one.worked_before for one in failures)
 
 
 def attempt_timeout_s(lease_ttl_s: float, interval_s: float) -> float:

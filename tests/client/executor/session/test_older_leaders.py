@@ -15,6 +15,7 @@ import pytest
 
 from shard_coordinator import Executor, LeaseState, LoadRecorder, protocol
 from shard_coordinator.activity import Activity
+from shard_coordinator.executor.session.features import FEATURES
 from shard_coordinator.testing import LocalCluster
 from shard_coordinator.traffic import Traffic
 from tests.client.callback_log import noop
@@ -179,6 +180,23 @@ async def test_a_worker_with_sessions_joins_although_it_sends_other_work_unasked
     transport, states = await run_worker("sessions", first=version)
     assert states == [LeaseState.CONNECTED]
     assert ("other_work" in transport.rejected) == (version in {"0.1.0", "0.2.0", "0.3.0"})
+
+
+@pytest.mark.parametrize("version", VERSIONS)
+def test_the_table_of_features_tells_which_fields_a_release_rejects(version):
+    schemas = read_fixture("openapi.json", version)["components"]["schemas"]
+    response = schemas.get("HeartbeatResponse") or schemas["HeartbeatAnswer"]
+    missing = {
+        field
+        for flags in FEATURES.values()
+        for flag in flags.keys() - response["properties"].keys()
+        for field in flags[flag]
+    }
+    fields = set(fields_of(KIT_HEARTBEAT, KIT_SCHEMAS))
+    withheld = {one for one in fields if any(f"{one}.".startswith(f"{top}.") for top in missing)}
+    ceilings = {"max_memory", "max_shards"}  # always sent, so that no leader ignores them
+    rejected = fields - set(fields_of(schemas["HeartbeatRequest"], schemas))
+    assert withheld == rejected - ceilings
 
 
 async def test_the_workers_above_send_every_new_field():
