@@ -35,6 +35,10 @@ from tests.waiting import until
         {"idle_timeout_s": 0},
         {"memory_limit": "lots"},
         {"health": "/health"},
+        {"max_concurrent_requests": 0},
+        {"max_concurrent_requests": "10"},
+        {"max_concurrent_requests": 2.5},
+        {"max_concurrent_requests": True},
         {"state": dict},  # not a generator function
         {"shard_count": 0},
         {"peer_host": "0.0.0.0"},

@@ -7,6 +7,7 @@ the current code.
 Both workers run `tests/asgi/service.py`, whose responses name the worker that served them.
 """
 
+import asyncio
 import hashlib
 
 import pytest
@@ -134,3 +135,31 @@ async def test_each_version_forwards_to_the_other(
     # "old" owns the key again, and hands it over when it exits.
     await processes.terminate("old")
     assert await serving_worker(http, new_url) == "new"
+
+
+@pytest.mark.parametrize("release_version", ["0.2.0", "0.4.0", "0.16.0"], indirect=True)
+async def test_a_worker_with_slots_shares_a_namespace_with_one_of_a_release(
+    workers: WebWorkers, processes: Processes, release_dir
+):
+    old_url = await start_released_web_worker(release_dir, workers, processes)
+    await workers.start("new", max_concurrent_requests=1)
+    new = workers["new"]
+    await until(lambda: new._survey.do_all_have_slots is False)
+    assert await workers.who_serves("/k/x", via="new") == "old"
+    await workers.begin_handoff("x", to="new")
+    await until(new.shards.running)
+
+    # A request that "old" has forwarded waits for the slot, and follows its key back.
+    slow = asyncio.create_task(workers.get_json("/k/x/slow", via="new"))
+    await workers.wait_for_event("slow request began")
+    post = asyncio.ensure_future(workers.http.post(f"{old_url}/digest", data=b"body"))
+    await until(lambda: new.shards.slots.waiting)
+    await workers.begin_handoff("x", to="old")
+    await until(lambda: new.shards.running()[0].activity.is_wanted)
+    workers.slow_requests_may_end.set()
+    async with await post as response:
+        assert await response.json() == hashlib.sha256(b"body").hexdigest()
+    assert await slow == "new"
+
+    await processes.terminate("old")
+    await until(lambda: new._survey.do_all_have_slots)
