@@ -67,9 +67,9 @@ class HostName:
         self.refresh()
         wait_s = self._began_at + REFRESH_WAIT_S - time.monotonic()
         if not self._addresses:
-            await asyncio.wrap_future(self._lookup)
+            await _end_of(self._lookup)
         elif wait_s > 0.0 and not self._lookup.done():
-            await asyncio.wait([asyncio.wrap_future(self._lookup)], timeout=wait_s)
+            await asyncio.wait([_end_of(self._lookup)], timeout=wait_s)
         if not self._addresses:
             what = f"the DNS lookup of {self._host} failed: {self._error}"
             raise socket.gaierror(socket.EAI_FAIL, what)
@@ -82,7 +82,6 @@ class HostName:
         if self._is_literal or is_fresh or not self._lookup.done():
             return
         lookup: Future[None] = Future()
-        lookup.set_running_or_notify_cancel()  # so that a caller's timeout cannot cancel it
         self._lookup, self._began_at = lookup, now
         try:
             # A daemon thread, because a lookup that hangs must not delay the exit.
@@ -103,6 +102,23 @@ class HostName:
             self._error = str(error)
         finally:
             lookup.set_result(None)
+
+
+def _end_of(lookup: Future[None]) -> asyncio.Future[None]:
+    """Like `asyncio.wrap_future`, which from Python 3.14 on does not wake the loop under gevent."""
+    loop = asyncio.get_running_loop()
+    ended: asyncio.Future[None] = loop.create_future()
+
+    def finish() -> None:
+        if not ended.done():
+            ended.set_result(None)
+
+    def wake(_: object) -> None:
+        with contextlib.suppress(RuntimeError):  # the loop has been closed
+            loop.call_soon_threadsafe(finish)
+
+    lookup.add_done_callback(wake)
+    return ended
 
 
 def ip_of(socket_address: tuple[object, ...]) -> str:
