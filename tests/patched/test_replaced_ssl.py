@@ -23,15 +23,19 @@ RIGHT_REQUESTS = [
 ]
 
 
+def install(requirement, folder):
+    """Install a package into a folder for PYTHONPATH, and return that. Needs a package index."""
+    command = [sys.executable, "-m", "uv", "pip", "install", "--python", sys.executable]
+    subprocess.run([*command, "--target", folder, requirement], check=True)
+    return str(folder)
+
+
 @pytest.fixture(scope="module")
 def lowest_aiohttp(tmp_path_factory):
-    """The lowest version that the kit allows, and a folder that has it. Needs a package index."""
+    """The lowest version that the kit allows, and a folder that has it."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     version = re.search(r"aiohttp>=([\d.]+)", " ".join(project["dependencies"]))[1]
-    folder = tmp_path_factory.mktemp("aiohttp")
-    install = [sys.executable, "-m", "uv", "pip", "install", "--python", sys.executable]
-    subprocess.run([*install, "--target", folder, f"aiohttp=={version}"], check=True)
-    return version, str(folder)
+    return version, install(f"aiohttp=={version}", tmp_path_factory.mktemp("aiohttp"))
 
 
 @pytest.mark.parametrize(
@@ -92,6 +96,14 @@ async def test_a_store_trusts_only_the_ca_in_its_url(database_urls, run_program,
     assert "`ssl_ca`" in mariadb
     assert "certificate verify failed" in postgresql
     assert others == [None] * 3
+
+
+async def test_an_older_pymysql_sends_no_login_without_tls(run_program, tmp_path):
+    with database_servers.mariadb() as login:
+        url = "mariadb://{user}:wrong@{host}:{port}/fence?ssl_verify_cert=1".format(**login)
+        folder = install("pymysql<1.2", tmp_path)
+        (error,) = await run_program("databases", "none:never", url, PYTHONPATH=folder)
+    assert "the server does not offer it" in error  # a login would be denied
 
 
 async def test_two_first_blocking_calls_do_not_deadlock_under_gevent(servers, run_program):

@@ -6,6 +6,7 @@ client that freezes or vanishes therefore holds none.
 
 import abc
 import contextlib
+import functools
 import hashlib
 import importlib
 import socket
@@ -297,6 +298,27 @@ class _Postgresql(Connection):
             self._socket.shutdown(socket.SHUT_RDWR)
 
 
+@functools.cache
+def _tls_only(pymysql: Any) -> Any:
+    """Return a connection class that stops at the server's greeting, unless that offers TLS.
+
+    PyMySQL before 1.2 would log in without it.
+    """
+
+    class TlsOnly(pymysql.connections.Connection):  # type: ignore[misc]
+        @property
+        def server_capabilities(self) -> int:
+            return self._offered
+
+        @server_capabilities.setter
+        def server_capabilities(self, offered: int) -> None:
+            if not offered & pymysql.constants.CLIENT.SSL:
+                raise ConnectionError("the URL asks for TLS, but the server does not offer it")
+            self._offered = offered
+
+    return TlsOnly
+
+
 class _Mysql(Connection):
     now = "@@timestamp"
     # From MariaDB 12 on, `read_only` is a word such as ON or NO_LOCK, which counts as 0 in a test.
@@ -306,8 +328,9 @@ class _Mysql(Connection):
         self._pymysql: Final = importlib.import_module("pymysql")
         tls = mysql_tls(options)
         plain = {name: options[name] for name in options if not name.startswith("ssl_")}
+        log_in = self._pymysql.connect if tls is None else _tls_only(self._pymysql)
         try:
-            self._connection: Final = self._pymysql.connect(
+            self._connection: Final = log_in(
                 **plain,
                 ssl=tls,
                 ssl_disabled=options.get("ssl_disabled"),
@@ -324,13 +347,10 @@ class _Mysql(Connection):
         self._packet_max = 1 << 20
         with contextlib.ExitStack() as on_error:
             on_error.callback(self.close)
-            self._set_up(needs_tls=tls is not None)
+            self._set_up()
             on_error.pop_all()
 
-    def _set_up(self, *, needs_tls: bool) -> None:
-        # Older releases of PyMySQL go on without TLS if the server has none.
-        if needs_tls and not self._run("SHOW SESSION STATUS LIKE 'Ssl_cipher'").fetchone()[1]:
-            raise ConnectionError("the URL asks for TLS, but the server does not offer it")
+    def _set_up(self) -> None:
         self._run("SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED")  # no gap locks
         self._run(
             "SET SESSION sql_mode = 'STRICT_ALL_TABLES',"
