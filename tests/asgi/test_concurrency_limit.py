@@ -16,7 +16,7 @@ from shard_coordinator.asgi import ShardMiddleware, Sticky, rejection
 from tests.asgi.service import burn_cpu
 from tests.asgi.workers import WebWorkers, executor_name
 from tests.client.cluster import NAMESPACE
-from tests.waiting import until
+from tests.waiting import PATIENCE_S, until
 
 each_entry = pytest.mark.parametrize("via", ["a", "b"], ids=["local", "forwarded"])
 BODIES = {"none": b"", "small": b"x" * 60_000, "large": b"x" * 1_000_000}
@@ -72,6 +72,8 @@ async def test_a_forwarder_without_the_option_can_retry_a_waiting_request(worker
         posts = [post_digest(workers, body, "b") for body in BODIES.values()]
         await until(lambda: slots.waiting == 3)
         await workers.begin_handoff("x", to="b")
+        _, unanswered = await asyncio.wait(posts, timeout=PATIENCE_S)
+        assert not unanswered
         digests = [hashlib.sha256(body).hexdigest() for body in BODIES.values()]
         assert await asyncio.gather(*posts) == digests
 
@@ -202,7 +204,7 @@ async def test_sticky_sessions_take_turns_for_the_slots(workers: WebWorkers):
         await until(lambda: slots.waiting + len(running) == len(requests))
     may_end.set()
     await asyncio.gather(*requests)
-    assert running == ["hot", "hot", "other", "hot", "hot"]
+    assert running.index("other") <= 2
 
 
 async def test_a_rejected_key_lasts_until_its_waiting_request_has_a_slot(workers, monkeypatch):

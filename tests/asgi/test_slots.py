@@ -80,8 +80,28 @@ async def test_keys_take_turns_for_the_slots_and_keep_their_order():
         requests += [pool.send(key, 0.1) for key in "112"]
         assert set(await asyncio.gather(*requests)) == {200}
         assert pool.most_running == 2
-        assert [key for key, _ in pool.began[6:11]] == ["1", "2", "0", "1", "0"]
+        assert sorted(key for key, _ in pool.began[6:10]) == ["0", "1", "1", "2"]
         assert [number for key, number in pool.began if key == "0"] == list(range(20))
+
+
+async def test_a_key_with_many_quick_requests_gets_its_share_of_the_time():
+    async with open_pool(4) as pool:
+        quick = []
+        for key in "01":  # each of these two would fill the worker
+            pool.rooms.repeat(0.25, lambda key=key: pool.send(key, 1))
+        pool.rooms.repeat(0.1, lambda: quick.append(pool.send("2", 0.1)))  # it needs one slot
+        await asyncio.sleep(20)
+        assert sum(not request.done() for request in quick) < 20
+
+
+async def test_a_key_is_not_shut_out_after_one_long_request():
+    async with open_pool(2) as pool:
+        pool.send("0", 100)
+        requests = []
+        pool.rooms.repeat(0.1, lambda: pool.send("1", 0.2))
+        pool.rooms.repeat(0.3, lambda: requests.append(pool.send("0", 0.2)))
+        await asyncio.sleep(110)
+        assert set(await asyncio.gather(*requests[-20:])) == {200}
 
 
 async def test_a_stream_holds_its_slot_and_a_background_task_does_not():
@@ -138,6 +158,18 @@ async def test_a_request_whose_client_has_left_never_runs(leaves_after_s):
         await asyncio.gather(abandoned, last)
         assert [number for _, number in pool.began] == [0, 2]
         assert not pool.shards.counts.errors
+
+
+async def test_a_request_whose_shard_closes_as_it_gets_its_slot_does_not_begin():
+    async with open_pool(1) as pool:
+        first, second = pool.send("1", 60), pool.send("0", 1)
+        await asyncio.sleep(1)
+        first.cancel()
+        await asyncio.sleep(0)
+        assert not pool.slots.waiting
+        pool.rooms.executor.owned("0").activity.close()
+        assert await second == REROUTED
+        assert await pool.send("1", 0) == 200
 
 
 async def test_the_time_in_slots_is_reported_while_requests_run():

@@ -1,8 +1,8 @@
 """`max_concurrent_requests`: a request runs only while it holds one of the worker's *slots*.
 
-The others wait here, in one queue per key. The keys take turns, and each one's requests keep their
-order. A waiting request is not running work. It does not keep its key from moving, and is routed
-again when its shard stops.
+The others wait here, in one queue per key. The keys take turns, as `slot_order.py` explains, and
+each one's requests keep their order. A waiting request is not running work. It does not keep its
+key from moving, and is routed again when its shard stops.
 
 An exit with no other worker to take the keys is the exception. Routing a request again would only
 lead to a 503, so the queues then count as work, and the stop waits until they are empty.
@@ -15,7 +15,7 @@ import logging
 import math
 from collections import OrderedDict, defaultdict
 from collections.abc import Awaitable, Callable, Hashable
-from typing import Final
+from typing import Final, NamedTuple
 
 from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator._support.log_throttle import LogThrottle
@@ -24,6 +24,7 @@ from shard_coordinator.asgi.claims import CLAIM, SESSION
 from shard_coordinator.asgi.counts import RequestCounts
 from shard_coordinator.asgi.messages import App, Message, Receive, Scope, Send
 from shard_coordinator.asgi.responses import UNAVAILABLE, respond
+from shard_coordinator.asgi.slot_order import Account, SlotOrder
 from shard_coordinator.asgi.turns import Turns, admits_requests
 from shard_coordinator.shard import Shard
 
@@ -32,6 +33,7 @@ _log: Final = logging.getLogger("client.asgi")
 WAITING_MAX: Final = 10_000
 _LOG_INTERVAL_S: Final = 10.0
 _PAUSE_CHECK_S: Final = 0.02  # the end of a shard's pause causes no event here
+_CHARGE_MAX_RATIO: Final = 0.2  # of the time for which a request may wait
 _MOVE_WAIT_MAX_S: Final = 10.0
 _HAS_QUEUE_S: Final = 5.0  # a move begins some seconds after the heartbeat that has allowed it
 _DURATIONS_S: Final = 60.0  # how long the duration of a request is remembered, at least
@@ -60,7 +62,7 @@ class Claim:
         self.outcome = Outcome.MOVED
 
 
-class _Queue(Use):
+class _Queue(Use, Account):
     """The requests of one key that have not begun. As a use, it keeps the shard from being idle."""
 
     may_be_connection = False
@@ -103,6 +105,12 @@ class _Queue(Use):
         self._slots.close(self)
 
 
+class _Holder(NamedTuple):
+    queue: _Queue
+    since: float
+    charged_s: float
+
+
 class Slots:
     """The requests of one worker that hold a slot, and those that wait for one."""
 
@@ -117,9 +125,8 @@ class Slots:
         self._counts: Final = counts
         self._log_throttle: Final = LogThrottle(_LOG_INTERVAL_S)
         self._queues: Final[dict[Hashable, _Queue]] = {}
-        self._order: Final = OrderedDict[_Queue, None]()  # those with waiting requests
-        self._last_served: _Queue | None = None
-        self._holders: Final[dict[Claim, tuple[Shard | None, float]]] = {}  # and since when
+        self._order: Final = SlotOrder[_Queue](timeout_s * _CHARGE_MAX_RATIO)
+        self._holders: Final[dict[Claim, _Holder]] = {}
         self._pause_check: asyncio.TimerHandle | None = None
         self._held_s = defaultdict[str | None, float](float)
         self._taken_at = self._waited_at = -math.inf
@@ -148,11 +155,11 @@ class Slots:
         loop = asyncio.get_running_loop()
         result: asyncio.Future[Outcome] = loop.create_future()
         queue.waiting[claim] = result
-        self._order[queue] = None
+        self._order.add(queue)
         self.waiting += 1
         self._grant()
         if self.waiting > WAITING_MAX:  # a hot key must not make the other keys' requests fail
-            longest = max(self._order, key=lambda one: len(one.waiting))
+            longest = max(self._queues.values(), key=lambda one: len(one.waiting))
             self._stop_waiting(longest, next(reversed(longest.waiting)), Outcome.OVERLOADED)
         with contextlib.ExitStack() as stack:
             if not result.done():
@@ -182,23 +189,22 @@ class Slots:
             return
         self.waiting -= 1
         if not queue.waiting:
-            del self._order[queue]
+            self._order.discard(queue)
         if not result.done():
             result.set_result(outcome)
 
     def _grant(self) -> None:
         """Give each free slot to the first request of the next key that admits requests."""
-        while len(self._holders) < self.count and self._order:
-            # A key goes to the back only now, so that those that have arrived since go before it.
-            if self._last_served is not None and self._last_served.waiting:
-                self._order.move_to_end(self._last_served)
-            queue = next((one for one in self._order if one.may_begin), None)
-            if queue is None:
+        while len(self._holders) < self.count and self.waiting:
+            if (chosen := self._order.pop(lambda queue: queue.may_begin)) is None:
                 self._check_pauses_later()
                 break
-            claim, self._last_served = next(iter(queue.waiting)), queue
-            self._holders[claim] = queue.shard, lease_now_s()
+            queue, charged_s = chosen
+            claim = next(iter(queue.waiting))
+            self._holders[claim] = _Holder(queue, lease_now_s(), charged_s)
             self._stop_waiting(queue, claim, Outcome.GRANTED)
+            if queue.waiting:
+                self._order.add(queue)
         if self.waiting:
             self._waited_at = lease_now_s()
 
@@ -246,17 +252,20 @@ class Slots:
         """Free the claim's slot, if it holds one."""
         if (holder := self._holders.pop(claim, None)) is None:
             return
-        (shard, since), now = holder, lease_now_s()
-        self._count_held_time(shard, since, now)
-        if now - since <= self._move_wait_max_s:
+        now = lease_now_s()
+        duration_s = now - holder.since
+        self._count_held_time(holder, now)
+        self._order.settle(holder.queue, holder.charged_s, duration_s)
+        if duration_s <= self._move_wait_max_s:
             period = int(now // _DURATIONS_S)
-            self._longest_s[period] = max(self._longest_s.get(period, 0.0), now - since)
+            self._longest_s[period] = max(self._longest_s.get(period, 0.0), duration_s)
             if len(self._longest_s) > 2:
                 del self._longest_s[min(self._longest_s)]
         self._grant()
 
     def _open(self, key: Hashable) -> _Queue:
         queue = self._queues[key] = _Queue(self, key)
+        self._order.open(queue)
         if queue.shard is not None:
             queue.shard.activity.begin(queue)
         return queue
@@ -281,13 +290,14 @@ class Slots:
     def take_held_time(self) -> dict[str | None, float]:
         """Return and reset the seconds for which slots were held, by shard. None is sessions."""
         now = lease_now_s()
-        for shard, since in self._holders.values():
-            self._count_held_time(shard, since, now)
+        for holder in self._holders.values():
+            self._count_held_time(holder, now)
         held_s, self._held_s, self._taken_at = self._held_s, defaultdict(float), now
         return held_s
 
-    def _count_held_time(self, shard: Shard | None, since: float, now: float) -> None:
-        self._held_s[None if shard is None else shard.key] += now - max(since, self._taken_at)
+    def _count_held_time(self, holder: _Holder, now: float) -> None:
+        key = None if holder.queue.shard is None else holder.queue.shard.key
+        self._held_s[key] += now - max(holder.since, self._taken_at)
 
     def move_wait_s(self) -> float:
         """Return how long a move may hold a key's new requests, until its running ones have ended.

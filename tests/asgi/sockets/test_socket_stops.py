@@ -5,6 +5,7 @@ import contextlib
 import functools
 import math
 import re
+import time
 from pathlib import Path
 
 import pytest
@@ -39,6 +40,21 @@ async def test_a_room_with_quick_messages_stops_at_once(texts):
         rooms.connect(rooms.echo, *texts)
         assert await rooms.stop() < 0.04
         assert rooms.log == [1012, "saved"]
+
+
+async def test_queued_messages_let_other_tasks_run():
+    log = []
+
+    async def compute(socket):
+        async for text in socket.iter_text():
+            log.append(text)
+            asyncio.get_running_loop().call_soon(log.append, "loop iterated")
+            time.sleep(0.025)  # noqa: ASYNC251 - it holds the loop
+
+    async with open_rooms() as rooms:
+        rooms.connect(compute, "1", "2", "3")
+        await rooms.stop()
+    assert log == ["1", "loop iterated", "2", "loop iterated", "3", "loop iterated"]
 
 
 async def test_a_client_that_does_not_read_delays_the_stop_only_briefly(monkeypatch):
