@@ -71,7 +71,7 @@ class Components:
         self.runner.jobs = jobs
         self.runner.failures.is_in_use = True
         self.runner.failures.of_jobs = failures
-        self.heartbeats.runs_tasks = True
+        self.heartbeats.body.runs_tasks = True
         self.heartbeats.monitor.job_backlog = backlog
         self.heartbeats.monitor.job_slots = slots
 
@@ -87,10 +87,10 @@ class Components:
         """Let the list of `Executor(keys=...)` decide which shards run, and report it."""
         self.runner.reconciler.may_start = may_start
         self.connect_kept_keys(lambda _key: True)
-        self.heartbeats.warning = warning
-        self.heartbeats.list_notice = notice
-        self.heartbeats.key_list = report
-        self.heartbeats.on_key_list_response = on_response
+        self.heartbeats.body.warning = warning
+        self.heartbeats.body.list_notice = notice
+        self.heartbeats.body.key_list = report
+        self.heartbeats.body.on_key_list_response = on_response
 
     def connect_kept_keys(self, is_kept: Callable[[str], bool]) -> None:
         """Let a list of keys or the middleware name the shards that must not end when idle."""
@@ -106,7 +106,7 @@ class Components:
 
         # The check causes moves just when saves may fail, so those moves must be able to wait.
         self.runner.stores.on_open = lambda: self.runner.waits.enable(FINISH_TIMEOUT_S)
-        self.heartbeats.health_check, check.on_change = check, follow
+        self.heartbeats.body.health_check, check.on_change = check, follow
         follow()
 
     def connect_memory(self, monitor: MemoryMonitor) -> None:

@@ -452,7 +452,7 @@ class Executor:
             stops_itself=stops_itself,
         )
         self._components.runner.waits.enable(FINISH_TIMEOUT_S)
-        self._components.heartbeats.runs_tasks = True
+        self._components.heartbeats.body.runs_tasks = True
         return function
 
     def job(
@@ -645,7 +645,7 @@ class Executor:
         is_supported = platform.system() == "Linux" and not any(map(is_in_process, endpoints))
         if heartbeats.lock is not None:
             heartbeats.lock.take()
-        elif heartbeats.runs_tasks and self._may_lock_by_default and is_supported:
+        elif heartbeats.body.runs_tasks and self._may_lock_by_default and is_supported:
             heartbeats.lock = take_task_lock(endpoints, self._profile.namespace, self.name)
 
     async def __aexit__(

@@ -121,7 +121,7 @@ class HealthMonitor:
             return _NOT_JOINED
         if not self._has_lease():
             return "the lease has expired"
-        if (check := self._heartbeats.health_check) is not None and not check.has_passed:
+        if (check := self._heartbeats.body.health_check) is not None and not check.has_passed:
             return "the `health` function has not passed yet; see the executor's log"
         cause = self._heartbeats.cut_off
         return "" if cause is None else _CUT_OFF_REASONS[cause]
@@ -157,7 +157,7 @@ class HealthMonitor:
             follows_crash=self._heartbeats.follows_crash,
         )
         self._reason = self._readiness.check(facts, now)
-        self._heartbeats.wants_probe = self._readiness.wants_probe
+        self._heartbeats.body.wants_probe = self._readiness.wants_probe
         self._values = {
             "shards": len(started),
             "shards_failing": len(failing),

@@ -1,4 +1,7 @@
-"""The background task that renews the lease, reports loads and rejoins after an expiry."""
+"""The background task that renews the lease, and rejoins after an expiry.
+
+`heartbeat_body` collects what a heartbeat reports, and `features` knows what the leader accepts.
+"""
 
 import asyncio
 import logging
@@ -6,7 +9,6 @@ import os
 import random
 import shlex
 from collections.abc import Callable
-from heapq import nlargest
 from typing import Final
 
 from msgspec import UNSET, UnsetType
@@ -15,7 +17,6 @@ from msgspec.structs import replace
 from shard_coordinator import calls, errors, proxies
 from shard_coordinator._support.connection.endpoints import LOCAL
 from shard_coordinator._support.connection.retry import full_jitter_s, spread_s
-from shard_coordinator._support.user_code.redaction import TEXT_CHARS_MAX, redacted
 from shard_coordinator.activity import Activity
 from shard_coordinator.connection import Connection, decoded_answer
 from shard_coordinator.executor.crashes.name_lock import NameLock
@@ -23,7 +24,7 @@ from shard_coordinator.executor.loads.process_monitor import ProcessMonitor
 from shard_coordinator.executor.loads.shard_reports import ShardReports
 from shard_coordinator.executor.session.cut_off import CutOff, cut_off_cause
 from shard_coordinator.executor.session.features import NO_RESPONSE, admits, without_newest
-from shard_coordinator.executor.session.health_check import HealthCheck
+from shard_coordinator.executor.session.heartbeat_body import HeartbeatBody
 from shard_coordinator.executor.session.profile import ExecutorProfile
 from shard_coordinator.executor.shards.runner import ShardRunner
 from shard_coordinator.executor.shards.stop_queue import RELEASE_TIMEOUT_S
@@ -31,10 +32,8 @@ from shard_coordinator.protocol import (
     Cursor,
     Heartbeat,
     HeartbeatAnswer,
-    KeyListReport,
-    ProcessSignals,
 )
-from shard_coordinator.traffic import Traffic, bounded, without_store
+from shard_coordinator.traffic import Traffic
 
 _log: Final = logging.getLogger("client.heartbeats")
 
@@ -46,9 +45,6 @@ _LEASE_TTL_MAX_S: Final = 86_400.0
 _TIMEOUT_RATIO: Final = 0.25
 _TIMEOUT_MIN_S: Final = 0.25
 _TIMEOUT_MAX_S: Final = 2.5
-_CHILD_ERRORS_MAX: Final = 32
-_WORK_AGES_MAX: Final = 100  # nodes accept no more
-_WORK_AGE_MIN_S: Final = 1.0  # keeps short requests out of heartbeats
 # A retry waits at most this part of the remaining lease. An election on slow disks takes most of a
 # lease, as does a proxy's detection of a frozen node, and a full backoff would miss its end.
 _RETRY_RATIO: Final = 0.125
@@ -84,16 +80,8 @@ class HeartbeatSender:
         self.incarnation = mint()
         self.status = "active"  # as reported by the coordinator
         self.follows_crash = False  # likewise, when this process first joined
-        self.wants_probe = False  # set by the readiness check
         self.joined: Final = asyncio.Event()  # set by the first acknowledged heartbeat
         self.leave_acknowledged: Final = asyncio.Event()
-        # `Components.connect_key_list` sets the next four.
-        self.warning: Callable[[], str] = lambda: ""  # returns a problem that operators should see
-        self.key_list: Callable[[], KeyListReport | None] = lambda: None
-        self.list_notice: Callable[[], str] = lambda: ""
-        self.on_key_list_response: Callable[[KeyListReport, list[str]], None] = lambda *_: None
-        self.runs_tasks = False
-        self.health_check: HealthCheck | None = None
         self.cut_off: CutOff | None = None  # also in the time from the repair to its return
         self.interval_s = NO_RESPONSE.heartbeat_interval_s
         self.response = NO_RESPONSE  # the last one
@@ -108,9 +96,8 @@ class HeartbeatSender:
         self._new_id: Final = mint
         self.lock = lock
         self.monitor: Final = monitor
+        self.body: Final = HeartbeatBody(profile, runner, monitor, other_work, traffic)
         self._reports: Final = reports
-        self._other_work: Final = other_work
-        self._traffic: Final = traffic or runner.stores.traffic
         self._on_rejoin: Final = on_rejoin
         self._lease_ttl_s = NO_RESPONSE.lease_ttl_s
         self._sequence = 0
@@ -207,9 +194,7 @@ class HeartbeatSender:
         # Count from before sending, so that the lease ends here before it ends on the coordinator.
         sent_at = self._clock()
         heartbeat = self._build_heartbeat(sent_at)
-        key_list = self.key_list()
-        if key_list is not None and not admits(self.features, "key_list.is_stale"):
-            key_list = replace(key_list, is_stale=False) if key_list.digest else None
+        key_list = self.body.read_key_list(self.features)
         if key_list is not None and admits(self.features, "key_list"):
             heartbeat = replace(heartbeat, key_list=key_list)
         heartbeat, report = self._reports.complete(
@@ -257,7 +242,7 @@ class HeartbeatSender:
         if key_list is not None and (
             heartbeat.key_list is key_list or not admits(self.features, "key_list")
         ):
-            self.on_key_list_response(key_list, renewal.listed_elsewhere)
+            self.body.on_key_list_response(key_list, renewal.listed_elsewhere)
         self.joined.set()
         if was_leaving:
             self.leave_acknowledged.set()
@@ -265,7 +250,7 @@ class HeartbeatSender:
     def _apply_settings(self, renewal: HeartbeatAnswer) -> None:
         if not self.has_response:
             self.follows_crash = renewal.follows_crash
-        if self.health_check and renewal.accepts_health and not self.response.accepts_health:
+        if self.body.health_check and renewal.accepts_health and not self.response.accepts_health:
             self.send_now()  # until then, the leader takes this executor for healthy
         self.response = self.features = renewal
         self._lease_ttl_s = renewal.lease_ttl_s
@@ -293,111 +278,18 @@ class HeartbeatSender:
             self._runner.jobs.follow_leader(renewal)
 
     def _build_heartbeat(self, now: float) -> Heartbeat:
-        profile, features = self._profile, self.features
-        stopping = self._runner.stopping(is_leaving=self._is_leaving)
-        connected = [shard.key for shard in self._runner.in_use() if shard.activity.is_connected]
-        process = self._read_process(now)  # this also updates the capacity
-        heartbeat = Heartbeat(
+        session = Heartbeat(
             incarnation=self.incarnation,
             sequence=self._sequence,
-            stopping=stopping if admits(features, "stopping") else [],
-            connected=connected if admits(features, "connected") else [],
-            last_held=self._runner.reconciler.last_held(),
             status="leaving" if self._is_leaving else "active",
             back_within_s=self._back_within_s,
             joining=self._is_joining,
             predecessor_dead=self._dead_predecessor(),
             lease_ttl_s=UNSET if self._is_joining else self._lease_ttl_s,
-            host=profile.host,
-            address=profile.address,
-            zone=profile.zone,
-            capacity=(self.monitor.recorded or self.monitor.job_slots or profile).capacity,
-            version=profile.version,
-            labels=dict(profile.labels),
-            max_shards=profile.max_shards,
-            max_memory=profile.max_memory,
-            runs_tasks=self.runs_tasks and admits(features, "runs_tasks"),
-            wants_probe=self.wants_probe and admits(features, "wants_probe"),
-            process=process,
-            traffic=self._read_traffic(),
-            warning=self._warnings() if admits(features, "warning") else "",
-            notice=self._notices() if admits(features, "notice") else "",
-            child_errors=self._runner.child_errors(_CHILD_ERRORS_MAX)
-            if admits(features, "child_errors")
-            else {},
-            job_ages=self._work_ages(now) if admits(features, "job_ages") else {},
         )
-        if admits(features, "health") and self.health_check is not None:
-            heartbeat = replace(heartbeat, health=self.health_check.report(now))
-        if admits(features, "jobs") and self._runner.jobs is not None:
-            heartbeat = replace(heartbeat, jobs=self._runner.jobs.report())
-        failing = self._runner.failures.report(
-            now,
-            with_work=admits(features, "failing.*.did_work"),
-            with_extensions=admits(features, "failing.*.needs_job"),
-        )
-        # An empty report tells the leader that tasks work here. Plain callbacks cannot tell that.
-        if admits(features, "failing") and self._runner.failures.is_in_use:
-            heartbeat = replace(heartbeat, failing=failing)
-        # The first heartbeat includes `other_work`, or an early drain would not wait for that work.
-        # A leader before 0.4.0 rejects that heartbeat, which is then repeated without the field.
-        reports_work = admits(features, "waiting") or features is NO_RESPONSE
-        return self._with_work(heartbeat, now) if reports_work else heartbeat
-
-    def _read_process(self, now: float) -> ProcessSignals:
-        process = self.monitor.read(now)
-        if process.job_slots and not admits(self.features, "process.job_slots"):
-            process = replace(process, job_slots=0, busy_ratio=UNSET)
-        if not admits(self.features, "process.busy_ratio"):
-            return replace(process, busy_ratio=UNSET)
-        pause_s = self._runner.pauses.typical_s()
-        if pause_s is None:
-            return process
-        return replace(process, move_pause_s=pause_s + self.monitor.move_cost_s)
-
-    def _work_ages(self, now: float) -> dict[str, float]:
-        ages = self._runner.work_ages(now)
-        oldest = nlargest(_WORK_AGES_MAX, ages, key=ages.__getitem__)
-        return {key: round(ages[key], 1) for key in oldest if ages[key] >= _WORK_AGE_MIN_S}
-
-    def _warnings(self) -> str:
-        of_memory = "" if self._runner.memory is None else self._runner.memory.warning
-        return join_texts([self.warning(), self._runner.stores.warning(), of_memory])
-
-    def _notices(self) -> str:
-        of_lock = "" if self.lock is None else self.lock.notice()
-        return join_texts([self.list_notice(), *self._runner.notices(), of_lock])
-
-    def _read_traffic(self) -> Traffic | UnsetType:
-        if not admits(self.features, "traffic"):
-            return UNSET
-        try:
-            if (traffic := self._with_all_unsaved(self._traffic())) is None:
-                return UNSET
-            traffic = bounded(replace(traffic, store_error=redacted(traffic.store_error)))
-            has_store = admits(self.features, "traffic.store_error")
-            return traffic if has_store else without_store(traffic)
-        except Exception:  # noqa: BLE001 - user code must not cost the lease
-            _log.exception("callback_failed callback=traffic")
-            return UNSET
-
-    def _with_all_unsaved(self, traffic: Traffic | None) -> Traffic | None:
-        """While `health` fails, add the tenants' own stores, or a move could lose their changes."""
-        if self.health_check is None or not self.health_check.is_failing:
-            return traffic
-        own = traffic or Traffic()
-        unsaved_s = self._runner.stores.unsaved_s()
-        return replace(own, unsaved_s=unsaved_s) if unsaved_s > own.unsaved_s else traffic
-
-    def _with_work(self, heartbeat: Heartbeat, now: float) -> Heartbeat:
-        waits, other = self._runner.waits, self._other_work
         is_drained = self.status in {"draining", "drained"}
-        return replace(
-            heartbeat,
-            busy=waits.busy(self._runner.in_use(), now),
-            waiting=waits.waiting(now),
-            interrupted=waits.interrupted,
-            other_work=waits.other_work(other, now, is_drained=is_drained) if other else UNSET,
+        return self.body.complete(
+            session, self.features, now, lock=self.lock, is_drained=is_drained
         )
 
     def _dead_predecessor(self) -> str:
@@ -491,18 +383,6 @@ class HeartbeatSender:
         if (is_failover or proxies.was_not_forwarded(error)) and lease.is_renewal_due(now):
             return min(wait_s, _RETRY_RATIO * max(lease.act_until - now, self.interval_s))
         return wait_s
-
-
-def join_texts(texts: list[str]) -> str:
-    """Redact and join texts for one field. The longest are shortened, so that each is seen."""
-    parts = [redacted(text) for text in texts if text]
-    room = TEXT_CHARS_MAX - len("; ") * (len(parts) - 1)
-    for done, index in enumerate(sorted(range(len(parts)), key=lambda at: len(parts[at]))):
-        share = room // (len(parts) - done)
-        if len(parts[index]) > share:
-            parts[index] = parts[index][: share - len("...")] + "..."
-        room -= len(parts[index])
-    return "; ".join(parts)
 
 
 def attempt_timeout_s(lease_ttl_s: float, interval_s: float) -> float:

@@ -1,6 +1,6 @@
 """The notices and warnings that share one field of a heartbeat."""
 
-from shard_coordinator.executor.session.heartbeats import join_texts
+from shard_coordinator.executor.session.heartbeat_body import join_texts
 
 
 def test_texts_that_fit_are_only_redacted():

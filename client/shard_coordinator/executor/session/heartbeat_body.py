@@ -1,0 +1,186 @@
+"""Collects what a heartbeat reports about the executor. `ShardReports` adds the shards' loads."""
+
+import logging
+from collections.abc import Callable
+from heapq import nlargest
+from typing import Final
+
+from msgspec import UNSET, UnsetType
+from msgspec.structs import replace
+
+from shard_coordinator._support.user_code.redaction import TEXT_CHARS_MAX, redacted
+from shard_coordinator.activity import Activity
+from shard_coordinator.executor.crashes.name_lock import NameLock
+from shard_coordinator.executor.loads.process_monitor import ProcessMonitor
+from shard_coordinator.executor.session.features import NO_RESPONSE, admits
+from shard_coordinator.executor.session.health_check import HealthCheck
+from shard_coordinator.executor.session.profile import ExecutorProfile
+from shard_coordinator.executor.shards.runner import ShardRunner
+from shard_coordinator.protocol import (
+    Heartbeat,
+    HeartbeatAnswer,
+    KeyListReport,
+    ProcessSignals,
+)
+from shard_coordinator.traffic import Traffic, bounded, without_store
+
+_log: Final = logging.getLogger("client.heartbeats")
+
+_CHILD_ERRORS_MAX: Final = 32
+_WORK_AGES_MAX: Final = 100  # nodes accept no more
+_WORK_AGE_MIN_S: Final = 1.0  # keeps short requests out of heartbeats
+
+
+class HeartbeatBody:
+    """The sources of a heartbeat's fields, apart from those of the lease."""
+
+    def __init__(
+        self,
+        profile: ExecutorProfile,
+        runner: ShardRunner,
+        monitor: ProcessMonitor,
+        other_work: Activity | None,
+        traffic: Callable[[], Traffic] | None,
+    ) -> None:
+        # `Components.connect_key_list` sets the next four.
+        self.warning: Callable[[], str] = lambda: ""  # returns a problem that operators should see
+        self.key_list: Callable[[], KeyListReport | None] = lambda: None
+        self.list_notice: Callable[[], str] = lambda: ""
+        self.on_key_list_response: Callable[[KeyListReport, list[str]], None] = lambda *_: None
+        self.runs_tasks = False
+        self.health_check: HealthCheck | None = None
+        self.wants_probe = False  # set by the readiness check
+        self._profile: Final = profile
+        self._runner: Final = runner
+        self._monitor: Final = monitor
+        self._other_work: Final = other_work
+        self._traffic: Final = traffic or runner.stores.traffic
+
+    def complete(
+        self,
+        session: Heartbeat,
+        features: HeartbeatAnswer,
+        now: float,
+        *,
+        lock: NameLock | None,
+        is_drained: bool,
+    ) -> Heartbeat:
+        """Add the fields that the leader accepts to those of the lease."""
+        profile = self._profile
+        stopping = self._runner.stopping(is_leaving=session.status == "leaving")
+        connected = [shard.key for shard in self._runner.in_use() if shard.activity.is_connected]
+        process = self._read_process(features, now)  # this also updates the capacity
+        heartbeat = replace(
+            session,
+            stopping=stopping if admits(features, "stopping") else [],
+            connected=connected if admits(features, "connected") else [],
+            last_held=self._runner.reconciler.last_held(),
+            host=profile.host,
+            address=profile.address,
+            zone=profile.zone,
+            capacity=(self._monitor.recorded or self._monitor.job_slots or profile).capacity,
+            version=profile.version,
+            labels=dict(profile.labels),
+            max_shards=profile.max_shards,
+            max_memory=profile.max_memory,
+            runs_tasks=self.runs_tasks and admits(features, "runs_tasks"),
+            wants_probe=self.wants_probe and admits(features, "wants_probe"),
+            process=process,
+            traffic=self._read_traffic(features),
+            warning=self._warnings() if admits(features, "warning") else "",
+            notice=self._notices(lock) if admits(features, "notice") else "",
+            child_errors=self._runner.child_errors(_CHILD_ERRORS_MAX)
+            if admits(features, "child_errors")
+            else {},
+            job_ages=self._work_ages(now) if admits(features, "job_ages") else {},
+        )
+        if admits(features, "health") and self.health_check is not None:
+            heartbeat = replace(heartbeat, health=self.health_check.report(now))
+        if admits(features, "jobs") and self._runner.jobs is not None:
+            heartbeat = replace(heartbeat, jobs=self._runner.jobs.report())
+        failing = self._runner.failures.report(
+            now,
+            with_work=admits(features, "failing.*.did_work"),
+            with_extensions=admits(features, "failing.*.needs_job"),
+        )
+        # An empty report tells the leader that tasks work here. Plain callbacks cannot tell that.
+        if admits(features, "failing") and self._runner.failures.is_in_use:
+            heartbeat = replace(heartbeat, failing=failing)
+        # The first heartbeat includes `other_work`, or an early drain would not wait for that work.
+        # A leader before 0.4.0 rejects that heartbeat, which is then repeated without the field.
+        reports_work = admits(features, "waiting") or features is NO_RESPONSE
+        return self._with_work(heartbeat, now, is_drained=is_drained) if reports_work else heartbeat
+
+    def read_key_list(self, features: HeartbeatAnswer) -> KeyListReport | None:
+        """Return the report of the list of keys. An older leader gets no `is_stale`."""
+        key_list = self.key_list()
+        if key_list is not None and not admits(features, "key_list.is_stale"):
+            return replace(key_list, is_stale=False) if key_list.digest else None
+        return key_list
+
+    def _read_process(self, features: HeartbeatAnswer, now: float) -> ProcessSignals:
+        process = self._monitor.read(now)
+        if process.job_slots and not admits(features, "process.job_slots"):
+            process = replace(process, job_slots=0, busy_ratio=UNSET)
+        if not admits(features, "process.busy_ratio"):
+            return replace(process, busy_ratio=UNSET)
+        pause_s = self._runner.pauses.typical_s()
+        if pause_s is None:
+            return process
+        return replace(process, move_pause_s=pause_s + self._monitor.move_cost_s)
+
+    def _work_ages(self, now: float) -> dict[str, float]:
+        ages = self._runner.work_ages(now)
+        oldest = nlargest(_WORK_AGES_MAX, ages, key=ages.__getitem__)
+        return {key: round(ages[key], 1) for key in oldest if ages[key] >= _WORK_AGE_MIN_S}
+
+    def _warnings(self) -> str:
+        of_memory = "" if self._runner.memory is None else self._runner.memory.warning
+        return join_texts([self.warning(), self._runner.stores.warning(), of_memory])
+
+    def _notices(self, lock: NameLock | None) -> str:
+        of_lock = "" if lock is None else lock.notice()
+        return join_texts([self.list_notice(), *self._runner.notices(), of_lock])
+
+    def _read_traffic(self, features: HeartbeatAnswer) -> Traffic | UnsetType:
+        if not admits(features, "traffic"):
+            return UNSET
+        try:
+            if (traffic := self._with_all_unsaved(self._traffic())) is None:
+                return UNSET
+            traffic = bounded(replace(traffic, store_error=redacted(traffic.store_error)))
+            has_store = admits(features, "traffic.store_error")
+            return traffic if has_store else without_store(traffic)
+        except Exception:  # noqa: BLE001 - user code must not cost the lease
+            _log.exception("callback_failed callback=traffic")
+            return UNSET
+
+    def _with_all_unsaved(self, traffic: Traffic | None) -> Traffic | None:
+        """While `health` fails, add the tenants' own stores, or a move could lose their changes."""
+        if self.health_check is None or not self.health_check.is_failing:
+            return traffic
+        own = traffic or Traffic()
+        unsaved_s = self._runner.stores.unsaved_s()
+        return replace(own, unsaved_s=unsaved_s) if unsaved_s > own.unsaved_s else traffic
+
+    def _with_work(self, heartbeat: Heartbeat, now: float, *, is_drained: bool) -> Heartbeat:
+        waits, other = self._runner.waits, self._other_work
+        return replace(
+            heartbeat,
+            busy=waits.busy(self._runner.in_use(), now),
+            waiting=waits.waiting(now),
+            interrupted=waits.interrupted,
+            other_work=waits.other_work(other, now, is_drained=is_drained) if other else UNSET,
+        )
+
+
+def join_texts(texts: list[str]) -> str:
+    """Redact and join texts for one field. The longest are shortened, so that each is seen."""
+    parts = [redacted(text) for text in texts if text]
+    room = TEXT_CHARS_MAX - len("; ") * (len(parts) - 1)
+    for done, index in enumerate(sorted(range(len(parts)), key=lambda at: len(parts[at]))):
+        share = room // (len(parts) - done)
+        if len(parts[index]) > share:
+            parts[index] = parts[index][: share - len("...")] + "..."
+        room -= len(parts[index])
+    return "; ".join(parts)
