@@ -53,7 +53,7 @@ def _cut_off_for_faults(soft: SoftState) -> frozenset[str]:
     return frozenset(
         name
         for name, row in soft.cut_off.items()
-        if row.cause is not CutOff.NEVER_HEALTHY or name in soft.health.failing
+        if row.cause is not CutOff.NEVER_HEALTHY or name in soft.health_checks.failing
     )
 
 
@@ -65,5 +65,5 @@ def _log_cut_off(namespace: str, soft: SoftState, executor: str) -> None:
             "executor_cut_off namespace=%s executor=%s from=%s", namespace, executor, source
         )
         return
-    error = soft.health.error(executor)
+    error = soft.health_checks.error(executor)
     log.warning("executor_unhealthy namespace=%s executor=%s error=%s", namespace, executor, error)

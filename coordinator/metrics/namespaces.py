@@ -273,7 +273,7 @@ def _add_unhealthy(
     """Add one executor for an alert's text. Each new error makes a series, so IDs are masked."""
     if ages := unhealthy_ages(namespace, soft, now):
         executor = next(iter(ages))
-        error = error_pattern("", soft.health.error(executor))
+        error = error_pattern("", soft.health_checks.error(executor))
         families.add("unhealthy_longest_seconds", ages[executor], name, executor, error)
 
 

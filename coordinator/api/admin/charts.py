@@ -271,7 +271,7 @@ def _build_columns(
             saturated=is_saturated(namespace, soft, name),
             backed_off=backoffs.get(name),
             cut_off=name in soft.cut_off,
-            health_error=soft.health.error(name),
+            health_error=soft.health_checks.error(name),
             traffic=traffic_view(namespace, soft, name),
             has_capacity=has_known_capacity(namespace, soft, name),
             cells=cells,

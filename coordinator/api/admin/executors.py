@@ -210,7 +210,7 @@ def _executor_view(
         silent=stats.is_silent if stats else None,
         backed_off=stats.backoff if stats else None,
         cut_off=executor.id in soft.cut_off if soft else None,
-        health_error=soft.health.error(executor.id) if soft else "",
+        health_error=soft.health_checks.error(executor.id) if soft else "",
         traffic=traffic_view(namespace, soft, executor.id) if soft else None,
         shards=len(owned),
         starting=None if health is None else health[Health.STARTING],

@@ -47,7 +47,7 @@ def last_error(soft: SoftState, shard: Shard, at_ms: int) -> ShardError | None:
     traffic = soft.traffic.of(owner)
     if traffic is not None and traffic.store_failing_s is not None:
         return ShardError(traffic.store_error, owner, at_ms)
-    if (health := soft.health.failing.get(owner)) is not None:
+    if (health := soft.health_checks.failing.get(owner)) is not None:
         return ShardError(f"the health check fails: {health.error}", owner, at_ms)
     error = soft.errors.get(shard.key)
     if error is not None or not shard.is_auto_parked:

@@ -60,7 +60,7 @@ def _probe_starts(namespace: NamespaceState, soft: SoftState, now: float) -> Han
     soft.failures.probe_at = soft.failures.probe_at or now + delays.first_s
     if now < soft.failures.probe_at:
         return None
-    fleet, unreliable = build_fleet(namespace, soft, now), soft.health.unreliable(now)
+    fleet, unreliable = build_fleet(namespace, soft, now), soft.health_checks.unreliable(now)
     targets = (
         executor.name
         for pool in by_pool(fleet.open_executors.values()).values()
@@ -101,7 +101,9 @@ def _unproven_target(namespace: NamespaceState, soft: SoftState, now: float) -> 
     if not empty:
         return ""
     receiving = {namespace.shards[key].target for key in namespace.in_flight}
-    names = (empty & open_names(namespace, soft, now)) - receiving - soft.health.unreliable(now)
+    names = (
+        (empty & open_names(namespace, soft, now)) - receiving - soft.health_checks.unreliable(now)
+    )
     return min((name for name in names if not soft.exclusions.backoffs(name)), default="")
 
 
@@ -112,7 +114,7 @@ def _lightest_move(
 
     It is taken from the executor with the most shards in the target's pool.
     """
-    if not target or target in soft.health.unreliable(now):
+    if not target or target in soft.health_checks.unreliable(now):
         return None
     fleet = build_fleet(namespace, soft, now)
     pool = namespace.pool_of(namespace.executors[target])

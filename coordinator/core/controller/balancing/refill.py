@@ -47,7 +47,7 @@ def plan_give_backs(
     if not restart.gives_back:
         restart.is_giving_back = False
         return ()
-    available = open_names(namespace, soft, now) - soft.health.unreliable(now)
+    available = open_names(namespace, soft, now) - soft.health_checks.unreliable(now)
     room = current_room(namespace)
     returned = sorted(available.intersection(restart.displaced.former_owners()))
     in_flight = moves_in_flight(namespace, soft, Cause.RESTART)

@@ -28,7 +28,7 @@ def close_unfit_targets(
         closed |= {name for name in overloads.full if _has_shed(overloads.measured(name))}
     if mode in (OPERATOR, REFILL):
         closed.clear()
-    closed |= soft.health.unreliable(now)
+    closed |= soft.health_checks.unreliable(now)
     if not closed:
         return executors
     return tuple(replace(one, is_open=False) if one.name in closed else one for one in executors)

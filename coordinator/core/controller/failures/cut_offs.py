@@ -111,7 +111,7 @@ def plan_cut_offs(
     namespace: NamespaceState, soft: SoftState, now: float, at_ms: int
 ) -> list[Command]:
     """Cordon the workers that are cut off, and end the cordons of those that have returned."""
-    health = soft.health
+    health = soft.health_checks
     _notice_untried_workers(namespace, soft)
     if now >= soft.links.next_at or health.is_decision_due:
         soft.links.next_at, health.is_decision_due = now + DECISION_INTERVAL_S, False
@@ -144,7 +144,7 @@ def plan_cut_offs(
 
 def _notice_untried_workers(namespace: NamespaceState, soft: SoftState) -> None:
     """Decide at once if a worker that has never passed enters service, as after a drain."""
-    health = soft.health
+    health = soft.health_checks
     records = filter(None, map(namespace.executors.get, health.never_passed))
     in_service = {record.id for record in records if namespace.accepts(record)}
     health.is_decision_due |= not in_service <= health.untried_in_service
@@ -247,7 +247,7 @@ def _decide(namespace: NamespaceState, soft: SoftState, now: float) -> None:
             row.until = now + scale * row.delay_s
         elif now >= row.until:
             soft.exclusions.release(Fault.CUT_OFF, name, now)
-            soft.health.forgive(name)
+            soft.health_checks.forgive(name)
     _decide_on_new_workers(namespace, soft, pools, now)
 
 

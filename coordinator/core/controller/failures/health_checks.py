@@ -34,11 +34,13 @@ def choose_unhealthy(
     have a broken link or a failing store. The `earlier` ones are already being emptied for their
     health check alone, and the `emptied` ones for any cause.
     """
-    if not (earlier or soft.health.failing):
+    if not (earlier or soft.health_checks.failing):
         return set(), set()
-    unused = {name for name in soft.health.never_passed - earlier if not namespace.owned(name)}
+    unused = {
+        name for name in soft.health_checks.never_passed - earlier if not namespace.owned(name)
+    }
     members = {name: pool for name, pool in pools.items() if name not in unused}
-    evidence = soft.health.evidence({n for n in members.keys() - faulty if n not in silent})
+    evidence = soft.health_checks.evidence({n for n in members.keys() - faulty if n not in silent})
     blamed = judge(evidence, members, earlier).blamed
     room = {pool: size // 2 for pool, size in Counter(members.values()).items()}
     for name in members.keys() - earlier - blamed:
@@ -74,7 +76,7 @@ def choose_never_healthy(
     """Return the workers that have not passed yet, in pools that have a healthy one in service."""
     earlier = soft.cut_off.keys() - emptied
     unheard = {name for name in earlier if soft.is_unheard(namespace, name, now)}
-    waiting = soft.health.never_passed | unheard
+    waiting = soft.health_checks.never_passed | unheard
     if not waiting:
         return set()
     peers = pools.keys() - waiting - emptied
@@ -84,6 +86,6 @@ def choose_never_healthy(
 
 def _is_healthy(namespace: NamespaceState, soft: SoftState, name: str) -> bool:
     """A worker of a release without a check counts too. One that has only just joined does not."""
-    if soft.health.of(name) is None:
+    if soft.health_checks.of(name) is None:
         return bool(namespace.owned(name))
-    return name not in soft.health.failing
+    return name not in soft.health_checks.failing

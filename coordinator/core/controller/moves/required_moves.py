@@ -82,7 +82,7 @@ def hold_until(namespace: NamespaceState, soft: SoftState) -> float:
     policy = namespace.info.policy
     # Imported owners and hashing depend on which executors join, not only on how many.
     needs_names = namespace.imported or policy.initial_placement is InitialPlacement.HASH
-    is_ready = not needs_names and not soft.health.never_passed
+    is_ready = not needs_names and not soft.health_checks.never_passed
     if is_ready and soft.rollout.has_returned(namespace):
         return soft.began_at
     hold_s = policy.initial_hold_s

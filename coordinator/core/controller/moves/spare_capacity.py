@@ -27,7 +27,9 @@ def without_capacity(
         if owner.id in soft.verdicts.unhealthy:
             leaving.setdefault(namespace.pool_of(owner), []).append(shard)
     # An executor that fails too looks idle, so its spare capacity says nothing.
-    pools = by_pool(e for e in fleet.open_executors.values() if e.name not in soft.health.failing)
+    pools = by_pool(
+        e for e in fleet.open_executors.values() if e.name not in soft.health_checks.failing
+    )
     return {
         key
         for pool in leaving.keys() & pools.keys()

@@ -19,7 +19,7 @@ def unhealthy_ages(namespace: NamespaceState, soft: SoftState, now: float) -> di
     silent = soft.leases.silent(namespace.info.policy.lease_ttl_s, now)
     ages = {
         name: report.failing_s or 0.0
-        for name, report in soft.health.failing.items()
+        for name, report in soft.health_checks.failing.items()
         if name in namespace.executors and name not in silent
     }
     return {
@@ -45,7 +45,7 @@ def unhealthy_executors(seen: Observation) -> Iterator[Finding]:
 
 def _describe(seen: Observation, ages: dict[str, float], cut_off: dict[str, CutOff]) -> str:
     longest = next(iter(ages))
-    error = seen.soft.health.failing[longest].error
+    error = seen.soft.health_checks.failing[longest].error
     total = len(seen.namespace.executors)
     sentences = [
         f"The health check fails on {len(ages)} of {total} executors: {list_names(ages)}.",

@@ -24,7 +24,7 @@ class _Received(NamedTuple):
     works_since: float
 
 
-class HealthTracker:
+class HealthCheckTracker:
     """One namespace's executors whose heartbeats have `health`."""
 
     def __init__(self) -> None:

@@ -105,7 +105,7 @@ def test_operators_see_the_executor_and_its_error_and_no_word_of_a_store():
     namespace, soft, keys = world.namespace, world.soft_state, world.keys_owned_by("a0")
     assert executor_health(namespace, soft, "a0", world.now) == {Health.FAILING: 3}
     assert error_text(soft, namespace.shards[keys[0]]) == "the health check fails: disk full"
-    assert [soft.health.error(name) for name in ("a0", "a1")] == ["disk full", ""]
+    assert [soft.health_checks.error(name) for name in ("a0", "a1")] == ["disk full", ""]
     assert "only after 15 s" in hold_messages(world.run_for(seconds=5))["unhealthy"]
     messages = hold_messages(world.run_for(seconds=9))
     assert messages["unhealthy"].startswith("The health check fails on 1 of 4 executors: a0.")
@@ -200,7 +200,7 @@ def test_the_failure_of_an_executor_that_has_left_is_forgotten():
     world = checked_world()
     set_failing(world, "a0", has_passed=False)
     world.run_for(seconds=5).stop_and_leave("a0")
-    health = world.run_for(seconds=3).soft_state.health
+    health = world.run_for(seconds=3).soft_state.health_checks
     assert not health.failing
     assert not health.never_passed
 
