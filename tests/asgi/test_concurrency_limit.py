@@ -70,7 +70,7 @@ async def test_waiting_requests_arrive_whole(workers: WebWorkers, via, event):
 async def test_a_forwarder_without_the_option_can_retry_a_waiting_request(workers: WebWorkers):
     async with full_worker(workers, b_slots=None) as slots:
         posts = [post_digest(workers, body, "b") for body in BODIES.values()]
-        await until(lambda: slots.waiting == 3)
+        await until(lambda: slots.waiting + sum(post.done() for post in posts) == 3)
         await workers.begin_handoff("x", to="b")
         _, unanswered = await asyncio.wait(posts, timeout=PATIENCE_S)
         assert not unanswered
