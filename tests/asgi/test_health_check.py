@@ -6,7 +6,7 @@ import threading
 
 import pytest
 
-from coordinator.core.tracking.failures import store_reports
+from coordinator.core.tracking.failures import evidence
 from shard_coordinator.asgi import ShardMiddleware
 from shard_coordinator.executor import deadlines
 from shard_coordinator.executor.session import health_check
@@ -19,7 +19,7 @@ pytestmark = pytest.mark.long
 def short_times(monkeypatch):
     monkeypatch.setattr(health_check, "INTERVAL_S", 0.05)
     monkeypatch.setattr(health_check, "TIMEOUT_S", 60.0)
-    monkeypatch.setattr(store_reports, "GRACE_S", 1.0)
+    monkeypatch.setattr(evidence, "GRACE_S", 1.0)
     monkeypatch.setattr(deadlines, "HEALTH_GRACE_S", 1.0)
 
 
