@@ -14,6 +14,7 @@ from coordinator.api.http.problems import ApiError
 from shard_coordinator import Operator, TlsFiles, calls, errors
 from shard_coordinator._support.connection import tls_files
 from shard_coordinator._support.connection.token_file import TokenFile, TokenFileError
+from shard_coordinator._support.secret_values import HiddenFrames
 from shard_coordinator.asgi import ShardMiddleware
 from shard_coordinator.asgi.link.identity import Credentials
 from shard_coordinator.asgi.link.old_link import run_old_link
@@ -117,11 +118,12 @@ async def test_a_failed_write_does_not_show_the_encoded_request(monkeypatch):
     assert places_of(SECRET, error) == []
 
 
-async def test_an_error_that_the_program_is_handling_keeps_its_traceback(refusing_address):
+def test_an_error_that_the_program_is_handling_keeps_its_traceback():
     try:
         int("own")
     except ValueError as own:
-        await failure_of(Connection(refusing_address, SECRET))
+        with contextlib.suppress(ValueError), HiddenFrames():
+            int("a library's")
         has_traceback = own.__traceback__ is not None
     assert has_traceback
 
