@@ -99,8 +99,8 @@ class ShardMiddleware:
         shard_count: Hashes the keys into this many shards. Required for a fixed namespace.
         ready_path: A path at which to answer readiness checks.
         health: A plain or async function that each worker calls every 3 s. If it returns False,
-            raises or takes over 5 s, the worker is unhealthy. After 15 s, those of its keys move that
-            fit on healthy workers.
+            raises or takes over 5 s, the worker is unhealthy. After 15 s, those of its keys move
+            that fit on healthy workers.
         max_concurrent_requests: How many requests with a key one worker runs at once, such as the
             size of its database pool. The others wait for up to `timeout_s`, and their keys take
             turns. Keys are then balanced by the time that their requests run.
