@@ -84,6 +84,16 @@ async def test_keys_take_turns_for_the_slots_and_keep_their_order():
         assert [number for key, number in pool.began if key == "0"] == list(range(20))
 
 
+async def test_a_new_request_does_not_overtake_one_that_has_just_got_its_slot():
+    async with open_pool(2) as pool:
+        running, waiting = [pool.send("1", 60), pool.send("1", 60)], pool.send("0", 1)
+        await asyncio.sleep(1)
+        for request in running:
+            request.cancel()
+        await asyncio.gather(pool.send("0", 1), waiting)
+        assert pool.began[2:] == [("0", 2), ("0", 3)]
+
+
 async def test_a_key_with_many_quick_requests_gets_its_share_of_the_time():
     async with open_pool(4) as pool:
         quick = []

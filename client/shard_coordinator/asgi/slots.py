@@ -168,6 +168,8 @@ class Slots:
                 watch = asyncio.create_task(self._watch_client(queue, claim))
                 stack.callback(timeout.cancel)
                 stack.callback(watch.cancel)
+            elif queue.members > 1:  # an earlier request has a slot too, and has not resumed yet
+                await asyncio.sleep(0)
             if (outcome := await result) is not Outcome.GRANTED:
                 return outcome
             if not self._turns.try_request(queue.shard):
