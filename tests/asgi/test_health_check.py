@@ -50,7 +50,7 @@ async def test_a_slow_first_call_is_not_taken_for_a_broken_link(workers):
     starting = asyncio.create_task(workers.start("b", health=may_pass.wait))
     await until(lambda: "b" in workers._workers and workers["b"].executor)
     await until(lambda: workers["b"].executor.is_cut_off)
-    blames_links = workers["b"].is_cut_off
+    blames_links = workers["b"].is_blamed_for_links
     may_pass.set()
     await starting
     assert not blames_links
@@ -113,7 +113,7 @@ async def test_a_key_with_a_hung_request_is_saved_and_moves(workers, handler):
         shard_events = [event for event in workers.events if event != "query"]
         assert shard_events == ["shard started", "shard stopped", "shard started"]
         await until(lambda: not workers["a"].is_ready)
-        assert not workers["a"].is_cut_off  # its links work
+        assert not workers["a"].is_blamed_for_links  # its links work
     finally:
         is_repaired.set()
         (await request).close()

@@ -353,7 +353,7 @@ def _owner_address(worker: Worker, key: str | SessionId) -> str:
 def _is_futile(worker: Worker, key: str | SessionId) -> bool:
     """Whether waiting cannot help, because the shard can get no other owner."""
     address = _owner_address(worker, key)
-    if worker.is_cut_off and worker.peers.health.is_failing(address):
+    if worker.is_blamed_for_links and worker.peers.health.is_failing(address):
         return True  # the client's next attempt will reach a worker that is ready
     if worker.peers.health.is_silent(address):
         return False  # its owner may only be busy

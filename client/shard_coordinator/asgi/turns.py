@@ -51,6 +51,8 @@ class Turns:
     def __init__(self, recorder: LoadRecorder) -> None:
         self.has_new_request = False
         """Set for each request from the server, which prolongs a gap."""
+        self.upload_waited_at = -math.inf
+        """When the backlog of a WebSocket's upload last waited here, on the lease clock."""
         self._loop_time: Final = recorder._threads.loop_time  # noqa: SLF001 - part of the kit
         self._numbers: Final = itertools.count()
         self._queues: Final[dict[Shard | None, deque[_Waiter]]] = {}  # for later rounds

@@ -43,6 +43,7 @@ from shard_coordinator.asgi.sessions.placement import Sessions
 from shard_coordinator.asgi.slot_survey import SlotSurvey
 from shard_coordinator.asgi.slots import Slots
 from shard_coordinator.asgi.turns import Turns
+from shard_coordinator.executor.deadlines import MESSAGE_S, QUICK_MESSAGE_S
 from shard_coordinator.executor.executor import Executor
 from shard_coordinator.executor.key_lists.creation import router_access
 from shard_coordinator.executor.loads.request_slots import RequestSlots
@@ -207,7 +208,7 @@ class Worker:
         return self._lease_state is LeaseState.CONNECTED
 
     @property
-    def is_cut_off(self) -> bool:
+    def is_blamed_for_links(self) -> bool:
         """Whether the coordinator blames this worker for links that fail."""
         if self.executor is None:
             return False
@@ -326,7 +327,7 @@ class Worker:
         self._stop_server_if_due()
 
     def _stop_server_if_due(self) -> None:
-        if not self._signals.is_holding:
+        if not self._signals.is_holding or self._has_upload_backlog:
             return
         # The workers of this machine have probably got the same signal.
         has_successor = any(
@@ -336,6 +337,13 @@ class Worker:
         is_late = lease_now_s() >= self._left_at + _HANDOFF_S
         if is_late or not has_successor or not self.is_connected:
             self._signals.stop_server()
+
+    @property
+    def _has_upload_backlog(self) -> bool:
+        """Whether the server must go on, because it would drop the unread part of an upload."""
+        now = lease_now_s()
+        is_recent = now < self.shards.turns.upload_waited_at + QUICK_MESSAGE_S
+        return is_recent and now < self._left_at + MESSAGE_S
 
     def _leave(self) -> None:
         if self._health_check is not None:
@@ -371,7 +379,9 @@ class Worker:
                 0 if self._has_contact else self._ticks_without_contact + 1
             )
             self.peers.health.tick()
-            self._repair.tick(self.name, is_member=self._is_member, is_cut_off=self.is_cut_off)
+            self._repair.tick(
+                self.name, is_member=self._is_member, is_cut_off=self.is_blamed_for_links
+            )
             has_timeout = self.executor is None or self.executor.idle_timeout_s is not None
             if not has_timeout and not self._settings.has_bounded_keys:
                 self.shards.warn_if_piled_up()
@@ -464,6 +474,8 @@ class Worker:
             if self._settings.has_sessions:
                 self.sessions.address = address
             await self._stay_joined(address)
+            while self._has_upload_backlog:  # noqa: ASYNC110 - of a session; no event ends it
+                await asyncio.sleep(TICK_S)
             self._signals.stop_server()
             self.sessions.address = ""
             await self.sessions.requests.finish(self._left_at + self._settings.limits.sessions_s)

@@ -163,7 +163,7 @@ async def test_a_worker_that_is_cut_off_fails_requests_instead_of_holding_them(
     firewall.block()
     sent = asyncio.create_task(workers.get("/k/x", via="b"))
     await until(lambda: is_silent(workers))
-    monkeypatch.setattr(type(workers["b"]), "is_cut_off", True)
+    monkeypatch.setattr(type(workers["b"]), "is_blamed_for_links", True)
     assert (await workers.get("/k/x", via="b")).status == 503
     assert (await sent).status == 502
     assert "this worker is cut off" in caplog.text

@@ -151,3 +151,17 @@ async def test_open_streams_do_not_keep_a_server_process_from_exiting(servers: S
         assert close_message.data == aiohttp.WSCloseCode.SERVICE_RESTART
         assert await streams[name].read() == b"data: web\n\n"  # ends cleanly
         assert "Traceback" not in servers.read_log(name)
+
+
+@pytest.mark.usefixtures("dev_node")
+@pytest.mark.parametrize("key", ["shard", "sticky"])
+async def test_sigterm_in_the_middle_of_an_uploads_backlog_loses_no_message(
+    servers: Servers, http, key
+):
+    await servers.start_uvicorn("web", free_port(), "tests.asgi.upload_app:app", KEY=key)
+    async with http.ws_connect(f"{servers.urls['web']}/k/x") as socket:
+        for number in range(250):
+            await socket.send_str(f"{number:<3000}")  # so that the server reads them in parts
+        await servers.wait_for_log("web", "stored 20\n")
+        await asyncio.gather(servers.stop("web"), socket.receive())
+    assert servers.read_log("web").count("stored ") == 250

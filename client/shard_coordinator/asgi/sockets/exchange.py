@@ -67,7 +67,6 @@ class SocketExchange(Exchange, Socket):
     _left_queue: asyncio.Event  # while `QUEUED`
     _serves_quick = False  # while `_HOLDING`
     _held_at: float  # while `_HOLDING`
-    _is_behind = False  # a message waits for a turn, and was queued when the one before it ended
     _has_disconnect = False  # `receive` has returned the stop's disconnect
     _ends_by_error = False  # the handler was not receiving, and its own send has failed
     _sends_after_close = 0  # to this socket
@@ -100,7 +99,7 @@ class SocketExchange(Exchange, Socket):
         """When the handler got the message that it is in."""
         if not self.is_open_websocket:
             return None
-        if self._is_behind and self.phase not in _ENDING and self._is_upload:
+        if self.phase not in _ENDING and self._has_upload_backlog:
             return self._held_at if self.phase in _HOLDING else lease_now_s()
         return self._traffic.message_at
 
@@ -182,11 +181,21 @@ class SocketExchange(Exchange, Socket):
         return self.phase in _ENDING or turns.try_message(self._shard)
 
     async def _wait_for_turn(self, turns: Turns) -> bool:
-        self._is_behind = self._traffic.has_just_ended_message(lease_now_s())
+        self._traffic.begin_wait(lease_now_s())
+        self._note_upload(turns)
         try:
             return await turns.wait(self._shard)
         finally:
-            self._is_behind = False
+            self._traffic.end_wait(lease_now_s())
+            self._note_upload(turns)
+
+    def _note_upload(self, turns: Turns) -> None:
+        if self._has_upload_backlog:
+            turns.upload_waited_at = lease_now_s()
+
+    @property
+    def _has_upload_backlog(self) -> bool:
+        return self._traffic.is_behind(lease_now_s()) and self._is_upload
 
     async def _wait_while_held(self) -> None:
         """Wait for the release, or for a further message that could show an upload."""

@@ -17,6 +17,7 @@ from shard_coordinator.executor.deadlines import QUICK_MESSAGE_S
 # Two messages without a response are common elsewhere: a token or a pong, and then a request.
 _UPLOAD_MESSAGES_MIN: Final = 3
 _AT_ONCE_S: Final = 0.001  # less than the wait for a message that was not queued yet
+_REFILL_S: Final = 0.25  # for the server to read the next part of a backlog
 _WRITER_S: Final = 0.01  # a writer task responds just after the message has ended
 
 
@@ -27,6 +28,7 @@ class SocketTraffic:
         self.message_at: float | None = None
         """When the handler got the message that it is in."""
         self._last_ended_at = -math.inf
+        self._behind_until = -math.inf
         self._handled_s = 0.0  # the total duration of the messages that have ended
         self._received = 0
         self._received_since_send = 0
@@ -54,9 +56,18 @@ class SocketTraffic:
         has_recent_message = now - self._last_ended_at < QUICK_MESSAGE_S
         return has_recent_message and self._answered < self._received
 
-    def has_just_ended_message(self, now: float) -> bool:
-        """Whether a message that is at hand now was already queued when the last one ended."""
-        return now < self._last_ended_at + _AT_ONCE_S
+    def is_behind(self, now: float) -> bool:
+        """Whether it works through a backlog, which only the turns on the event loop interrupt."""
+        return now < self._behind_until
+
+    def begin_wait(self, now: float) -> None:
+        """Record that a message waits for a turn. It shows a backlog if it was queued already."""
+        if now < self._last_ended_at + _AT_ONCE_S:
+            self._behind_until = math.inf
+
+    def end_wait(self, now: float) -> None:
+        """Record the end of that wait."""
+        self._behind_until = min(self._behind_until, now + _REFILL_S)
 
     def begin_message(self, now: float) -> None:
         """Record that the handler gets a message."""
