@@ -41,6 +41,7 @@ class GeneratorRun(Run):
         self._may_stop: Final = asyncio.Event()
         self._workers: set[asyncio.Task[Any]] = set()  # those of `held_tasks` that still run
         self._worker_error: BaseException | None = None
+        self._was_interrupted = False  # by a cancellation at the `yield`
 
     async def start(self, on_end: Callable[[BaseException | None], object]) -> None:
         """Run the generator up to its `yield`."""
@@ -73,9 +74,13 @@ class GeneratorRun(Run):
             self._task.cancel()
             raise
 
-    def _failure(self) -> BaseException:
+    def _failure(self) -> BaseException | None:
+        """Return why the run has ended, or None after an ordinary stop."""
         error = None if self._task.cancelled() else self._task.exception()
-        return error or self._worker_error or RuntimeError("the shard generator was cancelled")
+        error = error or self._worker_error
+        if error is None and (self._task.cancelled() or self._was_interrupted):
+            return RuntimeError("the shard generator was cancelled")
+        return error
 
     async def _run_generator(self) -> None:
         try:
@@ -91,7 +96,7 @@ class GeneratorRun(Run):
             await self._may_stop.wait()
         except asyncio.CancelledError as error:
             self._may_stop.set()
-            self.is_serving = False
+            self._was_interrupted, self.is_serving = True, False
             if error.args != (VALUE_LOST,):
                 # A task group in the generator cancels this task when a child fails. Pass the
                 # cancellation in so that the group raises the child's error.

@@ -55,6 +55,23 @@ async def test_a_save_that_raises_is_an_event(action, caplog):
         assert event.detail == "OSError: disk full ?".ljust(256, "!")  # sanitized and truncated
 
 
+async def clean_save(_shard):
+    yield
+
+
+async def failing_close(_shard):
+    yield
+    raise OSError("disk full")
+
+
+@pytest.mark.parametrize("run", [clean_save, failing_close])
+async def test_only_a_stop_that_fails_is_logged_as_a_failure(run, caplog):
+    caplog.set_level("INFO", "client")
+    async with LocalCluster(shard_count=1) as cluster, generator_executor(cluster, run) as a:
+        await cluster.until(a.running)
+    assert ("run_failed_during_stop" in caplog.text) == (run is failing_close)
+
+
 async def test_a_generator_that_fails_while_running_is_an_event():
     async def fail():
         await asyncio.sleep(1)
