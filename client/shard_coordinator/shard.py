@@ -325,8 +325,7 @@ class Shard:
             raise RuntimeError(
                 "wait_for_stop() would block the event loop; an async task is cancelled instead"
             )
-        if timeout_s != 0:
-            free_last_connection()
+        free_last_connection(waits=timeout_s != 0)
         deadline = time.monotonic() + (math.inf if timeout_s is None else timeout_s)
         while not self._must_stop():
             if (left_s := deadline - time.monotonic()) <= 0:

@@ -1,15 +1,19 @@
 """A `flask` command with Flask-SQLAlchemy-Lite on PostgreSQL. It has used its own session."""
 
 import asyncio
+import contextlib
 import logging.handlers
+import queue
 import sqlite3
+import threading
+import time
 
 import click
 from flask import Flask, g
 from flask_sqlalchemy_lite import SQLAlchemy
-from sqlalchemy import orm, select
+from sqlalchemy import exc, orm, select
 
-from tests.recipes.programs import KEYS, new_barrier, run_async_job, running
+from tests.recipes.programs import KEYS, new_barrier, new_executor, run_async_job, running, take
 
 app = Flask("shop")
 app.config["SQLALCHEMY_ENGINES"] = {
@@ -119,6 +123,63 @@ def more_async_runs_than_connections_can_read():
 def more_tasks_than_connections_can_read():
     with running("task", read, keys=MANY) as results:
         assert results == dict.fromkeys(MANY, 0)
+
+
+def more_tasks_than_connections_can_sleep():
+    executor, lock, finished = new_executor(MANY), threading.Lock(), queue.SimpleQueue()
+
+    @executor.task
+    def count(shard):
+        entry = Entry(key=shard.key, count=0)
+        while not shard.wait_for_stop(0):
+            with lock:
+                db.session.add(entry)
+                entry.count += 1
+                db.session.commit()
+                if entry.count == 3:  # this read takes a connection again
+                    finished.put(shard.key)
+            time.sleep(0.05)
+
+    with executor:
+        assert set(take(finished, len(MANY))) == set(MANY)
+    assert min(saved().values()) >= 3
+
+
+def a_check_ends_only_a_read_that_the_command_would_have_shared():
+    def is_kept(work):
+        executor, results = new_executor(["a"]), queue.SimpleQueue()
+
+        @executor.task
+        def task(shard):
+            work("a")
+            shard.wait_for_stop(0)
+            results.put(db.session.in_transaction())
+            shard.wait_for_stop()
+
+        with executor:
+            return take(results, 1)[0]
+
+    assert is_kept(read)
+    with contextlib.ExitStack() as others:
+        for _ in range(14):
+            others.enter_context(db.engine.connect())
+        assert not is_kept(read)
+        assert is_kept(lambda key: begin(db.session, key))
+        with app.app_context():  # a command that has not used its session
+            assert is_kept(read)
+
+
+def a_timeout_of_the_pool_is_explained():
+    executor, restarts = new_executor(["a"]), queue.SimpleQueue()
+
+    @executor.task
+    def task(_shard):
+        restarts.put(None)
+        raise exc.TimeoutError
+
+    with executor:
+        take(restarts, 2)
+    assert "flask_pool_exhausted" in logged()
 
 
 def a_stop_saves_what_its_start_has_loaded(kind):

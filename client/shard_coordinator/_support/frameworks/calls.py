@@ -9,6 +9,7 @@ from shard_coordinator._support.frameworks.flask_extensions import sessions_of
 from shard_coordinator._support.frameworks.flask_sessions import (
     ShardSession,
     explain_session_timeout,
+    has_lite_session,
     watch_task_session,
 )
 
@@ -34,9 +35,10 @@ def call_with_own_state(function: Callable[[], T]) -> T:
 
 def call_task(function: Callable[[], T]) -> T:
     """Like `call_with_own_state`, for a plain task in its own thread."""
+    frees_at_checks = has_lite_session(current_app())
 
     def call() -> T:
-        watch_task_session(current_app())
+        watch_task_session(current_app(), frees_at_checks=frees_at_checks)
         return function()
 
     return call_with_own_state(call)

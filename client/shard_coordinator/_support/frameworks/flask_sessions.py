@@ -25,7 +25,11 @@ import threading
 from collections.abc import Iterator
 from typing import Any, Final
 
-from shard_coordinator._support.frameworks.flask_extensions import Sessions, sessions_of
+from shard_coordinator._support.frameworks.flask_extensions import (
+    LiteSessions,
+    Sessions,
+    sessions_of,
+)
 from shard_coordinator._support.hints import log_hint
 
 _log: Final = logging.getLogger("client.callbacks")
@@ -41,7 +45,7 @@ _WRITES_OR_LOCKS: Final = re.compile(
     re.IGNORECASE,
 )
 
-_task_thread: Final = threading.local()  # has `pools` and `session` in the thread of a plain task
+_task_thread: Final = threading.local()  # what `watch_task_session` sets for a plain task
 
 
 def can_have_sessions_on_loop(sessions: Sessions, count: int) -> bool:
@@ -78,6 +82,17 @@ def explain_session_timeout(app: Any, error: BaseException) -> None:
     is_locked = isinstance(error, errors.OperationalError) and _is_lock_timeout(error.orig)
     if is_locked or isinstance(error, errors.TimeoutError):
         error.add_note(_HELD_SESSION_NOTE)
+    if isinstance(error, errors.TimeoutError):
+        _explain_pool_timeout()
+
+
+@functools.cache
+def _explain_pool_timeout() -> None:
+    remedy = (
+        "a call got no connection from SQLAlchemy's pool, and each task's `db.session` may hold"
+        " one; call `db.session.close()` before a task sleeps or waits, or raise `pool_size`"
+    )
+    _log.warning("flask_pool_exhausted hint=%s", remedy)
 
 
 def _is_lock_timeout(driver_error: Any) -> bool:
@@ -111,26 +126,40 @@ def report_unsaved_changes(outer_session: Any) -> None:
 @functools.cache
 def _explain_unsaved_changes() -> None:
     remedy = (
-        "an object that was loaded outside of a job or task has changes, which a commit in a job or"
-        " task does not save; load it in the call that changes it"
+        "an object that the command has loaded has changes, which a commit in a job, a task or a"
+        " shard's start or stop does not save; load it in the call that changes it"
     )
     _log.warning("flask_changes_not_saved hint=%s", remedy)
 
 
-def watch_task_session(app: Any) -> None:
+def has_lite_session(app: Any) -> bool:
+    """Whether the current context has used the session of Flask-SQLAlchemy-Lite."""
+    sessions = sessions_of(app)
+    return isinstance(sessions, LiteSessions) and sessions.existing() is not None
+
+
+def watch_task_session(app: Any, *, frees_at_checks: bool) -> None:
     """Let `free_last_connection` act on the session of this thread, which runs only one task."""
     if sessions := sessions_of(app):
         _task_thread.pools = list(_limited_pools(sessions))
         _task_thread.session = ShardSession(sessions)
+        _task_thread.frees_at_checks = frees_at_checks
 
 
-def free_last_connection() -> None:
+def free_last_connection(*, waits: bool) -> None:
     """Before a plain task waits: commit a transaction that has only read, if the pool is exhausted.
 
     A task that only reads has no reason to commit, so it would keep its connection, and tenants
     beyond the pool's limit would never run. The task that takes the last connection always finds
     the pool exhausted, so that one stays available. Other transactions keep their snapshots.
+
+    A check that does not wait may be in the middle of reads that need one snapshot, so it usually
+    frees nothing. The exception is a command that has used Lite's session. Up to 0.16.0 its tasks
+    shared that session, so they could sleep without holding a connection each, and could not rely
+    on a snapshot. Their check between two sleeps is the only safe moment to free a connection.
     """
+    if not waits and not getattr(_task_thread, "frees_at_checks", False):
+        return
     pools = getattr(_task_thread, "pools", ())
     is_exhausted = any(pool.checkedout() >= limit for pool, limit in pools)
     if is_exhausted and _task_thread.session.end_reading():
@@ -141,7 +170,7 @@ def free_last_connection() -> None:
 def _explain_exhausted_pool() -> None:
     remedy = (
         "a waiting task's transaction had only read, and was ended to free its connection;"
-        " call `db.session.close()` before `wait_for_stop`"
+        " call `db.session.close()` before the task sleeps or waits"
     )
     _log.warning("flask_pool_exhausted hint=%s", remedy)
 
