@@ -46,6 +46,8 @@ class ShardReports:
         if (view := self._loop.view(command.namespace)) is None:
             return False
         outcome = await self._store.execute(command)
+        if isinstance(outcome, Applied):
+            view[1].traffic.unsaved.record_failed_stops(view[0], command.executor, command.stops)
         for stop in () if is_repeat else command.stops:
             view[1].stats.failed_stops_total[stop.cause] += 1
             log.error(

@@ -8,7 +8,7 @@ unsaved changes count only once they are old.
 
 import math
 from collections.abc import Callable
-from typing import Final, Protocol
+from typing import Any, Final, Protocol
 
 from shard_coordinator.traffic import Traffic
 
@@ -38,6 +38,7 @@ class StoreReports:
     """The stores of one executor."""
 
     def __init__(self) -> None:
+        self._explanations: Final[dict[object, list[Callable[[Any], str]]]] = {}  # by shard
         self.on_open: Callable[[], object] = lambda: None
         self._open: Final[set[tuple[Store, str]]] = set()
         self._shards: Final[dict[Store, set[str]]] = {}  # of the stores that have a probe
@@ -59,6 +60,21 @@ class StoreReports:
         shards.discard(shard)
         if not shards:
             self._shards.pop(store, None)
+
+    def add_explanation(self, shard: object, explain: Callable[[Any], str]) -> None:
+        """Register an open store of any kind. `explain` describes a failing save, or returns ""."""
+        self._explanations.setdefault(shard, []).append(explain)
+
+    def remove_explanation(self, shard: object, explain: Callable[[Any], str]) -> None:
+        """Undo `add_explanation`."""
+        self._explanations[shard].remove(explain)
+        if not self._explanations[shard]:
+            del self._explanations[shard]
+
+    def explain_unsaved(self, shard: object) -> str:
+        """Name a key of the shard that cannot be saved, and the error. Empty if there is none."""
+        texts = (explain(shard) for explain in self._explanations.get(shard, ()))
+        return next(filter(None, texts), "")
 
     def traffic(self) -> Traffic | None:
         """Return the report on the shared stores and on old unsaved changes, if there are any."""

@@ -136,7 +136,7 @@ class GracefulShutdown:
                 " thread returns once shard.wait_for_stop() is true",
             )
         for shard in unsaved:
-            runner.report_failure(shard, "unfinished")
+            runner.report_failure(shard, "unfinished", runner.stores.explain_unsaved(shard))
 
     async def _wait_for_reservation(self, deadline: float) -> None:
         """Wait until the coordinator has acknowledged `back_within_s`.

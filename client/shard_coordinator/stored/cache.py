@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import Final
 
 from shard_coordinator.errors import FencedOut, Misdirected, Unavailable
-from shard_coordinator.shard import Shard
+from shard_coordinator.shard import Shard, store_reports
 from shard_coordinator.stored.backends import Backend, Limits, UnsavableError, start_task
 from shard_coordinator.stored.charges import Charges
 from shard_coordinator.stored.entries import Entry, OpenShard, Phase
@@ -248,7 +248,12 @@ class Cache:
         run = OpenShard(shard, ends_when_idle, shard_of, LateSaves(shard.activity), Charges(shard))
         self.shards[shard] = self._runs_by_name[shard.namespace, shard.key] = run
         shard.activity.flushes[self] = lambda: self.saver.flush(run)
+        if (reports := store_reports(shard)) is not None:
+            reports.add_explanation(shard, self._explain_unsaved)
         self.memory.end_if_empty(run, self.limits.idle_s)
+
+    def _explain_unsaved(self, shard: Shard) -> str:
+        return self.saver.explain_unsaved(self.shards[shard])
 
     async def close_shard(self, shard: Shard) -> None:
         """Save and drop the shard's keys. Raises `OutcomeUnknown` if some were not saved."""
@@ -256,6 +261,8 @@ class Cache:
         try:
             await Stop(self.shards[shard], self.memory, self.loader, self.limits).run()
         finally:
+            if (reports := store_reports(shard)) is not None:
+                reports.remove_explanation(shard, self._explain_unsaved)
             name = (shard.namespace, shard.key)
             if self.shards.pop(shard) is self._runs_by_name.get(name):
                 del self._runs_by_name[name]

@@ -402,8 +402,13 @@ class Saver:
                 self._health.record_failure(entry.key, error)
                 self._log_failure(entry, len(self.unsaved), error)
                 if not self.is_age_reported:
-                    text = f"key {entry.key!r} is not saved: {error_text(error)}"
-                    run.shard.report_failure(text)
+                    run.shard.report_failure(_unsaved_text(entry))
+
+    def explain_unsaved(self, run: OpenShard) -> str:
+        """Describe one failed or overdue save of the shard, or return "" if there is none."""
+        unsaved = [entry for entry in run.entries.values() if entry in self.unsaved]
+        failing = [entry for entry in unsaved if entry.error] or [*filter(self.is_overdue, unsaved)]
+        return _unsaved_text(failing[0]) if failing else ""
 
     def report_end_of_retries(self, run: OpenShard) -> None:
         """Report the overdue changes of a shard that closes, unless `review_unsaved` has done so.
@@ -428,6 +433,10 @@ def unsaved_reason(entry: Entry) -> Exception:
 def deleted_error(entry: Entry) -> Exception:
     """Return the error for a use of a key that has been deleted."""
     return Misdirected(f"key {entry.key!r} was deleted")
+
+
+def _unsaved_text(entry: Entry) -> str:
+    return f"key {entry.key!r} is not saved: {error_text(unsaved_reason(entry))}"
 
 
 def _report_loss(entry: Entry, error: Exception) -> None:

@@ -173,6 +173,20 @@ async def test_a_save_that_is_given_up_is_a_failed_stop(tmp_path, monkeypatch, e
         assert {event.shard for event in await outage.failed_stops()} == {"0", "1"}
 
 
+async def test_an_exit_that_loses_changes_names_a_key_and_the_error_once(tmp_path, monkeypatch):
+    store = SqlStore(tmp_path / "db")
+    async with LocalCluster(shard_count=3) as cluster:
+        outage = Outage(cluster, monkeypatch, lambda _key: store)
+        async with outage.executor:
+            await cluster.settle()
+            await outage.begin()
+        await asyncio.sleep(60)  # the lease expires
+        assert sorted((e.shard, e.cause, e.detail) for e in await outage.failed_stops()) == [
+            (key, "unfinished", f"key '{key}' is not saved: ConnectionError: the database is away")
+            for key in "012"
+        ]
+
+
 async def test_changes_that_a_failed_task_loses_are_a_failed_stop(tmp_path, monkeypatch):
     store = SqlStore(tmp_path / "db")
     async with LocalCluster(shard_count=1) as cluster:

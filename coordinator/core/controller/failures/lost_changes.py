@@ -5,6 +5,7 @@ from typing import Final
 
 from coordinator.core.commands import Command, FailedStop, RecordFailedStops
 from coordinator.core.model.events import StopFailure
+from coordinator.core.rules.failed_stops import SINGLE_EVENTS_MAX
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.soft_state import SoftState
 
@@ -13,15 +14,16 @@ SHARDS_MAX: Final = 1000
 
 
 def plan_lost_changes(namespace: NamespaceState, soft: SoftState, at_ms: int) -> list[Command]:
-    """Name the shards. Only the first has the explanation, so that the others can share events."""
+    """Name the shards. Of many, only the first has the explanation, so the others share events."""
     commands: list[Command] = []
     for loss in soft.traffic.unsaved.take_losses():
         error = (
             f"the executor ended with changes that had been unsaved for {loss.unsaved_s:.0f} s,"
             f" in up to {len(loss.epochs)} shard(s)"
         )
+        are_many = len(loss.epochs) - 1 > SINGLE_EVENTS_MAX
         stops = tuple(
-            FailedStop(key, epoch, StopFailure.CRASHED, "" if number else error)
+            FailedStop(key, epoch, StopFailure.CRASHED, "" if number and are_many else error)
             for number, (key, epoch) in enumerate(islice(loss.epochs.items(), SHARDS_MAX))
         )
         soft.stats.failed_stops_total[StopFailure.CRASHED] += len(stops)

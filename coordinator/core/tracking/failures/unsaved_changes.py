@@ -1,12 +1,14 @@
 """Remembers the executors that cannot save, because one that is killed cannot report its loss.
 
 An executor that is still retrying a save has lost nothing, so it reports no failed stop. If it then
-ends without leaving, the leader records the failed stops in its place.
+ends without leaving, the leader records the failed stops in its place. An exit that runs out of
+time also ends without leaving, but has reported its shards, which are not recorded again.
 """
 
-from collections.abc import Container
+from collections.abc import Container, Iterable
 from typing import Final, NamedTuple
 
+from coordinator.core.commands import FailedStop
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.heartbeat import Heartbeat
 
@@ -33,6 +35,7 @@ class UnsavedChanges:
 
     def __init__(self) -> None:
         self._reports: dict[str, _Report] = {}
+        self._failed_epochs: dict[str, dict[str, int]] = {}  # by executor and shard
         self._losses: list[Loss] = []
 
     def record(self, heartbeat: Heartbeat) -> None:
@@ -41,12 +44,21 @@ class UnsavedChanges:
         if traffic is not None and traffic.unsaved_s >= OVERDUE_S:
             keys = frozenset((*heartbeat.busy, *heartbeat.stopping))
             self._reports[name] = _Report(heartbeat.incarnation, traffic.unsaved_s, keys)
-        elif name in self._reports and self._reports[name].incarnation == heartbeat.incarnation:
-            del self._reports[name]
+        elif name not in self._reports or self._reports[name].incarnation == heartbeat.incarnation:
+            self.forget(name)
+
+    def record_failed_stops(
+        self, namespace: NamespaceState, executor: str, stops: Iterable[FailedStop]
+    ) -> None:
+        """Remember the executor's own reports, until it has no overdue change."""
+        owned = namespace.owned(executor)
+        if epochs := {stop.key: stop.epoch for stop in stops if stop.key in owned}:
+            self._failed_epochs.setdefault(executor, {}).update(epochs)
 
     def forget(self, executor: str) -> None:
-        """Drop the report of an executor that has ended."""
+        """Drop the report of an executor that has ended, or has saved its changes."""
         self._reports.pop(executor, None)
+        self._failed_epochs.pop(executor, None)
 
     def record_crash(self, namespace: NamespaceState, executor: str, incarnation: str) -> None:
         """Take the incarnation's overdue changes as lost.
@@ -57,9 +69,10 @@ class UnsavedChanges:
         if report is None or report.incarnation != incarnation:
             return
         del self._reports[executor]
-        owned = sorted(namespace.owned(executor))
-        if keys := [key for key in owned if key in report.keys] or owned:
-            epochs = {key: namespace.shards[key].epoch for key in keys}
+        failed = self._failed_epochs.pop(executor, {})
+        owned = {key: namespace.shards[key].epoch for key in sorted(namespace.owned(executor))}
+        keys = [key for key in owned if key in report.keys] or list(owned)
+        if epochs := {key: owned[key] for key in keys if failed.get(key) != owned[key]}:
             self._losses.append(Loss(executor, report.unsaved_s, epochs))
 
     def take_losses(self) -> list[Loss]:

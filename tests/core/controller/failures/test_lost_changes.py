@@ -4,7 +4,7 @@ import pytest
 
 from coordinator.core import commands
 from coordinator.core.controller.failures import lost_changes
-from coordinator.core.model.events import EventKind
+from coordinator.core.model.events import EventKind, StopFailure
 from tests.core.controller.failures.cut_off_worlds import set_failing, set_working, stored_world
 
 
@@ -52,7 +52,34 @@ def test_all_shards_up_to_a_limit_are_named_if_none_was_busy(monkeypatch, shards
     world.run_for(seconds=4).crash("a0")
     events = failed_stops(world)
     assert [event.shard for event in events] == keys[:shards_max]
-    assert f"in up to {len(keys)} shard(s)" in events[0].detail
+    assert all(f"in up to {len(keys)} shard(s)" in event.detail for event in events)
+
+
+def test_only_the_first_of_many_shards_has_the_explanation(monkeypatch):
+    monkeypatch.setattr(lost_changes, "SINGLE_EVENTS_MAX", 0)
+    world, keys = world_in_outage()
+    world.executors["a0"].working = set()
+    world.run_for(seconds=4).crash("a0")
+    assert [event.shard for event in failed_stops(world) if event.detail] == keys[:1]
+
+
+@pytest.mark.parametrize("report", ["current", "older epoch", "earlier outage", "not its shard"])
+def test_a_shard_whose_failed_stop_was_reported_is_not_recorded_again(report):
+    world, keys = world_in_outage()
+    world.executors["a0"].working = set(keys[:2])
+    epoch = world.epochs[keys[0]] - (report == "older epoch")
+    world.soft_state.traffic.unsaved.record_failed_stops(
+        world.namespace,
+        "b0" if report == "not its shard" else "a0",
+        [commands.FailedStop(keys[0], epoch, StopFailure.UNFINISHED, "")],
+    )
+    if report == "earlier outage":
+        set_working(world, world.executors)
+        set_failing(world.run_for(seconds=4), world.executors)
+        set_failing(world, ["a0"], has_unsaved=True)
+    world.run_for(seconds=15).crash("a0")
+    expected = keys[1:2] if report == "current" else keys[:2]
+    assert [event.shard for event in failed_stops(world)] == expected
 
 
 def saves_and_then_crashes(world):
