@@ -67,6 +67,7 @@ class PlanExecutor:
     in_flight: int = 0  # incoming and outgoing handoffs in progress
     zone: str = ""  # failure domain
     pool: str = DEFAULT_POOL
+    awaits_health: bool = False  # closed only because its health check fails, or has failed lately
 
 
 def by_pool(executors: Iterable[PlanExecutor]) -> dict[str, list[PlanExecutor]]:

@@ -28,10 +28,15 @@ def close_unfit_targets(
         closed |= {name for name in overloads.full if _has_shed(overloads.measured(name))}
     if mode in (OPERATOR, REFILL):
         closed.clear()
-    closed |= soft.health_checks.unreliable(now)
-    if not closed:
+    unfit = closed | soft.health_checks.unreliable(now)
+    if not unfit:
         return executors
-    return tuple(replace(one, is_open=False) if one.name in closed else one for one in executors)
+    return tuple(
+        replace(one, is_open=False, awaits_health=one.name not in closed)
+        if one.is_open and one.name in unfit
+        else one
+        for one in executors
+    )
 
 
 def without_vanished(
