@@ -53,8 +53,8 @@ def fixed_credentials(seed: bytes) -> Credentials:
 
 CALLER, OWNER = fixed_credentials(b"c"), fixed_credentials(b"o")
 CALLER_ADDRESS, OWNER_ADDRESS = CALLER.address("127.0.0.1", 1), OWNER.address("127.0.0.1", 2)
-CALL: Final = ("caller", CALLER.proof_for(OWNER_ADDRESS, Purpose.UNIX_CALL))
-ACCEPTANCE: Final = ("", OWNER.proof_for(CALLER_ADDRESS, Purpose.RESPONSE))
+CALL: Final = ("caller", str(CALLER.proof_for(OWNER_ADDRESS, Purpose.UNIX_CALL)))
+ACCEPTANCE: Final = ("", str(OWNER.proof_for(CALLER_ADDRESS, Purpose.RESPONSE)))
 
 
 class Connection:
@@ -296,8 +296,8 @@ TARGETS: Final = {
             b"\xff" + stream(CALL, [[1, Kind.OPEN, request(OWNED)]]),
             b"\x3f" + stream(ACCEPTANCE),
             b"\xff" + stream(("other", CALL[1])),
-            b"\xff" + stream(("caller", CALLER.proof_for(OWNER_ADDRESS, Purpose.TLS_CALL))),
-            b"\xff" + stream(("", OWNER.proof_for(OWNER_ADDRESS, Purpose.RESPONSE))),
+            b"\xff" + stream(("caller", str(CALLER.proof_for(OWNER_ADDRESS, Purpose.TLS_CALL)))),
+            b"\xff" + stream(("", str(OWNER.proof_for(OWNER_ADDRESS, Purpose.RESPONSE)))),
             b"\x07" + stream(("this worker is exiting", "")),
         ],
     ),
