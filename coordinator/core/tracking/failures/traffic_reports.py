@@ -1,8 +1,7 @@
 """Keeps each worker's last traffic report.
 
-`request_rates`, `broken_links`, `store_reports` and `unsaved_changes` each interpret one part of
-these reports.
-`request_rates`, `broken_links` and `evidence` each interpret one part of these reports.
+`request_rates`, `broken_links`, `evidence` and `unsaved_changes` each interpret one part of these
+reports.
 """
 
 from collections.abc import Container, Iterator
