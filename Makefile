@@ -146,7 +146,7 @@ docs: setup ## build the manual as a searchable site in build/site (ARGS=serve s
 	@$(FETCH_NPM) @mermaid-js/tiny@11.17.1 dist/mermaid.tiny.js || echo "npm could not fetch Mermaid, so diagrams are shown as text." >&2
 	@NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs $(or $(ARGS),build) --config-file docs/site/mkdocs.yml
 
-bench: setup ## run the benchmarks (about two hours) and update bench/README.md (ARGS=--quick: small sizes)
+bench: setup ## run the benchmarks (two to three hours) and update bench/README.md (ARGS=--quick: small sizes)
 	@$(INSTALL) '.[bench]'
 	@$(BIN)/python -m bench all $(ARGS)
 

@@ -47,6 +47,7 @@ def test_each_result_is_checked_here_and_says_whether_it_is_simulated():
     assert dict(rows) == {
         "executors-needed": "Simulated",
         "incidents": "Simulated",
+        "skewed-web-traffic": "Real",
         "leader-failover-and-shard-moves": "Real",
         "compared-with-the-last-release": "Real",
         "sizing": "Real",
@@ -81,6 +82,16 @@ def test_the_incidents_match_and_hashing_wins_the_second():
 def test_the_drawn_incidents_match():
     wins, _, losses, *_ = cells("incidents-drawn", "100")
     assert f"Of 100 drawn crash incidents, we win {wins} and lose {losses}." in result("incidents")
+
+
+def test_the_slow_requests_beside_a_hot_key_match():
+    row = result("skewed-web-traffic")
+    hashing, bounded, _, ours, *_ = cells("skew", "A key turns hot: other keys")
+    assert f"| {ours} of the other keys' requests are slow or fail, against {hashing} with" in row
+    hashing, bounded_in_pool, _, default, limited = cells("skew", "A pool: other keys")
+    assert f"it is {limited} with `max_concurrent_requests`, and no better than hashing" in row
+    assert float(default.removesuffix(" %")) >= float(hashing.removesuffix(" %"))
+    assert f"win**, with {bounded} and {bounded_in_pool}." in row
 
 
 def test_the_times_to_replace_a_leader_match():
