@@ -30,8 +30,8 @@ INSTALL_COMMAND, SERVER_COMMAND, REQUEST_COMMAND = (
 
 def install_arguments(url: str) -> list[str]:
     """Return the arguments of the install command, with `url` in place of the clone."""
-    pip, install, project, *others = shlex.split(INSTALL_COMMAND)
-    assert (pip, install, project[0]) == ("pip", "install", ".")
+    pip, install, editable, project, *others = shlex.split(INSTALL_COMMAND)
+    assert (pip, install, editable, project[0]) == ("pip", "install", "-e", ".")
     extras = project.removeprefix(".")
     return [f"shard-coordinator{extras} @ {url}", *others]
 
