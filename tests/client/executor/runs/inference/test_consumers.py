@@ -361,6 +361,7 @@ THREAD_CALLS = {
 @pytest.mark.parametrize("how", THREAD_CALLS)
 async def test_blocks_in_a_thread_pool_end_their_loop_too(how, limit, caplog):
     consumer, may_end, entered = Consumer(limit), threading.Semaphore(0), []
+    has_ended = threading.Semaphore(0)
 
     async def do(shard, _message):
         def work():
@@ -368,6 +369,7 @@ async def test_blocks_in_a_thread_pool_end_their_loop_too(how, limit, caplog):
             with contextlib.suppress(() if how == "submit" else Misdirected), shard.in_use():
                 entered.append(None)
                 may_end.acquire(timeout=60)
+            has_ended.release()
 
         await THREAD_CALLS[how](pool, work)
         consumer.done += 1
@@ -383,9 +385,12 @@ async def test_blocks_in_a_thread_pool_end_their_loop_too(how, limit, caplog):
             await cluster.operator().drain_shard("test", "0", reason="test")
             await cluster.advance(1)
             may_end.release()
+            assert has_ended.acquire(timeout=60)
             await cluster.until(lambda: errors(caplog) if loses_one else consumer.done)
             await cluster.advance(5)
             may_end.release(SLOTS)
+            # Virtual time does not wait for a pool that was called directly.
+            assert all(has_ended.acquire(timeout=60) for _ in range(SLOTS - 1))
             await cluster.until(lambda: not a.running())
     assert consumer.taken == SLOTS + loses_one
 
