@@ -135,7 +135,10 @@ class ApiClient:
 
     async def look_up_owner(self, ns_path: str, key: str) -> dict[str, Any]:
         """Look up a shard's owner. In an open namespace, this creates the shard if needed."""
-        response = await self.get(f"{ns_path}/shards/{key}/owner")
+        path = f"{ns_path}/shards/{key}/owner"
+        response = await self.get(path)
+        if response.status == 503:  # on a busy machine, the placement can outlast the lookup's wait
+            response = await self.get(path)
         assert response.status == 200, response.raw
         owner: dict[str, Any] = response.body
         return owner

@@ -7,7 +7,7 @@ import pytest
 from coordinator.core.model.pools import Pool
 from coordinator.core.planner import BlockedExecutor, BlockedReason
 from tests.core import command_builders as cmd
-from tests.core.controller.failures.test_health_checks import (
+from tests.core.controller.failures.checked_worlds import (
     ALL,
     checked_world,
     ever_cordoned,

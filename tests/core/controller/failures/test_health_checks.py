@@ -4,7 +4,6 @@ from dataclasses import replace
 
 import pytest
 
-from coordinator.core import commands
 from coordinator.core.controller.failures import cut_offs
 from coordinator.core.model.actions import CutOff
 from coordinator.core.model.policy import Policy
@@ -16,23 +15,16 @@ from coordinator.core.queries.shard_health import Health, executor_health
 from coordinator.core.tracking.failures.evidence import GRACE_S
 from shard_coordinator.executor.deadlines import HEALTH_GRACE_S
 from tests.core import command_builders as cmd
+from tests.core.controller.failures.checked_worlds import (
+    ALL,
+    checked_world,
+    ever_cordoned,
+    flap,
+    set_failing,
+    set_passing,
+)
 from tests.core.controller.placement.pools_and_ceilings import hold_messages, reason_for_staying
 from tests.core.controller_world import NO_BALANCING, World, fast_balancing_policy
-
-ALL = ["a0", "a1", "b0", "b1"]
-
-
-def set_passing(world: World, *names: str) -> None:
-    for name in names:
-        world.executors[name].report_health = lambda _now: HealthReport(worked_s=1.0)
-
-
-def set_failing(world: World, *names: str, has_passed=True) -> None:
-    since = world.now
-    for name in names:
-        world.executors[name].report_health = lambda now: HealthReport(
-            now - since if has_passed else None, now - since, "disk full"
-        )
 
 
 def set_store(world: World, *names: str, fails=False, is_unsaved=False) -> None:
@@ -44,15 +36,6 @@ def set_store(world: World, *names: str, fails=False, is_unsaved=False) -> None:
             "store_failing_s": now - since if fails else None,
             "unsaved_s": now - since if is_unsaved else 0.5,
         }
-
-
-def checked_world(names=ALL, policy=NO_BALANCING, shards_each=3) -> World:
-    """An executor's host and zone are the first letter of its name."""
-    world = World(executors=0, shards=shards_each * len(names), policy=policy)
-    for name in names:
-        world.add_executor(name, host=name[0]).zone = name[0]
-        set_passing(world, name)
-    return world.run_until_settled().run_for(seconds=4)
 
 
 def add_broken(world: World, *names: str) -> None:
@@ -72,10 +55,6 @@ def elect(world: World) -> World:
 
 def cordoned(world: World) -> list[str]:
     return sorted(cordon.target for cordon in world.namespace.cordons.values())
-
-
-def ever_cordoned(world: World) -> list[str]:
-    return sorted(command.target for command in world.leader_commands(commands.StartCordon))
 
 
 def with_shards(world: World) -> list[str]:
@@ -270,14 +249,6 @@ def test_a_sick_pool_does_not_keep_the_others_from_filling_a_new_executor():
     set_passing(world, "b0")
     world.run_until(lambda w: len(w.keys_owned_by("b0")) >= 2, within_s=30)
     assert not ever_cordoned(world)
-
-
-def flap(world: World, name: str, failing_s: float, passing_s: float, *, for_s: float) -> None:
-    ends_at = world.now + for_s
-    while world.now < ends_at:
-        set_failing(world, name)
-        set_passing(world.run_for(seconds=failing_s), name)
-        world.run_for(seconds=passing_s)
 
 
 @pytest.mark.parametrize(("failing_s", "passing_s"), [(4, 4), (12, 4), (4, 12), (12, 40)])
