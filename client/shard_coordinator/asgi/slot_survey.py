@@ -77,11 +77,7 @@ class SlotSurvey:
         with contextlib.suppress(Misdirected, TimeoutError):
             async with asyncio.timeout(_TIMEOUT_S):
                 link = await self._peers.link(address, own_name)
-                channel = link.open((Control.HAS_SLOTS, {"headers": []}, None))
-                try:
-                    kind, response = await channel.get()
-                finally:
-                    channel.close(Kind.ABORT)
+                kind, response = await link.ask(Control.HAS_SLOTS)
                 if link.is_open:  # a worker before 0.17.0 rejects the question
                     self._has_slots[address] = kind is Kind.END and response is True
                     return

@@ -34,7 +34,7 @@ WAITING_MAX: Final = 10_000
 _LOG_INTERVAL_S: Final = 10.0
 _PAUSE_CHECK_S: Final = 0.02  # the end of a shard's pause causes no event here
 _CHARGE_MAX_RATIO: Final = 0.2  # of the time for which a request may wait
-_MOVE_WAIT_MAX_S: Final = 10.0
+_MOVE_WAIT_MAX_S: Final = 10.0  # well below the default `timeout_s` of the requests that it holds
 _HAS_QUEUE_S: Final = 5.0  # a move begins some seconds after the heartbeat that has allowed it
 _DURATIONS_S: Final = 60.0  # how long the duration of a request is remembered, at least
 

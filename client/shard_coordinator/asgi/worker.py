@@ -426,7 +426,7 @@ class Worker:
         return self._settings.executor_options.get("loads") is not None
 
     def _discard_measurements(self) -> None:
-        """No heartbeat takes them, and the turns need recent ones."""
+        """Start a new window, which heartbeats do unless `loads` is given. `Turns` needs that."""
         self.shards.recorder.window()
         if self.shards.slots is not None:
             self.shards.slots.take_held_time()
@@ -474,7 +474,8 @@ class Worker:
             if self._settings.has_sessions:
                 self.sessions.address = address
             await self._stay_joined(address)
-            while self._has_upload_backlog:  # noqa: ASYNC110 - of a session; no event ends it
+            # No stop has waited for the uploads of `Sticky` sessions.
+            while self._has_upload_backlog:  # noqa: ASYNC110 - no event marks its end
                 await asyncio.sleep(TICK_S)
             self._signals.stop_server()
             self.sessions.address = ""

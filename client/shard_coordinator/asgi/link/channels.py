@@ -206,6 +206,14 @@ class Link:
         channel = self.channels[self._opened] = Channel(self, self._opened)
         return channel
 
+    async def ask(self, question: Control) -> tuple[Kind, Any]:
+        """Send a request that is for the other worker itself, and return its first frame."""
+        channel = self.open((question, {"headers": []}, None))
+        try:
+            return await channel.get()
+        finally:
+            channel.close(Kind.ABORT)
+
     def write(self, number: int, kind: Kind, payload: object) -> _Frame:
         """Queue a frame. The frames of one event loop iteration are sent together."""
         frame = [number, kind, msgspec.Raw(_encode(payload))]

@@ -86,11 +86,7 @@ class PeerClient:
         with contextlib.suppress(Misdirected, TimeoutError):
             async with asyncio.timeout(timeout_s):
                 link = await self.link(address, own_name)
-                channel = link.open((question, {"headers": []}, None))
-                try:
-                    kind, response = await channel.get()
-                finally:
-                    channel.close(Kind.ABORT)
+                kind, response = await link.ask(question)
                 return response if kind is Kind.END else None
         return None
 
