@@ -21,6 +21,7 @@ RELEASE_COMMITS: Final = {
     "0.14.0": "dfa77d2bda68e98ceea3ab13b8d6ed97c227be3a",
     "0.15.0": "6f7267b556f7644aadb70f009cc1af5e76c154d4",
     "0.16.0": "15f58d6560e6ca3409c5810b0f0ae979b4282982",
+    "0.17.0": "1674361a63215749acdb8812b856f76176ace230",
 }
 ROOT: Final = Path(__file__).parents[2]
 
