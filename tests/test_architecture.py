@@ -131,7 +131,7 @@ def test_every_module_can_be_imported_and_is_documented() -> None:
     for path in MODULES:
         if path.name != "__main__.py":
             name = ".".join(path.relative_to(ROOT).with_suffix("").parts)
-            module = importlib.import_module(name.removesuffix(".__init__"))
+            module = importlib.import_module(name.removesuffix(".__init__").removeprefix("client."))
             assert module.__doc__, name
 
 

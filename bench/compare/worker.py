@@ -7,7 +7,7 @@ import asyncio
 import sys
 from typing import Any
 
-from client import Executor, Shard  # the import name that every release has
+from shard_coordinator import Executor, Shard
 
 running: set[str] = set()
 

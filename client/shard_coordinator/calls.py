@@ -46,8 +46,6 @@ class Call(Generic[T]):
         )
         return replace(self, query=self.query + extra)
 
-    asking = with_query  # name in release 0.1.0
-
 
 def quote_segment(text: str) -> str:
     """Percent-encode a name as one path segment. Raises TypeError if it is not a string."""

@@ -10,7 +10,7 @@ import itertools
 import signal
 import sys
 
-from client import Operator, Router
+from shard_coordinator import Operator, Router
 from tests.waiting import until
 
 OWNER_TIMEOUT_S = 60

@@ -1,9 +1,8 @@
 """Smoke-test the built wheel at the lowest and highest allowed dependency versions.
 
 Installs the wheel twice outside the checkout, with `[server,cli]` and without extras, and runs a
-node, an executor, a router and shardctl. Then checks the import names in a project with its own
-`client`, installed from the wheel and from a git URL of the last commit. Both installs also run
-the web guide's example, `dev` and `demo`. Needs a package index.
+node, an executor, a router and shardctl. Then installs it from the wheel and from a git URL of the
+last commit, and runs the web guide's example, `dev` and `demo` in both. Needs a package index.
 """
 
 import argparse
@@ -193,36 +192,6 @@ def check_conformance(bin_dir: Path) -> None:
     assert json.loads(result.stdout)["result"] == "passed", result.stdout
 
 
-def check_import_names(bin_dir: Path) -> None:
-    """Check the kit's second import name, `client`.
-
-    It must have the same types and pytest plugin, and yield to a user's own module or package of
-    that name.
-    """
-    here = Path(__file__).parent
-    # The types are the same under both names.
-    typed = shutil.copy(here / "both_names.py", ".")
-    run(sys.executable, "-m", "mypy", "--strict", "--python-executable", bin_dir / "python", typed)
-    # The pytest plugin loads under the second name.
-    shutil.copy(here.parent / "client" / "testing" / "user_tests.py", ".")
-    run(
-        bin_dir / "pytest",
-        "--disable-plugin-autoload",
-        "-p",
-        "client.testing.plugin",
-        "user_tests.py",
-    )
-    # A user's own `client` wins the import, and the kit still works.
-    for own_client in (Path("module/client.py"), Path("package/client/__init__.py")):
-        own_client.parent.mkdir(parents=True)
-        own_client.write_text("IS_OWN = True\n")
-        with contextlib.chdir(own_client.parts[0]):
-            shutil.copy(here / "own_client.py", "test_own_client.py")
-            run(bin_dir / "pytest")
-            run(bin_dir / "python", "-m", "pytest")
-            run("env", "PYTHONPATH=.", bin_dir / "shardctl", "version")
-
-
 def check_dependency_versions(wheel: Path, python: str, resolution: str, folder: Path) -> None:
     """Install with the lowest or highest dependencies, with and without extras, and run a node."""
     print(f"{run(python, '--version').stdout.strip()}, {resolution} versions", flush=True)
@@ -266,7 +235,6 @@ def main() -> None:
                 asyncio.run(check_dev(bin_dir))
                 check_demo(bin_dir)
                 check_conformance(bin_dir)
-                check_import_names(bin_dir)
             print("  passed")
 
 

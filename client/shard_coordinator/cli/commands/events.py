@@ -141,5 +141,3 @@ def _describe(event: views.EventView) -> str:
 
 # These two are also available at the top level.
 undo_command, watch_command = events.commands["undo"], events.commands["watch"]
-TOP_LEVEL_COMMANDS: Final = (undo_command, watch_command)
-"""Released in 0.1.0 as `client.cli.events.SHORT`."""

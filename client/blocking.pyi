@@ -1,1 +1,0 @@
-from shard_coordinator.blocking import *  # noqa: F403

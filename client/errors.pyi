@@ -1,1 +1,0 @@
-from shard_coordinator.errors import *  # noqa: F403

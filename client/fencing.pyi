@@ -1,1 +1,0 @@
-from shard_coordinator.fencing import *  # noqa: F403

@@ -1,1 +1,0 @@
-from shard_coordinator.views import *  # noqa: F403

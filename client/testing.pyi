@@ -1,1 +1,0 @@
-from shard_coordinator.testing import *  # noqa: F403
