@@ -1,7 +1,7 @@
 """Forwards fixed requests over the socket link, and returns the bytes that each end wrote.
 
 The package `recorder` runs this module under a release, and `test_files_and_link.py` runs it under
-the current code. `link_script.py` does the same for the older link, which uses a WebSocket.
+the current code.
 """
 
 import asyncio
@@ -12,12 +12,44 @@ import msgspec
 from shard_coordinator.asgi.forwarding import ForwardedRequest, forward, portable_scope
 from shard_coordinator.asgi.link import unix
 from shard_coordinator.asgi.link.addresses import WorkerAddress
-from shard_coordinator.asgi.link.channels import Kind
+from shard_coordinator.asgi.link.channels import WINDOW_BYTES, Kind
 from shard_coordinator.asgi.link.control import Control
 from shard_coordinator.asgi.link.identity import Credentials, Purpose
 from shard_coordinator.asgi.link.wire import PROTOCOL, Wire
-from tests.compat.link_script import EXCHANGES, SCOPE, SHARD_KEY
 
+SHARD_KEY = "zürich"
+SCOPE = {
+    "asgi": {"version": "3.0", "spec_version": "2.4"},
+    "http_version": "1.1",
+    "path": "/k/zürich",
+    "raw_path": b"/k/z%C3%BCrich",
+    "query_string": b"a=1",
+    "root_path": "/api",
+    "headers": [(b"host", b"example"), (b"x-tag", b"1"), (b"x-tag", b"2")],
+    "client": ("127.0.0.2", 1),
+    "server": ("127.0.0.1", 80),
+}
+# By name: additions to the ASGI scope, the client's messages, and the application's responses.
+EXCHANGES = {
+    "http": (
+        {"type": "http", "method": "POST", "scheme": "https"},
+        [{"type": "http.request", "body": b"request"}],
+        [
+            {"type": "http.response.start", "status": 201, "headers": [(b"x-tag", b"3")]},
+            # Larger than the flow control window.
+            {"type": "http.response.body", "body": bytes(WINDOW_BYTES + 1000)},
+        ],
+    ),
+    "websocket": (
+        {"type": "websocket", "subprotocols": ["v1"], "extensions": {"tls": {}}},
+        [{"type": "websocket.connect"}, {"type": "websocket.receive", "bytes": b"\xff"}],
+        [
+            {"type": "websocket.accept", "subprotocol": "v1"},
+            {"type": "websocket.send", "text": "é"},
+            {"type": "websocket.close", "code": 4000},
+        ],
+    ),
+}
 SOCKET_EXCHANGES = EXCHANGES | {
     # A small response takes one frame. The scope names the key of a `Stored`.
     "small": (

@@ -15,14 +15,12 @@ from shard_coordinator import Operator
 from shard_coordinator.transfer.shard_file import parse_shards
 from tests.client.cluster import InProcessCluster
 from tests.compat.compare import lost_or_changed_values
-from tests.compat.link_script import exchange_frames
 from tests.compat.release import read_fixture_of_each_release, versions_and_keys
 from tests.compat.socket_link_script import exchange_messages, link_names
 
 TRANSFERS = read_fixture_of_each_release("transfer.msgpack.gz")
 """A "backup" file, and "exports": by file name, its "data" and the "shards" that were read."""
 EXPORTS = {version: transfer["exports"] for version, transfer in TRANSFERS.items()}
-LINKS = read_fixture_of_each_release("link.msgpack.gz")
 SOCKET_LINKS = read_fixture_of_each_release("socket_link.msgpack.gz")
 SOCKET_EXCHANGES = {version: link["exchanges"] for version, link in SOCKET_LINKS.items()}
 
@@ -65,13 +63,6 @@ def test_export_file_is_read_whole(version, name):
     # No row or column was skipped.
     assert notes == []
     assert lost_or_changed_values(recorded["shards"], msgspec.to_builtins(shards)) == []
-
-
-@pytest.mark.parametrize(("version", "name"), versions_and_keys(LINKS))
-async def test_workers_send_the_recorded_frames(version, name):
-    """Forward a fixed HTTP request or WebSocket over a link, and compare what both ends send."""
-    recorded = LINKS[version][name]
-    assert lost_or_changed_values(recorded, await exchange_frames(name)) == []
 
 
 @pytest.mark.parametrize(("version", "name"), versions_and_keys(SOCKET_EXCHANGES))

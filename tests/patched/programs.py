@@ -5,7 +5,6 @@ PATCH is `LIBRARY:WHEN`. The library patches the process before the kit's import
 working directory is that of the `certificates` fixture.
 """
 
-import contextlib
 import json
 import os
 import sys
@@ -82,11 +81,11 @@ def kit(loop, *urls):
 
 
 def links():
-    """Open the present link and the old one, to the right worker and to one with another key."""
+    """Open a link to the right worker and to one with another key."""
     patch("first")
     import asyncio
 
-    from shard_coordinator.asgi.link import old_link, peers, server, unix
+    from shard_coordinator.asgi.link import peers, server, unix
     from shard_coordinator.asgi.link.identity import Credentials
 
     patch("imported")
@@ -107,8 +106,6 @@ def links():
         received = []
         for target in (address, other):
             await client.probe(target, "caller")
-            with contextlib.suppress(ConnectionError):
-                await old_link.run_old_link(target, "caller", "proof", print)
             received.append(len(proofs))
             proofs.clear()
         await listener.close()

@@ -16,8 +16,6 @@ from shard_coordinator._support.connection import tls_files
 from shard_coordinator._support.connection.token_file import TokenFile, TokenFileError
 from shard_coordinator._support.secret_values import HiddenFrames
 from shard_coordinator.asgi import ShardMiddleware
-from shard_coordinator.asgi.link.identity import Credentials
-from shard_coordinator.asgi.link.old_link import run_old_link
 from shard_coordinator.command.runner import run_command
 from shard_coordinator.connection import Connection
 from shard_coordinator.stored.database.databases import connect
@@ -167,14 +165,6 @@ def test_a_failed_login_does_not_show_the_password(url, refusing_address):
         connect(database, timeout_s=PATIENCE_S)
     assert places_of(SECRET, raised.value) == []
     assert SECRET not in repr(database.options)
-
-
-async def test_a_failed_link_does_not_show_the_workers_proof(refusing_address):
-    address = Credentials().address("127.0.0.1", int(refusing_address.rpartition(":")[2]))
-    proof = Credentials().proof_for(address)
-    with pytest.raises(ConnectionError) as raised:
-        await run_old_link(address, "caller", proof, print)
-    assert places_of(proof, raised.value) == []
 
 
 async def test_a_command_that_cannot_start_does_not_show_the_environment(monkeypatch):

@@ -56,7 +56,7 @@ async def test_the_lowest_aiohttp_does_the_same(servers, run_program, lowest_aio
     result = await run_program("kit", *arguments, PYTHONPATH=folder)
     assert result["aiohttp"] == version
     assert servers.requests == ([] if library == "fallback" else RIGHT_REQUESTS), result
-    assert await run_program("links", f"{library}:imported", PYTHONPATH=folder) == [2, 0]
+    assert await run_program("links", f"{library}:imported", PYTHONPATH=folder) == [1, 0]
 
 
 @pytest.mark.parametrize("when", ["first", "imported"])
@@ -67,7 +67,7 @@ async def test_a_renewed_certificate_is_presented_under_truststore(servers, run_
 
 @pytest.mark.parametrize("patch", [*PATCHES, "fallback:imported"])
 async def test_only_the_right_worker_gets_a_proof(run_program, patch):
-    assert await run_program("links", patch) == [2, 0]
+    assert await run_program("links", patch) == [1, 0]
 
 
 @pytest.fixture(scope="module")

@@ -203,11 +203,8 @@ async def _report_failure(
         lost = OwnerLostError(reason)
         lost.has_response = sent.first is not None
         raise lost
-    if isinstance(reason, dict):
-        error = OwnerError(reason["text"])
-        error.original = rebuild_error(reason)
-    else:  # from an older worker
-        error = OwnerError(reason)
+    error = OwnerError(reason["text"])
+    error.original = rebuild_error(reason)
     if sent.is_streaming:
         # Without the middleware, an exception of the application ends no other request.
         abort_response(scope, may_end_others=isinstance(error.original, ResponseInterrupted))

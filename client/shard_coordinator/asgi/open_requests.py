@@ -101,8 +101,8 @@ class OpenRequests:
             _log.warning(
                 "forwarded_polls_abandoned count=%d hint=%s",
                 len(polls),
-                "their handlers may still take items that reach no client; upgrade owners before"
-                " 0.13.0, or raise `leave_timeout_s` so that an exit outlasts a poll",
+                "their handlers may still take items that reach no client;"
+                " raise `leave_timeout_s` so that an exit outlasts a poll",
             )
 
     async def finish(self, ends_at: float) -> None:

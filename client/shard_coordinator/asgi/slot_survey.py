@@ -78,7 +78,7 @@ class SlotSurvey:
             async with asyncio.timeout(_TIMEOUT_S):
                 link = await self._peers.link(address, own_name)
                 kind, response = await link.ask(Control.HAS_SLOTS)
-                if link.is_open:  # a worker before 0.17.0 rejects the question
+                if link.is_open:
                     self._has_slots[address] = kind is Kind.END and response is True
                     return
         await asyncio.sleep(_RETRY_S)

@@ -23,7 +23,6 @@ from shard_coordinator.asgi.link import peers, server, unix, wire
 from shard_coordinator.asgi.link.channels import Kind, Link
 from shard_coordinator.asgi.link.health import TICK_S, PeerHealth
 from shard_coordinator.asgi.link.identity import Credentials
-from shard_coordinator.asgi.link.old_link import run_old_link
 from shard_coordinator.asgi.link.wire import Wire
 from tests.asgi.workers import WebWorkers
 from tests.waiting import until
@@ -152,7 +151,7 @@ async def test_a_link_ends_only_if_the_other_worker_ignores_a_ping(responds, is_
 
 
 @pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
-@pytest.mark.parametrize("kind", ["unix", "tls", "old"])
+@pytest.mark.parametrize("kind", ["unix", "tls"])
 def test_a_worker_serves_each_kind_of_link_on_both_event_loops(run, kind, monkeypatch):
     monkeypatch.setattr(unix, "HAS_UNIX_LINKS", kind == "unix")
     for module in (peers, server):
@@ -167,16 +166,11 @@ def test_a_worker_serves_each_kind_of_link_on_both_event_loops(run, kind, monkey
         router = SimpleNamespace(executors=lambda: table)
         owner = server.PeerServer(Credentials(), router, PeerHealth(), echo)
         client, address = peers.PeerClient(caller), await owner.listen("127.0.0.1", 0)
-        async with asyncio.TaskGroup() as tasks:
-            if kind == "old":
-                opened = asyncio.Future()
-                proof = caller.proof_for(address)
-                tasks.create_task(run_old_link(address, "b", proof, opened.set_result))
-            link = await (opened if kind == "old" else client.link(address, "b"))
-            assert await link.open("request").get() == (Kind.END, "request")
-            await owner.close()
-            await until(lambda: not link.is_open)
-            await client.close()
+        link = await client.link(address, "b")
+        assert await link.open("request").get() == (Kind.END, "request")
+        await owner.close()
+        await until(lambda: not link.is_open)
+        await client.close()
 
     with ThreadPoolExecutor() as threads:  # leaves this thread's event loop to the other tests
         threads.submit(run, exchange()).result()

@@ -16,7 +16,6 @@ import msgspec
 
 from tests.compat.format_script import formats_by_path
 from tests.compat.job_error_script import meaning_of, written_records
-from tests.compat.link_script import EXCHANGES, exchange_frames
 from tests.compat.recorder import (
     interfaces,
     journal,
@@ -55,7 +54,6 @@ if __name__ == "__main__":
     write("replays.msgpack.gz", replays.record_replays())
     write("journal.msgpack.gz", asyncio.run(journal.record_journal()))
     write("transfer.msgpack.gz", asyncio.run(transfer.record_transfer()))
-    write("link.msgpack.gz", {name: asyncio.run(exchange_frames(name)) for name in EXCHANGES})
     exchanges = {name: asyncio.run(exchange_messages(name)) for name in SOCKET_EXCHANGES}
     write("socket_link.msgpack.gz", {"names": link_names(), "exchanges": exchanges})
     write("sql.msgpack.gz", asyncio.run(sql.record_sql()))

@@ -32,9 +32,9 @@ class Kind(enum.IntEnum):
     GOODBYE = 4  # the owner is exiting, and rejects all open and future channels
     END = 5  # the application returned
     REJECT = 6  # the application never saw the request
-    FAIL = 7  # the application raised an exception; the payload is a text or describes it
+    FAIL = 7  # the application raised an exception; the payload describes it
     ABORT = 8  # the other side is gone
-    RESPONSE = 9  # the start and the whole body of an HTTP response; not on the old link
+    RESPONSE = 9  # the start and the whole body of an HTTP response
 
 
 _encode: Final = msgspec.msgpack.Encoder(enc_hook=to_builtin).encode

@@ -14,5 +14,5 @@ class Control(enum.StrEnum):
     EXISTING_SESSION = "\0existing"  # run a request of one of your sessions
     LOAD = "\0load"  # how busy are you?
     HAS_LEASE = "\0lease"  # is your lease being renewed?
-    END_POLL = "\0end-poll"  # end the long poll on the channel that the scope names; since 0.13.0
-    HAS_SLOTS = "\0slots"  # do you have `max_concurrent_requests`? since 0.17.0
+    END_POLL = "\0end-poll"  # end the long poll on the channel that the scope names
+    HAS_SLOTS = "\0slots"  # do you have `max_concurrent_requests`?

@@ -71,7 +71,7 @@ class PeerHealth:
 
     def __init__(self) -> None:
         self._incoming: Final[dict[Wire, _Watch]] = {}
-        self._outgoing: Final[dict[str, _Watch]] = {}  # aiohttp watches the links to older workers
+        self._outgoing: Final[dict[str, _Watch]] = {}
         self._failures: Final[dict[str, _Failure]] = {}
 
     async def watch_incoming(self, wire: Wire) -> None:

@@ -43,7 +43,7 @@ class Members:
     async def _find_departed(self, name: str, is_proven: Callable[[str], bool]) -> str | None:
         if lease_now_s() < self._paused_until:
             return None  # a worker tries again
-        with contextlib.suppress(errors.ShardCoordinatorError):  # also from an older node
+        with contextlib.suppress(errors.ShardCoordinatorError):
             find = self._router._find_departed  # noqa: SLF001 - internal to the kit
             if address := await find(name, is_proven, _REQUEST_TIMEOUT_S):
                 return address

@@ -26,7 +26,6 @@ from shard_coordinator.asgi.link.channels import Kind, Link
 from shard_coordinator.asgi.link.control import Control
 from shard_coordinator.asgi.link.health import PeerHealth
 from shard_coordinator.asgi.link.identity import Credentials, Purpose
-from shard_coordinator.asgi.link.old_link import run_old_link
 from shard_coordinator.asgi.link.wire import CONNECT_TIMEOUT_S, PROTOCOL, Wire
 from shard_coordinator.errors import Misdirected
 
@@ -117,24 +116,14 @@ class PeerClient:
         try:
             async with contextlib.AsyncExitStack() as stack:
                 connecting = await stack.enter_async_context(asyncio.timeout(CONNECT_TIMEOUT_S))
-
-                def set_link(link: Link) -> None:
-                    connecting.reschedule(None)
-                    self._open[address] = link
-                    self.health.note_response(address)
-                    pending.set_result(link)
-
                 wire = await unix.connect(address) or await self._connect_by_tls(address)
                 stack.push_async_callback(wire.close)
-                if wire.is_to_older_worker:
-                    wire.abort()
-                    await run_old_link(
-                        address, name, self._credentials.proof_for(address), set_link
-                    )
-                else:
-                    await self._shake_hands(wire, address, name)
-                    set_link(wire.open_link())
-                    await self.health.watch_outgoing(address, wire)
+                await self._shake_hands(wire, address, name)
+                connecting.reschedule(None)
+                self._open[address] = link = wire.open_link()
+                self.health.note_response(address)
+                pending.set_result(link)
+                await self.health.watch_outgoing(address, wire)
         except (OSError, ValueError) as error:
             cause = str(error) or host_name(host_of(address) or "").explain_timeout(
                 f"no connection within {CONNECT_TIMEOUT_S:g} s"
@@ -146,8 +135,8 @@ class PeerClient:
                 self.health.note_failure(address, since, failure)
         finally:
             del self._links[address]
-            link = self._open.pop(address, None)
-            if link is not None and link.has_got_goodbye:
+            ended = self._open.pop(address, None)
+            if ended is not None and ended.has_got_goodbye:
                 self.departed.add(address)
                 self.health.forget(address)
             if not pending.done():
@@ -173,6 +162,8 @@ class PeerClient:
         return wire
 
     async def _shake_hands(self, wire: Wire, address: str, name: str) -> None:
+        if wire.has_other_protocol:
+            raise ConnectionRefusedError("the worker's kit is too old for this one; upgrade it")
         purpose = Purpose.TLS_CALL if wire.tls else Purpose.UNIX_CALL
         wire.write_handshake(name, self._credentials.proof_for(address, purpose))
         refusal, proof = await wire.read_handshake()

@@ -13,7 +13,6 @@ from shard_coordinator.asgi.link.channels import Channel, Kind, Link
 from shard_coordinator.asgi.link.health import PeerHealth
 from shard_coordinator.asgi.link.identity import Credentials, Purpose
 from shard_coordinator.asgi.link.members import Members
-from shard_coordinator.asgi.link.old_link import OldLinkServer
 from shard_coordinator.asgi.link.wire import CONNECT_TIMEOUT_S, PROTOCOL, Wire
 from shard_coordinator.router import Router
 
@@ -42,13 +41,11 @@ class PeerServer:
         self._connections: Final[set[asyncio.Task[None]]] = set()
         self._requests: Final[set[asyncio.Task[None]]] = set()
         self._is_closing = False
-        self._old: Final = OldLinkServer(self._check_caller, self._open, self._keep)
 
     async def listen(
         self, host: str, port: int, advertise_host: str | None = None, advertise_port: int = 0
     ) -> str:
         """Open the port and the Unix socket, and return the address to register."""
-        await self._old.runner.setup()
         context = self._credentials.server_context()
         context.set_alpn_protocols([PROTOCOL])
 
@@ -80,13 +77,10 @@ class PeerServer:
         for server in self._servers:
             server.close()
         await cancel_tasks(self._connections)
-        await self._old.runner.cleanup()
 
     def _connected(self, wire: Wire) -> None:
-        if self._is_closing:
+        if self._is_closing or wire.has_other_protocol:
             wire.transport.abort()
-        elif wire.is_to_older_worker:
-            self._old.take_over(wire.transport)
         else:
             task = asyncio.create_task(self._accept(wire))
             self._connections.add(task)
@@ -106,9 +100,7 @@ class PeerServer:
             wire.write_handshake("", self._credentials.proof_for(caller, Purpose.RESPONSE))
             await self._keep(wire.open_link(self._open), self._health.watch_incoming(wire))
 
-    async def _check_caller(
-        self, name: str, proof: str, purpose: Purpose = Purpose.TLS_CALL
-    ) -> tuple[str, str]:
+    async def _check_caller(self, name: str, proof: str, purpose: Purpose) -> tuple[str, str]:
         """Return the caller's address, and why it gets no link, or nothing."""
         caller = await self._members.find(
             name, lambda address: self._credentials.accepts(proof, address, purpose)

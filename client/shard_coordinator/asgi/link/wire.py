@@ -14,7 +14,7 @@ from shard_coordinator._support.forks import close_in_children
 from shard_coordinator._support.secret_values import Secret
 from shard_coordinator.asgi.link.channels import EMPTY_BATCH, Link, OnOpen
 
-PROTOCOL: Final = "shard-link/2"  # for ALPN; workers before 0.4.0 name none
+PROTOCOL: Final = "shard-link/2"  # for ALPN
 CONNECT_TIMEOUT_S: Final = 3.0  # including the handshake
 _HANDSHAKE_BYTES_MAX: Final = 4096
 _PING: Final = bytes(4)  # the length of an empty message
@@ -42,8 +42,8 @@ class Wire(asyncio.Protocol):
         self._responded_at = -math.inf
 
     @property
-    def is_to_older_worker(self) -> bool:
-        """Whether the other end knows only the link of `old_link`."""
+    def has_other_protocol(self) -> bool:
+        """Whether the other end of a TLS connection has not agreed to `PROTOCOL`."""
         return self.tls is not None and self.tls.selected_alpn_protocol() != PROTOCOL
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:

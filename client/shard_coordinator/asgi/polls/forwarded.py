@@ -17,7 +17,7 @@ class ForwardedPoll(Exchange):
         self._channel: Final = channel
 
     def disconnect(self, now: float) -> None:
-        """Ask the owner to end the poll. One before 0.13.0 lets it run to its own end."""
+        """Ask the owner to end the poll."""
         if self.is_complete or self.is_reconnecting_stream(self._scope):
             super().disconnect(now)
         elif not self._has_asked:

@@ -15,7 +15,7 @@ CURRENT_LIMIT: Final = "starlette.max_body_size"
 """The scope key under which Starlette states the limit in force."""
 SENDER_LIMIT: Final = "shard_coordinator.max_body_size"
 """The scope key of the receiving worker's limit, if the body may exceed it. Only such a request
-gets a `RAISE_LIMIT`, which older workers do not know."""
+gets a `RAISE_LIMIT`."""
 RAISE_LIMIT: Final = "shard_coordinator.raise_max_body_size"
 """The type of the owner's message."""
 

@@ -61,7 +61,7 @@ class RoutingCookie:
     """Names a browser's worker. It is separate, so that no concurrent response overwrites an id.
 
     Services on one host can have the same id cookie, so each has its own `NAME-worker-SERVICE`.
-    Workers before 0.5.0 know only `NAME-worker`, which is set too. Each has a partitioned copy.
+    `NAME-worker` is set too, for a CDN that passes only that name. Each has a partitioned copy.
     """
 
     def __init__(self, id_cookie: bytes, attributes: CookieAttributes, namespace: str) -> None:
