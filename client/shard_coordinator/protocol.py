@@ -59,7 +59,7 @@ class ProcessSignals(Struct, frozen=True, omit_defaults=True):
     backlog: float | UnsetType = UNSET
     busy_ratio: float | UnsetType = UNSET  # 1 if the process has no time left
     move_pause_s: float | UnsetType = UNSET  # how long a stop and a start usually take
-    job_slots: int = 0  # if they are the default capacity; needs `accepts_jobs`
+    job_slots: int = 0  # if they are the default capacity
 
 
 class Work(Struct, frozen=True, omit_defaults=True):
@@ -166,10 +166,10 @@ class Heartbeat(Struct, frozen=True, omit_defaults=True):
     job_ages: dict[str, float] = {}  # by key, the seconds that its oldest work has run
     key_list: KeyListReport | UnsetType = UNSET
     runs_tasks: bool = False  # its shards are spread even under a low load
-    child_errors: dict[str, str] = {}  # by key; needs `accepts_extensions`
-    jobs: dict[str, JobReport] = {}  # by name; this and later fields need `accepts_jobs`
+    child_errors: dict[str, str] = {}  # by key
+    jobs: dict[str, JobReport] = {}  # by name
     wants_probe: bool = False  # after `follows_crash`, until a shard has worked
-    health: HealthReport | UnsetType = UNSET  # needs `accepts_health`
+    health: HealthReport | UnsetType = UNSET
 
 
 class EpochRef(Struct, frozen=True):
@@ -212,7 +212,7 @@ class Acks(Struct, frozen=True, omit_defaults=True):
     finished: list[EpochRef] = []
     failed_stops: list[FailedStop] = []
     is_repeat: bool = False  # these failed stops were counted before
-    is_early: bool = False  # `idle` ends for lack of memory; nodes before 0.17.0 reject this
+    is_early: bool = False  # `idle` ends for lack of memory
 
 
 class JobProgress(Struct, frozen=True, gc=False, omit_defaults=True):
@@ -250,7 +250,7 @@ class JobsRequest(Struct, frozen=True, omit_defaults=True):
     records: list[JobProgress] = []
     read: list[str] = []  # shard keys
     late_s: float = 0.0
-    runs: list[RequestedRun] = []  # needs `accepts_jobs`
+    runs: list[RequestedRun] = []
 
 
 # Responses to executors
@@ -266,31 +266,22 @@ class HeartbeatAnswer(Struct, frozen=True):
     term: int = 0
     on_lease_loss: str = "stop"
     not_renewed: list[str] = []  # shards excluded from the renewal: their release is overdue
-    accepts_starting: bool = False  # older nodes reject `Heartbeat.starting`
     idle_shard_ttl_s: float | None = None
     report_interval_s: float = 0.0  # how long heartbeats may omit unchanged `shards`
-    # Older nodes omit this, and reject `Heartbeat.stopping`, `.connected` and `Acks.failed_stops`.
     release_timeout_s: float | None = None
     can_hand_off: bool = True  # false if the executor is leaving and no other takes shards
-    accepts_waiting: bool = False  # older nodes reject the heartbeat's fields from `busy` on
-    accepts_traffic: bool = False  # older nodes reject `Heartbeat.traffic`
     is_cut_off: bool = False  # it gets no shards, because its links, store or health check fail
-    accepts_failing: bool = False  # older nodes reject `failing`, `warning` and `fence_epoch`
     give_up: list[EpochRef] = []  # failing shards to stop, and then to acknowledge as `failed`
-    accepts_store: bool = False  # older nodes reject the `store_*` fields of `Traffic`
-    accepts_notice: bool = False  # older nodes reject the heartbeat's fields from `notice` on
     listed_elsewhere: list[str] = []  # of `key_list.unlisted`
     report_starts: bool = False  # the leader wants a heartbeat as soon as new shards run
-    accepts_extensions: bool = False  # nodes before 0.7.0 reject `busy_ratio` and later fields
     wants_cpu_loads: bool = False  # another executor's loads do not include blocked time
     regressions: int = 0  # shards that began to fail here, and are not known to be broken
     backoff: str = ""  # why the executor is backed off: "failed_starts" or "crashes"
     is_outage: bool = False  # most of the namespace fails
-    accepts_jobs: bool = False  # nodes before 0.8.0 reject `Heartbeat.jobs` and later fields
     has_job_runs: bool = False  # a `JobsRequest` would return requested runs
     follows_crash: bool = False  # at a join: the previous incarnation crashed soon after its start
-    accepts_health: bool = False  # nodes before 0.16.0 reject `Heartbeat.health`
-    cut_off_cause: str = ""  # with `is_cut_off`; nodes before 0.17.0 omit it
+    accepts_health: bool = False  # the newest flag; a leader without it is too old for this kit
+    cut_off_cause: str = ""  # with `is_cut_off`
 
 
 class Assignment(Struct, frozen=True):

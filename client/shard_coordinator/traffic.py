@@ -40,11 +40,6 @@ class Traffic(Struct, frozen=True, omit_defaults=True):
     store_error: str = ""
 
 
-def without_store(traffic: Traffic) -> Traffic:
-    """Remove the fields that nodes reject unless they respond with `accepts_store`."""
-    return replace(traffic, store_worked_s=None, store_failing_s=None, store_error="")
-
-
 def bounded(traffic: Traffic) -> Traffic:
     """Keep only as many unreachable executors as a heartbeat may have."""
     ages = traffic.unreachable

@@ -101,8 +101,7 @@ class Components:
 
         def follow() -> None:
             self.runner.waits.set_unhealthy(check.failing_since, requests_s)
-            if self.heartbeats.features.accepts_health:
-                self.heartbeats.send_now()
+            self.heartbeats.send_now()
 
         # The check causes moves just when saves may fail, so those moves must be able to wait.
         self.runner.stores.on_open = lambda: self.runner.waits.enable(FINISH_TIMEOUT_S)
@@ -189,8 +188,6 @@ def build_components(
         profile,
         connection,
         incarnation=incarnation,
-        accepts_failed_stops=lambda: heartbeats.reports_stops,
-        accepts_fence_epochs=lambda: heartbeats.features.accepts_failing,
         rng=rng,
         on_closed=send_heartbeat,  # which confirms that the incarnation is closed, and rejoins
     )
@@ -244,7 +241,6 @@ def build_components(
         connection,
         runner,
         incarnation=incarnation,
-        term=lambda: heartbeats.response.term,
         clock=clock,
     )
     return Components(

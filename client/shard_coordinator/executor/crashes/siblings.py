@@ -106,7 +106,7 @@ class SiblingWatcher:
                 return False
             if error.reason == "namespace_not_found":
                 return False  # a new local node creates it at the first heartbeat
-            # The node is older, or the token is limited to other names.
+            # The token may be limited to other names.
             _log.warning(
                 "exit_not_reported executor=%s error=%s hint=%s",
                 name,

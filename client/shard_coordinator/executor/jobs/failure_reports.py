@@ -161,13 +161,6 @@ class FailureReports:
                 break  # the rest would not change the executor's readiness
         return failed, succeeded | set(map(_lookups_of, self._looked_up)), first_runs_s
 
-    def last_error(self, key: str) -> tuple[str, int] | None:
-        """Return the text and the fence's epoch of a failing job of the shard, if it has one."""
-        for job in self._tenants[key].jobs if key in self._tenants else ():
-            if failures := _describe(job, self._now_ms(), with_error=True):
-                return failures.error, failures.fence_epoch
-        return None
-
     def by_shard(self) -> dict[str, Failures]:
         """Describe each shard by the job that has failed for the longest time."""
         now_ms = self._now_ms()

@@ -7,7 +7,7 @@
 
 The next owner needs the number of attempts, or every deploy would grant a job its `retries` again.
 It also needs to tell a schedule's error, which ends when the schedule is known, from a run's, which
-ends when a run succeeds. Both are in the text, because nodes of 0.7.0 refuse any further field.
+ends when a run succeeds. Both are in the text, because the stored record has no other field.
 """
 
 import re

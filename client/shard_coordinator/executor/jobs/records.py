@@ -131,7 +131,7 @@ class JobRecords:
         self._has_news.set()
 
     async def run(self, stored_jobs: list[str]) -> None:
-        """Send requests until cancelled. Raises if the nodes have never supported jobs."""
+        """Send requests until cancelled."""
         failures = 0
         while True:
             self.is_busy = True
@@ -162,7 +162,7 @@ class JobRecords:
             records=batch,
             read=[shard.key for shard in shards],
             late_s=self._reader.late_s(),
-            runs=self._runs_to_report(),
+            runs=list(islice(self._unreported.values(), _RUNS_MAX)),
         )
         call, sent_at = (
             calls.jobs(self._profile.namespace, self._profile.name, request),
@@ -184,12 +184,6 @@ class JobRecords:
         self._exchange_runs(request.runs, response.runs)
         has_more = self._unread or self._unreported or len(batch) == _BATCH_MAX
         return 0.0 if has_more else response.interval_s
-
-    def _runs_to_report(self) -> list[RequestedRun]:
-        heartbeats = self._components.heartbeats
-        if heartbeats.has_response and not heartbeats.response.accepts_jobs:
-            self._unreported.clear()  # a node of 0.7.0 would refuse the records with them
-        return list(islice(self._unreported.values(), _RUNS_MAX))
 
     def _exchange_runs(self, sent: list[RequestedRun], offers: list[RequestedRun]) -> None:
         for run in sent:
@@ -228,13 +222,6 @@ class JobRecords:
         self._has_written.set()
 
     def _handle_failure(self, error: errors.ShardCoordinatorError, failures: int) -> None:
-        lacks_route = isinstance(error, errors.NotFound) and error.reason != "namespace_not_found"
-        if self._responded_at is None and (lacks_route or isinstance(error, errors.Conflict)):
-            raise errors.Conflict(
-                "`@executor.job` needs release 0.7.0 or later on every node, and all nodes up at"
-                f" its first use. Upgrade the nodes first. The leader responded: {error}",
-                reason="conflict",
-            ) from None
         is_lasting = failures % _LOG_EVERY == _LOG_EVERY - 1
         is_refusal = isinstance(error, errors.Refused) or proxies.was_not_forwarded(error)
         level = logging.WARNING if is_lasting or (is_refusal and failures == 0) else logging.DEBUG

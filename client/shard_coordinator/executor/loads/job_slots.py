@@ -1,12 +1,11 @@
 """Makes the slots for scheduled jobs the capacity of an executor that declares none.
 
 The load of jobs is in slots, so the default capacity of 1 would make one running job a full worker.
-But capacities are also weights. Beside a worker of 0.7.0, which has that default, ten slots would
+But capacities are also weights. Beside a worker that has that default, ten slots would
 attract ten times the shards. And slots say nothing about a load in the user's own unit.
 
 So the slots count only while they do for the whole namespace. Executors for which they can count
 send a `busy_ratio`, and the leader responds with `wants_cpu_loads` while any other sends none.
-They also need a leader of 0.8.0, because older ones would enforce them like a declared capacity.
 """
 
 import math
@@ -24,13 +23,13 @@ class JobSlots:
     def __init__(self, count: int, held: HeldShards) -> None:
         self.count: Final = count
         self._held: Final = held
-        self._do_peers_differ = self._is_leader_older = False
+        self._do_peers_differ = False
         self._term, self._leader_knows_at = 0, -math.inf
 
     @property
     def is_capacity(self) -> bool:
         """Whether the slots are reported as the capacity."""
-        return not (self._do_peers_differ or self._is_leader_older or self._held.has_measured_loads)
+        return not (self._do_peers_differ or self._held.has_measured_loads)
 
     @property
     def capacity(self) -> float:
@@ -48,7 +47,7 @@ class JobSlots:
         was_capacity = self.is_capacity
         if self._term not in (0, response.term):  # a new leader has not heard from all peers yet
             self._leader_knows_at = now + response.lease_ttl_s
-        self._term, self._is_leader_older = response.term, not response.accepts_jobs
+        self._term = response.term
         # The flag is named for what a `LoadRecorder` does about such a peer.
         has_peer_without_ratio = response.wants_cpu_loads
         if has_peer_without_ratio or now >= self._leader_knows_at:

@@ -2,15 +2,12 @@
 
 import asyncio
 import contextlib
-import dataclasses
 import logging
 import random
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 from itertools import islice
 from typing import Final, NamedTuple, Self
-
-import msgspec
 
 from shard_coordinator import calls, errors, proxies
 from shard_coordinator._support.connection.retry import (
@@ -249,8 +246,6 @@ class AckSender:
         connection: Connection,
         *,
         incarnation: Callable[[], str],
-        accepts_failed_stops: Callable[[], bool],
-        accepts_fence_epochs: Callable[[], bool],
         rng: random.Random,
         on_closed: Callable[[], object],
     ) -> None:
@@ -259,8 +254,6 @@ class AckSender:
         self._incarnation: Final = incarnation
         self._rng: Final = rng
         self._on_closed: Final = on_closed
-        self._accepts_failed_stops: Final = accepts_failed_stops
-        self._accepts_fence_epochs: Final = accepts_fence_epochs
         # Holds the latest epoch per shard and outcome, so the assigned shards bound its size. A
         # failed stop precedes its release, so whoever waits for the release sees the failure.
         self._pending: dict[tuple[Outcome | str, str], Acknowledge | FailedStop] = {}
@@ -338,13 +331,8 @@ class AckSender:
                 self._unrecorded = []
 
     async def _send(self, batch: list[Acknowledge | FailedStop]) -> None:
-        if not self._accepts_fence_epochs():
-            batch = [_without_fence_epoch(ack) for ack in batch]
         steps = [ack for ack in batch if isinstance(ack, Acknowledge)]
-        is_accepted = self._accepts_failed_stops()
-        failed_stops = [ack for ack in batch if isinstance(ack, FailedStop) and is_accepted]
-        if not steps and not failed_stops:
-            return
+        failed_stops = [ack for ack in batch if isinstance(ack, FailedStop)]
 
         def refs(outcome: Outcome) -> list[EpochRef]:
             return [EpochRef(ack.key, ack.epoch) for ack in steps if ack.outcome is outcome]
@@ -361,17 +349,9 @@ class AckSender:
             failed_stops=failed_stops,
         )
         call = calls.acks(self._profile.namespace, self._profile.name, acks)
-        try:
-            response = await self._connection.once(call, timeout_s=_ACK_TIMEOUT_S)
-            if failed_stops and decoded_answer(call, response).repeat_failed_stops:
-                self._unrecorded = [*self._unrecorded, *failed_stops][-ACKS_MAX:]
-        except errors.Invalid:
-            if any(ack.fence_epoch for ack in batch):  # a node of 0.4.0 leads now
-                await self._send([_without_fence_epoch(ack) for ack in batch])
-                return
-            if not failed_stops:
-                raise
-            await self._send([*steps])  # an older node leads now
+        response = await self._connection.once(call, timeout_s=_ACK_TIMEOUT_S)
+        if failed_stops and decoded_answer(call, response).repeat_failed_stops:
+            self._unrecorded = [*self._unrecorded, *failed_stops][-ACKS_MAX:]
 
     def _drop(self, batch: list[Acknowledge | FailedStop]) -> None:
         for ack in batch:
@@ -379,12 +359,6 @@ class AckSender:
                 del self._pending[_slot(ack)]
         self._rejected_at = None
         self._has_reported.set()
-
-
-def _without_fence_epoch(ack: Acknowledge | FailedStop) -> Acknowledge | FailedStop:
-    if isinstance(ack, Acknowledge):
-        return dataclasses.replace(ack, fence_epoch=0)
-    return msgspec.structs.replace(ack, fence_epoch=0)
 
 
 def _slot(ack: Acknowledge | FailedStop) -> tuple[Outcome | str, str]:

@@ -12,17 +12,15 @@ from shard_coordinator._support.user_code.redaction import TEXT_CHARS_MAX, redac
 from shard_coordinator.activity import Activity
 from shard_coordinator.executor.crashes.name_lock import NameLock
 from shard_coordinator.executor.loads.process_monitor import ProcessMonitor
-from shard_coordinator.executor.session.features import NO_RESPONSE, admits
 from shard_coordinator.executor.session.health_check import HealthCheck
 from shard_coordinator.executor.session.profile import ExecutorProfile
 from shard_coordinator.executor.shards.runner import ShardRunner
 from shard_coordinator.protocol import (
     Heartbeat,
-    HeartbeatAnswer,
     KeyListReport,
     ProcessSignals,
 )
-from shard_coordinator.traffic import Traffic, bounded, without_store
+from shard_coordinator.traffic import Traffic, bounded
 
 _log: Final = logging.getLogger("client.heartbeats")
 
@@ -56,74 +54,59 @@ class HeartbeatBody:
         self._other_work: Final = other_work
         self._traffic: Final = traffic or runner.stores.traffic
 
-    def complete(
-        self,
-        session: Heartbeat,
-        features: HeartbeatAnswer,
-        now: float,
-        *,
-        lock: NameLock | None,
-        is_drained: bool,
-    ) -> Heartbeat:
-        """Add the fields that the leader accepts to those of the lease."""
+    def with_profile(self, session: Heartbeat) -> Heartbeat:
+        """Add the fields that every heartbeat needs to those of the lease."""
         profile = self._profile
-        stopping = self._runner.stopping(is_leaving=session.status == "leaving")
-        connected = [shard.key for shard in self._runner.in_use() if shard.activity.is_connected]
-        process = self._read_process(features, now)  # this also updates the capacity
-        heartbeat = replace(
+        return replace(
             session,
-            stopping=stopping if admits(features, "stopping") else [],
-            connected=connected if admits(features, "connected") else [],
             last_held=self._runner.reconciler.last_held(),
             host=profile.host,
             address=profile.address,
             zone=profile.zone,
-            capacity=(self._monitor.recorded or self._monitor.job_slots or profile).capacity,
+            capacity=self._capacity,
             version=profile.version,
             labels=dict(profile.labels),
             max_shards=profile.max_shards,
             max_memory=profile.max_memory,
-            runs_tasks=self.runs_tasks and admits(features, "runs_tasks"),
-            wants_probe=self.wants_probe and admits(features, "wants_probe"),
+        )
+
+    def with_reports(
+        self, heartbeat: Heartbeat, now: float, *, lock: NameLock | None, is_drained: bool
+    ) -> Heartbeat:
+        """Add the optional fields."""
+        runner, waits, other = self._runner, self._runner.waits, self._other_work
+        process = self._read_process(now)  # this also updates the capacity
+        failing = runner.failures.report(now)
+        return replace(
+            heartbeat,
+            capacity=self._capacity,
             process=process,
-            traffic=self._read_traffic(features),
-            warning=self._warnings() if admits(features, "warning") else "",
-            notice=self._notices(lock) if admits(features, "notice") else "",
-            child_errors=self._runner.child_errors(_CHILD_ERRORS_MAX)
-            if admits(features, "child_errors")
-            else {},
-            job_ages=self._work_ages(now) if admits(features, "job_ages") else {},
+            stopping=runner.stopping(is_leaving=heartbeat.status == "leaving"),
+            connected=[shard.key for shard in runner.in_use() if shard.activity.is_connected],
+            runs_tasks=self.runs_tasks,
+            wants_probe=self.wants_probe,
+            traffic=self._read_traffic(),
+            warning=self._warnings(),
+            notice=self._notices(lock),
+            child_errors=runner.child_errors(_CHILD_ERRORS_MAX),
+            job_ages=self._work_ages(now),
+            health=UNSET if self.health_check is None else self.health_check.report(now),
+            jobs=heartbeat.jobs if runner.jobs is None else runner.jobs.report(),
+            # An empty report says that tasks work here. Plain callbacks cannot tell that.
+            failing=failing if runner.failures.is_in_use else UNSET,
+            key_list=self.key_list() or UNSET,
+            busy=waits.busy(runner.in_use(), now),
+            waiting=waits.waiting(now),
+            interrupted=waits.interrupted,
+            other_work=waits.other_work(other, now, is_drained=is_drained) if other else UNSET,
         )
-        if admits(features, "health") and self.health_check is not None:
-            heartbeat = replace(heartbeat, health=self.health_check.report(now))
-        if admits(features, "jobs") and self._runner.jobs is not None:
-            heartbeat = replace(heartbeat, jobs=self._runner.jobs.report())
-        failing = self._runner.failures.report(
-            now,
-            with_work=admits(features, "failing.*.did_work"),
-            with_extensions=admits(features, "failing.*.needs_job"),
-        )
-        # An empty report tells the leader that tasks work here. Plain callbacks cannot tell that.
-        if admits(features, "failing") and self._runner.failures.is_in_use:
-            heartbeat = replace(heartbeat, failing=failing)
-        # The first heartbeat includes `other_work`, or an early drain would not wait for that work.
-        # A leader before 0.4.0 rejects that heartbeat, which is then repeated without the field.
-        reports_work = admits(features, "waiting") or features is NO_RESPONSE
-        return self._with_work(heartbeat, now, is_drained=is_drained) if reports_work else heartbeat
 
-    def read_key_list(self, features: HeartbeatAnswer) -> KeyListReport | None:
-        """Return the report of the list of keys. An older leader gets no `is_stale`."""
-        key_list = self.key_list()
-        if key_list is not None and not admits(features, "key_list.is_stale"):
-            return replace(key_list, is_stale=False) if key_list.digest else None
-        return key_list
+    @property
+    def _capacity(self) -> float:
+        return (self._monitor.recorded or self._monitor.job_slots or self._profile).capacity
 
-    def _read_process(self, features: HeartbeatAnswer, now: float) -> ProcessSignals:
+    def _read_process(self, now: float) -> ProcessSignals:
         process = self._monitor.read(now)
-        if process.job_slots and not admits(features, "process.job_slots"):
-            process = replace(process, job_slots=0, busy_ratio=UNSET)
-        if not admits(features, "process.busy_ratio"):
-            return replace(process, busy_ratio=UNSET)
         pause_s = self._runner.pauses.typical_s()
         if pause_s is None:
             return process
@@ -142,15 +125,11 @@ class HeartbeatBody:
         of_lock = "" if lock is None else lock.notice()
         return join_texts([self.list_notice(), *self._runner.notices(), of_lock])
 
-    def _read_traffic(self, features: HeartbeatAnswer) -> Traffic | UnsetType:
-        if not admits(features, "traffic"):
-            return UNSET
+    def _read_traffic(self) -> Traffic | UnsetType:
         try:
             if (traffic := self._with_all_unsaved(self._traffic())) is None:
                 return UNSET
-            traffic = bounded(replace(traffic, store_error=redacted(traffic.store_error)))
-            has_store = admits(features, "traffic.store_error")
-            return traffic if has_store else without_store(traffic)
+            return bounded(replace(traffic, store_error=redacted(traffic.store_error)))
         except Exception:  # noqa: BLE001 - user code must not cost the lease
             _log.exception("callback_failed callback=traffic")
             return UNSET
@@ -162,16 +141,6 @@ class HeartbeatBody:
         own = traffic or Traffic()
         unsaved_s = self._runner.stores.unsaved_s()
         return replace(own, unsaved_s=unsaved_s) if unsaved_s > own.unsaved_s else traffic
-
-    def _with_work(self, heartbeat: Heartbeat, now: float, *, is_drained: bool) -> Heartbeat:
-        waits, other = self._runner.waits, self._other_work
-        return replace(
-            heartbeat,
-            busy=waits.busy(self._runner.in_use(), now),
-            waiting=waits.waiting(now),
-            interrupted=waits.interrupted,
-            other_work=waits.other_work(other, now, is_drained=is_drained) if other else UNSET,
-        )
 
 
 def join_texts(texts: list[str]) -> str:

@@ -1,9 +1,10 @@
 """The background task that renews the lease, and rejoins after an expiry.
 
-`heartbeat_body` collects what a heartbeat reports, and `features` knows what the leader accepts.
+`heartbeat_body` collects what a heartbeat reports.
 """
 
 import asyncio
+import contextlib
 import logging
 import os
 import random
@@ -12,7 +13,6 @@ from collections.abc import Callable
 from typing import Final
 
 from msgspec import UNSET, UnsetType
-from msgspec.structs import replace
 
 from shard_coordinator import calls, errors, proxies
 from shard_coordinator._support.connection.endpoints import LOCAL
@@ -23,7 +23,6 @@ from shard_coordinator.executor.crashes.name_lock import NameLock
 from shard_coordinator.executor.loads.process_monitor import ProcessMonitor
 from shard_coordinator.executor.loads.shard_reports import ShardReports
 from shard_coordinator.executor.session.cut_off import CutOff, cut_off_cause
-from shard_coordinator.executor.session.features import NO_RESPONSE, admits, without_newest
 from shard_coordinator.executor.session.heartbeat_body import HeartbeatBody
 from shard_coordinator.executor.session.profile import ExecutorProfile
 from shard_coordinator.executor.shards.runner import ShardRunner
@@ -37,6 +36,9 @@ from shard_coordinator.traffic import Traffic
 
 _log: Final = logging.getLogger("client.heartbeats")
 
+# The API's defaults, used until the first response.
+NO_RESPONSE: Final = HeartbeatAnswer(lease_ttl_s=10.0, heartbeat_interval_s=2.0, cursor="")
+_TOO_OLD: Final = "the leader's release is too old for this kit; upgrade the nodes first"
 _UNDO_BY_STATUS: Final = {"cordoned": "uncordon", "draining": "undrain", "drained": "undrain"}
 # The longest lease accepted, far above any valid policy. A corrupt response must not grant an
 # endless lease.
@@ -85,8 +87,6 @@ class HeartbeatSender:
         self.cut_off: CutOff | None = None  # also in the time from the repair to its return
         self.interval_s = NO_RESPONSE.heartbeat_interval_s
         self.response = NO_RESPONSE  # the last one
-        # The same, without the `accepts_*` flags that a rejected heartbeat has since disproved.
-        self.features = NO_RESPONSE
         self.last_error: errors.ShardCoordinatorError | None = None
         self._profile: Final = profile
         self._connection: Final = connection
@@ -126,14 +126,9 @@ class HeartbeatSender:
         return self.response is not NO_RESPONSE
 
     @property
-    def reports_stops(self) -> bool:
-        """Whether the leader accepts reports of stops, also in acknowledgements."""
-        return admits(self.features, "stopping")
-
-    @property
     def has_unreported_interruptions(self) -> bool:
         """Whether the next heartbeat would report interrupted work."""
-        return admits(self.features, "interrupted") and self._runner.waits.interrupted > 0
+        return self._runner.waits.interrupted > 0
 
     def may_continue(self) -> bool:
         """Whether shards may keep running after the lease expires.
@@ -188,17 +183,20 @@ class HeartbeatSender:
         except TimeoutError:
             self.monitor.observe_lag(self._clock() - due_at)
 
-    async def _send(self) -> None:
+    async def _send(self, *, has_reports: bool = True) -> None:
+        """Send a heartbeat. A rejected report must not cost the lease, so retry without any."""
         self._sequence += 1
         timeout_s = attempt_timeout_s(self._lease_ttl_s, self.interval_s)
         # Count from before sending, so that the lease ends here before it ends on the coordinator.
         sent_at = self._clock()
-        heartbeat = self._build_heartbeat(sent_at)
-        key_list = self.body.read_key_list(self.features)
-        if key_list is not None and admits(self.features, "key_list"):
-            heartbeat = replace(heartbeat, key_list=key_list)
+        heartbeat = self.body.with_profile(self._build_heartbeat())
+        if has_reports:
+            is_drained = self.status in {"draining", "drained"}
+            heartbeat = self.body.with_reports(
+                heartbeat, sent_at, lock=self.lock, is_drained=is_drained
+            )
         heartbeat, report = self._reports.complete(
-            heartbeat, sent_at, self.interval_s, with_starting=admits(self.features, "starting")
+            heartbeat, sent_at, self.interval_s, with_starting=has_reports
         )
         self._reports.schedule.set_interval(0.0)  # after a failure, the next heartbeat has a report
         call = calls.heartbeat(self._profile.namespace, self._profile.name, heartbeat)
@@ -210,19 +208,20 @@ class HeartbeatSender:
         except (errors.IncarnationClosed, errors.Recovering):
             if report is not None:
                 raise
-            await self._send()  # a cluster that lost state accepts only an executor that reports
+            # A cluster that lost state accepts only an executor that lists its shards.
+            await self._send(has_reports=has_reports)
             return
         except (errors.Invalid, errors.Unreachable) as error:
             # A proxy may have a lower limit for bodies than the nodes.
             is_rejected = isinstance(error, errors.Invalid) or error.status == _TOO_LARGE
-            if not is_rejected or (older := without_newest(self.features, heartbeat)) is None:
+            if not (is_rejected and has_reports):
                 raise
-            self.features = older
-            await self._send()  # loads stay unacknowledged, so this heartbeat includes them
+            await self._send(has_reports=False)  # loads stay unacknowledged, so it includes them
             return
         cursor = _checked_cursor(renewal, response.status, seen)
+        await self._check_release(renewal, timeout_s)
         self._cluster_id = cursor.cluster_id
-        self.cut_off = cut_off_cause(renewal, heartbeat, self.cut_off)
+        self.cut_off = cut_off_cause(renewal)
         self._apply_settings(renewal)
         self._is_joining = False
         self._silent_since = None
@@ -238,21 +237,28 @@ class HeartbeatSender:
             sent_at, renewal.lease_ttl_s, self.interval_s, cursor, renewal.not_renewed
         )
         self._runner.give_up(renewal.give_up)
-        # An older leader knows no other lists. A newer one must first receive the report.
-        if key_list is not None and (
-            heartbeat.key_list is key_list or not admits(self.features, "key_list")
-        ):
-            self.body.on_key_list_response(key_list, renewal.listed_elsewhere)
+        if heartbeat.key_list is not UNSET:
+            self.body.on_key_list_response(heartbeat.key_list, renewal.listed_elsewhere)
         self.joined.set()
         if was_leaving:
             self.leave_acknowledged.set()
 
+    async def _check_release(self, renewal: HeartbeatAnswer, timeout_s: float) -> None:
+        """Refuse to join under a leader that is too old. Running shards keep their lease."""
+        if renewal.accepts_health:
+            return
+        if not self.joined.is_set():
+            call = calls.deregister(self._profile.namespace, self._profile.name, self.incarnation)
+            with contextlib.suppress(errors.ShardCoordinatorError):  # its lease then expires
+                await self._connection.once(call, timeout_s=timeout_s)
+            raise errors.Conflict(_TOO_OLD, reason="conflict")
+        if self.response.accepts_health:
+            _log.error("leader_too_old executor=%s hint=%s", self._profile.name, _TOO_OLD)
+
     def _apply_settings(self, renewal: HeartbeatAnswer) -> None:
         if not self.has_response:
             self.follows_crash = renewal.follows_crash
-        if self.body.health_check and renewal.accepts_health and not self.response.accepts_health:
-            self.send_now()  # until then, the leader takes this executor for healthy
-        self.response = self.features = renewal
+        self.response = renewal
         self._lease_ttl_s = renewal.lease_ttl_s
         self.interval_s = max(0.01, renewal.heartbeat_interval_s)
         has_changed = renewal.status != self.status and not self._is_leaving  # an exit also drains
@@ -267,7 +273,7 @@ class HeartbeatSender:
             )
         self.status = renewal.status
         if (recorded := self.monitor.recorded) is not None:
-            recorded.is_cpu_only = renewal.wants_cpu_loads or not renewal.accepts_extensions
+            recorded.is_cpu_only = renewal.wants_cpu_loads
         if (slots := self.monitor.job_slots) is not None and slots.follow(renewal, self._clock()):
             self.send_now()
         self.continues_on_loss = renewal.on_lease_loss == "continue"
@@ -277,8 +283,8 @@ class HeartbeatSender:
         if self._runner.jobs is not None:
             self._runner.jobs.follow_leader(renewal)
 
-    def _build_heartbeat(self, now: float) -> Heartbeat:
-        session = Heartbeat(
+    def _build_heartbeat(self) -> Heartbeat:
+        return Heartbeat(
             incarnation=self.incarnation,
             sequence=self._sequence,
             status="leaving" if self._is_leaving else "active",
@@ -286,10 +292,6 @@ class HeartbeatSender:
             joining=self._is_joining,
             predecessor_dead=self._dead_predecessor(),
             lease_ttl_s=UNSET if self._is_joining else self._lease_ttl_s,
-        )
-        is_drained = self.status in {"draining", "drained"}
-        return self.body.complete(
-            session, self.features, now, lock=self.lock, is_drained=is_drained
         )
 
     def _dead_predecessor(self) -> str:

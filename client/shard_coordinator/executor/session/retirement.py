@@ -50,14 +50,12 @@ class RetirementReporter:
         runner: ShardRunner,
         *,
         incarnation: Callable[[], str],
-        term: Callable[[], int],
         clock: Callable[[], float],
     ) -> None:
         self._profile: Final = profile
         self._connection: Final = connection
         self._runner: Final = runner
         self._incarnation: Final = incarnation
-        self._term: Final = term
         self._clock: Final = clock
         self._finished: dict[Shard, float] = {}  # the time of each shard's next report
         # Found by the last sweep and not reported yet, with how long each must have been unused.
@@ -65,7 +63,6 @@ class RetirementReporter:
         self._early: set[Shard] = set()  # those of them whose timeout has not passed
         self._early_total = 0
         self._early_log: Final = LogThrottle(_EARLY_LOG_S)
-        self._older_term: int | None = None  # the term of a leader that rejects `is_early`
         self._keep: int | None = None  # how many shards the next sweep leaves, at most
         # Shards that the coordinator refused to end. They are not reported early again, because
         # each report makes their requests wait.
@@ -215,19 +212,16 @@ class RetirementReporter:
         self, refs: list[EpochRef], *, is_idle: bool, is_early: bool = False
     ) -> set[str] | None:
         """Report shards. Return the keys that are kept, or None if a retry may succeed."""
-        incarnation, term = self._incarnation(), self._term()
+        incarnation = self._incarnation()
         if is_idle:
-            acks = Acks(incarnation, idle=refs, is_early=is_early and term != self._older_term)
+            acks = Acks(incarnation, idle=refs, is_early=is_early)
         else:
             acks = Acks(incarnation, finished=refs)
         call = calls.acks(self._profile.namespace, self._profile.name, acks)
         try:
             response = await self._connection.once(call, timeout_s=_TIMEOUT_S)
             return set(decoded_answer(call, response).kept)
-        except (errors.Invalid, errors.Conflict) as error:  # a node does not support the report
-            if acks.is_early:
-                self._older_term = term
-                return await self.request_end(refs, is_idle=True)
+        except (errors.Invalid, errors.Conflict) as error:
             _log.warning("acks_refused executor=%s error=%s", self._profile.name, error)
             return {ref.key for ref in refs}
         except errors.ShardCoordinatorError as error:

@@ -30,6 +30,7 @@ DELAY_MAX_S: Final = 25.0  # so that work resumes within 30 s of a repair
 RECOVERED_S: Final = 120.0  # the shortest run that ends a series of failures
 _RECOVERED_MAX_S: Final = 7_500.0  # the longest: two attempts of an hourly task
 _SINGLE_FAILURE_S: Final = 600.0  # how long one failure is reported; that makes heartbeats larger
+_EPOCH_LIMIT: Final = 2**53  # a node would reject the whole acknowledgement
 _LONG_RUN_S: Final = 10.0  # a run of this length has probably worked; the leader assumes the same
 _LOADING_S: Final = 2.0  # several blocks may all be loading if they end this early in a run
 _LOADING_BLOCKS_MAX: Final = 3
@@ -169,10 +170,8 @@ class FailureLog:
         series = self._series.get(shard)
         return None if series is None else (series.last.error, series.last.fence_epoch)
 
-    def report(
-        self, now: float, *, with_work: bool = True, with_extensions: bool = True
-    ) -> dict[str, Failures]:
-        """Return the series by key. Older nodes refuse `did_work`, or the fields after it."""
+    def report(self, now: float) -> dict[str, Failures]:
+        """Return the series by key."""
         due = {}
         for shard, series in list(self._series.items()):
             is_news = series.count > 1 or series.running_s(now) < _SINGLE_FAILURE_S
@@ -181,14 +180,12 @@ class FailureLog:
             elif is_news or series.needs_success(shard.activity):
                 due[shard] = series
         latest = set(heapq.nlargest(ERRORS_MAX, due, lambda shard: due[shard].last.ended_at))
-        report = self.of_jobs() if self.of_jobs and with_extensions else {}
+        report = self.of_jobs() if self.of_jobs else {}
         for shard, series in due.items():
             entry = _entry(series, shard.activity, now, with_error=shard in latest)
             if self.of_jobs is not None:  # a park would stop them
                 entry = replace(entry, may_have_worked=True)
-            report[shard.key] = (
-                entry if with_extensions else _for_older_node(entry, with_work=with_work)
-            )
+            report[shard.key] = entry
         return report
 
 
@@ -212,19 +209,6 @@ def _entry(series: _Series, activity: Activity, now: float, *, with_error: bool)
     )
 
 
-def _for_older_node(entry: Failures, *, with_work: bool) -> Failures:
-    did_work = entry.did_work
-    if entry.may_have_worked and not did_work:  # the values for which such a node does not park
-        did_work = None if entry.ran_s >= _LONG_RUN_S else True
-    return replace(
-        entry,
-        did_work=did_work if with_work else None,
-        needs_job=False,
-        may_have_worked=False,
-        worked_before=False,
-    )
-
-
 def _is_past_loading(activity: Activity, started_at: float) -> bool:
     """Whether a run has finished more blocks than loading explains."""
     is_late = activity.block_done_at >= started_at + _LOADING_S
@@ -240,7 +224,8 @@ def _was_hanging(activity: Activity, error: BaseException, ran_s: float) -> bool
 
 def fence_epoch(error: BaseException | None) -> int:
     """Return the highest epoch of a store that caused the error by `FencedOut`, or else 0."""
-    return max((c.highest for c in _causes(error) if isinstance(c, FencedOut)), default=0)
+    epochs = (cause.highest for cause in _causes(error) if isinstance(cause, FencedOut))
+    return max((epoch for epoch in epochs if epoch < _EPOCH_LIMIT), default=0)
 
 
 def _causes(error: BaseException | None) -> Iterator[BaseException]:

@@ -277,13 +277,7 @@ class ShardRunner:
         for ref in shards:
             shard = self._shards.get(ref.key)
             if shard is not None:
-                last = self.failures.last_error(shard.handle)
-                if last is None and self.jobs is not None:
-                    # Only a leader of 0.7.0 gives up for a job. It repeats the order.
-                    if shard.handle.activity.work():
-                        continue
-                    last = self.jobs.last_error(ref.key)
-                error, epoch = last or ("its task failed", 0)
+                error, epoch = self.failures.last_error(shard.handle) or ("its task failed", 0)
                 self.feed(GivenUp(ref.key, ref.epoch, error, epoch))
 
     def restart(self, key: str) -> None:
@@ -516,7 +510,7 @@ class ShardRunner:
         is_ordered = cause != "balance" and self.reconciler.assigned is not None
         is_required = is_ordered or self._is_exiting or not shard.state.is_granted
         shard.queue_stop(self.waits, is_required=is_required, is_ending=cause == "end")
-        if self.reconciler.is_overdue(key):  # older nodes also count the wait for a turn
+        if self.reconciler.is_overdue(key):
             self._begin_stop(shard)
         else:
             self._review_stop(shard)

@@ -54,9 +54,6 @@ class ScheduledJobs(Protocol):
     def follow_leader(self, response: HeartbeatAnswer) -> None:
         """Act on the response to a heartbeat."""
 
-    def last_error(self, key: str) -> tuple[str, int] | None:
-        """Return the text and the fence's epoch of a failing job of the shard, if it has one."""
-
 
 class ShardRun:
     """One shard's stage, current run and queued stop. Only this class changes its ownership."""
