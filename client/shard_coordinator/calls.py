@@ -30,7 +30,6 @@ class Call(Generic[T]):
     is_mutation: bool = False  # sent with an idempotency key
     if_match: str = ""
     prefer: str = ""
-    since: str = ""  # the release that added the route, for the error from an older node
     is_optional: bool = False  # not retried if a proxy, which may not allow it, does not forward it
     may_be_missing: bool = False  # not retried after a proxy's 404, which the caller checks
 
@@ -105,7 +104,6 @@ def dry_run(call: Call[T]) -> Call[views.DryRunAnswer]:
         body=call.body,
         needs_leader=call.needs_leader,
         if_match=call.if_match,
-        since=call.since,
     )
 
 
@@ -588,8 +586,6 @@ def move_member(node: str, api: str, raft: str | None) -> Call[views.ClusterView
 
 # Scheduled jobs
 
-_JOBS_SINCE = "0.8.0"
-
 
 def _job_segment(job: str) -> str:
     if not job:
@@ -599,8 +595,7 @@ def _job_segment(job: str) -> str:
 
 def list_jobs(namespace: str) -> Call[views.JobList]:
     """List the scheduled jobs."""
-    call = read_from_leader(f"{namespace_path(namespace)}/jobs", views.JobList)
-    return replace(call, since=_JOBS_SINCE)
+    return read_from_leader(f"{namespace_path(namespace)}/jobs", views.JobList)
 
 
 def job_shards(
@@ -608,17 +603,17 @@ def job_shards(
 ) -> Call[views.JobShards]:
     """List a job's shards, worst first."""
     path = f"{namespace_path(namespace)}/jobs/{_job_segment(job)}/shards"
-    call = replace(read_from_leader(path, views.JobShards), since=_JOBS_SINCE)
+    call = read_from_leader(path, views.JobShards)
     return call.with_query(state=state and normalize_choice(state), limit=limit)
 
 
 def run_job(namespace: str, job: str, key: Key) -> Call[views.JobRunView]:
     """Request a run of a shard's job."""
     path = f"{shard_path(namespace, key)}/jobs/{_job_segment(job)}/run"
-    return replace(mutation("POST", path, views.JobRunView), since=_JOBS_SINCE)
+    return mutation("POST", path, views.JobRunView)
 
 
 def job_run(namespace: str, run_id: str) -> Call[views.JobRunView]:
     """Get a requested run."""
     path = f"{namespace_path(namespace)}/job-runs/{quote_segment(run_id)}"
-    return replace(read_from_leader(path, views.JobRunView), since=_JOBS_SINCE)
+    return read_from_leader(path, views.JobRunView)

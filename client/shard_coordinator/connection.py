@@ -216,7 +216,7 @@ class Connection:
             await self._discovery.look_up(url, lookup_s)
         await self._discovery.verify(url, timeout_s)
         response = await self._exchange(url, call, "", timeout_s)
-        return decoded_answer(call, self._checked(url, call, response))
+        return decoded_answer(call, self._checked(url, response))
 
     def _wait_s(self, failure: errors.ShardCoordinatorError, failures: int) -> float | None:
         """Return the delay before the next attempt, or None if the error is not retryable."""
@@ -258,7 +258,7 @@ class Connection:
             self._discovery.end_poll(url)
         if response.is_leaderless:
             self._endpoints.observe_refusal(url)
-        return self._checked(url, call, response)
+        return self._checked(url, response)
 
     async def _read(
         self, call: Call[T], key: str, timeout_s: float, *, is_cut_short: bool
@@ -280,7 +280,7 @@ class Connection:
             if complete := await self._read_elsewhere(call, sent_at, timeout_s):
                 return complete
             self.on_partial_read(response.warnings)
-        return self._checked(url, call, response)
+        return self._checked(url, response)
 
     def _is_partial(self, response: Response) -> bool:
         """Whether a follower has left out the leader's data, because it cannot forward the read.
@@ -309,7 +309,7 @@ class Connection:
                 break
             url, limit_s = await self._discovery.choose(limit_s, needs_leader=needs_leader)
             try:
-                return self._checked(url, call, await self._exchange(url, call, "", limit_s))
+                return self._checked(url, await self._exchange(url, call, "", limit_s))
             except errors.ShardCoordinatorError as error:
                 if not (proxies.is_transient(error) or isinstance(error, errors.Unauthenticated)):
                     raise
@@ -339,7 +339,7 @@ class Connection:
             self.reached_at = max(self.reached_at, sent_at)
         return response
 
-    def _checked(self, url: str, call: Call[T], response: Response) -> Response:
+    def _checked(self, url: str, response: Response) -> Response:
         """Return a successful response or raise its error, and note what it says about the node."""
         if _is_success(response):
             self.quorum_at = max(self.quorum_at, self.answered_at - response.leader_contact_s)
@@ -347,13 +347,6 @@ class Connection:
                 self._endpoints.observe_full(url, self.answered_at)
             return response
         error = error_of(response)
-        if call.since and error.reason == "route_not_found":
-            raise errors.NotFound(
-                f"this request needs release {call.since} or later on every node; upgrade them",
-                reason=error.reason,
-                status=error.status,
-                request_id=error.request_id,
-            )
         if isinstance(error, errors.NoLeader) and self._may_use_certificate and self.leader:
             # Followers cannot forward such a client's requests, however slow the direct path is.
             self._endpoints.confirm(self.leader, self._monotonic())

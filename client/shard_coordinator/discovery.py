@@ -186,8 +186,7 @@ class Discovery:
     async def _identify(self, url: str, timeout_s: float, *, for_polls: bool) -> bool:
         """Confirm `url` if this cluster responds there, and return whether it does."""
         probe = await self._probe(f"{url}/readyz" if for_polls else f"{url}/livez", timeout_s)
-        # Versions up to 0.2.0 advertise only their leader, and send no hash.
-        if self._is_ours(probe) or (_lacks_hash(probe) and not self._endpoints.members):
+        if self._is_ours(probe):
             self._endpoints.confirm(url, self._monotonic())
             if for_polls and probe is not None and probe.status == _OK:
                 self._endpoints.leave_leader(url)
@@ -204,7 +203,7 @@ class Discovery:
             probe = await self._get(f"{url}/livez", timeout_s)
         except TransportFailed as failure:
             raise errors.Unreachable(f"coordinator {url}: {failure}") from failure
-        # An older or empty node sends no hash.
+        # An empty node sends no hash.
         if not (self._is_ours(probe) or (_lacks_hash(probe) and probe.body == b"ok\n")):
             raise _other_cluster(url)
 

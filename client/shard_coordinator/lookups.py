@@ -17,7 +17,7 @@ _log: Final = logging.getLogger("client.router")
 
 KEYS_MAX: Final = 128  # the API's limit
 _TIMEOUT_S: Final = 1.0
-PAUSE_S: Final = 5.0  # without batches, after one has failed. Older nodes lack the route.
+PAUSE_S: Final = 5.0  # without batches, after one has failed.
 
 _Pending = asyncio.Future[OwnerAnswer | None]
 

@@ -235,12 +235,14 @@ class DrainView(Struct, frozen=True):
     shards_waiting: int = 0  # shards whose move waits for running work
     waiting: list[AwaitedWork] = []  # the 10 oldest
     warnings: list[str] = []  # such as a host without executors, or stops that failed
-    result: str = "unknown"  # from 0.10.0: ok, restored, starting, failing, lost or pending
+    result: str = "unknown"  # ok, restored, starting, failing, lost or pending
     shards_lost: int = 0  # shards whose state may be lost
     shards_starting: int = 0  # moved shards that are not yet confirmed to run
     shards_failing: int = 0  # moved shards that fail now, and did not before
     shards_failed_once: int = 0  # moved shards whose single failure does not count
-    backed_off: list[str] | None = None  # up to 10 other executors; None from nodes before 0.11.0
+    backed_off: list[str] | None = (
+        None  # up to 10 other executors; None from a node that is too old
+    )
     starting: list[str] = []  # the keys of up to 10 of the shards in `shards_starting`
 
 
@@ -489,7 +491,7 @@ class EpochFloor(Struct, frozen=True):
 
     next_epoch: int
     shards: int = 0  # how many received a new epoch
-    clock_epoch: int = 0  # the first epoch of a cluster founded now; 0 from older nodes
+    clock_epoch: int = 0  # the first epoch of a cluster founded now
 
 
 class NodeView(Struct, frozen=True):
@@ -589,7 +591,7 @@ class HoldView(Struct, frozen=True):
     remedy: str = ""  # the setting or command that ends it
     needs_attention: bool = False
     retry_in_s: float | None = None
-    severity: str = ""  # info, notice, warning or blocking; empty from nodes before 0.6.0
+    severity: str = ""  # info, notice, warning or blocking
 
 
 class HoldsPage(Struct, frozen=True):

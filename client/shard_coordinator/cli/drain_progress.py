@@ -80,7 +80,7 @@ def _describe_backoffs(view: _View) -> Iterator[str]:
     """Name the backed-off executors. Raises `Conflict` if the view cannot give a strict result."""
     for prefix, drain in _drains_by_prefix(view).items():
         if drain.backed_off is None:
-            problem = "--strict needs release 0.11.0 or later on every node; the drain continues"
+            problem = "the nodes are too old for --strict; upgrade them. The drain continues"
             raise errors.Conflict(problem, reason="conflict")
         if drain.result == "unknown":
             problem = f"drain {drain.id} has no result for --strict; undrain its target and repeat"
@@ -101,7 +101,7 @@ def describe_drain(view: _View, drains: Sequence[DrainView]) -> str:
     if view.state == "drained" and view.shards_starting:
         notes.append(f"{view.shards_starting} starting")
     if view.state == "drained" and view.result == "unknown":
-        notes.append("starts not checked: it began before all nodes ran 0.10.0")
+        notes.append("starts not checked: it began before the upgrade")
     if view.result == "restored":
         notes.append("restored from a backup, so its earlier moves are not checked")
     waiting = sorted((work for one in drains for work in one.waiting), key=lambda w: -w.oldest_s)

@@ -30,7 +30,7 @@ _HINTS_BY_REASON: Final = {
     "shard_not_found": "see `shardctl shard list`",
     "job_not_found": "see `shardctl job list`",
     "shard_unassigned": "see `shardctl status`",
-    "route_not_found": "see `shardctl cluster status`",
+    "route_not_found": "if the nodes are older than this shardctl, upgrade them first",
     "decision_not_found": "see `shardctl balance history`",
     "drain_not_found": "see `shardctl drain list`",
     "host_not_found": "see the HOST column of `shardctl executor list -o wide`",

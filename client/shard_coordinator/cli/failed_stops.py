@@ -3,13 +3,12 @@
 import contextlib
 import math
 from collections.abc import AsyncIterator, Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Final
 
 import msgspec
 
-from shard_coordinator import calls, errors, proxies, views
-from shard_coordinator._support.action_warnings import unreported_stops
+from shard_coordinator import errors, views
 from shard_coordinator._support.connection.consistency import linearizable_reads
 from shard_coordinator._support.plurals import counted
 from shard_coordinator.cli import errors as cli_errors
@@ -46,7 +45,6 @@ class Period:
 
     after: str | None = None
     since: str | None = None
-    was_warned: bool = False  # that failed stops cannot be reported
 
 
 async def from_now(session: Session, *, wait: bool) -> Period | None:
@@ -54,22 +52,7 @@ async def from_now(session: Session, *, wait: bool) -> Period | None:
     if not wait or session.is_dry_run:
         return None
     page = await session.operator.events(session.namespace, limit=1)
-    return Period(after=page.cursor, was_warned=await warn_if_unreported(session))
-
-
-async def warn_if_unreported(session: Session) -> bool:
-    """Print a warning if the cluster cannot record failed stops now. Return whether it did."""
-    call = replace(calls.cluster(), is_optional=True)
-    try:
-        cluster = await session.operator.connection.send(call, timeout_s=session.settings.timeout_s)
-    except errors.ShardCoordinatorError as error:
-        if isinstance(error, errors.Refused) or proxies.was_not_forwarded(error):
-            return False  # a proxy may allow only the namespace's routes
-        raise
-    nodes = ((node.node, node.is_reachable, node.formats) for node in cluster.nodes)
-    warnings = unreported_stops(cluster.format, nodes)
-    session.warn(warnings)
-    return bool(warnings)
+    return Period(after=page.cursor)
 
 
 async def report(
@@ -99,17 +82,12 @@ async def report(
         # A lagging follower may lack the event that turns a success into a failure.
         with linearizable_reads() if status == cli_errors.DONE else contextlib.nullcontext():
             failures = await find("stop_failed")
-            overdue = [] if failures else await find("handoff_overdue")
             endings = [*filter(concerns, await _endings(session, period, shard))]
-        if not period.was_warned:
-            await warn_if_unreported(session)
     except errors.Unavailable as error:
         if status != cli_errors.DONE:
             return status
         print_status(f"shardctl: finished, but could not check for failed stops: {error}")
         return cli_errors.UNREACHABLE
-    for key, _ in overdue[:SHOWN_MAX]:  # before format 3, this is the only sign of a late stop
-        print_status(f"warning: the stop of {key} exceeded handoff.release_timeout_s")
     for key, event in failures[:SHOWN_MAX]:
         error_text = f": {event.detail}" if event.shard and event.detail else ""
         cause = _CAUSES.get(event.cause, event.cause)
@@ -150,19 +128,18 @@ async def _events(
     session: Session, period: Period, kinds: Sequence[str], shard: str | None = None
 ) -> AsyncIterator[views.EventView]:
     after, has_more = period.after, True
-    with contextlib.suppress(errors.Invalid):  # an older node does not know the kind
-        while has_more:
-            page = await session.operator.events(
-                session.namespace,
-                after=after,
-                since=period.since,
-                kinds=kinds,
-                shard=shard,
-                limit=_PAGE_SIZE,
-            )
-            for event in page.events:
-                yield event
-            after, has_more = page.cursor, page.more
+    while has_more:
+        page = await session.operator.events(
+            session.namespace,
+            after=after,
+            since=period.since,
+            kinds=kinds,
+            shard=shard,
+            limit=_PAGE_SIZE,
+        )
+        for event in page.events:
+            yield event
+        after, has_more = page.cursor, page.more
 
 
 def _keys(event: views.EventView) -> list[str]:

@@ -11,7 +11,6 @@ from shard_coordinator.cli.console import print_status
 from shard_coordinator.cli.session import Session
 from shard_coordinator.views import DrainView
 
-_SINCE: Final = "0.10.0"
 _NAMED_MAX: Final = 10
 
 
@@ -40,12 +39,12 @@ class HostSummary(Struct, frozen=True):
 
 def show(host: str) -> Call[HostSummary]:
     """Get a host and its drains."""
-    return replace(calls.read_from_leader(_path(host), HostSummary), since=_SINCE)
+    return calls.read_from_leader(_path(host), HostSummary)
 
 
 def change(host: str, verb: Literal["drain", "undrain"], **body: object) -> Call[HostSummary]:
     """Begin or end a host's drains."""
-    return replace(calls.mutation("POST", f"{_path(host)}/{verb}", HostSummary, body), since=_SINCE)
+    return calls.mutation("POST", f"{_path(host)}/{verb}", HostSummary, body)
 
 
 def _path(host: str) -> str:
@@ -59,7 +58,7 @@ async def mention_other_namespaces(session: Session, host: str) -> None:
             replace(show(host), is_optional=True), timeout_s=session.settings.timeout_s
         )
     except errors.ShardCoordinatorError:
-        return  # an older node, or a token for this namespace only; the drain itself has succeeded
+        return  # a token may be for this namespace only; the drain itself has succeeded
     undrained = (part.namespace for part in summary.namespaces if part.drain is None)
     if others := [name for name in undrained if name != session.namespace]:
         more = f" and {len(others) - _NAMED_MAX} more" if len(others) > _NAMED_MAX else ""

@@ -38,12 +38,10 @@ def lost_namespace_warnings(views: Collection[ClusterView]) -> list[str]:
 
 
 async def read_holds(connection: Connection, timeout_s: float) -> list[HoldView]:
-    """Return the holds, or none if a node of 0.1.0 or a proxy lacks their route."""
+    """Return the holds, or none if a proxy lacks their route."""
     call = replace(calls.holds(), is_optional=True)
     try:
         return (await connection.send(call, timeout_s=timeout_s)).holds
-    except errors.NotFound:
-        return []
     except errors.ShardCoordinatorError as error:
         if not proxies.was_not_forwarded(error):
             raise

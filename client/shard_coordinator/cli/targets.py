@@ -1,14 +1,9 @@
-"""The executor, host or zone that a command applies to.
-
-The API accepts any host or zone, because executors may start later. Nodes up to 0.4.0 do not warn
-of a typo, so it is also detected here.
-"""
+"""The executor, host or zone that a command applies to."""
 
 from typing import Final, NamedTuple
 
 from shard_coordinator import errors, views
-from shard_coordinator._support.action_warnings import describe_location, no_executors
-from shard_coordinator.cli.console import print_status
+from shard_coordinator._support.action_warnings import describe_location
 from shard_coordinator.cli.session import Session
 
 _MEMBERSHIP_EVENTS: Final = tuple(
@@ -36,20 +31,6 @@ async def executors_of(session: Session, target: Target) -> list[views.ExecutorV
     if target.kind == "host":
         return await operator.executors(namespace, host=target.name)
     return [view for view in await operator.executors(namespace) if view.zone == target.name]
-
-
-async def warn_if_no_executors(session: Session, target: Target) -> None:
-    """Print a warning, with the closest name, if a host or zone has no executor."""
-    if target.kind == "executor":
-        return
-    try:
-        executors = await session.operator.executors(session.namespace)
-    except errors.ShardCoordinatorError as error:
-        # The change itself succeeded, so this must not affect the exit code.
-        print_status(f"warning: could not list the executors {target.location}: {error}")
-        return
-    known = {getattr(view, target.kind) for view in executors}
-    session.warn(no_executors(session.namespace, target.kind, target.name, known))
 
 
 async def require_seen(session: Session, target: Target, consequence: str) -> None:

@@ -124,8 +124,7 @@ async def wait_drained(
         elif wait.last is None or view.state != wait.last.state:
             names.update(one.executor for one in await executors_of(session, Target(kind, name)))
         host = name if kind == "host" else ""
-        was_warned = period.was_warned if period else await failed_stops.warn_if_unreported(session)
-        period = Period(since=view.since, was_warned=was_warned)
+        period = Period(since=view.since)
         if not (view.shards_moved or view.shards_left):
             await require_seen(
                 session, Target(kind, name), "the drain stays in effect for any that join"
@@ -138,7 +137,7 @@ async def wait_drained(
     status = wait.finish(session, status)
     if wait.last is not None and wait.last.result in ("ok", "restored", "starting", "failing"):
         return status
-    # The events name the shards and their errors. With older nodes, they also decide the status.
+    # The events name the shards and their errors. For an `unknown` result, they also decide.
     return await failed_stops.report(
         session,
         period,

@@ -15,8 +15,7 @@ _DIGITS_MAX: Final = 16  # an epoch is below 2^53
 # Attempts per conditional write. Conflicts are rare: the previous owner's last write, or a request
 # that the client repeated.
 TRIES_MAX: Final = 5
-# Stored format: the payload of an object that was taken over before it existed. It is not part of
-# the header because version 0.1.0 reads any other header as epoch 0 and would overwrite it.
+# Stored format: the payload of an object that was taken over before it existed.
 ABSENT: Final = b"\x00shard-coordinator:absent\x00"
 _USE_BLOCKING: Final = (
     "the object store's get() and put() must be blocking; in async code, use a blocking client"

@@ -138,7 +138,6 @@ async def restore(
             await send(calls.balance_verb(name, "resume", reason=reason, expires_in_s=None))
         await _send_begin(send, plan.begin, plan.lease_s)
     for name, plan in plans.items():
-        await _require_policy(send, name, plan.copy)
         await _remove(send, name, plan.removals, reason)
         for body in (bytes(part.records) for part in plan.copy.parts if part.records):
             count = len(decoded(body, Records).shards)
@@ -179,7 +178,7 @@ async def _plan(
     if check.creates:
         changes = [_only(name, "create the namespace"), *_jobs(name, copy)]
         return _Plan(copy, begin, Removals(), changes)
-    becomes_standby = check.shards is not None  # never on nodes before 0.11.0
+    becomes_standby = check.shards is not None
     why_not = "" if becomes_standby else why_stay or standby.why_nodes_make_none(cluster)
     view = await send(calls.namespace(name))  # the check may have taken half a lease
     keeps_shards = bool(view.executors) and (is_same or not becomes_standby)
@@ -220,22 +219,13 @@ async def _check_begin(
 ) -> tuple[Call[None], views.DryRunAnswer]:
     """Return `begin` with the parameters that it needs, and the response to its dry run."""
     if keeps_executors:
-        keeping = begin.with_query(keep_executors="true")
-        # A node before 0.11.0 rejects that. No leader makes a standby while it is a member.
-        with contextlib.suppress(errors.Invalid):
-            return await _check_pins(send, keeping, lease_s, replace=replace)
-    return await _check_pins(send, begin, lease_s, replace=replace)
-
-
-async def _check_pins(
-    send: Send, begin: Call[None], lease_s: float, *, replace: bool
-) -> tuple[Call[None], views.DryRunAnswer]:
+        begin = begin.with_query(keep_executors="true")
     try:
         return begin, await _send_begin(send, calls.dry_run(begin), lease_s)
     except errors.Conflict as error:
         if not replace or error.reason != "conflict":
             raise
-    begin = begin.with_query(unpin="true")  # Release 0.2.0 rejects it, and never needs it.
+    begin = begin.with_query(unpin="true")
     return begin, await _send_begin(send, calls.dry_run(begin), lease_s)
 
 
@@ -272,15 +262,7 @@ async def _compare(
         rest = _only(name, "add the saved shards and actions")
         return Removals(), [*differences(view, saved, live, Removals()), rest]
     path = f"{calls.namespace_path(name)}/export"
-    try:
-        current = await fetch_backup(send, path)
-    except errors.Conflict as error:
-        try:
-            current = await fetch_backup(send, path, partial="true")
-        except errors.Invalid:  # Release 0.2.0 does not show a partly restored namespace.
-            if replace:
-                raise error from None
-            return Removals(), [_only(name, "finish the restore")]
+    current = await fetch_backup(send, path, partial="true")
     saved, live = (Contents.of(one, current.saved_at) for one in (copy, current))
     removed = removals(saved, live, has_executors=keeps_shards) if replace else Removals()
     return removed, differences(view, saved, live, removed)
@@ -294,14 +276,6 @@ def _jobs(name: str, copy: Backup) -> list[Difference]:
 
 def _only(namespace: str, change: str) -> Difference:
     return Difference(namespace, change, 0, [], is_destructive=False)
-
-
-async def _require_policy(send: Send, name: str, copy: Backup) -> None:
-    """Release 0.2.0 skips a policy that conflicts with a pin, and still responds with success."""
-    saved = decoded(bytes(copy.parts[0].settings), dict[str, Any])["policy"]
-    if (await send(calls.namespace(name))).policy != msgspec.convert(saved, views.Policy):
-        detail = f"the policy of {name} was not restored: unpin the shards that contradict it"
-        raise errors.Conflict(detail, reason="conflict")
 
 
 async def _remove(send: Send, name: str, removed: Removals, reason: str) -> None:
@@ -397,7 +371,6 @@ async def import_shards(
     totals: dict[str, msgspec.Raw] = {}
     for batch in batches:
         body = {"shards": batch, "join_timeout_s": join_timeout_s}
-        # Only a node that has sent totals gets them, because release 0.2.0 rejects the field.
         if pinned := {record.pin: totals[record.pin] for record in batch if record.pin in totals}:
             body["pinned"] = pinned
         previews.append(await send(_call("POST", f"{path}/preview", _Preview, encoded(body))))

@@ -193,12 +193,7 @@ export class Feed {
 
   async #fetchJobs(signal) {
     const startedAt = performance.now();
-    let jobs = [];
-    try {
-      ({ body: { jobs } } = await this.#api.get(paths.jobs(this.#namespace), { signal }));
-    } catch (error) {
-      if (error.reason !== "route_not_found") throw error; // a leader of an older version lacks the route
-    }
+    const { body: { jobs } } = await this.#api.get(paths.jobs(this.#namespace), { signal });
     if (signal.aborted) return;
     this.#jobsDueAt = startedAt + Math.max(REFRESH_MS, JOBS_PAUSE_RATIO * (performance.now() - startedAt));
     this.#emit("jobs", jobs);

@@ -49,9 +49,6 @@ const handlers = {
   peer: ({ node, report }) => recordReport(node, report),
   namespaces: showNamespaces,
   placement(placement) {
-    placement.pools ??= []; // a leader of an older version sends none
-    placement.heaviest ??= [];
-    placement.errors ??= [];
     const drawn = hasLoads(placement) ? placement : asCounts(placement);
     byId("fleet").classList.toggle("by-count", Boolean(drawn.isByCount));
     const isFirst = state.placement === null;

@@ -27,21 +27,6 @@ _FAULT_FIELDS = (
     "alarms",
 )
 
-# Nodes before 0.6.0 send no severity. These kinds of hold are their warnings.
-_APPLICATION_FAULTS = frozenset(
-    {
-        "capacity",
-        "executor_warning",
-        "executors_lost",
-        "failing",
-        "handoff_stuck",
-        "requests_failing",
-        "slow_start",
-        "stop_failed",
-        "unassigned",
-    }
-)
-
 
 @click.group()
 def cluster() -> None:
@@ -172,9 +157,7 @@ async def check(session: Session, *, for_restart: bool) -> int:
 
 
 def _blocks_restart(hold: views.HoldView) -> bool:
-    if hold.severity:
-        return hold.severity == "blocking"
-    return hold.kind not in _APPLICATION_FAULTS
+    return hold.severity != "warning"  # an unknown severity blocks too
 
 
 def _print_notes(survey: Survey) -> None:

@@ -13,7 +13,7 @@ from shard_coordinator.calls import Call, Verb
 from shard_coordinator.cli import failed_stops, hosts, output, prompts, waits
 from shard_coordinator.cli.console import print_status
 from shard_coordinator.cli.session import Session, command
-from shard_coordinator.cli.targets import Target, warn_if_no_executors
+from shard_coordinator.cli.targets import Target
 from shard_coordinator.cli.times import DURATION
 from shard_coordinator.cli.waits import wait_drained, wait_host_drained, wait_undrained
 from shard_coordinator.views import DrainView, ExecutorView
@@ -178,7 +178,6 @@ async def drain(
     result = await session.change(
         call, "id", lambda view: f"{target.name} is being drained: {view.id}"
     )
-    await warn_if_no_executors(session, target)
     if target.kind == "host":
         await hosts.mention_other_namespaces(session, target.name)
     if result is None or not wait:
@@ -212,7 +211,6 @@ async def undrain(
     period = await failed_stops.from_now(session, wait=wait)
     message = f"{target.name} is no longer drained"
     result = await session.change(call, target.kind, message, unless=" had no drain ")
-    await warn_if_no_executors(session, target)
     if result is None or not wait:
         return 0
     return await wait_undrained(session, target, timeout_s=timeout_s, period=period)
@@ -256,7 +254,6 @@ async def cordon(
     target = _resolve_target(name, name_option, hostname, zone)
     call = _build_call(session, target, "cordon", reason, expires_in_s=expires_in_s)
     await session.change(call, target.kind, f"{target.name} is cordoned")
-    await warn_if_no_executors(session, target)
 
 
 @command(executor, "uncordon", is_change=True)
@@ -276,7 +273,6 @@ async def uncordon(
     call = _build_call(session, target, "uncordon", reason)
     message = f"{target.name} is no longer cordoned"
     await session.change(call, target.kind, message, unless=" had no cordon ")
-    await warn_if_no_executors(session, target)
 
 
 def _build_call(

@@ -140,7 +140,7 @@ def _group_by_error(rows: list[output.Row]) -> list[list[output.Row]]:
     groups: dict[str, list[output.Row]] = {}
     for row in rows:
         error = row.get("last_error") or {}
-        pattern = error.get("pattern") or error.get("error", "")  # 0.5.0 sends no pattern
+        pattern = error.get("pattern", "")
         groups.setdefault(pattern, []).append(row)
     return sorted(groups.values(), key=len, reverse=True)
 

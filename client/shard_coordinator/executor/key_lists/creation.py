@@ -34,7 +34,7 @@ class _Remaining:
     not_forwarded: list[str] = field(default_factory=list)
     """A proxy did not pass a batch on."""
     refused: list[str] = field(default_factory=list)
-    """Their batch failed in another way, as on an older node that lacks the route."""
+    """Their batch failed in another way."""
 
 
 async def create_shards(
