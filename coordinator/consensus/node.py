@@ -160,7 +160,6 @@ class ConsensusNode:
         links.peers.cluster_id = self._cluster_id and _origin(self._cluster_id)
         links.set_format(self._format_in_force)
         self._link_members(links)
-        self._raft.is_upgraded = links.reads_extended_messages
         self._raft.is_congested, self._raft.send_early = links.is_congested, links.send
         self._raft.engine.call_soon = self._raft.snapshots.call_soon = self._loop.call_soon
         links.services = self.services
@@ -515,8 +514,8 @@ class ConsensusNode:
         readable = self.config.formats[1]
         for peer in self._raft.peers:
             hello = self._links.hello_of(peer) if self._links is not None else None
-            if hello is None:  # a disconnected peer may come back with any version
-                return max(self._format_in_force, self.config.formats[0])
+            if hello is None:  # a disconnected peer may come back with an older version
+                return max(self._format_in_force, self.config.base_format)
             readable = min(readable, hello.formats[1])
         return max(self._format_in_force, readable)
 

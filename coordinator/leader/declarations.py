@@ -5,7 +5,6 @@ from collections.abc import Collection
 from typing import Final
 
 from coordinator.core.commands import DeclareShards, Refused
-from coordinator.store import added_fields
 from coordinator.store.store import ReplicatedStore
 
 KEYS_MAX: Final = 128
@@ -55,10 +54,7 @@ class Declarations:
                 del self._tasks[namespace, key]
 
     async def _commit(self, namespace: str, keys: list[str]) -> Refusals:
-        command = added_fields.limited_to(
-            DeclareShards(namespace=namespace, keys=tuple(keys), are_temporary=True),
-            self._store.consensus.format_for_all,
-        )
+        command = DeclareShards(namespace=namespace, keys=tuple(keys), are_temporary=True)
         outcome = self._store.check(command)  # lookups in a full namespace must not fill the log
         if not isinstance(outcome, Refused):
             outcome = await self._store.execute(command)

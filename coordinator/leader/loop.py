@@ -212,7 +212,7 @@ class LeaderLoop:
             await self._execute_until_known(
                 Bootstrap(cluster_id=self._generate_id(), epoch_base=seconds << EPOCH_SHIFT_BITS)
             )
-        await self._choose_first_format()
+        await self._raise_format()
         consensus, at_ms = self._store.consensus, self._clock.wall_ms()
         for name in configured.missing:
             await self._execute_until_known(
@@ -231,10 +231,11 @@ class LeaderLoop:
                     "these settings apply once every node is up and upgraded",
                 )
 
-    async def _choose_first_format(self) -> None:
-        """Use the newest format in a new cluster, so that no feature needs every node to be up."""
-        if self._is_founding:
-            with contextlib.suppress(OutcomeUnknown, Overloaded):  # the next step tries again
+    async def _raise_format(self) -> None:
+        """Use the base format. A new cluster uses the newest, so no feature needs all nodes."""
+        with contextlib.suppress(OutcomeUnknown, Overloaded):  # the next step tries again
+            await self._store.use_base_format()
+            if self._is_founding:
                 self._is_founding = not await self._store.use_newest_format()
 
     async def _complete_policies(self, configured: ConfiguredNamespaces) -> None:
@@ -295,7 +296,7 @@ class LeaderLoop:
         busy, reach_log = 0, ReachLog(controller)
         try:
             while True:
-                await self._choose_first_format()
+                await self._raise_format()
                 await self._complete_policies(configured)
                 await self._recover_from_old_journals()
                 await self._reissue_ignored_assignments()
@@ -444,7 +445,7 @@ def _log_decision(command: Command, result: Outcome | BaseException) -> None:
     elif isinstance(result, Applied):
         log.info("decided command=%s namespace=%s count=%d", kind, namespace, result.count)
         if isinstance(command, FinishOverdue) and result.count:
-            for claim in command.claims:  # before format 3, these get no `stop_failed` event
+            for claim in command.claims:
                 log.error("stop_failed namespace=%s shard=%s cause=late", namespace, claim.key)
     else:
         log.warning("not_decided command=%s namespace=%s why=%s", kind, namespace, result)

@@ -39,10 +39,7 @@ class ShardReports:
         return await run_shielded(commit())
 
     async def record_failed_stops(self, command: RecordFailedStops, *, is_repeat: bool) -> bool:
-        """Log and count new failed stops. Return whether their events could be committed.
-
-        The first such event needs every node to be up, and to read format 3.
-        """
+        """Log and count new failed stops. Return whether their events could be committed."""
         if (view := self._loop.view(command.namespace)) is None:
             return False
         outcome = await self._store.execute(command)

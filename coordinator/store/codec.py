@@ -25,7 +25,7 @@ from coordinator.core.model.drained import (
     FailureMark,
 )
 from coordinator.core.model.events import Event
-from coordinator.core.model.formats import FIRST_FORMAT
+from coordinator.core.model.formats import BASE_FORMAT, FIRST_FORMAT
 from coordinator.core.model.jobs import JOBS_FORMAT, JobRecords
 from coordinator.core.model.load_checkpoint import LoadCheckpoint, SavedLoads
 from coordinator.core.model.ownership_history import OwnershipRecord
@@ -163,8 +163,14 @@ _decoders: Final = {tag: msgspec.msgpack.Decoder(kind) for tag, kind in _COMMAND
 class Formats:
     """The entry codec of one program version, given the format that introduced each command."""
 
-    def __init__(self, formats: Mapping[type[Command], int], field_format: int = FORMAT) -> None:
-        """`field_format` is the newest format of the added fields that this version reads."""
+    def __init__(
+        self, formats: Mapping[type[Command], int], field_format: int = FORMAT, base: int = FORMAT
+    ) -> None:
+        """`field_format` is the newest format of the added fields that this version reads.
+
+        `base` is the oldest format at which it runs a cluster. It still reads older entries.
+        """
+        self.base = base
         self._since = {COMMAND_TAGS[kind]: since for kind, since in formats.items()}
         self.oldest = FORMAT
         self.newest = max(*self._since.values(), field_format)
@@ -214,9 +220,9 @@ def in_format(payload: bytes, version: int) -> bytes:
     return _encode((version, *_envelope.decode(payload)[1:]))
 
 
-def compress_entry(payload: bytes, readable: int) -> bytes:
-    """Compress an entry if every node can read the result. Nodes keep the log in memory."""
-    if readable < _COMPRESSED_FORMAT or len(payload) not in _COMPRESSED_BYTES:
+def compress_entry(payload: bytes) -> bytes:
+    """Compress a large entry. Nodes keep the log in memory."""
+    if len(payload) not in _COMPRESSED_BYTES:
         return payload
     version = max(_COMPRESSED_FORMAT, _envelope.decode(payload)[0])
     return _encode((version, _COMPRESSED, zlib.compress(payload, 1)))
@@ -229,6 +235,7 @@ FORMATS: Final = Formats(
     | {commands.RecordJobs: JOBS_FORMAT, commands.MarkFailures: DRAIN_RESULTS_FORMAT}
     | {commands.MarkBackoffs: FAILED_PARTS_FORMAT},
     added_fields.newest_format(Command),
+    BASE_FORMAT,
 )
 """The codec of this version."""
 
@@ -412,7 +419,7 @@ def _parts(image: ClusterImage) -> Iterator[tuple[str, Any]]:
 
 
 def _drain_rows(records: Mapping[str, DrainedShard | FailureMark]) -> Iterator[tuple[str, Any]]:
-    """Omit the last field, which format 7 added, if it is empty. Older nodes compare the bytes."""
+    """Omit the last field, which format 7 added, if it is empty, as for any added field."""
     for key, record in records.items():
         row = msgspec.structs.astuple(record)
         yield key, row if row[-1] else row[:-1]

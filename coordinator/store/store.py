@@ -4,25 +4,17 @@ import asyncio
 import hashlib
 import logging
 from collections.abc import Callable, Generator, Iterator
-from dataclasses import replace
 from functools import partial
 
-from coordinator.consensus import ChangeRefused, ConsensusNode, Membership, UnknownEntry
+from coordinator.consensus import ConsensusNode, Membership, UnknownEntry
 from coordinator.core.commands import (
     Applied,
     AssignShards,
     BeginRestore,
-    ChangeMembers,
-    CloseIncarnation,
     CreateNamespace,
     DeclareShards,
     DeleteNamespace,
     Entry,
-    ExpireActions,
-    FinishOverdue,
-    JoinExecutor,
-    MarkBackoffs,
-    MarkFailures,
     MoveMember,
     Once,
     Outcome,
@@ -31,7 +23,6 @@ from coordinator.core.commands import (
     Refused,
     ResumeBalancer,
 )
-from coordinator.core.model.drained import FAILED_PARTS_FORMAT
 from coordinator.core.state.prepared import SLICE_SHARDS
 from coordinator.core.state_machine import ClusterState
 from coordinator.runtime.gc_tuning import (
@@ -43,7 +34,6 @@ from coordinator.runtime.gc_tuning import (
     GcTuner,
 )
 from coordinator.runtime.heap import trim_heap
-from coordinator.store import added_fields
 from coordinator.store.codec import (
     FORMATS,
     Formats,
@@ -56,7 +46,6 @@ from coordinator.store.codec import (
     read_snapshot,
 )
 from coordinator.store.digests import Comparison
-from coordinator.store.pin_expiry import NAMED_PINS_FORMAT, PinExpiry
 from coordinator.store.reclaimer import Reclaimer
 from coordinator.store.stats import NodeStats
 from coordinator.store.watches import Watches
@@ -65,8 +54,6 @@ log = logging.getLogger("coordinator.replica")
 
 RECLAIM_INTERVAL_S = 0.005
 """Pause between slices, which limits freeing memory to a tenth of the event loop's time."""
-MEMBERSHIP_FORMAT = 2
-JOIN_FLOOR_FORMAT = 4
 LARGE_SHARDS = 100_000
 """A namespace above this size makes it worthwhile to compress entries and to trim the heap."""
 TRIM_INTERVAL_S = 2.0
@@ -201,7 +188,6 @@ class ReplicatedStore:
         self._trim_at = 0.0
         self._preparing = asyncio.Lock()
         self._is_reclaiming = False
-        self._pin_expiry = PinExpiry(self._propose, lambda: self.state)
         machine.on_cluster_id = consensus.set_cluster_id
         if machine.state.cluster_id is not None:  # restored from the journal
             consensus.set_cluster_id(machine.state.cluster_id)
@@ -230,18 +216,6 @@ class ReplicatedStore:
         may have been.
         """
         command = entry.command if isinstance(entry, Once) else entry
-        if isinstance(entry, ExpireActions):
-            # Only an expired pin is a reason to start using the format, which prevents a rollback.
-            usable = self.consensus.format_for_all if entry.pins else self.state.format
-            if usable < NAMED_PINS_FORMAT:
-                return await self._pin_expiry.run(entry)
-        if isinstance(entry, CloseIncarnation | FinishOverdue | MarkFailures):
-            # Their added fields are optional.
-            entry = added_fields.limited_to(entry, self.consensus.format_for_all)
-        if isinstance(entry, MarkBackoffs) and self.consensus.format_for_all < FAILED_PARTS_FORMAT:
-            return Applied()  # until the upgrade is complete, an election forgets backoffs
-        if isinstance(entry, JoinExecutor) and self.consensus.format_for_all < JOIN_FLOOR_FORMAT:
-            entry = replace(entry, epoch_floor=0)
         if (
             isinstance(command, CreateNamespace | BeginRestore)
             and command.shard_count > UNPREPARED_MAX
@@ -257,18 +231,24 @@ class ReplicatedStore:
         """Put the newest format that all members read in force. False if one is not connected."""
         if any(peer.formats is None for peer in self.consensus.status().peers):
             return False
-        readable = self.consensus.format_for_all
-        if readable > self.state.format:
-            payload = self._machine.formats.encode(digest_marker(""), readable)
-            await self.consensus.propose(in_format(payload, readable))
+        await self._use_format(self.consensus.format_for_all)
         return True
+
+    async def use_base_format(self) -> None:
+        """Put the format in force that every member must read."""
+        await self._use_format(self._machine.formats.base)
+
+    async def _use_format(self, number: int) -> None:
+        if number > self.state.format:
+            payload = self._machine.formats.encode(digest_marker(""), number)
+            await self.consensus.propose(in_format(payload, number))
 
     async def _prepare_shards(self, count: int, timeout_s: float) -> None:
         """Have every node build a fixed namespace's shards. A retry continues where this stops."""
         while (ready := self.state.prepared.count) != count:
             command = PrepareShards(count=min(count, ready + SLICE_SHARDS))
             if isinstance(await self._propose(command, timeout_s), Refused):
-                return  # a node lacks format 2
+                return
             await asyncio.sleep(PREPARE_PAUSE_S)
 
     async def _propose(self, entry: Entry, timeout_s: float = 5.0) -> Outcome:
@@ -276,7 +256,6 @@ class ReplicatedStore:
             payload = self._encode(entry)
         except NotReadableYetError as error:
             return Refused(Reason.CONFLICT, str(error))
-        self._pin_expiry.before_proposal(entry.command if isinstance(entry, Once) else entry)
         started = self.stats.monotonic()
         try:
             outcome = await self.consensus.propose(payload, timeout_s=timeout_s)
@@ -286,40 +265,19 @@ class ReplicatedStore:
             return outcome
         raise TypeError(f"unexpected result of apply: {outcome!r}")
 
-    def check_members(self, planned: Membership) -> None:
-        """Raise ChangeRefused if a remaining member is known not to support a change.
-
-        One that is down may never return. If it does, it is rejected until it has been upgraded.
-        """
-        old = [
-            peer.name
-            for peer in self.consensus.status().peers
-            if peer.name in planned.addresses
-            and peer.formats is not None
-            and peer.formats[1] < MEMBERSHIP_FORMAT
-        ]
-        if old:
-            raise ChangeRefused(f"upgrade these members first: {', '.join(old)}")
-
     async def change_members(self, planned: Membership, entry: Entry) -> Outcome:
         """Commit a member list together with `entry`. Raises like `execute`, or ChangeRefused."""
-        self.check_members(planned)
-        encode = partial(self._machine.formats.encode, readable=MEMBERSHIP_FORMAT)
-        if self.state.format < MEMBERSHIP_FORMAT:
-            # An older version would skip a membership entry. It stops at this one instead.
-            await self.consensus.propose(encode(ChangeMembers(node="")))
         outcome: object = self.state.check(entry)
         if isinstance(outcome, Applied):
-            outcome = await self.consensus.change_members(planned, encode(entry))
+            outcome = await self.consensus.change_members(planned, self._encode(entry))
         if isinstance(outcome, Outcome):
             return outcome
         raise TypeError(f"unexpected result of apply: {outcome!r}")
 
     def _encode(self, entry: Entry) -> bytes:
-        readable = self.consensus.format_for_all
-        payload = self._machine.formats.encode(entry, readable)
+        payload = self._machine.formats.encode(entry, self.consensus.format_for_all)
         if isinstance(entry, AssignShards | DeclareShards) and self._is_large(entry.namespace):
-            return compress_entry(payload, readable)
+            return compress_entry(payload)
         return payload
 
     def _is_large(self, name: str) -> bool:

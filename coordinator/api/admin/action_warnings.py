@@ -1,15 +1,34 @@
-"""Warns a caller whose action may seem to have succeeded when it has not.
+"""Warns a caller whose action may seem to have succeeded when it has not."""
 
-The texts are in the kit, because `shardctl` derives the same warnings for older nodes.
-"""
+import difflib
+from collections.abc import Iterable
+from heapq import nlargest
+from typing import Final
 
-from typing import Any
-
-from coordinator.api.dispatch.context import RequestContext
 from coordinator.core.model.actions import Target
 from coordinator.core.model.types import TargetKind
 from coordinator.core.state.namespace import NamespaceState
-from shard_coordinator._support import action_warnings as texts
+from shard_coordinator._support.action_warnings import describe_location
+
+_COMPARED_MAX: Final = 8
+"""Names that `difflib` compares. It needs 0.2 ms for each, and a fleet may have thousands."""
+
+
+def closest_host(host: str, known: Iterable[str]) -> str | None:
+    """Return the host that was probably meant, ignoring case and a missing or extra domain."""
+    host, names = host.lower(), {name.lower(): name for name in sorted(known)}
+    matches = [
+        name for name in names if f"{name}.".startswith(f"{host}.") or host.startswith(f"{name}.")
+    ] or difflib.get_close_matches(host, _most_alike(host, names), n=1)
+    return names[matches[0]] if matches else None
+
+
+def _most_alike(host: str, names: Iterable[str]) -> list[str]:
+    """The names that contain the most of the host's substrings of three characters."""
+    parts = {host[start : start + 3] for start in range(len(host))}
+    return nlargest(
+        _COMPARED_MAX, names, key=lambda name: (sum(map(name.__contains__, parts)), -len(name))
+    )
 
 
 def no_executors(namespace: NamespaceState, target: Target, *, suggest: bool = True) -> list[str]:
@@ -18,14 +37,8 @@ def no_executors(namespace: NamespaceState, target: Target, *, suggest: bool = T
     known = namespace.locations(kind)
     if kind is TargetKind.EXECUTOR or name in known:
         return []
-    return texts.no_executors(namespace.info.name, kind.value, name, known if suggest else ())
-
-
-def unreported_stops(ctx: RequestContext[Any]) -> list[str]:
-    """Warn if the cluster could not record that a stop failed."""
-    consensus = ctx.app.store.consensus
-    if consensus.format_for_all >= texts.FAILED_STOPS_FORMAT:
-        return []  # the usual case, which does not need the slow `status()`
-    status = consensus.status()
-    peers = ((peer.name, peer.connected, peer.formats) for peer in status.peers)
-    return texts.unreported_stops(status.format_in_force, peers)
+    hint = f"check the {kind.value.upper()} column of `shardctl executor list -o wide`"
+    if suggest and known and (match := closest_host(name, known)):
+        hint = f"did you mean {match!r}?"
+    location = describe_location(kind.value, name)
+    return [f"namespace {namespace.info.name!r} has no executor {location}; {hint}"]

@@ -4,7 +4,7 @@ from collections.abc import Iterator, Sequence
 from itertools import islice
 from typing import Any, Final
 
-from coordinator.api.admin.action_warnings import no_executors, unreported_stops
+from coordinator.api.admin.action_warnings import no_executors
 from coordinator.api.admin.awaited_work import oldest, work_of_executor
 from coordinator.api.admin.leader_state import soft_state_if_leader
 from coordinator.api.dispatch.context import RequestContext, timestamp
@@ -44,7 +44,6 @@ class DrainReader:
         self._namespace, self._soft = namespace, soft
         self._now, self._at_ms = ctx.app.clock.monotonic(), ctx.app.clock.wall_ms()
         self._blocked = BlockedShards(namespace, soft)
-        self._unreported_stops = unreported_stops(ctx)
         failing = () if soft is None else failing_in_flight(namespace, soft, self._at_ms)
         self._failures_fill_limit = len(failing) == namespace.info.policy.drain_in_flight
 
@@ -79,7 +78,6 @@ class DrainReader:
             )
         if result.left and self._failures_fill_limit:
             yield "the drain waits for moved shards that fail, for up to 5 minutes each"
-        yield from self._unreported_stops
 
     def _view(self, result: DrainResult, warnings: list[str]) -> Incremental[DrainView]:
         namespace, soft, now, drain = self._namespace, self._soft, self._now, result.drain

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from aiohttp import web
 
-from coordinator.api.admin.action_warnings import no_executors, unreported_stops
+from coordinator.api.admin.action_warnings import no_executors
 from coordinator.api.admin.drain_checks import commit_drain, recent_overload
 from coordinator.api.admin.drain_views import drain_views
 from coordinator.api.admin.executors import NO_EXECUTOR, cordon_view, respond_executor
@@ -43,13 +43,11 @@ from coordinator.core.commands import (
     StartDrain,
 )
 from coordinator.core.model.actions import Cordon, Drain, Target, targets_of
-from coordinator.core.model.drained import DRAIN_RESULTS_FORMAT
 from coordinator.core.model.types import TargetKind
 from coordinator.core.state.namespace import NamespaceState
 
 routes: Final = RouteTable()
 _NAMED_MAX: Final = 10
-_REPLACED_EXPIRY_FORMAT: Final = 3
 
 _ERRORS: Final = ("drain_not_found", "quota_exceeded", "would_overload")
 _executor_action = partial(routes.action, statuses=(200, 202), errors=(*_ERRORS, *NO_EXECUTOR))
@@ -85,7 +83,6 @@ async def start_drain(ctx: RequestContext[DrainRequest]) -> web.Response:
         execute=partial(commit_drain, ctx, target),
         warnings=[
             *no_executors(namespace, target),
-            *unreported_stops(ctx),
             *overload,
             *other_expiry(existing, command, "drain"),
         ],
@@ -108,8 +105,8 @@ def build_drain(
         kind=kind,
         target=name,
         until_ms=until_ms,
-        replaces_expiry=_replaces_expiry(ctx, namespace.drains.get(target), until_ms),
-        records_result=ctx.app.store.consensus.format_for_all >= DRAIN_RESULTS_FORMAT,
+        replaces_expiry=_replaces_expiry(namespace.drains.get(target), until_ms),
+        records_result=True,
     )
 
 
@@ -142,7 +139,7 @@ async def start_cordon(ctx: RequestContext[CordonRequest]) -> web.Response:
         kind=kind,
         target=name,
         until_ms=until_ms,
-        replaces_expiry=_replaces_expiry(ctx, existing, until_ms),
+        replaces_expiry=_replaces_expiry(existing, until_ms),
     )
     would = f"cordon {kind} {name}{_format_duration(ctx.body.expires_in_s)}"
     warnings = [
@@ -212,12 +209,8 @@ def _target(ctx: RequestContext[Any]) -> Target:
     return TargetKind.EXECUTOR, ctx.executor
 
 
-def _replaces_expiry(
-    ctx: RequestContext[Any], existing: Drain | Cordon | None, until_ms: int | None
-) -> bool:
-    """Whether the request changes an expiry. During an upgrade it cannot, but must not fail."""
-    is_writable = ctx.app.store.consensus.format_for_all >= _REPLACED_EXPIRY_FORMAT
-    return is_writable and existing is not None and existing.until_ms != until_ms
+def _replaces_expiry(existing: Drain | Cordon | None, until_ms: int | None) -> bool:
+    return existing is not None and existing.until_ms != until_ms
 
 
 def other_expiry(
@@ -226,12 +219,8 @@ def other_expiry(
     """Warn if the command asks for another expiry than the existing action has."""
     if existing is not None and existing.until_ms != command.until_ms:
         end = "never" if existing.until_ms is None else timestamp(existing.until_ms)
-        result = (
-            f"this replaces its expiry ({end})"
-            if command.replaces_expiry
-            else f"it keeps its expiry ({end}) because a node is down or not upgraded"
-        )
-        yield f"{existing.kind} {existing.target} already has a {what}; {result}"
+        subject = f"{existing.kind} {existing.target}"
+        yield f"{subject} already has a {what}; this replaces its expiry ({end})"
 
 
 def _end_warnings(ctx: RequestContext[Any], active: Container[Target], what: str) -> Iterator[str]:

@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from aiohttp import web
 
+from coordinator.api.admin.action_warnings import closest_host
 from coordinator.api.admin.drain_checks import check_headroom, in_turn, is_retry, recent_overload
 from coordinator.api.admin.drains import build_drain, other_expiry
 from coordinator.api.admin.host_views import NAMESPACE_WORK, read_host
@@ -32,7 +33,6 @@ from coordinator.core.model.types import TargetKind
 from coordinator.core.planner import Incremental
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.leader.plan_worker import run_cooperatively
-from shard_coordinator._support.action_warnings import closest_host
 from shard_coordinator._support.plurals import counted
 
 routes: Final = RouteTable()
@@ -94,12 +94,6 @@ async def drain_host(ctx: RequestContext[DrainRequest]) -> web.Response:
     overload = await run_cooperatively(_overload_warnings(ctx))
     target = (TargetKind.HOST, ctx.host)
     commands = [build_drain(ctx, namespace, target) for namespace in _namespaces(ctx)]
-    if not all(command.records_result for command in commands):
-        detail = (
-            "this route needs format 6, but a node is down or runs an older version;"
-            " until then, drain the host in each namespace"
-        )
-        raise ApiError("conflict", detail)
 
     async def preview() -> PredictedEffect:
         await run_cooperatively(_check_all(ctx, commands))

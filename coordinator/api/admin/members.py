@@ -31,7 +31,6 @@ async def change_members(
         planned = (
             consensus.plan_add(node, addresses.raft) if addresses else consensus.plan_remove(node)
         )
-        store.check_members(planned)
         if boolean(ctx.query, "dry_run"):
             return respond_dry_run(ctx, would, node)
         if node == ctx.app.settings.node.name:

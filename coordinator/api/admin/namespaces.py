@@ -194,7 +194,7 @@ def _growth_warning(stored: Policy, fields: PolicyFields) -> str | None:
         return None
     return (
         f"quick moves can still exceed {' and '.join(names)}; update the namespace with the same"
-        " values while every node is up and upgraded"
+        " values"
     )
 
 

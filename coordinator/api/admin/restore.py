@@ -42,7 +42,6 @@ from coordinator.core.commands import (
     RestoreRecords,
 )
 from coordinator.core.model.actions import Cordon, Drain
-from coordinator.core.model.formats import STANDBY_FORMAT
 from coordinator.core.model.policy import Policy
 from coordinator.core.model.types import Pause
 from coordinator.core.queries.service import is_in_service
@@ -51,7 +50,6 @@ from coordinator.core.rules.transfer import takes_preference
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state.room import current_room
 from coordinator.core.tracking.loads.seeding import seed_loads
-from coordinator.store.added_fields import limited_to
 
 REMOVAL_POLL_S: Final = 0.05
 REMOVAL_POLLS: Final = 40
@@ -128,9 +126,8 @@ async def begin_restore(ctx: RequestContext[RestoreRequest]) -> web.Response:
 
 
 def _makes_standby(ctx: RequestContext[Any]) -> bool:
-    """Kits before 0.11.0 do not say where a backup is from, so another cluster is the default."""
-    has_format = ctx.app.store.consensus.format_for_all >= STANDBY_FORMAT
-    if boolean(ctx.query, "keep_executors") or not has_format:
+    """Without `keep_executors`, the backup is taken to be from another cluster."""
+    if boolean(ctx.query, "keep_executors"):
         return False
     view = ctx.app.leader.view(ctx.namespace_name)
     in_service = view is not None and is_in_service(*view, ctx.app.clock.monotonic())
@@ -174,8 +171,6 @@ async def restore_records(ctx: RequestContext[SavedRecords]) -> web.Response:
         jobs=tuple(progress.keyed_record() for progress in body.jobs),
         saved_at_ms=body.saved_at_ms,
     )
-    if ctx.app.store.consensus.format_for_all < STANDBY_FORMAT:
-        command = limited_to(command, STANDBY_FORMAT - 1)
     age_s = max(0.0, (command.at_ms - body.saved_at_ms) / 1000)
     return await submit_command(
         ctx,

@@ -1,14 +1,11 @@
 """Routes that declare, move, pin, park and retire shards."""
 
-import asyncio
 from collections.abc import Iterable, Iterator
-from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
 from aiohttp import web
 
-from coordinator.api.admin.action_warnings import unreported_stops
 from coordinator.api.admin.declarations import batches_of, checked_keys, commit_batches
 from coordinator.api.admin.leader_state import leader_view
 from coordinator.api.admin.previews import preview_move, preview_park
@@ -45,7 +42,6 @@ from coordinator.core.commands import (
 )
 from coordinator.core.model.shard import Fate, ShardState
 from coordinator.core.state.namespace import NamespaceState
-from coordinator.store import added_fields
 
 routes: Final = RouteTable()
 _shard_action = partial(routes.action, response=ShardView, statuses=(200, 202), errors=NO_SHARD)
@@ -97,7 +93,6 @@ async def move(ctx: RequestContext[MoveRequest]) -> web.Response:
         lambda _: _respond(ctx),
         would=f"move shard {ctx.key} to executor {ctx.body.to}",
         preview=lambda: preview_move(ctx, ctx.body.to),
-        warnings=unreported_stops(ctx),
     )
 
 
@@ -112,7 +107,7 @@ async def pin(ctx: RequestContext[PinRequest]) -> web.Response:
         lambda _: _respond(ctx),
         would=f"pin shard {ctx.key} to executor {body.executor}",
         preview=lambda: preview_move(ctx, body.executor),
-        warnings=[*_pin_warnings(ctx.namespace, ctx.key, body.executor), *unreported_stops(ctx)],
+        warnings=[*_pin_warnings(ctx.namespace, ctx.key, body.executor)],
     )
 
 
@@ -130,30 +125,23 @@ async def unpin(ctx: RequestContext[ReasonRequest]) -> web.Response:
 @_shard_action(f"{SHARD}/drain", "shard_orders.drain")
 async def park(ctx: RequestContext[ReasonRequest]) -> web.Response:
     """Park a shard: stop it and leave it unassigned."""
-    command = ParkShard(**origin_fields(ctx), key=ctx.key, note=ctx.body.reason)
     store, shard = ctx.app.store, ctx.namespace.shards.get(ctx.key)
-    replacing = replace(command, replaces_auto_park=True)
     # For an unassigned shard with strikes, an automatic park may already be in the log.
     may_be_auto_parked = shard is not None and (
         shard.is_auto_parked or (shard.state is ShardState.VACANT and bool(shard.strikes))
     )
-    if (
-        may_be_auto_parked
-        and added_fields.format_needed(replacing) <= store.consensus.format_for_all
-    ):
-        command = replacing
+    command = ParkShard(
+        **origin_fields(ctx),
+        key=ctx.key,
+        note=ctx.body.reason,
+        replaces_auto_park=may_be_auto_parked,
+    )
 
     async def execute(entry: Entry) -> Outcome:
         # Postpone the automatic retry, which would undo this park if proposed after it.
         _, soft = leader_view(ctx)
         soft.parks.postpone(command.key, ctx.app.clock.monotonic())
-        if command.replaces_auto_park or not may_be_auto_parked:
-            return await store.execute(entry)
-        # Format 1 needs an unpark and then a park. They are proposed together, so that no
-        # assignment comes between them.
-        reset = UnparkShard(namespace=command.namespace, key=command.key, at_ms=command.at_ms)
-        _, outcome = await asyncio.gather(store.execute(reset), store.execute(entry))
-        return outcome
+        return await store.execute(entry)
 
     return await submit_command(
         ctx,
@@ -162,7 +150,6 @@ async def park(ctx: RequestContext[ReasonRequest]) -> web.Response:
         would=f"park shard {ctx.key}",
         preview=lambda: preview_park(ctx),
         execute=execute,
-        warnings=unreported_stops(ctx),
     )
 
 
@@ -198,8 +185,7 @@ async def retire(ctx: RequestContext[None]) -> web.Response:
 
     command = RetireShard(**origin_fields(ctx), key=ctx.key)
     would = f"delete shard {ctx.key} once its owner has stopped it"
-    warnings = unreported_stops(ctx)
-    return await submit_command(ctx, command, respond, would=would, shards=1, warnings=warnings)
+    return await submit_command(ctx, command, respond, would=would, shards=1)
 
 
 def being_deleted(namespace: NamespaceState, keys: Iterable[str]) -> list[str]:

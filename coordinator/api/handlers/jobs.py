@@ -12,8 +12,7 @@ from coordinator.api.handlers.executor_access import check_host_scope
 from coordinator.api.http.problems import ApiError, refused
 from coordinator.api.schemas.jobs import JobProgress, JobsRequest, JobsResponse, RequestedRun
 from coordinator.core.commands import Applied, RecordJobs, Refused
-from coordinator.core.model.formats import STANDBY_FORMAT
-from coordinator.core.model.jobs import JOBS_FORMAT, repeats_failed_run
+from coordinator.core.model.jobs import repeats_failed_run
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.job_runs import Run, RunRequests
 
@@ -85,7 +84,7 @@ async def _store_recovered(ctx: RequestContext[JobsRequest]) -> None:
     The request still fails, so that it is repeated for the shards that do not exist yet.
     """
     store, command = ctx.app.store, replace(_command(ctx), is_recovery=True)
-    if store.consensus.format_for_all >= STANDBY_FORMAT and ctx.executor in ctx.namespace.executors:
+    if ctx.executor in ctx.namespace.executors:
         outcome = store.check(command)
         if isinstance(outcome, Applied) and outcome.count:
             await store.execute(command)
@@ -93,8 +92,7 @@ async def _store_recovered(ctx: RequestContext[JobsRequest]) -> None:
 
 async def _store(ctx: RequestContext[JobsRequest]) -> None:
     store, command = ctx.app.store, _command(ctx)
-    # An empty command puts the format in force, so that no job runs whose record would be refused.
-    if command.records or (command.jobs and store.state.format < JOBS_FORMAT):
+    if command.records:
         outcome = await store.execute(command)
         if isinstance(outcome, Refused):
             raise refused(outcome)

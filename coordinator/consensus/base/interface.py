@@ -76,6 +76,8 @@ class ConsensusConfig:
     """Whether to open the Raft port. A node that will never have peers needs none."""
     formats: tuple[int, int] = (1, 1)
     """Oldest and newest format of entries and snapshots that the state machine reads."""
+    base_format: int = 1
+    """A peer that cannot read this format gets no link, so it can always be proposed."""
     bootstrap: bool = False
     """Allow a majority of empty members to bootstrap the cluster, instead of requiring all."""
     election_timeout_s: tuple[float, float] = (0.5, 1.0)

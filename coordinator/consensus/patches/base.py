@@ -59,7 +59,6 @@ class MemberContext(Protocol):
     is_quarantined: bool
     has_unsent_entries: bool
     is_congested: Callable[[str], bool]
-    is_upgraded: Callable[[str], bool]
     recovery_payload: Callable[[], bytes] | None
 
     @property

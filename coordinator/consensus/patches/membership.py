@@ -107,7 +107,7 @@ class MembershipChanges(RaftPatch):
     def link_opened(self, peer: str) -> None:
         """Send the committed list, in case the peer missed a change."""
         committed = self.raft.quorum.committed
-        if committed.version and self.raft.is_upgraded(peer):
+        if committed.version:
             self.raft.send(peer, {"type": "members", "members": committed.to_json()})
 
     def _add_members(self, _peer: str, message: Message) -> Message:
@@ -235,8 +235,6 @@ class MembershipChanges(RaftPatch):
                 "changing the members needs journals; set storage.dir on every node, and restart "
                 "them one at a time"
             )
-        if old := [p for p in raft.peers if p in raft.links and not raft.is_upgraded(p)]:
-            raise ChangeRefused(f"upgrade these members first: {', '.join(old)}")
         if self._uncommitted:
             raise ChangeRefused("another membership change is being committed; retry")
         return raft.quorum.latest.at(raft.config.peers)

@@ -190,7 +190,7 @@ class Quarantine(RaftPatch):
         peers = quorum.candidates - {raft.name}
         if raft.recovery_payload is None or self._is_fresh():
             return None
-        if not all(peer in raft.links and raft.is_upgraded(peer) for peer in peers):
+        if not all(peer in raft.links for peer in peers):
             return None
         able = raft.available()
         if self._is_sole_survivor:
@@ -282,7 +282,7 @@ class Quarantine(RaftPatch):
             "admitted": not raft.is_quarantined,
             "views": self._nonces,
         }
-        if not raft.is_quarantined and raft.is_upgraded(peer):
+        if not raft.is_quarantined:
             reply["members"] = raft.quorum.committed.to_json()
             reply["latest"] = raft.quorum.latest.to_json()
         raft.send(peer, reply | {"adopts": True} if self._try_adopt(peer, nonce) else reply)

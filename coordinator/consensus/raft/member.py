@@ -104,8 +104,6 @@ class RaftMember:
         self.log_bytes_max = options.log_bytes_max
         self.link_policy = options.links
         self.is_congested: Callable[[str], bool] = lambda _peer: False
-        self.is_upgraded: Callable[[str], bool] = lambda _peer: True
-        """Whether a connected peer reads the messages for recovery and membership changes."""
         adapter.use_clock(clock)
         self.engine = Engine(
             self.name,

@@ -74,11 +74,7 @@ class ReadIndex:
 
     def _leader(self) -> str | None:
         leader = self._raft.leader
-        if (
-            leader is None
-            or self._raft.is_quarantined
-            or not self._links.reads_extended_messages(leader)
-        ):
+        if leader is None or self._raft.is_quarantined or self._links.hello_of(leader) is None:
             return None
         return leader
 

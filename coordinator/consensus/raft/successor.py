@@ -26,8 +26,6 @@ ROUND_MAX_S: Final = 0.2
 ROUNDS: Final = 10
 """A link that loses packets rarely passes so many by chance."""
 TIMEOUT_S: Final = 4.0
-_MESSAGES: Final = 3
-"""The `Hello.messages` from which a peer takes part."""
 
 
 @dataclass(slots=True)
@@ -111,6 +109,4 @@ class SuccessorSearch:
         return is_working and raft.name in raft.quorum.voters
 
     def _send(self, peer: str, kind: str, message_id: int) -> None:
-        hello = self._links.hello_of(peer)
-        if hello is not None and hello.messages >= _MESSAGES:
-            self._links.send({peer: [pack({"type": kind, "id": message_id})]})
+        self._links.send({peer: [pack({"type": kind, "id": message_id})]})

@@ -1,7 +1,6 @@
 """Decide which nodes may have a link to this one. This module has no sockets or tasks."""
 
 from collections.abc import Mapping
-from typing import Final
 
 from coordinator.consensus.base.interface import ConsensusConfig
 from coordinator.consensus.base.membership import Membership
@@ -15,9 +14,6 @@ from coordinator.consensus.transport.handshake import (
     check_hello,
 )
 from coordinator.consensus.transport.tls import Certificates
-
-MEMBERSHIP_MESSAGES: Final = 2
-"""The first message set of versions that follow membership entries."""
 
 
 class KnownPeers:
@@ -40,6 +36,7 @@ class KnownPeers:
         """Peers that were last seen in another cluster."""
         self._own_address = config.peers[config.name]
         self._policy = policy
+        self._base_format = config.base_format
         self._announced: dict[str, MemberList] = {}
         """By peer, its member list if that is newer than this node's."""
         self._claimed_by: set[str] = set()
@@ -108,11 +105,12 @@ class KnownPeers:
             error = self.addresses.check(hello.name, hello.address)
             if error is not None:
                 return Rejection(error)
-        rejection = check_formats(hello, self.format_in_force)
-        if rejection is None and self.members.revision and hello.messages < MEMBERSHIP_MESSAGES:
-            # A restarted node holds membership entries before it knows the format in force.
-            return Rejection(f"the members have changed: {hello.name} needs a newer version")
-        return rejection
+        if hello.formats[1] < self._base_format:
+            return Rejection(
+                f"{hello.name} is too old to work with the release of {self.own_name}; upgrade"
+                " through the release before it, or stop all nodes and upgrade them together"
+            )
+        return check_formats(hello, self.format_in_force)
 
     # Signs that this node is in the wrong cluster.
 

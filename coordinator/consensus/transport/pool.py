@@ -40,9 +40,6 @@ PING: Final = pack({"type": "ping"})
 REMOVAL_LINGER_S: Final = 1.0
 """Time for a removed member to read the message that tells it so."""
 
-_EXTENDED_MESSAGES: Final = 2
-"""The `Hello.messages` from which a peer reads streams, read-index requests and member lists."""
-
 
 @dataclass(slots=True, kw_only=True)
 class NodeCallbacks:
@@ -162,7 +159,7 @@ class LinkPool:
         """Send the peers this node's links and, if they ever changed, its members."""
         members = {"members": self.peers.members} if self.peers.members.revision else {}
         ping = pack({"type": "ping", "links": list(self.up), **members})
-        self.send({peer: [ping] for peer in self.up if self.reads_extended_messages(peer)})
+        self.send({peer: [ping] for peer in self.up})
 
     def _learn_members(self, peer: str, members: MemberList | None) -> None:
         self.peers.note_announced(peer, members)
@@ -280,8 +277,7 @@ class LinkPool:
         self.peers.foreign.discard(peer)
         self.api_urls[peer] = hello.api_url
         logger.info("link_up node=%s peer=%s", self.config.name, peer)
-        if self.reads_extended_messages(peer):
-            self.streams[peer] = Multiplexer(link, self.services)
+        self.streams[peer] = Multiplexer(link, self.services)
         self._node.on_opened(peer)
         self._learn_members(peer, hello.members)
         self._announce()
@@ -411,11 +407,6 @@ class LinkPool:
         """Return the peer's hello, or None if it is not connected."""
         link = self.up.get(peer)
         return None if link is None else link.hello
-
-    def reads_extended_messages(self, peer: str) -> bool:
-        """Return whether `peer` is connected, and new enough for `_EXTENDED_MESSAGES`."""
-        hello = self.hello_of(peer)
-        return hello is not None and hello.messages >= _EXTENDED_MESSAGES
 
     def last_heard_age_s(self, peer: str) -> float | None:
         """Return the time since any data arrived from `peer`."""

@@ -15,6 +15,8 @@ from enum import Enum
 from typing import Any, Final
 
 FIRST_FORMAT: Final = 1
+BASE_FORMAT: Final = 7
+"""Every member must read it, and a leader puts it in force. Only newer ones wait for upgrades."""
 STANDBY_FORMAT: Final = 7
 """Lets a restore make a standby, begin drains that have a result, and merge records of jobs."""
 

@@ -27,7 +27,7 @@ from coordinator.core.model.types import (
     Placement,
     TargetKind,
 )
-from coordinator.store.codec import FORMATS, compress_entry
+from coordinator.store.codec import compress_entry
 from coordinator.store.store import StateMachine
 from tests.core.any_commands import CLUSTER_KINDS as CLUSTER_COMMAND_TYPES
 from tests.core.any_commands import NAMESPACE_KINDS as NAMESPACE_COMMAND_TYPES
@@ -268,7 +268,7 @@ def _record(machine, entries):
     steps, effective, previous_parts = [], set(), None
     for entry in entries:
         # `readable` is the newest format that all nodes can read.
-        payload = compress_entry(encode_entry(entry), readable=FORMATS.newest)
+        payload = compress_entry(encode_entry(entry))
         stored_format = machine.state.format
         steps.append({"entry": payload, "outcome": machine.apply(len(steps) + 1, payload)})
         parts = list(machine.parts())

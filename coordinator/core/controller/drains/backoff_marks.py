@@ -57,7 +57,6 @@ def plan_backoff_marks(
     wanted = tuple(sorted(marks.values()))
     if wanted == stored or now < soft.drained.next_backoffs_at:
         return []
-    # Before format 7, the command is dropped, and would be planned again in every step.
     soft.drained.next_backoffs_at = now + _WRITE_INTERVAL_S
     return [MarkBackoffs(namespace=namespace.info.name, marks=wanted, at_ms=at_ms)]
 

@@ -100,7 +100,7 @@ def _next_reissues(
 ) -> list[Command]:
     """Replace the epochs from before the window: routers may have seen higher ones that were lost.
 
-    Each executor gets one attempt, because a cluster in format 1 refuses the command.
+    Each executor gets one attempt.
     """
     if soft.claims.to_reissue is None:
         soft.claims.to_reissue = sorted(namespace.executors)

@@ -154,7 +154,7 @@ def _may_hold_poison(
 
 
 UNBATCHED_MAX = 2_000
-"""Shards that one command may reserve or return, in about 20 ms. More need format 2."""
+"""Shards that one command may reserve or return, in about 20 ms. More are batched."""
 
 CLOSE_SHARDS = 8
 """Closing an executor costs at least as much as placing this many shards."""

@@ -101,7 +101,7 @@ class BalancerState:
     """Set during an urgent rebalance or a refill."""
     configured_limits: frozenset[str] = frozenset()
     """The limits on concurrent moves that the leader's settings file sets. A policy from before
-    format 5 does not record them, and adding them to it would prevent a rollback."""
+    format 5 does not record them."""
     last_pass: BalancePass | None = None
     facts: Facts = field(default_factory=Facts)
     capacity: CapacityEstimate | None = None
