@@ -65,9 +65,6 @@ class Rules(NamedTuple):
 
     emptied: Emptied
     limit: Limit
-    cordon_ms: int | None
-    """When the cordon expires, because a leader that does not know its reason would never end it.
-    A current leader sets it again."""
     returns: Returns
     description: str
     """The words after "cut off" in a message."""
@@ -77,28 +74,24 @@ RULES: Final = {
     CutOff.UNREACHABLE: Rules(
         emptied=Emptied.ALWAYS,
         limit=Limit.HALF_OF_NAMESPACE,
-        cordon_ms=None,
         returns=Returns.AFTER_DELAY,
         description="from other workers",
     ),
     CutOff.NO_STORE: Rules(
         emptied=Emptied.WHILE_BLAMED,
         limit=Limit.NONE,
-        cordon_ms=3_600_000,
         returns=Returns.AFTER_DELAY,
         description="from its store",
     ),
     CutOff.UNHEALTHY: Rules(
         emptied=Emptied.WHILE_BLAMED,
         limit=Limit.HALF_OF_POOL,
-        cordon_ms=300_000,  # short, because no release before 0.16.0 knows the reason
         returns=Returns.AFTER_DELAY,
         description="for its failing health check",
     ),
     CutOff.NEVER_HEALTHY: Rules(
         emptied=Emptied.NEVER,
         limit=Limit.NONE,
-        cordon_ms=300_000,
         returns=Returns.AT_ONCE,
         description="until its health check passes",
     ),
@@ -132,7 +125,6 @@ def plan_cut_offs(
             kind=kind,
             target=worker,
             reason=cause.value,
-            until_ms=_cordon_expiry_ms(cause, at_ms),
             by=COORDINATOR,
             at_ms=at_ms,
         )
@@ -159,11 +151,6 @@ def _is_outdated(cordon: Cordon, cause: CutOff | None) -> bool:
     if cause is None:
         return True
     return cordon.reason != cause and (cause in _FOR_HEALTH or cordon.reason in _FOR_HEALTH)
-
-
-def _cordon_expiry_ms(cause: CutOff, at_ms: int) -> int | None:
-    life_ms = RULES[cause].cordon_ms
-    return None if life_ms is None else at_ms + life_ms
 
 
 def known_cut_offs(namespace: NamespaceState) -> list[str]:
