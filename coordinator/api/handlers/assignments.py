@@ -101,7 +101,7 @@ def _poll_retry_s(app: AppContext, lease_s: float) -> float:
 
 
 def _prefers_delta(headers: Mapping[str, str]) -> bool:
-    """Deltas are requested in a header, because release 0.1.0 rejects unknown query parameters."""
+    """Deltas are requested in a header."""
     return "delta" in map(str.strip, headers.get("Prefer", "").lower().split(","))
 
 

@@ -183,7 +183,7 @@ def routing(ctx: BaseContext) -> Result:
 def _table_age_s(headers: Mapping[str, str]) -> float:
     """Return how long ago the router sent its last successful poll, if it says so.
 
-    That is in a header, because older nodes would reject an unknown query parameter.
+    That is in a header.
     """
     match = _TABLE_AGE.search(headers.get("Prefer", ""))
     age_s = None if match is None else parse_seconds(match[1].rstrip())

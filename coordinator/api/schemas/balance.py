@@ -128,7 +128,7 @@ class BalanceResponse(Struct, frozen=True, kw_only=True):
     """Why balancing is suspended, if it is: `recovering`, `off`, `paused`, `no_executors`,
     `mass_failure`, `suspect_executor` (no heartbeat for half a lease), `mixed_versions` (a deploy),
     `restarting`, `stale_data`, `listening`, `starts_failing`, `tasks_failing` or
-    `store_failing`. Nodes of 0.16.0 also report `unhealthy`."""
+    `store_failing`."""
     skipped_why: str | None  #: Explanation of `skipped`.
     saturated: list[str]  #: Executors at capacity, or with event loop lag or a lasting backlog.
     last_pass: PassView | None  #: This leader's latest balancing pass.

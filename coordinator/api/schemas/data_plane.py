@@ -56,65 +56,59 @@ class HeartbeatRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     max_memory: Annotated[int, Meta(ge=1, le=MEMORY_MAX)] | None = None
     """Lowers `max_memory_per_executor` for this executor."""
     memory: dict[str, Annotated[int, Meta(ge=0, le=MEMORY_MAX)]] | None = None
-    """The memory of held shards, by key. An omitted shard keeps its last value. It needs
-    `accepts_starting`."""
+    """The memory of held shards, by key. An omitted shard keeps its last value."""
     process: ProcessSignals | None = None  #: Saturation signals.
     shards: dict[str, HeldShard] | None = None
     """Every held shard, by key. Omitted or null means unchanged, so send `{}` for none. A
     recovering namespace returns 503 until the current leader has received the list."""
     starting: tuple[str, ...] = ()
-    """Keys in `shards` whose start has not completed; other keys are ignored. Send it only after a
-    response with `accepts_starting`: older nodes reject the field."""
+    """Keys in `shards` whose start has not completed; other keys are ignored."""
     stopping: tuple[str, ...] = ()
     """Keys whose stop is waiting for its turn, or began less than `release_timeout_s` ago. Their
-    release is not overdue. With `leaving`, list all held keys in the order in which to move them.
-    Send it only after a response with `release_timeout_s`: older nodes reject the field."""
+    release is not overdue. With `leaving`, list all held keys in the order in which to move
+    them."""
     connected: tuple[str, ...] = ()
     """Keys in `shards` that have open connections; other keys are ignored. Balancing prefers to
-    move other shards. Like `stopping`, send it only after a response with `release_timeout_s`."""
+    move other shards."""
     busy: tuple[str, ...] = ()
-    """Held keys with work that has run for at least a second. Balancing does not move them. Send it
-    only after a response with `accepts_waiting`: older nodes reject the field."""
+    """Held keys with work that has run for at least a second. Balancing does not move them."""
     waiting: dict[str, RunningWork] = {}
     """By key, the work that a stop waits for. List these keys in `stopping` too. Like `busy`, it
-    needs `accepts_waiting`, does not depend on `shards`, and is empty if omitted."""
+    does not depend on `shards`, and is empty if omitted."""
     other_work: RunningWork | None = None
-    """Work that belongs to no shard. An executor that can have any always sends this, once it has
-    seen `accepts_waiting`. A drain is complete only after a heartbeat with `count` 0."""
+    """Work that belongs to no shard. An executor that can have any always sends this. A drain is
+    complete only after a heartbeat with `count` 0."""
     interrupted: Annotated[int, Meta(ge=0, le=2**31)] = 0
-    """Requests and jobs that were cut short since the last successful heartbeat, for the metrics.
-    It needs `accepts_waiting`."""
+    """Requests and jobs that were cut short since the last successful heartbeat, for the
+    metrics."""
     traffic: TrafficReport | None = None
-    """The requests of an executor that forwards to others. Send it only after a response with
-    `accepts_traffic`: older nodes reject the field."""
+    """The requests of an executor that forwards to others."""
     failing: dict[str, TaskFailures] | None = None
     """By key in `shards`, the tasks that failed and have not run for two minutes since. An executor
-    that restarts tasks sends it with every `shards`, even if it is empty. Send it only after a
-    response with `accepts_failing`: older nodes reject the field."""
+    that restarts tasks sends it with every `shards`, even if it is empty."""
     warning: str = ""
     """A problem that needs an operator, in every heartbeat while it lasts. The first 256 characters
-    are kept. It needs `accepts_failing`."""
+    are kept."""
     notice: str = ""
-    """Like `warning`, but `shardctl cluster check` only prints it. Send it only after a response
-    with `accepts_notice`: older nodes reject the field."""
+    """Like `warning`, but `shardctl cluster check` only prints it."""
     job_ages: Annotated[dict[str, Measurement], Meta(max_length=100)] = {}
-    """By key, the seconds that the shard's oldest job has run, for the 100 oldest. It needs
-    `accepts_notice`, does not depend on `shards`, and is empty if omitted."""
+    """By key, the seconds that the shard's oldest job has run, for the 100 oldest. It does not
+    depend on `shards`, and is empty if omitted."""
     child_errors: Annotated[dict[str, str], Meta(max_length=100)] = {}
     """By key, an error in background work beside which the shard keeps running. It is only shown.
-    It needs `accepts_extensions`, does not depend on `shards`, and is empty if omitted."""
+    It does not depend on `shards`, and is empty if omitted."""
     key_list: KeyListRecord | None = None
-    """In every heartbeat of an executor that runs only certain keys. It needs `accepts_notice`."""
+    """In every heartbeat of an executor that runs only certain keys."""
     runs_tasks: bool = False
     """Whether its shards are background tasks, which are spread over all executors even under a low
-    load. It needs `accepts_notice`."""
+    load."""
     jobs: Annotated[dict[JobName, JobReport], Meta(max_length=JOBS_MAX)] = {}
-    """Every scheduled job of the executor, by name, in every heartbeat. It needs `accepts_jobs`."""
+    """Every scheduled job of the executor, by name, in every heartbeat."""
     wants_probe: bool = False
     """After `follows_crash`, until a shard has worked: the executor is given a shard if it has
-    none. It needs `accepts_jobs`."""
+    none."""
     health: HealthReport | None = None
-    """In every heartbeat of an executor that has a health check. It needs `accepts_health`."""
+    """In every heartbeat of an executor that has a health check."""
     last_held: dict[ShardKey, Epoch] = {}  #: Epochs of shards stopped because the lease expired.
     lease_ttl_s: LeaseSeconds | None = None
     """The value from the last response. A cluster that lost its state waits this long before it
@@ -144,26 +138,18 @@ class HeartbeatResponse(Struct, kw_only=True):
     """Shards excluded from the renewal, because their release is overdue or they have another
     owner. Stop them at once."""
     accepts_starting: bool = False
-    """Heartbeats may include `starting` and `memory`. Older nodes omit this."""
-    accepts_waiting: bool = False
-    """Heartbeats may include `busy`, `waiting`, `other_work` and `interrupted`. Older nodes omit
-    this."""
-    accepts_traffic: bool = False  #: Heartbeats may include `traffic`. Older nodes omit this.
-    accepts_failing: bool = False
-    """Heartbeats may include `failing` and `warning`, and acknowledgements `fence_epoch`. Older
-    nodes omit this."""
+    """Always true, like the other `accepts_*` flags. Executors that check them keep working."""
+    accepts_waiting: bool = False  #: Always true.
+    accepts_traffic: bool = False  #: Always true.
+    accepts_failing: bool = False  #: Always true.
+
     give_up: list[ClaimRecord] | UnsetType = UNSET
     """Failing shards to try elsewhere. Stop each, and then acknowledge it as `failed`."""
-    accepts_store: bool = False  #: `traffic` may include `store_*`. Older nodes omit this.
-    accepts_notice: bool = False
-    """Heartbeats may include `notice`, `job_ages`, `key_list` and `runs_tasks`. Older nodes omit
-    this."""
-    accepts_extensions: bool = False
-    """`process` may include `busy_ratio` and `move_pause_s`. Older nodes omit this."""
-    accepts_jobs: bool = False
-    """Heartbeats may include `jobs` and `wants_probe`. Nodes before 0.8.0 omit this."""
-    accepts_health: bool = False
-    """Heartbeats may include `health`. Nodes before 0.16.0 omit this."""
+    accepts_store: bool = False  #: Always true.
+    accepts_notice: bool = False  #: Always true.
+    accepts_extensions: bool = False  #: Always true.
+    accepts_jobs: bool = False  #: Always true.
+    accepts_health: bool = False  #: Always true.
     has_job_runs: bool | UnsetType = UNSET
     """True if operators have requested runs of scheduled jobs. Fetch them from the `jobs` route."""
     follows_crash: bool | UnsetType = UNSET
@@ -182,16 +168,14 @@ class HeartbeatResponse(Struct, kw_only=True):
     or because its store or its health check fails while theirs works. It should then fail its
     readiness check. Otherwise omitted."""
     cut_off_cause: str | UnsetType = UNSET
-    """With `is_cut_off`: `unreachable`, `no_store`, `unhealthy` or `never_healthy`. Nodes before
-    0.17.0 omit this."""
+    """With `is_cut_off`: `unreachable`, `no_store`, `unhealthy` or `never_healthy`."""
     idle_shard_ttl_s: float | UnsetType = UNSET
     """If present, acknowledge a shard as `idle` once it has been unused for this many seconds."""
     report_interval_s: float = 0.0
     """While the shards are unchanged, heartbeats may omit `shards` for this many seconds after the
-    last one that had it. With 0, the leader needs the list now. Older nodes omit this."""
+    last one that had it. With 0, the leader needs the list now."""
     release_timeout_s: float | UnsetType = UNSET
-    """The time for one stop. Older nodes omit this, and reject `stopping`, `connected` and
-    `failed_stops`."""
+    """The time for one stop."""
     can_hand_off: bool | UnsetType = UNSET
     """False if the executor is leaving and no other executor takes shards. Otherwise omitted."""
     regressions: int | UnsetType = UNSET
@@ -231,7 +215,7 @@ class FailedClaim(Struct, frozen=True, gc=False, forbid_unknown_fields=True, omi
     epoch: Epoch  #: The epoch from the assignment.
     error: Annotated[str, Meta(max_length=1024)] = ""  #: Error message, shown to operators.
     fence_epoch: Epoch = 0
-    """The epoch in the store, if its fence rejected a write. It needs `accepts_failing`."""
+    """The epoch in the store, if its fence rejected a write."""
 
 
 class FailedStopRecord(
@@ -244,7 +228,7 @@ class FailedStopRecord(
     cause: StopFailure  #: What went wrong.
     error: Annotated[str, Meta(max_length=1024)] = ""  #: Error message, shown to operators.
     fence_epoch: Epoch = 0
-    """The epoch in the store, if its fence rejected a write. It needs `accepts_failing`."""
+    """The epoch in the store, if its fence rejected a write."""
 
 
 class AcksRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -260,8 +244,7 @@ class AcksRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True)
     """Recorded as `stop_failed` events, also for a closed incarnation. This releases nothing."""
     is_repeat: bool = False  #: Set after `repeat_failed_stops`, so that they are counted only once.
     is_early: bool = False
-    """The `idle` shards end before their timeout, for lack of memory. It only affects a metric.
-    Nodes before 0.17.0 reject the field."""
+    """The `idle` shards end before their timeout, for lack of memory. It only affects a metric."""
 
 
 class CursorResponse(Struct, frozen=True, kw_only=True):
@@ -271,7 +254,7 @@ class CursorResponse(Struct, frozen=True, kw_only=True):
     kept: list[str] | UnsetType = UNSET
     """Present if the request has `idle` or `finished`: the keys that are exempt from retirement."""
     repeat_failed_stops: bool | UnsetType = UNSET
-    """True if `failed_stops` got no events, because a node is down or older. Send them later."""
+    """True if `failed_stops` got no events. Send them later."""
 
 
 class NextOwner(Struct, frozen=True, kw_only=True):

@@ -182,7 +182,7 @@ class DrainView(Struct, frozen=True, kw_only=True):
     result: Result
     """`ok`: it is drained, no state was lost, and the moved shards run. `lost`, `failing` or
     `starting`: it is drained, and that count is the first above 0. `pending`: it is not drained, or
-    no leader has the executors' reports. `unknown`: it began before all nodes ran 0.10.0.
+    no leader has the executors' reports. `unknown`: it began before an upgrade.
     `restored`: like `ok`, but what it did before a restore is not known."""
     shards_left: int  #: Number of shards still on the target.
     shards_moved: int  #: Number of shards moved so far.

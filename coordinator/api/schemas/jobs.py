@@ -66,7 +66,7 @@ class JobsRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True)
     read: Annotated[tuple[ShardKey, ...], _BATCH] = ()  #: The shards whose records to return.
     late_s: Measurement = 0.0  #: How long the most overdue run has waited to begin.
     runs: Annotated[tuple[RequestedRun, ...], _BATCH] = ()
-    """The requested runs that were offered or have changed. Nodes before 0.8.0 reject this."""
+    """The requested runs that were offered or have changed."""
 
 
 class JobsResponse(Struct, frozen=True, kw_only=True):

@@ -58,7 +58,7 @@ class JobHealth:
     worked_at: float | None = None
     """The last success, if one was reported."""
     reports_successes: bool = True
-    """False for a kit of 0.7.0, whose job is always assumed to have just succeeded."""
+    """False if the executor names no jobs. Its job is assumed to have just succeeded."""
     unsteady_at: float | None = None
     """The last report for which `is_unsteady` held, if any."""
     period_s: float = 0.0

@@ -3,9 +3,6 @@
 A *task* runs for as long as its shard is held, and each restart of it is an *attempt*. *Work* is
 one message, request or `in_use()` block. A *job* is always a scheduled function, and each call of
 it is a *run*. The one exception is the released name `needs_job`, which is about work.
-
-"Needs `accepts_x`" means that older nodes reject the field, so an executor sends it only after a
-response with that flag. docs/contributing.md says how to add one.
 """
 
 from typing import Annotated
@@ -39,13 +36,13 @@ class ProcessSignals(Struct, frozen=True, gc=False, forbid_unknown_fields=True, 
     backlog: Measurement | None = None  #: Amount of queued work.
     busy_ratio: Annotated[float, Meta(ge=0, le=1)] | None = None
     """The share of the time since the last heartbeat in which the process computed, was blocked or
-    was throttled. At 1 it has no time left. Needs `accepts_extensions`."""
+    was throttled. At 1 it has no time left."""
     move_pause_s: Measurement | None = None
-    """How long a shard's stop and start usually take together. Needs `accepts_extensions`."""
+    """How long a shard's stop and start usually take together."""
     job_slots: Count = 0
     """Its slots for scheduled jobs, unless its user has declared a capacity, or for web requests.
-    `busy_ratio` is then the share of them in use. A capacity that comes from them is not enforced.
-    Needs `accepts_jobs`."""
+    `busy_ratio` is then the share of them in use. A capacity that comes from them is not
+    enforced."""
 
 
 class RunningWork(Struct, frozen=True, gc=False, forbid_unknown_fields=True, omit_defaults=True):
@@ -72,22 +69,22 @@ class TaskFailures(Struct, frozen=True, gc=False, forbid_unknown_fields=True, om
     running_s: Measurement = 0.0  #: How long the current attempt has run; 0 between attempts.
     did_work: bool | None = None
     """Whether work succeeded in or since the last failed attempt; null if that is unknown. If true,
-    the failures count against neither the shard nor the executor. Needs `accepts_notice`."""
+    the failures count against neither the shard nor the executor."""
     needs_job: bool = False
     """A piece of work has failed, and none has succeeded since. The shard then counts as failing,
-    however long its task runs. Needs `accepts_extensions`."""
+    however long its task runs."""
     may_have_worked: bool = False
     """The last failed attempt got far enough that it may have done work, so the shard is not parked
-    for it. Needs `accepts_extensions`."""
+    for it."""
     worked_before: bool = False
     """Work succeeded on this executor before the first failure, so the shard was not broken when it
-    arrived. Needs `accepts_extensions`."""
+    arrived."""
     error: str = ""
     """The last error. The first 256 characters are kept. If omitted, the previous one stays."""
     fence_epoch: Epoch = 0  #: The epoch in the store, if its fence rejected a write.
     is_scheduled: bool = False
     """The failures are those of a scheduled job instead of a task, so the shard is never given up
-    for them. Each run counts as an attempt and as a piece of work. Needs `accepts_extensions`."""
+    for them. Each run counts as an attempt and as a piece of work."""
 
 
 class JobFailure(Struct, frozen=True, gc=False, forbid_unknown_fields=True, omit_defaults=True):
@@ -133,8 +130,7 @@ class TrafficReport(Struct, frozen=True, forbid_unknown_fields=True):
     unreachable: Annotated[dict[str, Measurement], Meta(max_length=64)] = {}
     """By executor name, for how many seconds this executor has had no response from it."""
     store_worked_s: Measurement | None = None
-    """Seconds since a call to its store last succeeded; null if none has. Send the `store_*` fields
-    only after a response with `accepts_store`: older nodes reject them."""
+    """Seconds since a call to its store last succeeded; null if none has."""
     store_failing_s: Measurement | None = None
     """For how many seconds it has been unable to use its store; null if it can."""
     store_error: str = ""  #: The store's last error. The first 256 characters are kept.
@@ -160,4 +156,4 @@ class KeyListRecord(Struct, frozen=True, forbid_unknown_fields=True):
     """Keys whose settings have changed. Their backoff or automatic park ends."""
     is_stale: bool = False
     """The last read failed or is overdue, so the list attracts no shards. With an empty `digest`,
-    the first read is in progress, and other executors are preferred. Needs `accepts_extensions`."""
+    the first read is in progress, and other executors are preferred."""

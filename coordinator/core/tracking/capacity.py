@@ -18,8 +18,8 @@ BACKLOG_MAX: Final = 1e12
 """Backlogs are clamped, so that one absurd value leaves no error in their running sum."""
 
 UNIT_LOAD_MAX: Final = 1.5
-"""The highest mean executor load at which a reported capacity of 1 is trusted. The 0.1.0 kit sends
-that capacity even if its user gave none, and higher loads are evidently in another unit."""
+"""The highest mean executor load at which a reported capacity of 1 is trusted. Some clients send
+that capacity even if their user gave none, and higher loads are evidently in another unit."""
 
 
 def has_known_capacity(namespace: NamespaceState, soft: SoftState, executor: str) -> bool:

@@ -45,13 +45,13 @@ class Heartbeat(Struct, kw_only=True):
     profile: ExecutorProfile
     shards: Mapping[str, HeldShard] | None
     starting: Collection[str] = ()
-    """Keys in `shards` whose start has not completed. Older kits report none."""
+    """Keys in `shards` whose start has not completed."""
     failing: Mapping[str, TaskFailures] | None = None
-    """The recent task failures of keys in `shards`. Older kits report None."""
+    """The recent task failures of keys in `shards`."""
     stopping: Sequence[str] = ()
     """Keys whose stop is waiting for its turn or within its time, in the order of their stops."""
     connected: Collection[str] = ()
-    """Keys in `shards` that have open connections. Older kits report none."""
+    """Keys in `shards` that have open connections."""
     busy: Collection[str] = ()
     """Keys that have long-running work. Balancing does not move them."""
     waiting: Mapping[str, RunningWork] = {}
@@ -76,7 +76,7 @@ class Heartbeat(Struct, kw_only=True):
     """The memory of the shards that report it, by key."""
     key_list: KeyListRecord | None = None
     jobs: Mapping[str, JobReport] = {}
-    """Every scheduled job of the executor, by name. Kits before 0.8.0 report none."""
+    """Every scheduled job of the executor, by name."""
     wants_probe: bool = False
     """Whether its readiness check needs a shard, because the process before it has crashed."""
     runs_tasks: bool = False

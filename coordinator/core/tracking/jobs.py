@@ -29,7 +29,7 @@ class JobTracker:
         self._unstored: dict[str, JobRecords] = {}
         self._lateness: dict[str, tuple[float, float]] = {}  # with the time of the report
         self.reports: dict[str, Mapping[str, JobReport]] = {}
-        """By executor, once its jobs are known. Empty if it has none, or its kit is too old."""
+        """By executor, once its jobs are known. Empty if it has none."""
         self._may_report: set[str] = set()  # the executors that have had `accepts_jobs` from us
         self.runs = RunRequests(self.obstacle)
 
@@ -73,9 +73,7 @@ class JobTracker:
             return None
         owner = f"executor {shard.executor} owns shard {key!r}"
         if not reports:
-            detail = (
-                f"{owner}, but reports no jobs; if it has some, upgrade its kit to 0.8.0 or later"
-            )
+            detail = f"{owner}, but reports no jobs"
             return Refused(Reason.CONFLICT, detail)
         if job not in reports:
             detail = f"{owner}, but has no job {job[:128]!r}; its jobs are {', '.join(reports)}"

@@ -74,8 +74,8 @@ class ExecutorReports:
         """Call this before a changed profile is committed, because plans follow that at once.
 
         The default capacity of executors with jobs switches between 1 and their slots, for example
-        when the last older executor leaves. Each learns of that from its own next heartbeat. The
-        first would meanwhile look ten times as large as the others, and get most of their shards.
+        when the last executor without slots leaves. Each learns of that from its next heartbeat.
+        The first would meanwhile look ten times as large as the others, and get most shards.
         """
         name = heartbeat.executor
         self.stopping[name] = heartbeat.stopping

@@ -154,9 +154,9 @@ def free_last_connection(*, waits: bool) -> None:
     the pool exhausted, so that one stays available. Other transactions keep their snapshots.
 
     A check that does not wait may be in the middle of reads that need one snapshot, so it usually
-    frees nothing. The exception is a command that has used Lite's session. Up to 0.16.0 its tasks
-    shared that session, so they could sleep without holding a connection each, and could not rely
-    on a snapshot. Their check between two sleeps is the only safe moment to free a connection.
+    frees nothing. The exception is a command that has used Lite's session. Its tasks may sleep
+    while they hold a connection, so their check between two sleeps
+    is the only safe moment to free a connection.
     """
     if not waits and not getattr(_task_thread, "frees_at_checks", False):
         return

@@ -100,7 +100,7 @@ def relief_inputs(
                 capacity = min(capacity, max(full_load, load / ASSUMED_USE))
             is_open = executor.is_open and _has_time(namespace, soft, name, backlog_max)
             if held[name].keys and not soft.overloads.measured(name) and not trusts_loads:
-                is_open = False  # an older kit may be nearly full, and look idle
+                is_open = False  # without `busy_ratio`, it may be nearly full, and look idle
             executors.append(replace(executor, capacity=capacity, is_open=is_open))
             if is_open and name not in soft.vanished.confirmed:
                 used.append(min(1.0, load / capacity))

@@ -14,7 +14,7 @@ from coordinator.core.tracking.failures.tasks import FailureSeries
 from coordinator.core.tracking.heartbeat import Heartbeat
 
 UNNAMED: Final = ""
-"""Stands for all jobs of a kit of 0.7.0, which reports only the shards that have a failing job."""
+"""Stands for all jobs of an executor that reports only the shards that have a failing job."""
 
 TEST_HOLD_S: Final = 30.0
 """For how long balancing does not refill an executor after one of its shards left as a test."""

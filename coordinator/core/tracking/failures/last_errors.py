@@ -19,7 +19,7 @@ _FENCED_OUT: Final = re.compile(r" is at epoch ([0-9]{1,16}): the write with epo
 def fenced_epoch(error: str) -> int:
     """The store's epoch in the text of a `FencedOut`; otherwise 0.
 
-    Kits up to 0.4.0 send only the text, and no `fence_epoch`.
+    `Shard.report_failure` sends only the text, and no `fence_epoch`.
     """
     match = _FENCED_OUT.search(error)
     return int(match[1]) if match else 0
