@@ -9,9 +9,7 @@ import sys
 import pytest
 
 from tests.planted.runner import BUGS
-from tests.rig.releases import RELEASE_COMMITS
-
-*_, LAST_RELEASE = RELEASE_COMMITS
+from tests.rig.releases import LAST_RELEASE
 
 STAGES = {
     "ownership": [

@@ -8,16 +8,16 @@ import pytest
 
 from tests.rig.processes import Processes
 from tests.rig.releases import (
-    RELEASE_COMMITS,
+    LAST_RELEASE,
     ReleaseUnavailableError,
     python_args_for_release,
     unpack_release,
 )
 
 
-@pytest.fixture(scope="module", params=RELEASE_COMMITS)
+@pytest.fixture(scope="module", params=[LAST_RELEASE])
 def release_version(request):
-    """Each earlier release in turn. A module overrides this fixture to test only one."""
+    """The last release. A module that reads stored data overrides this fixture."""
     return request.param
 
 
@@ -28,9 +28,8 @@ def release_dir(tmp_path_factory, release_version):
         folder = unpack_release(tmp_path_factory.mktemp("release"), release_version)
     except ReleaseUnavailableError as error:
         pytest.skip(str(error))
-    # Releases import the kit as `client`. The current kit is installed under that name too, so
-    # check that a program in this folder gets the release's own.
-    (folder / "locate_kit.py").write_text("import client; print(client.router.__file__)")
+    # Check that a program in this folder gets the release's kit, and not the installed one.
+    (folder / "locate_kit.py").write_text("import shard_coordinator as kit; print(kit.__file__)")
     argv = [sys.executable, *python_args_for_release(folder, "locate_kit")]
     assert Path(subprocess.check_output(argv, text=True, timeout=30).strip()).is_relative_to(folder)
     return folder

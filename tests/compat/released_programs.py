@@ -47,8 +47,8 @@ def released_executor_command(release_dir: Path, folder: Path, *, name, urls, na
         "urls": urls,
         "namespace": namespace,
         "store": str(folder / "store.sqlite"),
-        # Its log of starts and stops. Releases before 0.3.0 call this setting "told".
-        **dict.fromkeys(("events_file", "told"), str(folder / f"{name}.events")),
+        # Its log of starts and stops.
+        "events_file": str(folder / f"{name}.events"),
         "lock_dir": str(folder),
         "pause_s": pause_s,
     }

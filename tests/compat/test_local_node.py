@@ -18,6 +18,7 @@ from tests.client.callback_log import noop
 from tests.compat.release import read_fixture_of_each_release
 from tests.compat.released_programs import released_executor_command
 from tests.fencing_store import FencingStore
+from tests.rig.releases import LAST_RELEASE
 from tests.waiting import until
 
 LOCAL = read_fixture_of_each_release("local.msgpack.gz")
@@ -81,6 +82,7 @@ def test_the_record_of_a_released_client_is_read(version, tmp_path, monkeypatch)
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("release_version", [LAST_RELEASE], indirect=True)
 @pytest.mark.parametrize("starter", ["release", "current"])
 async def test_both_versions_use_the_node_that_either_starts(
     folder, tmp_path, processes, release_dir, starter

@@ -12,7 +12,6 @@ from tests.asgi import conftest as asgi
 from tests.client.cluster import NAMESPACE
 from tests.compat.released_programs import script_command
 from tests.ports import free_port
-from tests.rig.releases import releases_since
 from tests.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
@@ -21,14 +20,6 @@ workers, own_worker_numbers = asgi.workers, asgi.own_worker_numbers
 
 CURRENT = [sys.executable, "-m", "tests.compat.polling_worker"]
 POLLS = 10
-WITH_LONG_POLLS = releases_since("0.4.0")
-WITH_END_POLL = releases_since("0.13.0")
-"""As owners, these releases end a poll on request."""
-
-
-@pytest.fixture(scope="module", params=WITH_LONG_POLLS)
-def release_version(request):
-    return request.param
 
 
 class Pair:
@@ -102,28 +93,7 @@ async def test_handlers_end_when_a_released_forwarder_exits(pair, release_dir):
     await pair.check_end_of_forwarder(signal.SIGTERM)
 
 
-@pytest.mark.parametrize("release_version", WITH_END_POLL, indirect=True)
 async def test_an_exit_ends_the_polls_of_a_released_owner(pair, release_dir):
     await pair.start(owner=script_command(release_dir, "polling_worker"))
     await pair.check_move()
     await pair.check_end_of_forwarder(signal.SIGTERM)
-
-
-@pytest.mark.parametrize("release_version", WITH_LONG_POLLS[: -len(WITH_END_POLL)], indirect=True)
-async def test_an_exit_keeps_forwarding_the_polls_of_an_older_owner(pair, release_dir):
-    await pair.start(owner=script_command(release_dir, "polling_worker"))
-    await pair.check_move()
-    polls = await pair.open_polls()
-    exiting = asyncio.create_task(pair.processes.running["forwarder"].wait())
-    pair.processes.send_signal("forwarder", signal.SIGTERM)
-    await asyncio.wait({exiting}, timeout=3)  # meanwhile, the owner is asked to end the polls
-
-    async def has_left():  # the polls do not delay that
-        return len(await pair.workers.operator.executors(NAMESPACE)) == 1
-
-    await until(has_left)
-    for _ in range(POLLS):
-        await pair.get("add")
-    assert await polls == ["task"] * POLLS
-    await exiting
-    assert [shard.key for shard in await pair.workers.operator.export_shards(NAMESPACE)] == ["x"]

@@ -16,7 +16,7 @@ from tests.compat.describe import without_prose
 from tests.compat.release import VERSIONS, read_fixture
 
 
-@pytest.fixture(scope="module", params=VERSIONS)
+@pytest.fixture(scope="module", params=VERSIONS[-1:])
 def recorded(request):
     return read_fixture("openapi.json", request.param)
 

@@ -1,4 +1,4 @@
-"""A cluster of each earlier release is upgraded node by node while that release's kit uses it.
+"""A cluster of the last release is upgraded node by node while that release's kit uses it.
 
 The nodes are subprocesses that compact their logs often, so that the versions also exchange
 snapshots. A cluster's *format* is the version of its log entries and snapshots, which must not rise
@@ -6,8 +6,7 @@ while an old node remains.
 
 `ReleasedClients` keeps declaring shards in the namespace "jobs", and runs two executors. Their
 shards keep writing to a `FencingStore`, a SQLite file that logs each write as accepted or, if its
-epoch is outdated, as refused. `release_dir` holds the source of the release under test, whose
-version is `release_version`.
+epoch is outdated, as refused. `release_dir` holds the source of that release.
 """
 
 import asyncio
@@ -26,25 +25,8 @@ from tests.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
-NEWEST_FORMAT = {
-    "0.1.0": 1,
-    "0.2.0": 2,
-    "0.3.0": 3,
-    "0.4.0": 4,
-    "0.5.0": 4,
-    "0.6.0": 4,
-    "0.7.0": 5,
-    "0.8.0": 5,
-    "0.9.0": 5,
-    "0.10.0": 6,
-    "0.11.0": 7,
-    "0.12.0": 7,
-    "0.13.0": 7,
-    "0.14.0": 7,
-    "0.15.0": 7,
-    "0.16.0": 7,
-}
-"""The highest format that each release can read."""
+NEWEST_FORMAT = 7
+"""The highest format that the last release can read."""
 CURRENT_SERVER = ("-m", "tests.system.compacting")
 """The Python arguments that run the current server, with frequent log compaction."""
 
@@ -81,25 +63,6 @@ async def make_leader(nodes: NodeProcesses, operator, name):
     await until(transferred)
 
 
-async def use_format(operator, number, folder):
-    """Make the cluster write entries of each format up to this one."""
-    if number >= 2:
-        await operator.change_policy("jobs", {"mass_failure_hold_s": 90})
-    if number >= 3:  # the second cordon replaces the expiry of the first
-        for expires_in_s in (3600, 7200):
-            await operator.cordon_host("jobs", "unused", expires_in_s=expires_in_s)
-    if number >= 4:
-        await operator.change_policy("jobs", {"balancer": {"high_mark": 0.8, "low_mark": 0.5}})
-    if number >= 5:
-        await operator.change_policy("jobs", {"balancer": {"max_in_flight": 32}})
-    if number >= 6:
-        await operator.drain_host("jobs", "unused", reason="test")
-    if number >= 7:
-        await operator.save_backup(folder / "backup")
-        await operator.undrain_host("jobs", "unused")
-        await operator.restore_backup(folder / "backup")
-
-
 async def write_until_snapshot(nodes: NodeProcesses, operator):
     """Make the leader compact its log, so that an empty node needs its snapshot."""
     leader = await nodes.wait_for_leader()
@@ -116,7 +79,7 @@ async def write_until_snapshot(nodes: NodeProcesses, operator):
 
 
 async def test_no_shard_stops_and_all_nodes_end_with_equal_state(
-    tmp_path, processes, nodes: NodeProcesses, release_dir, release_version
+    tmp_path, processes, nodes: NodeProcesses, release_dir
 ):
     released_server = released_node_program(release_dir)
     last = nodes.names[-1]
@@ -126,7 +89,6 @@ async def test_no_shard_stops_and_all_nodes_end_with_equal_state(
             await write_until_snapshot(nodes, operator)
             await clients.start(nodes.urls)
             await clients.wait_for_more_shards()
-            await use_format(operator, NEWEST_FORMAT[release_version], tmp_path)
             cluster_id = (await operator.cluster()).cluster_id
 
             # Upgrade all nodes but the last. After each, both versions take a turn as leader.
@@ -142,7 +104,7 @@ async def test_no_shard_stops_and_all_nodes_end_with_equal_state(
                 await make_leader(nodes, operator, last)
                 await write_until_snapshot(nodes, operator)
                 await clients.wait_for_more_shards()
-                assert (await operator.cluster()).format == NEWEST_FORMAT[release_version]
+                assert (await operator.cluster()).format == NEWEST_FORMAT
 
             # From here on the cluster may raise its format.
             await restart(nodes, last, CURRENT_SERVER)

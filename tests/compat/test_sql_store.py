@@ -19,7 +19,7 @@ from tests.compat.released_programs import script_command
 from tests.compat.sql_script import EPOCH, KINDS, VALUES, database_login, empty_database
 from tests.compat.typed_script import TYPED_VALUES
 from tests.ports import free_port
-from tests.rig.releases import ReleaseUnavailableError, unpack_release
+from tests.rig.releases import LAST_RELEASE, ReleaseUnavailableError, unpack_release
 from tests.waiting import until
 
 TABLES = read_fixture_of_each_release("sql.msgpack.gz")
@@ -105,14 +105,14 @@ async def count(http, url):
 def release_dirs(tmp_path_factory):
     """The source of each release that has a `SqlStore`, by version."""
     try:
-        return {v: unpack_release(tmp_path_factory.mktemp("release"), v) for v in TABLES}
+        return {v: unpack_release(tmp_path_factory.mktemp("release"), v) for v in [LAST_RELEASE]}
     except ReleaseUnavailableError as error:
         pytest.skip(str(error))
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("creator", [*TABLES, "new"])
+@pytest.mark.parametrize("creator", [LAST_RELEASE, "new"])
 async def test_workers_of_all_versions_share_a_table_through_moves(
     empty, workers: WebWorkers, processes, release_dirs, creator
 ):
@@ -138,7 +138,7 @@ async def test_workers_of_all_versions_share_a_table_through_moves(
         await workers.serve("new", app)
         urls["new"] = workers.url("", via="new")
 
-    names = [creator, *(name for name in [*TABLES, "new"] if name != creator)]
+    names = [creator, *(name for name in [LAST_RELEASE, "new"] if name != creator)]
     # The shard goes round in both directions, so each version takes it over from the others.
     owners = [*names[1:], creator, *reversed(names)]
     for name in names:
@@ -170,8 +170,7 @@ async def test_workers_of_all_versions_share_a_table_through_moves(
             assert (response["worker"], response["count"]) == (owner, 2)
         may_end.set()
 
-    for version in TABLES:
-        await processes.terminate(version)
+    await processes.terminate(LAST_RELEASE)
     counts |= {"first": len(names)} | {f"row-{turn}": 2 for turn in range(len(owners))}
     for key, expected in counts.items():
         response = await count(workers.http, f"{urls['new']}/k/{key}?waits=1")

@@ -17,19 +17,12 @@ from tests.asgi.sticky_sessions import BY_COOKIE, begin_session, start_sticky_wo
 from tests.asgi.workers import WebWorkers
 from tests.compat.released_programs import serving_worker, start_released_web_worker
 from tests.rig.processes import Processes
-from tests.rig.releases import releases_since
 from tests.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 # Fixtures of the ASGI tests. `own_worker_numbers` makes each test number its workers from 0.
 workers, own_worker_numbers = asgi.workers, asgi.own_worker_numbers
-
-
-@pytest.fixture(scope="module", params=releases_since("0.2.0"))
-def release_version(request):
-    """Selects the release whose source the fixture `release_dir` unpacks."""
-    return request.param
 
 
 async def test_sticky_sessions_are_never_served_by_a_worker_without_them(
@@ -48,7 +41,6 @@ async def test_sticky_sessions_are_never_served_by_a_worker_without_them(
     assert await serving_worker(workers.http, old_url) == "old"
 
 
-@pytest.mark.parametrize("release_version", releases_since("0.3.0"), indirect=True)
 async def test_each_version_begins_and_continues_sessions_on_the_other(
     workers: WebWorkers, processes: Processes, release_dir
 ):
@@ -71,40 +63,7 @@ async def test_each_version_begins_and_continues_sessions_on_the_other(
             assert (body["worker"], body["id"]) == (owner, cookie.partition("~")[2])
 
 
-@pytest.mark.parametrize(
-    ("release_version", "link"),
-    [
-        ("0.2.0", "tls"),
-        ("0.3.0", "tls"),
-        ("0.4.0", "tls"),
-        ("0.4.0", "unix"),
-        ("0.5.0", "tls"),
-        ("0.5.0", "unix"),
-        ("0.6.0", "tls"),
-        ("0.6.0", "unix"),
-        ("0.7.0", "tls"),
-        ("0.7.0", "unix"),
-        ("0.8.0", "tls"),
-        ("0.8.0", "unix"),
-        ("0.9.0", "tls"),
-        ("0.9.0", "unix"),
-        ("0.10.0", "tls"),
-        ("0.10.0", "unix"),
-        ("0.11.0", "tls"),
-        ("0.11.0", "unix"),
-        ("0.12.0", "tls"),
-        ("0.12.0", "unix"),
-        ("0.13.0", "tls"),
-        ("0.13.0", "unix"),
-        ("0.14.0", "tls"),
-        ("0.14.0", "unix"),
-        ("0.15.0", "tls"),
-        ("0.15.0", "unix"),
-        ("0.16.0", "tls"),
-        ("0.16.0", "unix"),
-    ],
-    indirect=["release_version"],
-)
+@pytest.mark.parametrize("link", ["tls", "unix"])
 async def test_each_version_forwards_to_the_other(
     workers: WebWorkers, processes: Processes, release_dir, link, monkeypatch
 ):
@@ -137,7 +96,6 @@ async def test_each_version_forwards_to_the_other(
     assert await serving_worker(http, new_url) == "new"
 
 
-@pytest.mark.parametrize("release_version", ["0.2.0", "0.4.0", "0.16.0"], indirect=True)
 async def test_a_worker_with_slots_shares_a_namespace_with_one_of_a_release(
     workers: WebWorkers, processes: Processes, release_dir
 ):

@@ -23,6 +23,8 @@ RELEASE_COMMITS: Final = {
     "0.16.0": "15f58d6560e6ca3409c5810b0f0ae979b4282982",
     "0.17.0": "1674361a63215749acdb8812b856f76176ace230",
 }
+LAST_RELEASE: Final = [*RELEASE_COMMITS][-1]
+"""The only release that must work beside the current code. The data of all must open."""
 ROOT: Final = Path(__file__).parents[2]
 
 
@@ -30,13 +32,7 @@ class ReleaseUnavailableError(Exception):
     """The source tree has no git history that contains the release."""
 
 
-def releases_since(first: str) -> list[str]:
-    """Return `first` and the versions after it."""
-    versions = [*RELEASE_COMMITS]
-    return versions[versions.index(first) :]
-
-
-def unpack_release(folder: Path, version: str = "0.1.0") -> Path:
+def unpack_release(folder: Path, version: str = LAST_RELEASE) -> Path:
     """Write the source tree of a release or a git revision into the folder, and return that."""
     archive = subprocess.run(
         [
