@@ -134,6 +134,7 @@ def _oldest_format(monkeypatch: pytest.MonkeyPatch) -> None:
         return True
 
     monkeypatch.setattr("coordinator.store.store.ReplicatedStore.use_newest_format", keep_format)
+    monkeypatch.setattr("coordinator.store.store.ReplicatedStore.use_base_format", keep_format)
     monkeypatch.setattr("coordinator.leader.heartbeats.arrival_floor", lambda *_arguments: 0)
 
 

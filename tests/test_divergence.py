@@ -21,16 +21,13 @@ from coordinator.consensus import TransferFailed
 from coordinator.core import commands
 from coordinator.core.rules import expiry
 from coordinator.leader import divergence
-from coordinator.store.codec import FORMATS, Formats
+from coordinator.store.codec import FORMATS
 from tests.diverging_cluster import JOBS, DivergingCluster
-from tests.mixed_versions import ALL_COMMANDS
 from tests.waiting import until
 
 pytestmark = pytest.mark.long
 
 MOVES = 20
-UP_TO_FORMAT_2 = Formats(dict.fromkeys(ALL_COMMANDS, 1), field_format=2)
-"""An earlier version: it reads every command, but not the field of format 3 that names the pins."""
 
 
 @pytest.fixture
@@ -60,7 +57,6 @@ def set_wall_clock(monkeypatch, at_ms):
     [
         # In each case there are more pins than one log entry expires.
         pytest.param(FORMATS, 6_000, 3, id="all nodes current"),
-        pytest.param(UP_TO_FORMAT_2, 1_500, 2, id="one older node"),
     ],
 )
 @pytest.mark.usefixtures("_oldest_format")

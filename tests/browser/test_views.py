@@ -247,21 +247,6 @@ async def test_heaviest_shards_are_sortable(open_tab: OpenTab, url: str):
     assert tab.errors == []
 
 
-async def test_a_leader_of_an_older_version_lists_no_heaviest_shards(open_tab: OpenTab, url: str):
-    async def respond_without_heaviest(route):
-        body = await (await route.fetch()).json()
-        del body["heaviest"]
-        await route.fulfill(json=body)
-
-    tab = await open_tab("about:blank")
-    await tab.page.route("**/balance/placement", respond_without_heaviest)
-    await tab.page.goto(url)
-    await wait_until_live(tab)
-    assert await tab.page.is_hidden("#heaviest-card")
-    assert tab.errors == []
-    await tab.page.unroute_all(behavior="ignoreErrors")
-
-
 @pytest.mark.parametrize("width", [320, 390, 768, 900, 1360])
 async def test_no_value_needs_sideways_scrolling(
     open_tab: OpenTab, url: str, save_screenshot: SaveScreenshot, width: int

@@ -14,7 +14,7 @@ import pytest
 
 from shard_coordinator import Operator, calls, errors
 from shard_coordinator.cli import errors as cli_errors
-from shard_coordinator.cli import failed_stops, hosts, waits
+from shard_coordinator.cli import hosts, waits
 from shard_coordinator.cli.invocation import Settings
 from shard_coordinator.cli.session import Session
 from shard_coordinator.cli.survey import read_holds
@@ -192,9 +192,8 @@ async def test_keys_are_created_singly_only_if_just_the_batches_are_rejected(
 async def test_commands_do_not_wait_for_routes_that_only_add_a_note(cluster, proxy, status):
     session = Session(Settings((cluster.url,), "t"), cluster.operator(transport=proxy))
     proxy.respond(page(status))
-    assert not await failed_stops.warn_if_unreported(session)
     await hosts.mention_other_namespaces(session, "h")
-    assert proxy.routes == ["cluster", "h"]
+    assert proxy.routes == ["h"]
 
 
 async def test_holds_are_omitted_only_if_just_their_route_is_missing(cluster, proxy):

@@ -10,8 +10,6 @@ import itertools
 import random
 from collections import Counter, defaultdict
 
-from coordinator.core.model.formats import STANDBY_FORMAT
-from coordinator.store.codec import FORMATS
 from shard_coordinator import Executor, Router, errors
 from shard_coordinator.testing import LocalCluster
 from shard_coordinator.transport import TransportFailed
@@ -32,15 +30,6 @@ class Site(LocalCluster):
     async def _boot(self):
         self._clock = (self._beside or self)._clock
         await super()._boot()
-
-    @contextlib.contextmanager
-    def without_one_node(self):
-        """Act as an upgraded cluster that cannot begin to use the format of standbys."""
-        self._node.consensus.format_for_all = STANDBY_FORMAT - 1
-        try:
-            yield
-        finally:
-            self._node.consensus.format_for_all = FORMATS.newest
 
     def wall_s(self):
         return self._clock.wall_ms() / 1000
@@ -225,12 +214,8 @@ class Recovery(contextlib.AsyncExitStack):
         if self.rng.random() < 0.5:  # or the main cluster is lost before the last step
             await self.keep_current()
 
-    async def make_standby(self, *, lacks_node):
+    async def make_standby(self):
         """Restore before a switch, and do what a refusal says."""
-        if lacks_node:
-            with self.standby.without_one_node(), contextlib.suppress(errors.Conflict):
-                await self.restore(require_standby=True)
-                return
         try:
             await self.restore(require_standby=True)
         except errors.Conflict as refusal:
@@ -257,17 +242,17 @@ class Recovery(contextlib.AsyncExitStack):
         await asyncio.sleep(2 * LEASE_S)
         await service.stop(service.workers[-1:])
 
-    async def switch(self, way, *, is_planned=True, lacks_node=False):
+    async def switch(self, way, *, is_planned=True):
         if way == "stopped first":
             await self.service.stop(self.service.workers)
         if is_planned:
             await self.save()
-            await self.make_standby(lacks_node=lacks_node)
+            await self.make_standby()
             self.main.down()
         else:
             self.main.down()
             await asyncio.sleep(self.rng.choice((0, 0, 40)))
-            await self.make_standby(lacks_node=lacks_node)
+            await self.make_standby()
         self.main, self.standby = self.standby, self.main
         await self._move_workers(way, knows_runs=is_planned and way == "stopped first")
         self.standby.up()
@@ -339,8 +324,7 @@ class Recovery(contextlib.AsyncExitStack):
             elif step == "loss":
                 await self.lose_all_nodes(way)
             else:
-                lacks_node = self.rng.random() < 0.4
-                await self.switch(way, is_planned=step == "switch", lacks_node=lacks_node)
+                await self.switch(way, is_planned=step == "switch")
             moves -= step not in ("backup", "drill")
             await self.check()
         await self.check_that_jobs_run()

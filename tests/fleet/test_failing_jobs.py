@@ -12,7 +12,6 @@ from itertools import pairwise
 
 import pytest
 
-from coordinator.core.tracking.failures.tasks import TaskFailureTracker
 from shard_coordinator import Executor
 from shard_coordinator.testing import LocalCluster
 
@@ -108,16 +107,6 @@ async def test_a_job_that_fails_for_one_tenant_is_shown_and_moves_nothing():
         assert (await fleet.cluster.operator().shard("t", "t001")).health == "failing"
         assert all(worker.health().is_ready for worker in fleet.workers.values())
         assert not fleet.moves
-
-
-async def test_an_older_leaders_order_to_give_up_waits_for_a_long_run(monkeypatch):
-    async with running() as fleet:
-        fleet.fails, fleet.long_exports = lambda _, key: key == "t001", {"t001"}
-        await fleet.watch(20)
-        order = [("t001", (await fleet.cluster.operator().shard("t", "t001")).epoch)]
-        monkeypatch.setattr(TaskFailureTracker, "to_give_up", lambda *_: order)
-        await fleet.cluster.until(lambda: fleet.moves["t001"], within_s=420)
-        await fleet.watch(20)
 
 
 async def test_no_lease_is_lost_when_a_leader_refuses_the_report_on_jobs():

@@ -3,6 +3,7 @@
 import asyncio
 import json
 from functools import partial
+from unittest.mock import patch
 
 import pytest
 
@@ -132,16 +133,21 @@ async def test_a_fleet_that_continues_switches_back(tmp_path, way, is_planned):
         await recovery.check()
 
 
+def make_no_standby():
+    """Act as the last release does below format 7, while a node is down."""
+    return patch("coordinator.api.admin.restore._makes_standby", return_value=False)
+
+
 async def test_a_switch_back_waits_for_a_missing_node(tmp_path):
     async with Recovery(tmp_path) as recovery:
         await recovery.switch("replaced")
         await recovery.save()
         operator = recovery.standby.operator()
         await operator.change_policy(NAMESPACE, {"max_shards": 99})
-        with recovery.standby.without_one_node(), pytest.raises(errors.Conflict):
+        with make_no_standby(), pytest.raises(errors.Conflict):
             await recovery.restore(require_standby=True)
         assert (await operator.namespace(NAMESPACE)).policy.max_shards == 99
-        await recovery.switch("replaced", lacks_node=True)
+        await recovery.switch("replaced")
         await recovery.check()
 
 
@@ -150,8 +156,7 @@ async def test_a_node_that_is_lost_during_the_restore_stops_the_switch(tmp_path)
         await recovery.switch("dns")
         with pytest.raises(errors.Conflict, match="may be no standby"):
             await recovery.restore(
-                require_standby=True,
-                review=lambda _: recovery.enter_context(recovery.standby.without_one_node()),
+                require_standby=True, review=lambda _: recovery.enter_context(make_no_standby())
             )
 
 

@@ -36,7 +36,7 @@ def test_a_member_that_never_starts_costs_no_quorum_and_can_be_removed():
     assert cluster.members == ["n1", "n2", "n3"]
 
 
-def test_membership_changes_are_refused_while_a_needed_member_is_down_or_outdated():
+def test_membership_changes_are_refused_while_a_needed_member_is_down():
     cluster = cluster_with_command_1(size=5, founders=3, has_disks=True)
     down, up = cluster.follower_names()
     cluster.kill(down)
@@ -45,10 +45,6 @@ def test_membership_changes_are_refused_while_a_needed_member_is_down_or_outdate
         cluster.propose_removing(up)
     with pytest.raises(ChangeRefused, match="must reach every voter"):
         cluster.propose_adding("n4")
-    # Even the stopped follower cannot be removed while the running one has an older version.
-    cluster.leader().raft.is_upgraded = lambda _peer: False
-    with pytest.raises(ChangeRefused, match=f"upgrade these members first: {up}"):
-        cluster.propose_removing(down)
 
 
 def test_an_uncommitted_removal_is_undone_when_a_new_leader_truncates_it():

@@ -17,11 +17,10 @@ def declare_command(key_count):
     return cmd.declare_shards(*(f"tenant-{number}" for number in range(key_count)))
 
 
-def test_a_large_entry_is_compressed_only_in_format_2_and_round_trips():
+def test_a_large_entry_is_compressed_and_round_trips():
     plain = FORMATS.encode(declare_command(key_count=2_000), readable=2)
-    assert compress_entry(plain, readable=1) == plain
-    assert len(compress_entry(plain, readable=2)) < len(plain) / 3
-    assert FORMATS.decode(compress_entry(plain, readable=2)) == (
+    assert len(compress_entry(plain)) < len(plain) / 3
+    assert FORMATS.decode(compress_entry(plain)) == (
         2,
         declare_command(key_count=2_000),
     )
@@ -30,7 +29,7 @@ def test_a_large_entry_is_compressed_only_in_format_2_and_round_trips():
 @pytest.mark.parametrize("key_count", [1, 20_000], ids=["below 8 KiB", "above 128 KiB"])
 def test_entries_below_or_above_the_size_range_stay_uncompressed(key_count):
     plain = FORMATS.encode(declare_command(key_count), readable=2)
-    assert compress_entry(plain, readable=2) == plain
+    assert compress_entry(plain) == plain
 
 
 def test_corrupt_and_oversized_entries_are_malformed():

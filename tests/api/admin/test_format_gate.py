@@ -12,22 +12,18 @@ says whether the *move budget*, which limits how much the balancer moves in a pe
 urgent moves ("all") or not ("tuning").
 """
 
-import asyncio
 from unittest.mock import ANY, Mock
 
 import pytest
 
 from coordinator.core.commands import UnparkShard
 from coordinator.core.tracking.in_flight import is_fixed
-from shard_coordinator.cli.errors import CONFLICT
 from tests.api.admin.crashing_executors import CrashingExecutors
 from tests.api.admin.upgrading_cluster import JOBS, UpgradingCluster
 from tests.api.background import in_background
 from tests.api.client import api_client
 from tests.claim_window import close_claim_window
-from tests.client.cli_run import run_shardctl
 from tests.mixed_versions import OLD_VERSION
-from tests.system.doc_scripts import documented_script, run_script
 from tests.waiting import until
 
 DEFAULT_BUDGET = {"move_budget_ratio": 0.01}
@@ -146,7 +142,7 @@ async def test_patched_limits_are_recorded_once_every_node_can_read_that(cluster
     assert await fixed_after(max_in_flight=32, fixed_limits="auto") == "auto"
 
 
-@pytest.mark.parametrize("writable_format", [1, 2])
+@pytest.mark.parametrize("writable_format", [2])
 @pytest.mark.usefixtures("_oldest_format")
 async def test_an_operators_park_replaces_an_automatic_one_and_remains_the_action_to_undo(
     cluster: UpgradingCluster, writable_format
@@ -190,27 +186,3 @@ async def test_an_operators_park_replaces_an_automatic_one_and_remains_the_actio
         assert (await leader.store.execute(automatic_unpark)).count == 1
         actions = (await api.get(f"{ns_path}/events?orders=true")).body["events"]
         assert actions[-1]["kind"] == "shard_parked"
-
-
-@pytest.mark.long
-async def test_a_required_standby_needs_all_nodes_until_the_cluster_is_prepared(cluster, tmp_path):
-    def shardctl(*words):
-        return asyncio.to_thread(run_shardctl, "--endpoints", url, *words)
-
-    await cluster.start_with_old_n3_stopped()
-    await cluster.upgrade_n3()
-    await cluster.request("n1", "POST", f"{JOBS}/hosts/h/drain", {})  # uses format 6
-    await cluster.stop_node("n3")
-    await until(lambda: cluster.nodes["n1"].consensus.format_for_all == 6)
-    url, backup = cluster.settings["n1"].api_url, str(tmp_path / "backup")
-    await shardctl("backup", "save", backup)
-    restore = ("backup", "restore", "--replace", "--require-standby", backup)
-    refused = await shardctl(*restore)
-    assert refused.status == CONFLICT
-    assert "start or upgrade n3," in refused.err
-
-    await cluster.upgrade_n3()
-    script = documented_script("backup.md", "Keep a standby", containing="format-7")
-    await run_script(script, tmp_path, SHARDCTL_ENDPOINTS=url)
-    await cluster.stop_node("n3")
-    assert (await shardctl(*restore)).status == 0

@@ -7,7 +7,6 @@ import pytest
 from coordinator.api.admin import drain_checks
 from coordinator.api.app import APP_CONTEXT
 from coordinator.consensus import ConsensusNode, OutcomeUnknown, ProbeTimeout
-from coordinator.core.commands import Applied, MarkBackoffs, MarkFailures
 from tests.api.client import ready_node_and_client, wait_for_polls
 from tests.api.namespaces import build_shard_report, create_namespace_with_e1_and_e2
 from tests.waiting import until
@@ -209,26 +208,3 @@ async def test_a_leader_without_a_quorum_confirms_nothing(site, monkeypatch):
     assert (await site.api.post("/v1/hosts/h2/drain?wait=60s")).status == 200
     monkeypatch.setattr(ConsensusNode, "confirm_leadership", time_out)
     assert (await site.api.get("/v1/hosts/h2?wait=0s")).status == 503
-
-
-async def test_during_an_upgrade_only_the_drain_of_one_namespace_works(site, monkeypatch):
-    with monkeypatch.context() as patch:
-        patch.setattr(ConsensusNode, "format_for_all", 5)
-        assert (await site.api.post(DRAIN)).status == 409
-        for path in site.paths:
-            assert (await site.api.post(f"{path}/hosts/h1/drain")).status == 202
-        await site.release()
-    response = await site.api.post(f"{DRAIN}?wait=60s")
-    assert (response.status, response.body["reason"]) == (409, "conflict")
-
-
-async def test_marks_need_no_format_7_during_an_upgrade(site, monkeypatch):
-    monkeypatch.setattr(ConsensusNode, "format_for_all", 6)
-    store, origin = site.node.store, {"namespace": site.paths[0].rpartition("/")[2], "at_ms": 0}
-    parts = (("a", (("task", 2),)),)
-    failures = MarkFailures(
-        **origin, failing=(("a", 0.0),), parts=parts, recovered=(), interrupted=()
-    )
-    assert (await store.execute(failures)).count == 1
-    assert await store.execute(MarkBackoffs(**origin, marks=())) == Applied()
-    assert not store.state.namespaces[origin["namespace"]].failure_marks["a"].parts

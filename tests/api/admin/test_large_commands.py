@@ -47,7 +47,7 @@ async def test_a_large_namespace_can_be_created(
     assert (cluster.state.format, cluster.state.prepared.count) == (expected_format, 0)
 
 
-@pytest.mark.parametrize("expected_format", [1, 2])
+@pytest.mark.parametrize("expected_format", [2])
 @pytest.mark.usefixtures("_oldest_format")
 async def test_a_large_executor_can_announce_a_restart(
     cluster: UpgradingCluster, monkeypatch, expected_format
@@ -80,7 +80,7 @@ async def test_a_large_executor_can_announce_a_restart(
     assert cluster.state.format == expected_format
 
 
-@pytest.mark.parametrize("expected_format", [1, 2])
+@pytest.mark.parametrize("expected_format", [2])
 async def test_only_entries_of_a_large_namespace_are_compressed(
     cluster: UpgradingCluster, monkeypatch, expected_format
 ):

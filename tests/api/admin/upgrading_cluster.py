@@ -6,11 +6,15 @@ before and after the last node's upgrade. `FORMATS` stands for the current versi
 `OLD_VERSION` for one that reads only format 1.
 """
 
-from coordinator.store.codec import FORMATS
+import copy
+
+from coordinator.store import codec
 from tests.api.nodes import cluster_settings
 from tests.mixed_versions import OLD_VERSION, MixedVersionCluster
 from tests.waiting import until
 
+FORMATS = copy.copy(codec.FORMATS)
+FORMATS.base = codec.FORMAT  # so that the released formats stand in for future ones
 JOBS = "/v1/namespaces/jobs"
 """The URL path of the cluster's namespace."""
 

@@ -106,32 +106,6 @@ async def test_a_node_without_a_known_url_is_reported_by_its_name_alone():
 
 
 @pytest.mark.parametrize(
-    ("kinds", "is_node_down", "status"),
-    [
-        (["failing", "slow_start", "executor_warning"], False, 0),
-        (["stop_failed", "executors_lost", "handoff_stuck"], False, 0),
-        (["capacity", "unassigned", "requests_failing"], False, 0),
-        (["capacity"], True, 1),
-        (["capacity", "failover"], False, 1),
-        (["stray"], False, 1),
-        (["store_failing"], False, 1),
-    ],
-)
-async def test_an_applications_lasting_fault_warns_but_blocks_no_restart_loop(
-    kinds, is_node_down, status
-):
-    nodes = [{"node": "a"}, *([{"node": "b", "is_reachable": False}] if is_node_down else [])]
-    cluster = ok({"node": "a", "leader": "a", "nodes": nodes})
-    holds = [{"namespace": "jobs", "kind": kind, "needs_attention": True} for kind in kinds]
-    for command, expected in (("cluster check --for-restart", status), ("cluster check", 1)):
-        async with scripted_server(cluster, ok({"holds": holds})) as a:
-            result = await shardctl_at(a.url, command)
-        assert result.status == expected
-        assert result.out.startswith("WARNING: ")
-        assert all(f"{kind} hold in jobs" in result.out for kind in kinds)
-
-
-@pytest.mark.parametrize(
     ("severity", "is_printed", "status", "restart_status"),
     [
         ("info", False, 0, 0),

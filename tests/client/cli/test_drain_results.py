@@ -133,7 +133,7 @@ async def test_the_command_and_the_request_agree(fault, plain, strict, is_strict
 
 
 @pytest.mark.parametrize(
-    ("fields", "error"), [({"result": "ok"}, "needs release"), ({"backed_off": []}, "no result")]
+    ("fields", "error"), [({"result": "ok"}, "too old"), ({"backed_off": []}, "no result")]
 )
 async def test_strict_refuses_the_result_of_an_older_node(fields, error):
     with pytest.raises(errors.Conflict, match=error):

@@ -11,7 +11,7 @@ import re
 
 import pytest
 
-from shard_coordinator._support.action_warnings import closest_host
+from coordinator.api.admin.action_warnings import closest_host
 from shard_coordinator.cli import awaited_work
 from shard_coordinator.cli import errors as cli_errors
 from shard_coordinator.views import AwaitedWork
@@ -98,23 +98,15 @@ async def test_actions_accept_an_expiry(shardctl, new_executor, operator, namesp
 
 
 @pytest.mark.parametrize("action", ["drain", "cordon"])
-@pytest.mark.parametrize("is_upgraded", [True, False])
-async def test_a_repeated_action_replaces_the_expiry_only_once_every_node_is_upgraded(
-    shardctl, cluster, namespace, monkeypatch, action, *, is_upgraded
-):
+async def test_a_repeated_action_replaces_the_expiry(shardctl, cluster, namespace, action):
     node = cluster.nodes["n1"]
-    if not is_upgraded:
-        # As if some node could read only log format 2, in which no entry can change an expiry.
-        monkeypatch.setattr(type(node.consensus), "format_for_all", 2)
     command = f"executor {action} --host h1 --reason r"
     await shardctl(f"{command} --expires-in 1h")
     result = await shardctl(command)  # without an expiry
     state = node.store.state.namespaces[namespace]
     (record,) = (state.drains if action == "drain" else state.cordons).values()
     assert result.status == 0
-    has_lost_expiry = record.until_ms is None
-    assert has_lost_expiry == is_upgraded
-    assert ("keeps its expiry" in result.err) != is_upgraded
+    assert record.until_ms is None
 
 
 @pytest.mark.parametrize("action", ["drain", "cordon"])

@@ -15,8 +15,6 @@ import pytest
 
 from shard_coordinator import errors
 from shard_coordinator.traffic import Traffic
-from tests.client.cli.running import shardctl_at
-from tests.client.scripted import ok, problem, scripted_server
 from tests.waiting import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
@@ -85,14 +83,6 @@ async def test_an_empty_host_option_is_ignored(shardctl):
     # There is no executor e1. If "e1" were taken for a host, the cordon would succeed.
     result = await shardctl("executor cordon e1 --host ''")
     assert "executor_not_found" in result.err
-
-
-async def test_a_cordon_succeeds_even_if_the_executors_cannot_be_listed():
-    # The cordon is accepted. The listing, which would reveal a mistyped host, is refused.
-    async with scripted_server(ok({"host": "h1"}), problem(403, "forbidden")) as node:
-        result = await shardctl_at(node.url, "-n jobs executor cordon --host h1")
-    assert result.status == 0
-    assert "could not list the executors on host 'h1'" in result.err
 
 
 @pytest.mark.long

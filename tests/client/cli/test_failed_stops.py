@@ -135,11 +135,3 @@ async def test_a_new_cluster_reports_failed_stops_while_a_node_is_down(callback_
     assert result.status == cli_errors.STOP_FAILED, result.err
     assert FAILURE in result.err
     assert "not reported" not in result.err
-
-
-@pytest.mark.long
-@pytest.mark.usefixtures("_oldest_format")
-async def test_an_old_cluster_that_cannot_report_failed_stops_causes_a_warning(callback_log):
-    result = await drain_with_a_follower_down(callback_log)
-    assert result.status == cli_errors.DONE
-    assert result.err.count("warning: failed stops are not reported while n") == 1

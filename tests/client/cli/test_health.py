@@ -196,7 +196,7 @@ def failing_rows():
     errors = {str(UUID(int=n)): f"{'Rare' if n == 0 else 'Common'}: {'界' * 80}" for n in range(3)}
     row = {"state": "owned", "executor": "worker-7d9f8b6c5d-x2k4p", "epoch": 10**15}
     return [
-        row | {"key": key, "health": "failing", "last_error": {"error": error}}
+        row | {"key": key, "health": "failing", "last_error": {"error": error, "pattern": error}}
         for key, error in errors.items()
     ]
 

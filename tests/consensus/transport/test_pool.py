@@ -93,7 +93,7 @@ async def test_a_node_is_accepted_only_while_it_is_a_member(pools: Pools, caplog
     assert a.hello_of("b") is None
     # Adding b opens the link, and removing it closes the link again.
     a.set_members(pools.peer_table("ab"), revision=5)
-    await until(lambda: a.reads_extended_messages("b") and b.reads_extended_messages("a"))
+    await until(lambda: a.hello_of("b") and b.hello_of("a"))
     b.set_members(pools.peer_table("ab"), revision=5)
     a.set_members(pools.peer_table("a"), revision=6)
     await asyncio.sleep(0.2)  # time for the link to close, and for b to dial again

@@ -6,13 +6,11 @@ it, so a node that misses changes would still call it drained.
 
 import itertools
 import random
-from dataclasses import replace
 from functools import partial
 
 import pytest
 
 from coordinator.consensus import ConsensusNode
-from coordinator.consensus.transport.pool import LinkPool
 from coordinator.leader.slow_links import SlowLinkWatch
 from shard_coordinator import Operator, Router, calls
 from tests.sim.system import lines
@@ -160,14 +158,6 @@ def test_the_leader_of_five_nodes_hands_over_once():
     links = links_of("n1", (*NODES, "n4", "n5", *CLIENTS))
     scenario.world.call_at(FAULT_AT_S, congest, scenario, links, 1.2)
     assert run(scenario) == (0, 1)
-
-
-def test_a_follower_of_an_older_release_is_not_asked_to_measure(monkeypatch):
-    hello_to = LinkPool.hello_to
-    monkeypatch.setattr(LinkPool, "hello_to", lambda *args: replace(hello_to(*args), messages=2))
-    scenario = fleet()
-    scenario.world.call_at(FAULT_AT_S, congest, scenario, links_of("n1"), 0.5)
-    assert run(scenario) == (0, 0)
 
 
 def all_links(scenario, round_trip_s):

@@ -4,7 +4,6 @@ import asyncio
 import random
 from collections import Counter
 from contextlib import nullcontext
-from dataclasses import replace
 
 import pytest
 
@@ -80,22 +79,6 @@ async def test_saturation_names_the_reservation_while_slots_are_idle(site, idle_
     [hold] = [one for one in await site.cluster.operator().holds() if one.kind == "saturated"]
     assert site.active.total() == 10 - idle_jobs
     assert ("reserved for idle jobs" in hold.message) == bool(idle_jobs)
-
-
-async def test_slots_are_no_capacity_under_a_leader_that_would_enforce_them(site):
-    await site.start("a")
-    await site.cluster.advance(5)
-    deliver = site.cluster.wire.request
-
-    async def as_older_node(method, url, headers, body, *rest):
-        body = body and body.replace(b'"job_slots"', b'"unknown"')
-        response = await deliver(method, url, headers, body, *rest)
-        return replace(response, body=response.body.replace(b"accepts_jobs", b"unknown"))
-
-    for request, capacity in (as_older_node, 1), (deliver, 10):
-        site.cluster.wire.request = request
-        await site.cluster.advance(15)
-        assert capacities(site) == {"a": capacity}
 
 
 async def test_idle_tenants_do_not_fill_a_worker(site):

@@ -79,9 +79,3 @@ async def test_the_hold_names_the_shard_whose_run_hangs(site):
     (hold,) = [one for one in await site.cluster.operator().holds() if one.kind == "jobs_late"]
     assert "Job sync of shard 1 has run for 6 min" in hold.message
     assert hold.remedy.startswith("If that run hangs")
-
-
-async def test_an_older_node_gets_a_clear_error(site):
-    site.jobs_route = "missing"
-    with pytest.raises(errors.NotFound, match=r"needs release 0\.8\.0 or later on every node"):
-        await counts(site)

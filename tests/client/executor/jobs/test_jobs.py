@@ -4,13 +4,11 @@ import asyncio
 import threading
 from datetime import timedelta
 from itertools import pairwise
-from types import SimpleNamespace
 
 import pytest
 
 from shard_coordinator import LoadRecorder, errors
 from shard_coordinator.executor.jobs import records
-from shard_coordinator.testing import node
 from tests.client.executor.jobs.site import DAY, HOUR, running_site
 
 
@@ -275,18 +273,6 @@ async def test_a_backup_has_the_records(tmp_path):
         await site.cluster.advance(30)
         assert (len(worker.running()), site.begun) == (3, {})
         assert (await site.show("0")).jobs == saved != []
-
-
-@pytest.mark.parametrize("is_leader_old", [True, False])
-async def test_older_nodes_give_a_clear_error(monkeypatch, is_leader_old):
-    monkeypatch.setattr(node, "FORMATS", SimpleNamespace(oldest=1, newest=4))
-    async with running_site() as site:
-        site.jobs_route = "missing" if is_leader_old else "up"
-        await site.declare(1)
-        with pytest.raises(errors.Conflict, match=r"needs release 0\.7\.0 or later on every node"):
-            async with site.worker("a"):
-                await asyncio.sleep(5)
-        assert not site.begun
 
 
 async def test_the_longest_overdue_run_gets_the_next_slot(site):

@@ -1,7 +1,6 @@
 """`Operator.run_job` against the real coordinator and kit, in virtual time."""
 
 import asyncio
-from dataclasses import replace
 from datetime import datetime, timedelta
 
 import pytest
@@ -345,23 +344,6 @@ async def test_a_request_for_every_shard_is_delivered_within_a_heartbeat(site):
     assert set(map(len, site.begun.values())) == {1}
 
 
-async def test_records_are_written_after_an_older_node_takes_the_lead(site):
-    await prepare(site)
-    site.duration_s = lambda *_: 10
-    await request(site)
-    await site.cluster.advance(3)
-    deliver = site.cluster.wire.request
-
-    async def as_older_node(method, url, headers, body, *rest):
-        body = body and body.replace(b'"runs"', b'"unknown"')
-        response = await deliver(method, url, headers, body, *rest)
-        return replace(response, body=response.body.replace(b"accepts_jobs", b"unknown"))
-
-    site.cluster.wire.request = as_older_node
-    await site.cluster.advance(15)
-    assert (await site.show("0")).jobs[0].duration_s == 10
-
-
 async def test_a_request_asks_a_failing_schedule_function_again(site):
     intervals = {}
 
@@ -399,7 +381,7 @@ async def test_a_request_that_cannot_run_gets_a_clear_error(site):
         await request(site, "1")
     await site.enter(site.cluster.executor("old", on_start=nothing, on_stop=nothing))
     await site.cluster.move("0", "old")
-    with pytest.raises(errors.Conflict, match=r"executor old .* 0\.8\.0"):
+    with pytest.raises(errors.Conflict, match=r"executor old .* reports no jobs"):
         await request(site)
     assert not site.begun
 

@@ -5,9 +5,7 @@ import contextlib
 import sqlite3
 
 import pytest
-from msgspec.structs import replace
 
-from coordinator.api.handlers import heartbeats as handlers
 from shard_coordinator import Executor
 from shard_coordinator.executor.key_lists import listing, reports
 from shard_coordinator.executor.key_lists.holds import is_mass_removal
@@ -303,14 +301,8 @@ async def test_reads_at_different_times_move_nothing(offset_s):
                 assert (len(runs.starts), runs.finished) == (6, ["f"])
 
 
-@pytest.mark.parametrize("is_node_old", [False, True])
 @pytest.mark.parametrize("rows", [set("abcde"), set("a")], ids=["alone", "beside a hold"])
-async def test_a_lookup_does_not_run_a_removed_key(monkeypatch, rows, is_node_old):
-    if is_node_old:
-        respond = handlers.heartbeat_response
-        monkeypatch.setattr(
-            handlers, "heartbeat_response", lambda *a: replace(respond(*a), accepts_notice=False)
-        )
+async def test_a_lookup_does_not_run_a_removed_key(rows):
     table = Table(SIX)
     async with LocalCluster() as cluster, cluster.router() as router:
         runs = Runs(cluster)

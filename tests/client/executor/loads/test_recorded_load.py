@@ -18,7 +18,7 @@ from shard_coordinator.executor.loads.process_monitor import ProcessMonitor
 from shard_coordinator.executor.loads.recorded_load import RecordedLoad
 from shard_coordinator.protocol import UNDECLARED_CAPACITY
 from tests.client.assignments import to_run
-from tests.client.fake_coordinator import FakeCoordinator, error_response
+from tests.client.fake_coordinator import FakeCoordinator
 from tests.waiting import until
 
 
@@ -240,13 +240,13 @@ def test_an_early_heartbeat_after_one_job_does_not_report_a_full_worker(monkeypa
     assert monitor.read(2.0).busy_ratio == pytest.approx(0.1)
 
 
-async def test_loads_are_cpu_alone_with_an_older_node_or_at_the_leaders_request(fake):
+async def test_loads_are_cpu_alone_at_the_leaders_request(fake):
     async with fake.new_executor(recorder=LoadRecorder()) as executor:
-        for accepts, wants in [(False, False), (True, False), (True, True)]:
-            fake.flags = {"accepts_extensions": accepts, "wants_cpu_loads": wants}
+        for wants in (False, True):
+            fake.flags = {"wants_cpu_loads": wants}
             await fake.wait_for_heartbeats(2)
             recorded = executor._components.heartbeats.monitor.recorded
-            assert recorded.is_cpu_only == (wants or not accepts)
+            assert recorded.is_cpu_only == wants
 
 
 @pytest.mark.parametrize(
@@ -263,26 +263,19 @@ async def test_the_pause_of_a_move_is_a_start_or_a_slow_first_job(fake, start_s,
                 await asyncio.sleep(job_s)
         await asyncio.Event().wait()
 
-    def reject_new_field():
-        is_new = "move_pause_s" in fake.heartbeats[-1]["process"]
-        fake.heartbeat_override = error_response(400, "invalid_request") if is_new else None
-
-    fake.flags, fake.heartbeat_interval_s = {"accepts_extensions": True}, 1
+    fake.heartbeat_interval_s = 1
     executor = Executor("http://fake", namespace="jobs", name="a", transport=fake, clock=fake.clock)
     executor.task(task) if jobs else executor.shard(generator)
     async with executor:
         await asyncio.sleep(10)
         assert fake.heartbeats[-1]["process"]["move_pause_s"] == pytest.approx(pause_s, abs=0.01)
-        fake.flags, fake.on_heartbeat = {}, reject_new_field  # an older node leads
-        await asyncio.sleep(20)
-        assert len(executor.running()) == 2
 
 
 async def test_a_stated_cost_is_added_to_the_pause_of_a_move(fake):
     async def start(_shard):
         await asyncio.sleep(2)
 
-    fake.flags, fake.heartbeat_interval_s = {"accepts_extensions": True}, 1
+    fake.heartbeat_interval_s = 1
     options = {"transport": fake, "clock": fake.clock, "on_start": start, "move_cost_s": 10}
     async with Executor("http://fake", namespace="jobs", name="a", on_stop=start, **options):
         await asyncio.sleep(10)

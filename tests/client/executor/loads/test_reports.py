@@ -153,15 +153,6 @@ async def test_heartbeats_list_a_shard_as_connected_while_its_in_use_block_is_op
         assert [body.get("connected") for body in service.heartbeats] == [["2"], ["2"], None]
 
 
-async def test_an_older_node_is_not_sent_connections():
-    async with settled_service() as service:
-        service.is_old_node = True
-        await service.wait_for_report()
-        with service.shards["2"].in_use():
-            await asyncio.sleep(10)
-        assert {"connected" in body for body in service.heartbeats} == {False}
-
-
 async def test_a_change_that_is_tiny_for_the_capacity_waits_for_the_periodic_report():
     async with settled_service(capacity=100.0) as service:
         service.shards["0"].set_load(0.5)

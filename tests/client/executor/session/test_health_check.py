@@ -90,15 +90,7 @@ async def test_the_leader_learns_at_once_of_the_check_and_of_its_first_result(fa
         await asyncio.sleep(0.1)
         assert "has not passed" in executor.health().reason
         await asyncio.sleep(0.5)
-        assert [one.get("health") for one in fake.heartbeats] == [None, {}, {"worked_s": 0}]
-
-
-@pytest.mark.parametrize("has_check", [True, False])
-async def test_the_field_needs_both_a_check_and_the_flag(fake, has_check):
-    fake.flags = {"accepts_health": not has_check}
-    async with fake.new_executor(health=Check(False) if has_check else None):
-        await asyncio.sleep(9)
-        assert [one.get("health") for one in fake.heartbeats] == [None] * 5
+        assert [one.get("health") for one in fake.heartbeats] == [{}, {"worked_s": 0}]
 
 
 async def test_the_reason_for_a_cut_off_names_the_check_until_the_return(fake):
@@ -106,7 +98,7 @@ async def test_the_reason_for_a_cut_off_names_the_check_until_the_return(fake):
         await asyncio.sleep(1)
         check.outcome = False
         await asyncio.sleep(5)
-        fake.flags["is_cut_off"] = True
+        fake.flags |= {"is_cut_off": True, "cut_off_cause": "unhealthy"}
         for check.outcome in (False, True):
             await asyncio.sleep(10)
             assert "`health` function has failed" in executor.health().reason
@@ -130,14 +122,6 @@ async def test_the_reason_is_the_cause_that_the_leader_names(fake, cause, reason
         fake.flags |= {"is_cut_off": True, "cut_off_cause": cause}
         await asyncio.sleep(5)
         assert reason in executor.health().reason
-
-
-async def test_a_slow_first_call_is_the_cause_if_an_older_leader_names_none(fake):
-    fake.flags["is_cut_off"] = True
-    async with fake.new_executor(health=Check(takes_s=3)) as executor:
-        for _ in range(10):
-            await asyncio.sleep(0.5)
-            assert "`health` function" in executor.health().reason
 
 
 @pytest.mark.parametrize("outcome", [True, False])

@@ -1,7 +1,6 @@
 """Heartbeats report capacity and unfinished starts, and an outdated response renews no lease.
 
-The field `starting` lists the shards whose start is queued or running. It is newer than the
-released API, so an executor sends it only to a leader that responds with `accepts_starting`.
+The field `starting` lists the shards whose start is queued or running.
 
 The tests run a real node on virtual time, with a lease of 10 s. `on_lease` is called with each new
 lease state.
@@ -10,20 +9,18 @@ lease state.
 import asyncio
 import json
 from dataclasses import replace
-from itertools import dropwhile
 from typing import NamedTuple
 
 import pytest
 
 from coordinator.core.tracking.intake import record_heartbeat
-from shard_coordinator import LeaseState, LoadRecorder
+from shard_coordinator import Conflict, LeaseState, LoadRecorder
 from shard_coordinator.protocol import Cursor
 from shard_coordinator.testing import LocalCluster
 from shard_coordinator.traffic import Traffic
 from tests.client.callback_log import noop
-from tests.compat.release import read_fixture
 
-RELEASED_SCHEMAS = read_fixture("openapi.json")["components"]["schemas"]
+REPORTS = {"starting", "traffic", "job_ages"}
 
 
 @pytest.fixture
@@ -64,7 +61,7 @@ class DowngradableTransport:
         if not (self.is_old_node and url.endswith("/heartbeat")):
             return await self.inner.request(method, url, body=body, **options)
         heartbeat = json.loads(body)
-        for name in heartbeat.keys() - RELEASED_SCHEMAS["HeartbeatRequest"]["properties"].keys():
+        for name in heartbeat.keys() & REPORTS:
             heartbeat[f"unknown_{name}"] = heartbeat.pop(name)
         body = json.dumps(heartbeat).encode()
         response = await self.inner.request(method, url, body=body, **options)
@@ -119,14 +116,12 @@ async def test_a_heartbeat_that_an_older_leader_rejects_is_retried_at_once_witho
             "e", on_start=slow_start, on_stop=noop, transport=transport, on_lease=states.append
         ) as executor:
             await asyncio.sleep(30)
-            # An older leader takes over. Each rejection removes the fields of one release.
+            # An older leader takes over.
             transport.is_old_node = True
             await asyncio.sleep(30)
-            rejected, *later = transport.old_node_responses
-            accepted = list(dropwhile(lambda response: response.status == rejected.status, later))
-            assert 400 <= rejected.status < 500
-            assert {response.status for response in accepted} == {200}
-            assert accepted[0].at == pytest.approx(rejected.at, abs=0.05)
+            rejected, accepted, *_ = transport.old_node_responses
+            assert (400 <= rejected.status < 500, accepted.status) == (True, 200)
+            assert accepted.at == pytest.approx(rejected.at, abs=0.05)
             # A current leader is back, so heartbeats list the unfinished start again.
             transport.is_old_node = False
             await asyncio.sleep(10)
@@ -186,24 +181,13 @@ async def test_traffic_that_cannot_be_sent_does_not_cost_the_lease(traffic, is_o
             assert states == [LeaseState.CONNECTED]
 
 
-async def test_a_job_that_an_older_leader_cannot_be_told_about_costs_no_heartbeat(heartbeats):
+async def test_an_executor_does_not_join_under_a_leader_that_is_too_old():
     async with LocalCluster(shard_count=1) as cluster:
         transport = DowngradableTransport(cluster)
-        executor = cluster.executor("e", on_start=None, on_stop=None, transport=transport)
-
-        @executor.task
-        async def run(shard):
-            with shard.in_use():
-                await asyncio.sleep(60)
-            await asyncio.Event().wait()
-
-        async with executor:
-            await asyncio.sleep(30)
-            assert 10 < heartbeats[-1].job_ages["0"] <= 30
-            transport.is_old_node = True
-            await asyncio.sleep(20)
-            assert heartbeats[-1].job_ages == {}
-            assert list(executor.running()) == ["0"]
+        transport.is_old_node = True
+        with pytest.raises(Conflict, match="upgrade the nodes"):
+            async with cluster.executor("e", on_start=noop, on_stop=noop, transport=transport):
+                pass
 
 
 @pytest.mark.parametrize("place", ["start", "task", "stop", "keys", "store"])

@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import itertools
-import json
 import logging
 from types import SimpleNamespace
 
@@ -11,8 +10,6 @@ import pytest
 
 from shard_coordinator import Switchboard
 from shard_coordinator.executor.session import memory_monitor
-from shard_coordinator.testing.wire import WireTransport
-from shard_coordinator.transport import Response
 from tests.api.scraping import Metrics
 from tests.client.executor.session.memory_fleet import BASE, MIB, memory_fleet
 
@@ -328,29 +325,6 @@ async def test_an_idle_key_is_not_counted_with_those_that_end_early_beside_it(we
         await asyncio.sleep(2)
         assert fleet.stops == ["a", "b"]
         assert await read_metric(fleet.cluster, "shards_ended_early_total") == 1
-
-
-async def test_keys_end_early_under_a_leader_that_cannot_count_them(web_worker, monkeypatch):
-    send, rejected = WireTransport.request, []
-
-    async def send_to_older_leader(self, method, url, *, body, **options):
-        if b"is_early" not in (body or b""):
-            return await send(self, method, url, body=body, **options)
-        rejected.append(url)
-        return Response(400, body=json.dumps({"reason": "invalid_request"}).encode())
-
-    async with web_worker() as (fleet, serving):
-        with monkeypatch.context() as patch:
-            patch.setattr(WireTransport, "request", send_to_older_leader)
-            await crawl(serving, [f"d{n:02}" for n in range(18)])  # still below the ceiling
-            assert "d00" in fleet.stops
-            await crawl(serving, [f"d{n:02}" for n in range(18, 30)])
-        assert len(rejected) == 1
-        assert fleet.peak_ratio < 0.85
-        await fleet.cluster.elect()
-        await asyncio.sleep(10)
-        await crawl(serving, "abcdef")
-        assert await read_metric(fleet.cluster, "shards_ended_early_total") > 0
 
 
 # Other units

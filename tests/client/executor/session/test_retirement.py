@@ -141,12 +141,10 @@ async def test_a_shard_can_finish_during_its_start():
         await cluster.until(lambda: stopped and not cluster.owners())
 
 
-@pytest.mark.parametrize("obstacle", ["fixed namespace", "pin", "old node"])
+@pytest.mark.parametrize("obstacle", ["fixed namespace", "pin"])
 async def test_a_shard_that_cannot_be_retired_keeps_serving_after_a_finish(obstacle, caplog):
     shard_count = 1 if obstacle == "fixed namespace" else None
     async with two_processes(shard_count=shard_count) as (cluster, _, a, _):
-        if obstacle == "old node":
-            cluster._node.consensus.format_for_all = 1  # finishing needs a newer log format
         epoch = await a.send_request("0")
         if obstacle == "pin":
             await cluster.place(cluster.owners(), is_pinned=True)

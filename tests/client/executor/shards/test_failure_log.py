@@ -60,10 +60,6 @@ def test_repeated_runs_are_judged_by_their_jobs(steps, did_work, may_be_parked, 
     assert (entry.did_work, entry.count) == (did_work, 1 if did_work else 5)
     assert entry.may_have_worked is not may_be_parked
     assert (task.delay_s <= 0.5) is is_prompt
-    older = task.log.report(task.now, with_extensions=False)["a"]
-    assert (older.did_work is False) is may_be_parked
-    assert not any((older.needs_job, older.may_have_worked, older.worked_before))
-    assert task.log.report(task.now, with_work=False, with_extensions=False)["a"].did_work is None
 
 
 @pytest.mark.parametrize("loading", [[], [OK], [OK, OK]])

@@ -4,7 +4,6 @@ from dataclasses import replace
 
 import pytest
 
-from coordinator.core.controller.failures import cut_offs
 from coordinator.core.model.actions import CutOff
 from coordinator.core.model.policy import Policy
 from coordinator.core.model.pools import Pool
@@ -427,16 +426,6 @@ def test_of_executors_that_restart_broken_half_are_emptied_and_none_gets_more():
     set_failing(world, "a0", "a1", "b0", has_passed=False)
     elect(world.run_for(seconds=10)).run_for(seconds=30)
     assert world.shard_counts == {"a0": 0, "a1": 0, "b0": 3, "b1": 9}
-
-
-def test_the_cordon_expires_for_older_leaders_and_is_set_again(monkeypatch):
-    rules = cut_offs.RULES[CutOff.UNHEALTHY]._replace(cordon_ms=20_000)
-    monkeypatch.setitem(cut_offs.RULES, CutOff.UNHEALTHY, rules)
-    world = checked_world(policy=fast_balancing_policy())
-    set_failing(world, "a0")
-    since = world.run_for(seconds=22).now
-    assert ever_cordoned(world.run_for(seconds=20)) == ["a0", "a0"]
-    assert "a0" not in world.new_owners_since(since)
 
 
 def test_a_restart_does_not_lift_the_cordon_before_the_new_process_has_reported():

@@ -5,8 +5,6 @@ from dataclasses import replace
 import pytest
 
 from coordinator.core import commands
-from coordinator.core.controller.failures import cut_offs
-from coordinator.core.model.actions import CutOff
 from coordinator.core.model.pools import Pool
 from coordinator.core.model.types import TargetKind
 from coordinator.core.queries.shard_health import Health, executor_health, health_of
@@ -161,16 +159,6 @@ def test_a_worker_that_is_also_unreachable_stays_cut_off_after_its_store_is_repa
     block(world.run_for(seconds=22), A + B, C)
     set_working(world.run_for(seconds=18), C)
     assert cut_off(world.run_for(seconds=40)) == C == ever_cordoned(world)
-
-
-def test_the_cordon_expires_for_older_leaders_and_is_set_again(monkeypatch):
-    rules = cut_offs.RULES[CutOff.NO_STORE]._replace(cordon_ms=20_000)
-    monkeypatch.setitem(cut_offs.RULES, CutOff.NO_STORE, rules)
-    world = stored_world()
-    set_failing(world, ["c0"])
-    since = world.run_for(seconds=22).now
-    assert ever_cordoned(world.run_for(seconds=20)) == ["c0", "c0"]
-    assert "c0" not in world.new_owners_since(since)
 
 
 @pytest.mark.parametrize(("has_unsaved", "probes"), [(False, 1), (True, 0)])
