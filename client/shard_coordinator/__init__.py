@@ -14,8 +14,6 @@ See also the `blocking`, `errors`, `fencing` and `testing` modules.
 import importlib as _importlib
 import typing as _typing
 
-from shard_coordinator._support.loggers import link_loggers as _link_loggers
-
 if _typing.TYPE_CHECKING:
     from shard_coordinator._support.connection.tls_files import TlsFiles
     from shard_coordinator.command.runner import run_command
@@ -144,5 +142,3 @@ def __dir__() -> list[str]:
 
 if not _typing.TYPE_CHECKING:  # a type checker would accept every misspelled name
     __getattr__ = _import_attribute
-
-_link_loggers()

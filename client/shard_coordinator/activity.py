@@ -17,7 +17,7 @@ from shard_coordinator._support.green_threads import running_loop
 from shard_coordinator._support.user_code.run_context import calling_task, current_run
 from shard_coordinator.errors import LeaseLost
 
-_log: Final = logging.getLogger("client.keeper")
+_log: Final = logging.getLogger("shard_coordinator.keeper")
 
 _CONNECTION_S: Final = 1.0
 

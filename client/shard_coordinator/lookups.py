@@ -13,7 +13,7 @@ from shard_coordinator._support.user_code.run_context import shared_context
 from shard_coordinator.connection import Connection, decoded_answer
 from shard_coordinator.protocol import OwnerAnswer
 
-_log: Final = logging.getLogger("client.router")
+_log: Final = logging.getLogger("shard_coordinator.router")
 
 KEYS_MAX: Final = 128  # the API's limit
 _TIMEOUT_S: Final = 1.0

@@ -36,7 +36,7 @@ from shard_coordinator.table import Owner, RoutingTable
 from shard_coordinator.table_file import read_table, write_table
 from shard_coordinator.transport import Response, Transport
 
-_log: Final = logging.getLogger("client.router")
+_log: Final = logging.getLogger("shard_coordinator.router")
 
 POLL_WAIT_S: Final = 20.0  # longest poll, below the idle timeout of common proxies
 # A request without a wait may go to a frozen node, so its timeout starts short. Its response may

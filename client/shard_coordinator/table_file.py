@@ -13,7 +13,7 @@ from shard_coordinator._support.parsing.values import (
 )
 from shard_coordinator.protocol import RoutingAnswer
 
-_log: Final = logging.getLogger("client.table_file")
+_log: Final = logging.getLogger("shard_coordinator.table_file")
 
 _FORMAT: Final = 1
 # A million shards with long names take about 100 MB.

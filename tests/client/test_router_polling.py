@@ -55,7 +55,7 @@ async def test_the_timeout_for_retrying_a_failed_poll_grows_with_the_table(monke
     ],
 )
 async def test_only_the_wait_for_a_new_namespace_is_no_warning(responses, levels, caplog):
-    caplog.set_level("INFO", "client.router")
+    caplog.set_level("INFO", "shard_coordinator.router")
     async with (
         scripted_server(*responses, snapshot(revision=6, epoch=6), never_respond) as node,
         Router([node.url], namespace="jobs") as router,

@@ -52,7 +52,7 @@ def new_executor(settings, started):
 
 
 async def test_first_use_creates_a_namespace_that_assigns_at_once(settings, caplog):
-    caplog.set_level("INFO", "client")
+    caplog.set_level("INFO", "shard_coordinator")
     started = asyncio.Queue()
     async with running_dev_node(settings) as operator:
         # An operator's read creates no namespace. A declaration, a router and an executor each do.

@@ -381,7 +381,7 @@ class RepeatableLoop(asyncio.SelectorEventLoop):
 @contextlib.contextmanager
 def quiet_kit() -> Iterator[None]:
     """Silence the kit, which logs every injected fault."""
-    kit_log = logging.getLogger("client")
+    kit_log = logging.getLogger("shard_coordinator")
     log_level = kit_log.level
     kit_log.setLevel(logging.CRITICAL)
     try:

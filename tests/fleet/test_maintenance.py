@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
     "seed", [*range(12), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(12, 60))]
 )
 def test_the_recipe_on_a_drawn_fleet(seed, caplog):
-    caplog.set_level("CRITICAL", "client")
+    caplog.set_level("CRITICAL", "shard_coordinator")
 
     async def main():
         async with LocalCluster(seed=seed, time_limit_s=86_400) as cluster:

@@ -20,7 +20,7 @@ pytestmark = pytest.mark.timeout(1800)
     "count", [pytest.param(100, marks=pytest.mark.long), pytest.param(1000, marks=pytest.mark.slow)]
 )
 async def test_no_run_is_missed_cut_or_repeated(count, caplog):
-    caplog.set_level(logging.CRITICAL, "client.jobs")
+    caplog.set_level(logging.CRITICAL, "shard_coordinator.jobs")
     rng, keys = random.Random(0), [f"tenant{number}" for number in range(count)]
     revoked, flaky, slow = (
         set(rng.sample(keys, round(share * count)))

@@ -39,7 +39,9 @@ async def test_a_refused_executor_backs_off_and_joins_when_there_is_room(monkeyp
             running = first.running()
             with pytest.raises(errors.TimedOut, match=r"cluster_full: .* another cluster"):
                 await join_and_leave(cluster, "b", timeout_s=120)
-            warnings = [record for record in caplog.records if record.name == "client.heartbeats"]
+            warnings = [
+                record for record in caplog.records if record.name == "shard_coordinator.heartbeats"
+            ]
             # One warning per attempt: "b" kept retrying for 120 s, but with a backoff.
             assert 8 <= len(warnings) <= 30
             assert "join_refused namespace=test executor=b attempt=1" in warnings[0].getMessage()

@@ -271,6 +271,6 @@ def check(name, args):
     Base.metadata.create_all(db.engine)
     read(None)
     db.session.commit()
-    logging.getLogger("client.callbacks").addHandler(log)
-    logging.getLogger("client.callbacks").setLevel(logging.INFO)
+    logging.getLogger("shard_coordinator.callbacks").addHandler(log)
+    logging.getLogger("shard_coordinator.callbacks").setLevel(logging.INFO)
     globals()[name](*args)

@@ -120,7 +120,7 @@ def the_error_of_a_held_session_names_the_remedy():
     def first_error(executor):
         handler = logging.handlers.QueueHandler(queue.SimpleQueue())
         handler.setLevel(logging.ERROR)
-        logging.getLogger("client").addHandler(handler)
+        logging.getLogger("shard_coordinator").addHandler(handler)
         may_end.clear()
         with executor:
             (record,) = take(handler.queue, 1)
@@ -191,7 +191,7 @@ def a_stop_can_roll_back_sql_that_returned_rows():
 
 def a_change_to_an_object_of_the_command_is_reported():
     log = logging.handlers.BufferingHandler(100)
-    logging.getLogger("client.callbacks").addHandler(log)
+    logging.getLogger("shard_coordinator.callbacks").addHandler(log)
     db.session.add(entry := Entry(key="a"))
     db.session.commit()
     with running("job", lambda _: entry.count, keys=["a"]):

@@ -14,7 +14,7 @@ from typing import Any, Final, TypeVar
 
 T = TypeVar("T")
 
-_log: Final = logging.getLogger("client.forks")
+_log: Final = logging.getLogger("shard_coordinator.forks")
 
 _owners: Final[weakref.WeakKeyDictionary[Any, Callable[[Any], object]]] = (
     weakref.WeakKeyDictionary()

@@ -14,7 +14,7 @@ from shard_coordinator.executor.key_lists.source import KeySource
 from shard_coordinator.router import Router
 from shard_coordinator.shard import Shard
 
-_log: Final = logging.getLogger("client.asgi")
+_log: Final = logging.getLogger("shard_coordinator.asgi")
 
 _RETRY_S: Final = 1.0
 _LOOKUPS_MAX: Final = 1024

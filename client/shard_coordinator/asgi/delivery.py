@@ -46,7 +46,7 @@ from shard_coordinator.asgi.worker import Worker
 from shard_coordinator.shard import Shard
 from shard_coordinator.switchboard import wait_for_shard
 
-_log: Final = logging.getLogger("client.asgi")
+_log: Final = logging.getLogger("shard_coordinator.asgi")
 
 REQUESTS_WAITING_MAX: Final = 10_000
 _ATTEMPT_S: Final = 1.0  # how often a waiting request checks for an outage

@@ -15,7 +15,7 @@ from shard_coordinator.asgi.servers.aborts import abort_response
 from shard_coordinator.executor.deadlines import CLEANUP_S
 from shard_coordinator.load import Busy
 
-_log: Final = logging.getLogger("client.asgi")
+_log: Final = logging.getLogger("shard_coordinator.asgi")
 
 LONG_POLL: Final = "shard_coordinator.long_poll"  # in the scope of a request that is not work
 

@@ -22,7 +22,7 @@ from shard_coordinator.executor.executor import Executor
 from shard_coordinator.shard import Shard
 from shard_coordinator.switchboard import Switchboard
 
-_log: Final = logging.getLogger("client.asgi")
+_log: Final = logging.getLogger("shard_coordinator.asgi")
 
 _ARRIVAL_S: Final = 0.25  # how long a forwarded request waits here before its sender tries again
 _WATCH_CLIENT_S: Final = 0.1  # quicker requests are spared the frames that report a disconnect

@@ -20,7 +20,7 @@ from shard_coordinator.asgi.turns import Turns
 from shard_coordinator.executor.deadlines import CLEANUP_S, NEVER
 from shard_coordinator.executor.shards.message_hold import MessageHold
 
-_log: Final = logging.getLogger("client.asgi")
+_log: Final = logging.getLogger("shard_coordinator.asgi")
 
 _POLL_S: Final = 0.05
 

@@ -17,7 +17,7 @@ from shard_coordinator.asgi.link.peers import PeerClient
 from shard_coordinator.errors import Misdirected
 from shard_coordinator.router import Router
 
-_log: Final = logging.getLogger("client.asgi")
+_log: Final = logging.getLogger("shard_coordinator.asgi")
 
 _TIMEOUT_S: Final = 5.0
 _RETRY_S: Final = 0.5

@@ -28,7 +28,7 @@ from shard_coordinator.asgi.slot_order import Account, SlotOrder
 from shard_coordinator.asgi.turns import Turns, admits_requests
 from shard_coordinator.shard import Shard
 
-_log: Final = logging.getLogger("client.asgi")
+_log: Final = logging.getLogger("shard_coordinator.asgi")
 
 WAITING_MAX: Final = 10_000
 _LOG_INTERVAL_S: Final = 10.0

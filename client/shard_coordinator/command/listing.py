@@ -13,7 +13,7 @@ from typing import Final
 
 from shard_coordinator._support.user_code.child_processes import kits_own_child
 
-_log: Final = logging.getLogger("client.command")
+_log: Final = logging.getLogger("shard_coordinator.command")
 
 _Failure = tuple[int, int]  # the number of a pipeline's stage, and its exit status
 _Row = tuple[str | None, str | None]  # a key and its version

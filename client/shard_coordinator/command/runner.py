@@ -24,7 +24,7 @@ from shard_coordinator.errors import LeaseLost
 from shard_coordinator.lease import LeaseState
 from shard_coordinator.shard import Shard
 
-_log: Final = logging.getLogger("client.command")
+_log: Final = logging.getLogger("shard_coordinator.command")
 
 # Default time between SIGTERM and SIGKILL. It fits within the default `leave_timeout_s`.
 STOP_TIMEOUT_S: Final = 10.0

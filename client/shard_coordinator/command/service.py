@@ -10,7 +10,7 @@ from shard_coordinator.command.prefixed_output import STDERR, STDOUT, prefixed
 from shard_coordinator.command.runner import ProcessOptions, StopOptions, run_supervised
 from shard_coordinator.shard import Shard
 
-_log: Final = logging.getLogger("client.command")
+_log: Final = logging.getLogger("shard_coordinator.command")
 
 _START_EVERY_S: Final = 1.0  # for a command that keeps exiting at once
 _RESTART_DELAY_S: Final = 0.1  # the signal that ended the command may be about to end this process

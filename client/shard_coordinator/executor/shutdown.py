@@ -14,7 +14,7 @@ from shard_coordinator.executor.session.profile import ExecutorProfile
 from shard_coordinator.executor.shards.events import Leaving
 from shard_coordinator.lease import LeaseState
 
-_log: Final = logging.getLogger("client.leaving")
+_log: Final = logging.getLogger("shard_coordinator.leaving")
 
 # The coordinator's head start. Shards that it asks for are unserved only during their own stop.
 _HEAD_START_S: Final = 0.5

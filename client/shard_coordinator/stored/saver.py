@@ -30,7 +30,7 @@ from shard_coordinator.stored.health import HealthTracker
 from shard_coordinator.stored.uses import PAUSE_S
 from shard_coordinator.stored.write_queue import WriteQueue
 
-_log: Final = logging.getLogger("client.stored")
+_log: Final = logging.getLogger("shard_coordinator.stored")
 
 TICK_S: Final = 0.1
 _WRITE_S: Final = 0.1  # the part of `save_within_s` that is left for the write

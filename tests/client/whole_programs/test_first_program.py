@@ -87,7 +87,7 @@ def test_the_children_of_a_fork_join_as_separate_executors():
 @pytest.mark.usefixtures("shard_node")
 async def test_only_an_executor_without_any_source_of_shards_gets_a_hint(caplog, monkeypatch):
     monkeypatch.setattr(idle_hint, "DELAY_S", 0.0)
-    caplog.set_level(logging.INFO, "client")
+    caplog.set_level(logging.INFO, "shard_coordinator")
 
     def hints():
         return [record for record in caplog.records if "no_shards_yet" in record.message]
@@ -181,7 +181,7 @@ async def test_the_first_failed_heartbeat_says_how_to_get_a_node(caplog):
 @pytest.mark.usefixtures("shard_node")
 async def test_a_stop_that_waits_for_a_thread_names_wait_for_stop_once(caplog, monkeypatch):
     monkeypatch.setattr(tasks, "THREAD_HINT_S", 0.0)
-    caplog.set_level(logging.INFO, "client")
+    caplog.set_level(logging.INFO, "shard_coordinator")
     executor = Executor(namespace="threads", keys=["acme", "globex"])
     started, may_return = [], threading.Event()
 

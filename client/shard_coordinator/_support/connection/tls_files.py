@@ -28,7 +28,7 @@ from shard_coordinator._support.connection.tls_contexts import client_context
 from shard_coordinator._support.parsing.values import expand_home
 from shard_coordinator._support.secret_values import SecretBytes
 
-_log: Final = logging.getLogger("client.tls_files")
+_log: Final = logging.getLogger("shard_coordinator.tls_files")
 
 CHECK_INTERVAL_S: Final = 1.0
 SETTLE_S: Final = 2.0  # a file that was modified more recently may still grow

@@ -19,7 +19,7 @@ from shard_coordinator._support.parsing.values import (
 )
 from shard_coordinator._support.secret_values import Secret, SecretBytes
 
-_log: Final = logging.getLogger("client.token_file")
+_log: Final = logging.getLogger("shard_coordinator.token_file")
 
 CHECK_INTERVAL_S: Final = 1.0  # one `stat` call per second
 RETRY_REJECTED_S: Final = 10.0  # how long the previous token replaces a rejected one

@@ -14,7 +14,7 @@ from typing import Any, Final
 from shard_coordinator._support.forks import register_after_fork
 from shard_coordinator._support.user_code.run_context import shared_context
 
-_log: Final = logging.getLogger("client.callbacks")
+_log: Final = logging.getLogger("shard_coordinator.callbacks")
 
 _REPAIR_INTERVAL_S: Final = 1.0
 

@@ -26,7 +26,7 @@ from shard_coordinator._support.frameworks.flask_sessions import (
     report_unsaved_changes,
 )
 
-_log: Final = logging.getLogger("client.callbacks")
+_log: Final = logging.getLogger("shard_coordinator.callbacks")
 
 
 def current_app() -> Any:

@@ -32,7 +32,7 @@ from shard_coordinator._support.frameworks.flask_extensions import (
 )
 from shard_coordinator._support.hints import log_hint
 
-_log: Final = logging.getLogger("client.callbacks")
+_log: Final = logging.getLogger("shard_coordinator.callbacks")
 
 _DEFAULT_MAX_OVERFLOW: Final = 10  # SQLAlchemy's
 _HELD_SESSION_NOTE: Final = (

@@ -17,7 +17,7 @@ from shard_coordinator._support.local.local_folder import FOLDER_VARIABLE
 from shard_coordinator._support.local.local_marks import Mark, Record, Records, digest, lock_records
 from shard_coordinator._support.parsing.values import expand_home
 
-_log: Final = logging.getLogger("client.local")
+_log: Final = logging.getLogger("shard_coordinator.local")
 
 _KIND: Final = "use"
 _MACHINE_ID: Final = Path("/etc/machine-id")

@@ -19,7 +19,7 @@ from shard_coordinator._support.user_code.thread_cpu import known_threads
 P = ParamSpec("P")
 T = TypeVar("T")
 
-_log: Final = logging.getLogger("client.callbacks")
+_log: Final = logging.getLogger("shard_coordinator.callbacks")
 
 # How long a cancelled task may clean up before it is abandoned.
 CANCEL_TIMEOUT_S: Final = 1.0

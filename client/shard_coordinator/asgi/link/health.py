@@ -13,7 +13,7 @@ from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator.asgi.link.addresses import endpoint_of
 from shard_coordinator.asgi.link.wire import Wire
 
-_log: Final = logging.getLogger("client.asgi")
+_log: Final = logging.getLogger("shard_coordinator.asgi")
 
 # Silence is counted in ticks, so that a pause of this process is not blamed on another.
 TICK_S: Final = 0.25

@@ -29,7 +29,7 @@ from shard_coordinator.asgi.link.identity import Credentials, Purpose
 from shard_coordinator.asgi.link.wire import CONNECT_TIMEOUT_S, PROTOCOL, Wire
 from shard_coordinator.errors import Misdirected
 
-_log: Final = logging.getLogger("client.asgi")
+_log: Final = logging.getLogger("shard_coordinator.asgi")
 
 _ADVICE: Final = "check firewalls, and `peer_host` or `advertise_host` of that worker"
 

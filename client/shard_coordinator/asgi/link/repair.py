@@ -19,7 +19,7 @@ from shard_coordinator.asgi.link.peers import PeerClient
 from shard_coordinator.asgi.link.wire import Wire
 from shard_coordinator.router import Router
 
-_log: Final = logging.getLogger("client.asgi")
+_log: Final = logging.getLogger("shard_coordinator.asgi")
 
 _TICKS_PER_ATTEMPT: Final = 4
 _LAST_CHANCE_S: Final = 0.5  # for a worker that was busy to respond on its link too

@@ -16,7 +16,7 @@ from shard_coordinator.asgi.link.members import Members
 from shard_coordinator.asgi.link.wire import CONNECT_TIMEOUT_S, PROTOCOL, Wire
 from shard_coordinator.router import Router
 
-_log: Final = logging.getLogger("client.asgi")
+_log: Final = logging.getLogger("shard_coordinator.asgi")
 
 _GOODBYE_TIMEOUT_S: Final = 2.0
 

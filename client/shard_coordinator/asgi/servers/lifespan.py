@@ -6,7 +6,7 @@ from typing import Final
 
 from shard_coordinator.asgi.messages import App, Message, Receive, Scope, Send
 
-_log: Final = logging.getLogger("client.asgi")
+_log: Final = logging.getLogger("shard_coordinator.asgi")
 
 Step = Callable[[], Awaitable[object]]
 

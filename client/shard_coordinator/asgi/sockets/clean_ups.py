@@ -14,7 +14,7 @@ from typing import Final
 
 from shard_coordinator.asgi.counts import RequestCounts
 
-_log: Final = logging.getLogger("client.asgi")
+_log: Final = logging.getLogger("shard_coordinator.asgi")
 
 _BATCH_MAX: Final = 10  # clean-ups that begin in one iteration of the event loop
 _INDIRECT_ITERATIONS: Final = 10  # Channels passes a disconnect through a task and a thread

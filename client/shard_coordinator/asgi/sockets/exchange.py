@@ -31,7 +31,7 @@ from shard_coordinator.executor.shards.message_hold import Socket
 from shard_coordinator.load import Busy
 from shard_coordinator.shard import Shard
 
-_log: Final = logging.getLogger("client.asgi")
+_log: Final = logging.getLogger("shard_coordinator.asgi")
 
 # During a stop. A send blocks if its client does not read, and under Granian once the server exits.
 _SEND_S: Final = CLEANUP_S / 2

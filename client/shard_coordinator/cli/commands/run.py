@@ -27,7 +27,7 @@ from shard_coordinator.executor.executor import LEAVE_TIMEOUT_S, Executor
 from shard_coordinator.executor.key_lists.follower import READ_EVERY_S
 from shard_coordinator.executor.key_lists.source import KeySource, StrictKeys
 
-_log: Final = logging.getLogger("client.command")
+_log: Final = logging.getLogger("shard_coordinator.command")
 
 # A stop only waits for its command, so all of them can wait at the same time.
 _CONCURRENT_STOPS_MAX: Final = 4096

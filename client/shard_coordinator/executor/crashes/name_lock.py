@@ -38,7 +38,7 @@ try:
 except ImportError:  # pragma: no cover - not a POSIX system
     fcntl = None  # type: ignore[assignment]
 
-_log: Final = logging.getLogger("client.name_lock")
+_log: Final = logging.getLogger("shard_coordinator.name_lock")
 
 # The record has a fixed width, so each write replaces it completely. The checksum detects torn or
 # foreign data. No fsync is needed: an older record found after a power loss also names a dead

@@ -16,7 +16,7 @@ from shard_coordinator import calls, errors, proxies
 from shard_coordinator.connection import Connection
 from shard_coordinator.executor.crashes.name_lock import MachineLock
 
-_log: Final = logging.getLogger("client.executor")
+_log: Final = logging.getLogger("shard_coordinator.executor")
 
 _CHECKS_PER_GRACE: Final = 5
 _TIMEOUT_S: Final = 1.0

@@ -23,7 +23,7 @@ from shard_coordinator.executor.crashes import descendants
 from shard_coordinator.executor.crashes.exit_pipe import ExitPipe, wait_for_close
 from shard_coordinator.executor.crashes.name_lock import MachineLock
 
-_log: Final = logging.getLogger("client.name_lock")
+_log: Final = logging.getLogger("shard_coordinator.name_lock")
 
 # The sooner a short child is found gone, the fewer unrelated processes can be mistaken for its own.
 _CHECK_MIN_S: Final = 0.02

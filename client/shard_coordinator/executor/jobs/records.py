@@ -17,7 +17,7 @@ from shard_coordinator.executor.session.profile import ExecutorProfile
 from shard_coordinator.protocol import JobProgress, JobsAnswer, JobsRequest, RequestedRun
 from shard_coordinator.shard import Shard
 
-_log: Final = logging.getLogger("client.jobs")
+_log: Final = logging.getLogger("shard_coordinator.jobs")
 
 _BATCH_MAX: Final = 400  # even the largest records then fit in a request and in a log entry
 _RUNS_MAX: Final = 50  # reports of requested runs, which fit beside them

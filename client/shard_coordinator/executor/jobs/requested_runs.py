@@ -19,7 +19,7 @@ from shard_coordinator.executor.jobs.records import JobRecords
 from shard_coordinator.executor.jobs.tenants import Tenant
 from shard_coordinator.protocol import RequestedRun
 
-_log: Final = logging.getLogger("client.jobs")
+_log: Final = logging.getLogger("shard_coordinator.jobs")
 
 _RESULTS_MAX: Final = 10_000  # as many as the leader keeps
 _REPEAT_MS: Final = 600_000  # a new leader is not told of older results

@@ -18,7 +18,7 @@ from shard_coordinator.executor.jobs.schedules import MINUTE_MS
 from shard_coordinator.executor.shards.failures import fence_epoch
 from shard_coordinator.protocol import JobProgress
 
-_log: Final = logging.getLogger("client.jobs")
+_log: Final = logging.getLogger("shard_coordinator.jobs")
 
 
 class Results:

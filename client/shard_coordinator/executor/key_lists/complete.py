@@ -27,7 +27,7 @@ from shard_coordinator.executor.shards.events import TimePassed
 from shard_coordinator.protocol import EpochRef, KeyListReport
 from shard_coordinator.router import Router
 
-_log: Final = logging.getLogger("client.keys")
+_log: Final = logging.getLogger("shard_coordinator.keys")
 
 MOVE_TIMEOUT_S: Final = 30.0  # the executors that list a declined key may be drained or full
 # Every other executor has read its list again after this many intervals. Until then, a removal or

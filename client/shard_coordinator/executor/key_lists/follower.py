@@ -23,7 +23,7 @@ from shard_coordinator.executor.key_lists.source import KeySource, RowReader
 from shard_coordinator.router import Router
 from shard_coordinator.shard import Shard
 
-_log: Final = logging.getLogger("client.keys")
+_log: Final = logging.getLogger("shard_coordinator.keys")
 
 READ_EVERY_S: Final = 3.0
 READ_TIMEOUT_S: Final = 30.0

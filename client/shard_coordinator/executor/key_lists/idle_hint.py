@@ -8,7 +8,7 @@ from shard_coordinator import calls, errors
 from shard_coordinator._support.hints import log_hint
 from shard_coordinator.executor.components import Components
 
-_log: Final = logging.getLogger("client.executor")
+_log: Final = logging.getLogger("shard_coordinator.executor")
 
 DELAY_S: Final = 3.0
 UNVERIFIED_DELAY_S: Final = 30.0  # longer than the waits of a new namespace

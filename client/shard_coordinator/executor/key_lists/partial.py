@@ -10,7 +10,7 @@ from shard_coordinator.executor.key_lists.source import KeySource
 from shard_coordinator.router import Router
 from shard_coordinator.shard import Shard
 
-_log: Final = logging.getLogger("client.keys")
+_log: Final = logging.getLogger("shard_coordinator.keys")
 
 
 class PartialList(follower.KeyFollower):

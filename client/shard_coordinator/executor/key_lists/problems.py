@@ -7,7 +7,7 @@ import math
 from collections.abc import Collection
 from typing import Final
 
-_log: Final = logging.getLogger("client.keys")
+_log: Final = logging.getLogger("shard_coordinator.keys")
 
 _LOG_AGAIN_S: Final = 60.0
 _KEYS_NAMED_MAX: Final = 5

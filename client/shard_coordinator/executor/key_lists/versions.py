@@ -6,7 +6,7 @@ from typing import Final
 
 from shard_coordinator.executor.key_lists.problems import name_keys
 
-_log: Final = logging.getLogger("client.keys")
+_log: Final = logging.getLogger("shard_coordinator.keys")
 
 CHANGES_MIN: Final = 5
 WINDOW_S: Final = 600.0

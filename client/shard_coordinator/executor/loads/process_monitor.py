@@ -20,7 +20,7 @@ from shard_coordinator.protocol import ProcessSignals
 
 BacklogCallback = Callable[[], float]
 
-_log: Final = logging.getLogger("client.signals")
+_log: Final = logging.getLogger("shard_coordinator.signals")
 
 _BUSY_WINDOW_MIN_S: Final = 1.0  # a heartbeat that is sent early may follow a single block
 

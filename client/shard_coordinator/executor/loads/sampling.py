@@ -11,7 +11,7 @@ from shard_coordinator.shard import LOAD_MAX
 
 LoadsCallback = Callable[[], Awaitable[Mapping[Any, float]] | Mapping[Any, float]]
 
-_log: Final = logging.getLogger("client.sampler")
+_log: Final = logging.getLogger("shard_coordinator.sampler")
 
 
 class LoadSampler:

@@ -21,7 +21,7 @@ from shard_coordinator.shard import Shard
 ShardGenerator = Callable[[Shard], AsyncIterator[None] | Iterator[None]]
 ShardGeneratorT = TypeVar("ShardGeneratorT", bound=ShardGenerator)
 
-_log: Final = logging.getLogger("client.bodies")
+_log: Final = logging.getLogger("shard_coordinator.bodies")
 
 _EARLY_STOP_MAX_S: Final = 30.0  # the stop code may wait for `may_act()`, which stays true
 

@@ -39,7 +39,7 @@ from shard_coordinator.shard import Shard, lease_ends_at, why_lease_ends
 
 M = TypeVar("M", bound=Member)
 
-_log: Final = logging.getLogger("client.bodies")
+_log: Final = logging.getLogger("shard_coordinator.bodies")
 
 # The type of `generator.aclose()`, which the event loop runs for a generator that was dropped.
 _CLOSER_TYPE: Final = "async_generator_athrow"

@@ -26,7 +26,7 @@ from shard_coordinator.executor.runs.survivors import Survivors, name_of
 from shard_coordinator.executor.runs.task_scope import TaskScope
 from shard_coordinator.shard import Shard, why_lease_ends
 
-_log: Final = logging.getLogger("client.bodies")
+_log: Final = logging.getLogger("shard_coordinator.bodies")
 
 _ADVICE: Final = (
     "with `stops_itself=True`, return soon after `shard.is_wanted_elsewhere` is true,"

@@ -18,7 +18,7 @@ from shard_coordinator._support.user_code.run_context import shared_context
 from shard_coordinator.executor.deadlines import CLEANUP_S
 from shard_coordinator.shard import Shard
 
-_log: Final = logging.getLogger("client.bodies")
+_log: Final = logging.getLogger("shard_coordinator.bodies")
 
 _EXAMPLES_MAX: Final = 2  # a heartbeat's notice has 256 characters
 _KINDS_MAX: Final = 1000

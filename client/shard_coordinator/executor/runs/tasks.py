@@ -22,7 +22,7 @@ from shard_coordinator.executor.runs.task_scope import TaskScope
 from shard_coordinator.load import LoadRecorder
 from shard_coordinator.shard import Shard
 
-_log: Final = logging.getLogger("client.bodies")
+_log: Final = logging.getLogger("shard_coordinator.bodies")
 
 ShardTask = Callable[[Shard], object]
 

@@ -18,7 +18,7 @@ from shard_coordinator.shard import Shard
 
 T = TypeVar("T")
 
-_log: Final = logging.getLogger("client.bodies")
+_log: Final = logging.getLogger("shard_coordinator.bodies")
 
 _ENDED: Final = object()
 

@@ -38,7 +38,7 @@ from shard_coordinator.protocol import (
     FailedStop,
 )
 
-_log: Final = logging.getLogger("client.assignments")
+_log: Final = logging.getLogger("shard_coordinator.assignments")
 
 _REPEAT_S: Final = 5.0  # between attempts to get events for failed stops
 

@@ -26,7 +26,7 @@ from shard_coordinator.protocol import HealthReport
 
 HealthFunction = Callable[[], object]
 
-_log: Final = logging.getLogger("client.executor")
+_log: Final = logging.getLogger("shard_coordinator.executor")
 
 INTERVAL_S: Final = 3.0
 TIMEOUT_S: Final = 5.0

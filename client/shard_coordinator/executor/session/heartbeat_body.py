@@ -22,7 +22,7 @@ from shard_coordinator.protocol import (
 )
 from shard_coordinator.traffic import Traffic, bounded
 
-_log: Final = logging.getLogger("client.heartbeats")
+_log: Final = logging.getLogger("shard_coordinator.heartbeats")
 
 _CHILD_ERRORS_MAX: Final = 32
 _WORK_AGES_MAX: Final = 100  # nodes accept no more

@@ -34,7 +34,7 @@ from shard_coordinator.protocol import (
 )
 from shard_coordinator.traffic import Traffic
 
-_log: Final = logging.getLogger("client.heartbeats")
+_log: Final = logging.getLogger("shard_coordinator.heartbeats")
 
 # The API's defaults, used until the first response.
 NO_RESPONSE: Final = HeartbeatAnswer(lease_ttl_s=10.0, heartbeat_interval_s=2.0, cursor="")

@@ -17,7 +17,7 @@ from typing import Any, Final
 from shard_coordinator._support.user_code.thread_cpu import current
 from shard_coordinator.executor.shards.runner import ShardRunner
 
-_log: Final = logging.getLogger("client.keeper")
+_log: Final = logging.getLogger("shard_coordinator.keeper")
 
 # The loop is checked once this part of the lease is left, so a healthy one is never woken.
 _LEASE_LEFT_RATIO: Final = 0.5

@@ -13,7 +13,7 @@ from shard_coordinator.executor.session.retirement import RetirementReporter
 from shard_coordinator.executor.shards.runner import ShardRunner
 from shard_coordinator.shard import HandleState
 
-_log: Final = logging.getLogger("client.executor")
+_log: Final = logging.getLogger("shard_coordinator.executor")
 
 _INTERVAL_S: Final = 0.25  # a crawl can load hundreds of MB in a second
 _URGENT_RATIO: Final = 0.1  # sizes for this part of the ceiling do not wait for a heartbeat

@@ -21,7 +21,7 @@ from shard_coordinator.lease import LeaseState
 from shard_coordinator.protocol import Acks, EpochRef
 from shard_coordinator.shard import Shard
 
-_log: Final = logging.getLogger("client.assignments")
+_log: Final = logging.getLogger("shard_coordinator.assignments")
 
 BATCH_MAX: Final = 200  # shards per request, and so per log entry and event
 FINISH_GRACE_S: Final = 5.0  # how long a finished shard waits for its requests in progress

@@ -59,7 +59,7 @@ from shard_coordinator.lease import Lease, LeaseState
 from shard_coordinator.protocol import Cursor, EpochRef, FailedStop, StopFailure
 from shard_coordinator.shard import HandleState, Shard
 
-_log: Final = logging.getLogger("client.keeper")
+_log: Final = logging.getLogger("shard_coordinator.keeper")
 
 # The longest time between lease checks. One long timer is not enough: event loop timers pause while
 # the machine sleeps, but the lease keeps running out.

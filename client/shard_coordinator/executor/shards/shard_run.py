@@ -21,7 +21,7 @@ from shard_coordinator.lease import Lease
 from shard_coordinator.protocol import HeartbeatAnswer, JobReport
 from shard_coordinator.shard import LEASE_ENDED, HandleState, Shard
 
-_log: Final = logging.getLogger("client.bodies")
+_log: Final = logging.getLogger("shard_coordinator.bodies")
 
 _RESTART_MIN_S: Final = 0.25  # after a run that was right to end, if the shard stays after all
 _SERVE_ONCE_S: Final = 1.0  # if it was finished during its start; waiting callers retry more often

@@ -8,7 +8,7 @@ from typing import Final
 
 from shard_coordinator.shard import Shard
 
-_log: Final = logging.getLogger("client.keeper")
+_log: Final = logging.getLogger("shard_coordinator.keeper")
 
 # A start that is quicker is never cancelled, because older code may not clean up after that.
 SLOW_START_S: Final = 10.0

@@ -46,7 +46,7 @@ from shard_coordinator.executor.shards.message_hold import MessageHold, Socket
 from shard_coordinator.protocol import Work
 from shard_coordinator.shard import Shard, lease_ends_at
 
-_log: Final = logging.getLogger("client.keeper")
+_log: Final = logging.getLogger("shard_coordinator.keeper")
 
 _PAUSE_S: Final = 0.25
 _PAUSE_MAX_S: Final = 5.0  # for a shard whose requests overlap and take about this long

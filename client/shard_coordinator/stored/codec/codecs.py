@@ -20,7 +20,7 @@ from shard_coordinator.stored.codec.differences import (
 from shard_coordinator.stored.codec.field_warnings import FieldWarnings
 from shard_coordinator.stored.codec.fingerprints import fingerprint
 
-_log: Final = logging.getLogger("client.stored")
+_log: Final = logging.getLogger("shard_coordinator.stored")
 
 _BYTES_TAG: Final = "$base64"
 # orjson converts these without telling us, so only a load finds them. That costs five times as

@@ -6,7 +6,7 @@ from typing import Final
 from shard_coordinator.stored.codec.json_values import Path, path_text
 from shard_coordinator.stored.codec.parts import FieldName
 
-_log: Final = logging.getLogger("client.stored")
+_log: Final = logging.getLogger("shard_coordinator.stored")
 
 # A dict's keys may be IDs without end. Paths that differ only in such keys form a group with a
 # limit of its own, so that one large dict cannot use up the warnings of the other fields.

@@ -10,7 +10,7 @@ from typing import Final
 
 from shard_coordinator.shard import Shard
 
-_log: Final = logging.getLogger("client.stored")
+_log: Final = logging.getLogger("shard_coordinator.stored")
 
 _KEYS_MAX: Final = 10_000  # remembered for each shard that two stores have on one table
 _HINT: Final = "give each store its own `table`"

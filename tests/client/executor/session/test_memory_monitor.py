@@ -283,7 +283,7 @@ async def read_metric(cluster, name, **labels):
 
 
 async def test_the_ceiling_is_logged_and_has_gauges(web_worker, caplog):
-    caplog.set_level(logging.INFO, "client.executor")
+    caplog.set_level(logging.INFO, "shard_coordinator.executor")
     async with web_worker() as (fleet, serving):
         await crawl(serving, "ab")
         await fleet.start("plain", memory_limit=None)

@@ -34,7 +34,9 @@ async def failing_save(_shard):
 
 @pytest.mark.parametrize("action", ["park", "finish", "exit"])
 async def test_a_save_that_raises_is_an_event(action, caplog):
-    caplog.set_level("CRITICAL", "client")  # pytest-xdist cannot transmit the invalid Unicode
+    caplog.set_level(
+        "CRITICAL", "shard_coordinator"
+    )  # pytest-xdist cannot transmit the invalid Unicode
     async with LocalCluster() as cluster, generator_executor(cluster, failing_save) as a:
         await cluster.declare("k")
         await cluster.until(a.running)
@@ -62,7 +64,7 @@ async def failing_close(_shard):
 
 @pytest.mark.parametrize("run", [clean_save, failing_close])
 async def test_only_a_stop_that_fails_is_logged_as_a_failure(run, caplog):
-    caplog.set_level("INFO", "client")
+    caplog.set_level("INFO", "shard_coordinator")
     async with LocalCluster(shard_count=1) as cluster, generator_executor(cluster, run) as a:
         await cluster.until(a.running)
     assert ("run_failed_during_stop" in caplog.text) == (run is failing_close)

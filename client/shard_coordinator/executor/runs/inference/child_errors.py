@@ -9,7 +9,7 @@ from typing import Any, Final
 from shard_coordinator.executor.runs.survivors import name_of
 from shard_coordinator.shard import Shard
 
-_log: Final = logging.getLogger("client.bodies")
+_log: Final = logging.getLogger("shard_coordinator.bodies")
 
 _FIRST_CHECK_S: Final = 0.01  # so that a handled error does not keep its frames alive
 _CHECK_S: Final = 5.0

@@ -49,7 +49,7 @@ from shard_coordinator.executor.runs.members import Role
 from shard_coordinator.executor.runs.survivors import name_of
 from shard_coordinator.shard import Shard
 
-_log: Final = logging.getLogger("client.bodies")
+_log: Final = logging.getLogger("shard_coordinator.bodies")
 
 _STANDSTILL_S: Final = 1.0
 

@@ -35,7 +35,7 @@ from shard_coordinator.executor.runs.survivors import Survivors, name_of
 from shard_coordinator.executor.runs.task_scope import TaskScope
 from shard_coordinator.shard import Shard
 
-_log: Final = logging.getLogger("client.bodies")
+_log: Final = logging.getLogger("shard_coordinator.bodies")
 
 
 def _continues_refused_chain(parent: WatchedMember, member: WatchedMember) -> bool:
