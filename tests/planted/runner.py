@@ -55,8 +55,7 @@ def copy_tree(tree: Path) -> None:
     """Copy what the tests need into an empty folder."""
     for name in COPIED:
         shutil.copytree(ROOT / name, tree / name, ignore=shutil.ignore_patterns("__pycache__"))
-    for name in ("pyproject.toml", "CHANGELOG.md"):  # tests run the migrations of the changelog
-        shutil.copy(ROOT / name, tree)
+    shutil.copy(ROOT / "pyproject.toml", tree)
 
 
 def require_checks_pass(tree: Path, bugs: Iterable[Bug]) -> None:
