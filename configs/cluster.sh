@@ -1,6 +1,6 @@
 #!/bin/sh
 # Runs the three example nodes until Ctrl-C, for `make cluster`. Their state ends with them, unless
-# their settings have a storage.dir.
+# you have changed their storage.dir.
 journals=$(mktemp -d) || exit
 trap 'rm -rf "$journals"' EXIT
 trap 'kill $pids 2> /dev/null' INT TERM HUP
@@ -15,7 +15,7 @@ fi
 for n in 1 2 3; do
     settings="$(dirname "$0")/node-$n.toml"
     (
-        grep -Eq '^[^#]*\bdir *=' "$settings" || export SHARD_COORDINATOR__STORAGE__DIR="$journals/n$n"
+        grep -Fq "dir = \"data/n$n\"" "$settings" && export SHARD_COORDINATOR__STORAGE__DIR="$journals/n$n"
         exec shard-coordinator --config "$settings"
     ) &
     pids="$pids $!"

@@ -39,7 +39,7 @@ def recover_from_journal(
     """
     if config.storage_dir is None:
         raise ConsensusError(
-            "--force-new-cluster needs a journal, but storage.dir is not set. An in-memory "
+            "--force-new-cluster needs a journal, but storage.dir is empty. An in-memory "
             "cluster recovers once all nodes are running. If one cannot be started, start the "
             "others empty with --bootstrap; the executors then report which shards they own"
         )

@@ -28,6 +28,7 @@ from tests.waiting import until
 pytestmark = pytest.mark.long
 
 SETTINGS = """
+storage.dir = ""
 [node]
 name = "n1"
 peers = {{ n1 = "127.0.0.1:{raft}" }}

@@ -78,7 +78,8 @@ class StorageSettings(Struct, frozen=True, kw_only=True):
     """Where the state is persisted."""
 
     dir: str = ""
-    """Journal directory, not shared with other nodes. If empty, state is kept only in memory."""
+    """Journal directory, not shared with other nodes. If empty, state is kept only in memory. The
+    settings must name it, even as empty; see `_check_storage`."""
 
 
 class SecuritySettings(Struct, frozen=True, kw_only=True):
@@ -199,6 +200,7 @@ def parse_settings(text: str, environ: Mapping[str, str]) -> Settings:
     settings: Settings = build(Settings, tree, "", errors)
     for check in _CHECKS:
         check(settings, errors)
+    _check_storage(tree.get("storage", {}), errors)
     if errors.messages:
         raise SettingsError(tuple(errors.messages))
     return replace(
@@ -291,6 +293,24 @@ def _check_api(settings: Settings, errors: ErrorCollector) -> None:
         errors.add("api.advertised_url", problem)
     elif settings.security.api_certificate and not url.startswith("https://"):
         errors.add("api.advertised_url", "must be https:// because security.api_certificate is set")
+
+
+def _check_storage(section: object, errors: ErrorCollector) -> None:
+    """Require a choice of `storage.dir` in the section as it was written.
+
+    No default is safe. Without a journal, a restart of all nodes loses confirmed changes. With a
+    default folder, nodes in containers without volumes lose their journals, and with them their
+    quorum. An empty variable is no choice: it usually comes from another one that was not set.
+    """
+    if isinstance(section, dict) and "dir" not in section:
+        errors.add(
+            "storage.dir",
+            "is missing: set it to a lasting folder for this node's journal, such as"
+            ' "/var/lib/shard-coordinator/journal". "" keeps the state only in memory, where a'
+            " restart of all nodes loses it",
+        )
+    elif (text := errors.texts.get("storage.dir")) is not None and not text.strip():
+        errors.add("storage.dir", "is empty: give the variable a folder, or unset it")
 
 
 def _check_exposure(settings: Settings, errors: ErrorCollector) -> None:

@@ -95,7 +95,8 @@ class LocalNodes:
 
     def _sections(self, name: str) -> str:
         """Return the settings that follow `[node]`."""
-        return f'[api]\nbind = "{self.api_urls[name].removeprefix("http://")}"\n'
+        bind = self.api_urls[name].removeprefix("http://")
+        return f'[api]\nbind = "{bind}"\n[storage]\ndir = ""\n'
 
     async def start(self, name: str, *options: str) -> None:
         """Start one node; `wait_until_ready` waits for it."""

@@ -31,6 +31,7 @@ def cluster_settings(
     return [
         parse_settings(
             f"""
+            storage.dir = ""
             [node]
             name = "n{i + 1}"
             peers = {{ {peers} }}

@@ -51,6 +51,7 @@ async def test_a_wildcard_address_is_checked_on_loopback() -> None:
     _host, port = settings.api_address
     wildcard = parse_settings(
         f"""
+        storage.dir = ""
         [node]
         name = "n1"
         peers = {{ n1 = "127.0.0.1:7071" }}

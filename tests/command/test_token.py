@@ -131,7 +131,7 @@ def test_check_validates_the_tokens_file_without_echoing_secrets(
     token, entry_line = create_token(capsys, "--role", "viewer", "--label", "eye")
     tokens, config = tmp_path / "tokens.toml", tmp_path / "n1.toml"
     config.write_text(
-        '[node]\nname = "n1"\npeers = { n1 = "127.0.0.1:7071" }\n'
+        'storage.dir = ""\n[node]\nname = "n1"\npeers = { n1 = "127.0.0.1:7071" }\n'
         f"[security]\ntokens_file = {json.dumps(str(tokens))}\n"
     )
     monkeypatch.setattr(sys, "argv", ["shard-coordinator", "--config", str(config), "--check"])

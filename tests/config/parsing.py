@@ -15,6 +15,7 @@ CONFIGS = Path(__file__).parents[2] / "configs"
 
 # The smallest valid settings file.
 MINIMAL = """
+storage.dir = ""
 [node]
 name = "n1"
 peers = { n1 = "127.0.0.1:7071" }

@@ -18,7 +18,7 @@ from coordinator.config.settings import SettingsError, load_settings, parse_sett
 from shard_coordinator.cli.commands.namespaces import parse_policy
 from tests.config.parsing import CONFIGS
 
-NODE = '[node]\nname = "n"\npeers = { n = "127.0.0.1:7071" }\n'
+NODE = 'storage.dir = ""\n[node]\nname = "n"\npeers = { n = "127.0.0.1:7071" }\n'
 # Ends inside the policy of the namespace "a", to which tests append keys.
 POLICY = '[namespaces.a]\nkind = "open"\n[namespaces.a.policy]\n'
 
@@ -53,7 +53,7 @@ def test_choices_ignore_case_and_numbers_may_be_quoted():
         ('[limits]\nconnections = "0"', "limits.connections: expected int"),
         ('[limits]\nconnections = "1.000"', "limits.connections: expected int"),
         ('[security]\ninsecure = "2"', "security.insecure: expected bool"),
-        ('raft_bind =\u00a0"a:1"', "(at line 4, column 12); unexpected no-break space"),
+        ('raft_bind =\u00a0"a:1"', "(at line 5, column 12); unexpected no-break space"),
         ("raft_bind = \u201ca:1\u201d", "unexpected left double quotation mark"),
         ("```\n", "remove the Markdown code fence"),
         pytest.param("a = " + "[" * 5000, "is not TOML", id="deep nesting"),
@@ -110,7 +110,7 @@ def test_warn_is_accepted_as_the_log_level_warning():
 
 
 def test_a_node_name_may_look_like_a_number():
-    text = 'node = {name = 1, peers = {1 = "[::1]:1", "1.10" = "[::1]:2"}}'
+    text = 'storage.dir = ""\nnode = {name = 1, peers = {1 = "[::1]:1", "1.10" = "[::1]:2"}}'
     assert parse_settings(text, environ={}).node.name == "1"
     assert parse_settings(text, {"SHARD_COORDINATOR__NODE__NAME": "1.10"}).node.name == "1.10"
 
@@ -118,7 +118,7 @@ def test_a_node_name_may_look_like_a_number():
 def test_a_tilde_is_the_home_folder_unless_a_journal_is_already_there(tmp_path, monkeypatch):
     monkeypatch.setenv("HOME", "/home/me")
     monkeypatch.chdir(tmp_path)
-    text = NODE + '[storage]\ndir = "~/sc"\n[security]\ntokens_file = "~/t"'
+    text = NODE.replace('""', '"~/sc"') + '[security]\ntokens_file = "~/t"'
     settings = parse_settings(text, environ={})
     assert (settings.storage.dir, settings.security.tokens_file) == ("/home/me/sc", "/home/me/t")
     # A folder literally named "~" may hold an existing journal, which must stay in use.

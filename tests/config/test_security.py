@@ -24,8 +24,11 @@ def test_an_unprotected_api_off_loopback_needs_the_insecure_setting(bind: str):
     assert allowed.api_url == "http://10.0.0.1:7070"
 
 
+NODE = 'storage.dir = ""\n[node]\nname = "n1"\n'
+
+
 def test_a_raft_port_off_loopback_is_refused_without_certificates():
-    (error,) = parse_errors('[node]\nname = "n1"\npeers = { n1 = "10.0.0.1:7071" }')
+    (error,) = parse_errors(NODE + 'peers = { n1 = "10.0.0.1:7071" }')
     assert error.startswith("node.peers.n1: 10.0.0.1 is not loopback")
 
 
@@ -33,7 +36,7 @@ RAFT_CERTIFICATES = 'peer_ca = "ca.pem"\npeer_certificate = "n1.pem"\npeer_key =
 
 
 def test_certificates_allow_a_public_raft_port_but_not_a_public_api():
-    raft = '[node]\nname = "n1"\npeers = { n1 = "10.0.0.1:7071" }'
+    raft = NODE + 'peers = { n1 = "10.0.0.1:7071" }'
     assert (
         parse_settings(f"{raft}\n[security]\n{RAFT_CERTIFICATES}", environ={}).security.peer_key
         == "n1.key"
@@ -104,12 +107,12 @@ def test_api_tls_settings_must_be_complete(security: str, expected: str):
     ],
 )
 def test_certificates_must_be_complete_and_name_one_member_each(security: str, expected: str):
-    text = '[node]\nname = "n1"\npeers = { n1 = "127.0.0.1:1", n2 = "127.0.0.1:2" }'
+    text = NODE + 'peers = { n1 = "127.0.0.1:1", n2 = "127.0.0.1:2" }'
     assert expected in parse_errors(f"{text}\n[security]\n{security}")
 
 
 def test_only_a_nodes_own_raft_address_must_be_loopback_without_certificates():
-    text = '[node]\nname = "n1"\npeers = { n1 = "127.0.0.1:1", n2 = "10.0.0.2:1" }'
+    text = NODE + 'peers = { n1 = "127.0.0.1:1", n2 = "10.0.0.2:1" }'
     assert parse_settings(text, environ={}).node.peers["n2"] == "10.0.0.2:1"
 
 

@@ -22,7 +22,7 @@ from coordinator.runtime.addresses import split_address
 from tests.config.parsing import MINIMAL, assert_has_error, parse_errors
 
 
-def test_a_name_and_peers_are_enough():
+def test_a_name_peers_and_a_choice_of_storage_are_enough():
     settings = parse_settings(MINIMAL, environ={})
     assert settings.api_address == ("127.0.0.1", 7070)
     assert settings.api_url == "http://127.0.0.1:7070"
@@ -34,6 +34,7 @@ def test_all_errors_are_reported_at_once_with_their_paths():
     errors = parse_errors(
         """
         nod = 1
+        storage.dir = ""
         [node]
         name = [3]
         peers = { n1 = "x", n2 = 5 }
@@ -122,7 +123,7 @@ def test_each_error_states_what_is_wrong(text: str, expected: str):
 
 
 def test_a_member_with_a_bad_name_is_reported():
-    text = '[node]\nname = "n1"\npeers = { n1 = "127.0.0.1:1", "n 2" = "127.0.0.1:2" }'
+    text = MINIMAL.replace(" }", ', "n 2" = "127.0.0.1:2" }')
     assert parse_errors(text) == [
         "node.peers.n 2: 'n 2' does not match [A-Za-z0-9][A-Za-z0-9._-]{0,62}"
     ]
@@ -151,6 +152,28 @@ def test_a_trailing_slash_of_the_advertised_url_is_dropped():
         f'{MINIMAL}\n[api]\nadvertised_url = "https://c.example/"', environ={}
     )
     assert settings.api_url == "https://c.example"
+
+
+STORAGE_VARIABLE = "SHARD_COORDINATOR__STORAGE__DIR"
+NO_STORAGE = MINIMAL.replace('storage.dir = ""', "")
+
+
+@pytest.mark.parametrize("section", ["", "[storage]", '[storage]\n# dir = "journal"'])
+def test_the_place_of_the_journal_is_required(section):
+    (error,) = parse_errors(NO_STORAGE + section)
+    assert error.startswith("storage.dir: is missing: set it to a lasting folder")
+
+
+@pytest.mark.parametrize("text", ["", " "])
+@pytest.mark.parametrize("section", ["", '[storage]\ndir = ""', '[storage]\ndir = "journal"'])
+def test_an_empty_variable_does_not_turn_the_journal_off(section, text):
+    (error,) = parse_errors(NO_STORAGE + section, **{STORAGE_VARIABLE: text})
+    assert error.startswith(f"storage.dir ({STORAGE_VARIABLE}): is empty")
+
+
+@pytest.mark.parametrize(("text", "folder"), [("/var/journal", "/var/journal"), ('""', "")])
+def test_a_variable_can_choose_a_journal_or_memory(text, folder):
+    assert parse_settings(NO_STORAGE, {STORAGE_VARIABLE: text}).storage.dir == folder
 
 
 def test_the_environment_overrides_the_file():

@@ -18,7 +18,7 @@ from tests.docs.pages import ROOT, assert_page_is_current
 
 PAGE = ROOT / "docs" / "reference/configuration.md"
 # These have empty defaults in the schema, so that validation can report other errors with them.
-REQUIRED = {"node.name", "node.peers"}
+REQUIRED = {"node.name", "node.peers", "storage.dir"}
 TEMPLATE = """\
 # Configuration
 
@@ -42,6 +42,9 @@ To override a key, set `SHARD_COORDINATOR__SECTION__KEY`, for example
 [node-1.toml](../../configs/node-1.toml) explains each of these keys. Changes need a restart, except
 for `[log]`, the contents of certificate and token files, and a `node.peers` that lists the current
 members. A [reload](../deployment.md#on-machines) applies those.
+
+`storage.dir = ""` keeps the state [only in memory](../guarantees.md#node-failures). To ask for that
+with a variable, include the two quotes in its value. An empty variable is refused.
 
 | Key | Type | Default |
 |---|---|---|

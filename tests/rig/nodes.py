@@ -80,7 +80,7 @@ class Nodes(LocalNodes):
 
     def _sections(self, name: str) -> str:
         """Return the TOML that `LocalNodes` writes after `[node]` in a node's settings file."""
-        storage = f'[storage]\ndir = "{self.journal_dir(name)}"\n' if self.has_journal else ""
+        storage = f'[storage]\ndir = "{self.journal_dir(name) if self.has_journal else ""}"\n'
         return self._api_section(name) + storage + self._security_section() + self._extra_settings
 
     def _api_section(self, name: str) -> str:

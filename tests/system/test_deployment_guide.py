@@ -136,6 +136,7 @@ async def test_documented_certificates_and_tokens_secure_a_node(tmp_path: Path) 
     node = tmp_path / "cluster/n1"
     (tmp_path / "node.toml").write_text(
         f"""
+        storage.dir = ""
         [node]
         name = "n1"
         peers = {{ n1 = "127.0.0.1:{raft_port}" }}

@@ -24,6 +24,7 @@ KUBECTL = """kubectl() {
 }
 """
 SETTINGS = """
+storage.dir = ""
 [node]
 name = "n1"
 peers = {{ n1 = "127.0.0.1:{raft}" }}

@@ -103,7 +103,7 @@ async def check_operator_mistakes_are_rejected(nodes: NodeProcesses, old_cluster
     assert f"belongs to cluster {old_cluster_id}, not mistyped" in log
     nodes.has_journal = False  # the next start writes settings without a journal
     log = await nodes.start_and_expect_failure("n3", FORCE, old_cluster_id)
-    assert "needs a journal, but storage.dir is not set" in log
+    assert "needs a journal, but storage.dir is empty" in log
     nodes.has_journal = True
 
 

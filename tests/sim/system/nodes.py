@@ -281,6 +281,7 @@ def build_node_settings(
     return [
         parse_settings(
             f"""
+            storage.dir = ""
             [node]
             name = "{name}"
             peers = {{ {peers} }}
