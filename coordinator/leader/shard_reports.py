@@ -42,6 +42,10 @@ class ShardReports:
         """Log and count new failed stops. Return whether their events could be committed."""
         if (view := self._loop.view(command.namespace)) is None:
             return False
+        for stop in command.stops:
+            view[1].balancer.failed_moves.record_failure(
+                stop.key, stop.epoch, self._clock.monotonic()
+            )
         outcome = await self._store.execute(command)
         if isinstance(outcome, Applied):
             view[1].traffic.unsaved.record_failed_stops(view[0], command.executor, command.stops)

@@ -127,7 +127,7 @@ class BalanceResponse(Struct, frozen=True, kw_only=True):
     skipped: str | None
     """Why balancing is suspended, if it is: `recovering`, `off`, `paused`, `no_executors`,
     `mass_failure`, `suspect_executor` (no heartbeat for half a lease), `mixed_versions` (a deploy),
-    `restarting`, `stale_data`, `listening`, `starts_failing`, `tasks_failing` or
+    `restarting`, `stale_data`, `listening`, `starts_failing`, `tasks_failing`, `stops_failing` or
     `store_failing`."""
     skipped_why: str | None  #: Explanation of `skipped`.
     saturated: list[str]  #: Executors at capacity, or with event loop lag or a lasting backlog.

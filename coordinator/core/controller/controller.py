@@ -305,7 +305,7 @@ class Controller:
                 if isinstance(outcome, Applied):
                     soft.record_claims(namespace, command, outcome, now)
             case FinishOverdue() if isinstance(outcome, Applied):
-                soft.stats.failed_stops_total[StopFailure.LATE] += outcome.count
+                _record_late_stops(soft, command, outcome, now)
             case MarkSilent():
                 record_silence_marks(namespace, soft, outcome, now)
             case RecordLoads():
@@ -324,6 +324,7 @@ class Controller:
             soft.stats.record_handoff(namespace, move, now)
             if move.cause is Cause.BALANCE:
                 soft.balancer.start_cooldown(move.key, cooldown_s, now)
+        soft.balancer.failed_moves.record_moves(command.moves)
         voluntary = sum(move.cause is Cause.BALANCE for move in command.moves)
         soft.balancer.budget.take(voluntary, len(namespace.shards), now)
         is_leaving = any(move.cause is Cause.LEAVING for move in command.moves)
@@ -371,6 +372,14 @@ class Controller:
         del self._followed[name]
         self._turns.remove(name)
         self._changes_wait_until.pop(name, None)
+
+
+def _record_late_stops(
+    soft: SoftState, command: FinishOverdue, applied: Applied, now: float
+) -> None:
+    soft.stats.failed_stops_total[StopFailure.LATE] += applied.count
+    for claim in command.claims:
+        soft.balancer.failed_moves.record_failure(claim.key, claim.epoch, now)
 
 
 def _starts_afresh(before: Namespace, after: Namespace) -> bool:

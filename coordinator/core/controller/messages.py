@@ -44,6 +44,7 @@ SKIPS: Final[Mapping[str, str]] = {
     "stale_data": "too many shards have no recent load report",
     "listening": "fine tuning waits for a longer sample of the loads",
     "store_failing": "workers cannot use their store",
+    "stops_failing": "a move's stop has failed, and further moves could lose more state",
     "tasks_failing": "most tasks are failing",
     "starts_failing": "shards fail to start, and no start has succeeded since",
 }
@@ -67,7 +68,8 @@ BLOCKS: Final[Mapping[str, str]] = {
 _REJECTIONS: Final[Mapping[RejectionRule, str]] = {
     RejectionRule.SOURCE_WAITS: "{source} is unresponsive, evicted or restarting",
     RejectionRule.PINNED: "an operator pinned the shard",
-    RejectionRule.IN_FLIGHT: "the shard is being moved already, or its task is failing",
+    RejectionRule.IN_FLIGHT: "the shard is being moved already, its task is failing, or its last"
+    " stop has failed",
     RejectionRule.BUSY: "it has running work, or a move was just withdrawn for such work",
     RejectionRule.UNMEASURED: "its load was never reported",
     RejectionRule.COOLDOWN: "it was moved recently and is in cooldown{rest}",

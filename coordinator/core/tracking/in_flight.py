@@ -51,7 +51,8 @@ def free_handoffs(namespace: NamespaceState, soft: SoftState, extra: int, now: f
     if not is_fixed(TOTAL_LIMIT, namespace, soft):
         limit += extra
     in_flight = moves_in_flight(namespace, soft, Cause.BALANCE, Cause.DRAIN)
-    return max(0, limit - max(in_flight, recent_moves(TOTAL_LIMIT, namespace, soft, now).total()))
+    used = max(in_flight, recent_moves(TOTAL_LIMIT, namespace, soft, now).total())
+    return soft.balancer.failed_moves.allowed(max(0, limit - used))
 
 
 def is_pace_adaptive(namespace: NamespaceState, soft: SoftState, now: float) -> bool:

@@ -95,6 +95,8 @@ def why_stopped(namespace: NamespaceState, soft: SoftState, now: float, at_ms: i
         return "suspect_executor"
     if soft.traffic.has_failing_store(besides=soft.cut_off):
         return "store_failing"  # a move would drop keys from memory that cannot be loaded again
+    if soft.balancer.failed_moves.is_paused(now):
+        return "stops_failing"
     if Signal.TASK in soft.verdicts.outages:
         return "tasks_failing"
     return STARTS_FAILING if Signal.START in soft.verdicts.outages else ""

@@ -20,6 +20,7 @@ def held_shards(
         # Only the verdict moves a failing shard. Any other move would discard its evidence.
         yield ShardHold.IN_FLIGHT, soft.tasks.failing(namespace, executor)
     yield ShardHold.IN_FLIGHT, (key for key, one in soft.job_failures.moved.items() if one.source)
+    yield ShardHold.IN_FLIGHT, soft.balancer.failed_moves.held
     yield ShardHold.BUSY, soft.work.busy_keys(now)
     yield ShardHold.PINNED, namespace.pinned
     yield ShardHold.IN_FLIGHT, namespace.in_flight

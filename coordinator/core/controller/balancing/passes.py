@@ -74,6 +74,7 @@ def plan_balance(
 ) -> list[Command]:
     """Start a pass if one is due, or advance the running one."""
     if soft.balancer.running_pass is None:
+        soft.balancer.failed_moves.review(namespace, now)
         track_restart(namespace, soft, now, at_ms)
         restart = soft.rollout.restart
         may_give_back = restart is not None and not why_stopped(namespace, soft, now, at_ms)

@@ -28,7 +28,7 @@ CANDIDATES_MAX: Final = 1_000
 def plan_probe(namespace: NamespaceState, soft: SoftState, now: float, at_ms: int) -> list[Command]:
     """The handoff of a probe shard, if one is due."""
     balancer = namespace.info.policy.balancer
-    if balancer.mode is not BalancerMode.ON:
+    if balancer.mode is not BalancerMode.ON or soft.balancer.failed_moves.is_paused(now):
         return []
     if balancer.budget_caps_all and not soft.balancer.budget.available(len(namespace.shards), now):
         return []
@@ -129,6 +129,7 @@ def _lightest_move(
             for candidate in shards
             if candidate.pin is None
             and candidate.key not in namespace.in_flight
+            and candidate.key not in soft.balancer.failed_moves.held
             and not soft.work.is_busy(candidate, now)
             and fleet.allows(candidate.key, target)
         ),

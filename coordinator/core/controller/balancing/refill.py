@@ -51,17 +51,22 @@ def plan_give_backs(
     room = current_room(namespace)
     returned = sorted(available.intersection(restart.displaced.former_owners()))
     in_flight = moves_in_flight(namespace, soft, Cause.RESTART)
+    limit = soft.balancer.failed_moves.allowed(namespace.info.policy.drain_in_flight - in_flight)
     shards = (
         namespace.shards[key] for name in returned for key in restart.displaced.keys_from(name)
     )
     placements: dict[str, Placement] = {}
     for shard in shards:
-        if in_flight + len(placements) >= namespace.info.policy.drain_in_flight:
+        if len(placements) >= limit:
             break
         if shard.state is not ShardState.OWNED or shard.key in placements:
             continue
         owner = former_owner(soft, shard, available)
-        if owner is None or soft.work.is_busy(shard, now):
+        if (
+            owner is None
+            or soft.work.is_busy(shard, now)
+            or shard.key in soft.balancer.failed_moves.held
+        ):
             continue
         if room is None or room.admit(shard.key, owner):
             placements[shard.key] = Placement(shard.key, owner)

@@ -40,7 +40,7 @@ def plan_deadlines(
     soft.track_handoffs(namespace, now)
     timeout_s = namespace.info.policy.handoff.release_timeout_s
     late = {
-        handoff for handoff, (_, since) in soft.handoffs.open.items() if now - since >= timeout_s
+        handoff for handoff, (_, since) in soft.handoffs.open.items() if now >= since + timeout_s
     }
     aborted = _withdraw(namespace, soft, now)
     hung: list[HandoffId] = []

@@ -318,6 +318,9 @@ CONDITIONS: Final = (
             " `{ctl} mass-failure status`.",
             "suspect_executor": "It ends with the executor's next heartbeat or when its lease"
             " expires: see `{ctl} executor list`.",
+            "stops_failing": "Repair what the stops need: see `{ctl} events list --kind"
+            " stop_failed -o wide`. Balancing tries one shard within five minutes, and resumes if"
+            " stops work.",
             "mixed_versions": "Finish the deploy, wait for mixed_version_hold_s, or run `{ctl}"
             " balance now`.",
             "restarting": "It ends by itself, soon after the last executor has joined.",

@@ -10,6 +10,7 @@ from coordinator.core.planner import HashBaseline, Incremental, MoveBudget, Plan
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.balancing.churn import Churn, PendingMove
 from coordinator.core.tracking.balancing.decisions import DecisionLog, PlanInputs
+from coordinator.core.tracking.balancing.failed_moves import FailedMoves
 from coordinator.core.tracking.balancing.modes import (
     BY_TRIGGER,
     LEVEL,
@@ -110,6 +111,7 @@ class BalancerState:
     shedding: frozenset[str] = frozenset()
     """The executors that have passed the high water mark and are not yet down to the low one."""
     cooldown_until: dict[str, float] = field(default_factory=dict)
+    failed_moves: FailedMoves = field(default_factory=FailedMoves)
     churn: Churn = field(default_factory=Churn)
     decisions: DecisionLog = field(default_factory=DecisionLog)
 
