@@ -1,8 +1,11 @@
 """Parsing of network addresses."""
 
-import ipaddress
 import re
 from typing import Final
+
+from shard_coordinator._support.parsing.hosts import is_loopback
+
+__all__ = ["ALL_ADDRESSES", "is_loopback", "listen_host", "split_address", "split_address_lenient"]
 
 ALL_ADDRESSES: Final = "*"
 """The host that listens on IPv4 and IPv6. `0.0.0.0` and `::` each listen on only one of them."""
@@ -33,11 +36,3 @@ def split_address_lenient(address: str) -> tuple[str, int]:
 def listen_host(host: str) -> str | None:
     """Return the host to pass to `getaddrinfo` or `create_server`."""
     return None if host == ALL_ADDRESSES else host
-
-
-def is_loopback(host: str) -> bool:
-    """Whether a host can only be reached from this machine. Names are not resolved."""
-    try:
-        return ipaddress.ip_address(host).is_loopback
-    except ValueError:
-        return host == "localhost"

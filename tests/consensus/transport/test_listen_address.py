@@ -80,6 +80,7 @@ async def test_the_loopback_rule_applies_to_the_listen_address(requested_hosts):
         ("localhost", True),
         ("0.0.0.0", False),
         ("::", False),
+        ("::ffff:127.0.0.1", False),
         ("10.1.1.1", False),
         ("localhost.evil.org", False),
     ],
