@@ -5,6 +5,7 @@ different versions work together. Requests omit default values.
 """
 
 from dataclasses import dataclass
+from numbers import Integral, Real
 from typing import Final, Literal, TypeVar
 
 import msgspec
@@ -402,7 +403,16 @@ class Problem(Struct, frozen=True):
 
 def encoded(record: object) -> bytes:
     """Encode a record as JSON."""
-    return msgspec.json.encode(record)
+    return msgspec.json.encode(record, enc_hook=_plain_value)
+
+
+def _plain_value(value: object) -> str | int | float:
+    """Convert the strings and numbers of libraries such as NumPy, which msgspec refuses."""
+    if isinstance(value, str):
+        return str.__str__(value)
+    if isinstance(value, Real):
+        return int(value) if isinstance(value, Integral) else float(value)
+    raise TypeError(f"cannot send a {type(value).__name__} to the coordinator")
 
 
 def decoded(body: bytes, record: type[T]) -> T:

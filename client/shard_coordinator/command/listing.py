@@ -11,6 +11,7 @@ import subprocess
 from collections.abc import Iterator
 from typing import Final
 
+from shard_coordinator._support.parsing.keys import find_table_line
 from shard_coordinator._support.user_code.child_processes import kits_own_child
 
 _log: Final = logging.getLogger("shard_coordinator.command")
@@ -19,9 +20,6 @@ _Failure = tuple[int, int]  # the number of a pipeline's stage, and its exit sta
 _Row = tuple[str | None, str | None]  # a key and its version
 
 _NULLS: Final = frozenset({"NULL", "null", r"\N"})
-_BORDER: Final = re.compile(r"[-+|= \u2500-\u257f]{2,}")
-_BORDER_LINES_MAX: Final = 3  # a table has a border above or below its header
-_ROW_COUNT: Final = re.compile(r"\(\d+ rows?\)")
 _OUTPUT_BYTES_MAX: Final = 256 << 20  # a million keys of the greatest length
 _COLUMN_NAME: Final = re.compile(r"(?i)(\w+_)?(id|key|name|slug)s?|tenants")
 # Unlike `pipefail`, this tells the stages apart.
@@ -145,11 +143,8 @@ def _parse_line(line: str) -> _Row:
 
 def _find_decoration(lines: list[str], shell_command: str) -> str | None:
     """Return a line that is a table's border, row count or header."""
-    for line in lines[:_BORDER_LINES_MAX]:
-        if _BORDER.fullmatch(line):
-            return line
-    if _ROW_COUNT.fullmatch(lines[-1]):
-        return lines[-1]
+    if line := find_table_line(lines):
+        return line
     name = re.split(r"[\t|,]", lines[0])[0]
     selects_name = rf"(?i)\bselect\s+(distinct\s+)?(\w+\.)?{re.escape(name)}(,|\s+from\b)"
     if name.isidentifier() and re.search(selects_name, shell_command):

@@ -15,6 +15,7 @@ from itertools import islice
 from math import fsum, isclose
 from typing import BinaryIO, Final, NamedTuple
 
+from shard_coordinator._support.parsing.keys import BORDER_LINES_MAX, find_table_line
 from shard_coordinator.errors import BadFile
 from shard_coordinator.transfer import cells
 
@@ -129,6 +130,7 @@ def parse_sheet(text: str, name: str, required: tuple[str, ...] = ()) -> Sheet:
         sheet.rows.append(row)
         previous = row.number
     sheet.rows = [row for row in sheet.rows if not _is_total(sheet, row)]
+    _check_no_table_lines(sheet)
     _check_keys(sheet)
     return sheet
 
@@ -175,6 +177,16 @@ def _is_total(sheet: Sheet, row: Row) -> bool:
     raise sheet.error(
         row, f"{label} looks like a total; delete the row, or write '{label} if it is a shard"
     )
+
+
+def _check_no_table_lines(sheet: Sheet) -> None:
+    """Refuse the border and the row count that a database's client prints around its rows."""
+    rows = sheet.rows[:BORDER_LINES_MAX] + sheet.rows[-1:]
+    lines = [" ".join(row.cells).strip() for row in rows]
+    if line := find_table_line(lines):
+        advice = "delete the row, or export CSV, as with `psql --csv`"
+        message = f"{line!r:.60} is a table's border or row count, not a shard; {advice}"
+        raise sheet.error(rows[lines.index(line)], message)
 
 
 def _check_keys(sheet: Sheet) -> None:

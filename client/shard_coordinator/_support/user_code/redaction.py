@@ -72,7 +72,8 @@ _RANDOM_CHANGES_RATIO: Final = 0.2
 
 def redacted(text: str) -> str:
     """Mask credentials and shorten the text. Pass it whole: a cut URL is not recognised."""
-    masked = _masked(text[:_READ_CHARS_MAX])
+    # A file name that is not UTF-8 has surrogates, which JSON cannot carry.
+    masked = _masked(text[:_READ_CHARS_MAX].encode(errors="backslashreplace").decode())
     if len(masked) <= TEXT_CHARS_MAX or len(text) > _READ_CHARS_MAX:
         return masked[:TEXT_CHARS_MAX]
     end = f" ... {masked[-_END_CHARS:]}"

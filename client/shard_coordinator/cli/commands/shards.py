@@ -9,6 +9,7 @@ import click
 import msgspec
 
 from shard_coordinator import calls
+from shard_coordinator._support.parsing.keys import find_table_line
 from shard_coordinator.cli import failed_stops, job_tables, output
 from shard_coordinator.cli.console import print_data, print_status
 from shard_coordinator.cli.prompts import confirm, yes_option
@@ -347,6 +348,11 @@ def _with_stdin(keys: tuple[str, ...]) -> tuple[str, ...]:
     lines = [key for line in text.removeprefix("\ufeff").splitlines() if (key := line.strip())]
     if not lines:
         raise click.UsageError("standard input has no keys")
+    if line := find_table_line(lines):
+        raise click.UsageError(
+            f"standard input is a table, with the line {line[:40]!r}; print only keys, as with"
+            " `psql -XqAt`, `mysql -NB` or `sqlite3 -noheader`"
+        )
     return tuple(dict.fromkeys([*(key for key in keys if key != "-"), *lines]))
 
 
