@@ -4,10 +4,14 @@ import os
 import re
 import secrets
 import socket
+import zlib
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from typing import Final
 
 from shard_coordinator.protocol import UNDECLARED_CAPACITY
+
+_VALID_HOST: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:@-]*")
 
 
 @dataclass(slots=True)
@@ -24,6 +28,16 @@ class ExecutorProfile:
     labels: Mapping[str, str] = field(default_factory=dict)
     max_shards: int | None = None
     max_memory: int | None = None
+
+
+def default_host() -> str:
+    """Return the hostname in a form that the nodes accept as a host, and as the start of a name."""
+    name = socket.gethostname()
+    if _VALID_HOST.fullmatch(name):
+        return name
+    # The checksum keeps machines apart whose names differ only in the removed characters.
+    words = re.findall(r"[A-Za-z0-9]+", name)
+    return f"{'-'.join(words)[:40] or 'host'}-{zlib.crc32(os.fsencode(name)):08x}"
 
 
 def unique_name() -> str:
