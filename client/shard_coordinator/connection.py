@@ -8,6 +8,7 @@ import ssl
 import uuid
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
+from functools import partial
 from types import TracebackType
 from typing import Final, Self, TypedDict, TypeVar
 
@@ -99,11 +100,12 @@ class Connection:
         if endpoints is None:
             environment = connection_variables()
             tls = tls or read_tls(environment)
-            endpoints = read_endpoints(environment, has_tls=tls is not None)
             if token is None and token_file is None:
                 token, token_file = read_token(environment)
+            parse = partial(read_endpoints, environment)
         else:
-            endpoints = parse_endpoints(endpoints, has_tls=tls is not None)
+            parse = partial(parse_endpoints, endpoints)
+        endpoints = parse(has_tls=tls is not None, has_token=bool(token or token_file))
         self._rng: Final = rng or new_rng()
         self._endpoints: Final = Endpoints(endpoints, self._rng)
         if token is not None and token_file is not None:

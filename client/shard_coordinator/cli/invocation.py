@@ -20,6 +20,7 @@ class Settings:
     namespace: str | None = None
     output: Format = "table"
     has_header: bool = True
+    token: str | None = None
     token_file: str | None = None
     ca_file: str | None = None
     certificate: str | None = None

@@ -3,7 +3,6 @@
 import asyncio
 import functools
 import math
-import os
 import shutil
 import sys
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
@@ -17,7 +16,6 @@ from shard_coordinator._support.connection.environment import load_tls
 from shard_coordinator._support.connection.tls_files import TlsFiles
 from shard_coordinator._support.connection.token_file import TokenFile, TokenFileError
 from shard_coordinator._support.plurals import counted
-from shard_coordinator._support.secret_values import hide
 from shard_coordinator.calls import Call
 from shard_coordinator.cli import errors as cli_errors
 from shard_coordinator.cli import output
@@ -34,8 +32,6 @@ T = TypeVar("T")
 WATCH_WAIT_S: Final = 5.0  # maximum refresh interval; load changes produce no event
 WATCH_EVERY_S: Final = 0.5  # minimum refresh interval; there may be hundreds of events a second
 WATCH_PAUSE_S: Final = 1.0  # retry delay while the cluster is unavailable
-# There is no token flag, because other processes can read command-line arguments.
-TOKEN_VARIABLE: Final = "SHARDCTL_TOKEN"  # noqa: S105 - the variable's name
 _CLEAR: Final = "\x1b[H\x1b[2J"
 
 
@@ -310,34 +306,23 @@ def _common_options(*, is_change: bool, can_watch: bool) -> list[Callable[..., A
 async def _run(
     settings: Settings, body: Handler, arguments: dict[str, Any], *, is_dry_run: bool
 ) -> int | None:
-    operator = Operator(
-        settings.endpoints,
-        timeout_s=settings.timeout_s,
-        **credentials(
-            token_file=settings.token_file,
-            ca_file=settings.ca_file,
-            certificate=settings.certificate,
-            key=settings.key,
-        ),
-    )
+    operator = Operator(settings.endpoints, timeout_s=settings.timeout_s, **credentials(settings))
     async with operator:
         session = Session(settings, operator, is_dry_run)
         session.warn_of_next_old_read()
         return await body(session, **arguments)
 
 
-def credentials(
-    *, token_file: str | None, ca_file: str | None, certificate: str | None, key: str | None
-) -> dict[str, Any]:
-    """Return the token and TLS arguments for `Operator`. A token file overrides SHARDCTL_TOKEN."""
-    options: dict[str, Any] = {"tls": _tls_files(ca_file, certificate, key)}
-    if token_file is None:
-        return options | {"token": hide(os.environ.get(TOKEN_VARIABLE, "").strip() or None)}
+def credentials(settings: Settings) -> dict[str, Any]:
+    """Return the token and TLS arguments for `Operator`."""
+    tls = _tls_files(settings.ca_file, settings.certificate, settings.key)
+    if settings.token_file is None:
+        return {"tls": tls, "token": settings.token}
     try:
-        TokenFile(token_file)
+        TokenFile(settings.token_file)
     except TokenFileError as error:
         raise click.UsageError(f"--token-file or SHARDCTL_TOKEN_FILE: {error}") from None
-    return options | {"token_file": token_file}
+    return {"tls": tls, "token_file": settings.token_file}
 
 
 def _tls_files(ca_file: str | None, certificate: str | None, key: str | None) -> TlsFiles | None:

@@ -20,6 +20,7 @@ from aiohttp import web
 from shard_coordinator import Executor, Operator, Router, TlsFiles, blocking, errors
 from shard_coordinator._support.connection import tls_files
 from shard_coordinator._support.connection.tls_files import TlsReloader
+from shard_coordinator.cli.invocation import Settings
 from shard_coordinator.cli.session import credentials
 from shard_coordinator.transport import AiohttpTransport, TransportFailed
 from tests.rig.nodes import make_certificates
@@ -142,7 +143,7 @@ async def test_every_client_follows_its_file(old, new, source, monkeypatch):
         server.statuses["nobody"] = 403  # shows that a client has connected
         monkeypatch.setenv("SHARDCTL_ENDPOINTS", server.url)
         monkeypatch.setenv("SHARDCTL_CA_FILE", "ca")
-        flags = credentials(token_file=None, ca_file="ca", certificate=None, key=None)
+        flags = credentials(Settings((), ca_file="ca"))
         access = {
             "environment": {},
             "argument": {"endpoints": server.url, "tls": TlsFiles(Path("ca"))},

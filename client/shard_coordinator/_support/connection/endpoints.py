@@ -12,6 +12,7 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from shard_coordinator._support.forks import register_after_fork
+from shard_coordinator._support.parsing.hosts import is_loopback
 
 DEFAULT_PORT: Final = 7070
 LOCAL: Final = "local://"  # the node that the kit starts for this user and machine
@@ -58,10 +59,13 @@ def normalize_url(url: str) -> str:
     return url.strip().rstrip("/?#")
 
 
-def parse_endpoints(endpoints: str | Sequence[str], *, has_tls: bool = False) -> tuple[str, ...]:
+def parse_endpoints(
+    endpoints: str | Sequence[str], *, has_tls: bool = False, has_token: bool = False
+) -> tuple[str, ...]:
     """Return the distinct base URLs in a list or a comma-separated string. Raises ValueError.
 
-    An address without a scheme uses HTTPS if `has_tls`, and port 7070 unless it names one.
+    An address without a scheme uses HTTPS if `has_tls`, and port 7070 unless it names one. It is
+    refused if a token would then leave this machine unencrypted.
     """
     if isinstance(endpoints, str):
         endpoints = endpoints.replace(",", " ").split()
@@ -72,11 +76,20 @@ def parse_endpoints(endpoints: str | Sequence[str], *, has_tls: bool = False) ->
         if any("@" in address for address in endpoints):  # the error would show a password
             raise ValueError("invalid endpoint: remove the user, password and `@`") from None
         raise
+    if has_token and not has_tls:
+        for address in endpoints:
+            _require_scheme_unless_local(address.strip())
     if not urls:
         raise ValueError("at least one endpoint is needed")
     if LOCAL in urls and len(urls) > 1:
         raise ValueError(f"{LOCAL} is a cluster of its own: remove it or the other endpoints")
     return urls
+
+
+def _require_scheme_unless_local(address: str) -> None:
+    if ":/" not in address and not is_loopback(urlsplit(f"//{address}").hostname or ""):
+        rest = _complete_url(address, "http").removeprefix("http://")
+        raise ValueError(f"write https://{rest}, or http://{rest} to send the token unencrypted")
 
 
 def _complete_url(address: str, scheme: str) -> str:
@@ -101,7 +114,7 @@ class Endpoints:
         normalized = parse_endpoints(urls)
         self._urls: Final = normalized
         # Following a plain HTTP leader hint would send a TLS client's token unencrypted.
-        self._is_tls_only: Final = all(url.startswith("https://") for url in normalized)
+        self._is_tls_only: Final = all(url.lower().startswith("https://") for url in normalized)
         self._rng: Final = rng
         self._queue = list(normalized)  # reads go to the first
         self._choose_first()
@@ -171,7 +184,7 @@ class Endpoints:
             url = normalize_url(advertised)
         except ValueError:
             return None
-        return None if self._is_tls_only and not url.startswith("https://") else url
+        return None if self._is_tls_only and not url.lower().startswith("https://") else url
 
     def is_confirmed(self, url: str) -> bool:
         """Whether requests may go to `url` without a probe.

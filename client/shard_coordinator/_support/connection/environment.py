@@ -23,11 +23,13 @@ def connection_variables() -> dict[str, str]:
     return variables | {"SHARDCTL_TOKEN": Secret(os.environ.get("SHARDCTL_TOKEN", ""))}
 
 
-def read_endpoints(environ: Mapping[str, str], *, has_tls: bool) -> tuple[str, ...]:
+def read_endpoints(
+    environ: Mapping[str, str], *, has_tls: bool, has_token: bool = False
+) -> tuple[str, ...]:
     """Return the configured base URLs, or that of a local node. Raises ValueError."""
     text = environ.get("SHARDCTL_ENDPOINTS") or DEFAULT_ENDPOINT
     try:
-        return parse_endpoints(text, has_tls=has_tls)
+        return parse_endpoints(text, has_tls=has_tls, has_token=has_token)
     except ValueError as error:
         raise ValueError(f"SHARDCTL_ENDPOINTS: {error}") from None
 

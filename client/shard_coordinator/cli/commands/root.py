@@ -13,8 +13,10 @@ from shard_coordinator.cli.console import print_data
 from shard_coordinator.cli.invocation import DEFAULT_TIMEOUT_S, Settings, run_group
 from shard_coordinator.cli.output import FORMATS, Format
 from shard_coordinator.cli.times import DURATION
+from shard_coordinator.cli.token_choice import choose_token
 
 DISTRIBUTION = "shard-coordinator"
+_OFFLINE_COMMANDS = {"completion", "profile", "version"}
 
 
 @click.group(
@@ -108,17 +110,22 @@ def shardctl(
     request_timeout: float,
 ) -> None:
     """Inspect and manage a Shard Coordinator cluster."""
-    del profile  # already applied as option defaults
-    context.default_map = None  # a key such as "namespace" must not apply to that subcommand
+    has_tls, token = bool(ca_file or certificate), None
     try:
-        urls = parse_endpoints(endpoints, has_tls=bool(ca_file or certificate))
+        urls = parse_endpoints(endpoints, has_tls=has_tls)
+        if context.invoked_subcommand not in _OFFLINE_COMMANDS:
+            profiles.check_named_profile(context, profile)
+            token, token_file = choose_token(context, urls, has_tls=has_tls)
+            parse_endpoints(endpoints, has_tls=has_tls, has_token=bool(token or token_file))
     except ValueError as error:
         raise click.UsageError(f"{error}: check --endpoints or SHARDCTL_ENDPOINTS") from None
+    context.default_map = None  # a key such as "namespace" must not apply to that subcommand
     context.obj = Settings(
         endpoints=urls,
         namespace=namespace,
         output=cast("Format", output),
         has_header=not no_header,
+        token=token,
         token_file=token_file,
         ca_file=ca_file,
         certificate=certificate,

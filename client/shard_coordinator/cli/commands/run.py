@@ -6,7 +6,6 @@ import logging
 import os
 import shutil
 import signal
-import socket
 from typing import Any, Final
 
 import click
@@ -26,6 +25,7 @@ from shard_coordinator.errors import ShardCoordinatorError
 from shard_coordinator.executor.executor import LEAVE_TIMEOUT_S, Executor
 from shard_coordinator.executor.key_lists.follower import READ_EVERY_S
 from shard_coordinator.executor.key_lists.source import KeySource, StrictKeys
+from shard_coordinator.executor.session.profile import default_host
 
 _log: Final = logging.getLogger("shard_coordinator.command")
 
@@ -155,7 +155,7 @@ def run(
         raise click.UsageError("--lock-dir needs a --name that stays the same across restarts")
     if stop_timeout <= 0:
         raise click.UsageError("--stop-timeout must be more than 0 seconds")
-    name = name or f"{socket.gethostname().partition('.')[0][:50]}-{os.getpid()}"
+    name = name or f"{default_host().partition('.')[0][:50]}-{os.getpid()}"
     service = Service(list(command), StopOptions(stop_signal, stop_timeout), prefix_output)
     if os.getpid() == 1:
         continue_in_child()
@@ -173,12 +173,7 @@ def run(
             # A child can be signalled at the end of its parent's timeout, and has one of its own.
             leave_timeout_s=max(LEAVE_TIMEOUT_S, 2 * stop_timeout + _LEAVE_MARGIN_S),
             **options,
-            **credentials(
-                token_file=settings.token_file,
-                ca_file=settings.ca_file,
-                certificate=settings.certificate,
-                key=settings.key,
-            ),
+            **credentials(settings),
         )
         executor.task(service)
         logging.basicConfig(level=logging.INFO, handlers=[handler])
