@@ -534,9 +534,9 @@ class ConsensusNode:
         return all(peers) if peers else not self._started_empty
 
     @property
-    def certificate_faults(self) -> tuple[str, ...]:
-        """A refused reload of the certificates, or their expiry."""
-        return () if self._links is None else self._links.certificate_faults
+    def link_faults(self) -> tuple[str, ...]:
+        """A refused reload of the certificates, their expiry, and members that are too old."""
+        return () if self._links is None else self._links.faults
 
     @property
     def certificate_expiries(self) -> list[Expiry]:

@@ -55,7 +55,7 @@ class ClusterResponse(Struct, frozen=True, kw_only=True):
     storage_fault: str | None  #: The storage error that keeps this node out of the cluster.
     is_outvoted: bool  #: Whether a majority has another state. If so, this one is not served.
     config_faults: list[str]
-    """Reloads that this node refused, and certificates or tokens in use that do not work."""
+    """Refused reloads, certificates or tokens that do not work, and members that are too old."""
     warnings: list[str]
     """Trouble that this node has had for a minute, such as slow commits or failing requests."""
     notices: list[str]  #: What may become a fault: an expiring certificate, a lagging follower.

@@ -34,6 +34,8 @@ class KnownPeers:
         self.format_in_force = 0
         self.foreign: set[str] = set()
         """Peers that were last seen in another cluster."""
+        self._too_old: set[str] = set()
+        """Peers whose last hello lacked the base format."""
         self._own_address = config.peers[config.name]
         self._policy = policy
         self._base_format = config.base_format
@@ -106,11 +108,21 @@ class KnownPeers:
             if error is not None:
                 return Rejection(error)
         if hello.formats[1] < self._base_format:
-            return Rejection(
-                f"{hello.name} is too old to work with the release of {self.own_name}; upgrade"
-                " through the release before it, or stop all nodes and upgrade them together"
-            )
+            self._too_old.add(hello.name)
+            return Rejection(self._describe_too_old(hello.name))
+        self._too_old.discard(hello.name)
         return check_formats(hello, self.format_in_force)
+
+    def version_faults(self) -> list[str]:
+        """Describe each member that gets no link because of its release."""
+        too_old = self._too_old.intersection(self.members.addresses)
+        return [self._describe_too_old(name) for name in sorted(too_old)]
+
+    def _describe_too_old(self, name: str) -> str:
+        return (
+            f"{name} is too old to work with the release of {self.own_name}; first upgrade all"
+            " nodes to the release before that, as docs/upgrade.md describes"
+        )
 
     # Signs that this node is in the wrong cluster.
 

@@ -347,9 +347,10 @@ class LinkPool:
         return None if self._certificates is None else self._certificates.left_s
 
     @property
-    def certificate_faults(self) -> tuple[str, ...]:
-        """A refused reload of the certificates, or their expiry."""
-        return () if self._certificates is None else self._certificates.faults
+    def faults(self) -> tuple[str, ...]:
+        """A refused reload of the certificates, their expiry, and members that are too old."""
+        of_certificates = () if self._certificates is None else self._certificates.faults
+        return (*of_certificates, *self.peers.version_faults())
 
     @property
     def certificate_expiries(self) -> list[Expiry]:

@@ -17,7 +17,9 @@ from unittest.mock import ANY, Mock
 import pytest
 
 from coordinator.core.commands import UnparkShard
+from coordinator.core.model.formats import BASE_FORMAT
 from coordinator.core.tracking.in_flight import is_fixed
+from coordinator.store.codec import FORMATS
 from tests.api.admin.crashing_executors import CrashingExecutors
 from tests.api.admin.upgrading_cluster import JOBS, UpgradingCluster
 from tests.api.background import in_background
@@ -73,6 +75,39 @@ async def test_a_connected_old_member_holds_back_a_new_field(cluster: UpgradingC
     await cluster.wait_until_ready_at_the_old_format()
     assert (await cluster.patch_jobs_policy(balancer={"budget_scope": "all"})).status == 409
     assert cluster.state.format == 1
+
+
+async def test_a_leader_puts_the_base_format_in_force(cluster: UpgradingCluster):
+    await cluster.start_with_old_n3_stopped()
+    await cluster.upgrade_n3()
+    await cluster.wait_until_ready_at_the_old_format()
+    await cluster.stop_node("n2")
+    await cluster.start_node("n2", FORMATS)
+    await cluster.wait_until_ready_at_the_old_format()
+    await cluster.transfer_leadership_to("n2")
+    await until(lambda: cluster.state.format == BASE_FORMAT)
+
+
+async def test_a_member_below_the_base_format_gets_no_link_and_is_named_until_its_upgrade(
+    cluster: UpgradingCluster,
+):
+    async def faults():
+        return (await cluster.request("n2", "GET", "/v1/cluster")).body["config_faults"]
+
+    await cluster.start_with_old_n3_stopped()
+    await cluster.stop_node("n2")
+    await cluster.start_node("n2", FORMATS)
+    await cluster.start_node("n3", OLD_VERSION)
+    upgraded = cluster.nodes["n2"].consensus
+    await until(lambda: upgraded.link_faults)
+    (fault,) = await faults()
+    assert fault.startswith("n3 is too old to work with the release of n2; first upgrade all")
+    assert [peer.name for peer in upgraded.status().peers if peer.formats] in ([], ["n1"])
+
+    await cluster.stop_node("n3")
+    await cluster.start_node("n3", FORMATS)
+    await until(lambda: not upgraded.link_faults)
+    assert await faults() == []
 
 
 async def test_a_deferred_setting_is_applied_after_the_upgrade_despite_an_edit_and_an_election(

@@ -17,6 +17,7 @@ from msgspec import UNSET, UnsetType
 from shard_coordinator import calls, errors, proxies
 from shard_coordinator._support.connection.endpoints import LOCAL
 from shard_coordinator._support.connection.retry import full_jitter_s, spread_s
+from shard_coordinator._support.log_throttle import LogThrottle
 from shard_coordinator.activity import Activity
 from shard_coordinator.connection import Connection, decoded_answer
 from shard_coordinator.executor.crashes.name_lock import NameLock
@@ -39,6 +40,7 @@ _log: Final = logging.getLogger("shard_coordinator.heartbeats")
 # The API's defaults, used until the first response.
 NO_RESPONSE: Final = HeartbeatAnswer(lease_ttl_s=10.0, heartbeat_interval_s=2.0, cursor="")
 _TOO_OLD: Final = "the leader's release is too old for this kit; upgrade the nodes first"
+_REJECTION_LOG_S: Final = 60.0
 _UNDO_BY_STATUS: Final = {"cordoned": "uncordon", "draining": "undrain", "drained": "undrain"}
 # The longest lease accepted, far above any valid policy. A corrupt response must not grant an
 # endless lease.
@@ -88,6 +90,7 @@ class HeartbeatSender:
         self.interval_s = NO_RESPONSE.heartbeat_interval_s
         self.response = NO_RESPONSE  # the last one
         self.last_error: errors.ShardCoordinatorError | None = None
+        self._rejection_log: Final = LogThrottle(_REJECTION_LOG_S)
         self._profile: Final = profile
         self._connection: Final = connection
         self._runner: Final = runner
@@ -217,6 +220,8 @@ class HeartbeatSender:
             if not (is_rejected and has_reports):
                 raise
             await self._send(has_reports=False)  # loads stay unacknowledged, so it includes them
+            if self._rejection_log.allows(sent_at):
+                _log.warning("reports_rejected executor=%s error=%s", self._profile.name, error)
             return
         cursor = _checked_cursor(renewal, response.status, seen)
         await self._check_release(renewal, timeout_s)

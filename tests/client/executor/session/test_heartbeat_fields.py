@@ -169,7 +169,7 @@ def failing_traffic():
     ],
     ids=["raises", "invalid", "older_leader"],
 )
-async def test_traffic_that_cannot_be_sent_does_not_cost_the_lease(traffic, is_old_node):
+async def test_traffic_that_cannot_be_sent_does_not_cost_the_lease(traffic, is_old_node, caplog):
     states = []
     async with LocalCluster() as cluster:
         transport = DowngradableTransport(cluster)
@@ -179,6 +179,8 @@ async def test_traffic_that_cannot_be_sent_does_not_cost_the_lease(traffic, is_o
             transport.is_old_node = is_old_node
             await asyncio.sleep(30)
             assert states == [LeaseState.CONNECTED]
+    assert caplog.text.count("reports_rejected") == (traffic is not failing_traffic)
+    assert caplog.text.count("leader_too_old") == is_old_node
 
 
 async def test_an_executor_does_not_join_under_a_leader_that_is_too_old():
