@@ -22,7 +22,7 @@ from shard_coordinator._support.log_throttle import LogThrottle
 from shard_coordinator.activity import Use
 from shard_coordinator.asgi.claims import CLAIM, SESSION
 from shard_coordinator.asgi.counts import RequestCounts
-from shard_coordinator.asgi.messages import App, Message, Receive, Scope, Send
+from shard_coordinator.asgi.messages import RELEASE_SLOT, App, Message, Receive, Scope, Send
 from shard_coordinator.asgi.responses import UNAVAILABLE, respond
 from shard_coordinator.asgi.slot_order import Account, SlotOrder
 from shard_coordinator.asgi.turns import Turns, admits_requests
@@ -225,6 +225,7 @@ class Slots:
             return send(message)
 
         if claim.outcome is Outcome.GRANTED:
+            scope[RELEASE_SLOT] = lambda: self._release(claim)
             try:
                 await handler(scope, receive, send_and_release)
             finally:

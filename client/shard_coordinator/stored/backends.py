@@ -25,9 +25,13 @@ class Limits:
     max_keys: int = 10_000
     max_bytes: int = 64 << 20
     timeout_s: float = 10.0
+    respond_before_save: bool = False
 
     def __post_init__(self) -> None:
-        for name, value in dataclasses.asdict(self).items():
+        numbers = dataclasses.asdict(self)
+        if not isinstance(flag := numbers.pop("respond_before_save"), bool):
+            raise TypeError(f"respond_before_save must be True or False, got {flag!r}")
+        for name, value in numbers.items():
             if not value > 0:
                 raise ValueError(f"{name} must be above 0, got {value!r}")
 

@@ -84,6 +84,7 @@ class Cache:
         while True:
             self.health.tick(is_watched=self._watchers > 0)
             await asyncio.sleep(TICK_S)
+            self.saver.retry_invalid()
             await self.memory.tick()
 
     # Uses
@@ -93,9 +94,10 @@ class Cache:
         run = self.admitting(shard)
         run.charges.find_recorder()
         entry = run.entries.get(key)
-        if entry is None or entry.phase is not Phase.LIVE or entry.uses.pause or entry.awaits_trial:
+        is_ready = entry is not None and entry.phase is Phase.LIVE and not entry.awaits_trial
+        if entry is None or not is_ready or entry.uses.pauses(use):
             entry = await self._wait_for_entry(shard, key)
-        if self.saver.is_overdue(entry):
+        if self.saver.refuses(entry, is_read=use.is_read):
             raise Unavailable(f"key {key!r} has changes that are not saved") from entry.error
         use.task = asyncio.current_task()
         self._attach(use, entry)

@@ -6,8 +6,9 @@ from collections.abc import Iterator
 
 from shard_coordinator.errors import Misdirected, OutcomeUnknown
 from shard_coordinator.stored.cache import Cache
+from shard_coordinator.stored.deadlines import TIMED_OUT, Waiter
 from shard_coordinator.stored.entries import Entry, Phase
-from shard_coordinator.stored.saver import Waiter, deleted_error
+from shard_coordinator.stored.saver import deleted_error
 from shard_coordinator.stored.uses import KeyUse
 
 
@@ -27,6 +28,45 @@ async def save(cache: Cache, use: KeyUse[Entry]) -> None:
         raise deleted_error(entry)
     if entry.phase is Phase.ENDED:  # since the write; later changes would be lost
         use.interrupt()
+
+
+async def save_for_response(uses: list[tuple[Cache, KeyUse[Entry]]]) -> None:
+    """Wait until the store has the changes of these uses' keys. An unchanged key is not written."""
+    waits = []
+    try:
+        for cache, use in uses:
+            entry = use.entry
+            if entry.phase is Phase.DROPPED:  # it was saved then
+                continue
+            if entry.phase is Phase.ENDED:
+                _raise_if_lost(cache, entry)
+                continue
+            waiter = cache.saver.request_for_response(entry)
+            cache.saver.deadlines.add(waiter)
+            waits.append((cache, use, entry, waiter, use.delays_snapshots))
+            use.calls_awaited += 1
+            use.is_responding = True
+        for _, use, entry, _, _ in waits:
+            entry.uses.stop_delaying(use)
+            use.is_changing = False  # only a stream or background tasks are left
+        for cache, _, entry, waiter, _ in waits:
+            if (error := await waiter) is not None:
+                raise _timeout(cache, entry, "saved") if error is TIMED_OUT else error
+    finally:
+        for _, use, _, _, was_delaying in waits:
+            use.calls_awaited -= 1
+            use.is_responding = False
+            if was_delaying and use.task is not None:
+                use.entry.uses.delay_snapshots(use)
+    for _, use, entry, _, _ in waits:
+        if entry.phase is Phase.ENDED:  # since the write; later changes would be lost
+            use.interrupt()
+
+
+def _raise_if_lost(cache: Cache, entry: Entry) -> None:
+    """Raise why the entry has ended, unless the store has its value, or has deleted the key."""
+    if not entry.is_deleted and (entry.pending is not None or cache.saver.differs(entry)):
+        raise entry.error or deleted_error(entry)
 
 
 async def delete(cache: Cache, use: KeyUse[Entry]) -> None:
@@ -89,17 +129,18 @@ def _awaiting(uses: list[KeyUse[Entry]]) -> Iterator[None]:
 
 
 async def _wait(cache: Cache, entry: Entry, waiter: Waiter, verb: str) -> None:
-    timeout_s = cache.limits.timeout_s
-    try:
-        async with asyncio.timeout(timeout_s):
-            error = await waiter
-    except TimeoutError:
-        raise OutcomeUnknown(
-            f"key {entry.key!r} was not {verb} within {timeout_s:g} s; the change stays in memory,"
-            " and its save is retried"
-        ) from entry.error
-    if error is not None:
-        raise error
+    cache.saver.deadlines.add(waiter)
+    if (error := await waiter) is not None:
+        raise _timeout(cache, entry, verb) if error is TIMED_OUT else error
+
+
+def _timeout(cache: Cache, entry: Entry, verb: str) -> OutcomeUnknown:
+    error = OutcomeUnknown(
+        f"key {entry.key!r} was not {verb} within {cache.limits.timeout_s:g} s; the change stays in"
+        " memory, and its save is retried"
+    )
+    error.__cause__ = entry.error
+    return error
 
 
 def _being_deleted(entry: Entry) -> Misdirected:

@@ -1,7 +1,7 @@
 """Finds the keys that have changed, writes them, and tells those who wait for that.
 
 A change is found by comparing a new snapshot with the last one. That happens some time after a use,
-not per request, so a large value costs the same at any request rate.
+or when someone waits for the save. All who wait for a key share one snapshot and one write.
 
 A change takes these steps. An entry can be at several, because it can change again during a write.
 
@@ -25,6 +25,7 @@ from shard_coordinator._support.log_throttle import LogThrottle
 from shard_coordinator._support.user_code.callbacks import error_text, is_cancelling
 from shard_coordinator.errors import FencedOut, LeaseLost, Misdirected, Refused
 from shard_coordinator.stored.backends import Backend, Limits, UnsavableError
+from shard_coordinator.stored.deadlines import Deadlines, Waiter
 from shard_coordinator.stored.entries import DELETION, Entry, OpenShard, Phase
 from shard_coordinator.stored.health import HealthTracker
 from shard_coordinator.stored.uses import PAUSE_S
@@ -40,8 +41,6 @@ _LOG_INTERVAL_S: Final = 5.0
 _REPORT_INTERVAL_S: Final = 60.0  # per shard
 _RESUMING: Final = (Phase.LIVE, Phase.CHECKING, Phase.DELETING)
 
-Waiter = asyncio.Future[Exception | None]
-
 
 class Saver:
     """Saves the entries of one cache."""
@@ -56,6 +55,7 @@ class Saver:
         on_end: Callable[[Entry, Exception], None],
     ) -> None:
         self.queue: Final = WriteQueue(backend.abilities, self._write)
+        self.deadlines: Final = Deadlines(limits.timeout_s)
         self.is_age_reported = False
         """Whether heartbeats have the age of the oldest unsaved change."""
         self._backend: Final = backend
@@ -79,15 +79,21 @@ class Saver:
         self.unsaved: Final[dict[Entry, float]] = {}
         """When the oldest unsaved change of each entry was found, oldest first. An entry is here
         while it has a pending snapshot or is in `_invalid_since`."""
+        self._unawaited_since: Final[dict[Entry, float]] = {}
+        """The same for the changes that nobody has waited for, such as a WebSocket's."""
 
         # Those who wait. Each waiter is in one list at a time, and `forget` resolves them all.
         self._await_snapshot: Final[dict[Entry, list[Waiter]]] = {}
         """Their changes may be in no snapshot yet. The next one moves them to `_await_write`."""
+        self._responses: Final[dict[Entry, list[Waiter]]] = {}
+        """The same, but these need no write of an unchanged value, and wait for a repair."""
         self._await_write: Final[dict[Entry, list[Waiter]]] = {}
         """Their changes are in the entry's pending snapshot."""
         self._await_deletion: Final[dict[Entry, list[Waiter]]] = {}
         """They wait until the store confirms or refuses the deletion."""
 
+        self._requested: list[Entry] = []
+        """They have got their first waiter in this iteration of the event loop."""
         self._abandoned: Final[set[Entry]] = set()
         """Forgotten entries whose write still runs. A load of the same key must wait for it."""
 
@@ -110,6 +116,14 @@ class Saver:
         since = self.unsaved.get(entry)
         return since is not None and self._loop.time() - since >= self._limits.timeout_s
 
+    def refuses(self, entry: Entry, *, is_read: bool) -> bool:
+        """Whether a new use must fail, so that no more changes pile up behind an overdue one.
+
+        Reads go on, unless the key also gets changes that nobody waits for. Those may be theirs.
+        """
+        since = (self._unawaited_since if is_read else self.unsaved).get(entry)
+        return since is not None and self._loop.time() - since >= self._limits.timeout_s
+
     def may_be_overwritten(self, entry: Entry) -> bool:
         """Whether a write could change what a load of the key would read now."""
         name = entry.run.shard.key, entry.key
@@ -123,13 +137,19 @@ class Saver:
         self._postponed.discard(entry)
         self._invalid_since.pop(entry, None)
         self.unsaved.pop(entry, None)
+        self._unawaited_since.pop(entry, None)
         entry.run.late_saves.discard(entry)
         self._resolve_all(entry, entry.error)
         if entry.is_writing:
             self._abandoned.add(entry)
 
     def _resolve_all(self, entry: Entry, error: Exception | None) -> None:
-        for waiters in (self._await_write, self._await_snapshot, self._await_deletion):
+        for waiters in (
+            self._await_write,
+            self._await_snapshot,
+            self._responses,
+            self._await_deletion,
+        ):
             _resolve(waiters, entry, error)
 
     # Snapshots
@@ -150,12 +170,27 @@ class Saver:
 
     def request(self, entry: Entry) -> Waiter:
         """Save the entry now. The result is None once it is saved or deleted, or else the error."""
+        return self._add_waiter(self._await_snapshot, entry)
+
+    def request_for_response(self, entry: Entry) -> Waiter:
+        """Like `request`, but only if the entry has changed, and between changing uses."""
+        return self._add_waiter(self._responses, entry)
+
+    def _add_waiter(self, waiters: dict[Entry, list[Waiter]], entry: Entry) -> Waiter:
         waiter: Waiter = self._loop.create_future()
-        if entry not in self._await_snapshot:
-            self._await_snapshot[entry] = []
-            self._loop.call_soon(self._check_for_waiters, entry)
-        self._await_snapshot[entry].append(waiter)
+        if entry in waiters:
+            waiters[entry].append(waiter)
+            return waiter
+        waiters[entry] = [waiter]
+        if not self._requested:
+            self._loop.call_soon(self._check_requested)
+        self._requested.append(entry)
         return waiter
+
+    def _check_requested(self) -> None:
+        entries, self._requested = self._requested, []
+        for entry in entries:
+            self._check_for_waiters(entry)
 
     def flush(self, run: OpenShard) -> None:
         """Save the shard's changes now. A move waits for them, as it does for late saves."""
@@ -187,19 +222,30 @@ class Saver:
         self._check_for_waiters(entry)
 
     def _check_for_waiters(self, entry: Entry) -> None:
-        if entry not in self._await_snapshot or not entry.takes_snapshots:
+        if not entry.takes_snapshots:
             return
-        if entry.uses.has_threads:  # a thread may be anywhere, while tasks are at an `await`
+        if entry not in self._await_snapshot:
+            if entry in self._responses:
+                self._check_for_responses(entry)
+        elif entry.uses.has_threads:  # a thread may be anywhere, while tasks are at an `await`
             self._check_when_quiet(entry)
         else:
             self.check(entry)
 
+    def _check_for_responses(self, entry: Entry) -> None:
+        if entry.uses.is_quiet(for_response=True) or entry.phase is Phase.DELETING:
+            self.check(entry)
+        elif not self.differs(entry):
+            _resolve(self._responses, entry, None)
+        elif entry.uses.pause is None:
+            entry.uses.pause_until_quiet(functools.partial(self.check, entry), for_response=True)
+
     def _check_when_quiet(self, entry: Entry) -> None:
         """Take a snapshot between uses, so that it has all of a request's changes or none."""
-        if entry.uses.is_quiet or not entry.takes_snapshots or entry.phase is Phase.DELETING:
+        if entry.uses.is_quiet() or not entry.takes_snapshots or entry.phase is Phase.DELETING:
             self.check(entry)
         elif entry.uses.pause is None and (entry in self._await_snapshot or self.differs(entry)):
-            entry.uses.pause_until_quiet(functools.partial(self.check, entry))
+            entry.uses.pause_until_quiet(functools.partial(self.check, entry), for_response=False)
 
     def differs(self, entry: Entry) -> bool:
         """Whether the value of a loaded entry may have a change that is not saved."""
@@ -223,16 +269,21 @@ class Saver:
             self._reject_value(entry, error)
             return
         self._invalid_since.pop(entry, None)
-        waiters = (*self._await_write.pop(entry, ()), *self._await_snapshot.pop(entry, ()))
+        callers = self._await_snapshot.pop(entry, [])
+        waiters = callers + self._responses.pop(entry, [])
         if waiters:
-            self._await_write[entry] = [waiter for waiter in waiters if not waiter.done()]
-        if not entry.needs_write(snapshot, is_awaited=bool(waiters)):
+            earlier = [waiter for waiter in self._await_write.get(entry, ()) if not waiter.done()]
+            self._await_write[entry] = earlier + waiters
+        if not entry.needs_write(snapshot, is_awaited=bool(callers)):
             entry.set_error(None)
             self._mark_saved(entry)
         elif snapshot != entry.pending:
             is_queued = entry.pending is not None
             entry.queue(snapshot)
-            self.unsaved.setdefault(entry, self._loop.time())
+            now = self._loop.time()
+            self.unsaved.setdefault(entry, now)
+            if not waiters:
+                self._unawaited_since.setdefault(entry, now)
             self.watch(entry)  # whatever changed it may continue
             self._on_change(entry)
             if not is_queued:
@@ -260,7 +311,7 @@ class Saver:
         if type(cause) is RuntimeError:  # a thread changed a dict during the snapshot
             patience_s = self._limits.timeout_s
         else:
-            patience_s = _REPAIR_S if entry.uses.is_running else 0.0
+            patience_s = _REPAIR_S if entry.uses.may_repair else 0.0
         is_expired = now - self._invalid_since.setdefault(entry, now) >= patience_s
         if is_expired and entry.pending is None:
             self.lose(entry, error)
@@ -273,6 +324,7 @@ class Saver:
     def _mark_saved(self, entry: Entry) -> None:
         if entry not in self._invalid_since:
             self.unsaved.pop(entry, None)
+        self._unawaited_since.pop(entry, None)
         entry.run.late_saves.discard(entry)
         _resolve(self._await_write, entry, None)
 
@@ -382,6 +434,11 @@ class Saver:
         if entry.phase is not Phase.LOADING and self.differs(entry):
             _report_loss(entry, error)
         self._on_end(entry, error)
+
+    def retry_invalid(self) -> None:
+        """See whether the values that responses wait for have been repaired."""
+        for entry in list(self._invalid_since):
+            self._check_for_waiters(entry)
 
     def review_unsaved(self) -> None:
         """Let moves wait for late saves, and report overdue ones. Call this at every tick.

@@ -6,10 +6,11 @@ from typing import Final
 from shard_coordinator._support.user_code.callbacks import error_text, is_cancelling
 from shard_coordinator.errors import Misdirected, OutcomeUnknown
 from shard_coordinator.stored.backends import Limits, UnsavableError
+from shard_coordinator.stored.deadlines import Waiter
 from shard_coordinator.stored.entries import Entry, OpenShard
 from shard_coordinator.stored.loader import Loader
 from shard_coordinator.stored.memory import Memory, SnapshotPacer
-from shard_coordinator.stored.saver import TICK_S, Waiter, unsaved_reason
+from shard_coordinator.stored.saver import TICK_S, unsaved_reason
 
 STOP_S: Final = 120.0  # how long a stop retries its saves
 _LEASE_FOR_SAVES_S: Final = 1.0  # a stop does not spend the end of the lease on waiting for uses

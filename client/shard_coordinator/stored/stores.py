@@ -23,8 +23,11 @@ from shard_coordinator.stored.database.shared_tables import TableUser
 from shard_coordinator.stored.database.sql import SqlBackend
 from shard_coordinator.stored.database.table import schema
 from shard_coordinator.stored.database.urls import find_database
+from shard_coordinator.stored.entries import Entry
 from shard_coordinator.stored.functions import Change, Functions
 from shard_coordinator.stored.key_shard import KeyShard
+from shard_coordinator.stored.request_keys import request_keys
+from shard_coordinator.stored.uses import KeyUse
 from shard_coordinator.stored.values import (
     ForeignValue,
     StoredValue,
@@ -49,6 +52,7 @@ class LimitOptions(TypedDict, total=False):
     max_keys: int
     max_bytes: int
     timeout_s: float
+    respond_before_save: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,7 +88,9 @@ class Stored(Generic[T]):
         decode: `decode(data)` makes a value from the result of `encode`.
         fenced: Whether `load` and `save` use a fence. If so, saves go on after the lease has ended.
         concurrency: How many loads, and how many saves, run at a time.
-        save_within_s: How soon a change is saved. Defaults to 1.
+        respond_before_save: Lets the middleware report a success whose change is not saved yet,
+            and can still be lost. By default, only responses to GET, HEAD and OPTIONS do not wait.
+        save_within_s: How soon a change is saved if nothing waits for it. Defaults to 1.
         idle_s: How long an unused key stays in memory. Defaults to 300.
         max_keys: Above this many keys, the least recently used are dropped. Defaults to 10,000.
         max_bytes: The same for the keys' serialised size. Defaults to 64 MiB.
@@ -216,6 +222,7 @@ class Stored(Generic[T]):
             run = cache.admitting(shard)
             if key is None or other_keys.is_own(run, name, request_key):
                 async with self.borrow(shard, name, allow_unreadable=allow_unreadable) as value:
+                    self._hold_response_for(value)
                     with keeping_for_blocks(cache, value):
                         yield value
                 return
@@ -225,17 +232,30 @@ class Stored(Generic[T]):
                     self.borrow(shard, name, allow_unreadable=allow_unreadable) as value,
                     saving_at_end(cache, value),
                 ):
+                    self._hold_response_for(value)
                     with keeping_for_blocks(cache, value):
                         yield value
             else:
                 async with ForeignValue[T](cache, shard, name) as value:
                     yield value
 
-    def borrow(self, shard: Shard, key: str, *, allow_unreadable: bool = False) -> StoredValue[T]:
+    def _hold_response_for(self, value: StoredValue[T]) -> None:
+        if not self._limits.respond_before_save and (keys := request_keys.get()) is not None:
+            keys.add(value)
+
+    def borrow(
+        self,
+        shard: Shard,
+        key: str,
+        *,
+        allow_unreadable: bool = False,
+        use: KeyUse[Entry] | None = None,
+    ) -> StoredValue[T]:
         """`use` for a caller that counts the shard's work itself, as the middleware does."""
         if self._table_user is not None:
             self._table_user.claim(shard, key)
-        return StoredValue(self._open_cache(shard), shard, key, allow_unreadable=allow_unreadable)
+        cache = self._open_cache(shard)
+        return StoredValue(cache, shard, key, allow_unreadable=allow_unreadable, use=use)
 
     def memory(self) -> tuple[int, float]:
         """Return this event loop's number of keys, and the age of its oldest unsaved change."""
@@ -254,6 +274,11 @@ def open_shard(
 ) -> contextlib.AbstractAsyncContextManager[None]:
     """`Stored.open` for the middleware, which knows each key's shard and reports health itself."""
     return stored._opening(shard, shard_of, None, ends_when_idle=ends_when_idle)  # noqa: SLF001 - a method would be a public name
+
+
+def responds_before_save(stored: Stored[Any]) -> bool:
+    """Whether the user has accepted that a change can be lost after its response."""
+    return stored._limits.respond_before_save  # noqa: SLF001 - as above
 
 
 @contextlib.asynccontextmanager
@@ -296,7 +321,8 @@ class SqlStore(Stored[_Value]):
         encode: In place of `type`: `encode(value)` returns bytes or a JSON value to store.
         decode: `decode(data)` makes a value from what is stored.
         table: The table's name. Each store of a namespace needs its own.
-        **limits: `save_within_s`, `idle_s`, `max_keys`, `max_bytes` and `timeout_s`; see `Stored`.
+        **limits: `respond_before_save`, `save_within_s`, `idle_s`, `max_keys`, `max_bytes` and
+            `timeout_s`; see `Stored`.
 
     """
 

@@ -3,6 +3,10 @@
 A snapshot should have all of a request's changes or none. While requests overlap, there is no
 moment without one, so new uses *pause* until the running ones have ended. A use that outlasts a
 pause, such as a WebSocket, delays no further snapshot.
+
+A snapshot for a response is taken far more often than one in the background. If it also waited for
+reads, sockets and polls, one slow read would delay each write of its key, and each write the reads.
+So it waits only for the uses that are `is_changing`, and only these pause for it.
 """
 
 import asyncio
@@ -25,6 +29,9 @@ class KeyUse(Generic[E]):
     entry: E = field(init=False)  # a deletion or a reload replaces it
     task: asyncio.Task[Any] | None = None  # set while user code runs
     delays_snapshots: bool = False
+    is_changing: bool = True  # it may be halfway through a change; see the top of this file
+    is_read: bool = False  # a GET, HEAD or OPTIONS request
+    is_responding: bool = False  # its response waits for a save, so it can repair no value
     saves_at_end: bool = False  # so it learns of a conflict without being interrupted
     calls_awaited: int = 0  # of `save`, `delete` and `reload`
     is_interrupted: bool = False  # its changes can no longer be saved, so it must end in an error
@@ -47,11 +54,20 @@ class KeyUse(Generic[E]):
 class Uses(Generic[E]):
     """The uses of one key, including those that wait for its load."""
 
-    __slots__ = ("_all", "_delaying_count", "_on_quiet", "has_threads", "pause")
+    __slots__ = (
+        "_all",
+        "_changing_count",
+        "_delaying_count",
+        "_is_pause_for_response",
+        "_on_quiet",
+        "has_threads",
+        "pause",
+    )
 
     def __init__(self) -> None:
         self._all: Final[dict[KeyUse[E], None]] = {}
-        self._delaying_count = 0
+        self._delaying_count = self._changing_count = 0  # the second are among the first
+        self._is_pause_for_response = False
         self._on_quiet: Callable[[], None] | None = None
         self.pause: asyncio.Event | None = None
         """New uses wait for it, so that a snapshot can be taken."""
@@ -64,15 +80,23 @@ class Uses(Generic[E]):
     def __iter__(self) -> Iterator[KeyUse[E]]:
         return iter(list(self._all))
 
-    @property
-    def is_quiet(self) -> bool:
+    def is_quiet(self, *, for_response: bool = False) -> bool:
         """Whether a snapshot would wait for no use."""
-        return self._delaying_count == 0
+        return (self._changing_count if for_response else self._delaying_count) == 0
+
+    def pauses(self, use: KeyUse[E]) -> bool:
+        """Whether this new use must wait for `pause`."""
+        return self.pause is not None and (use.is_changing or not self._is_pause_for_response)
 
     @property
     def is_running(self) -> bool:
         """Whether user code has the value."""
         return any(use.task is not None for use in self._all)
+
+    @property
+    def may_repair(self) -> bool:
+        """Whether user code has the value, and can go on before that is saved."""
+        return any(use.task is not None and not use.is_responding for use in self._all)
 
     def add(self, use: KeyUse[E]) -> None:
         """Record a use."""
@@ -88,18 +112,21 @@ class Uses(Generic[E]):
         if not use.delays_snapshots:
             use.delays_snapshots = True
             self._delaying_count += 1
+            self._changing_count += use.is_changing
 
     def stop_delaying(self, use: KeyUse[E]) -> None:
         """Let snapshots be taken during this use."""
         if use.delays_snapshots:
             use.delays_snapshots = False
             self._delaying_count -= 1
-        if self.pause is not None and self.is_quiet:
+            self._changing_count -= use.is_changing
+        if self.pause is not None and self.is_quiet(for_response=self._is_pause_for_response):
             self._end_pause(self.pause)
 
-    def pause_until_quiet(self, on_quiet: Callable[[], None]) -> None:
+    def pause_until_quiet(self, on_quiet: Callable[[], None], *, for_response: bool) -> None:
         """Hold new uses until the running ones have ended, at most for `PAUSE_S`."""
         self.pause, self._on_quiet = asyncio.Event(), on_quiet
+        self._is_pause_for_response = for_response
         end = functools.partial(self._end_pause, self.pause)
         asyncio.get_running_loop().call_later(PAUSE_S, end)
 
@@ -109,7 +136,8 @@ class Uses(Generic[E]):
         on_quiet, self._on_quiet = self._on_quiet, None
         self.pause = None
         for use in self._all:
-            self.stop_delaying(use)
+            if use.is_changing or not self._is_pause_for_response:
+                self.stop_delaying(use)
         on_quiet()
         pause.set()
 

@@ -31,13 +31,19 @@ class StoredValue(Generic[T]):
     __slots__ = ("_allow_unreadable", "_cache", "_failure", "_key", "_shard", "_use")
 
     def __init__(
-        self, cache: Cache, shard: Shard, key: str, *, allow_unreadable: bool = False
+        self,
+        cache: Cache,
+        shard: Shard,
+        key: str,
+        *,
+        allow_unreadable: bool = False,
+        use: KeyUse[Entry] | None = None,
     ) -> None:
         self._allow_unreadable: Final = allow_unreadable
         self._cache: Final = cache
         self._shard: Final = shard
         self._key: Final = key
-        self._use: Final[KeyUse[Entry]] = KeyUse()
+        self._use: Final[KeyUse[Entry]] = use or KeyUse()
         self._failure: Exception | None = None
 
     async def __aenter__(self) -> Self:

@@ -19,7 +19,7 @@ from shard_coordinator.activity import Activity, request_blocks
 from shard_coordinator.asgi.counts import RequestCounts
 from shard_coordinator.asgi.exchange import LONG_POLL, Exchange
 from shard_coordinator.asgi.link.channels import Channel
-from shard_coordinator.asgi.messages import App, Message, Receive, Scope, Send
+from shard_coordinator.asgi.messages import AWAITS_SAVE, App, Message, Receive, Scope, Send
 from shard_coordinator.asgi.polls.blocks import PollBlocks
 from shard_coordinator.asgi.polls.quiet import Stage, end_when_quiet, let_handlers_run
 from shard_coordinator.executor.deadlines import CLEANUP_S
@@ -62,8 +62,11 @@ class PollExchange(Exchange):
 
     @property
     def is_work(self) -> bool:
-        """Whether a move waits for it, which it does once the response is known to end."""
-        return self._has_whole_body or super().is_work
+        """Whether a move waits for it, which it does once the response is known to end.
+
+        It also waits for a response that awaits its save, which may hold an item that was taken.
+        """
+        return self._has_whole_body or self._scope.get(AWAITS_SAVE, False) or super().is_work
 
     @property
     def is_ending(self) -> bool:
