@@ -52,6 +52,17 @@ class HeldShard(Struct, frozen=True, omit_defaults=True):
     load: float | UnsetType = UNSET  # mean since the last report, in the unit of `capacity`
 
 
+class MemorySignals(Struct, frozen=True):
+    """The memory of the process's container, in bytes."""
+
+    limit: int
+    used: int  # without what the kernel can drop, or the process can use again
+    of_shards: int  # the part of `used` that was added after joining
+    settled: int  # the number of shards that have had time to load
+    arrivals: int = 0  # the shards that have joined others here, and have had that time
+    of_arrivals: int = 0  # what `used` grew by meanwhile
+
+
 class ProcessSignals(Struct, frozen=True, omit_defaults=True):
     """Saturation measurements of the process, reported separately from shard loads."""
 
@@ -61,6 +72,7 @@ class ProcessSignals(Struct, frozen=True, omit_defaults=True):
     busy_ratio: float | UnsetType = UNSET  # 1 if the process has no time left
     move_pause_s: float | UnsetType = UNSET  # how long a stop and a start usually take
     job_slots: int = 0  # if they are the default capacity
+    memory: MemorySignals | UnsetType = UNSET  # needs `accepts_memory`
 
 
 class Work(Struct, frozen=True, omit_defaults=True):
@@ -281,7 +293,8 @@ class HeartbeatAnswer(Struct, frozen=True):
     is_outage: bool = False  # most of the namespace fails
     has_job_runs: bool = False  # a `JobsRequest` would return requested runs
     follows_crash: bool = False  # at a join: the previous incarnation crashed soon after its start
-    accepts_health: bool = False  # the newest flag; a leader without it is too old for this kit
+    accepts_health: bool = False  # a leader without it is too old for this kit
+    accepts_memory: bool = False  # a leader without it rejects `ProcessSignals.memory`
     cut_off_cause: str = ""  # with `is_cut_off`
 
 

@@ -29,6 +29,7 @@ _FEATURES: Final = HeartbeatResponse(
     accepts_extensions=True,
     accepts_jobs=True,
     accepts_health=True,
+    accepts_memory=True,
 )
 """The heartbeat fields that this release accepts. Each response replaces the other values."""
 

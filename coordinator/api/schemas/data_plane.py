@@ -150,6 +150,7 @@ class HeartbeatResponse(Struct, kw_only=True):
     accepts_extensions: bool = False  #: Always true.
     accepts_jobs: bool = False  #: Always true.
     accepts_health: bool = False  #: Always true.
+    accepts_memory: bool = False  #: A heartbeat's `process` may include `memory`.
     has_job_runs: bool | UnsetType = UNSET
     """True if operators have requested runs of scheduled jobs. Fetch them from the `jobs` route."""
     follows_crash: bool | UnsetType = UNSET

@@ -62,6 +62,7 @@ BLOCKS: Final[Mapping[str, str]] = {
     BlockedReason.BUDGET: "the move budget is used up, or too many handoffs are in flight",
     BlockedReason.NO_TARGET: "no less loaded executor can receive its shards",
     BlockedReason.CEILING: "the less loaded executors are at their shard or memory ceilings",
+    BlockedReason.MEMORY: "the less loaded executors are near the memory limit of their containers",
     BlockedReason.STALE_DATA: "its shards are not measured yet",
 }
 
@@ -77,7 +78,7 @@ _REJECTIONS: Final[Mapping[RejectionRule, str]] = {
     RejectionRule.BELOW_HIGH_MARK: "{source} has weight {source_before}, and sheds load only after"
     " it passes the high mark",
     RejectionRule.NOT_OPEN: "{target} cannot receive shards: it is drained, cordoned, leaving,"
-    " unresponsive or backed off",
+    " unresponsive, backed off or near its memory limit",
     RejectionRule.LOAD_VANISHED: "most shards on {target} have lost their load, so it may be broken"
     " and is only a last resort",
     RejectionRule.UNLISTED: "{target} does not list its key",

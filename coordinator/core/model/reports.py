@@ -28,6 +28,17 @@ class HeldShard(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
     """Mean load since the last report, in capacity units. Omit it if there is no measurement."""
 
 
+class MemorySignals(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
+    """The memory of a process's container, in bytes. It limits only the moves of balancing."""
+
+    limit: Count  #: The size at which a process is killed.
+    used: Count  #: Without what the kernel can drop, or the process can use again.
+    of_shards: Count  #: The part of `used` that was added after joining.
+    settled: Count  #: The number of shards that have had time to load their state.
+    arrivals: Count = 0  #: The shards that have joined others here, and have had that time.
+    of_arrivals: Count = 0  #: What `used` grew by meanwhile.
+
+
 class ProcessSignals(Struct, frozen=True, gc=False, forbid_unknown_fields=True, omit_defaults=True):
     """Signs that a process is saturated. They do not count as load."""
 
@@ -43,6 +54,7 @@ class ProcessSignals(Struct, frozen=True, gc=False, forbid_unknown_fields=True, 
     """Its slots for scheduled jobs, unless its user has declared a capacity, or for web requests.
     `busy_ratio` is then the share of them in use. A capacity that comes from them is not
     enforced."""
+    memory: MemorySignals | None = None  #: Send it only after a response with `accepts_memory`.
 
 
 class RunningWork(Struct, frozen=True, gc=False, forbid_unknown_fields=True, omit_defaults=True):

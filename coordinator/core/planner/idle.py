@@ -94,7 +94,7 @@ def find_uneven_counts(
 ) -> set[str]:
     """Return the executors of the focus for which an urgent plan would still move idle shards."""
     uneven = set()
-    for pool in by_pool(one for one in executors if one.is_open).values():
+    for pool in by_pool(one for one in executors if _is_counted(one)).values():
         gap = 0.0 if pool[0].pool in options.evening_pools else options.count_gap
         for name, (count, share) in _counts_and_shares(pool, holdings, options).items():
             if not share * (1.0 - gap) <= count <= share * _SLACK_RATIO + _SLACK_COUNT:
@@ -102,11 +102,16 @@ def find_uneven_counts(
     return uneven
 
 
+def _is_counted(executor: PlanExecutor) -> bool:
+    """One that lacks memory takes no shards, but must still give some to an empty one."""
+    return executor.is_open or executor.lacks_memory
+
+
 def _counts_and_shares(
     pool: Sequence[PlanExecutor], holdings: Holdings, options: PlanOptions
 ) -> dict[str, tuple[int, float]]:
     """For each open executor of the focus, how many shards it has and how many it should have."""
-    sizes = {one.name: one.capacity for one in pool if one.is_open}
+    sizes = {one.name: one.capacity for one in pool if _is_counted(one)}
     counts = {name: len(holdings.by_executor.get(name, ShardLoads()).keys) for name in sizes}
     mean = sum(counts.values()) / fsum(sizes.values())
     return {name: (counts[name], mean * sizes[name]) for name in sizes if options.is_for(name)}
@@ -124,7 +129,7 @@ class _IdleLeveller:
         self._idle_load = idle_load
         self._in_flight = [executor.in_flight for executor in state.executors]
         self._movable: dict[int, list[list[PlanShard]]] = {}
-        open_indexes = [index for index, executor in enumerate(state.executors) if executor.is_open]
+        open_indexes = [index for index, one in enumerate(state.executors) if _is_counted(one)]
         capacity = sum(state.capacities[index] for index in open_indexes)
         mean = sum(self._counts[index] for index in open_indexes) / capacity
         self._by_share = sorted((self._share(index), index) for index in open_indexes)
@@ -199,7 +204,7 @@ class _IdleLeveller:
         name = state.executors[index].name
         if not state.allows(shard.key, index) or not self._is_below_limit(index):
             return False
-        if not self._ramps.has_room(name, shard.load):
+        if state.executors[index].lacks_memory or not self._ramps.has_room(name, shard.load):
             return False
         is_smaller = (self._counts[index] + 1) / state.capacities[index] < share
         after = (state.loads[index] + shard.load) / state.capacities[index]

@@ -54,6 +54,7 @@ class BlockedReason(StrEnum):
     STALE_DATA = "stale_data"  # its shards are not measured yet
     BUSY = "busy"  # its shards have running work
     CEILING = "ceiling"  # the colder executors have no room for its shards
+    MEMORY = "memory"  # the colder executors are near the memory limit of their containers
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,6 +69,8 @@ class PlanExecutor:
     zone: str = ""  # failure domain
     pool: str = DEFAULT_POOL
     awaits_health: bool = False  # closed only because its health check fails, or has failed lately
+    lacks_memory: bool = False  # closed only because it is near the memory limit of its container
+    awaits_memory: bool = False  # it takes more shards once its newest have been measured
 
 
 def by_pool(executors: Iterable[PlanExecutor]) -> dict[str, list[PlanExecutor]]:
@@ -289,7 +292,7 @@ class Placements:
 
 @dataclass(frozen=True, slots=True)
 class RampAllowance:
-    """How much more a new executor may receive in this budget window. None means no limit."""
+    """How much more a new or nearly full executor may receive for now. None means no limit."""
 
     load: float | None = None
     count: int | None = None

@@ -59,6 +59,7 @@ async def test_first_heartbeat_joins_and_returns_the_lease(api: ApiClient):
         "accepts_traffic": True,
         "accepts_store": True,
         "accepts_health": True,
+        "accepts_memory": True,
         "accepts_notice": True,
         "accepts_extensions": True,
         "accepts_jobs": True,

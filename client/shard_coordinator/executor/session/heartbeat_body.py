@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from shard_coordinator._support.user_code.redaction import TEXT_CHARS_MAX, redacted
 from shard_coordinator.activity import Activity
 from shard_coordinator.executor.crashes.name_lock import NameLock
+from shard_coordinator.executor.loads.container_memory import ContainerMemory
 from shard_coordinator.executor.loads.process_monitor import ProcessMonitor
 from shard_coordinator.executor.session.health_check import HealthCheck
 from shard_coordinator.executor.session.profile import ExecutorProfile
@@ -47,6 +48,8 @@ class HeartbeatBody:
         self.on_key_list_response: Callable[[KeyListReport, list[str]], None] = lambda *_: None
         self.runs_tasks = False
         self.health_check: HealthCheck | None = None
+        self.container: ContainerMemory | None = None
+        self.reports_memory = False  # whether the last response had `accepts_memory`
         self.wants_probe = False  # set by the readiness check
         self._profile: Final = profile
         self._runner: Final = runner
@@ -107,6 +110,8 @@ class HeartbeatBody:
 
     def _read_process(self, now: float) -> ProcessSignals:
         process = self._monitor.read(now)
+        if self.container is not None and self.reports_memory:
+            process = replace(process, memory=self.container.report(now, self._runner.live_count))
         pause_s = self._runner.pauses.typical_s()
         if pause_s is None:
             return process

@@ -264,6 +264,9 @@ class HeartbeatSender:
         if not self.has_response:
             self.follows_crash = renewal.follows_crash
         self.response = renewal
+        if self.body.container is not None and renewal.accepts_memory != self.body.reports_memory:
+            self.body.reports_memory = renewal.accepts_memory
+            self.send_now()  # balancing begins to fill a new executor before its next heartbeat
         self._lease_ttl_s = renewal.lease_ttl_s
         self.interval_s = max(0.01, renewal.heartbeat_interval_s)
         has_changed = renewal.status != self.status and not self._is_leaving  # an exit also drains

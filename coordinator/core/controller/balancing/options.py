@@ -8,6 +8,7 @@ from math import fsum
 
 from coordinator.core.controller.balancing.focus import find_focus
 from coordinator.core.controller.balancing.least_gap import least_gaps
+from coordinator.core.controller.balancing.memory_room import limit_by_memory
 from coordinator.core.controller.balancing.obstacles import applies
 from coordinator.core.controller.balancing.planner_input import PlannerInput
 from coordinator.core.controller.balancing.quiet import (
@@ -24,7 +25,7 @@ from coordinator.core.model.policy import EXECUTOR_LIMIT, TOTAL_LIMIT, BalanceBy
 from coordinator.core.planner import Incremental, PlanOptions, RampAllowance, ShardHold, by_pool
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.balancing.decisions import PlanInputs
-from coordinator.core.tracking.balancing.modes import LEVEL_HOT, Mode
+from coordinator.core.tracking.balancing.modes import LEVEL_HOT, OPERATOR, Mode
 from coordinator.core.tracking.in_flight import free_handoffs, is_fixed, recent_moves
 from coordinator.core.tracking.soft_state import SoftState
 
@@ -106,6 +107,9 @@ def inputs_for(
     )
     holdings, restart = snapshot.holdings, soft.rollout.restart
     executors = close_unfit_targets(mode, soft, snapshot.executors, now)
+    if mode is not OPERATOR:
+        limited = limit_by_memory(soft, PlanInputs(executors, holdings, options))
+        executors, options = limited.executors, limited.options
     if not mode.is_urgent:
         return PlanInputs(executors, holdings, options)
     not_quiet = find_not_quiet(namespace, soft, namespace.info.policy.balancer, snapshot, now)

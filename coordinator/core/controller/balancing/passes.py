@@ -36,6 +36,7 @@ from coordinator.core.model.policy import BalancerMode
 from coordinator.core.model.shard import Cause, ShardState
 from coordinator.core.model.types import HandoffStart, Placement
 from coordinator.core.planner import (
+    BlockedReason,
     Incremental,
     Move,
     Plan,
@@ -281,6 +282,7 @@ def _first_plan(
     namespace: NamespaceState, soft: SoftState, snapshot: PlannerInput, choice: Choice, now: float
 ) -> Incremental[tuple[Mode, PlanInputs, Plan] | None]:
     """Plan in the first mode that has something to move or to wait for."""
+    withheld = None
     for mode in filterfalse(choice.why_not, (*choice.urgent, TUNE)):
         inputs = yield from inputs_for(mode, namespace, soft, snapshot, now)
         plan = yield from plan_incrementally(inputs.executors, inputs.holdings, inputs.options)
@@ -289,11 +291,13 @@ def _first_plan(
             narrow_focus(mode, soft, namespace.info.policy.balancer, inputs, plan, now=now)
         if plan.has_work or awaits_moves or mode is TUNE:
             return mode, inputs, plan
+        if plan.blocked is not None and plan.blocked.reason is BlockedReason.MEMORY:
+            withheld = mode, inputs, plan  # operators must see this while fine tuning waits
         if mode is REFILL and soft.rollout.restart is not None:
             has_busy_shards = ShardHold.BUSY in inputs.holdings.holds.values()
             soft.rollout.restart.end_refill(now, has_busy_shards=has_busy_shards)
             soft.balancer.shedding = frozenset()  # only the restart took them past the high mark
-    return None
+    return withheld
 
 
 def _needs_uncordon(namespace: NamespaceState, inputs: PlanInputs, plan: Plan) -> Incremental[bool]:

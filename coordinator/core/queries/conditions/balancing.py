@@ -126,12 +126,17 @@ def blocked(seen: Observation) -> Iterator[Finding]:
         )
         yield Finding(message, BlockedReason.BUSY.value, Severity.NOTICE)
     plan = _last_plan(seen.soft)
-    if plan is None or plan.blocked is None or idle_reason:
+    if plan is None or plan.blocked is None:
         return
     reason = plan.blocked.reason
+    if idle_reason and (idle_reason, reason) != (LISTENING, BlockedReason.MEMORY):
+        return
     if held is not None and reason is BlockedReason.BUSY:
         return
     message = f"Executor {plan.blocked.executor} is not relieved: {messages.BLOCKS[reason]}."
+    if reason is BlockedReason.MEMORY:  # `saturation` reports it if the executor has no time left
+        yield Finding(message, reason.value, Severity.NOTICE)
+        return
     yield Finding(message, reason.value, None if reason in LASTING_BLOCKS else Severity.INFO)
 
 

@@ -355,6 +355,8 @@ CONDITIONS: Final = (
             "no_target": "Add, undrain or uncordon an executor: see `{ctl} executor list`. If one"
             " has room, `{ctl} shard show KEY` says why it cannot take a shard.",
             "ceiling": "Add executors or raise the ceilings: see `{ctl} pool list`.",
+            "memory": "Add executors, or give them more memory. If the shards themselves are small,"
+            " `{ctl} balance now` moves them anyway.",
         },
     ),
     Condition(
