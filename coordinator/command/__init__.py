@@ -6,7 +6,7 @@ import importlib.util
 import sys
 from types import ModuleType
 
-_NEEDED = {"msgpack", "prometheus_client", "pysyncobj", "uvloop"}
+_NEEDED = {"msgpack", "prometheus_client", "pysyncobj", "tomlkit", "uvloop"}
 
 
 def import_command(module: str) -> ModuleType:

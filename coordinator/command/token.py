@@ -6,12 +6,13 @@ those.
 
 import argparse
 import os
-import re
 import sys
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from typing import Any, Final
+from typing import Any
+
+import tomlkit
 
 from coordinator.api.auth.permissions import Role
 from coordinator.api.auth.tokens import (
@@ -25,10 +26,6 @@ from shard_coordinator._support.atomic_file import replace_file
 from shard_coordinator._support.parsing.values import (
     expand_home,
     normalize_choice,
-)
-
-_TOKENS_HEADER: Final = re.compile(
-    r"""^\ufeff?[ \t]*\[[ \t"']*tokens[ \t"']*\].*\n""", re.MULTILINE
 )
 
 
@@ -158,14 +155,9 @@ def _with_entry(path: str, label: str, line: str) -> str:
     """Return a token file's text with the line under `[tokens]`, or raise `TokenFileError`."""
     if label in read_tokens(path).labels:
         raise TokenFileError((f"{path} already has the label {label!r}; choose another",))
-    text = Path(path).read_bytes().decode()
-    newline = "\r\n" if "\r\n" in text else "\n"
-    if not text.endswith("\n"):
-        text += newline
-    if header := _TOKENS_HEADER.search(text):
-        text = f"{text[: header.end()]}{line}{newline}{text[header.end() :]}"
-    else:
-        text += f"[tokens]{newline}{line}{newline}"
+    document = tomlkit.parse(Path(path).read_text(encoding="utf-8-sig"))
+    document.setdefault("tokens", {}).update(tomlkit.parse(line))
+    text = document.as_string()
     try:
         parse_tokens(text)
     except TokenFileError as error:

@@ -145,8 +145,8 @@ def _readings(kind: Any, value: object, path: str, text: str | None) -> Iterator
     if path.endswith((".keys", ".zones")) and isinstance(value, list):
         yield [str(item) if type(item) is int else item for item in value]
     if isinstance(value, str):
-        if type(number := _parse_value(value)) in (int, float):
-            yield number
+        with suppress(ValueError):
+            yield msgspec.json.decode(value, type=int | float)
         yield normalize_choice(value)
         yield [value]
     if (flag := parse_boolean(str(value))) is not None:

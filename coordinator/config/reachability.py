@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 from urllib.parse import urlsplit
 
 from coordinator.config.settings import Settings
-from coordinator.runtime.addresses import is_loopback, split_address
+from shard_coordinator._support.parsing.hosts import is_loopback, split_address
 
 LOOKUP_S: Final = 5.0
 """How long to wait for all name lookups together."""

@@ -19,7 +19,7 @@ from coordinator.config.loader import ErrorCollector, build, override
 from coordinator.config.policy import PolicyFields, ShardCount, contradictions, merged
 from coordinator.core.model.policy import Policy
 from coordinator.core.model.types import NamespaceKind, kind_error
-from coordinator.runtime.addresses import is_loopback, split_address
+from shard_coordinator._support.parsing.hosts import is_loopback, split_address
 from shard_coordinator._support.parsing.toml import parse_toml
 from shard_coordinator._support.parsing.values import (
     expand_home,
@@ -233,7 +233,7 @@ def _read_text(path: Path) -> str:
             data = file.read(_FILE_BYTES_MAX + 1)
         if len(data) > _FILE_BYTES_MAX:
             raise SettingsError((f"is larger than {_FILE_BYTES_MAX} bytes",))
-        return data.decode("utf-8")
+        return data.decode("utf-8-sig")
     except OSError as error:
         raise SettingsError((f"cannot be read: {error.strerror or error}",)) from None
     except UnicodeDecodeError:

@@ -7,7 +7,8 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from coordinator.config.settings import DEFAULT_API_PORT
-from coordinator.runtime.addresses import ALL_ADDRESSES, is_loopback, split_address
+from coordinator.runtime.addresses import ALL_ADDRESSES
+from shard_coordinator._support.parsing.hosts import is_loopback, split_address
 
 _DNS_NAME: Final = re.compile(r"([a-z0-9][a-z0-9-]{0,62}\.)*(?![0-9]+$)[a-z0-9][a-z0-9-]{0,62}")
 

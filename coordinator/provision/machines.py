@@ -1,12 +1,11 @@
 """The folder of a cluster on machines: one subfolder with all the files of each node."""
 
-import re
 import shutil
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from urllib.parse import urlsplit
 
-import orjson
+import tomlkit
 
 from coordinator.config.settings import Settings, SettingsError, load_settings
 from coordinator.provision.authority import CERTIFICATE_DAYS, ProvisionError
@@ -17,7 +16,6 @@ from coordinator.provision.folder import (
     write_shared_files,
 )
 from coordinator.provision.hosts import Host
-from shard_coordinator._support.parsing.toml import parse_toml
 
 
 def write_cluster(
@@ -111,51 +109,43 @@ def _beside(path: str, name: str) -> str:
 
 def _write_edited(source: Path, target: Path, values: Mapping[str, object]) -> None:
     """Copy a settings file with some values replaced, keeping the operator's other edits."""
-    text = source.read_text(encoding="utf-8")
-    expected = parse_toml(text)
+    document = tomlkit.parse(source.read_text(encoding="utf-8-sig"))
     for path, value in values.items():
         section, key = path.split(".")
-        expected.setdefault(section, {})[key] = value
-        line = f"{key} = {_toml(value)}".replace("\\", r"\\")
-        text = re.sub(rf"(?m)^[ \t]*{key}[ \t]*=.*$", line, text, count=1)
-        try:
-            is_edited = parse_toml(text) == expected
-        except ValueError:
-            is_edited = False
-        if not is_edited:
-            raise ProvisionError(f"{source}: write {path} as one line `{key} = ...` in [{section}]")
+        document.setdefault(section, {})[key] = _toml(value)
     target.parent.mkdir(exist_ok=True)
-    target.write_text(text, encoding="utf-8")
+    target.write_text(document.as_string(), encoding="utf-8")
 
 
 def _settings(name: str, hosts: Mapping[str, Host], config_dir: Path, data_dir: Path) -> str:
     host = hosts[name]
-    return f"""[node]
-name = "{name}"
-peers = {_toml({peer: other.raft for peer, other in hosts.items()})}
-raft_bind = "{host.bind}:{host.port + 1}"
+    files = {
+        "peer_ca": "ca.pem",
+        "peer_certificate": f"{name}.pem",
+        "peer_key": f"{name}.key",
+        "api_ca": "api-ca.pem",
+        "api_certificate": "api.pem",
+        "api_key": "api.key",
+        "tokens_file": "tokens.toml",
+    }
+    return tomlkit.dumps(
+        {
+            "node": {
+                "name": name,
+                "peers": _toml({peer: other.raft for peer, other in hosts.items()}),
+                "raft_bind": f"{host.bind}:{host.port + 1}",
+            },
+            "api": {"bind": f"{host.bind}:{host.port}", "advertised_url": host.url},
+            "storage": {"dir": str(data_dir)},
+            "security": {key: str(config_dir / file) for key, file in files.items()},
+        }
+    )
 
-[api]
-bind = "{host.bind}:{host.port}"
-advertised_url = "{host.url}"
 
-[storage]
-dir = {_toml(data_dir)}
-
-[security]
-peer_ca = {_toml(config_dir / "ca.pem")}
-peer_certificate = {_toml(config_dir / f"{name}.pem")}
-peer_key = {_toml(config_dir / f"{name}.key")}
-api_ca = {_toml(config_dir / "api-ca.pem")}
-api_certificate = {_toml(config_dir / "api.pem")}
-api_key = {_toml(config_dir / "api.key")}
-tokens_file = {_toml(config_dir / "tokens.toml")}
-"""
-
-
-def _toml(value: object) -> str:
-    """Format a table of members, or anything else as a string."""
-    if isinstance(value, dict):
-        pairs = (f"{_toml(key) if '.' in key else key} = {_toml(value[key])}" for key in value)
-        return f"{{ {', '.join(pairs)} }}"
-    return orjson.dumps(str(value)).decode()  # TOML accepts JSON's escapes
+def _toml(value: object) -> object:
+    """Keep a table of members on one line."""
+    if not isinstance(value, dict):
+        return value
+    table = tomlkit.inline_table()
+    table.update(value)
+    return table

@@ -7,6 +7,7 @@ writes the files for a node on a new host.
 """
 
 import contextlib
+import re
 import shutil
 import subprocess
 from pathlib import Path
@@ -145,15 +146,24 @@ def test_a_damaged_folder_changes_nothing(capsys, arguments, damaged_file, repla
     assert read_files() == before
 
 
-# `cert issue` edits the `peers` line of each node.toml as text. A quoted key is valid TOML, but the
-# command does not recognize it.
-def test_settings_in_another_layout_are_not_rewritten(capsys):
+@pytest.mark.parametrize("layout", ["quoted key", "section", "windows"])
+def test_settings_in_another_layout_are_edited_and_keep_their_comments(layout):
     path = Path("cluster/n3/node.toml")
-    path.write_text(path.read_text().replace("peers =", '"peers" ='))
-    before = read_files()
-    assert run_cert("issue n2 b.example") == 1
-    assert "write node.peers as one line" in capsys.readouterr().err
-    assert read_files() == before
+    before = load_settings(path, {})
+    text = f"# ours\n{path.read_text()}"
+    if layout == "section":
+        peers = "".join(f'{name} = "{raft}"\n' for name, raft in before.node.peers.items())
+        text = re.sub(r"peers = .*\n", "", text) + f"[node.peers]\n{peers}"
+    elif layout == "windows":
+        text = "\ufeff" + text.replace("\n", "\r\n")
+    else:
+        text = text.replace("peers =", '"peers" =')
+    path.write_bytes(text.encode())
+    assert run_cert("issue n2 b.example") == 0
+    after = load_settings(path, {})
+    assert after.node.peers == {**before.node.peers, "n2": "b.example:7071"}
+    assert (after.api, after.security) == (before.api, before.security)
+    assert path.read_text().startswith("# ours\n")
 
 
 def test_a_kubernetes_folder_is_renewed(capsys):

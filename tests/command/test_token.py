@@ -176,6 +176,7 @@ def test_the_entry_is_added_wherever_a_file_has_its_tokens(tmp_path):
     texts = [
         SAMPLE,
         CERTIFICATES,
+        "tokens = {}\n",
         f"# see [tokens]\n[tokens]\n{CERTIFICATES}",
         f"\ufeff[ tokens ]  # ours\n{CERTIFICATES}".replace("\n", "\r\n"),
         f"{CERTIFICATES}[tokens]",
@@ -186,7 +187,7 @@ def test_the_entry_is_added_wherever_a_file_has_its_tokens(tmp_path):
         path = tmp_path / str(number)
         store = read_tokens(str(path))
         assert store.find_token((tmp_path / "secret").read_text().strip(), NOW_MS)
-        assert store.labels == parse_tokens(text).labels | {"new"}
+        assert store.labels == parse_tokens(text.lstrip("\ufeff")).labels | {"new"}
         assert stat.S_IMODE(path.stat().st_mode) == 0o640
 
 
@@ -195,9 +196,8 @@ def test_the_entry_is_added_wherever_a_file_has_its_tokens(tmp_path):
     [
         (SAMPLE.replace('"wall"', "new"), "already has the label"),
         ("[node]\n", "node: unknown"),
-        ("tokens = {}\n", "omit --add-to"),
     ],
-    ids=["label", "other_file", "inline_table"],
+    ids=["label", "other_file"],
 )
 def test_nothing_is_written_if_one_file_cannot_take_the_entry(tmp_path, capsys, text, error):
     with pytest.raises(SystemExit, match="2"):

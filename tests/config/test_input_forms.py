@@ -11,7 +11,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from coordinator.api.auth.tokens import TokenFileError, parse_tokens
+from coordinator.api.auth.tokens import TokenFileError, parse_tokens, read_tokens
 from coordinator.config.environment import misspelled_variables
 from coordinator.config.policy import PolicyFields
 from coordinator.config.settings import SettingsError, load_settings, parse_settings
@@ -30,7 +30,9 @@ def test_line_endings_and_byte_order_mark_do_not_matter(tmp_path, newline, bom):
     saved.write_text(bom + original.read_text(), encoding="utf-8", newline=newline)
     assert load_settings(saved, environ={}) == load_settings(original, environ={})
     tokens = (CONFIGS / "tokens.toml").read_text()
-    assert vars(parse_tokens(bom + tokens.replace("\n", newline))) == vars(parse_tokens(tokens))
+    saved.write_text(bom + tokens, encoding="utf-8", newline=newline)
+    saved.chmod(0o600)
+    assert vars(read_tokens(str(saved))) == vars(parse_tokens(tokens))
 
 
 def test_choices_ignore_case_and_numbers_may_be_quoted():
@@ -49,6 +51,11 @@ def test_choices_ignore_case_and_numbers_may_be_quoted():
         (POLICY + 'lease_ttl_s = "1m30"', "must be seconds or a duration"),
         (POLICY + 'lease_ttl_s = "2h"', "<= 3600"),
         ('[limits]\nsuspects_per_s = "1m"', "expected float"),
+        ("[security]\ninsecure = True", "write true instead of True"),
+        ("[security]\ninsecure = NO  # for now", "write false instead of NO"),
+        (POLICY + "lease_ttl_s = 20s", 'write the duration in quotes: "20s"'),
+        (POLICY + "lease_ttl_s = 1.5 min\n", 'write the duration in quotes: "1.5 min"'),
+        (POLICY + "balancer = { load_cost = 1, cooldown_s = 1h30m }", 'in quotes: "1h30m"'),
         ("[log]\nlevel = INFO", "put text in double quotes"),
         ('[limits]\nconnections = "0"', "limits.connections: expected int"),
         ('[limits]\nconnections = "1.000"', "limits.connections: expected int"),
@@ -80,15 +87,15 @@ def test_syntax_errors_do_not_quote_a_misplaced_secret(text):
     ("path", "in_toml", "value"),
     [
         ("lease_ttl_s", '"20s"', 20),
-        ("lease_ttl_s", "1m30s", 90),
+        ("lease_ttl_s", '"1m30s"', 90),
         ("heartbeat_interval_s", '"500 ms"', 0.5),
-        ("heartbeat_interval_s", "500000\N{MICRO SIGN}s", 0.5),
+        ("heartbeat_interval_s", '"500000\N{MICRO SIGN}s"', 0.5),
         ("balancer.cooldown_s", '"1h30m"', 5400),
         ("mass_failure_hold_s", '"2 minutes"', 120),
         ("mass_failure_hold_s", '"Forever"', "forever"),
         ("balancer.mode", '"Dry-Run"', "dry_run"),
         ("balancer.mode", "false", "off"),
-        ("handoff.warmup", "True", True),
+        ("handoff.warmup", '"True"', True),
         ("handoff.warmup", "1", True),
         ("handoff.warmup", '"no"', False),
     ],

@@ -10,7 +10,7 @@ import pytest
 from coordinator.config.settings import (
     parse_settings,
 )
-from coordinator.runtime.addresses import is_loopback
+from shard_coordinator._support.parsing.hosts import is_loopback
 from tests.config.parsing import MINIMAL, assert_has_error, parse_errors
 
 

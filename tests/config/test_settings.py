@@ -18,7 +18,7 @@ from coordinator.config.settings import (
 )
 from coordinator.core.model.policy import BalancerMode
 from coordinator.core.model.types import NamespaceKind
-from coordinator.runtime.addresses import split_address
+from shard_coordinator._support.parsing.hosts import split_address
 from tests.config.parsing import MINIMAL, assert_has_error, parse_errors
 
 

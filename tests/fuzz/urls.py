@@ -7,8 +7,8 @@ from typing import Any, Final
 from urllib.parse import quote
 
 from coordinator.config.settings import url_error
-from coordinator.runtime.addresses import split_address, split_address_lenient
 from shard_coordinator._support.connection.endpoints import normalize_url, parse_endpoints
+from shard_coordinator._support.parsing.hosts import split_address
 from shard_coordinator.asgi.link.addresses import (
     PeerAddress,
     WorkerAddress,
@@ -66,10 +66,8 @@ def fuzz_endpoints(data: bytes) -> None:
         normalize_url(text)  # the kit can use every URL that a node may advertise
     for start in ("http://", ""):
         check_password_is_hidden(parse_endpoints, f"{start}app:{text}{SECRET}@node:7070")
-    parsed_or_none(split_address_lenient, text)
     if (address := parsed_or_none(split_address, text)) is not None:
         assert 1 <= address[1] <= 65535
-        assert split_address_lenient(text)[1] == address[1]
 
 
 def fuzz_worker_address(data: bytes) -> None:

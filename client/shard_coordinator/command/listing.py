@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from shard_coordinator._support.parsing.keys import find_table_line
+from shard_coordinator._support.parsing.text import decode_text, line_of
 from shard_coordinator._support.user_code.child_processes import kits_own_child
 
 _log: Final = logging.getLogger("shard_coordinator.command")
@@ -120,12 +121,10 @@ def _split_failures(output: bytes) -> tuple[bytes, set[_Failure]]:
 
 def parse_output(output: bytes, shell_command: str) -> list[_Row]:
     """Read lines of a key, and an optional version after a tab. Raises ValueError for a table."""
-    is_utf16 = output.startswith((b"\xff\xfe", b"\xfe\xff"))
     try:
-        text = output.decode("utf-16" if is_utf16 else "utf-8-sig")
+        text = decode_text(output)
     except UnicodeDecodeError as error:
-        number = output.count(b"\n", 0, error.start) + 1
-        raise ValueError(f"line {number} of --shards-from is not UTF-8") from None
+        raise ValueError(f"line {line_of(error)} of --shards-from is not UTF-8") from None
     lines = [line for line in map(str.strip, text.replace("\r", "\n").split("\n")) if line]
     if lines and (decoration := _find_decoration(lines, shell_command)):
         raise ValueError(

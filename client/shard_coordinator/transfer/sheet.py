@@ -3,7 +3,6 @@
 Anything ambiguous raises `BadFile` with the row.
 """
 
-import codecs
 import csv
 import gzip
 import io
@@ -16,6 +15,7 @@ from math import fsum, isclose
 from typing import BinaryIO, Final, NamedTuple
 
 from shard_coordinator._support.parsing.keys import BORDER_LINES_MAX, find_table_line
+from shard_coordinator._support.parsing.text import decode_text, line_of
 from shard_coordinator.errors import BadFile
 from shard_coordinator.transfer import cells
 
@@ -24,10 +24,6 @@ HEADER_ROWS_MAX: Final = 30
 """The header must be among this many first rows. Those above it are titles."""
 _ALIASES: Final = {"shard": "key", "shard_key": "key", "owner": "executor"}
 _ROUNDED: Final = re.compile(r"[0-9](?:[.,][0-9]+)?E\+[0-9]+")
-_ENCODINGS: Final = (
-    ((codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE), "utf-32"),
-    ((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE), "utf-16"),
-)
 
 
 class NoHeaderError(BadFile):
@@ -82,7 +78,7 @@ class Sheet:
 
 
 def read_text(file: BinaryIO, name: str) -> str:
-    """Decompress and decode a file. Legacy encodings are refused, as a guess would change keys."""
+    """Decompress and decode a file."""
     data = file.read(BYTES_MAX + 1)
     if data.startswith(b"\x1f\x8b"):
         try:
@@ -93,12 +89,11 @@ def read_text(file: BinaryIO, name: str) -> str:
         raise BadFile(f"{name} is larger than 1 GiB: split it")
     if data.startswith((b"PK\x03\x04", b"\xd0\xcf\x11\xe0")):
         raise BadFile(f'{name} is a workbook or an archive: save it as "CSV UTF-8"')
-    encoding = next((known for marks, known in _ENCODINGS if data.startswith(marks)), "utf-8")
     try:
-        return data.decode(encoding).lstrip("\ufeff").removesuffix("\x1a")
+        return decode_text(data).removesuffix("\x1a")
     except UnicodeDecodeError as error:
-        line = len(data[: error.start + 1].splitlines())
-        raise BadFile(f'{name}, row {line}: not valid UTF-8; save it as "CSV UTF-8"') from None
+        advice = 'not valid UTF-8; save it as "CSV UTF-8"'
+        raise BadFile(f"{name}, row {line_of(error)}: {advice}") from None
 
 
 def column_name(text: str) -> str:

@@ -148,7 +148,7 @@ def read_tokens(path: str) -> TokenStore:
     except SecureFileError as error:
         raise TokenFileError((str(error),)) from None
     try:
-        return parse_tokens(data.decode("utf-8"))
+        return parse_tokens(data.decode("utf-8-sig"))
     except UnicodeDecodeError:
         raise TokenFileError((f"{path} is not UTF-8",)) from None
     except TokenFileError as error:

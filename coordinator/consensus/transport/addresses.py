@@ -15,7 +15,7 @@ import orjson
 
 from coordinator.consensus.base.adapter import logger
 from coordinator.consensus.base.codec import Malformed
-from coordinator.runtime.addresses import split_address_lenient
+from shard_coordinator._support.parsing.hosts import split_address
 
 Moved = Mapping[str, tuple[int, str]]
 """Member name -> (revision of the move, new address)."""
@@ -128,7 +128,7 @@ def decode_members(claimed: object) -> MemberList:
             raise Malformed("member names and addresses must be short, printable strings")
     try:
         for address in addresses.values():
-            split_address_lenient(address)
+            split_address(address)
     except ValueError as error:
         raise Malformed("a member's address must be host:port") from error
     return MemberList(revision, addresses)

@@ -14,7 +14,7 @@ from typing import Final
 from coordinator.consensus.transport.connection import Link, LinkOwner
 from coordinator.consensus.transport.peers import KnownPeers
 from coordinator.consensus.transport.resolver import Resolver
-from coordinator.runtime.addresses import split_address_lenient
+from shard_coordinator._support.parsing.hosts import split_address
 
 WARN_AFTER_S: Final = 10.0
 """How long a peer may be unreachable without a warning, as while all nodes start or stop."""
@@ -54,7 +54,7 @@ class Dialler:
                 # Without a majority, nobody may be left to report that a moved member was edited.
                 is_isolated = (len(self._up) + 1) * 2 <= len(self._peers.members.addresses)
                 listed = addresses.alternative(self._peer) if is_second and is_isolated else None
-                host, port = split_address_lenient(listed or addresses.lookup(self._peer))
+                host, port = split_address(listed or addresses.lookup(self._peer))
                 resolver = self._resolver(host, is_alternative=listed is not None)
                 if await self._hold_link(resolver, port) > policy.redial_max_s:
                     delay_s = shortest_s
@@ -85,7 +85,7 @@ class Dialler:
         try:
             while not link.closed.done():
                 # The peer's hello may have reported a move to another name.
-                host, _ = split_address_lenient(self._peers.addresses.lookup(self._peer))
+                host, _ = split_address(self._peers.addresses.lookup(self._peer))
                 self._resolver(host, is_alternative=False).refresh()
                 await asyncio.wait([link.closed], timeout=REFRESH_EVERY_S)
         finally:

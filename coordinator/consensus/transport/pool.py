@@ -32,8 +32,9 @@ from coordinator.consensus.transport.handshake import Hello, Rejection
 from coordinator.consensus.transport.peers import KnownPeers
 from coordinator.consensus.transport.streams import Multiplexer, Services
 from coordinator.consensus.transport.tls import RELOAD_INTERVAL_S, Certificates, TlsSession
-from coordinator.runtime.addresses import is_loopback, listen_host, split_address_lenient
+from coordinator.runtime.addresses import listen_host
 from coordinator.runtime.expiry import Expiry
+from shard_coordinator._support.parsing.hosts import is_loopback, split_address
 
 PING: Final = pack({"type": "ping"})
 
@@ -106,7 +107,7 @@ class LinkPool:
         if not self.config.listens:
             return
         address = self.config.raft_bind or self.config.peers[self.config.name]
-        host, port = split_address_lenient(address)
+        host, port = split_address(address)
         if self.policy.certificates is not None:
             self._certificates = Certificates(self.policy.certificates, self.config.name)
         elif self.policy.is_loopback_only and not is_loopback(host):

@@ -133,7 +133,7 @@ def test_certificate_must_match_exactly_one_entry():
         ),
         ("[certificates]\na = { role = 'viewer', sha256 = '' }", "certificates.a.sha256: unknown"),
         ("", "is empty"),
-        ("\ufeff# rendered by a tool\n\n", "is empty"),
+        ("# rendered by a tool\n\n", "is empty"),
         (file_with_field("namespaces = []"), "tokens.a.namespaces: is empty"),
         (file_with_field("executors = []"), "tokens.a.executors: is empty"),
         (file_with_field("hosts = []"), "tokens.a.hosts: is empty"),

@@ -150,9 +150,9 @@ def test_profile_values_are_read_like_flags(write_config, monkeypatch):
     assert ["b", "7070"] in run_shardctl("profile", "list").rows
 
 
-def test_a_profile_file_may_deviate_from_strict_toml(write_config):
-    # CR line ends, a dash in a key, an unquoted duration, and other capitalisation.
-    text = '[profiles.a]\rrequest-timeout = 1m\rno_header = True\routput = "JSON"'
+def test_a_profile_file_may_vary_in_harmless_ways(write_config):
+    # A byte order mark, CR line ends, a dash in a key, and other capitalisation.
+    text = '\ufeff[profiles.a]\rrequest-timeout = "1m"\rno_header = "True"\routput = "JSON"'
     write_config(text)
     result = run_shardctl("profile", "show", "--profile", "a").json
     assert (result["request_timeout"]["value"], result["no_header"]["value"]) == (60, True)

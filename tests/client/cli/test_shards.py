@@ -89,7 +89,8 @@ async def test_an_unknown_shard_is_reported_and_not_created(shardctl):
 
 async def test_piped_keys_are_declared_listed_in_natural_order_and_deleted(shardctl, monkeypatch):
     # The argument "-" reads keys from stdin, here "room 10", "room 2" (twice) and "z".
-    monkeypatch.setattr("sys.stdin", io.StringIO("\ufeffroom 10\r\n\r\nroom 2 \r\nroom 2\nz"))
+    keys = "room 10\r\n\r\nroom 2 \r\nroom 2\nz".encode("utf-16")
+    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(keys)))
     assert (await shardctl("shard declare a -")).status == 0
     assert "has no keys" in (await shardctl("shard declare -")).err  # stdin is used up
     assert (await shardctl("shard delete a")).status == cli_errors.USAGE  # no --yes

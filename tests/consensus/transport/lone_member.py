@@ -15,7 +15,7 @@ from collections.abc import AsyncIterator
 from coordinator.consensus import ConsensusNode
 from coordinator.consensus.base.codec import FRAME_HEADER_BYTES, pack
 from coordinator.consensus.transport.handshake import Hello, Rejection, decode_hello, encode_hello
-from coordinator.runtime.addresses import split_address_lenient
+from shard_coordinator._support.parsing.hosts import split_address
 from tests.consensus.cluster import Cluster
 from tests.fuzz.corpus import length_prefixed
 from tests.waiting import PATIENCE_S
@@ -70,9 +70,7 @@ class LoneMember:
         self.connections: list[Connection] = []
 
     async def connect(self, tls: ssl.SSLContext | None = None) -> Connection:
-        connection = Connection(
-            *await asyncio.open_connection(*split_address_lenient(self.address))
-        )
+        connection = Connection(*await asyncio.open_connection(*split_address(self.address)))
         self.connections.append(connection)
         if tls is not None:
             await connection.writer.start_tls(tls)

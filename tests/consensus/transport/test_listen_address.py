@@ -9,7 +9,7 @@ import shutil
 import pytest
 
 from coordinator.consensus import ConsensusError
-from coordinator.runtime.addresses import is_loopback, split_address_lenient
+from shard_coordinator._support.parsing.hosts import is_loopback
 from tests.consensus.certs import peer_certificates
 from tests.consensus.cluster import Cluster, running_cluster
 from tests.ports import free_port
@@ -87,11 +87,3 @@ async def test_the_loopback_rule_applies_to_the_listen_address(requested_hosts):
 )
 def test_only_local_addresses_count_as_loopback(host, expected):
     assert is_loopback(host) is expected
-
-
-def test_addresses_have_a_host_and_a_port():
-    assert split_address_lenient("127.0.0.1:7071") == ("127.0.0.1", 7071)
-    assert split_address_lenient("[::1]:7071") == ("::1", 7071)
-    for invalid in ("", "host", ":7071", "host:", "host:x", "host:70000"):
-        with pytest.raises(ValueError, match="host:port"):
-            split_address_lenient(invalid)

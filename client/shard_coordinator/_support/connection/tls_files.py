@@ -9,7 +9,6 @@ certificate that the nodes reject gives way to the previous one.
 """
 
 import base64
-import codecs
 import contextlib
 import functools
 import logging
@@ -40,7 +39,9 @@ _DOUBTFUL: Final = frozenset({None, 403, 429})
 _PEM_BOUNDARY: Final = re.compile(rb"^-.*", re.MULTILINE)
 _PEM_END: Final = re.compile(rb"-----END [A-Z0-9 ]+-----")
 _PEM_CERTIFICATE: Final = re.compile(
-    rb"^-----BEGIN [A-Z0-9 ]*CERTIFICATE-----([^-]*)", re.MULTILINE
+    # OpenSSL skips a byte order mark before each certificate, as joined files have them.
+    rb"^(?:\xef\xbb\xbf)?-----BEGIN [A-Z0-9 ]*CERTIFICATE-----([^-]*)",
+    re.MULTILINE,
 )
 
 
@@ -224,7 +225,7 @@ def _load(paths: _Paths, password: str | None) -> LoadedTls:
     if paths.certificate is not None:
         context.load_cert_chain(paths.certificate, paths.key, password)
     bundle = _content(paths.ca_file or paths.system_ca_file) or b""
-    blocks = _PEM_CERTIFICATE.findall(bundle.replace(codecs.BOM_UTF8, b""))
+    blocks = _PEM_CERTIFICATE.findall(bundle)
     cas = {b"".join(block.split()) for block in blocks}
     return LoadedTls(context, cas, _content(paths.certificate))
 

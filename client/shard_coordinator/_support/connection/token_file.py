@@ -4,7 +4,6 @@ If the file becomes unusable or the nodes reject its new token, the previous tok
 a warning is logged. The token never appears in a log, error or `repr`.
 """
 
-import codecs
 import logging
 import math
 import os
@@ -112,7 +111,7 @@ def _read(path: Path) -> str:
         raise TokenFileError(
             f"the token file {path} has unsafe permissions (mode {mode:04o}); run: chmod 600 {path}"
         )
-    token = Secret(data.removeprefix(codecs.BOM_UTF8).decode("ascii", "replace").strip())
+    token = Secret(data.decode("utf-8-sig", "replace").strip())
     # The token must be a valid header value. Do not put the file's content in the error.
     if len(data) > BYTES_MAX or not token or not token.isascii() or not token.isprintable():
         raise TokenFileError(

@@ -10,6 +10,7 @@ import msgspec
 
 from shard_coordinator import calls
 from shard_coordinator._support.parsing.keys import find_table_line
+from shard_coordinator._support.parsing.text import decode_text, line_of
 from shard_coordinator.cli import failed_stops, job_tables, output
 from shard_coordinator.cli.console import print_data, print_status
 from shard_coordinator.cli.prompts import confirm, yes_option
@@ -44,7 +45,7 @@ HISTORY: Final = output.TableLayout(
 LOOKUPS: Final = output.TableLayout(
     "keys", "shard", tuple(map(output.field_column, ("key", "shard", "state", "executor")))
 )
-STDIN_CHARACTERS_MAX: Final = 1 << 20  # the node's limit for a list of keys
+STDIN_BYTES_MAX: Final = 1 << 20  # the node's limit for a list of keys
 _ERRORS_MAX: Final = 10
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -338,14 +339,14 @@ def _with_stdin(keys: tuple[str, ...]) -> tuple[str, ...]:
     """Replace `-` with the lines of standard input, and drop duplicates."""
     if "-" not in keys:
         return keys
-    try:
-        text = sys.stdin.read(STDIN_CHARACTERS_MAX + 1)
-        text.encode()  # some locales read invalid bytes as surrogates
-    except UnicodeError:
-        raise click.UsageError("standard input is not UTF-8") from None
-    if len(text) > STDIN_CHARACTERS_MAX:
+    data = sys.stdin.buffer.read(STDIN_BYTES_MAX + 1)
+    if len(data) > STDIN_BYTES_MAX:
         raise click.UsageError("standard input exceeds 1 MiB; split the keys into several commands")
-    lines = [key for line in text.removeprefix("\ufeff").splitlines() if (key := line.strip())]
+    try:
+        text = decode_text(data)
+    except UnicodeDecodeError as error:
+        raise click.UsageError(f"line {line_of(error)} of standard input is not UTF-8") from None
+    lines = [key for line in text.splitlines() if (key := line.strip())]
     if not lines:
         raise click.UsageError("standard input has no keys")
     if line := find_table_line(lines):

@@ -2,7 +2,6 @@
 
 import contextlib
 import os
-import re
 import socket
 import threading
 from collections.abc import Callable
@@ -12,24 +11,25 @@ from socketserver import BaseServer
 from typing import Final
 
 from shard_coordinator._support.forks import close_in_children
+from shard_coordinator._support.parsing.hosts import split_address
 from shard_coordinator.executor.health.report import Health
 
 CONNECTIONS_MAX: Final = 16  # a further one ends the oldest, so idle clients cannot fail a probe
 _TIMEOUT_S: Final = 10.0
 _RETRY_S: Final = 0.1
-_PORT_MAX: Final = 65_535
-_ADDRESS: Final = re.compile(r"(?P<host>\[[\w:.%]+\]|[\w.-]*):(?P<port>[0-9]{1,5})")
 
 
 def parse_address(address: object) -> tuple[str, int]:
     """Return the host, which is empty for all interfaces, and the port. Raises ValueError."""
-    match = _ADDRESS.fullmatch(address.strip()) if isinstance(address, str) else None
-    if match is None or not 0 < int(match["port"]) <= _PORT_MAX:
+    text = address.strip() if isinstance(address, str) else ""
+    try:
+        host, port = split_address(f"*{text}" if text.startswith(":") else text)
+    except ValueError:
         raise ValueError(
             "the health address must be like '127.0.0.1:8080', or ':8080' for all interfaces,"
             f" got {address!r}"
-        )
-    return match["host"].strip("[]"), int(match["port"])
+        ) from None
+    return host.removeprefix("*"), port
 
 
 def _listen(host: str, port: int) -> socket.socket:

@@ -1,0 +1,23 @@
+"""Decodes lists of keys and imported files."""
+
+import codecs
+from typing import Final
+
+_ENCODINGS: Final = (
+    ((codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE), "utf-32"),
+    ((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE), "utf-16"),
+)
+
+
+def decode_text(data: bytes) -> str:
+    """Decode UTF-8, or what a byte order mark names, such as the UTF-16 of Excel and PowerShell.
+
+    Raises UnicodeDecodeError for other encodings, because a guess would change keys.
+    """
+    named = (encoding for marks, encoding in _ENCODINGS if data.startswith(marks))
+    return data.decode(next(named, "utf-8-sig"))
+
+
+def line_of(error: UnicodeDecodeError) -> int:
+    """Return the number of the line that could not be decoded."""
+    return len(error.object[: error.start + 1].splitlines())
