@@ -9,6 +9,8 @@ import contextlib
 import functools
 import hashlib
 import importlib
+import os
+import secrets
 import socket
 import ssl
 import time
@@ -18,10 +20,14 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from shard_coordinator._support.secret_values import HiddenFrames
+from shard_coordinator.stored.database.checkpoints import Checkpoints
+from shard_coordinator.stored.database.primary import connect_to_primary
 from shard_coordinator.stored.database.urls import Database, mysql_tls
 
 CONNECT_S: Final = 5
 LOCK_WAIT_S: Final = 1  # on a server, for the few locks that a statement cannot skip
+_STALLED_S: Final = 2 * LOCK_WAIT_S
+_PROGRAM_ID: Final = secrets.token_hex(6)  # process IDs repeat on other machines
 _POSTGRESQL_DEFAULTS: Final = {
     "connect_timeout": CONNECT_S,
     # These notice a server that has vanished without closing the connection.
@@ -49,6 +55,10 @@ Columns = dict[str, type]
 
 class LockedError(Exception):
     """A statement did nothing, because it could not get a lock in time."""
+
+
+class StalledError(Exception):
+    """A statement was not sent, because the server has not finished earlier ones."""
 
 
 class RefusedError(Exception):
@@ -96,6 +106,10 @@ class Connection(abc.ABC):
     def close(self) -> None:
         """Close the connection."""
 
+    def count_stalled(self) -> int:
+        """Return how many statements of this process the server has been running for too long."""
+        return 0
+
     def abort(self) -> None:  # noqa: B027 - most drivers have a timeout of their own
         """End the running statement. Safe in any thread."""
 
@@ -105,6 +119,11 @@ def connect(database: Database, timeout_s: float) -> Connection:
     kinds = {"sqlite": _Sqlite, "postgresql": _Postgresql, "mysql": _Mysql}
     with HiddenFrames():
         return kinds[database.kind](database.options, timeout_s)  # type: ignore[abstract]
+
+
+def _process_comment() -> str:
+    """Return what this process's statements begin with, also for a server behind a pooler."""
+    return f"/* SqlStore {_PROGRAM_ID}-{os.getpid()} */"
 
 
 def _flatten(rows: Sequence[Sequence[object]]) -> list[object]:
@@ -117,14 +136,20 @@ class _Sqlite(Connection):
 
     def __init__(self, options: dict[str, Any], timeout_s: float) -> None:
         self._sqlite3: Final = importlib.import_module("sqlite3")
-        self._connection: Final = self._sqlite3.connect(
-            **options, timeout=CONNECT_S - LOCK_WAIT_S, isolation_level=None, cached_statements=16
+        open_file = functools.partial(
+            self._sqlite3.connect,
+            **options,
+            timeout=CONNECT_S - LOCK_WAIT_S,
+            isolation_level=None,
+            cached_statements=16,
         )
+        self._connection: Final = open_file()
         deadline = time.monotonic() + min(timeout_s, CONNECT_S)
         with contextlib.ExitStack() as on_error:
-            on_error.callback(self.close)
+            on_error.callback(self._connection.close)
             while not self._switch_to_wal(deadline):
                 time.sleep(0.01)
+            self._checkpoints: Final = Checkpoints(self._sqlite3, self._connection, open_file)
             on_error.pop_all()
 
     def _switch_to_wal(self, deadline: float) -> bool:
@@ -137,8 +162,10 @@ class _Sqlite(Connection):
             return False
         return True
 
-    def _run(self, sql: str, arguments: Sequence[object]) -> Any:
+    def _run(self, sql: str, arguments: Sequence[object], *, is_write: bool = False) -> Any:
         try:
+            if is_write:
+                self._checkpoints.run_if_due()
             return self._connection.execute(sql, arguments)
         except self._sqlite3.Error as error:
             name = getattr(error, "sqlite_errorname", "")
@@ -153,7 +180,7 @@ class _Sqlite(Connection):
             raise
 
     def execute(self, sql: str, arguments: Sequence[object] = ()) -> int:
-        return int(self._run(sql, arguments).rowcount)
+        return int(self._run(sql, arguments, is_write=True).rowcount)
 
     def select(self, columns: str, rest: str, arguments: Sequence[object] = ()) -> list[Any]:
         # sqlite3 releases the GIL for each row, and a busy event loop keeps it for milliseconds.
@@ -166,6 +193,7 @@ class _Sqlite(Connection):
         return Rows(sql, _flatten(rows))
 
     def close(self) -> None:
+        self._checkpoints.close()
         self._connection.close()
 
 
@@ -183,13 +211,13 @@ class _Postgresql(Connection):
     def __init__(self, options: dict[str, Any], timeout_s: float) -> None:
         self._psycopg: Final = importlib.import_module("psycopg")
         options = _POSTGRESQL_DEFAULTS | options | {"client_encoding": "utf8"}
-        self._connection: Final = self._psycopg.connect(**options, autocommit=True)
+        self._connection: Final = connect_to_primary(self._psycopg, options)
         # A copy, so that `abort` never meets a number that has been closed and used again.
         self._socket: Final = socket.socket(fileno=socket.dup(self._connection.fileno()))
         self._prepared: dict[str, bytes] | None = {}  # None behind a pooler
         # Set per transaction, so that they hold behind a pooler, and reach none of its other users.
         self._settings = (
-            "SET TRANSACTION ISOLATION LEVEL READ COMMITTED;"
+            f"{_process_comment()} SET TRANSACTION ISOLATION LEVEL READ COMMITTED;"
             f" SET LOCAL lock_timeout = {LOCK_WAIT_S * 1000};"
             f" SET LOCAL statement_timeout = {min(round(timeout_s * 1000), 2**31 - 1)};"
             # The planner would keep a plan that it made while the table was small.
@@ -289,6 +317,17 @@ class _Postgresql(Connection):
         sql = f"ROWS FROM ({sources}) AS w({', '.join(small + large)})"
         return Rows(sql, [msgspec.json.encode(records), *arrays])
 
+    def count_stalled(self) -> int:
+        result = self._run(
+            # Another role may not see the statements of the user.
+            "SET LOCAL ROLE NONE;"  # noqa: S608 - no outside text
+            " SELECT COUNT(*) FROM pg_stat_activity WHERE state = 'active'"
+            f" AND query_start < now() - interval '{_STALLED_S} s'"
+            f" AND query LIKE '{_process_comment()}%'",
+            (),
+        )
+        return int(result.get_value(0, 0))
+
     def close(self) -> None:
         self._connection.close()
         self._socket.close()
@@ -345,6 +384,7 @@ class _Mysql(Connection):
                 error.args = (*error.args[:-1], f"{error.args[-1]}; {_MYSQL_CA_ADVICE}")
             raise
         self._packet_max = 1 << 20
+        self._comment: Final = _process_comment()
         with contextlib.ExitStack() as on_error:
             on_error.callback(self.close)
             self._set_up()
@@ -364,7 +404,7 @@ class _Mysql(Connection):
 
     def _run(self, sql: str, arguments: Sequence[object] = ()) -> Any:
         cursor = self._connection.cursor()
-        statement = cursor.mogrify(sql.replace("?", "%s"), arguments).encode()
+        statement = cursor.mogrify(self._comment + sql.replace("?", "%s"), arguments).encode()
         if len(statement) + _MYSQL_PACKET_OVERHEAD > self._packet_max:
             raise TooLargeError(f"the server's max_allowed_packet is {self._packet_max} bytes")
         try:
@@ -390,6 +430,14 @@ class _Mysql(Connection):
         first = ", ".join(f"? AS {name}" for name in columns)
         others = f" UNION ALL SELECT {', '.join('?' * len(columns))}" * (len(rows) - 1)
         return Rows(f"(SELECT {first}{others}) AS w", _flatten(rows))
+
+    def count_stalled(self) -> int:
+        ((count,),) = self.select(
+            "COUNT(*)",
+            "FROM information_schema.PROCESSLIST WHERE TIME >= ? AND INFO LIKE ?",
+            [_STALLED_S, f"{self._comment}%"],
+        )
+        return int(count)
 
     def close(self) -> None:
         self._connection.close()

@@ -11,6 +11,7 @@ from shard_coordinator.stored.database.databases import (
     Connection,
     LockedError,
     RefusedError,
+    StalledError,
     connect,
 )
 from shard_coordinator.stored.database.table import Table
@@ -64,7 +65,7 @@ class Pool:
                 result = await session.thread.run(lambda: call(self._open(session), deadline))
         except TimeoutError:
             raise TimeoutError(f"the database did not respond within {timeout_s:.0f} s") from None
-        except (LockedError, RefusedError):
+        except (LockedError, RefusedError, StalledError):
             is_usable = session.table is not None
             raise
         else:

@@ -25,6 +25,7 @@ from shard_coordinator.stored.database.databases import (
     DeniedError,
     LockedError,
     RefusedError,
+    StalledError,
     TooLargeError,
 )
 from shard_coordinator.stored.database.pool import Pool
@@ -264,6 +265,8 @@ class SqlBackend:
             if len(writes) > 1:  # SQLite's RAISE(FAIL) keeps the rows before the refused one
                 self._doubt(writes, until=0.0)
             raise
+        except StalledError:  # it was not sent
+            raise
         except BaseException as error:
             # After a timeout or a cancellation, the thread may be about to send it.
             may_be_sent = was_sent or isinstance(error, TimeoutError | asyncio.CancelledError)
@@ -283,7 +286,7 @@ async def _once_more(call: Callable[[], Awaitable[T]]) -> T:
     """Repeat a call that failed quickly, because the server may have closed an idle connection."""
     try:
         return await call()
-    except (TimeoutError, LockedError, RefusedError):
+    except (TimeoutError, LockedError, RefusedError, StalledError):
         raise
     except Exception:  # noqa: BLE001, S110 - the second attempt raises it if it lasts
         pass

@@ -14,7 +14,13 @@ from typing import Any, Final, NamedTuple
 
 from shard_coordinator.fencing.sql import MYSQL_TABLE_OPTIONS, SqlFence, require_table_name
 from shard_coordinator.fencing.tokens import Token
-from shard_coordinator.stored.database.databases import Columns, Connection, LockedError
+from shard_coordinator.stored.database.databases import (
+    Columns,
+    Connection,
+    LockedError,
+    StalledError,
+)
+from shard_coordinator.stored.database.key_columns import require_exact_keys
 from shard_coordinator.stored.database.urls import Database
 
 _FENCE_COLUMNS: Final[Columns] = {"ns": str, "shard": str, "fence": int}
@@ -31,6 +37,7 @@ _FENCE_OF_W: Final = "f.namespace = w.ns AND f.shard = w.shard"
 _ROW_OF_W: Final = "s.namespace = w.ns AND s.state_key = w.name"
 _ROW_IS_SEEN: Final = "s.version = w.seen_version AND s.epoch = w.seen_epoch"
 _NOBODY: Final = Token("", "", 0)  # no shard has an empty name
+_STALLED_MAX: Final = 3
 
 
 class Row(NamedTuple):
@@ -86,9 +93,11 @@ class Table:
         self._kind: Final = database.kind
         self._name: Final = name
         self._clock_offset_s = 0.0  # from this process's monotonic time to the server's time
+        self._may_write = False
         for table, create in (("shard_fence", SqlFence().schema), (name, schema(database, name))):
             self._create(table, create)
         self.read([Read(_NOBODY, "")])
+        require_exact_keys(connection, database, {name: "state_key", "shard_fence": "shard"})
 
     def _create(self, table: str, create: str) -> None:
         # Look first, because the user may not be allowed to create tables. Look again after an
@@ -108,6 +117,25 @@ class Table:
         except Exception:  # noqa: BLE001 - each driver has its own class
             return False
         return True
+
+    def _require_no_stall(self) -> None:
+        """Refuse the first write of a connection while earlier writes are stalled on the server.
+
+        A commit that waits for a standby ignores its timeout and a closed socket, so each retry
+        would leave another server process behind. Cancelling it would commit without the standby.
+        The server is asked, because only it knows when they end, and a new primary has none.
+        """
+        if self._may_write:
+            return
+        count = 0
+        with contextlib.suppress(Exception):  # the user may not be allowed to list statements
+            count = self._connection.count_stalled()
+        if count >= _STALLED_MAX:
+            raise StalledError(
+                f"the database has not finished {count} earlier writes of this process;"
+                " its commits may be waiting for a synchronous standby, or for its disk"
+            )
+        self._may_write = True
 
     def probe(self, deadline: float) -> None:
         """Raise unless the table can be read and written."""
@@ -144,6 +172,7 @@ class Table:
 
     def raise_fences(self, tokens: Iterable[Token]) -> None:
         """Keep the former owners of these shards out. It waits for their writes in progress."""
+        self._require_no_stall()
         highest = {(t.namespace, t.key): t for t in sorted(tokens, key=_columns)}
         w = self._connection.rows(_FENCE_COLUMNS, [_columns(token) for token in highest.values()])
         if self._kind == "mysql":
@@ -164,6 +193,7 @@ class Table:
 
         Returns how many rows were changed. Unless all were, it also returns what it then finds.
         """
+        self._require_no_stall()
         count = 0
         with contextlib.suppress(LockedError):
             if writes[0].new is None:
