@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import enum
 import functools
 import os
 import signal
@@ -15,7 +16,15 @@ from typing import Any, Final
 from shard_coordinator._support.signals import DUPLICATE_S
 
 _is_in_shard: Final = ContextVar("is_in_shard", default=False)
-_DELAYS: Final = "delays_exit_signals"  # marks a handler, for a second middleware that wraps it
+_TREATMENT: Final = "exit_signal_treatment"  # a wrapper's attribute, for a second middleware
+
+
+class _Treatment(enum.Enum):
+    """When a wrapper gives its signal to the handler that it wraps."""
+
+    DELAYED = enum.auto()  # at `release`
+    HELD = enum.auto()  # at `stop_server`
+    IMMEDIATE = enum.auto()
 
 
 class ExitSignals:
@@ -49,7 +58,7 @@ class ExitSignals:
             for number in (signal.SIGTERM, signal.SIGINT):
                 self._wrap(number, has_lifespan=has_lifespan)
             on_hangup = signal.getsignal(signal.SIGHUP)
-            if on_hangup is signal.SIG_DFL or getattr(on_hangup, _DELAYS, False):
+            if on_hangup is signal.SIG_DFL or _treatment_of(on_hangup) is _Treatment.DELAYED:
                 self._wrap(signal.SIGHUP, has_lifespan=has_lifespan)
 
     def stop_server(self) -> None:
@@ -77,9 +86,7 @@ class ExitSignals:
         original: Any = signal.getsignal(number)
         if original in (None, signal.SIG_IGN):
             return
-        delays = not has_lifespan or not callable(original) or getattr(original, _DELAYS, False)
-        # Of several middlewares, only the first holds the signal, so that all leave at once.
-        holds = number == signal.SIGTERM and not hasattr(original, _DELAYS)
+        treatment = _choose_treatment(number, original, has_lifespan=has_lifespan)
 
         # Libraries find the server through `__self__`.
         @functools.wraps(original, assigned=("__self__", "__module__"), updated=())
@@ -87,9 +94,9 @@ class ExitSignals:
             if os.getpid() != self._pid:
                 self._handle_in_child(number, frame)
             elif not self._is_duplicate(number):
-                self._handle(number, frame, delays=delays, holds=holds)
+                self._handle(number, frame, treatment)
 
-        setattr(handle, _DELAYS, delays)
+        setattr(handle, _TREATMENT, treatment)
         self._handlers[number] = original, handle
         signal.signal(number, handle)
 
@@ -101,7 +108,7 @@ class ExitSignals:
             return False
         return number == signal.SIGINT and now < self._first_at + DUPLICATE_S
 
-    def _handle(self, number: int, frame: FrameType | None, *, delays: bool, holds: bool) -> None:
+    def _handle(self, number: int, frame: FrameType | None, treatment: _Treatment) -> None:
         if self._is_released:
             self._pass_on(number, frame)
             return
@@ -109,9 +116,9 @@ class ExitSignals:
             self._loop.call_soon_threadsafe(self._notify)
         is_forced = number == signal.SIGINT and number in self._delayed
         can_wait = self._loop.is_running() and not is_forced
-        if can_wait and delays:
+        if can_wait and treatment is _Treatment.DELAYED:
             self._delayed.add(number)
-        elif can_wait and holds and self._may_hold:
+        elif can_wait and treatment is _Treatment.HELD and self._may_hold:
             self.is_holding = True
         else:
             self._pass_on(number, frame)
@@ -130,6 +137,21 @@ class ExitSignals:
         else:
             signal.signal(number, original)
             signal.raise_signal(number)
+
+
+def _treatment_of(handler: object) -> _Treatment | None:
+    """Return None unless the handler is the wrapper of another middleware."""
+    return getattr(handler, _TREATMENT, None)
+
+
+def _choose_treatment(number: int, original: object, *, has_lifespan: bool) -> _Treatment:
+    inner = _treatment_of(original)
+    if not has_lifespan or not callable(original) or inner is _Treatment.DELAYED:
+        return _Treatment.DELAYED
+    # Of several middlewares, only the first holds the signal, so that all leave at once.
+    if number == signal.SIGTERM and inner is None:
+        return _Treatment.HELD
+    return _Treatment.IMMEDIATE
 
 
 def let_children_be_terminated() -> None:

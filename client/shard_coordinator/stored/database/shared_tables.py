@@ -4,6 +4,7 @@ The stores do not know each other, so the record of who uses a table is global.
 """
 
 import logging
+from collections import OrderedDict
 from collections.abc import Collection
 from dataclasses import dataclass, field
 from typing import Final
@@ -21,7 +22,16 @@ class _Sharing:
     """The stores that have opened one shard on one table."""
 
     keys_in_memory: dict["TableUser", Collection[str]] = field(default_factory=dict)
-    user_of_key: dict[str, "TableUser"] = field(default_factory=dict)  # least recently used first
+    user_of_key: OrderedDict[str, "TableUser"] = field(default_factory=OrderedDict)
+    """The least recently used key is first."""
+
+    def record_use(self, key: str, user: "TableUser") -> "TableUser":
+        """Remember the key among the recent ones, and return the store that used it first."""
+        first = self.user_of_key.setdefault(key, user)
+        self.user_of_key.move_to_end(key)
+        if len(self.user_of_key) > _KEYS_MAX:
+            self.user_of_key.popitem(last=False)
+        return first
 
 
 _sharings: Final[dict[tuple[Shard, object], _Sharing]] = {}
@@ -57,9 +67,6 @@ class TableUser:
         sharing = _sharings.get((shard, self._table))
         if sharing is None or len(sharing.keys_in_memory) == 1:
             return
-        user = sharing.user_of_key.pop(key, self)
-        sharing.user_of_key[key] = user
-        if len(sharing.user_of_key) > _KEYS_MAX:
-            del sharing.user_of_key[next(iter(sharing.user_of_key))]
-        if user is not self and user in sharing.keys_in_memory:
+        first = sharing.record_use(key, self)
+        if first is not self and first in sharing.keys_in_memory:
             raise ValueError(f"two SqlStores would keep key {key!r} in one row; {_HINT}")
