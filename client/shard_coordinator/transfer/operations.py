@@ -185,6 +185,8 @@ async def _plan(
     removed, changes = await _compare(
         send, view, copy, replace=replace, dry_run=dry_run, keeps_shards=keeps_shards
     )
+    if view.executors and not (view.recovering or becomes_standby):
+        changes = [msgspec.structs.replace(one, is_in_service=True) for one in changes]
     if kept_fields:
         change = "keep these policy fields, because failover is paused; restore again afterwards"
         changes.append(

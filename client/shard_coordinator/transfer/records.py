@@ -48,6 +48,7 @@ class Difference(Struct, frozen=True):
     count: int
     items: list[str]  # the first 1,000
     is_destructive: bool  # it overwrites or removes something, or stops or moves shards
+    is_in_service: bool = False  # executors run the namespace, and it does not become a standby
 
 
 class BackupSummary(Struct, frozen=True):

@@ -12,6 +12,7 @@ import pytest
 
 from shard_coordinator.cli import errors as cli_errors
 from tests.client.cli_run import FakeTerminal
+from tests.waiting import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
@@ -65,7 +66,7 @@ async def prepare_destructive_restore(shardctl, namespace, folder):
         pytest.param(io.StringIO(), "", 0, False, id="no terminal"),
     ],
 )
-async def test_only_a_terminal_asks_before_a_destructive_restore(
+async def test_only_a_terminal_asks_before_it_overwrites_a_namespace_without_executors(
     shardctl, namespace, tmp_path, monkeypatch, stdin, *, option, status, keeps_pool
 ):
     restore = await prepare_destructive_restore(shardctl, namespace, tmp_path)
@@ -76,6 +77,24 @@ async def test_only_a_terminal_asks_before_a_destructive_restore(
     assert result.err.count(f"! {namespace}: delete pools: eu\n") == 1
     has_pool = (await shardctl("pool show eu")).status == 0
     assert has_pool == keeps_pool
+
+
+async def test_a_script_needs_yes_to_overwrite_a_namespace_in_service(
+    shardctl, new_executor, operator, namespace, *, tmp_path, monkeypatch
+):
+    monkeypatch.setattr("sys.stdin", io.StringIO())
+    await operator.declare_shards(namespace, ["a"])
+    async with new_executor("e1") as executor:
+        await until(executor.running)
+        restore = await prepare_destructive_restore(shardctl, namespace, tmp_path)
+        refused = await shardctl(restore)
+        assert refused.status == cli_errors.USAGE
+        assert f"executors run {namespace}. Confirmation required: pass --yes" in refused.err
+        assert (await shardctl("pool show eu")).status == 0
+        assert (await shardctl(f"{restore} --dry-run")).status == 0
+        assert (await shardctl(f"{restore} --yes")).status == 0
+        assert (await shardctl("pool show eu")).status == cli_errors.NOT_FOUND
+        assert (await shardctl(restore)).status == 0  # nothing is destructive any more
 
 
 async def test_a_restore_is_refused_if_the_namespace_changes_during_the_prompt(

@@ -154,7 +154,7 @@ def plan_restore(cluster, file, *, replace):
         elif fact.subject in {"drain", "cordon", "pause"}:
             # This action is in force and stays so, with its current expiry, not the saved one.
             effect.pop(fact, None)
-    return Plan(f"{file} --replace" if replace else file, effect)
+    return Plan(f"{file} --yes --replace" if replace else f"{file} --yes", effect)
 
 
 def is_cleared_by_restore(fact: Fact, *, replace):

@@ -86,13 +86,14 @@ async def restore(
     """Restore all namespaces of a backup. Safe to repeat after an interruption.
 
     Policies are replaced. Shards, pins, parks, drains and cordons are added. The differences are
-    listed first, and a terminal asks before destructive ones.
+    listed first, and a terminal asks before destructive ones. Without a terminal, those need --yes
+    if executors run their namespace.
     """
     context = click.get_current_context()
     sources = [c.get_parameter_source("namespace") for c in (context, context.find_root())]
     if ParameterSource.COMMANDLINE in sources and not only:
         raise click.UsageError("-n does not limit a restore: use --only")
-    asks = has_terminal() and not (yes or session.is_dry_run)
+    asks = not (yes or session.is_dry_run)
     with _report_failure(session, "shards") as on_progress, _file_errors("read", file):
         run = partial(
             session.operator.restore_backup,
@@ -106,7 +107,7 @@ async def restore(
         try:
             summary = await run(review=partial(_review, asks=asks))
         except _ConfirmationNeededError as needed:
-            confirm("The changes marked with ! are destructive.", "restore", skip=False)
+            confirm(_describe_destruction(needed.args[0]), "restore", skip=False)
             summary = await run(review=partial(_require_shown, needed.args[0]))
     _report(session, f"{'would restore' if session.is_dry_run else 'restored'} {file}", summary)
 
@@ -122,8 +123,16 @@ def _review(differences: list[Difference], *, asks: bool) -> None:
         print_status(f"{mark} {difference.namespace}: {difference.change}{names}")
     if not differences:
         print_status("no differences, except for loads, preferred owners and epochs")
-    if asks and any(difference.is_destructive for difference in differences):
+    # A script may keep a standby, or fill a new cluster, without --yes.
+    guarded = (one for one in differences if one.is_in_service or has_terminal())
+    if asks and any(difference.is_destructive for difference in guarded):
         raise _ConfirmationNeededError(differences)
+
+
+def _describe_destruction(differences: list[Difference]) -> str:
+    names = sorted({d.namespace for d in differences if d.is_destructive and d.is_in_service})
+    running = f", and executors run {_names(names, len(names))}" if names else ""
+    return f"The changes marked with ! are destructive{running}."
 
 
 def _require_shown(shown: list[Difference], differences: list[Difference]) -> None:
