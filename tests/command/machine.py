@@ -1,7 +1,7 @@
 """A machine of its own for tests of the default `local://` node, which needs root and Linux.
 
 All default clients of a user find each other, through `/tmp` and abstract sockets. The processes of
-a `Machine` therefore get another `/tmp` and their own network namespace.
+a `Machine` therefore get another `/tmp` and `/var/tmp`, and their own network namespace.
 """
 
 import asyncio
@@ -70,9 +70,11 @@ class Machine:
         self.processes = []
 
     async def start(self, *argv, tmp="tmp", hostname="first", source=ROOT, **variables):
-        """Start Python. Processes with the same `tmp` see the same files in `/tmp`."""
+        """Start Python. Processes with the same `tmp` see the same temporary folders."""
         private = self.folder.parent / tmp
+        lasting = self.folder.parent / f"var-{tmp}"
         private.mkdir(exist_ok=True)
+        lasting.mkdir(exist_ok=True)
         (self.folder / "machine-id").write_text("0123abcd" * 4 if self.has_machine_id else "")
         (self.folder / "sitecustomize.py").write_text(AS_MACOS if self.is_macos else "")
         steps = [["hostname", hostname]]
@@ -83,6 +85,7 @@ class Machine:
                 target = private / needed.relative_to("/tmp")  # noqa: S108
                 target.mkdir(parents=True, exist_ok=True)
                 steps.append(["mount", "--bind", needed, target])
+        steps.append(["mount", "--bind", lasting, "/var/tmp"])  # noqa: S108
         steps.append(["mount", "--rbind", private, "/tmp"])  # noqa: S108
         if self.is_macos:
             steps.append(["mount", "-t", "tmpfs", "none", "/proc"])

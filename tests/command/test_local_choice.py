@@ -46,6 +46,17 @@ async def test_a_home_folder_that_appears_later_starts_no_second_node(machine):
     assert await machine.join() == first
 
 
+async def test_without_a_home_folder_the_journal_is_where_a_reboot_keeps_it(machine):
+    first = await machine.join(TMPDIR="/tmp")  # noqa: S108
+    await machine.stop_workers()
+    (folder,) = machine.node_folders()
+    await end_node(folder)
+    assert folder.parent.name == "var-tmp"
+    # A journal that is already in /tmp stays in use.
+    folder.rename(folder.parent.with_name("tmp") / folder.name)
+    assert await machine.join() == first
+
+
 async def test_a_new_hostname_starts_no_second_node(machine):
     machine.has_machine_id = False
     machine.home.mkdir()

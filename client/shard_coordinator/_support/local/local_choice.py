@@ -21,6 +21,7 @@ _log: Final = logging.getLogger("shard_coordinator.local")
 
 _KIND: Final = "use"
 _MACHINE_ID: Final = Path("/etc/machine-id")
+_LASTING_TEMP: Final = Path("/var/tmp")  # noqa: S108 - unlike /tmp, it outlasts a reboot
 
 
 class FolderChoice:
@@ -104,6 +105,8 @@ def _places() -> list[Path]:
     home, places = Path(expand_home("~")), []
     if os.access(home, os.W_OK) and home.stat().st_uid == os.geteuid():
         places.append(home.resolve() / ".local/state/shard-coordinator/local-")
+    if os.access(_LASTING_TEMP, os.W_OK):
+        places.append(_LASTING_TEMP.resolve() / "shard-coordinator-local-")
     try:
         places.append(Path(tempfile.gettempdir()).resolve() / "shard-coordinator-local-")
     except FileNotFoundError:
