@@ -28,6 +28,7 @@ log = logging.getLogger("coordinator.process")
 
 RELOADABLE_SECTIONS: Final = frozenset({"log"})
 """Settings sections that take effect without a restart."""
+_CATCH_UP_POLL_S: Final = 1.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -68,6 +69,7 @@ async def run(options: StartOptions) -> int:
         write_plain(f"shard-coordinator: {error}\n")
         return 2 if isinstance(error, InvalidFilesError) else 1
     options.on_start(node)
+    comparing = loop.create_task(_log_unapplied_once_current(node))
     reloading = loop.create_task(Reloader(node, options, notifier).serve(reload_requested))
     store, name = node.store, options.settings.node.name
     watchdog = Watchdog(store.stats, notifier, store.consensus.status, name)
@@ -79,6 +81,7 @@ async def run(options: StartOptions) -> int:
     if failed is None:  # set by start()
         raise AssertionError
     await asyncio.wait((stop_requested, failed), return_when=asyncio.FIRST_COMPLETED)
+    comparing.cancel()
     reloading.cancel()
     handing_over.cancel()
     notifier.stopping()
@@ -96,6 +99,22 @@ def _log_context(node: Node) -> dict[str, str | int]:
     term = node.store.consensus.status().term
     revision = node.store.state.next_revision - 1
     return {"node": node.settings.node.name, "term": term, "revision": revision}
+
+
+async def _log_unapplied_once_current(node: Node) -> None:
+    """Wait until the node has caught up, because an earlier state may have other policies."""
+    while True:
+        status = node.store.consensus.status()
+        has_state = node.store.state.cluster_id is not None and status.leader is not None
+        if has_state and status.applied_index == status.commit_index:
+            break
+        await asyncio.sleep(_CATCH_UP_POLL_S)
+    _log_unapplied(node)
+
+
+def _log_unapplied(node: Node) -> None:
+    for name, text in node.config_report.unapplied(node.store.state).items():
+        log.warning("settings_not_applied namespace=%s why=%r", name, text)
 
 
 class Reloader:
@@ -141,8 +160,17 @@ class Reloader:
     def _apply(self, settings: Settings) -> None:
         set_up_logs(settings.log.level, settings.log.format, partial(_log_context, self._node))
         self._node.config_report.listed_peers = settings.node.peers
+        self._node.config_report.listed_namespaces = settings.namespaces
         log.info("reloaded log_level=%s", settings.log.level)
+        _log_unapplied(self._node)
         in_effect = self._options.settings
+        # A restart would not apply an edit of a namespace that exists.
+        existing = self._node.store.state.namespaces
+        namespaces = {
+            name: settings.namespaces.get(name, config) if name in existing else config
+            for name, config in in_effect.namespaces.items()
+        }
+        in_effect = msgspec.structs.replace(in_effect, namespaces=namespaces)
         if settings.node.peers == self._members():
             node = msgspec.structs.replace(in_effect.node, peers=settings.node.peers)
             in_effect = msgspec.structs.replace(in_effect, node=node)

@@ -21,6 +21,7 @@ import pytest
 
 from coordinator.config.settings import parse_settings
 from coordinator.process import changed_sections
+from shard_coordinator import Operator
 from tests.ports import free_ports
 from tests.rig.processes import DIE_WITH_PARENT_SCRIPT
 from tests.waiting import until
@@ -70,13 +71,13 @@ class NodeProcess:
 
 @asynccontextmanager
 async def running_node(
-    tmp_path: Path, *options: str, log_format: str = "text"
+    tmp_path: Path, *options: str, log_format: str = "text", extra: str = "", **environ: str
 ) -> AsyncIterator[NodeProcess]:
     """Run a node process with a socket for its systemd notifications."""
     raft, api = free_ports(2)
     config = tmp_path / "n1.toml"
     text = SETTINGS.format(raft=raft, api=api, level="info") + f'format = "{log_format}"\n'
-    config.write_text(text)
+    config.write_text(text + extra)
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as notify_socket:
         notify_socket.setblocking(False)
         notify_socket.bind(str(tmp_path / "notify"))
@@ -88,6 +89,7 @@ async def running_node(
                 "NOTIFY_SOCKET": str(tmp_path / "notify"),
                 "WATCHDOG_USEC": str(round(WATCHDOG_S * 1e6)),
                 "PYTHONPATH": ":".join(path for path in sys.path if path),
+                **environ,
             },
             stderr=asyncio.subprocess.PIPE,
         )
@@ -187,6 +189,46 @@ async def test_json_log_lines_carry_request_ids_and_never_a_token(tmp_path: Path
     assert joined["term"] >= 1
     assert joined["revision"] >= 1
     assert "s3cr3t" not in node.log.decode()
+
+
+async def test_an_edited_policy_is_logged_with_its_command_and_asks_for_no_restart(
+    tmp_path: Path,
+) -> None:
+    rooms = '[namespaces.rooms]\nkind = "open"\npolicy.on_lease_loss = "{}"\n'
+    advice = "shardctl namespace update rooms --set on_lease_loss=stop"
+    variable = {"SHARD_COORDINATOR__STORAGE__DIR": str(tmp_path / "journal")}
+    async with running_node(tmp_path, extra=rooms.format("continue"), **variable) as node:
+        async with Operator(f"127.0.0.1:{node.api_port}", timeout_s=60) as operator:
+            await until(operator.namespaces)
+        assert not node.has_logged("settings_not_applied")
+        node.write_settings(level="info", extra=rooms.format("stop"))
+        node.process.send_signal(signal.SIGHUP)
+        await until(lambda: node.has_logged(advice))
+        # A further namespace does need a restart.
+        node.write_settings(
+            level="info", extra=rooms.format("stop") + '[namespaces.b]\nkind="open"'
+        )
+        node.process.send_signal(signal.SIGHUP)
+        await until(lambda: node.log.count(advice.encode()) == 2)
+        node.process.send_signal(signal.SIGTERM)
+        await until(lambda: node.has_logged("node_stopped"))
+        assert node.log.count(b"reload_needs_restart sections=namespaces") == 1
+    (tmp_path / "notify").unlink()
+    async with running_node(tmp_path, extra=rooms.format("stop"), **variable) as node:
+        await until(lambda: node.has_logged(advice))
+
+
+@pytest.mark.parametrize("options", [[], ["--check"]])
+def test_a_node_does_not_start_without_a_place_for_its_journal(
+    tmp_path: Path, options: list[str]
+) -> None:
+    raft, api = free_ports(2)
+    config = tmp_path / "n1.toml"
+    config.write_text(SETTINGS.format(raft=raft, api=api, level="info").replace("storage.", "# "))
+    command = [sys.executable, "-m", "coordinator", "--config", str(config), *options]
+    result = subprocess.run(command, capture_output=True, text=True, timeout=50, check=False)
+    assert result.returncode == 2
+    assert "storage.dir: is missing" in result.stderr
 
 
 async def test_a_log_level_from_the_command_line_survives_a_reload(tmp_path: Path) -> None:

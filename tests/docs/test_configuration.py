@@ -56,6 +56,11 @@ Set these under `[namespaces.NAME.policy]`, which applies only when the namespac
 with `shardctl namespace update NAME --set KEY=VALUE`. [configs/policies](../../configs/policies)
 has examples for three kinds of workload.
 
+If a node's settings differ from an existing namespace, the node logs `settings_not_applied` at its
+start and at each reload, and `shardctl cluster check` prints a notice. Both name the fields, and
+the command that applies them. A line that you delete is noticed only while nobody has updated the
+policy.
+
 | Key | Type | Default | Description |
 |---|---|---|---|
 {policy}

@@ -31,8 +31,8 @@ def lost_namespace_warnings(views: Collection[ClusterView]) -> list[str]:
     return [
         (
             f"clients use missing namespaces: {', '.join(sorted(lost))} (state in memory is lost"
-            " when all nodes restart: run `shardctl namespace create` or restore a backup, and set"
-            " storage.dir)"
+            " when all nodes restart: run `shardctl namespace create` or restore a backup, and give"
+            " storage.dir a folder)"
         )
     ]
 
