@@ -151,6 +151,7 @@ class Site:
         await self.run(f"HOME=$PWD; cd $CHECKOUT\n{script}")
         settings = self.folder / host / "etc/counts/counts.env"
         text = self._relocated(host, settings.read_text())
+        text = text.replace("192.0.2.10", self.network.address("lb"))
         settings.write_text(re.sub("postgresql://.*", self._database_url, text))
         with (self.folder / host / "opt/counts/app.py").open("a") as app:
             app.write(BLOCKING_ROUTE)

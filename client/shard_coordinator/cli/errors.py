@@ -85,5 +85,6 @@ def escape_controls(text: str) -> str:
 
 
 def printable(text: str) -> str:
-    """Replace newlines and control characters, so that text is safe to print to a terminal."""
-    return "".join(char if char.isprintable() else "\N{REPLACEMENT CHARACTER}" for char in text)
+    """Return the text as one line without control characters, which is safe for a terminal."""
+    line = re.sub(r"[^\S ]+", " ", text)
+    return "".join(char if char.isprintable() else "\N{REPLACEMENT CHARACTER}" for char in line)

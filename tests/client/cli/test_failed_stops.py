@@ -19,11 +19,11 @@ from tests.waiting import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
-FAILURE = "may have lost state on e1: its stop raised: OSError: disk \N{REPLACEMENT CHARACTER}full"
+FAILURE = "may have lost state on e1: its stop raised: OSError: a b \N{REPLACEMENT CHARACTER}c"
 
 
 async def failing_stop(_shard):
-    raise OSError("disk \x1bfull")  # the control character must not reach the terminal
+    raise OSError("a\r\nb \x1bc")  # a line break, and a character that must not reach the terminal
 
 
 WAITING_COMMANDS = [

@@ -15,6 +15,11 @@ def test_the_advice_after_crashes_names_memory_and_the_option(reason):
     assert "lack of memory: then pass `memory_limit=`" in remedy("orders", reason)
 
 
+def test_the_advice_after_lost_executors_first_names_two_processes_with_one_name():
+    advice = remedy("orders", "executors_lost")
+    assert advice.index("two processes have the same name") < advice.index("lack of memory")
+
+
 def test_a_park_after_crashes_names_memory():
     world = World(executors=4, policy=NO_BALANCING).run_until_settled()
     for executor in world.executors.values():

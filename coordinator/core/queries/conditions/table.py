@@ -185,7 +185,11 @@ CONDITIONS: Final = (
         executors.crashes,
         Severity.WARNING,
         Alert("ExecutorsLost", "ticket"),
-        {"executors_lost": "See `{ctl} executor list` and those executors' logs. " + MEMORY_ADVICE},
+        {
+            "executors_lost": "See `{ctl} executor list` and those executors' logs. `superseded`"
+            " in a log means that two processes have the same name: give each its own. "
+            + MEMORY_ADVICE
+        },
     ),
     Condition(
         "unassigned",
