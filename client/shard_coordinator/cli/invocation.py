@@ -22,6 +22,7 @@ class Settings:
     has_header: bool = True
     token: str | None = None
     token_file: str | None = None
+    may_send_exported_token: bool = True  # see `token_choice`
     ca_file: str | None = None
     certificate: str | None = None
     key: str | None = None

@@ -7,6 +7,7 @@ command. Production's token must not then cross the network unencrypted.
 
 import os
 from collections.abc import Sequence
+from functools import partial
 from typing import Final
 
 import click
@@ -27,17 +28,7 @@ def choose_token(
 
     At most one is set, and the file has precedence.
     """
-    exported = os.environ.get("SHARDCTL_ENDPOINTS", "")
-    in_profile = (context.default_map or {}).get("endpoints", "")
-    configured_for = {
-        ParameterSource.ENVIRONMENT: exported or in_profile,
-        ParameterSource.DEFAULT_MAP: in_profile or exported,
-    }
-
-    def may_send(source: ParameterSource | None) -> bool:
-        own = configured_for.get(source) if source else None
-        return not own or not _has_plain_url(urls) or _asks_for_plain_http(own, has_tls=has_tls)
-
+    may_send = partial(may_send_token, context, urls, has_tls=has_tls)
     token_file: str | None = context.params["token_file"]
     token = hide(os.environ.get(_TOKEN_VARIABLE, "").strip() or None)
     if token_file is not None and may_send(context.get_parameter_source("token_file")):
@@ -50,6 +41,20 @@ def choose_token(
             " use https://, or pass --token-file"
         )
     return None, None
+
+
+def may_send_token(
+    context: click.Context, urls: Sequence[str], source: ParameterSource | None, *, has_tls: bool
+) -> bool:
+    """Whether a token from `source` may go to these URLs. One from a flag always may."""
+    exported = os.environ.get("SHARDCTL_ENDPOINTS", "")
+    in_profile = (context.default_map or {}).get("endpoints", "")
+    configured_for: dict[ParameterSource | None, str] = {
+        ParameterSource.ENVIRONMENT: exported or in_profile,
+        ParameterSource.DEFAULT_MAP: in_profile or exported,
+    }
+    own = configured_for.get(source)
+    return not own or not _has_plain_url(urls) or _asks_for_plain_http(own, has_tls=has_tls)
 
 
 def _has_plain_url(urls: Sequence[str]) -> bool:

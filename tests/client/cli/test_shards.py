@@ -98,6 +98,23 @@ async def test_piped_keys_are_declared_listed_in_natural_order_and_deleted(shard
     assert (await shardctl("shard list -o name")).lines == ["a", "room 2", "room 10"]
 
 
+@pytest.mark.parametrize(
+    "table",
+    [
+        "   id   \n--------\n acme\n globex\n(2 rows)\n\n",  # psql
+        "id\nacme\n(1 row)\n",  # psql -A
+        "+------+\n| id   |\n+------+\n| acme |\n+------+\n",  # mysql -t
+        "┌──────┐\n│  id  │\n├──────┤\n│ acme │\n└──────┘\n",  # sqlite3 -box
+    ],
+)
+async def test_a_piped_table_declares_nothing(shardctl, monkeypatch, table):
+    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(table.encode())))
+    result = await shardctl("shard declare -")
+    assert result.status == cli_errors.USAGE
+    assert "psql -XqAt" in result.err
+    assert (await shardctl("shard list -o name")).lines == []
+
+
 async def test_inspect_explains_why_a_shard_is_where_it_is_and_why_it_stays(
     shardctl, new_executor, operator, namespace
 ):

@@ -98,3 +98,16 @@ def test_an_error_names_the_variable(monkeypatch, name):
     monkeypatch.setenv(f"SHARDCTL_{name}", "/nowhere")
     with pytest.raises(ValueError, match=f"SHARDCTL_{name}"):
         Operator()
+
+
+async def test_a_token_needs_a_scheme_to_leave_the_machine(monkeypatch):
+    advice = "write https://n1.test:7070, or http://n1.test:7070 to send the token unencrypted"
+    with pytest.raises(ValueError, match=advice):
+        await first_request("n1.test", token="t")
+    assert await first_request("n1.test") == SentRequest("http://n1.test:7070", None)
+    for endpoint in ("http://n1.test:7070", "localhost", "[::1]:7170"):
+        assert (await first_request(endpoint, token="t")).authorization == "Bearer t"
+    monkeypatch.setenv("SHARDCTL_ENDPOINTS", "n1.test:7070")
+    monkeypatch.setenv("SHARDCTL_TOKEN", "t")
+    with pytest.raises(ValueError, match=f"SHARDCTL_ENDPOINTS: {advice}"):
+        await first_request()

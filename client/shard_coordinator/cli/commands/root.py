@@ -4,6 +4,7 @@ from importlib import metadata
 from typing import cast
 
 import click
+from click.core import ParameterSource
 
 from shard_coordinator._support.connection.endpoints import parse_endpoints
 from shard_coordinator._support.connection.environment import DEFAULT_ENDPOINT
@@ -13,7 +14,7 @@ from shard_coordinator.cli.console import print_data
 from shard_coordinator.cli.invocation import DEFAULT_TIMEOUT_S, Settings, run_group
 from shard_coordinator.cli.output import FORMATS, Format
 from shard_coordinator.cli.times import DURATION
-from shard_coordinator.cli.token_choice import choose_token
+from shard_coordinator.cli.token_choice import choose_token, may_send_token
 
 DISTRIBUTION = "shard-coordinator"
 _OFFLINE_COMMANDS = {"completion", "profile", "version"}
@@ -119,6 +120,7 @@ def shardctl(
             parse_endpoints(endpoints, has_tls=has_tls, has_token=bool(token or token_file))
     except ValueError as error:
         raise click.UsageError(f"{error}: check --endpoints or SHARDCTL_ENDPOINTS") from None
+    may_send = may_send_token(context, urls, ParameterSource.ENVIRONMENT, has_tls=has_tls)
     context.default_map = None  # a key such as "namespace" must not apply to that subcommand
     context.obj = Settings(
         endpoints=urls,
@@ -127,6 +129,7 @@ def shardctl(
         has_header=not no_header,
         token=token,
         token_file=token_file,
+        may_send_exported_token=may_send,
         ca_file=ca_file,
         certificate=certificate,
         key=key,

@@ -9,6 +9,7 @@ import signal
 from typing import Any, Final
 
 import click
+from click.core import ParameterSource
 
 from shard_coordinator._support.cpu_limit import cpu_limit
 from shard_coordinator._support.log_writer import NonBlockingHandler
@@ -153,6 +154,9 @@ def run(
         del options["lock_dir"]  # None would turn the default lock off
     elif name is None:
         raise click.UsageError("--lock-dir needs a --name that stays the same across restarts")
+    is_exported = context.get_parameter_source("router_token_file") is ParameterSource.ENVIRONMENT
+    if is_exported and not settings.may_send_exported_token:
+        options["router_token_file"] = None
     if stop_timeout <= 0:
         raise click.UsageError("--stop-timeout must be more than 0 seconds")
     name = name or f"{default_host().partition('.')[0][:50]}-{os.getpid()}"
