@@ -1,6 +1,6 @@
-"""Every name and signature that a release published still exists.
+"""Every name and signature that the last release's manual teaches still exists.
 
-The fixtures hold descriptions of each release's interfaces, made with `describe.py`. Each test
+The fixtures hold descriptions of that release's interfaces, made with `describe.py`. Each test
 describes the current code in the same way. Breaking changes are removals, renames and new required
 arguments.
 
@@ -10,7 +10,6 @@ the public names in one module of that release's Python package.
 
 import importlib
 import pkgutil
-import re
 import sys
 import tomllib
 
@@ -31,12 +30,7 @@ from tests.compat.release import (
 )
 from tests.rig.releases import ROOT
 
-MODULES = re.findall(r"(?m)^\| \[`([\w.]+)`\]", (ROOT / "docs/reference/python.md").read_text())
-KITS = {
-    version: {path: kit[path] for path in kit if path in MODULES or ".examples" in path}
-    for version, kit in read_fixture_of_each_release("kit.json").items()
-}
-"""Only the modules that the manual lists are kept. The others may move."""
+KITS = read_fixture_of_each_release("kit.json")
 
 
 @pytest.fixture(scope="module", params=VERSIONS[-1:])

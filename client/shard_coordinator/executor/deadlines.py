@@ -34,7 +34,7 @@ class StopLimits(NamedTuple):
     finish_s: float = 0.0  # `finish_timeout_s`
     exit_began_at: float = NEVER
     exit_s: float = 0.0  # `leave_timeout_s`
-    # The defaults are long, because released programs may catch a cancellation and save afterwards.
+    # The defaults are long, because a program may catch a cancellation and save afterwards.
     repeat_s: float = 30.0  # for a task that has dropped its cancellation, while the lease lasts
     clean_up_min_s: float = 30.0  # for a `finally`, even if the lease is over
 

@@ -6,6 +6,7 @@ changes that would break users. `describe` turns code into plain data.
 """
 
 import ast
+import functools
 import inspect
 import json
 import re
@@ -21,11 +22,6 @@ from shard_coordinator.cli.commands.root import shardctl
 from tests.compat import describe
 
 LOG_CALLS = {"debug", "info", "warning", "error", "exception", "critical"}
-PUBLIC_MODULE = re.compile(
-    r"shard_coordinator(\.(asgi|blocking|connection|errors|examples.*|executor|fencing.*|hashing"
-    r"|lease|load|operator|protocol|router|shard|stored|switchboard|table|testing"
-    r"|testing\.cluster|transfer\.records|transport|views))?"
-)
 SERVER_COMMANDS = (
     "--help",
     *(
@@ -53,7 +49,7 @@ def record_interfaces():
             info=OTHERS,
         ),
         "loggers": describe.logger_names(modules),
-        "log_events": sorted(_log_events(modules)),
+        "log_events": sorted(filter(_is_taught, _log_events(modules))),
         "entry_points": {"scripts": project["scripts"], **project["entry-points"]},
     }
 
@@ -67,6 +63,17 @@ def _log_events(modules):
     return events
 
 
+def _is_taught(event_and_key):
+    """Whether the manual or a shipped file names the event."""
+    return event_and_key.split()[0] in _manual_words()
+
+
+@functools.cache
+def _manual_words():
+    files = [Path("README.md"), *Path("docs").rglob("*.md"), *Path("configs").rglob("*.y*ml")]
+    return {word for file in files for word in re.findall(r"\w+", file.read_text())}
+
+
 def record_openapi():
     """Return the OpenAPI document of the HTTP API, without its descriptions."""
     full = json.loads(document(ROUTES))
@@ -74,10 +81,30 @@ def record_openapi():
 
 
 def record_kit():
-    """Describe the public names of each public module of the Python package."""
-    modules = describe.import_modules("shard_coordinator")
-    public = [module for module in modules if PUBLIC_MODULE.fullmatch(module.__name__)]
-    return {module.__name__: _exports(module) for module in public}
+    """Describe the public names of each module that the manual lists."""
+    listed = re.findall(r"(?m)^\| \[`([\w.]+)`\]", Path("docs/reference/python.md").read_text())
+    kit = {
+        module.__name__: _exports(module)
+        for module in describe.import_modules("shard_coordinator")
+        if module.__name__ in listed or ".examples" in module.__name__
+    }
+    for line in Path("docs/site/internal-names.txt").read_text().splitlines():
+        if line and not line.startswith("#"):
+            _remove(kit, f"shard_coordinator.{line}")
+    return kit
+
+
+def _remove(kit, name):
+    """Remove `MODULE.NAME`, `MODULE.NAME.MEMBER` or `MODULE.NAME(ARGUMENT)`."""
+    path, _, argument = name.removesuffix(")").partition("(")
+    module = max((module for module in kit if path.startswith(f"{module}.")), key=len)
+    export, _, member = path.removeprefix(f"{module}.").partition(".")
+    if argument:
+        kit[module][export]["parameters"].pop(argument, None)
+    elif member:
+        kit[module][export]["members"].pop(member, None)
+    else:
+        del kit[module][export]
 
 
 def _exports(module):

@@ -36,7 +36,7 @@ from shard_coordinator.stored.database.table import Found, Read, Table, Write
 from shard_coordinator.stored.database.urls import Database
 from shard_coordinator.stored.entries import DELETION, Entry, Loaded, Unreadable
 
-_log: Final = logging.getLogger("client.stored")
+_log: Final = logging.getLogger("shard_coordinator.stored")
 
 T = TypeVar("T")
 

@@ -11,9 +11,10 @@ from urllib.parse import parse_qsl, unquote, urlsplit
 
 from shard_coordinator._support.connection.tls_contexts import client_context
 from shard_coordinator._support.extras import install_command
+from shard_coordinator._support.parsing.values import parse_boolean
 from shard_coordinator._support.secret_values import Secret, SecretBytes
 
-_log: Final = logging.getLogger("client.stored")
+_log: Final = logging.getLogger("shard_coordinator.stored")
 
 _URL: Final = re.compile(
     r"(?P<scheme>[a-z0-9]+)(?:\+\w+)?://(?P<rest>.*)", re.IGNORECASE | re.DOTALL
@@ -33,9 +34,6 @@ _MALFORMED: Final = (
 )
 _MYSQL_FILES: Final = {"unix_socket", "ssl_ca", "ssl_cert", "ssl_key"}
 _MYSQL_FLAGS: Final = {"ssl_disabled", "ssl_verify_cert", "ssl_verify_identity"}
-_BOOLEANS: Final = dict.fromkeys(("1", "true", "yes", "on", "t", "y"), True) | dict.fromkeys(
-    ("0", "false", "no", "off", "f", "n"), False
-)
 
 
 @dataclass(frozen=True, slots=True)
@@ -166,9 +164,10 @@ def _mysql_options(rest: str) -> dict[str, Any]:
 
 
 def _mysql_flag(name: str, text: str) -> bool:
-    if name == "ssl_disabled" and text.lower() not in _BOOLEANS:
+    flag = parse_boolean(text)
+    if flag is None and name == "ssl_disabled":
         raise ValueError(f"the URL's option {name} must be true or false")
-    return _BOOLEANS.get(text.lower(), True)  # a word such as "required" asks for verification
+    return flag is not False  # a word such as "required" asks for verification
 
 
 def _asks_for_tls(options: dict[str, Any]) -> bool:

@@ -1,6 +1,6 @@
 """Reads from stack frames which tasks belong to a shard, and which loops start a task per block.
 
-Released programs rely on these rules: a pool that one shard's code opens must survive that shard,
+Programs rely on these rules: a pool that one shard's code opens must survive that shard,
 and a loop whose blocks always overlap must move. Do not extend them, and use frames nowhere else.
 """
 

@@ -13,7 +13,7 @@ block. That happens at the earlier of two moments:
 
 A loop that needs no wait between its slot and its task may have taken the message earlier. It goes
 on while new blocks are admitted, since its batch or its queue may end. That does not apply if one
-function both waits and starts the task: released programs of that form rely on a quick stop.
+function both waits and starts the task: programs of that form rely on a quick stop.
 
 The second moment can find the loop anywhere: it may hold a pool's only connection, or also read the
 responses that open blocks wait for. If those stand still or poll, the loop is therefore resumed
