@@ -27,8 +27,9 @@ class Always:
         """Raises TypeError or ValueError."""
         if isinstance(source, EnumType):  # callable, but it lists its members
             source = list(source)
-        self._constant: Final = () if callable(source) else _read_constant(source)
-        self._source: Final = source if callable(source) else self._constant
+        constant = () if callable(source) else _read_constant(source)
+        self._constant: Final = frozenset(constant)
+        self._source: Final = source if callable(source) else constant
         self._followed: PartialList | None = None
         self.is_used: Final = callable(source) or bool(self._constant)
         if self.is_used and shard_count is not None:
@@ -39,8 +40,18 @@ class Always:
     def __contains__(self, key: object) -> bool:
         return key in self._constant or (self._followed is not None and key in self._followed)
 
+    @property
+    def _is_unknown(self) -> bool:
+        return callable(self._source) and not (self._followed and self._followed.was_read)
+
+    def lists(self, key: str) -> bool | None:
+        """Whether the key is listed. None until the function has returned its first list."""
+        return None if self._is_unknown else key in self
+
     def keeps(self, key: str) -> bool:
-        """Whether the shard must not end for being idle."""
+        """Whether the shard must not end for being idle, which would delete its jobs' records."""
+        if self._is_unknown:
+            return True
         return key in self._constant or (self._followed is not None and self._followed.keeps(key))
 
     async def follow(self, router: Router, local_shards: Callable[[], Iterable[Shard]]) -> None:

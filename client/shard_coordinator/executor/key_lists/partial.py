@@ -22,6 +22,7 @@ class PartialList(follower.KeyFollower):
         super().__init__(source, router, follower.READ_EVERY_S)
         self._local_shards: Final = local_shards
         self._removed: set[str] = set()  # those that still have an owner
+        self.was_read = False
 
     def keeps(self, key: str) -> bool:
         """Whether the shard must not end for being idle."""
@@ -31,6 +32,7 @@ class PartialList(follower.KeyFollower):
         shards = list(self._local_shards())
         if (changes := await self._read()) is None:
             return
+        self.was_read = True
         now = asyncio.get_running_loop().time()
         removed = self._removed.union(changes.removed) - changes.added
         self._removed = {key for key in removed if self._router.owner(key)}

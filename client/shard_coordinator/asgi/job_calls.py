@@ -1,0 +1,92 @@
+"""Keeps a key's state open for as long as a run of a scheduled job may use it.
+
+A stop that is out of time cancels the running work and goes on. A thread cannot be cancelled, so
+the generator would close a database in the middle of the job's statement, or save half of its
+change. The stop therefore waits. If the shard's time runs out meanwhile, another worker may own the
+key, and a save could overwrite newer data. The generator then gets an exception at its `yield`, and
+the stop is reported as failed.
+"""
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import AsyncIterator, Callable
+from typing import Any, Final
+
+from shard_coordinator.asgi.rejection import OpenState
+from shard_coordinator.errors import LeaseLost
+from shard_coordinator.executor.jobs.attempts import Attempt
+from shard_coordinator.shard import Shard
+
+_log: Final = logging.getLogger(__name__)
+
+
+class JobCalls:
+    """The calls of job functions in one middleware. A thread's call can outlast its run."""
+
+    def __init__(self) -> None:
+        self._calls: Final[dict[object, Shard]] = {}  # any thread changes it
+        self._late_closes: Final[set[asyncio.Task[None]]] = set()
+
+    def counting(self, call: Callable[..., object]) -> Callable[..., object]:
+        """Wrap a job's `call`, so that its shard waits for it."""
+
+        def counted(shard: Shard, *arguments: object, **inputs: object) -> object:
+            token = object()
+            self._calls[token] = shard
+            try:
+                return call(shard, *arguments, **inputs)
+            finally:
+                del self._calls[token]
+                shard.activity.notify()
+
+        return counted
+
+    def closing_after_jobs(self, open_state: OpenState) -> OpenState:
+        """Wrap a generator, so that it goes on from its `yield` only when no job runs."""
+
+        @contextlib.asynccontextmanager
+        async def open_for_jobs(shard: Shard) -> AsyncIterator[Any]:
+            async with contextlib.AsyncExitStack() as stack:
+                state = await stack.enter_async_context(open_state(shard))
+                try:
+                    yield state
+                finally:
+                    if self._has_job(shard):
+                        await self._delay_close(shard, stack)
+
+        return open_for_jobs
+
+    async def wait(self, shard: Shard) -> None:
+        """Wait until no job runs for the shard."""
+        await shard.activity.wait_until(lambda: not self._has_job(shard))
+
+    def _has_job(self, shard: Shard) -> bool:
+        has_run = any(isinstance(use, Attempt) for use in shard.activity.requests())
+        return has_run or shard in self._calls.copy().values()
+
+    async def _delay_close(self, shard: Shard, stack: contextlib.AsyncExitStack) -> None:
+        _log.warning(
+            "stop_waits_for_job shard=%r hint=%s",
+            shard.key,
+            "let a long job return once `shard.is_wanted_elsewhere` is true",
+        )
+        try:
+            await self.wait(shard)
+        except asyncio.CancelledError:  # the executor ends, but the process may go on
+            task = asyncio.create_task(self._close_late(shard, stack.pop_all()))
+            self._late_closes.add(task)
+            task.add_done_callback(self._late_closes.discard)
+            raise
+        if not shard.may_save():
+            raise _too_late(shard)
+
+    async def _close_late(self, shard: Shard, stack: contextlib.AsyncExitStack) -> None:
+        await self.wait(shard)
+        with contextlib.suppress(LeaseLost):
+            async with stack:
+                raise _too_late(shard)
+
+
+def _too_late(shard: Shard) -> LeaseLost:
+    return LeaseLost(f"a job of shard {shard.key!r} ran for longer than the time for its stop")
