@@ -20,6 +20,7 @@ class Client:
     """A socket whose server, like some real ones, sends the handler no disconnect after a close."""
 
     has_left = False
+    round_trip_s = None  # if set, it sends each response back as its next message
 
     def __init__(self, serve, handler, texts):
         self.received, self._unread = [], asyncio.Queue()
@@ -46,6 +47,8 @@ class Client:
             raise ConnectionResetError
         if message["type"] != "websocket.accept":
             self.received.append(message.get("text") or message["code"])
+        if self.round_trip_s is not None and "text" in message:
+            asyncio.get_running_loop().call_later(self.round_trip_s, self.send, message["text"])
 
 
 class Rooms:
@@ -67,6 +70,12 @@ class Rooms:
         shard = self.executor.owned(key)
         self.clients.append(Client(lambda *args: self.shards.serve(shard, *args), handler, texts))
         return self.clients[-1]
+
+    def talk(self, handler, text, round_trip_s=0.002, key="0"):
+        """Connect a client that repeats a message, and waits for each response."""
+        client = self.connect(handler, text, key=key)
+        client.round_trip_s = round_trip_s
+        return client
 
     async def echo(self, socket):
         """A message is the number of seconds that it takes."""
@@ -127,8 +136,9 @@ class Rooms:
 
 
 @contextlib.asynccontextmanager
-async def open_rooms(count=1, **options):
-    async with LocalCluster(shard_count=count, policy={"balancer": {"mode": "off"}}) as cluster:
+async def open_rooms(count=1, policy=None, **options):
+    policy = policy or {"balancer": {"mode": "off"}}
+    async with LocalCluster(shard_count=count, policy=policy) as cluster:
         rooms = Rooms(cluster, options)
         async with rooms.executor:
             await cluster.until(lambda: len(rooms.shards.running()) == count)

@@ -11,7 +11,7 @@ from channels.layers import InMemoryChannelLayer
 from starlette.websockets import WebSocketDisconnect
 
 from shard_coordinator.asgi.sockets import clean_ups
-from tests.asgi.rooms import Client, open_rooms
+from tests.asgi.rooms import Client, Rooms, open_rooms
 
 
 def later(delay_s, *call):
@@ -341,10 +341,48 @@ async def test_idle_sockets_close_while_a_served_message_is_slow(sent_at_s, requ
 
 async def test_paused_requests_do_not_begin_during_the_last_served_message():
     async with open_rooms() as rooms:
-        rooms.connect(rooms.echo, *["0.19"] * 100)
+        rooms.talk(rooms.echo, "0.19")
         rooms.connect(rooms.echo, "3")
         later(1, rooms.send_requests, 0.1, lambda: asyncio.sleep(1.5))
         assert await rooms.stop() < 6.5
+
+
+@pytest.mark.parametrize("event", ["drain", "exit"])
+@pytest.mark.parametrize("shape", ["cancelled", "catches errors"])
+async def test_a_generator_saves_although_its_task_broadcasts_to_listeners(
+    monkeypatch, event, shape
+):
+    viewers, game = set(), {"is_over": False}
+
+    async def play():
+        while not game["is_over"]:
+            await asyncio.sleep(0.05)
+            for viewer in list(viewers):
+                with contextlib.suppress(*[Exception] * (shape == "catches errors")):
+                    await viewer.send_text("tick")
+
+    async def match(rooms, _shard):
+        async with asyncio.TaskGroup() as tasks:
+            loop = tasks.create_task(play())
+            yield
+            game["is_over"] = True
+            if shape == "cancelled":
+                loop.cancel()
+        rooms.log.append("saved")
+
+    async def watch(socket):
+        viewers.add(socket)
+        try:
+            await asyncio.Event().wait()
+        finally:
+            viewers.discard(socket)
+
+    monkeypatch.setattr(Rooms, "state", match)
+    async with open_rooms() as rooms:
+        for _ in range(10):
+            rooms.connect(watch)
+        await asyncio.sleep(1)
+        assert await rooms.stop(event) < 1.7
 
 
 async def test_an_exit_begins_no_second_slow_message():

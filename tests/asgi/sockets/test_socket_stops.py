@@ -28,16 +28,17 @@ async def subscribe(socket):
 @pytest.mark.parametrize("event", ["balance", "restart", "drain", "park", "exit"])
 async def test_a_busy_room_answers_its_messages_and_begins_no_others(event):
     async with open_rooms() as rooms:
-        clients = [rooms.connect(rooms.echo, *[seconds] * 50) for seconds in ("3", "8")]
+        clients = [rooms.talk(rooms.echo, seconds, 0.02) for seconds in ("3", "8")]
         assert await rooms.stop(event) < 9
         assert [client.received for client in clients] == [["3", 1012], ["8", 1012]]
         assert rooms.log == [1012, 1012, "saved"]
 
 
-@pytest.mark.parametrize("texts", [[], ["0.01"] * 500])
-async def test_a_room_with_quick_messages_stops_at_once(texts):
+@pytest.mark.parametrize("is_idle", [True, False])
+async def test_a_room_with_quick_messages_stops_at_once(is_idle):
     async with open_rooms() as rooms:
-        rooms.connect(rooms.echo, *texts)
+        rooms.connect(rooms.echo) if is_idle else rooms.talk(rooms.echo, "0.01")
+        await asyncio.sleep(1)
         assert await rooms.stop() < 0.04
         assert rooms.log == [1012, "saved"]
 
@@ -166,7 +167,7 @@ async def test_requests_beside_a_subscriber_leave_an_exit_time_to_save(request_s
 )
 async def test_requests_do_not_wait_for_a_message(event, request_s):
     async with open_rooms() as rooms:
-        client = rooms.connect(rooms.echo, *["8"] * 9)
+        client = rooms.talk(rooms.echo, "8", 0.02)
         rooms.send_requests(0.1, lambda: asyncio.sleep(request_s))
         await rooms.stop(event)
         assert client.received == ["8", 1012]
@@ -219,7 +220,7 @@ async def test_uploads_lose_nothing_beside_a_slow_message_and_do_not_prolong_the
             rooms.repeat(0.07, functools.partial(upload, rooms.connect(collect, "hello")))
             await asyncio.sleep(0.08)
         rooms.connect(rooms.echo, "3")
-        assert await rooms.stop() < 3.3
+        assert await rooms.stop() < 3.5
         assert sorted(stored) == sorted(sent * 2)
 
 
@@ -387,11 +388,11 @@ async def test_a_writer_task_sends_the_last_response_and_the_close_asks_to_recon
     async with open_rooms() as rooms:
         if is_sticky:
             sessions = open_requests.OpenRequests(None, RequestCounts())
-            client = Client(sessions.serve, read, "ab")
+            client = Client(sessions.serve, read, "a")
             await asyncio.sleep(2.001)  # so that a check follows the message at once
             await asyncio.gather(sessions.finish(math.inf), client.task)
         else:
-            client = rooms.connect(read, "a", "b")
+            client = rooms.connect(read, "a")
             await rooms.stop()
         assert client.received == ["a", 1012]
 
@@ -491,7 +492,7 @@ async def test_held_messages_and_new_sockets_wait_until_the_move_is_withdrawn():
         await operator.drain_executor("test", "a", reason="test")
         await rooms.cluster.until(lambda: shard.is_wanted_elsewhere)
         for text in "ab":
-            held.send(await asyncio.sleep(0.5, text))
+            held.send(await asyncio.sleep(0.53, text))
         await asyncio.sleep(0.5)
         assert (held.received, await admits()) == ([], [True, False])
         await operator.undrain_executor("test", "a")

@@ -5,14 +5,14 @@ A handler is *in a message* from the `receive` that returns one until it calls `
 A handler that is receiving gets its disconnect before any send to its socket fails.
 
 Queued messages arrive without a suspension, so each one waits for a turn on the event loop. That
-lets a stop begin in the middle of a backlog. The client of an upload would not resend the rest of
-it, so such a backlog counts as one message, which began with the hold.
+lets a stop begin in the middle of a `Backlog`, whose messages are therefore not held.
 """
 
 import asyncio
 import contextvars
 import enum
 import logging
+import math
 from collections.abc import Callable
 from typing import Final
 
@@ -26,7 +26,7 @@ from shard_coordinator.asgi.sockets.inbox import SocketInbox
 from shard_coordinator.asgi.sockets.tasks import Role, SocketTasks
 from shard_coordinator.asgi.sockets.traffic import SocketTraffic
 from shard_coordinator.asgi.turns import Turns
-from shard_coordinator.executor.deadlines import CLEANUP_S, MESSAGE_S, QUICK_MESSAGE_S
+from shard_coordinator.executor.deadlines import CLEANUP_S, LONG_WORK_S, MESSAGE_S, QUICK_MESSAGE_S
 from shard_coordinator.executor.shards.message_hold import Socket
 from shard_coordinator.load import Busy
 from shard_coordinator.shard import Shard
@@ -66,7 +66,10 @@ class SocketExchange(Exchange, Socket):
     _on_finished: Callable[[], object]  # while `FINISHING`
     _left_queue: asyncio.Event  # while `QUEUED`
     _serves_quick = False  # while `_HOLDING`
-    _held_at: float  # while `_HOLDING`
+    _backlog_until = -math.inf  # by when a stop wants the messages of a backlog to end
+    _admits_slow_backlog = False
+    _is_from_backlog = False  # the handler's message began during a hold, as part of one
+    _progressed_at = -math.inf  # when the handler last asked for a message, or got one
     _has_disconnect = False  # `receive` has returned the stop's disconnect
     _ends_by_error = False  # the handler was not receiving, and its own send has failed
     _sends_after_close = 0  # to this socket
@@ -87,6 +90,7 @@ class SocketExchange(Exchange, Socket):
         self._turns: Final = turns
         self._shard: Final = shard
         self._inbox: Final = SocketInbox(receive, self._task)
+        self._backlog: Final = self._inbox.backlog
         self._clean_ups: Final = clean_ups
         self._reads: Final = SocketCalls()
         self._writes: Final = SocketCalls()
@@ -97,11 +101,42 @@ class SocketExchange(Exchange, Socket):
     @property
     def message_at(self) -> float | None:
         """When the handler got the message that it is in."""
-        if not self.is_open_websocket:
-            return None
-        if self.phase not in _ENDING and self._has_upload_backlog:
-            return self._held_at if self.phase in _HOLDING else lease_now_s()
-        return self._traffic.message_at
+        return self._traffic.message_at if self.is_open_websocket else None
+
+    @property
+    def has_backlog(self) -> bool:
+        """Whether a stop waits for its queued messages, or for the one of them that it is in."""
+        if not self._is_receiving:
+            return False
+        if self._traffic.message_at is not None:
+            return self._is_from_backlog
+        return self._backlog.is_open(lease_now_s()) and self._has_time_for_backlog
+
+    @property
+    def has_long_backlog(self) -> bool:
+        """Whether it certainly has a backlog, for which balancing should not wait."""
+        now, backlog = lease_now_s(), self._backlog
+        is_long = backlog.is_certain(now) and now >= backlog.began_at + LONG_WORK_S
+        return is_long and self._is_receiving
+
+    @property
+    def _is_receiving(self) -> bool:
+        """Whether the socket is open, and its handler should ask for further messages."""
+        if self.phase in _ENDING or not self.is_open_websocket:
+            return False
+        return bool(self._reads) or lease_now_s() < self._progressed_at + MESSAGE_S
+
+    @property
+    def _has_time_for_backlog(self) -> bool:
+        ends_at = lease_now_s() + self._traffic.mean_message_s
+        is_admitted = self._admits_slow_backlog or self._traffic.is_quick
+        return is_admitted and ends_at < self._backlog_until
+
+    @property
+    def changes_in_s(self) -> float:
+        """When a stop that waits for it should look again."""
+        wait_s = self._backlog.wait_left_s(lease_now_s()) or math.inf
+        return min(wait_s, super().changes_in_s)
 
     @property
     def is_work(self) -> bool:
@@ -128,9 +163,10 @@ class SocketExchange(Exchange, Socket):
     async def receive(self) -> Message:
         """Return the client's next message, or a disconnect once a stop has closed the socket."""
         self.tasks.record_receive()
+        self._progressed_at = now = lease_now_s()
         if not self._is_cancelled:  # or else the message was cut
-            self._traffic.end_message(lease_now_s())
-        if self.phase is Phase.FINISHING:
+            self._traffic.end_message(now)
+        if self.phase is Phase.FINISHING and not self._is_next_from_backlog:
             self.phase = Phase.HELD
             self._on_finished()
         if (message := await self._read()) is not None:
@@ -167,11 +203,14 @@ class SocketExchange(Exchange, Socket):
                     unread[0].get("code") == SERVICE_RESTART and self._clean_ups.is_exiting()
                 )
                 return None if is_restart or self.phase in _ENDING else unread.pop(0)
+            elif self._may_be_last_of_backlog:
+                await self._look_ahead()
+                has_turn = False
             elif self._holds_next_message:
                 await self._wait_while_held()
                 has_turn = False
             elif has_turn or (turns := self._turns) is None or self._may_begin(turns):
-                self._traffic.begin_message(lease_now_s())
+                self._begin_message()
                 return unread.pop(0)
             else:
                 has_turn = await self._wait_for_turn(turns)  # a stop may begin meanwhile
@@ -180,33 +219,50 @@ class SocketExchange(Exchange, Socket):
     def _may_begin(self, turns: Turns) -> bool:
         return self.phase in _ENDING or turns.try_message(self._shard)
 
-    async def _wait_for_turn(self, turns: Turns) -> bool:
-        self._traffic.begin_wait(lease_now_s())
-        self._note_upload(turns)
-        try:
-            return await turns.wait(self._shard)
-        finally:
-            self._traffic.end_wait(lease_now_s())
-            self._note_upload(turns)
+    def _begin_message(self) -> None:
+        self._note_backlog()
+        self._is_from_backlog = self._is_next_from_backlog
+        self._progressed_at = now = lease_now_s()
+        self._traffic.begin_message(now)
+        self._backlog.take_message()
 
-    def _note_upload(self, turns: Turns) -> None:
-        if self._has_upload_backlog:
-            turns.upload_waited_at = lease_now_s()
+    async def _wait_for_turn(self, turns: Turns) -> bool:
+        self._note_backlog()
+        return await turns.wait(self._shard)
+
+    def _note_backlog(self) -> None:
+        """Keep an exiting server going, because it would drop the messages that it has queued."""
+        if self._backlog.unread and self._turns is not None:
+            self._turns.upload_waited_at = lease_now_s()
 
     @property
-    def _has_upload_backlog(self) -> bool:
-        return self._traffic.is_behind(lease_now_s()) and self._is_upload
+    def _is_next_from_backlog(self) -> bool:
+        """Whether a hold lets the next message begin, because it is part of a backlog."""
+        return self.phase in _HOLDING and self._backlog.unread > 0 and self._has_time_for_backlog
+
+    @property
+    def _may_be_last_of_backlog(self) -> bool:
+        if not self._is_next_from_backlog or self._backlog.is_finished:
+            return False
+        return len(self._inbox.messages) == 1 and not self._inbox.is_complete
+
+    async def _look_ahead(self) -> None:
+        """Wait briefly for a further message. Without one, the backlog ends."""
+        self._backlog.begin_wait(now := lease_now_s())
+        await self._inbox.read_ahead(self._released, self._backlog.wait_left_s(now))
+        if self._may_be_last_of_backlog:
+            self._backlog.finish()
 
     async def _wait_while_held(self) -> None:
         """Wait for the release, or for a further message that could show an upload."""
-        if self._traffic.may_be_upload and not self._inbox.has_disconnect:
-            await self._inbox.read_until(self._released)
+        if self._traffic.may_be_upload and self._inbox.has_room:
+            await self._inbox.read_ahead(self._released)
         else:
             await asyncio.wait({self._released})
 
     @property
     def _holds_next_message(self) -> bool:
-        if self.phase not in _HOLDING:
+        if self.phase not in _HOLDING or self._is_next_from_backlog:
             return False
         is_exempt = self._traffic.is_quick if self._serves_quick else self._is_upload
         return not is_exempt
@@ -233,6 +289,8 @@ class SocketExchange(Exchange, Socket):
             self._traffic.record_send(lease_now_s())
         elif await self._drops_after_close(sender, role):
             return
+        elif role is Role.BROADCASTER:
+            await self._wait_for_stop_code()
         elif sender is self:
             self._ends_by_error = self._gets_no_disconnect
             self.phase = Phase.CLEANING_UP  # by the error below
@@ -260,6 +318,19 @@ class SocketExchange(Exchange, Socket):
             # the stop waits, and which may have listed the members before this one was closed.
             return sender is not None and sender.phase is Phase.FINISHING
         return sender is not self or await self._drops_own_send(role)
+
+    async def _wait_for_stop_code(self) -> None:
+        """Delay a broadcast's error, so that the generator can cancel the task that sends.
+
+        The error would otherwise cancel a generator that has the task in its task group, and skip
+        its save. The delay is short, because the stop code may instead wait for that task.
+        """
+        if self._shard is None or self._shard.may_act():
+            return
+        activity, handlers_end_at = self._shard.activity, self._closed_at + 2 * CLEANUP_S
+        await activity.wait_until_unused(handlers_end_at - lease_now_s())
+        if not activity.requests() and (left_s := _SEND_S - activity.idle_s) > 0:
+            await asyncio.sleep(left_s)
 
     async def _drops_own_send(self, role: Role) -> bool:
         """Decide for one of the handler's own tasks. `Role` has the reasons."""
@@ -310,21 +381,24 @@ class SocketExchange(Exchange, Socket):
             return
         if self.phase is Phase.SERVING:
             self._released = asyncio.get_running_loop().create_future()
-            self._held_at = lease_now_s()
             self._writes.limit(_SEND_S)
         self.phase, self._serves_quick = Phase.HELD, serves_quick
         if on_finished is not None:
             self.phase, self._on_finished = Phase.FINISHING, on_finished
 
+    def limit_backlog(self, until: float, *, admits_slow: bool) -> None:
+        """Let a hold begin those messages of a backlog that should end by then."""
+        self._backlog_until, self._admits_slow_backlog = until, admits_slow
+
     def close_if_held(self, now: float) -> None:
         """Close the socket if its handler waits for a message, and would not get one."""
-        if self._reads and self._holds_next_message:
+        if self._reads and self._holds_next_message and not self.has_backlog:
             self._begin_close(now)
 
     def release(self) -> None:
         """Undo `hold`."""
         if self.phase in _HOLDING:
-            self.phase = Phase.SERVING
+            self.phase, self._backlog.is_finished = Phase.SERVING, False
             self._writes.limit(None)
             self._released.set_result(None)
 
@@ -353,7 +427,7 @@ class SocketExchange(Exchange, Socket):
             self._writes.limit(_SEND_S)
 
     async def finish(self, app: App, counts: RequestCounts) -> None:
-        """Close the socket, and report a handler that did not finish its message."""
+        """Close the socket, and report a handler that did not finish its messages."""
         if self.message_at is not None:
             if self._is_cancelled:
                 counts.errors["interrupted"] += 1
@@ -364,4 +438,11 @@ class SocketExchange(Exchange, Socket):
                     "a WebSocket's handler was too slow for its message, or it only sends and"
                     " should keep a task receiving; others are not logged for a minute",
                 )
+        elif self._backlog.unread and counts.socket_log_throttle.allows(lease_now_s()):
+            _log.warning(
+                "websocket_backlog_dropped path=%r hint=%s",
+                self._scope["path"],
+                "a drain or an exit had no time for all queued messages, so the client must resend"
+                " those without a response; others are not logged for a minute",
+            )
         await super().finish(app, counts)

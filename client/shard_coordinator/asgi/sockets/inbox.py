@@ -3,7 +3,12 @@
 import asyncio
 from typing import Any, Final
 
+from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator.asgi.messages import Message, Receive
+from shard_coordinator.asgi.sockets.backlog import Backlog
+
+_AT_ONCE_S: Final = 0.001  # a `receive` of a queued message returns within this time
+_AHEAD_MAX: Final = 32  # one at a time would cost each message several iterations of a busy loop
 
 
 class SocketInbox:
@@ -11,32 +16,78 @@ class SocketInbox:
 
     def __init__(self, receive: Receive, handler: asyncio.Task[Any]) -> None:
         self.messages: Final[list[Message]] = []
+        self.backlog: Final = Backlog()
         self._receive: Final = receive
         self._handler: Final = handler
-        self._read_ahead: asyncio.Future[Message] | None = None
+        self._reader: asyncio.Task[None] | None = None  # while it reads ahead
+        self._error: Exception | None = None  # of the reader, for the handler after the messages
+        self._changed: asyncio.Future[None] | None = None  # at its next message, or at its end
 
     @property
-    def has_disconnect(self) -> bool:
-        """Whether the client has left after these messages."""
-        return bool(self.messages) and self.messages[-1]["type"] != "websocket.receive"
+    def is_complete(self) -> bool:
+        """Whether the client has left after these messages, or the server has failed."""
+        has_disconnect = bool(self.messages) and self.messages[-1]["type"] != "websocket.receive"
+        return has_disconnect or self._error is not None
+
+    @property
+    def has_room(self) -> bool:
+        """Whether `read_ahead` can add a message."""
+        return len(self.messages) < _AHEAD_MAX and not self.is_complete
 
     async def read(self) -> None:
-        """Add the server's next message."""
-        while (read_ahead := self._read_ahead) is not None:
-            if read_ahead.done():
-                self._read_ahead = None
-                self.messages.append(read_ahead.result())
-                return
-            await asyncio.wait({read_ahead})
-        self.messages.append(await self._receive())
+        """Wait for the server's next message. Call this again if there is still none."""
+        self.backlog.begin_wait(lease_now_s())
+        if self._error is not None:
+            raise self._error
+        if self._reader is None:
+            await self._read_one()
+        else:
+            await asyncio.wait({self._next_change()})
 
-    async def read_until(self, released: asyncio.Future[None]) -> None:
-        """Add the server's next message, unless `released` is done first."""
-        if (read_ahead := self._read_ahead) is None:
+    async def read_ahead(
+        self, released: asyncio.Future[None], timeout_s: float | None = None
+    ) -> None:
+        """Wait for one more message, unless `released` is done or the time is over first."""
+        changed = self._next_change()
+        if self._reader is None:
             # In a task, because a release that cancelled the server's call could lose its message.
-            read_ahead = self._read_ahead = asyncio.ensure_future(self._receive())
-            self._handler.add_done_callback(lambda _: read_ahead.cancel())
-        events: set[asyncio.Future[Any]] = {released, read_ahead}
-        await asyncio.wait(events, return_when=asyncio.FIRST_COMPLETED)
-        if read_ahead.done() and read_ahead is self._read_ahead:
-            await self.read()
+            # Not from the loop's factory, because an eager task could end before it is assigned.
+            self._reader = asyncio.Task(self._read_until(released))
+            self._handler.add_done_callback(self._cancel_reader)
+        events = {released, changed}
+        await asyncio.wait(events, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
+
+    async def _read_one(self) -> None:
+        began_at = lease_now_s()
+        message = await self._receive()
+        self.messages.append(message)
+        if message["type"] == "websocket.receive":
+            now = lease_now_s()
+            was_queued = now < began_at + _AT_ONCE_S
+            self.backlog.record_arrival(now, len(self.messages), was_queued=was_queued)
+
+    async def _read_until(self, released: asyncio.Future[None]) -> None:
+        try:
+            while self.has_room and not released.done():
+                await self._read_one()
+                self._notify()
+        except Exception as error:  # noqa: BLE001 - the handler gets it
+            self._error = error
+        finally:
+            self._reader = None
+            self._handler.remove_done_callback(self._cancel_reader)
+            self._notify()
+
+    def _cancel_reader(self, _handler: object) -> None:
+        if self._reader is not None:
+            self._reader.cancel()
+
+    def _next_change(self) -> asyncio.Future[None]:
+        if self._changed is None:
+            self._changed = asyncio.get_running_loop().create_future()
+        return self._changed
+
+    def _notify(self) -> None:
+        changed, self._changed = self._changed, None
+        if changed is not None:
+            changed.set_result(None)

@@ -1,8 +1,8 @@
 """Tells from a WebSocket's messages so far which further ones a stop should deliver.
 
 Delivering all would begin slow messages that have no time to finish. But a held message is dropped
-at the close, and only a client that expects a response knows that it must resend it. So two kinds
-of socket are exempt:
+at the close, and only a client that expects a response knows that it must resend it. So a
+`Backlog` is exempt, and so are two kinds of socket:
 
 - A *quick* socket's messages took little time on average. `MessageHold` serves it for a while.
 - An *upload* is a quick socket whose client keeps sending without responses. It is served until the
@@ -16,8 +16,6 @@ from shard_coordinator.executor.deadlines import QUICK_MESSAGE_S
 
 # Two messages without a response are common elsewhere: a token or a pong, and then a request.
 _UPLOAD_MESSAGES_MIN: Final = 3
-_AT_ONCE_S: Final = 0.001  # less than the wait for a message that was not queued yet
-_REFILL_S: Final = 0.25  # for the server to read the next part of a backlog
 _WRITER_S: Final = 0.01  # a writer task responds just after the message has ended
 
 
@@ -28,11 +26,15 @@ class SocketTraffic:
         self.message_at: float | None = None
         """When the handler got the message that it is in."""
         self._last_ended_at = -math.inf
-        self._behind_until = -math.inf
         self._handled_s = 0.0  # the total duration of the messages that have ended
         self._received = 0
         self._received_since_send = 0
         self._answered = 0  # messages with a send during them, or just after
+
+    @property
+    def mean_message_s(self) -> float:
+        """How long its messages have taken on average."""
+        return self._handled_s / max(1, self._received)
 
     @property
     def is_quick(self) -> bool:
@@ -55,19 +57,6 @@ class SocketTraffic:
         # A recent message then shows that the client is still sending.
         has_recent_message = now - self._last_ended_at < QUICK_MESSAGE_S
         return has_recent_message and self._answered < self._received
-
-    def is_behind(self, now: float) -> bool:
-        """Whether it works through a backlog, which only the turns on the event loop interrupt."""
-        return now < self._behind_until
-
-    def begin_wait(self, now: float) -> None:
-        """Record that a message waits for a turn. It shows a backlog if it was queued already."""
-        if now < self._last_ended_at + _AT_ONCE_S:
-            self._behind_until = math.inf
-
-    def end_wait(self, now: float) -> None:
-        """Record the end of that wait."""
-        self._behind_until = min(self._behind_until, now + _REFILL_S)
 
     def begin_message(self, now: float) -> None:
         """Record that the handler gets a message."""

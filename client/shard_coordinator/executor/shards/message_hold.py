@@ -16,6 +16,9 @@ socket that nobody reads. A hold therefore has two stages:
    If it must wait longer, the idle sockets close early, so that their clients keep their messages.
 
 The first stage never resumes, or one slow message after another could delay the stop for ever.
+
+A socket's backlog counts as one message from before the hold. Its time is limited only if the move
+is required. Otherwise a long one makes the coordinator withdraw the move.
 """
 
 import abc
@@ -42,6 +45,16 @@ class Socket(Use):
 
     @property
     @abc.abstractmethod
+    def has_backlog(self) -> bool:
+        """Whether a stop waits for its queued messages, or for the one of them that it is in."""
+
+    @property
+    @abc.abstractmethod
+    def has_long_backlog(self) -> bool:
+        """Whether it certainly has a backlog, for which balancing should not wait."""
+
+    @property
+    @abc.abstractmethod
     def is_queued(self) -> bool:
         """Whether the handler waits for its turn to get the disconnect."""
 
@@ -49,6 +62,10 @@ class Socket(Use):
     @abc.abstractmethod
     def has_missed_close(self) -> bool:
         """Whether a stop has closed it, and the handler is not about to call `receive`."""
+
+    @abc.abstractmethod
+    def limit_backlog(self, until: float, *, admits_slow: bool) -> None:
+        """Let a hold begin those messages of a backlog that should end by then."""
 
     @abc.abstractmethod
     def close_if_held(self, now: float) -> None:
@@ -95,8 +112,13 @@ class MessageHold:
         arrivals = (socket.message_at for socket in self._sockets())
         return any(at is not None and _BRIEF_S <= now - at < MESSAGE_S for at in arrivals)
 
-    def update(self, now: float, until: float, *, is_exiting: bool) -> None:
-        """Hold every socket, and let its message be work if it has time, at most until then."""
+    def update(
+        self, now: float, until: float, *, is_exiting: bool, backlogs_since: float | None = None
+    ) -> None:
+        """Hold every socket, and let its message be work if it has time, at most until then.
+
+        The time for backlogs counts from `backlogs_since`, or else from the beginning of the hold.
+        """
         sockets = self._sockets()
         if not self.is_active:
             if not sockets:
@@ -107,6 +129,9 @@ class MessageHold:
         self._held_at = {socket: self._held_at.get(socket, now) for socket in sockets}
         # An exit may be killed before `until`, so it has no time for two slow messages in a row.
         has_time = now + MESSAGE_S <= until and not is_exiting
+        since = self.began_at if backlogs_since is None else backlogs_since
+        for socket in sockets:
+            socket.limit_backlog(min(since + MESSAGE_S, until), admits_slow=has_time)
         if self._is_serving and not self._may_serve(now, has_time=has_time):
             self._end_serving(now)
         self._hold_sockets(now, until)
@@ -120,6 +145,8 @@ class MessageHold:
     def _may_serve(self, now: float, *, has_time: bool) -> bool:
         arrivals = (socket.message_at for socket in self._held_at)
         running = [at for at in arrivals if at is not None and now < at + MESSAGE_S]
+        if any(socket.has_backlog for socket in self._held_at):
+            running.append(self.began_at)
         oldest_at = min(running, default=NEVER)
         if oldest_at <= self.began_at:
             return has_time or now < oldest_at + _BRIEF_S
@@ -138,8 +165,8 @@ class MessageHold:
     def _hold_sockets(self, now: float, until: float) -> None:
         awaited_before, self._awaited = self._awaited, {}
         for socket, held_at in self._held_at.items():
-            message_at = socket.message_at
-            if message_at is None or now >= until or not self._is_awaited(message_at, held_at, now):
+            message_at = self._awaited_since(socket, held_at, now)
+            if message_at is None or now >= until:
                 socket.hold(None, serves_quick=self._is_serving)
                 continue
             socket.hold(self._activity.notify, serves_quick=self._is_serving)
@@ -153,6 +180,14 @@ class MessageHold:
             self._brief_until = min(self._brief_until, min(self._awaited.values()) + _BRIEF_S)
         else:
             self.finished_at = min(self.finished_at, now + _FLUSH_S)
+
+    def _awaited_since(self, socket: Socket, held_at: float, now: float) -> float | None:
+        """Return when the socket's message or backlog began, if the stop waits for it."""
+        if socket.has_backlog:
+            return held_at
+        message_at = socket.message_at
+        is_awaited = message_at is not None and self._is_awaited(message_at, held_at, now)
+        return message_at if is_awaited else None
 
     def _is_awaited(self, message_at: float, held_at: float, now: float) -> bool:
         if now >= message_at + MESSAGE_S:

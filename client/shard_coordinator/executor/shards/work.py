@@ -203,10 +203,13 @@ class WorkWait:
         self._has_flushed = bool(work)
         return work
 
-    def _review_work(self, work: Mapping[object, float], now: float, *, has_turn: bool) -> Step:
+    def _report_if_long(self, now: float) -> None:
         if not self._is_reported and self.describe(now) is not None:
             self._is_reported = True
             self._waits.on_waiting()
+
+    def _review_work(self, work: Mapping[object, float], now: float, *, has_turn: bool) -> Step:
+        self._report_if_long(now)
         if now >= self._close_at(work):
             if now >= self._unhealthy_close_at(work):
                 # After a repair, the closed shard would otherwise wait minutes for its requests.
@@ -231,12 +234,17 @@ class WorkWait:
 
     def _hold_messages(self, now: float) -> None:
         interrupt_at = self._interrupt_at(None, min(now, self._hold.began_at))
-        is_exiting = self._waits.limits.exit_began_at < NEVER
+        exit_began_at = self._waits.limits.exit_began_at
+        limited_since = max(min(now, self._hold.began_at), self._required_at)
         self._hold.update(
-            now, until=min(interrupt_at, self._waits.messages_end_at), is_exiting=is_exiting
+            now,
+            until=min(interrupt_at, self._waits.messages_end_at),
+            is_exiting=exit_began_at < NEVER,
+            backlogs_since=min(limited_since, exit_began_at),  # an exit may be killed soon after
         )
 
     def _wait_for_messages(self, work: Mapping[object, float], now: float) -> Step:
+        self._report_if_long(now)
         others = {use: at for use, at in work.items() if not isinstance(use, Socket)}
         if now >= self._close_at(others):
             # Only a pause follows for now, because a message may still begin a block.
@@ -309,8 +317,11 @@ class WorkWait:
 
         The coordinator withdraws a balancing move for which work is reported.
         """
-        if self._hold.is_active or not (work := self._activity.work()):
+        if not (work := self._activity.work()):
             return None
+        if self._hold.is_active:
+            is_long = self._required_at == NEVER and _has_long_backlog(self._shard)
+            return _describe(work, now, NEVER) if is_long else None
         oldest = min(work, key=work.__getitem__)
         began_at, waited_s = work[oldest], now - self._queued_at
         if self._task is not None and self._required_at == NEVER:
@@ -480,7 +491,11 @@ class WorkWaits:
         if not self.is_enabled:
             return [shard.key for shard in shards if _has_unsaved_changes(shard)]
         move_wait_s = self.move_wait_s()
-        return [shard.key for shard in shards if _has_long_work(shard, now, move_wait_s)]
+        return [
+            shard.key
+            for shard in shards
+            if _has_long_work(shard, now, move_wait_s) or _has_long_backlog(shard)
+        ]
 
     def waiting(self, now: float) -> dict[str, Work]:
         """Describe the work for which stops wait."""
@@ -504,6 +519,11 @@ def _is_request(use: object) -> bool:
 def _has_long_work(shard: Shard, now: float, move_wait_s: float = 0.0) -> bool:
     work = shard.activity.work()
     return bool(work) and any(_is_long(use, now - at, move_wait_s) for use, at in work.items())
+
+
+def _has_long_backlog(shard: Shard) -> bool:
+    uses = shard.activity.requests()
+    return any(isinstance(use, Socket) and use.has_long_backlog for use in uses)
 
 
 def _has_unsaved_changes(shard: Shard) -> bool:
