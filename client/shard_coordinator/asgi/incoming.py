@@ -83,7 +83,7 @@ async def serve_forwarded(worker: Owner, channel: Channel, payload: Any) -> None
             channel.end_named_poll(scope)
             outcome = _DONE
         else:
-            outcome = await _answer(worker, control)
+            outcome = await _answer(worker, control, scope)
     except Exception as error:  # noqa: BLE001 - user code
         text = f"{type(error).__name__} in {worker.name}; see its log"
         outcome = Kind.FAIL, {"text": text, **describe_error(error)}
@@ -111,12 +111,14 @@ def _is_wanted(scope: Scope) -> bool:
     return CHANNEL not in scope or not scope[CHANNEL].is_unwanted
 
 
-async def _answer(worker: Owner, question: Control) -> tuple[Kind, object]:
+async def _answer(worker: Owner, question: Control, scope: Scope) -> tuple[Kind, object]:
     """Return the frame that answers a question about this worker."""
     if question is Control.HAS_LEASE:
         return Kind.END, worker.is_connected
     if question is Control.HAS_SLOTS:
         return Kind.END, worker.shards.slots is not None
+    if question is Control.HAS_MARK and worker.shards.file_check is not None:
+        return await worker.shards.file_check.answer(scope)
     if question is Control.LOAD:
         await worker.shards.wait_for_turn()  # as a session would have to
         if worker.sessions.admit(question):

@@ -206,9 +206,9 @@ class Link:
         channel = self.channels[self._opened] = Channel(self, self._opened)
         return channel
 
-    async def ask(self, question: Control) -> tuple[Kind, Any]:
+    async def ask(self, question: Control, **details: object) -> tuple[Kind, Any]:
         """Send a request that is for the other worker itself, and return its first frame."""
-        channel = self.open((question, {"headers": []}, None))
+        channel = self.open((question, {"headers": [], **details}, None))
         try:
             return await channel.get()
         finally:

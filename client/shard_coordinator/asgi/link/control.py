@@ -16,3 +16,4 @@ class Control(enum.StrEnum):
     HAS_LEASE = "\0lease"  # is your lease being renewed?
     END_POLL = "\0end-poll"  # end the long poll on the channel that the scope names
     HAS_SLOTS = "\0slots"  # do you have `max_concurrent_requests`?
+    HAS_MARK = "\0mark"  # does the database of your `SqlStore` have the scope's mark?

@@ -46,6 +46,7 @@ class HeartbeatBody:
         self.key_list: Callable[[], KeyListReport | None] = lambda: None
         self.list_notice: Callable[[], str] = lambda: ""
         self.on_key_list_response: Callable[[KeyListReport, list[str]], None] = lambda *_: None
+        self.refusal: Callable[[], str] = lambda: ""  # returns why the executor takes no shards
         self.runs_tasks = False
         self.health_check: HealthCheck | None = None
         self.container: ContainerMemory | None = None
@@ -128,7 +129,7 @@ class HeartbeatBody:
 
     def _notices(self, lock: NameLock | None) -> str:
         of_lock = "" if lock is None else lock.notice()
-        return join_texts([self.list_notice(), *self._runner.notices(), of_lock])
+        return join_texts([self.refusal(), self.list_notice(), *self._runner.notices(), of_lock])
 
     def _read_traffic(self) -> Traffic | UnsetType:
         try:

@@ -269,7 +269,7 @@ class HeartbeatSender:
             self.send_now()  # balancing begins to fill a new executor before its next heartbeat
         self._lease_ttl_s = renewal.lease_ttl_s
         self.interval_s = max(0.01, renewal.heartbeat_interval_s)
-        has_changed = renewal.status != self.status and not self._is_leaving  # an exit also drains
+        has_changed = renewal.status != self.status and not self._wants_no_shards
         if has_changed and renewal.status in _UNDO_BY_STATUS and not renewal.is_cut_off:
             # A drain or cordon outlasts a restart, so the process may be idle unexpectedly.
             _log.warning(
@@ -291,11 +291,16 @@ class HeartbeatSender:
         if self._runner.jobs is not None:
             self._runner.jobs.follow_leader(renewal)
 
+    @property
+    def _wants_no_shards(self) -> bool:
+        """Whether to report the status `leaving`, to which the leader responds as to a drain."""
+        return self._is_leaving or bool(self.body.refusal())
+
     def _build_heartbeat(self) -> Heartbeat:
         return Heartbeat(
             incarnation=self.incarnation,
             sequence=self._sequence,
-            status="leaving" if self._is_leaving else "active",
+            status="leaving" if self._wants_no_shards else "active",
             back_within_s=self._back_within_s,
             joining=self._is_joining,
             predecessor_dead=self._dead_predecessor(),

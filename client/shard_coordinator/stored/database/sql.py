@@ -28,6 +28,7 @@ from shard_coordinator.stored.database.databases import (
     StalledError,
     TooLargeError,
 )
+from shard_coordinator.stored.database.marks import Marks
 from shard_coordinator.stored.database.pool import Pool
 from shard_coordinator.stored.database.read_queue import ReadQueue
 from shard_coordinator.stored.database.receipts import Receipt, Verdict, judge, next_write
@@ -80,6 +81,9 @@ class SqlBackend:
         self._plain_reads: Final = ReadQueue(self._read)
         self._first_reads: Final = ReadQueue(self._raise_and_read)
         self._blocked_reads: Final = ReadQueue(self._raise_and_read, is_per_shard=True)
+        self.marks: Final = Marks(
+            self._run, self._plain_reads.get, is_file=database.kind == "sqlite"
+        )
 
     async def probe(self) -> None:
         """Raise unless the table can be read and written."""

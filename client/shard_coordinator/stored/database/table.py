@@ -188,6 +188,12 @@ class Table:
             w.arguments,
         )
 
+    def remove_fence(self, token: Token) -> None:
+        """Only for a mark. A shard's fence must stay, or a paused owner could write again."""
+        self._connection.execute(
+            "DELETE FROM shard_fence WHERE namespace = ? AND shard = ?", _columns(token)[:2]
+        )
+
     def write(self, writes: Sequence[Write], deadline: float) -> tuple[int, list[Found] | None]:
         """Write values, or delete one key, in one statement.
 
