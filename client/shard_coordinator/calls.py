@@ -143,6 +143,19 @@ def acks(namespace: str, executor: str, done: protocol.Acks) -> Call[protocol.Ac
     )
 
 
+def offer_idle(
+    namespace: str, executor: str, offer: protocol.IdleOffer
+) -> Call[protocol.IdleOfferAnswer]:
+    """Offer the places of idle shards, and wait a moment for a shard that needs one."""
+    return Call(
+        method="POST",
+        path=f"{namespace_path(namespace)}/executors/{quote_segment(executor)}/idle",
+        answer=protocol.IdleOfferAnswer,
+        body=protocol.encoded(offer),
+        needs_leader=True,
+    )
+
+
 def jobs(namespace: str, executor: str, request: protocol.JobsRequest) -> Call[protocol.JobsAnswer]:
     """Write and read the records of scheduled jobs."""
     return Call(

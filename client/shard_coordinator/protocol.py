@@ -225,7 +225,15 @@ class Acks(Struct, frozen=True, omit_defaults=True):
     finished: list[EpochRef] = []
     failed_stops: list[FailedStop] = []
     is_repeat: bool = False  # these failed stops were counted before
-    is_early: bool = False  # `idle` ends for lack of memory
+    is_early: bool = False  # `idle` ends for lack of room
+
+
+class IdleOffer(Struct, frozen=True):
+    """The idle shards that an executor would end for others."""
+
+    incarnation: str
+    count: int
+    idle_s: list[float]  # of the least recently used ones
 
 
 class JobProgress(Struct, frozen=True, gc=False, omit_defaults=True):
@@ -291,6 +299,7 @@ class HeartbeatAnswer(Struct, frozen=True):
     regressions: int = 0  # shards that began to fail here, and are not known to be broken
     backoff: str = ""  # why the executor is backed off: "failed_starts" or "crashes"
     is_outage: bool = False  # most of the namespace fails
+    wants_idle_offers: bool = False  # the executor has a limit on its shards
     has_job_runs: bool = False  # a `JobsRequest` would return requested runs
     follows_crash: bool = False  # at a join: the previous incarnation crashed soon after its start
     accepts_health: bool = False  # a leader without it is too old for this kit
@@ -322,6 +331,12 @@ class AcksAnswer(Struct, frozen=True):
     cursor: str = ""
     kept: list[str] = []  # the idle and finished shards that are exempt from retirement
     repeat_failed_stops: bool = False  # they were counted, but the cluster cannot store them yet
+
+
+class IdleOfferAnswer(Struct, frozen=True):
+    """How many of the offered places are needed."""
+
+    end: int
 
 
 class JobsAnswer(Struct, frozen=True):

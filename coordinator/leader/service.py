@@ -8,6 +8,7 @@ from coordinator.core.tracking.soft_state import SoftState
 from coordinator.leader.cluster_restart import RestartChecks
 from coordinator.leader.departures import Departures
 from coordinator.leader.heartbeats import ConfirmedTerm, Heartbeats
+from coordinator.leader.idle_offers import IdleOffers
 from coordinator.leader.lookups import Lookups
 from coordinator.leader.loop import LeaderLoop
 from coordinator.leader.shard_reports import ShardReports
@@ -24,6 +25,7 @@ class LeaderService:
         self.departures = Departures(loop, store, clock)
         self.heartbeats = Heartbeats(loop, store, clock, self.departures)
         self.shard_reports = ShardReports(loop, store, clock)
+        self.idle_offers = IdleOffers(loop, store, clock)
         self.lookups = Lookups(loop, store, clock)
         self.restart_checks = RestartChecks(loop, store, clock)
 

@@ -244,7 +244,7 @@ LEADER_COUNTERS: Final[Definitions] = {
     "handoffs": ("Finished and aborted handoffs", ("namespace", "outcome")),
     "shards_ended": ("Shards retired because they were idle or finished", ("namespace", "reason")),
     "shards_ended_early": (
-        "Those of `shards_ended_total` that `memory_limit` ended before their idle timeout",
+        "Those of `shards_ended_total` that ended before their idle timeout, to make room",
         _BY_NAMESPACE,
     ),
     "stops_failed": ("Stops that may not have saved the shard's state", ("namespace", "reason")),

@@ -25,6 +25,7 @@ from shard_coordinator.executor.runs.tasks import FINISH_TIMEOUT_S
 from shard_coordinator.executor.session.assignments import AckSender, AssignmentPoller
 from shard_coordinator.executor.session.health_check import HealthCheck
 from shard_coordinator.executor.session.heartbeats import HeartbeatSender
+from shard_coordinator.executor.session.idle_offers import IdleOffers
 from shard_coordinator.executor.session.loop_watchdog import LoopWatchdog
 from shard_coordinator.executor.session.memory_monitor import MemoryMonitor
 from shard_coordinator.executor.session.profile import ExecutorProfile
@@ -53,6 +54,7 @@ class Components:
     starts: StartReporter
     acks: AckSender
     retirements: RetirementReporter
+    offers: IdleOffers
     loads: LoadSampler
 
     @property
@@ -243,6 +245,9 @@ def build_components(
         incarnation=incarnation,
         clock=clock,
     )
+    offers = IdleOffers(
+        profile, connection, runner, heartbeats=heartbeats, retirements=retirements, clock=clock
+    )
     return Components(
-        profile, connection, runner, heartbeats, poller, starts, acks, retirements, loads
+        profile, connection, runner, heartbeats, poller, starts, acks, retirements, offers, loads
     )

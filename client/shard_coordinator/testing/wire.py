@@ -13,7 +13,7 @@ from shard_coordinator.transport import Response, TransportFailed
 # Matches an executor's own requests, but not operator actions on that executor.
 _EXECUTOR_PATH: Final = re.compile(
     r"/v1/namespaces/[^/]+/executors/(?P<name>[^/]+)"
-    r"(?:/(?P<what>heartbeat|assignments|acks|jobs))?"
+    r"(?:/(?P<what>heartbeat|assignments|acks|idle|jobs))?"
 )
 _BODILESS: Final = (204, 304)
 _HEAD_END: Final = b"\r\n\r\n"

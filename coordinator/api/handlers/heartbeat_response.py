@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from coordinator.api.schemas.data_plane import ClaimRecord, HeartbeatResponse
 from coordinator.core.controller.failures.readiness import backoff_cause, count_regressions
 from coordinator.core.controller.ownership.key_lists import listed_elsewhere
-from coordinator.core.model.types import ExecutorStatus
+from coordinator.core.model.types import ExecutorStatus, NamespaceKind
 from coordinator.core.tracking.heartbeat import Heartbeat
 from coordinator.core.tracking.in_flight import wants_start_reports
 from coordinator.leader.heartbeats import HeartbeatResult
@@ -63,6 +63,9 @@ def heartbeat_response(
         response.can_hand_off = False
     if heartbeat.key_list is not None:
         response.listed_elsewhere = listed_elsewhere(state, soft, heartbeat) or UNSET
+    has_ceiling = policy.max_shards_per_executor or heartbeat.profile.max_shards
+    if has_ceiling and state.info.kind is NamespaceKind.OPEN:
+        response.wants_idle_offers = True
     if soft.jobs.runs.has_offers(state, name, heartbeat.received_at):
         response.has_job_runs = True
     if give_up := soft.tasks.to_give_up(name):

@@ -151,6 +151,9 @@ class HeartbeatResponse(Struct, kw_only=True):
     accepts_jobs: bool = False  #: Always true.
     accepts_health: bool = False  #: Always true.
     accepts_memory: bool = False  #: A heartbeat's `process` may include `memory`.
+    wants_idle_offers: bool | UnsetType = UNSET
+    """True if the executor's shards are limited in number, and may end. With an idle timeout, offer
+    the idle ones to the `idle` route."""
     has_job_runs: bool | UnsetType = UNSET
     """True if operators have requested runs of scheduled jobs. Fetch them from the `jobs` route."""
     follows_crash: bool | UnsetType = UNSET
@@ -245,7 +248,22 @@ class AcksRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True)
     """Recorded as `stop_failed` events, also for a closed incarnation. This releases nothing."""
     is_repeat: bool = False  #: Set after `repeat_failed_stops`, so that they are counted only once.
     is_early: bool = False
-    """The `idle` shards end before their timeout, for lack of memory. It only affects a metric."""
+    """The `idle` shards end before their timeout, for lack of room. It only affects a metric."""
+
+
+class IdleOfferRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """The idle shards that an executor would end, if other shards needed their places."""
+
+    incarnation: Incarnation  #: The incarnation that runs them.
+    count: Annotated[int, Meta(ge=0, le=10_000_000)]  #: How many there are.
+    idle_s: Annotated[list[Annotated[float, Meta(ge=0, le=1e10)]], Meta(max_length=100)] = []
+    """For how many seconds the least recently used of them have been unused."""
+
+
+class IdleOfferResponse(Struct, frozen=True, kw_only=True):
+    """The places that are needed."""
+
+    end: int  #: Acknowledge so many shards as `idle`, the least recently used first.
 
 
 class CursorResponse(Struct, frozen=True, kw_only=True):

@@ -114,12 +114,21 @@ class Room:
         best = max(fits.values())
         return {pool: best if pool in self.limits.unrestricted else fits[pool] for pool in fits}
 
-    def holds_in_total(self, executors: Iterable[str], shards: int, memory: int) -> bool:
-        """Whether the executors together have room for so many more shards, with so much memory."""
-        usages = [*map(self.usage, executors)]
-        free_slots = sum(max(0, usage.max_shards - usage.shards) for usage in usages)
-        free_memory = sum(max(0, usage.largest_fit) for usage in usages)
-        return shards <= free_slots and memory <= free_memory
+    def free_places(self, executors: Iterable[str]) -> float:
+        """Return how many more shards the executors' `max_shards` allow."""
+        return sum(max(0, usage.max_shards - usage.shards) for usage in map(self.usage, executors))
+
+    def holds_in_total(
+        self, executors: Collection[str], shards: int, memory: int, *, idle: int = 0
+    ) -> bool:
+        """Whether the executors together have room for so many more shards, with so much memory.
+
+        `idle` shards would end to free their places. Their memory is not known, and stays counted.
+        """
+        usages = map(self.usage, executors)
+        with_place = (usage for usage in usages if idle or usage.shards < usage.max_shards)
+        free_memory = sum(max(0, usage.max_memory - usage.memory) for usage in with_place)
+        return shards <= self.free_places(executors) + idle and memory <= free_memory
 
     def why_waiting(self, key: str, executors: Iterable[str]) -> Obstacle | None:
         """Return the obstacle of the executor that comes closest, or None if one is eligible."""

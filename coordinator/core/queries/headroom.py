@@ -97,11 +97,11 @@ def headroom_without(
     With pools, the remaining executors are those of the drained pool that fares worst.
     """
     fleet = build_fleet(namespace, soft, now)
-    whole = _headroom(namespace, soft, fleet, gone)
+    whole = _headroom(namespace, soft, fleet, gone, now)
     remaining = fleet.open_executors.keys() - gone
     eligible, parts = Eligible(room_among(namespace, remaining), remaining, unlisted={}), []
     for name, pool in by_pool(fleet.executors).items() if namespace.info.policy.pools else ():
-        part = _headroom(namespace, soft, replace(fleet, executors=tuple(pool)), gone)
+        part = _headroom(namespace, soft, replace(fleet, executors=tuple(pool)), gone, now)
         if part.shards:
             leaves_pool = not part.executors and any(eligible.for_pool(name))
             parts.append(whole if leaves_pool else replace(part, pool=name))
@@ -115,16 +115,19 @@ def headroom_without(
     return replace(worst, shards=whole.shards, load=whole.load, pinned=whole.pinned)
 
 
-def _lacks_room(fleet: Fleet, sources: list[str], targets: list[str]) -> bool:
+def _lacks_room(
+    soft: SoftState, fleet: Fleet, sources: list[str], targets: list[str], now: float
+) -> bool:
     if fleet.room is None:
         return False
     shards = sum(fleet.counts[name] for name in sources)
     memory = sum(fleet.room.usage(name).memory for name in sources)
-    return not fleet.room.holds_in_total(targets, shards, memory)
+    idle = soft.limits.idle_shards([*sources, *targets], now)
+    return not fleet.room.holds_in_total(targets, shards, memory, idle=idle)
 
 
 def _headroom(
-    namespace: NamespaceState, soft: SoftState, fleet: Fleet, gone: Collection[str]
+    namespace: NamespaceState, soft: SoftState, fleet: Fleet, gone: Collection[str], now: float
 ) -> Headroom:
     left = [executor for name, executor in fleet.open_executors.items() if name not in gone]
     draining = [executor for executor in fleet.executors if executor.name in gone]
@@ -166,5 +169,7 @@ def _headroom(
         recent_after=(carried + pending + load + excess) / capacity if capacity else 0.0,
         mark=high_mark if high_mark is not None else FULL if is_absolute else None,
         has_capacities=has_capacities,
-        lacks_room=_lacks_room(fleet, earlier + [e.name for e in draining], [e.name for e in left]),
+        lacks_room=_lacks_room(
+            soft, fleet, earlier + [e.name for e in draining], [e.name for e in left], now
+        ),
     )

@@ -9,7 +9,7 @@ import asyncio
 import contextlib
 import logging
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from typing import Final
 
 from shard_coordinator import calls, errors
@@ -34,9 +34,9 @@ _POLL_S: Final = 0.02  # also the time in which finished shards gather into a ba
 # Idle shards are sought eight times per TTL, within these limits.
 _SWEEP_MIN_S: Final = 0.25
 _SWEEP_MAX_S: Final = 10.0
-# When memory is short, a shard must have been unused for this long: a request may be on its way.
-_SHORT_IDLE_S: Final = 0.5
-_SHARDS_PER_S: Final = 10_000  # a sweep visits every shard, so large executors make room less often
+# When room is short, a shard must have been unused for this long: a request may be on its way.
+SHORT_IDLE_S: Final = 0.5
+SHARDS_PER_S: Final = 10_000  # a sweep visits every shard, so large executors make room less often
 _EARLY_LOG_S: Final = 60.0  # between log lines about shards that end early
 
 
@@ -81,10 +81,20 @@ class RetirementReporter:
 
     def make_room(self, keep: int) -> None:
         """End the least recently used shards beyond this number, if idle shards may end."""
-        is_due = self._clock() >= self._swept_at + self._runner.live_count / _SHARDS_PER_S
+        is_due = self._clock() >= self._swept_at + self._runner.live_count / SHARDS_PER_S
         if self._runner.idle_ttl_s and is_due:
             self._keep = keep
             self._runner.retirement_due.set()
+
+    def may_end_early(self, shard: Shard) -> bool:
+        """Whether the shard is open, and neither a list nor the coordinator is known to keep it."""
+        activity = shard.activity
+        return not (shard in self._refused or activity.is_closed or activity.is_kept())
+
+    async def end_early(self, shards: Iterable[Shard], count: int) -> bool:
+        """End up to `count` of these idle shards, in their order. Return whether any ends."""
+        batch = dict.fromkeys(self._next_batch(shards)[:count], SHORT_IDLE_S)
+        return bool(await self._end_idle(batch, is_early=True))
 
     def _sweep_at(self, ttl_s: float) -> float:
         if self._keep is not None:
@@ -137,7 +147,7 @@ class RetirementReporter:
     def _sweep(self, ttl_s: float) -> None:
         keep, self._keep, self._swept_at = self._keep, None, self._clock()
         self._refused = set(filter(self._runner.holds, self._refused))
-        least_s = ttl_s if keep is None else min(ttl_s, _SHORT_IDLE_S)
+        least_s = ttl_s if keep is None else min(ttl_s, SHORT_IDLE_S)
         idle = [
             shard
             for shard in self._runner.started()
@@ -160,23 +170,30 @@ class RetirementReporter:
             is_early = candidates[0] in self._early  # a report has shards of only one kind
             candidates = [shard for shard in candidates if (shard in self._early) == is_early]
             idle_s = {shard: self._idle.pop(shard) for shard in candidates}
-            batch = [
-                shard
-                for shard in candidates
-                if shard.may_act() and shard.activity.close_if_idle(idle_s[shard], RELEASE_WAIT_S)
-            ]
-            kept = await self._send(batch, is_idle=True, is_early=is_early)
-            for shard in batch:
-                if kept is None:
-                    shard.activity.reopen()
-                elif shard.key in kept:
-                    self._refused.add(shard)
-                    shard.activity.touch()  # report it again after another TTL
-                    shard.activity.reopen()
-            if kept is None:
+            if await self._end_idle(idle_s, is_early=is_early) is None:
                 self._idle.clear()
-            elif is_early:
-                self._log_early_ends(sum(shard.key not in kept for shard in batch))
+
+    async def _end_idle(self, idle_s: Mapping[Shard, float], *, is_early: bool) -> int | None:
+        """Report the shards that are still unused for so long. Return how many end, or None."""
+        batch = [
+            shard
+            for shard, least_s in idle_s.items()
+            if shard.may_act() and shard.activity.close_if_idle(least_s, RELEASE_WAIT_S)
+        ]
+        kept = await self._send(batch, is_idle=True, is_early=is_early)
+        for shard in batch:
+            if kept is None:
+                shard.activity.reopen()
+            elif shard.key in kept:
+                self._refused.add(shard)
+                shard.activity.touch()  # report it again after another TTL
+                shard.activity.reopen()
+        if kept is None:
+            return None
+        count = sum(shard.key not in kept for shard in batch)
+        if is_early:
+            self._log_early_ends(count)
+        return count
 
     def _log_early_ends(self, count: int) -> None:
         self._early_total += count
@@ -185,7 +202,7 @@ class RetirementReporter:
                 "shards_ended_early namespace=%s total=%d hint=%s",
                 self._profile.namespace,
                 self._early_total,
-                "the process is near its memory_limit, so the least recently used keys end",
+                "max_shards or memory_limit leaves no room, so the least recently used keys end",
             )
 
     def _next_batch(self, shards: Iterable[Shard]) -> list[Shard]:

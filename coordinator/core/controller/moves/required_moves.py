@@ -3,9 +3,9 @@
 These moves do not use the balancer's budget. `drain_in_flight` limits them instead.
 """
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from dataclasses import replace
-from itertools import filterfalse, islice
+from itertools import chain, filterfalse, islice
 from math import inf
 from typing import Final, NamedTuple
 
@@ -41,6 +41,7 @@ from coordinator.core.controller.placement.pools_and_ceilings import (
     keys_that_fit,
     shards_to_evict,
 )
+from coordinator.core.model.eligibility import Room
 from coordinator.core.model.policy import BalanceBy, InitialPlacement
 from coordinator.core.model.shard import Cause, Shard, ShardState
 from coordinator.core.model.types import Executor, ExecutorStatus, HandoffStart, Placement
@@ -149,7 +150,11 @@ def _unassigned_batches(
     size = PLANNED_MAX
     if index is not None and room is not None:
         targets = targets or open_names(namespace, soft, now)
-        keys = keys_that_fit(namespace, index, room, targets, at_ms)
+        groups = keys_that_fit(namespace, index, room, targets, at_ms)
+        if first := _first_in_line(soft, room, targets, groups, now):
+            yield shards.get_all(first)
+        groups = keys_that_fit(namespace, index, room, targets, at_ms)
+        keys = chain.from_iterable(group for _, group in groups)
     else:
         for batch in imported_batches(namespace, at_ms, PLANNED_MAX):
             yield shards.get_all(soft.failures.ready((shard.key for shard in batch), now))
@@ -158,6 +163,30 @@ def _unassigned_batches(
     keys = soft.failures.ready(keys, now)
     while batch := shards.get_all(islice(keys, size)):
         yield batch
+
+
+def _first_in_line(
+    soft: SoftState,
+    room: Room,
+    targets: Collection[str],
+    groups: Iterable[tuple[str, Iterator[str]]],
+    now: float,
+) -> list[str]:
+    """Return the shards that have waited longest, for each pool as many as it has free places.
+
+    A plan orders its shards by load and key. In a larger batch, newer shards would take every place
+    that becomes free, and some shards would wait for ever.
+    """
+    first: list[str] = []
+    free: dict[str, float] = {}
+    for pool, keys in groups:
+        if pool not in free:
+            free[pool] = room.free_places(name for name in targets if room.serves(name, pool))
+        count = int(min(free[pool], PLANNED_MAX - len(first)))
+        chosen = [*islice(soft.failures.ready(keys, now), count)]
+        first += chosen
+        free[pool] -= len(chosen)
+    return first
 
 
 def _place(
@@ -211,7 +240,7 @@ def plan_required_moves(
 def _plan_within_limit(
     namespace: NamespaceState, soft: SoftState, now: float, at_ms: int
 ) -> list[Command]:
-    search, sources = soft.limits.move_search, _sources(namespace, soft)
+    search, sources = soft.limits.move_search, sources_of_moves(namespace, soft)
     # A new leader knows neither the sizes of the shards nor which of them fail.
     is_informed = not (namespace.drain_targets and awaits_reports(namespace, soft, now))
     _follow_drained(namespace, soft, sources)
@@ -430,7 +459,7 @@ def _is_leaving(record: Executor) -> bool:
     return record.profile.status is ExecutorStatus.LEAVING
 
 
-def _sources(namespace: NamespaceState, soft: SoftState) -> dict[str, Executor]:
+def sources_of_moves(namespace: NamespaceState, soft: SoftState) -> dict[str, Executor]:
     """The executors that have shards, and must give them up."""
     records = [*soft.roster.refreshed(namespace).draining]
     for name in sorted(name for name in soft.cut_off if must_be_emptied(soft, name)):

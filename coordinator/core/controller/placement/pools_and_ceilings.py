@@ -113,8 +113,8 @@ def _highest_ceilings(namespace: NamespaceState) -> dict[str, float]:
 
 def keys_that_fit(
     namespace: NamespaceState, index: PoolIndex, room: Room, executors: Iterable[str], at_ms: int
-) -> Iterator[str]:
-    """Yield the unassigned shards that fit on one of the executors, without reading the others.
+) -> Iterator[tuple[str, Iterator[str]]]:
+    """Yield pools with those of their unassigned shards that fit, without reading the others.
 
     Shards that leave their empty pool come last, and those with a registered imported owner first.
     """
@@ -125,7 +125,7 @@ def keys_that_fit(
         if owner not in awaited
     )
     for _, _, pool, owner in groups:
-        yield from index.unassigned[pool, owner].up_to(fits[pool])
+        yield pool, index.unassigned[pool, owner].up_to(fits[pool])
 
 
 def has_violations(namespace: NamespaceState, index: PoolIndex, room: Room) -> bool:

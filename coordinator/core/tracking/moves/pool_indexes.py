@@ -4,7 +4,7 @@ Shards may wait for days. The indexes let a step find the ones that fit without 
 """
 
 from bisect import bisect_right, insort
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from math import inf
 from typing import Final
@@ -13,6 +13,7 @@ from coordinator.core.model.shard import Shard, ShardState
 from coordinator.core.state.indexes import index_add, index_remove
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state.room import live_limits
+from coordinator.core.tracking.moves.idle_offers import IdleOffer
 from coordinator.core.tracking.moves.move_search import MoveSearch
 
 SCANNED_MAX: Final = 2_000
@@ -159,14 +160,23 @@ class LimitTracker:
     next_reset_check_at: float = -inf
     next_reset_at: float = inf
     """When to reset the memory of one more shard that fits nowhere."""
+    offers: dict[str, IdleOffer] = field(default_factory=dict)
+    """By executor."""
 
     @property
     def is_indexing(self) -> bool:
         """Whether the index needs another step."""
         return self.index is not None and not self.index.is_complete
 
+    def idle_shards(self, executors: Iterable[str], now: float) -> int:
+        """Return how many shards these executors would end to make room."""
+        offers = filter(None, map(self.offers.get, executors))
+        return sum(offer.count for offer in offers if offer.is_known(now))
+
     def update(self, namespace: NamespaceState) -> None:
-        """Create, advance or drop the index."""
+        """Create, advance or drop the index, and forget the offers of executors that are gone."""
+        for name in self.offers.keys() - namespace.executors.keys() if self.offers else ():
+            del self.offers[name]
         if not namespace.has_limits:
             self.index = None
             return

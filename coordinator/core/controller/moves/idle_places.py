@@ -1,0 +1,79 @@
+"""Chooses the executors that end idle shards, because other shards need their places.
+
+Only an executor knows which of its shards are idle, and only the leader knows whether a shard
+waits. An executor that kept some places free by itself would end shards that nobody has displaced,
+so a fleet whose shards fit exactly would load them again and again. Executors therefore offer their
+idle shards, and the leader takes as many as places are lacking, the least recently used first.
+"""
+
+from collections import Counter
+from collections.abc import Collection, Iterator
+from heapq import nsmallest
+from itertools import chain, islice
+from math import inf
+
+from coordinator.core.controller.moves.required_moves import sources_of_moves
+from coordinator.core.controller.placement.backoffs import open_names
+from coordinator.core.model.eligibility import Room
+from coordinator.core.model.pools import DEFAULT_POOL
+from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.state.room import live_limits
+from coordinator.core.tracking.moves.pool_indexes import PoolIndex
+from coordinator.core.tracking.soft_state import SoftState
+
+
+def take_idle_shards(namespace: NamespaceState, soft: SoftState, now: float) -> dict[str, int]:
+    """Take from the open offers, and return how many shards each chosen executor must end."""
+    index, offers = soft.limits.index, soft.limits.offers
+    sources = sources_of_moves(namespace, soft)
+    if index is None or not (index.unassigned or sources):
+        return {}
+    room, targets = Room(live_limits(namespace)), open_names(namespace, soft, now)
+    taken = Counter[str]()
+    for executors, pools in _groups(room, targets, sources):
+        offered = [
+            (offer.received_at - idle_s, name)
+            for name in executors
+            if (offer := offers.get(name)) is not None and offer.is_open
+            for idle_s in offer.idle_s
+        ]
+        spare = sum(
+            (room.usage(name).max_shards if name in targets else 0)
+            - _staying(namespace, soft, name, now)
+            for name in executors
+        )
+        if offered and spare < inf:
+            ready = soft.failures.ready(_unassigned(index, pools), now)
+            waiting = sum(1 for _ in islice(ready, max(0, int(spare)) + len(offered)))
+            taken.update(name for _, name in nsmallest(waiting - int(spare), offered))
+    for name, count in taken.items():
+        offers[name].take(count, now)
+    return dict(taken)
+
+
+def _groups(
+    room: Room, targets: Collection[str], sources: Collection[str]
+) -> Iterator[tuple[list[str], set[str]]]:
+    """For each pool with an open executor, yield the executors and pools that compete for it."""
+    served = {room.usage(name).pool for name in targets}
+    for pool in sorted(served):
+        pools = {pool}
+        if pool == (DEFAULT_POOL if DEFAULT_POOL in served else min(served)):
+            pools.update(
+                other
+                for other in room.limits.pools.names
+                if other in room.limits.unrestricted and other not in served
+            )
+        yield [name for name in {*targets, *sources} if room.usage(name).pool in pools], pools
+
+
+def _staying(namespace: NamespaceState, soft: SoftState, executor: str, now: float) -> int:
+    """Return the executor's number of shards after the moves and ends that have begun."""
+    offer = soft.limits.offers.get(executor)
+    leaving = len(namespace.outgoing(executor)) + (0 if offer is None else offer.ending(now))
+    return len(namespace.owned(executor)) + len(namespace.incoming(executor)) - leaving
+
+
+def _unassigned(index: PoolIndex, pools: Collection[str]) -> Iterator[str]:
+    groups = (shards for (pool, _), shards in index.unassigned.items() if pool in pools)
+    return chain.from_iterable(shards.up_to(inf) for shards in groups)

@@ -1,0 +1,125 @@
+"""The leader takes as many idle shards as places are lacking, and fills places oldest first.
+
+`World` runs the real controller against simulated executors. `full_world` has two executors at
+their ceiling of four shards. `offer` stands for an executor's request with its shards' idle times.
+"""
+
+import pytest
+
+from coordinator.core.controller.moves.idle_places import take_idle_shards
+from coordinator.core.controller.moves.required_moves import plan_assignments
+from coordinator.core.health.retries import FailedShard
+from coordinator.core.model.pools import Pool, WhenEmpty
+from coordinator.core.tracking.moves.idle_offers import KNOWN_S, OFFER_S, IdleOffer
+from tests.core import command_builders as cmd
+from tests.core.builders import apply_ok
+from tests.core.controller.placement.pools_and_ceilings import (
+    overload_without,
+    world_with_executors,
+)
+
+
+def full_world(names=("e1", "e2"), **policy):
+    return world_with_executors(names, **{"max_shards_per_executor": 4} | policy)
+
+
+def offer(world, **idle_s):
+    for name, times in idle_s.items():
+        world.soft_state.limits.offers[name] = IdleOffer(len(times), times, world.now)
+
+
+def take(world):
+    return take_idle_shards(world.namespace, world.soft_state, world.now)
+
+
+def declare(world, *keys):
+    apply_ok(world.state, cmd.declare_shards(*keys))
+
+
+@pytest.mark.parametrize(
+    ("policy", "waiting", "expected"),
+    [
+        ({}, "", {}),
+        ({}, "a", {"e2": 1}),
+        ({}, "abc", {"e1": 1, "e2": 2}),
+        ({}, "abcdefg", {"e1": 2, "e2": 2}),
+        ({"max_shards_per_executor": 5}, "ab", {}),
+        ({"max_shards_per_executor": 5}, "abc", {"e2": 1}),
+        ({"max_shards_per_executor": None}, "abc", {}),
+        ({"max_shards_per_executor": None, "max_memory_per_executor": 9}, "abc", {}),
+    ],
+)
+def test_the_least_recently_used_shards_end_for_those_without_a_place(policy, waiting, expected):
+    world = full_world(**policy)
+    offer(world, e1=[20, 1], e2=[30, 10])
+    declare(world, *waiting)
+    assert take(world) == expected
+
+
+def test_a_place_is_taken_once_unless_its_executor_does_nothing():
+    world = full_world()
+    offer(world, e1=[20], e2=[30])
+    declare(world, "a")
+    assert take(world) == {"e2": 1}
+    assert take(world) == {}
+    world.now += OFFER_S
+    assert take(world) == {"e1": 1}
+
+
+def test_a_shard_that_is_stopping_counts_as_a_free_place():
+    world = full_world()
+    offer(world, e1=[20])
+    declare(world, "a")
+    apply_ok(world.state, cmd.retire(world.keys_owned_by("e2")[0]))
+    assert take(world) == {}
+
+
+def test_no_shard_ends_for_one_that_waits_for_its_retry():
+    world = full_world()
+    offer(world, e1=[20])
+    declare(world, "a")
+    failed = world.soft_state.failures["a"] = FailedShard(world.now, world.now)
+    failed.retry_at = world.now + 1
+    assert take(world) == {}
+
+
+@pytest.mark.parametrize(("when_empty", "expected"), [("wait", {}), ("anywhere", {"us1": 1})])
+def test_only_an_executor_that_may_run_the_shard_makes_room(when_empty, expected):
+    eu = Pool(name="eu", keys=("0", "1", "2", "3", "a"), zones=("eu",))
+    asia = Pool(name="asia", keys=("b",), zones=("as",), when_empty=WhenEmpty(when_empty))
+    world = full_world(["eu1", "us1"], pools=(eu, asia))
+    offer(world, eu1=[1, 1], us1=[30, 30])
+    declare(world, "a", "b")
+    assert take(world) == {"eu1": 1} | expected
+
+
+def test_a_drain_counts_and_takes_the_places_of_idle_shards():
+    world = full_world()
+    offer(world, e1=[30], e2=[20, 10])
+    assert "would not fit" in overload_without(world, "e1")
+    offer(world, e2=[20, 10, 5, 1])
+    assert not overload_without(world, "e1")
+    apply_ok(world.state, cmd.drain("e1"))
+    assert take(world) == {"e1": 1, "e2": 3}
+
+
+def test_old_offers_and_those_of_departed_executors_do_not_count():
+    world = full_world()
+    offer(world, e2=[1, 1, 1, 1], gone=[1])
+    world.run_for(KNOWN_S + 1)
+    assert "would not fit" in overload_without(world, "e1")
+    assert list(world.soft_state.limits.offers) == ["e2"]
+
+
+@pytest.mark.parametrize("count", [2_000, pytest.param(100_000, marks=pytest.mark.long)])
+def test_free_places_go_to_the_shards_that_have_waited_longest(count):
+    """A second pool with room must not enlarge the first batch."""
+    world = full_world(["e1", "e2", "eu1"], pools=(Pool(name="eu", keys=("x",), zones=("eu",)),))
+    keys = [f"k{number:06}" for number in reversed(range(count))]
+    for at in range(0, count, 1_000):
+        world.state.apply(cmd.declare_shards(*keys[at : at + 1_000]))
+    for turn in range(8):
+        world.state.apply(cmd.retire(world.keys_owned_by("e1")[0]))
+        world.run_until(lambda _, turn=turn: len(world.namespace.placeable) < count - turn, 5)
+        assert world.namespace.shards[keys[turn]].executor == "e1"
+    assert not plan_assignments(world.namespace, world.soft_state, world.now, world.wall_ms)
