@@ -10,6 +10,7 @@ epoch is outdated, as refused. `release_dir` holds the source of that release.
 """
 
 import asyncio
+from functools import partial
 
 import pytest
 
@@ -114,6 +115,22 @@ async def test_no_shard_stops_and_all_nodes_end_with_equal_state(
             assert (await operator.cluster()).cluster_id == cluster_id
 
         await until(nodes.replicas_are_equal)
+        await assert_no_shard_stopped_or_moved(nodes, clients, store)
+
+
+@pytest.mark.parametrize("nodes", ["memory"], indirect=True)
+async def test_nodes_without_journals_get_them_during_the_upgrade(
+    tmp_path, processes, nodes: NodeProcesses, release_dir
+):
+    clients = ReleasedClients(release_dir, tmp_path, processes)
+    with FencingStore(tmp_path / "store.sqlite") as store:
+        await clients.start(nodes.urls)
+        nodes.has_journal = True  # as of each node's next start
+        for name in nodes.names:
+            await clients.wait_for_more_shards()
+            await restart(nodes, name, CURRENT_SERVER)
+            assert (await until(partial(nodes.cluster_view, name))).storage == "journal"
+        await clients.stop_declaring_shards()
         await assert_no_shard_stopped_or_moved(nodes, clients, store)
 
 

@@ -26,7 +26,8 @@ async def test_cross_site_actions_are_forbidden(api: ApiClient):
 async def test_loopback_node_checks_the_host_header(api: ApiClient, node: Node):
     """A foreign site can point its own name at 127.0.0.1, but `Host` then still has that name."""
     _, port = node.settings.api_address
-    for host in ("evil.example", f"evil.example:{port}", "[::1", "127.0.0.1.evil.example"):
+    mapped = f"[::ffff:7f00:1]:{port}"  # browsers send this address no `Sec-Fetch-Site`
+    for host in ("evil.example", f"evil.example:{port}", "[::1", "127.0.0.1.evil.example", mapped):
         response = await api.get("/v1/namespaces", Host=host)
         assert (response.status, response.reason) == (403, "forbidden")
     for host in (f"localhost:{port}", f"127.0.0.1:{port}", "[::1]:7070"):
