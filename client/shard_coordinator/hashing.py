@@ -27,6 +27,13 @@ def shard_for(key: Key, shard_count: int) -> str:
     return str(place_of(key, shard_count))
 
 
+def is_left_over(shard: str, shard_count: int | None) -> bool:
+    """Whether `shard_for` gives this shard for no key, so that it must be from another count."""
+    if shard_count is None:
+        return False
+    return not (shard.isdecimal() and str(int(shard)) == shard and int(shard) < shard_count)
+
+
 def hashed(key: Key, sorted_fleet: Sequence[str]) -> str:
     """Return the executor that static hashing selects from a sorted list of names."""
     return sorted_fleet[place_of(key, len(sorted_fleet))]

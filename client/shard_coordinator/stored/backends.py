@@ -23,7 +23,7 @@ class Limits:
     save_within_s: float = 1.0
     idle_s: float = 300.0
     max_keys: int = 10_000
-    max_bytes: int = 64 << 20
+    max_bytes: int = 16 << 20
     timeout_s: float = 10.0
     respond_before_save: bool = False
 

@@ -93,7 +93,7 @@ class Stored(Generic[T]):
         save_within_s: How soon a change is saved if nothing waits for it. Defaults to 1.
         idle_s: How long an unused key stays in memory. Defaults to 300.
         max_keys: Above this many keys, the least recently used are dropped. Defaults to 10,000.
-        max_bytes: The same for the keys' serialised size. Defaults to 64 MiB.
+        max_bytes: The same for the keys' serialised size. Defaults to 16 MiB.
         timeout_s: The longest wait for a load or a save. A key whose change has been unsaved for so
             long refuses new uses. Defaults to 10.
 

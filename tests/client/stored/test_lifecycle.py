@@ -105,6 +105,19 @@ async def test_memory_is_limited_in_bytes_and_a_dropped_value_is_freed_at_once(s
         gc.enable()
 
 
+async def test_by_default_a_crawler_fills_at_most_16_mib(store):
+    async def load(_shard, _key):
+        return {"text": "x" * 1_000_000}
+
+    store.load = load
+    async with opened(store) as keys:
+        for key in range(20):
+            async with keys.request(str(key)):
+                pass
+            await asyncio.sleep(0.15)
+        assert keys.stored.memory()[0] == 16
+
+
 async def test_unsaved_bytes_at_the_limit_refuse_new_keys(store):
     async with opened(store, max_bytes=1500) as keys:
         for key in "ab":
