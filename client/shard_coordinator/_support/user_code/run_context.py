@@ -29,7 +29,7 @@ class RunContext(Protocol):
         """Note an async generator at its first iteration."""
 
     def add_thread_call(self, call: Future[None], func: Any, result: asyncio.Future[Any]) -> None:
-        """Note a call in a thread pool. It is done when the function has ended, or cannot begin."""
+        """Note a call in a pool. It is done when the function has ended, or cannot begin."""
 
 
 current_run: Final = contextvars.ContextVar[RunContext | None]("shard_run", default=None)
@@ -172,15 +172,18 @@ class _OneCall(Executor):
 def _run_in_executor(previous: Any, executor: Any, func: Any, *args: Any) -> Any:
     # Other kinds of pool pickle the function.
     has_threads = executor is None or type(executor) is ThreadPoolExecutor
-    on_call = on_pool_call.get()
-    if on_call is not None and not has_threads:
+    run, on_call = current_run.get(), on_pool_call.get()
+    if not has_threads and (run is not None or on_call is not None):
         pool = _OneCall(executor)
         result = previous(pool, func, *args)
-        on_call(pool.call, result)
+        if on_call is not None:
+            on_call(pool.call, result)
+        if run is not None:
+            run.add_thread_call(pool.call, func, result)
         return result
     if not has_threads or inspect.iscoroutinefunction(func):  # which the loop may reject
         return previous(executor, func, *args)
-    run, function = current_run.get(), charged_as_caller(func)
+    function = charged_as_caller(func)
     if run is None and on_call is None:
         return previous(executor, function, *args)
     call, caller = Future[None](), calling_task.get()

@@ -13,7 +13,7 @@ import threading
 import weakref
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterator
 from concurrent.futures import Future
-from typing import Any, Final, Generic, TypeVar, cast
+from typing import Any, Final, Generic, NamedTuple, TypeVar, cast
 
 from shard_coordinator._support import signals
 from shard_coordinator._support.alarm import Alarm
@@ -55,6 +55,14 @@ class Ending(enum.IntEnum):
     COMPLETE = enum.auto()
 
 
+class _PoolCall(NamedTuple):
+    """A function that runs in a pool. Cancelling the task that awaits it does not end it."""
+
+    name: str
+    is_from_clean_up: bool
+    abandoned_at: float = NEVER  # since when no task has awaited it
+
+
 class Scope(Generic[M]):
     """What one run has started. `TaskScope` adds the rules for `@executor.task`."""
 
@@ -72,8 +80,7 @@ class Scope(Generic[M]):
         self._survivors: Final = survivors
         self._members: Final[dict[asyncio.Task[Any] | None, M]] = {}
         self._generators: weakref.WeakKeyDictionary[Any, None] | None = None  # oldest first
-        # Each call's name, and since when no task has awaited it.
-        self._thread_calls: Final[dict[Future[None], tuple[str, float]]] = {}
+        self._thread_calls: Final[dict[Future[None], _PoolCall]] = {}
         self._threads: list[threading.Thread] = []  # those that an owner's tasks have started
         self._began_at: Final = self._clock()
         self._timed_out_at = -NEVER
@@ -157,20 +164,35 @@ class Scope(Generic[M]):
             return
 
         def abandon(_result: object) -> None:
-            self._thread_calls[call] = name, self._clock()
+            self._thread_calls[call] = record._replace(abandoned_at=self._clock())
             call.add_done_callback(forget)
 
         def forget(_call: object) -> None:
             del self._thread_calls[call]
             self.note_change()
 
-        self._thread_calls[call] = name, NEVER
+        record = self._thread_calls[call] = _PoolCall(name, self.ending >= Ending.CLEANING_UP)
         result.add_done_callback(abandon)
 
     def _threads_awaited_until(self) -> float:
-        calls = self._thread_calls.copy().values() if self._owns_all_children else ()
-        abandoned_at = max((at for _, at in calls), default=-NEVER)
-        return thread_deadline(abandoned_at, self._timed_out_at, self._cancelled_at)
+        calls = self._thread_calls.copy().values()
+        times = [call.abandoned_at for call in calls if self._is_awaited(call)]
+        return thread_deadline(max(times, default=-NEVER), self._timed_out_at, self._cancelled_at)
+
+    def _is_awaited(self, call: _PoolCall) -> bool:
+        """Whether the run's end waits for the call.
+
+        One that the stop has cancelled would run beside the next owner. Any other may serve all
+        shards, or the program has given up on it.
+        """
+        if self._owns_all_children:
+            return True
+        return not call.is_from_clean_up and self._stopped_at <= call.abandoned_at < NEVER
+
+    @property
+    def _stopped_at(self) -> float:
+        """When a stop began to end the run. A failure is no stop."""
+        return self._cancelled_at if self._shard.activity.is_wanted else NEVER
 
     def note_change(self) -> None:
         """Review an end that is in progress, as after a change of the lease. Thread-safe."""
@@ -288,8 +310,8 @@ class Scope(Generic[M]):
         if self._survivors is not None:
             for survivor in list(self._members) or self._open_generators():
                 self._survivors.add(self._shard, survivor, name_of(survivor))
-            for call, (name, _) in self._thread_calls.copy().items():
-                self._survivors.add(self._shard, call, name)
+            for call, record in self._thread_calls.copy().items():
+                self._survivors.add(self._shard, call, record.name)
             for thread in self._threads:
                 self._survivors.add_thread(self._shard, thread)
 

@@ -8,7 +8,7 @@ from collections.abc import Coroutine
 from typing import Any
 
 from shard_coordinator.activity import ShardTaskScope, Use, current_task
-from shard_coordinator.executor.deadlines import CLEANUP_S, StopLimits
+from shard_coordinator.executor.deadlines import CLEANUP_S, NEVER, StopLimits
 from shard_coordinator.executor.runs.members import Role
 from shard_coordinator.executor.runs.scope import Ending, M, Scope
 from shard_coordinator.executor.runs.survivors import Survivors, name_of
@@ -29,6 +29,7 @@ class TaskScope(Scope[M], ShardTaskScope):
         self._main.role = Role.OWNED
         self._main.is_from_library = self._main.is_from_callback = False
         self._waits_for_blocks = True
+        self._stop_known_at = NEVER
         self.asked_at = -math.inf
         """When a task that stops itself was asked to return. Its time limits count from then.
 
@@ -71,6 +72,16 @@ class TaskScope(Scope[M], ShardTaskScope):
     def set_stop_seen(self, *, is_seen: bool) -> None:
         """Note whether the current task knows of the stop."""
         self.knows_of_stop |= is_seen
+        if is_seen and self.activity.is_wanted:
+            self._note_stop()
+
+    def _note_stop(self) -> None:
+        self._stop_known_at = min(self._stop_known_at, self._clock())
+
+    @property
+    def _stopped_at(self) -> float:
+        """When a stop began to end the run, which can be long before its clean-up."""
+        return min(self._stop_known_at, super()._stopped_at)
 
     @abc.abstractmethod
     def set_move_queued(self, *, is_queued: bool) -> None:
@@ -93,6 +104,7 @@ class TaskScope(Scope[M], ShardTaskScope):
     def _ask_to_end(self) -> None:
         if not self.is_ending:
             self.ending = Ending.ASKED
+            self._note_stop()
             self.activity.notify()  # wakes the threads in `wait_for_stop`
             self.activity.watch(self._alarm.wake)
 
