@@ -1,4 +1,4 @@
-"""Records failed stops for an executor that has crashed while it could not save."""
+"""Records failed stops for an executor that has ended before it could save."""
 
 from itertools import islice
 from typing import Final
@@ -17,16 +17,18 @@ def plan_lost_changes(namespace: NamespaceState, soft: SoftState, at_ms: int) ->
     """Name the shards. Of many, only the first has the explanation, so the others share events."""
     commands: list[Command] = []
     for loss in soft.traffic.unsaved.take_losses():
-        error = (
-            f"the executor ended with changes that had been unsaved for {loss.unsaved_s:.0f} s,"
-            f" in up to {len(loss.epochs)} shard(s)"
-        )
+        if loss.unsaved_s is None:
+            cause, how = StopFailure.UNFINISHED, "before its exit had saved all state"
+        else:
+            cause = StopFailure.CRASHED
+            how = f"with changes that had been unsaved for {loss.unsaved_s:.0f} s"
+        error = f"the executor ended {how}, in up to {len(loss.epochs)} shard(s)"
         are_many = len(loss.epochs) - 1 > SINGLE_EVENTS_MAX
         stops = tuple(
-            FailedStop(key, epoch, StopFailure.CRASHED, "" if number and are_many else error)
+            FailedStop(key, epoch, cause, "" if number and are_many else error)
             for number, (key, epoch) in enumerate(islice(loss.epochs.items(), SHARDS_MAX))
         )
-        soft.stats.failed_stops_total[StopFailure.CRASHED] += len(stops)
+        soft.stats.failed_stops_total[cause] += len(stops)
         commands.append(
             RecordFailedStops(
                 namespace=namespace.info.name, executor=loss.executor, stops=stops, at_ms=at_ms

@@ -1,14 +1,16 @@
-"""Remembers the executors that cannot save, because one that is killed cannot report its loss.
+"""Remembers the executors that have yet to save, because one that is killed cannot report its loss.
 
-An executor that is still retrying a save has lost nothing, so it reports no failed stop. If it then
-ends without leaving, the leader records the failed stops in its place. An exit that runs out of
-time also ends without leaving, but has reported its shards, which are not recorded again.
+An executor that is still retrying a save, or still stopping its shards in an exit, has lost
+nothing, so it reports no failed stop. If it then ends without deregistering, the leader records the
+failed stops in its place. An exit that runs out of time also ends that way, but has reported its
+shards, which are not recorded again.
 """
 
 from collections.abc import Container, Iterable
 from typing import Final, NamedTuple
 
 from coordinator.core.commands import FailedStop
+from coordinator.core.model.types import ExecutorStatus
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.heartbeat import Heartbeat
 
@@ -20,18 +22,19 @@ class Loss(NamedTuple):
     """The shards of a crashed executor that may have had unsaved changes."""
 
     executor: str
-    unsaved_s: float
+    unsaved_s: float | None
+    """None if no change was overdue, and the executor ended during its exit."""
     epochs: dict[str, int]
 
 
 class _Report(NamedTuple):
     incarnation: str
-    unsaved_s: float
+    unsaved_s: float | None
     keys: Container[str]
 
 
 class UnsavedChanges:
-    """One namespace's executors whose last heartbeat had an overdue change."""
+    """One namespace's executors whose last heartbeat had an overdue change, or was leaving."""
 
     def __init__(self) -> None:
         self._reports: dict[str, _Report] = {}
@@ -44,6 +47,10 @@ class UnsavedChanges:
         if traffic is not None and traffic.unsaved_s >= OVERDUE_S:
             keys = frozenset((*heartbeat.busy, *heartbeat.stopping))
             self._reports[name] = _Report(heartbeat.incarnation, traffic.unsaved_s, keys)
+        elif heartbeat.profile.status is ExecutorStatus.LEAVING:
+            self._reports[name] = _Report(
+                heartbeat.incarnation, None, frozenset(heartbeat.stopping)
+            )
         elif name not in self._reports or self._reports[name].incarnation == heartbeat.incarnation:
             self.forget(name)
 
@@ -61,7 +68,7 @@ class UnsavedChanges:
         self._failed_epochs.pop(executor, None)
 
     def record_crash(self, namespace: NamespaceState, executor: str, incarnation: str) -> None:
-        """Take the incarnation's overdue changes as lost.
+        """Take the incarnation's overdue changes as lost, or the stops that its exit had left.
 
         Heartbeats do not name their shards. But late saves are work, so those are busy or stopping.
         """
@@ -71,7 +78,9 @@ class UnsavedChanges:
         del self._reports[executor]
         failed = self._failed_epochs.pop(executor, {})
         owned = {key: namespace.shards[key].epoch for key in sorted(namespace.owned(executor))}
-        keys = [key for key in owned if key in report.keys] or list(owned)
+        keys = [key for key in owned if key in report.keys]
+        if not keys and report.unsaved_s is not None:
+            keys = list(owned)
         if epochs := {key: owned[key] for key in keys if failed.get(key) != owned[key]}:
             self._losses.append(Loss(executor, report.unsaved_s, epochs))
 
