@@ -39,6 +39,10 @@ def current_task() -> asyncio.Task[Any] | None:
     return None if loop is None else asyncio.current_task(loop)
 
 
+class ClosedByStop(ConnectionResetError):  # noqa: N818 - names the event
+    """A send has failed, because a stop has closed its connection."""
+
+
 class Use:
     """A request or a block in progress, and the ways in which a stop can end it."""
 
@@ -46,6 +50,8 @@ class Use:
     """Whether it was counted as interrupted."""
     is_unsaved = False
     """Whether it stands for changes that a move could lose."""
+    may_make_busy = True
+    """Whether balancing chooses another shard if this takes long."""
     may_be_connection = True
     """Whether a move could disconnect a client, if it has been open for long."""
     scope: "ShardTaskScope | None" = None
@@ -208,7 +214,6 @@ class Activity:
         "last_worker",
         "on_begin",
         "scope",
-        "was_awaited",
         "was_requested",
         "was_unlisted",
     )
@@ -245,8 +250,6 @@ class Activity:
         """Called in the thread of each request, once `requests` includes it."""
         self.was_unlisted = False
         """Whether a list of keys finished the shard. If that is refused, its task must go on."""
-        self.was_awaited = False
-        """Whether the stop code has waited for the requests, with `Switchboard.finish_requests`."""
         self.was_requested = False
         """Whether `Executor.owned` has ever returned the shard."""
 

@@ -240,10 +240,10 @@ class Shard:
     def in_use(self, what: str = "in_use()") -> Iterator[None]:
         """Count the block, which may contain `await`, as work on the shard.
 
-        The shard does not time out during the block. With the ASGI middleware or the executor's
-        `finish_timeout_s`, a move also waits for it, and operators see `what` as the reason. If
-        that time or the lease runs out, the block is cancelled at its `await` and raises
-        `LeaseLost`. A thread cannot be cancelled, so it should check `may_act`.
+        The shard does not time out during the block. A move waits for it, and operators see `what`
+        as the reason. If the time for a required move or the lease runs out, the block is cancelled
+        at its `await` and raises `LeaseLost`. A thread cannot be cancelled, so it should check
+        `may_act`.
 
         Raises `Misdirected` if the shard is stopping or about to be retired. An async
         `Executor.task` gets its cancellation in place of either error. A task that stops itself can

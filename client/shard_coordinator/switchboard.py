@@ -120,7 +120,6 @@ class Switchboard:
 
     async def finish_requests(self, shard: Shard) -> bool:
         """Wait for a stopping shard's requests. Return False if its lease ends first."""
-        shard.activity.was_awaited = True
         while shard.activity.requests():
             if shard.lease_left_s <= 0.0:
                 return False

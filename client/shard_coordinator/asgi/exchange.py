@@ -7,7 +7,7 @@ import logging
 import math
 from typing import Any, Final
 
-from shard_coordinator.activity import Use
+from shard_coordinator.activity import ClosedByStop, Use
 from shard_coordinator.asgi.counts import RequestCounts
 from shard_coordinator.asgi.messages import SERVICE_RESTART, App, Message, Progress, Scope, Send
 from shard_coordinator.asgi.responses import respond
@@ -18,6 +18,12 @@ from shard_coordinator.load import Busy
 _log: Final = logging.getLogger("shard_coordinator.asgi")
 
 LONG_POLL: Final = "shard_coordinator.long_poll"  # in the scope of a request that is not work
+
+_ENDLESS_HINT: Final = (
+    "an exit ends a GET after 8 s, so that it can save before it is killed; if this was a download"
+    " or a slow page, set `leave_timeout_s`, or declare the real polls with `long_polls`"
+)
+_LATE_HINT: Final = "raise `finish_timeout_s` for drains, or `leave_timeout_s` for exits"
 
 
 class ResponseInterrupted(ConnectionAbortedError):  # noqa: N818 - names the event
@@ -104,7 +110,7 @@ class Exchange(Progress, Use):
             if self.busy is not None:
                 self.end_busy()
         elif self._state in _MAY_NOT_SEND:
-            raise ConnectionResetError("the response was ended because its shard is moving")
+            raise ClosedByStop("the response was ended because its shard is moving")
         await self._send(message)
         self.last = message
 
@@ -167,7 +173,8 @@ class Exchange(Progress, Use):
         elif self.first is None and LONG_POLL in scope:
             await respond(app, scope, self._send, 503, "The shard is moving.")
         else:
-            _log.warning("request_interrupted_by_shard_stop path=%r", scope["path"])
+            hint = _ENDLESS_HINT if self._is_presumed_endless else _LATE_HINT
+            _log.warning("request_interrupted_by_shard_stop path=%r hint=%s", scope["path"], hint)
             counts.errors["interrupted"] += 1
             if self.first is None:
                 await respond(app, scope, self._send, 504, "The shard stopped during the request.")

@@ -106,7 +106,7 @@ class Components:
             self.heartbeats.send_now()
 
         # The check causes moves just when saves may fail, so those moves must be able to wait.
-        self.runner.stores.on_open = lambda: self.runner.waits.enable(FINISH_TIMEOUT_S)
+        self.runner.stores.on_open = lambda: self.runner.waits.extend(FINISH_TIMEOUT_S)
         self.heartbeats.body.health_check, check.on_change = check, follow
         follow()
 

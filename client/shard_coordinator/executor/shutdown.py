@@ -13,9 +13,14 @@ from shard_coordinator.executor.crashes.name_lock import MachineLock
 from shard_coordinator.executor.session.profile import ExecutorProfile
 from shard_coordinator.executor.shards.events import Leaving
 from shard_coordinator.lease import LeaseState
+from shard_coordinator.shard import Shard
 
 _log: Final = logging.getLogger("shard_coordinator.leaving")
 
+# Without the user's own limit, stops that have not hung go on for so much longer. The process may
+# be killed meanwhile, but giving them up would lose their state for certain.
+_OVERTIME_S: Final = 120.0
+_HUNG_CHECK_S: Final = 0.5  # a stop hangs without an event
 # The coordinator's head start. Shards that it asks for are unserved only during their own stop.
 _HEAD_START_S: Final = 0.5
 # Warm-ups need longer. The executor waits for them while there is progress at least this often.
@@ -53,12 +58,15 @@ class GracefulShutdown:
         *,
         clock: Callable[[], float],
         timeout_s: float,
+        has_overtime: bool,
         has_failed: asyncio.Event,
     ) -> None:
         self._profile: Final = profile
         self._components: Final = components
         self._clock: Final = clock
         self._timeout_s: Final = timeout_s
+        self._overtime_s: Final = _OVERTIME_S if has_overtime else 0.0
+        self._reported: Final[set[Shard]] = set()  # as unfinished
         self._has_failed: Final = has_failed
 
     async def run(self, back_within_s: float | None) -> None:
@@ -83,10 +91,12 @@ class GracefulShutdown:
         try:
             if expects_handoffs:
                 await self._wait_for_handoffs(began_at + calm_s)
-            runner.stop_all(began_at + self._timeout_s)
+            ends_at = began_at + self._timeout_s + self._overtime_s
+            runner.stop_all(ends_at)
             await self._wait_for_stops(began_at + calm_s)
             runner.stops.hurry(hung_after_s=calm_s)
             await self._wait_for_stops(began_at + self._timeout_s)
+            await self._wait_for_working_stops(ends_at)
         finally:
             self._report_unsaved()
         with contextlib.suppress(TimeoutError):
@@ -122,6 +132,27 @@ class GracefulShutdown:
         while self._components.runner.live_count and (now := self._clock()) < deadline:
             await self._next_change(deadline - now)
 
+    async def _wait_for_working_stops(self, deadline: float) -> None:
+        """Go on after the default timeout, until all the remaining stops have hung.
+
+        If the process is killed meanwhile, the leader reports the shards that the last heartbeat
+        listed as stopping. That list omits the hung ones, so they are reported here.
+        """
+        runner, now = self._components.runner, self._clock()
+        if now >= deadline or not runner.stops.is_working(now):
+            return
+        _log.warning(
+            "exit_waits_for_saves executor=%s shards=%d keys=%r hint=%s",
+            self._profile.name,
+            runner.live_count,
+            [*runner.reconciler.running()][:_KEYS_PER_LOG_RECORD],
+            "a kill would lose their state; raise max_concurrent_callbacks, or drain before exits",
+        )
+        while (now := self._clock()) < deadline and runner.stops.is_working(now):
+            self._report_unfinished(runner.stops.hung(now))
+            await self._next_change(min(deadline - now, _HUNG_CHECK_S))
+        runner.stop_all(now)
+
     def _report_unsaved(self) -> None:
         runner, name = self._components.runner, self._profile.name
         unsaved = runner.abandon_stops()
@@ -135,8 +166,14 @@ class GracefulShutdown:
                 "raise leave_timeout_s or max_concurrent_callbacks, and check that a task in a"
                 " thread returns once shard.wait_for_stop() is true",
             )
-        for shard in unsaved:
-            runner.report_failure(shard, "unfinished", runner.stores.explain_unsaved(shard))
+        self._report_unfinished(unsaved)
+
+    def _report_unfinished(self, shards: list[Shard]) -> None:
+        runner = self._components.runner
+        for shard in shards:
+            if shard not in self._reported:
+                self._reported.add(shard)
+                runner.report_failure(shard, "unfinished", runner.stores.explain_unsaved(shard))
 
     async def _wait_for_reservation(self, deadline: float) -> None:
         """Wait until the coordinator has acknowledged `back_within_s`.

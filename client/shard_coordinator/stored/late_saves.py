@@ -9,27 +9,34 @@ class LateSaves(Use):
     """The keys of a shard whose save is failing or slow. They count as work, so a move waits.
 
     Only the failing ones count as unsaved. A stop completes a save that is merely slow, and moving
-    shards away is the remedy for a worker whose saves queue up.
+    shards away is the remedy for a worker whose saves queue up. So slow saves never make the shard
+    busy. But a slow save looks like one that hangs, so a move waits until one of them succeeds.
+    Waiting for all would never end on a shard whose keys keep changing.
     """
 
-    __slots__ = ("_activity", "_entries", "_failing", "_is_counted", "is_unsaved")
+    __slots__ = ("_activity", "_entries", "_failing", "_is_counted", "is_unsaved", "may_make_busy")
 
     def __init__(self, activity: Activity) -> None:
         self._activity: Final = activity
         self._entries: Final[set[object]] = set()
         self._failing: Final[set[object]] = set()
-        self._is_counted = self.is_unsaved = False
+        self._is_counted = self.is_unsaved = self.may_make_busy = False
 
     @property
     def what(self) -> str:
         """A short description for operators."""
-        return "saves that are failing"
+        return "saves that are failing" if self.is_unsaved else "saves that are slow"
+
+    @property
+    def loses_work_if_interrupted(self) -> bool:
+        """Whether some are failing."""
+        return self.is_unsaved
 
     def add(self, entry: object, *, is_failing: bool = False) -> None:
         """Record a late save. One that has failed counts as failing until `discard`."""
         if is_failing:
             self._failing.add(entry)
-            self.is_unsaved = True
+            self.is_unsaved = self.may_make_busy = True
         if not self._entries:
             self._is_counted = True
             self._activity.begin(self)
@@ -37,10 +44,13 @@ class LateSaves(Use):
 
     def discard(self, entry: object) -> None:
         """Record that the key is saved or gone."""
-        self._entries.discard(entry)
+        if entry not in self._entries:
+            return
+        self._entries.remove(entry)
         self._failing.discard(entry)
-        self.is_unsaved = bool(self._failing)
-        if not self._entries:
+        if not self._failing:
+            self.is_unsaved = self.may_make_busy = False
+            self._entries.clear()  # those that are still slow at the next tick are added again
             self.interrupt()
 
     def interrupt(self) -> None:

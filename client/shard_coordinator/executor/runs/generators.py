@@ -12,9 +12,9 @@ from typing import Any, Final, TypeVar
 
 from shard_coordinator._support.store_reports import VALUE_LOST
 from shard_coordinator._support.user_code.pacing import paced
+from shard_coordinator.executor.runs.generator_scope import GeneratorScope
 from shard_coordinator.executor.runs.inference.frame_rules import held_tasks
 from shard_coordinator.executor.runs.run import Run
-from shard_coordinator.executor.runs.scope import Scope
 from shard_coordinator.executor.runs.survivors import Survivors
 from shard_coordinator.shard import Shard
 
@@ -29,12 +29,13 @@ _EARLY_STOP_MAX_S: Final = 30.0  # the stop code may wait for `may_act()`, which
 class GeneratorRun(Run):
     """The task that runs one generator."""
 
+    scope: GeneratorScope
     may_lose_state = True  # a failure skips the code after the `yield`
 
     def __init__(
         self, generator: AsyncGenerator[None, None], survivors: Survivors, shard: Shard
     ) -> None:
-        self.scope = Scope(shard, survivors)
+        self.scope = GeneratorScope(shard, survivors, on_task_missing=self._stop_for_restart)
         self._generator: Final = generator
         self._shard: Final = shard
         self._has_started: Final = asyncio.get_running_loop().create_future()
@@ -88,6 +89,7 @@ class GeneratorRun(Run):
         except StopAsyncIteration:
             return
         self._shard.activity.hold_blocks_of_current_task()
+        self.scope.note_yield()
         self._workers = held_tasks(self._generator)
         for worker in self._workers:
             worker.add_done_callback(self._worker_ended)
@@ -136,5 +138,8 @@ class GeneratorRun(Run):
                 exc_info=error,
             )
             return
+        self._stop_for_restart(error)
+
+    def _stop_for_restart(self, error: BaseException) -> None:
         self._worker_error, self.is_serving = error, False
         self._may_stop.set()

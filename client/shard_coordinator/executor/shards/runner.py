@@ -666,9 +666,7 @@ class ShardRunner:
         is_overdue = self.reconciler.is_overdue(shard.key)
         has_work_ended = await shard.end_work(is_overdue=is_overdue)
         began_at = self._clock()
-        is_planned = self.state is not LeaseState.LOST and handle.may_save()
-        with self.waits.warning_of_ignored_work(handle, is_planned=is_planned):
-            exception = await catch_callback(shard.stop(), self._code.on_stop or shard.stop, handle)
+        exception = await catch_callback(shard.stop(), self._code.on_stop or shard.stop, handle)
         if self.jobs is not None:
             await self.jobs.stop(handle)
         self.pauses.stops.append(self._clock() - began_at)

@@ -208,11 +208,10 @@ class ShardRun:
         activity, now = self.handle.activity, self._clock()
         if is_required:
             activity.set_wanted(is_wanted=True)
-        if self.stage is not Stage.WAITING:
+        if self._wait is None:
             self.stage, self._wait = Stage.WAITING, waits.begin(self.handle, now)
             activity.watch(self._alarm.wake)
-        if self._wait is not None:
-            self._wait.update(now, is_required=is_required, is_ending=is_ending)
+        self._wait.update(now, is_required=is_required, is_ending=is_ending)
 
     def review(self, now: float, *, has_turn: bool) -> Step:
         """Return the next step of the queued stop."""

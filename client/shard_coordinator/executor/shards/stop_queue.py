@@ -53,11 +53,20 @@ class StopQueue:
         whose store is retrying its saves has not hung.
         """
         keys, self._finished = [*self._finished], {}
-        for shard, began_at in self._began_at.items():
-            if now - began_at < self.release_timeout_s or shard.activity.saves:
-                keys.append(shard.key)
+        keys += [shard.key for shard in self._began_at if not self._has_hung(shard, now)]
         waiting = dict.fromkeys((*self._waiting.values(), *others))
         return keys + [shard.key for shard in sorted(waiting, key=self._rank)]
+
+    def hung(self, now: float) -> list[Shard]:
+        """Return the shards whose stop has outlasted the release timeout."""
+        return [shard for shard in self._began_at if self._has_hung(shard, now)]
+
+    def is_working(self, now: float) -> bool:
+        """Whether a stop is queued, or is in progress and has not hung."""
+        return bool(self._waiting) or len(self.hung(now)) < len(self._began_at)
+
+    def _has_hung(self, shard: Shard, now: float) -> bool:
+        return now - self._began_at[shard] >= self.release_timeout_s and not shard.activity.saves
 
     def add(self, shard: Shard, now: float, *, is_requested: bool) -> None:
         """Queue a stop, or update a queued one. It gets no turn until `line_up`."""

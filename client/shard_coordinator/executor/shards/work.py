@@ -18,17 +18,16 @@ worker may well be unable to save, and would notice that only a second after a c
 therefore save once before the stop begins. If that fails, the changes are work, and the stop waits.
 """
 
-import contextlib
 import enum
 import logging
 import math
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Final
 
 from msgspec import UNSET
 
 from shard_coordinator._support.user_code.redaction import redacted
-from shard_coordinator.activity import STATE_USE, Activity, Use
+from shard_coordinator.activity import Activity, Use
 from shard_coordinator.executor.deadlines import (
     CLEANUP_S,
     LONG_WORK_S,
@@ -48,6 +47,8 @@ from shard_coordinator.shard import Shard, lease_ends_at
 
 _log: Final = logging.getLogger("shard_coordinator.keeper")
 
+# Short, because a block may end only with the stop code, and an exit must save before it is killed.
+_FINISH_S: Final = 5.0
 _PAUSE_S: Final = 0.25
 _PAUSE_MAX_S: Final = 5.0  # for a shard whose requests overlap and take about this long
 # Balancing gives a task time for one block of each worker, which shows their length, and the next.
@@ -317,7 +318,10 @@ class WorkWait:
 
         The coordinator withdraws a balancing move for which work is reported.
         """
-        if not (work := self._activity.work()):
+        work = self._activity.work()
+        if self._required_at == NEVER:
+            work = {use: at for use, at in work.items() if _may_make_busy(use)}
+        if not work:
             return None
         if self._hold.is_active:
             is_long = self._required_at == NEVER and _has_long_backlog(self._shard)
@@ -406,11 +410,10 @@ class WorkWaits:
         on_reopen: Callable[[str], object],
         on_waiting: Callable[[], object],
     ) -> None:
-        """Without `limit_s`, no stop waits."""
         if limit_s is not None and not 0 <= limit_s < math.inf:
             raise ValueError(f"finish_timeout_s must be 0 or more seconds, got {limit_s!r}")
-        self.is_enabled = self._is_limit_given = limit_s is not None
-        self.limits = StopLimits(finish_s=limit_s or 0.0)
+        self._is_limit_given = limit_s is not None
+        self.limits = StopLimits(finish_s=_FINISH_S if limit_s is None else limit_s)
         self.messages_end_at = NEVER
         """When an exit must save, whatever WebSockets are doing."""
         self.failing_since, self.unhealthy_requests_s = NEVER, math.inf
@@ -425,12 +428,10 @@ class WorkWaits:
         """Called when another stop waits for long work."""
         self._waits: Final[dict[Shard, WorkWait]] = {}
         self._drained_at = math.inf
-        self._has_warned = False
 
-    def enable(self, limit_s: float) -> None:
+    def extend(self, limit_s: float) -> None:
         """Let stops wait for at least so long, unless the user has set a limit."""
         if not self._is_limit_given:
-            self.is_enabled = True
             self.limits = StopLimits(finish_s=max(limit_s, self.limits.finish_s))
 
     def begin_exit(self, now: float, timeout_s: float) -> None:
@@ -445,30 +446,10 @@ class WorkWaits:
         for shard in self._waits:
             shard.activity.notify()
 
-    def begin(self, shard: Shard, now: float) -> WorkWait | None:
-        """Return the wait of a stop that was just queued, or None if stops do not wait."""
-        if self.is_enabled:
-            self._waits[shard] = WorkWait(shard, self, now)
-        return self._waits.get(shard)
-
-    @contextlib.contextmanager
-    def warning_of_ignored_work(self, shard: Shard, *, is_planned: bool) -> Iterator[None]:
-        """Enclose a shard's stop code, and log the first planned stop that overtakes a block.
-
-        The line is logged afterwards, because the stop code may wait for the requests itself.
-        """
-        work = shard.activity.work() if is_planned and not self.is_enabled else {}
-        work = {use: at for use, at in work.items() if getattr(use, "what", "") != STATE_USE}
-        yield
-        if work and not (self._has_warned or shard.activity.was_awaited):
-            self._has_warned = True
-            _log.warning(
-                "stop_did_not_wait_for_work shard=%r what=%r hint=%s",
-                shard.key,
-                _describe(work, shard.activity.clock(), NEVER).what,
-                "its later changes may be lost; pass `finish_timeout_s` to the executor, and let"
-                " long polls wait outside `in_use()`",
-            )
+    def begin(self, shard: Shard, now: float) -> WorkWait:
+        """Return the wait of a stop that was just queued."""
+        wait = self._waits[shard] = WorkWait(shard, self, now)
+        return wait
 
     def forget(self, shard: Shard) -> None:
         """Drop a wait that has ended."""
@@ -484,12 +465,7 @@ class WorkWaits:
                 use.interrupt()
 
     def busy(self, shards: Iterable[Shard], now: float) -> list[str]:
-        """Return the keys of the shards that balancing should not choose.
-
-        Those with unsaved changes are included even if moves do not wait for work.
-        """
-        if not self.is_enabled:
-            return [shard.key for shard in shards if _has_unsaved_changes(shard)]
+        """Return the keys of the shards that balancing should not choose."""
         move_wait_s = self.move_wait_s()
         return [
             shard.key
@@ -516,6 +492,10 @@ def _is_request(use: object) -> bool:
     return isinstance(use, Use) and use.is_request
 
 
+def _may_make_busy(use: object) -> bool:
+    return not isinstance(use, Use) or use.may_make_busy
+
+
 def _has_long_work(shard: Shard, now: float, move_wait_s: float = 0.0) -> bool:
     work = shard.activity.work()
     return bool(work) and any(_is_long(use, now - at, move_wait_s) for use, at in work.items())
@@ -533,8 +513,9 @@ def _has_unsaved_changes(shard: Shard) -> bool:
 def _is_long(use: object, age_s: float, move_wait_s: float) -> bool:
     if isinstance(use, Use) and use.scope is not None:
         return use.scope.is_long(use, age_s)
-    is_unsaved = isinstance(use, Use) and use.is_unsaved
-    return age_s >= LONG_WORK_S + (0.0 if is_unsaved else move_wait_s)
+    if isinstance(use, Use) and use.is_unsaved:
+        return True
+    return _may_make_busy(use) and age_s >= LONG_WORK_S + move_wait_s
 
 
 def _describe(work: Mapping[object, float], now: float, ends_at: float) -> Work:

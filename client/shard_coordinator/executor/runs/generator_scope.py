@@ -1,0 +1,77 @@
+"""Keeps an error that a stop causes in a generator's background task from skipping the save.
+
+Before the code after the `yield` can cancel such a task, the stop refuses its next block,
+interrupts one that is out of time, and closes the sockets to which it sends. In a task group, the
+resulting error would cancel the generator. So the task ends as if it had returned.
+
+That applies only to the tasks that the generator itself has started before its `yield`. Any other
+may be a step whose caller needs the error, as in a `gather` of sends.
+"""
+
+import logging
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+from shard_coordinator._support.alarm import Alarm
+from shard_coordinator.activity import ClosedByStop
+from shard_coordinator.errors import LeaseLost, Misdirected
+from shard_coordinator.executor.runs.members import Member
+from shard_coordinator.executor.runs.scope import Ending, Scope
+from shard_coordinator.executor.runs.survivors import Survivors, name_of
+from shard_coordinator.shard import Shard
+
+_log: Final = logging.getLogger(__name__)
+
+
+class GeneratorScope(Scope[Member]):
+    """What one run of a shard's generator has started."""
+
+    def __init__(
+        self,
+        shard: Shard,
+        survivors: Survivors,
+        *,
+        on_task_missing: Callable[[BaseException], object],
+    ) -> None:
+        """`on_task_missing` gets the error of a task that has ended so, if the shard then stays."""
+        super().__init__(shard, survivors)
+        self._on_task_missing: Final = on_task_missing
+        self._withdrawal: Alarm | None = None  # set once a task has ended so
+
+    def note_yield(self) -> None:
+        """Take the generator's running tasks for its background tasks."""
+        for member in self._members.values():
+            member.is_background = next(member.ancestors(), None) is None
+
+    def _note_error(self, member: Member, error: BaseException) -> bool:
+        if not member.is_background or member.is_cancelled or not self._is_from_stop(error):
+            return super()._note_error(member, error)
+        name = name_of(member.task)
+        _log.info("stop_ended_task shard=%r coroutine=%s error=%r", self._shard.key, name, error)
+        if self._withdrawal is None:
+            self._withdrawal = Alarm(partial(self._restart_if_withdrawn, error))
+            self._shard.activity.watch(self._withdrawal.wake)
+        raise StopIteration  # which is how a step returns
+
+    def _is_from_stop(self, error: BaseException) -> bool:
+        if isinstance(error, BaseExceptionGroup):
+            return all(map(self._is_from_stop, error.exceptions))
+        if isinstance(error, Misdirected | LeaseLost):
+            # After the `yield`, a refusal means that something was not saved.
+            return self.ending < Ending.CLEANING_UP and not self._is_staying
+        # Frameworks replace the error of a send with their own.
+        is_closed = isinstance(error, ClosedByStop) or isinstance(error.__context__, ClosedByStop)
+        return is_closed and not self._is_staying
+
+    @property
+    def _is_staying(self) -> bool:
+        activity = self._shard.activity
+        is_moving = activity.is_wanted or (activity.is_paused and activity.is_stopping)
+        return self._shard.may_act() and not is_moving
+
+    def _restart_if_withdrawn(self, error: BaseException) -> None:
+        activity = self._shard.activity
+        if self._withdrawal is not None and self._is_staying and not activity.is_stopping:
+            activity.unwatch(self._withdrawal.wake)
+            self._on_task_missing(error)
