@@ -5,7 +5,6 @@ stop after it was woken, which clears its `is_granted` flag.
 """
 
 import asyncio
-import time
 
 import pytest
 
@@ -23,11 +22,12 @@ async def test_a_waiting_request_is_admitted_only_if_no_stop_has_begun(is_grante
         concurrency=1,
         recorder=LoadRecorder(),
     )
+    while shards.turns.try_request(shard):
+        pass
     admission = asyncio.create_task(shards.admit(shard, {"type": "http"}))
-    assert await shards.admit(shard, {"type": "http"})
-    time.sleep(0.03)  # noqa: ASYNC251 - that request uses up the slice
     await asyncio.sleep(0)
-    while shards.turns._queues:  # noqa: ASYNC110 - until it is woken
+    (waiter,) = shards.turns._queues[shard]
+    while not waiter.turn.done():  # noqa: ASYNC110 - until it is woken
         await asyncio.sleep(0)
     assert not admission.done()
     shard_state.is_granted = is_granted

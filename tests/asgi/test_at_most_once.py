@@ -60,7 +60,7 @@ class Pair:
             shards=SimpleNamespace(
                 slots=None,
                 admit=lambda *_: asyncio.sleep(0, self.admits),
-                wait_for_turn=lambda: asyncio.sleep(0),
+                wait_for_turn=lambda *_: asyncio.sleep(0),
                 serve=lambda _shard, app, *call: app(*call),
             ),
             sessions=SimpleNamespace(

@@ -10,11 +10,11 @@ from fastapi.responses import RedirectResponse, StreamingResponse
 
 from shard_coordinator import Executor, LoadRecorder, Stored
 from shard_coordinator._support.clock import lease_now_s
-from shard_coordinator.asgi.claims import CLAIM
 from shard_coordinator.asgi.exchange import LONG_POLL
 from shard_coordinator.asgi.local import LocalShards
 from shard_coordinator.asgi.messages import STORED_KEY
-from shard_coordinator.asgi.slots import Claim, Slots
+from shard_coordinator.asgi.slot_requests import SLOT_REQUEST, SlotRequest
+from shard_coordinator.asgi.slots import Slots
 from shard_coordinator.asgi.stored import StoredKeys
 from shard_coordinator.errors import FencedOut
 from shard_coordinator.testing import LocalCluster
@@ -90,7 +90,7 @@ class Service:
                 reply.is_complete = not message.get("more_body")
 
         scope = {"type": "http", "method": method, "path": "/", "headers": [], "query_string": b""}
-        scope |= {STORED_KEY: key, CLAIM: Claim(lease_now_s(), None), **fields}
+        scope |= {STORED_KEY: key, SLOT_REQUEST: SlotRequest(lease_now_s(), None), **fields}
         shard = self.executor.owned("0")
         assert await self.shards.admit(shard, scope)
         try:
@@ -372,7 +372,7 @@ async def test_a_handler_may_retry_a_block_after_a_conflict(service):
 
 async def test_writes_that_wait_for_the_database_leave_their_slots_to_reads(service):
     shards = service.shards
-    shards.slots, service.database.is_down = Slots(2, 25, shards.turns, shards.counts), True
+    shards.slots, service.database.is_down = Slots(2, 25, shards.turn_queue, shards.counts), True
     writes = asyncio.gather(*(service.call(add) for _ in range(20)))
     await asyncio.sleep(1)
     assert (await service.call(read, "GET")).took_s < 0.01

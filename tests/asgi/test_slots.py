@@ -8,8 +8,8 @@ import pytest
 from shard_coordinator import errors
 from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator.asgi import slots as slots_module
-from shard_coordinator.asgi.claims import CLAIM
-from shard_coordinator.asgi.slots import Claim, Slots
+from shard_coordinator.asgi.slot_requests import SLOT_REQUEST, SlotRequest
+from shard_coordinator.asgi.slots import Slots
 from shard_coordinator.executor.loads.request_slots import RequestSlots
 from tests.asgi.rooms import open_rooms
 from tests.client.executor.runs.run_kinds import interruptions, move_for_balance, reported_work
@@ -22,7 +22,7 @@ class Pool:
 
     def __init__(self, rooms, count, timeout_s):
         self.rooms, self.shards, self.began = rooms, rooms.shards, []
-        self.slots = Slots(count, timeout_s, self.shards.turns, self.shards.counts)
+        self.slots = Slots(count, timeout_s, self.shards.turn_queue, self.shards.counts)
         self.shards.slots = self.slots
         reports = RequestSlots(count, take_held_time=dict, waiting=int)
         rooms.executor._components.connect_request_slots(reports, self.slots.move_wait_s)
@@ -51,7 +51,7 @@ class Pool:
 
         async def request():
             scope = {"type": "http", "method": "POST", "path": f"/{key}", "headers": []}
-            scope[CLAIM] = Claim(lease_now_s(), client_left)
+            scope[SLOT_REQUEST] = SlotRequest(lease_now_s(), client_left)
             shard = self.rooms.executor.owned(key)
             if shard is None or not await self.shards.admit(shard, scope):
                 return REROUTED
@@ -120,6 +120,46 @@ async def test_a_stream_holds_its_slot_and_a_background_task_does_not():
         began_at = lease_now_s()
         assert await pool.send("1", 0) == 200
         assert lease_now_s() - began_at == pytest.approx(3, abs=0.1)
+
+
+@pytest.mark.parametrize("wait_s", [0.1, 20])
+@pytest.mark.parametrize("waits_for", ["upload", "download", "file", "program"])
+async def test_a_request_gives_up_its_slot_after_a_second_of_waiting_for_its_client(
+    waits_for, wait_s
+):
+    parts = [{"type": "http.request", "more_body": True}] * int(20 / wait_s)
+    kind = "http.response.pathsend" if waits_for == "file" else "http.response.body"
+
+    async def receive():
+        if not parts:
+            await asyncio.Event().wait()
+        await asyncio.sleep(wait_s if waits_for == "upload" else 0)
+        return {**parts.pop(), "more_body": bool(parts)}
+
+    async def send(_message):
+        await asyncio.sleep(wait_s if waits_for in ("download", "file") else 0)
+
+    async def app(_scope, receive, send):
+        while (await receive())["more_body"]:
+            pass
+        listener = asyncio.ensure_future(receive())
+        for _ in range(int(20 / wait_s)):
+            await asyncio.sleep(wait_s if waits_for == "program" else 0)
+            await send({"type": kind, "more_body": True})
+        listener.cancel()
+
+    async with open_pool(1) as pool:
+        scope = {"type": "http", "method": "POST", "path": "/0"}
+        scope[SLOT_REQUEST] = SlotRequest(began_at := lease_now_s(), None)
+        shard = pool.rooms.executor.owned("0")
+        assert await pool.shards.admit(shard, scope)
+        slow = asyncio.ensure_future(pool.shards.serve(shard, app, scope, receive, send))
+        assert await pool.send("1", 0) == 200
+        expected_s = 20 if waits_for == "program" else 1
+        assert lease_now_s() - began_at == pytest.approx(expected_s, abs=0.15)
+        await slow
+        await asyncio.gather(pool.send("1", 1), pool.send("2", 1))
+        assert pool.most_running == 1
 
 
 async def test_no_failure_or_cancellation_loses_a_slot():

@@ -6,42 +6,39 @@ A request whose shard runs here goes to `LocalShards.serve`. Any other goes thro
 """
 
 import asyncio
-import contextlib
 import logging
 import math
 import zlib
 from collections.abc import Awaitable, Callable
-from functools import partial
 from typing import Final
 
 from shard_coordinator import errors, proxies
 from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator._support.log_throttle import LogThrottle
 from shard_coordinator._support.parsing.keys import is_valid_key
-from shard_coordinator.asgi.claims import (
-    CLAIM,
-    SESSION,
-    WAITED_S,
-    is_last_of_body,
-    needs_slot,
-    read_small_body,
-    wait_for_disconnect,
-)
+from shard_coordinator.asgi.client_watch import ClientLeft, ClientWatch, has_small_body
 from shard_coordinator.asgi.forwarding import (
     OwnerError,
     OwnerLostError,
     added_state,
     forward,
-    has_small_body,
     portable_scope,
 )
 from shard_coordinator.asgi.link.channels import Link
-from shard_coordinator.asgi.messages import App, Message, Receive, Scope, Send, prepend
+from shard_coordinator.asgi.messages import App, Receive, Scope, Send, prepend
+from shard_coordinator.asgi.polls import is_long_poll
 from shard_coordinator.asgi.responses import UNAVAILABLE, respond
-from shard_coordinator.asgi.servers.body_limit import SENDER_LIMIT, limit_setter, stated_length
+from shard_coordinator.asgi.servers.body_limit import SENDER_LIMIT, limit_setter
 from shard_coordinator.asgi.sessions.ids import SessionId
 from shard_coordinator.asgi.sessions.placement import Destination, Forward
-from shard_coordinator.asgi.slots import Claim
+from shard_coordinator.asgi.slot_requests import (
+    SESSION,
+    SLOT_REQUEST,
+    WAITED_S,
+    SlotRequest,
+    needs_slot,
+)
+from shard_coordinator.asgi.turn_queue import refuse
 from shard_coordinator.asgi.worker import Worker
 from shard_coordinator.shard import Shard
 from shard_coordinator.switchboard import wait_for_shard
@@ -81,48 +78,46 @@ class Delivery:
         self, worker: Worker, key: str | SessionId, scope: Scope, receive: Receive, send: Send
     ) -> None:
         """Run the request here, or forward it, or respond with an error."""
-        shards, first = worker.shards, None
+        shards, client = worker.shards, ClientWatch(scope, receive)
         shards.turns.has_new_request = True
-        if shards.slots is not None and needs_slot(scope):
-            first = await _add_claim(key, scope, receive)
-            if first is not None and first["type"] == "http.disconnect":
-                with contextlib.suppress(OSError):  # an outer middleware may need a response
-                    await respond(self._app, scope, send, 503, UNAVAILABLE)
-                return
-        if isinstance(key, str) and worker.executor is not None:
-            shard = worker.executor.owned(key)
-            if shard is not None and await shards.admit(shard, scope):
-                worker.counts.local += 1
-                await shards.serve(shard, self._app, scope, prepend(first, receive), send)
-                return
-        await self._route(worker, key, scope, receive, send, first=first)
+        try:
+            if is_long_poll(scope):
+                client.start()  # a stop cancels a poll's `receive`, and may then let it go on
+            elif shards.slots is not None and needs_slot(scope):
+                await _prepare_for_slot(key, scope, client)
+                if client.has_left:
+                    await refuse(self._app, scope, send)
+                    return
+            if isinstance(key, str) and worker.executor is not None:
+                shard = worker.executor.owned(key)
+                if shard is not None and await shards.admit(shard, scope, client.client_left):
+                    worker.counts.local += 1
+                    await shards.serve(shard, self._app, scope, client.receive, send)
+                    return
+            await self._route(worker, key, scope, client, send)
+        finally:
+            client.close()
 
     async def _route(
-        self,
-        worker: Worker,
-        key: str | SessionId,
-        scope: Scope,
-        receive: Receive,
-        send: Send,
-        *,
-        first: Message | None,
+        self, worker: Worker, key: str | SessionId, scope: Scope, client: ClientWatch, send: Send
     ) -> None:
-        """Deliver a request that cannot run here at present. `first` was already read."""
+        """Deliver a request that cannot run here at present."""
+        receive = client.receive
         portable = portable_scope(scope, worker.lifespan)
         if not self._has_checked_order:
             self._check_order(scope, portable, worker.lifespan)
-        if first is None and has_small_body(scope):
-            first = await receive()
+        # A small body goes with the request, which saves a round trip between the workers.
+        first = await receive() if has_small_body(scope) else None
         set_limit = limit_setter(scope, receive, send) if SENDER_LIMIT in portable else None
 
         def forward_on_link(link: Link, key: str) -> Awaitable[None]:
-            if CLAIM in scope:
-                portable[WAITED_S] = lease_now_s() - scope[CLAIM].arrived_at
+            if SLOT_REQUEST in scope:
+                portable[WAITED_S] = lease_now_s() - scope[SLOT_REQUEST].arrived_at
             return forward(
                 link,
                 key,
                 portable,
-                receive,
+                client,
                 send,
                 first=first,
                 relays=worker.relays,
@@ -140,7 +135,7 @@ class Delivery:
                     worker.counts.forwarded += 1
                     return
             _check_test_has_coordinator(worker, scope)
-            destination = await self._retry(worker, key, scope, forward_on_link)
+            destination = await self._retry(worker, key, scope, forward_on_link, client.client_left)
         except (OwnerError, OwnerLostError) as error:
             worker.counts.forwarded += 1
             await self._report_failed_owner(worker, scope, send, error)
@@ -156,20 +151,11 @@ class Delivery:
             worker.counts.forwarded += 1
             return
         worker.counts.local += 1
-        await self._serve_here(worker, destination, scope, prepend(first, receive), send)
-
-    async def _serve_here(
-        self,
-        worker: Worker,
-        destination: Shard | Destination,
-        scope: Scope,
-        receive: Receive,
-        send: Send,
-    ) -> None:
+        receive = prepend(first, receive)
         if isinstance(destination, Shard):
             await worker.shards.serve(destination, self._app, scope, receive, send)
         else:
-            await worker.shards.wait_for_turn()
+            await worker.shards.wait_for_turn(scope, client.client_left)
             await worker.sessions.requests.serve(self._app, scope, receive, send)
 
     async def _report_failed_owner(
@@ -194,12 +180,14 @@ class Delivery:
         key: str | SessionId,
         scope: Scope,
         forward_on_link: Callable[[Link, str], Awaitable[None]],
+        client_left: ClientLeft,
     ) -> Shard | Destination:
         """Forward the request, or return its shard (for a session, `HERE`) once it can run here."""
         if isinstance(key, str) and not is_valid_key(key):
             raise errors.Invalid(INVALID_KEY)
         began_at, forwarded_s, delay_s = lease_now_s(), 0.0, _RETRY_S
-        ends_at = (scope[CLAIM].arrived_at if CLAIM in scope else began_at) + self._timeout_s
+        arrived_at = scope[SLOT_REQUEST].arrived_at if SLOT_REQUEST in scope else began_at
+        ends_at = arrived_at + self._timeout_s
 
         async def forward_to_address(address: str, key: str) -> None:
             nonlocal forwarded_s
@@ -215,7 +203,7 @@ class Delivery:
                 try:
                     if isinstance(key, SessionId):
                         return await worker.sessions.deliver(key, forward_to_address)
-                    return await self._attempt(worker, key, scope, forward_to_address)
+                    return await self._attempt(worker, key, scope, forward_to_address, client_left)
                 except errors.ShardCoordinatorError as error:
                     if not proxies.is_transient(error):
                         raise
@@ -263,7 +251,12 @@ class Delivery:
         return cause, 503, UNAVAILABLE
 
     async def _attempt(
-        self, worker: Worker, key: str, scope: Scope, forward_to_address: Forward
+        self,
+        worker: Worker,
+        key: str,
+        scope: Scope,
+        forward_to_address: Forward,
+        client_left: ClientLeft,
     ) -> Shard | Destination:
         """Return the shard if it runs here. Otherwise forward the request, and return `FORWARDED`.
 
@@ -291,7 +284,7 @@ class Delivery:
         )
         if shard is None:
             return Destination.FORWARDED
-        if not await worker.shards.admit(shard, scope):
+        if not await worker.shards.admit(shard, scope, client_left):
             raise errors.Unassigned("the shard stopped before the request could begin")
         return shard
 
@@ -316,16 +309,13 @@ def is_test_client(scope: Scope) -> bool:
     return tuple(scope.get("client") or ()) == ("testclient", 50000)
 
 
-async def _add_claim(key: str | SessionId, scope: Scope, receive: Receive) -> Message | None:
-    """Let the request wait for a slot. Return its body if that is small, or else None."""
-    first = None
-    if has_small_body(scope) or stated_length(scope) == 0:
-        first = await read_small_body(receive)
-    client_left = partial(wait_for_disconnect, receive) if is_last_of_body(first) else None
-    scope[CLAIM] = Claim(lease_now_s(), client_left)
+async def _prepare_for_slot(key: str | SessionId, scope: Scope, client: ClientWatch) -> None:
+    """Let the request wait for a slot, which it should not hold while a small body arrives."""
+    if has_small_body(scope):
+        await client.read_body()
+    scope[SLOT_REQUEST] = SlotRequest(lease_now_s(), client.client_left)
     if isinstance(key, SessionId):
         scope[SESSION] = zlib.crc32(key.value)
-    return first
 
 
 def _check_test_has_coordinator(worker: Worker, scope: Scope) -> None:

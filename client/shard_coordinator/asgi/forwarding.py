@@ -1,10 +1,11 @@
 """Both ends of a forwarded request."""
 
 import asyncio
+import contextlib
 import functools
 from typing import Any, Final
 
-from shard_coordinator.asgi.claims import SESSION, SMALL_BODY_BYTES, is_last_of_body
+from shard_coordinator.asgi.client_watch import ClientWatch
 from shard_coordinator.asgi.exchange import LONG_POLL, Exchange, ResponseInterrupted
 from shard_coordinator.asgi.link.channels import Channel, Kind, Link
 from shard_coordinator.asgi.link.portable import plain_items, rebuild_error
@@ -13,7 +14,6 @@ from shard_coordinator.asgi.messages import (
     STORED_KEY,
     Message,
     Progress,
-    Receive,
     Scope,
     Send,
 )
@@ -28,8 +28,10 @@ from shard_coordinator.asgi.servers.body_limit import (
     may_exceed_limit,
     stated_length,
 )
+from shard_coordinator.asgi.slot_requests import SESSION
 from shard_coordinator.errors import Misdirected
 
+_CAN_WATCH: Final = "shard_coordinator.watch"  # in the scope: the forwarder has a `ClientWatch`
 _SCOPE_KEYS: Final = {
     LONG_POLL,
     SESSION,
@@ -41,7 +43,7 @@ _SCOPE_KEYS: Final = {
 _EXTENSIONS: Final = {"websocket.http.response", "http.response.trailers", "tls"}
 _DISCONNECTS: Final = {"http.disconnect", "websocket.disconnect"}
 _ABNORMAL_CLOSURE: Final = 1006
-_LAST_MESSAGES_S: Final = 1.0  # for the owner to accept what a closed WebSocket has left unread
+_LAST_MESSAGES_S: Final = 1.0  # for the server to return what a closed WebSocket has left unread
 
 
 class OwnerError(RuntimeError):
@@ -60,7 +62,8 @@ class OwnerLostError(RuntimeError):
 
 def portable_scope(scope: Scope, lifespan: Scope) -> Scope:
     """Return the part of a request's scope that is sent to its owner."""
-    portable = {**scope}  # removing a few entries is faster than copying the others one by one
+    # Removing a few entries is faster than copying the others one by one.
+    portable = {**scope, _CAN_WATCH: True}
     for name in scope.keys() - _SCOPE_KEYS:
         del portable[name]
     if extensions := scope.get("extensions"):
@@ -81,20 +84,11 @@ def added_state(scope: Scope, lifespan: Scope) -> set[str]:
     return set(scope.get("state") or ()).difference(lifespan.get("state", ()))
 
 
-def has_small_body(scope: Scope) -> bool:
-    """Whether to read the body before forwarding, which saves a round trip between the workers."""
-    if scope.get("method", "GET") == "GET" or may_exceed_limit(scope):
-        return False
-    headers = dict(scope["headers"])
-    length = headers.get(b"content-length", b"")
-    return b"expect" not in headers and length.isdigit() and float(length) <= SMALL_BODY_BYTES
-
-
 async def forward(
     link: Link,
     key: str,
     scope: Scope,
-    receive: Receive,
+    client: ClientWatch,
     send: Send,
     *,
     first: Message | None,
@@ -116,9 +110,9 @@ async def forward(
         if is_plain and (response := await channel.whole_response()) is not None:
             await _send_whole(send, *response)
         elif relays is None:
-            await _relay(channel, set_limit, scope, receive, send)
+            await _relay(channel, set_limit, scope, client, send)
         else:
-            relay = functools.partial(_relay, channel, set_limit, scope, receive)
+            relay = functools.partial(_relay, channel, set_limit, scope, client)
             if is_long_poll(scope):
                 await relays.run(ForwardedPoll(scope, send, channel), relay)
             else:
@@ -134,11 +128,10 @@ async def _send_whole(send: Send, start: Message, body: bytes) -> None:
 
 
 async def _relay(
-    channel: Channel, set_limit: SetLimit | None, scope: Scope, receive: Receive, send: Send
+    channel: Channel, set_limit: SetLimit | None, scope: Scope, client: ClientWatch, send: Send
 ) -> None:
     """Pass messages in both directions until the channel closes."""
-    upload: asyncio.Task[Exception | None] | None = None
-    sent = Progress()
+    upload, sent = _Upload(client, channel), Progress()
     try:
         while True:
             kind, payload = await channel.get()
@@ -149,25 +142,25 @@ async def _relay(
                 await send(payload)
             elif kind is not Kind.READ:
                 break
+            elif payload:
+                upload.watch()
             elif channel.last is None:
-                upload = asyncio.create_task(_upload(receive, channel))
+                upload.start()
     except Exception as refused:
         if scope["type"] != "websocket":
             raise
         # The client has closed the socket. Its last messages and its close code are still unread.
-        upload = upload or asyncio.create_task(_upload(receive, channel))
-        await asyncio.wait({upload}, timeout=_LAST_MESSAGES_S)
+        await upload.finish()
         if not isinstance(refused, OSError):
             raise
         return
     finally:
         channel.close(Kind.ABORT)
-        if upload is not None:
-            upload.cancel()
+        upload.cancel()
     if kind is Kind.RESPONSE:
         await _send_whole(send, *payload)
     elif kind is not Kind.END and not sent.is_complete:  # the owner logs a failed background task
-        _raise_error_of(upload)
+        upload.raise_error()
         await _report_failure(kind, payload, sent, scope, send)
 
 
@@ -178,11 +171,6 @@ def _prepare(message: Message, sent: Progress) -> None:
     if sent.first is None:
         sent.first = message
     sent.last = message
-
-
-def _raise_error_of(upload: asyncio.Task[Exception | None] | None) -> None:
-    if upload is not None and upload.done() and (error := upload.result()) is not None:
-        raise error
 
 
 async def _report_failure(
@@ -211,18 +199,57 @@ async def _report_failure(
     raise error
 
 
-async def _upload(receive: Receive, channel: Channel) -> Exception | None:
-    try:
-        while True:
-            message = await receive()
-            await channel.send(message)
-            if message["type"] in _DISCONNECTS:
-                return None
-    except Exception as error:  # noqa: BLE001 - `forward` raises it
-        if channel.last is not None:
-            return None
-        channel.close(Kind.ABORT)
-        return error
+class _Upload:
+    """Passes the client's messages to the owner, once that asks for them."""
+
+    _error: Exception | None = None
+    _messages: asyncio.Task[None] | None = None
+    _watch: asyncio.Task[None] | None = None
+
+    def __init__(self, client: ClientWatch, channel: Channel) -> None:
+        self._client: Final = client
+        self._channel: Final = channel
+
+    def watch(self) -> None:
+        """Pass on only a disconnect. The body stays here, because the owner may still reject it."""
+        self._watch = self._watch or asyncio.create_task(self._send_disconnect())
+
+    def start(self) -> asyncio.Task[None]:
+        if self._watch is not None:
+            self._watch.cancel()  # its disconnect could overtake the body
+        self._messages = self._messages or asyncio.create_task(self._send_messages())
+        return self._messages
+
+    async def finish(self) -> None:
+        """Pass on what a closed WebSocket has left unread, however far the owner is behind."""
+        self._channel.lift_window()  # the server's buffers bound it
+        await asyncio.wait({self.start()}, timeout=_LAST_MESSAGES_S)
+
+    def cancel(self) -> None:
+        for task in filter(None, (self._messages, self._watch)):
+            task.cancel()
+
+    def raise_error(self) -> None:
+        """Raise what `receive` has raised, if anything."""
+        if self._error is not None:
+            raise self._error
+
+    async def _send_disconnect(self) -> None:
+        if await self._client.client_left():
+            with contextlib.suppress(OSError):
+                await self._channel.send({"type": "http.disconnect"})
+
+    async def _send_messages(self) -> None:
+        try:
+            while True:
+                message = await self._client.receive()
+                await self._channel.send(message)
+                if message["type"] in _DISCONNECTS:
+                    return
+        except Exception as error:  # noqa: BLE001 - see `raise_error`
+            if self._channel.last is None:
+                self._channel.close(Kind.ABORT)
+                self._error = error
 
 
 class ForwardedRequest:
@@ -230,6 +257,7 @@ class ForwardedRequest:
 
     __slots__ = (
         "_came_with_body",
+        "_can_watch",
         "_channel",
         "_disconnect",
         "_first",
@@ -256,6 +284,7 @@ class ForwardedRequest:
         self._first: Message | None = first
         self._came_with_body: Final = first is not None
         self._disconnect: Message | None = None
+        self._can_watch: Final[bool] = scope.pop(_CAN_WATCH, False)
         self._is_reading = False
         self._limit: int | None = scope.pop(SENDER_LIMIT, None)
 
@@ -284,12 +313,9 @@ class ForwardedRequest:
             self._request_messages()
 
     async def client_left(self) -> bool:
-        """Wait until the client or its forwarder has left, while the request can still be rejected.
-
-        The forwarder must not read any of the body for that, or it could not retry the request.
-        """
-        if is_last_of_body(self._first):
-            self._request_messages()
+        """Wait until the client or its forwarder has left, before the application has begun."""
+        if self._can_watch:
+            self._channel.request_disconnect()
         await self._channel.get()
         return True
 

@@ -7,7 +7,6 @@ from typing import Any, Final, Protocol
 
 from shard_coordinator import errors
 from shard_coordinator._support.clock import lease_now_s
-from shard_coordinator.asgi.claims import CLAIM, WAITED_S, needs_slot
 from shard_coordinator.asgi.exchange import ResponseInterrupted
 from shard_coordinator.asgi.forwarding import ForwardedRequest
 from shard_coordinator.asgi.link.channels import Channel, Kind
@@ -17,7 +16,7 @@ from shard_coordinator.asgi.local import LocalShards
 from shard_coordinator.asgi.messages import App, Scope
 from shard_coordinator.asgi.polls import CHANNEL, is_long_poll
 from shard_coordinator.asgi.sessions.placement import Sessions
-from shard_coordinator.asgi.slots import Claim
+from shard_coordinator.asgi.slot_requests import SLOT_REQUEST, WAITED_S, SlotRequest, needs_slot
 from shard_coordinator.executor.executor import Executor
 from shard_coordinator.shard import Shard
 from shard_coordinator.switchboard import Switchboard
@@ -66,13 +65,14 @@ async def serve_forwarded(worker: Owner, channel: Channel, payload: Any) -> None
             shard = None if worker.executor is None else worker.executor.owned(key)
             if shard is None:
                 shard = await _arrival(worker, key)
-            if shard is not None and await shards.admit(shard, scope) and _is_wanted(scope):
+            is_here = shard is not None and await shards.admit(shard, scope, request.client_left)
+            if shard is not None and is_here and _is_wanted(scope):
                 outcome = _EXITED
                 watch = channel.loop.call_later(_WATCH_CLIENT_S, request.watch_client)
                 await shards.serve(shard, worker.app, scope, request.receive, request.send)
                 outcome = _DONE
         elif control in (Control.NEW_SESSION, Control.EXISTING_SESSION):
-            await shards.wait_for_turn()
+            await shards.wait_for_turn(scope, request.client_left)
             if _is_wanted(scope) and worker.sessions.admit(control):
                 outcome = _EXITED
                 watch = channel.loop.call_later(_WATCH_CLIENT_S, request.watch_client)
@@ -103,7 +103,7 @@ def _prepare(request: ForwardedRequest, channel: Channel, *, has_slots: bool) ->
     if is_long_poll(scope):
         scope[CHANNEL] = channel
     elif has_slots and needs_slot(scope):
-        scope[CLAIM] = Claim(lease_now_s() - waited_s, request.client_left)
+        scope[SLOT_REQUEST] = SlotRequest(lease_now_s() - waited_s, request.client_left)
 
 
 def _is_wanted(scope: Scope) -> bool:
@@ -120,7 +120,8 @@ async def _answer(worker: Owner, question: Control, scope: Scope) -> tuple[Kind,
     if question is Control.HAS_MARK and worker.shards.file_check is not None:
         return await worker.shards.file_check.answer(scope)
     if question is Control.LOAD:
-        await worker.shards.wait_for_turn()  # as a session would have to
+        if not worker.shards.turns.try_request(None):
+            await worker.shards.turns.wait(None)  # as a session would have to
         if worker.sessions.admit(question):
             return Kind.END, worker.sessions.load
     return _NOT_HERE

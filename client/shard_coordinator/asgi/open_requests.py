@@ -8,14 +8,15 @@ from typing import Final
 
 from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator.activity import Activity
-from shard_coordinator.asgi.claims import CLAIM
 from shard_coordinator.asgi.counts import RequestCounts
 from shard_coordinator.asgi.exchange import Exchange
 from shard_coordinator.asgi.messages import App, Receive, Scope, Send
 from shard_coordinator.asgi.polls import ForwardedPoll, PollExchange, is_long_poll
+from shard_coordinator.asgi.slot_requests import SLOT_REQUEST
 from shard_coordinator.asgi.slots import Slots
 from shard_coordinator.asgi.sockets.clean_ups import CleanUps
 from shard_coordinator.asgi.sockets.exchange import SocketExchange
+from shard_coordinator.asgi.turn_queue import REFUSED, refuse
 from shard_coordinator.asgi.turns import Turns
 from shard_coordinator.executor.deadlines import CLEANUP_S, NEVER
 from shard_coordinator.executor.shards.message_hold import MessageHold
@@ -49,14 +50,16 @@ class OpenRequests:
 
     async def serve(self, app: App, scope: Scope, receive: Receive, send: Send) -> None:
         """Run the application until it returns or an exit ends it."""
-        if scope["type"] == "websocket":
+        if REFUSED in scope:
+            await refuse(app, scope, send)
+        elif scope["type"] == "websocket":
             socket = SocketExchange(scope, receive, send, self._clean_ups, turns=self._turns)
             await self.run(socket, functools.partial(app, scope, socket.receive))
         elif is_long_poll(scope):
             poll = PollExchange(scope, receive, send, self.activity)
             await self.run(poll, functools.partial(app, scope, poll.receive))
         else:
-            if self._slots is not None and CLAIM in scope:
+            if self._slots is not None and SLOT_REQUEST in scope:
                 app = functools.partial(self._slots.run_for_session, app)
             await self.run(Exchange(scope, send), functools.partial(app, scope, receive))
 

@@ -10,22 +10,23 @@ lead to a 503, so the queues then count as work, and the stop waits until they a
 
 import asyncio
 import contextlib
-import enum
+import functools
 import logging
 import math
 from collections import OrderedDict, defaultdict
-from collections.abc import Awaitable, Callable, Hashable
+from collections.abc import Hashable
 from typing import Final, NamedTuple
 
 from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator._support.log_throttle import LogThrottle
 from shard_coordinator.activity import Use
-from shard_coordinator.asgi.claims import CLAIM, SESSION
 from shard_coordinator.asgi.counts import RequestCounts
-from shard_coordinator.asgi.messages import RELEASE_SLOT, App, Message, Receive, Scope, Send
-from shard_coordinator.asgi.responses import UNAVAILABLE, respond
+from shard_coordinator.asgi.messages import RELEASE_SLOT, App, Receive, Scope, Send
 from shard_coordinator.asgi.slot_order import Account, SlotOrder
-from shard_coordinator.asgi.turns import Turns, admits_requests
+from shard_coordinator.asgi.slot_requests import SESSION, SLOT_REQUEST, Outcome, SlotRequest
+from shard_coordinator.asgi.slot_use import SlotUse
+from shard_coordinator.asgi.turn_queue import TurnQueue, refuse
+from shard_coordinator.asgi.turns import admits_requests
 from shard_coordinator.shard import Shard
 
 _log: Final = logging.getLogger("shard_coordinator.asgi")
@@ -39,29 +40,6 @@ _HAS_QUEUE_S: Final = 5.0  # a move begins some seconds after the heartbeat that
 _DURATIONS_S: Final = 60.0  # how long the duration of a request is remembered, at least
 
 
-class Outcome(enum.Enum):
-    """How the wait for a slot has ended."""
-
-    GRANTED = enum.auto()
-    MOVED = enum.auto()  # the shard admits no requests, so the request must be routed again
-    OVERLOADED = enum.auto()  # its time is up, or too many requests wait
-    CLIENT_LEFT = enum.auto()
-
-
-class Claim:
-    """One request's need for a slot."""
-
-    __slots__ = ("arrived_at", "client_left", "outcome")
-
-    def __init__(
-        self, arrived_at: float, client_left: Callable[[], Awaitable[bool]] | None
-    ) -> None:
-        """`client_left` waits for a disconnect, and returns False if it cannot tell."""
-        self.arrived_at: Final = arrived_at
-        self.client_left: Final = client_left
-        self.outcome = Outcome.MOVED
-
-
 class _Queue(Use, Account):
     """The requests of one key that have not begun. As a use, it keeps the shard from being idle."""
 
@@ -70,7 +48,7 @@ class _Queue(Use, Account):
     def __init__(self, slots: "Slots", key: Hashable) -> None:
         self.key: Final = key
         self.shard: Final = key if isinstance(key, Shard) else None
-        self.waiting: Final = OrderedDict[Claim, asyncio.Future[Outcome]]()
+        self.waiting: Final = OrderedDict[SlotRequest, asyncio.Future[Outcome]]()
         self.members = 0  # also those that have a slot, and wait for the event loop
         self._slots: Final = slots
 
@@ -114,80 +92,88 @@ class _Holder(NamedTuple):
 class Slots:
     """The requests of one worker that hold a slot, and those that wait for one."""
 
-    def __init__(self, count: int, timeout_s: float, turns: Turns, counts: RequestCounts) -> None:
+    def __init__(
+        self, count: int, timeout_s: float, turn_queue: TurnQueue, counts: RequestCounts
+    ) -> None:
         self.count: Final = count
         self.waiting = 0
         """How many requests wait for a slot."""
         self.is_last_worker = False
         """Whether the worker is exiting, and no other is known to take its keys."""
         self._timeout_s: Final = timeout_s
-        self._turns: Final = turns
+        self._turn_queue: Final = turn_queue
         self._counts: Final = counts
         self._log_throttle: Final = LogThrottle(_LOG_INTERVAL_S)
         self._queues: Final[dict[Hashable, _Queue]] = {}
         self._order: Final = SlotOrder[_Queue](timeout_s * _CHARGE_MAX_RATIO)
-        self._holders: Final[dict[Claim, _Holder]] = {}
+        self._holders: Final[dict[SlotRequest, _Holder]] = {}
         self._pause_check: asyncio.TimerHandle | None = None
         self._held_s = defaultdict[str | None, float](float)
         self._taken_at = self._waited_at = -math.inf
         self._longest_s: Final[dict[int, float]] = {}  # for this period and the one before
         self._move_wait_max_s: Final = min(_MOVE_WAIT_MAX_S, timeout_s / 2)
 
-    async def acquire(self, key: Hashable, claim: Claim) -> None:
-        """Wait for a slot and a turn, and set the claim's outcome. `key` is a shard or a session.
+    async def acquire(self, key: Hashable, scope: Scope) -> None:
+        """Wait for a slot and a turn, and set the outcome. `key` is a shard or a session.
 
         Unless the outcome is `MOVED`, call `run` next, without suspending.
         """
+        request: SlotRequest = scope[SLOT_REQUEST]
         queue = self._queues.get(key) or self._open(key)
         queue.members += 1
-        claim.outcome = Outcome.MOVED
+        request.outcome = Outcome.MOVED
         try:
-            claim.outcome = await self._wait(queue, claim)
+            request.outcome = await self._wait(queue, request, scope)
         finally:
-            self._stop_waiting(queue, claim, Outcome.MOVED)  # it may have been cancelled
-            if claim.outcome is not Outcome.GRANTED:
-                self._release(claim)
+            self._stop_waiting(queue, request, Outcome.MOVED)  # it may have been cancelled
+            if request.outcome is not Outcome.GRANTED:
+                self._release(request)
             queue.members -= 1
             if not queue.members:
                 self.close(queue)
 
-    async def _wait(self, queue: _Queue, claim: Claim) -> Outcome:
+    async def _wait(self, queue: _Queue, request: SlotRequest, scope: Scope) -> Outcome:
         loop = asyncio.get_running_loop()
         result: asyncio.Future[Outcome] = loop.create_future()
-        queue.waiting[claim] = result
+        queue.waiting[request] = result
         self._order.add(queue)
         self.waiting += 1
         self._grant()
         if self.waiting > WAITING_MAX:  # a hot key must not make the other keys' requests fail
             longest = max(self._queues.values(), key=lambda one: len(one.waiting))
             self._stop_waiting(longest, next(reversed(longest.waiting)), Outcome.OVERLOADED)
+        client_left = request.client_left
         with contextlib.ExitStack() as stack:
             if not result.done():
-                left_s = claim.arrived_at + self._timeout_s - lease_now_s()
-                timeout = loop.call_later(left_s, self._time_out, queue, claim)
-                watch = asyncio.create_task(self._watch_client(queue, claim))
+                client_left = None  # this watch also covers the wait for a turn
+                left_s = request.arrived_at + self._timeout_s - lease_now_s()
+                timeout = loop.call_later(left_s, self._time_out, queue, request)
+                watch = asyncio.create_task(self._watch_client(queue, request))
                 stack.callback(timeout.cancel)
                 stack.callback(watch.cancel)
             elif queue.members > 1:  # an earlier request has a slot too, and has not resumed yet
                 await asyncio.sleep(0)
             if (outcome := await result) is not Outcome.GRANTED:
                 return outcome
-            if not self._turns.try_request(queue.shard):
-                await self._turns.wait(queue.shard)
-        if claim.outcome is Outcome.CLIENT_LEFT:
-            return claim.outcome
+            if not (
+                self._turn_queue.turns.try_request(queue.shard)
+                or await self._turn_queue.wait(queue.shard, scope, client_left)
+            ):
+                return Outcome.GOT_NO_TURN
+        if request.outcome is Outcome.CLIENT_LEFT:
+            return request.outcome
         return Outcome.GRANTED if queue.may_begin else Outcome.MOVED
 
-    def _time_out(self, queue: _Queue, claim: Claim) -> None:
-        self._stop_waiting(queue, claim, Outcome.OVERLOADED)
+    def _time_out(self, queue: _Queue, request: SlotRequest) -> None:
+        self._stop_waiting(queue, request, Outcome.OVERLOADED)
 
-    async def _watch_client(self, queue: _Queue, claim: Claim) -> None:
-        if claim.client_left is not None and await claim.client_left():
-            claim.outcome = Outcome.CLIENT_LEFT  # it may have got its slot in the same iteration
-            self._stop_waiting(queue, claim, Outcome.CLIENT_LEFT)
+    async def _watch_client(self, queue: _Queue, request: SlotRequest) -> None:
+        if request.client_left is not None and await request.client_left():
+            request.outcome = Outcome.CLIENT_LEFT  # it may have got its slot in the same iteration
+            self._stop_waiting(queue, request, Outcome.CLIENT_LEFT)
 
-    def _stop_waiting(self, queue: _Queue, claim: Claim, outcome: Outcome) -> None:
-        if (result := queue.waiting.pop(claim, None)) is None:
+    def _stop_waiting(self, queue: _Queue, request: SlotRequest, outcome: Outcome) -> None:
+        if (result := queue.waiting.pop(request, None)) is None:
             return
         self.waiting -= 1
         if not queue.waiting:
@@ -202,9 +188,9 @@ class Slots:
                 self._check_pauses_later()
                 break
             queue, charged_s = chosen
-            claim = next(iter(queue.waiting))
-            self._holders[claim] = _Holder(queue, lease_now_s(), charged_s)
-            self._stop_waiting(queue, claim, Outcome.GRANTED)
+            request = next(iter(queue.waiting))
+            self._holders[request] = _Holder(queue, lease_now_s(), charged_s)
+            self._stop_waiting(queue, request, Outcome.GRANTED)
             if queue.waiting:
                 self._order.add(queue)
         if self.waiting:
@@ -217,24 +203,18 @@ class Slots:
 
     async def run(self, handler: App, app: App, scope: Scope, receive: Receive, send: Send) -> None:
         """Run the handler in the request's slot, or respond for `app` if it has got none."""
-        claim = scope.pop(CLAIM)
-
-        def send_and_release(message: Message) -> Awaitable[None]:
-            if message["type"] == "http.response.body" and not message.get("more_body"):
-                self._release(claim)  # only background tasks are left
-            return send(message)
-
-        if claim.outcome is Outcome.GRANTED:
-            scope[RELEASE_SLOT] = lambda: self._release(claim)
+        request = scope.pop(SLOT_REQUEST)
+        if request.outcome is Outcome.GRANTED:
+            release = scope[RELEASE_SLOT] = functools.partial(self._release, request)
+            use = SlotUse(receive, send, release)
             try:
-                await handler(scope, receive, send_and_release)
+                await handler(scope, use.receive, use.send)
             finally:
-                self._release(claim)
+                self._release(request)
             return
-        if claim.outcome is Outcome.OVERLOADED:
+        if request.outcome is Outcome.OVERLOADED:
             self._report_overload(scope)
-        with contextlib.suppress(OSError):  # an outer middleware may need a response all the same
-            await respond(app, scope, send, 503, UNAVAILABLE)
+        await refuse(app, scope, send)
 
     def _report_overload(self, scope: Scope) -> None:
         self._counts.errors["overloaded"] += 1
@@ -248,12 +228,12 @@ class Slots:
 
     async def run_for_session(self, app: App, scope: Scope, receive: Receive, send: Send) -> None:
         """Run a `Sticky` request in a slot. A session cannot move, so its wait counts as work."""
-        await self.acquire(scope.get(SESSION), scope[CLAIM])
+        await self.acquire(scope.get(SESSION), scope)
         await self.run(app, app, scope, receive, send)
 
-    def _release(self, claim: Claim) -> None:
-        """Free the claim's slot, if it holds one."""
-        if (holder := self._holders.pop(claim, None)) is None:
+    def _release(self, request: SlotRequest) -> None:
+        """Free the request's slot, if it holds one."""
+        if (holder := self._holders.pop(request, None)) is None:
             return
         now = lease_now_s()
         duration_s = now - holder.since
@@ -277,8 +257,8 @@ class Slots:
         """End a queue, and have its requests routed again."""
         if self._queues.get(queue.key) is queue:
             del self._queues[queue.key]
-            for claim in list(queue.waiting):
-                self._stop_waiting(queue, claim, Outcome.MOVED)
+            for request in list(queue.waiting):
+                self._stop_waiting(queue, request, Outcome.MOVED)
             if queue.shard is not None:
                 queue.shard.activity.end(queue)
 

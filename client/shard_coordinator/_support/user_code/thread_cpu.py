@@ -9,7 +9,7 @@ from typing import Any, Final, TypeVar
 
 from shard_coordinator._support.forks import register_after_fork
 from shard_coordinator._support.green_threads import has_thread_clocks
-from shard_coordinator._support.loop_time import LoopTime
+from shard_coordinator._support.loop_time import LoopTime, on_step
 from shard_coordinator._support.user_code.stepped import Resume, Stepped
 
 T = TypeVar("T")
@@ -182,6 +182,8 @@ class ThreadCpu:
             step_s = now - began_at - (thread.charged_s - charged_s)  # without nested work
             held_s = now - began_at - (thread.held_s - held_s)
             thread.held_s += held_s
+            if (add := on_step.get()) is not None:
+                add(held_s)
             if len(held := loop.held) < self._names_max:
                 held[name] = held.get(name, 0.0) + held_s
             if is_exact or step_s > _SHORT_STEP_S:

@@ -7,6 +7,7 @@ needs a new protocol name in `wire`.
 
 import asyncio
 import enum
+import sys
 from collections import deque
 from collections.abc import Callable
 from typing import Any, Final
@@ -28,7 +29,7 @@ class Kind(enum.IntEnum):
     OPEN = 0  # a new request
     MESSAGE = 1  # an ASGI message
     CREDIT = 2  # the receiver has consumed so many bytes
-    READ = 3  # the application wants the client's messages
+    READ = 3  # the owner wants the client's messages; with the payload True, only its disconnect
     GOODBYE = 4  # the owner is exiting, and rejects all open and future channels
     END = 5  # the application returned
     REJECT = 6  # the application never saw the request
@@ -131,9 +132,17 @@ class Channel:
         self.deliver(Kind.RESPONSE, None)
         return True
 
+    def lift_window(self) -> None:
+        """Send all further messages without waiting for room."""
+        self.deliver(Kind.CREDIT, sys.maxsize)
+
     def request_messages(self) -> None:
         """Ask the forwarding worker to start reading from its client."""
         self._link.write(self._number, Kind.READ, None)
+
+    def request_disconnect(self) -> None:
+        """Ask for nothing but the client's disconnect, so that the request can still be retried."""
+        self._link.write(self._number, Kind.READ, payload=True)
 
     def ask_to_end_poll(self) -> None:
         """Send `Control.END_POLL` for this channel, which stays open for the poll's response."""

@@ -25,7 +25,7 @@ from shard_coordinator.asgi.sockets.clean_ups import CleanUps
 from shard_coordinator.asgi.sockets.inbox import SocketInbox
 from shard_coordinator.asgi.sockets.tasks import Role, SocketTasks
 from shard_coordinator.asgi.sockets.traffic import SocketTraffic
-from shard_coordinator.asgi.turns import Turns
+from shard_coordinator.asgi.turns import Charge, Turns
 from shard_coordinator.executor.deadlines import CLEANUP_S, LONG_WORK_S, MESSAGE_S, QUICK_MESSAGE_S
 from shard_coordinator.executor.shards.message_hold import Socket
 from shard_coordinator.load import Busy
@@ -85,10 +85,12 @@ class SocketExchange(Exchange, Socket):
         *,
         turns: Turns | None = None,
         shard: Shard | None = None,
+        charge: Charge | None = None,
     ) -> None:
         super().__init__(scope, send, busy)
         self._turns: Final = turns
         self._shard: Final = shard
+        self._charge: Final = charge
         self._inbox: Final = SocketInbox(receive, self._task)
         self._backlog: Final = self._inbox.backlog
         self._clean_ups: Final = clean_ups
@@ -163,6 +165,8 @@ class SocketExchange(Exchange, Socket):
     async def receive(self) -> Message:
         """Return the client's next message, or a disconnect once a stop has closed the socket."""
         self.tasks.record_receive()
+        if self._charge is not None and self._traffic.message_at is not None:
+            self._charge.end()
         self._progressed_at = now = lease_now_s()
         if not self._is_cancelled:  # or else the message was cut
             self._traffic.end_message(now)
@@ -225,6 +229,8 @@ class SocketExchange(Exchange, Socket):
         self._progressed_at = now = lease_now_s()
         self._traffic.begin_message(now)
         self._backlog.take_message()
+        if self._charge is not None:
+            self._charge.begin_message()
 
     async def _wait_for_turn(self, turns: Turns) -> bool:
         self._note_backlog()
