@@ -20,12 +20,12 @@ from shard_coordinator.asgi.client_watch import ClientLeft, ClientWatch, has_sma
 from shard_coordinator.asgi.forwarding import (
     OwnerError,
     OwnerLostError,
-    added_state,
+    changed_state,
     forward,
     portable_scope,
 )
 from shard_coordinator.asgi.link.channels import Link
-from shard_coordinator.asgi.messages import App, Receive, Scope, Send, prepend
+from shard_coordinator.asgi.messages import SERVER_PATH, App, Receive, Scope, Send, prepend
 from shard_coordinator.asgi.polls import is_long_poll
 from shard_coordinator.asgi.responses import UNAVAILABLE, respond
 from shard_coordinator.asgi.servers.body_limit import SENDER_LIMIT, limit_setter
@@ -60,8 +60,8 @@ INVALID_KEY: Final = "The shard key must be 1 to 256 bytes long, without control
 class Delivery:
     """Runs or forwards the keyed requests that this worker's server receives."""
 
-    def __init__(self, app: App, timeout_s: float, *, check_order: bool) -> None:
-        """With `check_order`, warn if outer middleware sets values that are not forwarded.
+    def __init__(self, app: App, timeout_s: float, *, is_in_litestar: bool) -> None:
+        """In Litestar, the owner runs the router and the outer layers again.
 
         `app` is the application inside the middleware. It runs the requests that stay in this
         worker, which have already passed the outer layers. Requests from other workers have not,
@@ -69,7 +69,8 @@ class Delivery:
         """
         self._app: Final = app
         self._timeout_s: Final = timeout_s
-        self._has_checked_order = not check_order
+        self._is_in_litestar: Final = is_in_litestar
+        self._has_checked_order = is_in_litestar
         self._waiting = 0
         self._looked_up: Final[set[str]] = set()
         self._log_throttle: Final = LogThrottle(_LOG_INTERVAL_S)
@@ -104,6 +105,8 @@ class Delivery:
         """Deliver a request that cannot run here at present."""
         receive = client.receive
         portable = portable_scope(scope, worker.lifespan)
+        if self._is_in_litestar:
+            portable["path"] = scope[SERVER_PATH]
         if not self._has_checked_order:
             self._check_order(scope, portable, worker.lifespan)
         # A small body goes with the request, which saves a round trip between the workers.
@@ -290,7 +293,7 @@ class Delivery:
 
     def _check_order(self, scope: Scope, portable: Scope, lifespan: Scope) -> None:
         self._has_checked_order = True
-        added = added_state(scope, lifespan).difference(portable.get("state", ()))
+        added = changed_state(scope, lifespan).difference(portable.get("state", ()))
         if lost := added | (scope.keys() & {"user", "auth", "session"}):
             _log.warning(
                 "scope_values_not_forwarded names=%s hint=%s",

@@ -32,6 +32,7 @@ from shard_coordinator.asgi.slot_requests import SESSION
 from shard_coordinator.errors import Misdirected
 
 _CAN_WATCH: Final = "shard_coordinator.watch"  # in the scope: the forwarder has a `ClientWatch`
+_UNSET: Final = "shard_coordinator.unset"  # in the scope: lifespan state that must not be used
 _SCOPE_KEYS: Final = {
     LONG_POLL,
     SESSION,
@@ -72,16 +73,20 @@ def portable_scope(scope: Scope, lifespan: Scope) -> Scope:
         }
     if parameters := scope.get("path_params"):  # from the route of a parent application
         portable["path_params"] = plain_items(parameters.items())
-    if scope.get("state") and (names := added_state(scope, lifespan)):
-        portable["state"] = plain_items((name, scope["state"][name]) for name in names)
+    if scope.get("state") and (names := changed_state(scope, lifespan)):
+        state = portable["state"] = plain_items((name, scope["state"][name]) for name in names)
+        # The lifespan's default, such as no user, would pass for the value that cannot be sent.
+        if unset := names.difference(state).intersection(lifespan.get("state", ())):
+            portable[_UNSET] = list(unset)
     if may_exceed_limit(scope):
         portable[SENDER_LIMIT] = scope[CURRENT_LIMIT]
     return portable
 
 
-def added_state(scope: Scope, lifespan: Scope) -> set[str]:
-    """Return the names that outer middleware has added to the request's state."""
-    return set(scope.get("state") or ()).difference(lifespan.get("state", ()))
+def changed_state(scope: Scope, lifespan: Scope) -> set[str]:
+    """Return the names that outer middleware has added to the request's state, or replaced."""
+    state, defaults = scope.get("state") or {}, lifespan.get("state", {})
+    return {name for name in state if name not in defaults or state[name] is not defaults[name]}
 
 
 async def forward(
@@ -274,6 +279,8 @@ class ForwardedRequest:
             if scope.get(name):
                 scope[name] = tuple(scope[name])
         scope["state"] = {**lifespan.get("state", {}), **scope.get("state", {})}
+        for name in scope.pop(_UNSET, ()):
+            scope["state"].pop(name, None)
         if "router" in lifespan and "type" not in lifespan:  # of the parent, if the app is mounted
             scope["router"] = lifespan["router"]
         if "app" in lifespan:  # Starlette sets it outside its middleware stack

@@ -11,7 +11,7 @@ from uuid import UUID
 
 from multidict import CIMultiDict
 
-from shard_coordinator.asgi.messages import Message, Receive, Scope, prepend
+from shard_coordinator.asgi.messages import SERVER_PATH, Message, Receive, Scope, prepend
 
 BODY_BYTES_MAX: Final = 1024 * 1024
 _TEMPLATE: Final = re.compile(r"(/[^{}]*)\{\w*\}([^{}]*?)/?")
@@ -151,7 +151,9 @@ def route_path(scope: Scope) -> str:
     """Return the path below the application's mount point."""
     path: str = scope["path"]
     root = scope.get("root_path")
-    return path[len(root) :] if root and path.startswith(f"{root}/") else path
+    if not root or SERVER_PATH in scope:  # Litestar's router has removed it already
+        return path
+    return path[len(root) :] if path.startswith(f"{root}/") else path
 
 
 def key_reader(key: str | KeyFunction) -> Callable[[Scope], str | None]:

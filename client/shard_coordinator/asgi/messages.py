@@ -12,6 +12,7 @@ App = Callable[[Scope, Receive, Send], Any]
 STORED_KEY: Final = "shard_coordinator.key"  # in the scope, because a shard can have many keys
 AWAITS_SAVE: Final = "shard_coordinator.awaits_save"  # in the scope: true while a response is held
 RELEASE_SLOT: Final = "shard_coordinator.release_slot"  # in the scope of a request that has a slot
+SERVER_PATH: Final = "shard_coordinator.path"  # in the scope, if Litestar has changed its `path`
 SERVICE_RESTART: Final = 1012  # the WebSocket close code that asks a client to reconnect
 _PRIVATE_RESTART: Final = 4012
 HAVE_HEADERS: Final = {"http.response.start", "websocket.accept", "websocket.http.response.start"}

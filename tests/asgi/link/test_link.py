@@ -107,6 +107,28 @@ async def test_only_a_whole_small_response_takes_one_frame(messages, kinds):
     assert caller.channels == owner.channels == {}
 
 
+@pytest.mark.parametrize(
+    "messages",
+    [
+        [START, body_message(b"whole")],
+        [START, *[body_message(b"token", more_body=True)] * 3, body_message(b"")],
+        [{"type": "websocket.accept"}, *[{"type": "websocket.send", "text": "working"}] * 3],
+    ],
+    ids=["whole", "streamed", "socket"],
+)
+async def test_the_applications_message_has_left_when_its_send_returns(messages):
+    batches, channels = [], []
+    caller = Link(Link(batches.append, lambda channel, _: channels.append(channel)).receive)
+    for _ in range(2):
+        caller.open(None)
+    caller.flush()
+    for channel in channels:
+        for message in messages:
+            count = len(batches)
+            await channel.send(message)
+            assert len(batches) == count + (message is not START)
+
+
 @pytest.mark.parametrize("chunk_bytes", [1, 3, 7, 10_000])
 async def test_messages_arrive_whole_however_the_socket_splits_them(chunk_bytes, monkeypatch):
     monkeypatch.setattr(wire, "_BACKLOG_RESPONSE_S", 3600)

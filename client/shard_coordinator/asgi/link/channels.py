@@ -100,9 +100,14 @@ class Channel:
         return self._frames[0][1] if self._frames else None
 
     async def send(self, message: Message) -> None:
-        """Send an ASGI message once there is room. Raises OSError if the channel is closed."""
+        """Send an ASGI message once there is room. Raises OSError if the channel is closed.
+
+        As ASGI requires, the application's message has left when this returns, because its handler
+        may hold the event loop next. Only the start of a response waits for the body.
+        """
         start, self._start = self._start, None
         if start is not None and self._complete(start, message):
+            self._link.flush()
             return
         size = _size(message)
         if size > WINDOW_BYTES + _MESSAGE_BYTES and "body" in message:
@@ -120,6 +125,8 @@ class Channel:
         frame = self._link.write(self._number, Kind.MESSAGE, message)
         if message["type"] == "http.response.start" and not message.get("trailers"):
             self._start = frame
+        elif self._link.is_at_owner:
+            self._link.flush()
 
     def _complete(self, start: _Frame, message: Message) -> bool:
         """Put a whole, small body into the frame of its response's start, if that is unsent."""
@@ -203,9 +210,11 @@ class Link:
         self.channels: Final[dict[int, Channel]] = {}
         self.is_open = True
         self.has_got_goodbye = False
+        self.is_at_owner: Final = on_open is not None
         self._send_batch: Final = send_batch
         self._on_open: Final = on_open
         self._unsent: list[_Frame] = []
+        self._is_flush_due = False
         self._opened = 0
 
     def open(self, request: object) -> Channel:
@@ -224,16 +233,21 @@ class Link:
             channel.close(Kind.ABORT)
 
     def write(self, number: int, kind: Kind, payload: object) -> _Frame:
-        """Queue a frame. The frames of one event loop iteration are sent together."""
+        """Queue a frame. It leaves with the next `flush`, at the latest after this iteration."""
         frame = [number, kind, msgspec.Raw(_encode(payload))]
-        if not self._unsent:
-            self.loop.call_soon(self.flush)
+        if not self._is_flush_due:
+            self._is_flush_due = True
+            self.loop.call_soon(self._end_iteration)
         self._unsent.append(frame)
         return frame
 
     def can_change(self, frame: _Frame) -> bool:
         """Whether the frame may still become a `RESPONSE`, because it is the last one queued."""
         return bool(self._unsent) and self._unsent[-1] is frame
+
+    def _end_iteration(self) -> None:
+        self._is_flush_due = False
+        self.flush()
 
     def flush(self) -> None:
         """Send the queued frames."""

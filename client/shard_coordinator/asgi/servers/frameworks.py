@@ -6,7 +6,7 @@ A forwarded request must pass through them in its owner: they route it, and hand
 from collections.abc import Awaitable, Callable
 from typing import Any, Final, TypeVar
 
-from shard_coordinator.asgi.messages import App, Receive, Scope, Send
+from shard_coordinator.asgi.messages import SERVER_PATH, App, Receive, Scope, Send
 from shard_coordinator.asgi.servers.aborts import AbortGuard
 
 RunLifespan = Callable[[App, Scope, Receive, Send], Awaitable[None]]
@@ -73,6 +73,7 @@ class _LitestarRouter:
         return getattr(self._router, name)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        scope[SERVER_PATH] = scope["path"]
         await self._router(scope, receive, send)
 
     async def lifespan(self, receive: Receive, send: Send) -> None:
