@@ -72,6 +72,7 @@ class SocketExchange(Exchange, Socket):
     _progressed_at = -math.inf  # when the handler last asked for a message, or got one
     _has_disconnect = False  # `receive` has returned the stop's disconnect
     _ends_by_error = False  # the handler was not receiving, and its own send has failed
+    _has_backlog_at_close = False  # its client has left before a message was delivered
     _sends_after_close = 0  # to this socket
     _clean_up_sends = 0  # to other sockets
 
@@ -306,11 +307,43 @@ class SocketExchange(Exchange, Socket):
             self._begin_close(lease_now_s())
             if not await self._drops_after_close(sender, role):
                 raise
-        except (OSError, RuntimeError):
+        except (OSError, RuntimeError) as error:
+            if isinstance(error, OSError) and sender is self and await self._spares_backlog(role):
+                return
             # The client has left, but its disconnect waits behind a held message. So the socket is
             # still listed in its room, and the error would cut every broadcast.
             if not (self.phase in _HOLDING and self._inbox.messages and sender is not self):
                 raise
+
+    async def _spares_backlog(self, role: Role) -> bool:
+        """Return whether the handler's send to a client that has left is dropped.
+
+        Turns and forwarding let the close overtake the client's last messages. An error would end
+        the handler before those. Another task's error only waits, so that a writer keeps its item.
+        """
+        if self.is_ending or self._is_abandoned:
+            return False
+        if self._is_in_recent_message and not (self._reads or self._has_backlog_at_close):
+            await self._inbox.read_after_close()
+        self._has_backlog_at_close |= self._inbox.has_message
+        if role is Role.READER:
+            await asyncio.sleep(0)  # a loop of sends may await nothing else
+            return self._is_handling_last_messages
+        while self.phase is Phase.SERVING and self._is_handling_last_messages:
+            await asyncio.wait({self._task}, timeout=_WRITER_WAIT_S)
+        return False
+
+    @property
+    def _is_handling_last_messages(self) -> bool:
+        if not self._has_backlog_at_close or self._task.done():
+            return False
+        return self._is_in_recent_message or (bool(self._reads) and self._inbox.has_message)
+
+    @property
+    def _is_in_recent_message(self) -> bool:
+        """False for a handler that only sends, which needs an error to end."""
+        began_at = self._traffic.message_at
+        return began_at is not None and lease_now_s() < began_at + MESSAGE_S
 
     async def _drops_after_close(self, sender: "SocketExchange | None", role: Role) -> bool:
         """Return whether a send to this closed socket is dropped. Otherwise it must fail."""

@@ -8,6 +8,7 @@ from shard_coordinator.asgi.messages import Message, Receive
 from shard_coordinator.asgi.sockets.backlog import Backlog
 
 _AT_ONCE_S: Final = 0.001  # a `receive` of a queued message returns within this time
+_AFTER_CLOSE_S: Final = 1.0  # for a server to return what a closed socket has left
 _AHEAD_MAX: Final = 32  # one at a time would cost each message several iterations of a busy loop
 
 
@@ -33,6 +34,20 @@ class SocketInbox:
     def has_room(self) -> bool:
         """Whether `read_ahead` can add a message."""
         return len(self.messages) < _AHEAD_MAX and not self.is_complete
+
+    @property
+    def has_message(self) -> bool:
+        """Whether the next one is from the client, and not its disconnect."""
+        return bool(self.messages) and self.messages[0]["type"] == "websocket.receive"
+
+    async def read_after_close(self) -> None:
+        """Find out whether a client that has left has sent a further message."""
+        if not self.messages and self.has_room:
+            is_over = asyncio.get_running_loop().create_future()
+            try:
+                await self.read_ahead(is_over, _AFTER_CLOSE_S)
+            finally:
+                is_over.set_result(None)
 
     async def read(self) -> None:
         """Wait for the server's next message. Call this again if there is still none."""
