@@ -17,6 +17,8 @@ from tests.browser.page import OpenTab, SaveScreenshot, Tab
 CHROMIUM_ARGUMENTS = [
     "--no-sandbox",  # required as root; only our own page is loaded
     "--disable-gpu",
+    "--disable-quic",
+    "--no-first-run",
     "--disable-background-networking",
     "--disable-component-update",
     "--disable-sync",

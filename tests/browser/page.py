@@ -1,6 +1,8 @@
 """Helpers with which browser tests read the dashboard and wait for it, and their pytest marks."""
 
-from collections.abc import Callable, Coroutine
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Callable, Coroutine
 from typing import Any
 
 import pytest
@@ -79,6 +81,47 @@ async def wait_for_capacity_table(tab: Tab) -> None:
 async def wait_for_script(tab: Tab, script: str, value: Any = None) -> None:
     """Wait until a script returns true. The page's CSP blocks `wait_for_function`."""
     await until(lambda: tab.page.evaluate(script, value), TIMEOUT_S)
+
+
+async def find_shard(tab: Tab, text: str) -> None:
+    await tab.page.fill("#find-key", text)
+    await tab.page.press("#find-key", "Enter")
+
+
+async def sign_in(tab: Tab, token: str) -> None:
+    await tab.page.fill("#token", token)
+    await tab.page.press("#token", "Enter")
+
+
+async def read_commands(tab: Tab, within: str = "#detail") -> dict[str, str]:
+    """The suggested commands, by the page's id for each, such as "drain host"."""
+    offers = await tab.page.locator(f"{within} .offer").evaluate_all(
+        "all => all.map(one => [one.dataset.key, one.querySelector('code').textContent])"
+    )
+    return dict(offers)
+
+
+async def wait_for_refresh(tab: Tab, path: str = "/balance/placement") -> None:
+    """Wait until the page has drawn a response to a request that it has not sent yet."""
+    for _ in range(2):  # the second request follows the drawing of the first
+        await tab.page.wait_for_event("request", lambda request: request.url.endswith(path))
+
+
+@contextlib.asynccontextmanager
+async def responses_held(tab: Tab, pattern: str) -> AsyncIterator[asyncio.Event]:
+    """Delay the responses for matching URLs until the block ends. The event says that one waits."""
+    is_waiting, may_continue = asyncio.Event(), asyncio.Event()
+
+    async def hold(route: Any) -> None:
+        is_waiting.set()
+        await may_continue.wait()
+        await route.continue_()
+
+    await tab.page.route(pattern, hold)
+    try:
+        yield is_waiting
+    finally:
+        may_continue.set()
 
 
 async def find_accessibility_violations(tab: Tab) -> list[tuple[str, list[str]]]:

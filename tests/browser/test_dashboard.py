@@ -35,6 +35,8 @@ from tests.browser.page import (
     OpenTab,
     SaveScreenshot,
     find_accessibility_violations,
+    find_shard,
+    read_commands,
     read_table,
     read_text,
     wait_for_capacity_table,
@@ -149,7 +151,8 @@ async def test_disabled_balancing_and_a_mass_failure_are_shown_as_holds_with_a_r
         # fault.
         (hold,) = (await cluster.get_json(f"{NS_PATH}/balance/placement"))["holds"]
         assert hold["message"] in await read_text(tab, "#holds li")
-        command = f"shardctl namespace update {NAMESPACE} --set balancer.mode=on"
+        shardctl = f"shardctl --endpoints {cluster.nodes.urls[0]}"
+        command = f"{shardctl} namespace update {NAMESPACE} --set balancer.mode=on"
         assert await read_text(tab, "#holds code") == command
         assert await tab.page.locator("#holds .bad").count() == 0
         await cluster.operator.change_policy(NAMESPACE, {"balancer": {"mode": "on"}})
@@ -160,7 +163,8 @@ async def test_disabled_balancing_and_a_mass_failure_are_shown_as_holds_with_a_r
             silent = SimulatedExecutors(session, f"{cluster.nodes.urls[0]}{NS_PATH}/executors")
             await silent.heartbeat_all([f"silent-{number}" for number in range(6)], joining=True)
         await tab.page.wait_for_selector("#holds .bad:has-text('6 of 12')")
-        assert "mass-failure proceed" in await read_text(tab, "#holds .bad code")
+        command = f"{shardctl} -n {NAMESPACE} mass-failure proceed --reason <why>"
+        assert await read_text(tab, "#holds .bad code") == command
         await tab.page.wait_for_selector("#banner:has-text('Mass failure in flights')")
         await tab.page.wait_for_selector("#tile-executors-more:text-is('6 active, 6 silent')")
         await tab.page.wait_for_selector("#tile-balancer:text-is('waiting')")
@@ -223,7 +227,7 @@ async def test_arrow_keys_select_a_shard_on_the_map_and_enter_opens_its_details(
     assert re.fullmatch(r"Shard route-\d{3}", title)
     body = await read_text(tab, "#detail-body")
     assert "Why here:" in body
-    assert f"shardctl -n {NAMESPACE} shard inspect {title.removeprefix('Shard ')}" in body
+    assert f" -n {NAMESPACE} shard inspect {title.removeprefix('Shard ')}" in body
     await save_screenshot(tab.page, "shard-light")
     await tab.page.keyboard.press("Escape")
     assert not await tab.page.is_visible("#detail")
@@ -246,7 +250,7 @@ async def test_a_search_for_an_unknown_key_shows_an_error(open_tab: OpenTab, clu
     await wait_until_live(tab)
     await tab.page.fill("#find-key", "no-such-shard")
     await tab.page.press("#find-key", "Enter")
-    await tab.page.wait_for_selector("#detail[open] [role=alert]")
+    await tab.page.wait_for_selector("#detail-body [role=alert]")
     assert "no-such-shard" in await read_text(tab, "#detail-body")
     assert tab.errors_except("404") == []  # from the search
 
@@ -331,6 +335,16 @@ async def test_failover_to_another_node_and_total_outage(
             stopped,
         )
         await tab.page.wait_for_selector(f"#banner:has-text('Unreachable: {stopped}')")
+        # A dialog's link and commands name a node that responds.
+        await find_shard(tab, "route-003")
+        link = await read_text(tab, "#detail-link code")
+        url = link.partition("/#")[0]
+        assert url in [cluster.nodes.api_urls[name] for name in cluster.nodes.running]
+        assert f"--endpoints {url} " in (await read_commands(tab))["inspect"]
+        linked = await open_tab(link)
+        await linked.page.wait_for_selector("#detail[open] .facts")
+        await linked.page.close()
+        await tab.page.keyboard.press("Escape")
         # The page still updates after the failover.
         await cluster.operator.drain_shard(NAMESPACE, "route-003", reason="after the failover")
         await tab.page.wait_for_selector("#events:has-text('after the failover')")
@@ -359,7 +373,8 @@ async def test_empty_cluster_shows_how_to_start(
         tab = await open_tab(cluster.nodes.urls[0])
         await tab.page.wait_for_selector("#status.live")
         await tab.page.wait_for_selector("#empty:not([hidden])")
-        assert "shardctl namespace create" in await read_text(tab, "#empty")
+        command = f"shardctl --endpoints {cluster.nodes.urls[0]} namespace create"
+        assert command in await read_text(tab, "#empty")
         await save_screenshot(tab.page, "empty-light")
         await cluster.operator.create_namespace(NAMESPACE, kind="open")
         await tab.page.wait_for_selector("#executors-none:not([hidden])")

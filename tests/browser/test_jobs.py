@@ -2,7 +2,7 @@
 
 import asyncio
 import shlex
-from urllib.parse import quote, urlencode
+from urllib.parse import urlencode
 
 import pytest
 
@@ -12,12 +12,12 @@ from tests.browser.page import (
     BROWSER_MARKS,
     TIMEOUT_S,
     find_overflowing_elements,
+    read_commands,
     read_table,
-    read_text,
     wait_for_script,
     wait_until_live,
 )
-from tests.client.cli.running import shardctl_at
+from tests.browser.shell import run_as_shown
 from tests.waiting import until
 
 pytestmark = BROWSER_MARKS
@@ -71,8 +71,8 @@ async def test_jobs_are_listed_with_their_names_and_errors_as_text(open_tab, sav
         await tab.page.click("#job-states button")
         await tab.page.wait_for_selector("#detail .facts")
         assert ERROR in (await read_table(tab, "job-states"))[JOB]["Error"]
-        command = await read_text(tab, "#detail .command code >> nth=2")
-        assert shlex.split(command)[3:] == ["job", "run", JOB, BAD, "--wait"]
+        command = (await read_commands(tab))[f"run {JOB}"]
+        assert shlex.split(command)[5:] == ["job", "run", JOB, BAD, "--wait"]
         assert await tab.page.locator(MARKUP).count() == 0
         assert await find_overflowing_elements(tab) == []
         assert tab.errors == []
@@ -89,40 +89,37 @@ async def test_the_suggested_commands_work_as_they_are_shown(open_tab, key, job)
         @executor.job(every=1, name=job)
         async def run(_shard): ...
 
-        async def has_record():
-            return (await api.get(f"{path}/shards/{quote(key)}")).body.get("jobs")
-
-        async def read_commands(expected, **subject):
+        async def open_commands(expected, **subject):
             tab = await open_tab(
                 f"{api.base_url}/#{urlencode({'ns': namespace_name(path), **subject})}"
             )
-            commands = tab.page.locator("#detail code", has_text="shardctl -n")
 
-            async def read_if_complete():  # the dialog is drawn again when the placement arrives
-                lines = await commands.all_inner_texts()
-                return any(expected in line for line in lines) and lines
+            async def is_offered():
+                return expected in await read_commands(tab)
 
-            return await until(read_if_complete, TIMEOUT_S)
+            await until(is_offered, TIMEOUT_S)
+            if "shard" in subject:
+                await tab.page.fill("#detail-reason", "-it's  $HOME")
+            return await read_commands(tab)
 
         async with executor:
-            # A dialog shows what the leader knew when it opened. A run is recorded seconds later.
-            await until(has_record, TIMEOUT_S)
-            (list_job,) = await read_commands("job list", job=job)
-            inspect, park, run_job = await read_commands("job run", shard=key)
-            for line in (list_job, inspect, run_job, park):
-                result = await shardctl_at(api.base_url, line.removeprefix("shardctl"))
+            commands = await open_commands(f"run {job}", shard=key)
+            commands |= await open_commands("list", job=job)
+            for name in ("list", "inspect", f"run {job}", "drain"):
+                result = await run_as_shown(commands[name])
                 assert result.status == 0, result.err
                 assert "Usage:" not in result.out
                 assert key in result.out + result.err
 
 
-async def test_the_page_stays_live_under_a_leader_without_the_route(open_tab):
-    async with ready_node_and_client() as (_, api):
-        await api.join(await api.create_namespace(), "e1")
-        tab = await open_tab("about:blank")
-        problem = {"reason": "route_not_found"}
-        await tab.page.route("**/jobs", lambda route: route.fulfill(status=404, json=problem))
-        async with tab.page.expect_request("**/balance/plan"):  # follows a successful refresh
-            await tab.page.goto(api.base_url)
+async def test_jobs_that_cannot_be_read_show_their_time_on_a_live_page(open_tab):
+    async with (
+        ready_node_and_client() as (_, api),
+        create_worker(api.base_url, namespace_name(await api.create_namespace())),
+    ):
+        tab = await open_tab(api.base_url)
+        await tab.page.wait_for_selector("#jobs tr")
+        problem = {"reason": "overloaded"}
+        await tab.page.route("**/jobs", lambda route: route.fulfill(status=503, json=problem))
+        await tab.page.wait_for_selector("#jobs-title:has-text('as of')")
         await wait_until_live(tab)
-        assert await tab.page.is_hidden("#jobs-card")

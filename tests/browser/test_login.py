@@ -4,15 +4,24 @@
 console. A request without an accepted token logs a 401 there, which the tests allow.
 """
 
+import re
 from pathlib import Path
 
+import pytest
+import pytest_asyncio
+
+from coordinator.api.auth.rate_limit import FAILURES_MAX
+from tests.api.client import api_client
 from tests.api.nodes import cluster_settings, running_nodes
 from tests.api.tokens_file import write_tokens_file
 from tests.browser.page import (
     BROWSER_MARKS,
     OpenTab,
     SaveScreenshot,
+    find_shard,
     read_table,
+    read_text,
+    sign_in,
 )
 
 pytestmark = BROWSER_MARKS
@@ -63,3 +72,86 @@ async def test_namespace_token_sees_the_nodes_but_no_other_namespace(
         assert await tab.page.locator("#namespace option").all_inner_texts() == ["flights"]
         assert list(await read_table(tab, "nodes")) == ["n1 (connected)"]
         assert tab.errors_except("401") == []
+
+
+@pytest_asyncio.fixture(loop_scope="session")
+async def site(open_tab, tmp_path):
+    """A tab at the prompt, the tokens, and their node, which has the namespace "flights"."""
+    tokens = write_tokens_file(
+        tmp_path,
+        wall={"role": "viewer"},
+        spare={"role": "viewer"},
+        worker={"role": "worker"},
+        metrics={"role": "metrics"},
+        stranger={"role": "viewer", "namespaces": ["hotels"]},
+    )
+    extra = tokens.settings_toml + "\n[namespaces.flights]\nkind = 'fixed'\nshard_count = 77\n"
+    async with running_nodes(*cluster_settings(extra_toml=extra)) as (node,):
+        tab = await open_tab(node.settings.api_url)
+        await tab.page.wait_for_selector("#login[open]")
+        yield tab, tokens, node
+
+
+async def wait_for_data(tab):
+    await tab.page.wait_for_selector("#tile-shards:text-is('77')")
+    await tab.page.wait_for_selector("#status:has-text('Live')")
+
+
+async def test_a_revoked_token_leaves_a_message_and_no_data(site, save_screenshot):
+    tab, tokens, _ = site
+    await sign_in(tab, tokens["wall"])
+    await wait_for_data(tab)
+    await find_shard(tab, "5")
+    await tab.page.wait_for_selector("#detail .facts")
+    tokens.revoke("wall")
+    await tab.page.wait_for_selector("#login[open]")
+    for _ in range(2):
+        await tab.page.keyboard.press("Escape")
+    assert await read_text(tab, "#status") == "Signed out"
+    assert "not accepted" in await read_text(tab, "#banner")
+    assert await read_text(tab, "main") == ""
+    assert not re.search(r"77|n1|Owner", await tab.page.text_content("body"))
+    await save_screenshot(tab.page, "signed-out")
+    await tab.page.click("#sign-in")
+    await sign_in(tab, tokens["spare"])
+    await wait_for_data(tab)
+    await tab.page.wait_for_selector("#detail .facts")
+
+
+@pytest.mark.parametrize("role", ["worker", "metrics"])
+async def test_a_token_that_may_not_view_gets_the_reason_and_the_prompt(site, role):
+    tab, tokens, _ = site
+    await sign_in(tab, tokens[role])
+    assert f"role '{role}' does not have" in await read_text(tab, "#login[open] #login-wrong")
+    await sign_in(tab, tokens["wall"])
+    await wait_for_data(tab)
+
+
+async def test_quotes_around_a_token_are_removed_and_other_characters_are_named(site):
+    tab, tokens, _ = site
+    await sign_in(tab, f"{tokens['wall'][:9]}\N{HORIZONTAL ELLIPSIS}")
+    assert "U+2026" in await read_text(tab, "#login[open] #login-wrong")
+    await sign_in(tab, f" \u201c{tokens['wall']}\u201d\N{ZERO WIDTH SPACE}")
+    await wait_for_data(tab)
+
+
+async def test_a_token_without_namespaces_is_not_told_to_create_one(site, save_screenshot):
+    tab, tokens, _ = site
+    await sign_in(tab, tokens["stranger"])
+    await tab.page.wait_for_selector("#empty:has-text('Your token sees no namespace')")
+    assert "create" not in (await read_text(tab, "#empty")).lower()
+    await save_screenshot(tab.page, "no-visible-namespace")
+    await tab.page.click("#empty-sign-in")
+    await sign_in(tab, tokens["wall"])
+    await wait_for_data(tab)
+
+
+async def test_the_prompt_appears_after_many_failures_from_the_address(site):
+    tab, tokens, node = site
+    async with api_client(node) as api:
+        for _ in range(FAILURES_MAX):
+            await api.get("/v1/cluster")
+    await tab.page.reload()
+    assert "too many failed" in await read_text(tab, "#login[open] #login-wrong")
+    await sign_in(tab, tokens["wall"])
+    await wait_for_data(tab)

@@ -1,6 +1,6 @@
-"""The dashboard works in Chromium behind the example nginx configuration.
+"""The dashboard works in Chromium behind the example nginx and HAProxy configurations.
 
-That proxy serves three nodes under the path prefix `/shards`, with TLS and tokens. One certificate
+The proxy serves three nodes under the path prefix `/shards`, with TLS and tokens. One certificate
 serves the proxy and the nodes, and is its own CA. `open_tab(url)` opens a browser tab, whose `page`
 is Playwright's and whose `errors` come from its console.
 """
@@ -17,14 +17,13 @@ import pytest
 from shard_coordinator import Operator
 from tests.api.nodes import cluster_settings, running_nodes
 from tests.api.tokens_file import write_tokens_file
-from tests.browser.page import BROWSER_MARKS, TIMEOUT_S, OpenTab, read_text
+from tests.browser.page import BROWSER_MARKS, TIMEOUT_S, OpenTab, read_commands, read_text
+from tests.browser.shell import run_as_shown
 from tests.ports import free_port
 from tests.system.proxies import configure_proxy, make_certificate
 from tests.waiting import until
 
 pytestmark = BROWSER_MARKS
-
-NGINX = shutil.which("nginx", path=f"{os.environ['PATH']}:/usr/sbin") or ""
 
 
 def _is_listening(port: int) -> bool:
@@ -32,8 +31,13 @@ def _is_listening(port: int) -> bool:
         return probe.connect_ex(("127.0.0.1", port)) == 0
 
 
-@pytest.mark.skipif(not NGINX, reason="nginx is not installed")
-async def test_every_request_stays_below_the_prefix(open_tab: OpenTab, tmp_path: Path):
+@pytest.mark.parametrize("proxy", ["nginx", "haproxy"])
+async def test_requests_links_and_commands_use_the_proxy(
+    open_tab: OpenTab, tmp_path: Path, proxy: str
+):
+    program = shutil.which(proxy, path=f"{os.environ['PATH']}:/usr/sbin")
+    if program is None:
+        pytest.skip(f"{proxy} is not installed")
     ca, tokens = make_certificate(tmp_path), write_tokens_file(tmp_path, admin={"role": "operator"})
     settings = cluster_settings(
         count=3,
@@ -48,8 +52,8 @@ async def test_every_request_stays_below_the_prefix(open_tab: OpenTab, tmp_path:
 
     async with running_nodes(*settings) as nodes:
         await until(lambda: all("jobs" in node.store.state.namespaces for node in nodes), TIMEOUT_S)
-        arguments = configure_proxy("nginx", tmp_path, address, settings)
-        with subprocess.Popen([NGINX, *arguments]) as nginx:  # noqa: ASYNC220 - returns at once
+        arguments = configure_proxy(proxy, tmp_path, address, settings)
+        with subprocess.Popen([program, *arguments]) as process:  # noqa: ASYNC220 - returns at once
             try:
                 requested: list[str] = []
                 tab.page.on("request", lambda request: requested.append(request.url))
@@ -68,9 +72,25 @@ async def test_every_request_stays_below_the_prefix(open_tab: OpenTab, tmp_path:
                 await tab.page.wait_for_selector("#detail[open] .facts")
                 assert await read_text(tab, "#detail-title") == "Shard a/b c"
                 assert await tab.page.is_hidden("#banner")
+                assert (await read_text(tab, "#detail-link code")).startswith(f"{url}/#")
+                await tab.page.fill("#detail-reason", "through the proxy")
+                line = (await read_commands(tab))["drain"]
+                result = await run_as_shown(
+                    line, SHARDCTL_TOKEN=tokens["admin"], SHARDCTL_CA_FILE=ca
+                )
+                assert result.status == 0, result.err
+                await tab.page.wait_for_selector("#detail dd:text-is('through the proxy')")
+                # The page goes on through the proxy when the leader stops.
+                name = nodes[0].consensus.status().leader
+                leader = next(node for node in nodes if node.settings.node.name == name)
+                errors_before = tab.errors_except("401")
+                await leader.stop()
+                await tab.page.wait_for_selector("#banner:has-text('Unreachable')")
+                await tab.page.wait_for_selector("#tile-leader-more:has-text('2 of 3')")
+                await tab.page.wait_for_selector("#detail-status.live")
                 assert [request for request in requested if not request.startswith(url)] == []
                 # Requests get 401 until the token is entered.
-                assert tab.errors_except("401") == []
+                assert errors_before == []
                 await tab.page.close()
             finally:
-                nginx.kill()
+                process.kill()

@@ -316,7 +316,7 @@ async def test_right_to_left_keys_do_not_reorder_their_surroundings(
         await tab.page.keyboard.press("Escape")
         await tab.page.fill("#find-key", key)
         await tab.page.press("#find-key", "Enter")
-        await tab.page.wait_for_selector("#detail[open] :is(.facts, [role=alert])")
+        await tab.page.wait_for_selector("#detail-body :is(.facts, [role=alert])")
         assert await read_text(tab, "#detail-title") == f"Shard {key}"
         assert await tab.page.evaluate(FIND_REORDERED_TEXT) == []
     assert f"shard inspect '{HEBREW}'" in await read_text(tab, "#detail .command code")

@@ -20,7 +20,7 @@ def test_requests_keep_the_path_prefix(base):
     # The slash in the page's fragment must not be taken for part of the path.
     script = f"""
         const location = new URL("{base}/#ns=a/b");
-        const fetch = async (url) => (console.log(url), {{ status: 304 }});
+        const fetch = async (url) => (console.log(url), new Response(null, {{ status: 304 }}));
         {assets()["api.js"].body.decode()}
         await new Api().get("/v1/cluster");
     """
@@ -36,7 +36,7 @@ def test_a_proxys_own_404_leads_to_the_next_node():
         const fetch = async (url) => new Response("7", {{ status: /proxy/.test(url) ? 404 : 200 }});
         {assets()["api.js"].body.decode()}
         const api = new Api();
-        api.setUrls(["https://node.test"]);
+        api.setMembers(["https://proxy.test", "https://node.test"]);
         console.log((await api.get("/v1/cluster")).body);
     """
     assert subprocess.check_output([NODE, "--input-type=module"], input=script, text=True) == "7\n"

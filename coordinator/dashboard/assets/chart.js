@@ -106,19 +106,19 @@ export class Chart {
       svg("title", { id: "chart-title" }, this.#isByCount ? "Shards over time" : "Load over time"),
       svg("desc", { id: "chart-text" },
         describe(visible, this.#moves, fromMs, this.#unit) + unknown + describeCrashes(crashes)),
-      ...drawGrid(upper, fromMs, spanMs, x, y, this.#unit),
+      ...(newest ? drawGrid(upper, fromMs, spanMs, x, y, this.#unit) : []),
       ...drawThresholds(this.#thresholds, newest, x, y, fromMs, this.#nowMs),
       ...LINES.map(([name]) => svg("path", { class: `line ${name}`, d: linePath(visible, name, x, y, upper) })),
       ...crashes.map((crash) => drawCrash(crash, x)),
       ...(unknown ? [drawUnknownMoves(x(knownMs), unknown)] : []),
-      ...drawMoves(this.#moves, fromMs, spanMs, x),
+      ...(newest ? drawMoves(this.#moves, fromMs, spanMs, x) : []),
       svg("g", { id: "chart-cursor" }),
       ...(newest?.hottest ? [] : [svg("text", { class: "axis", x: width / 2, y: HEIGHT / 2,
         "text-anchor": "middle" }, newest ? "No shard has an owner." : "No data yet.")]),
     );
     this.#drawTable(visible);
-    this.#setCursor(this.#cursor);
     this.x = x;
+    this.#setCursor(this.#points.find((point) => point.ms === this.#cursor?.ms));
   }
 
   #drawLegend(newest) {
@@ -135,7 +135,7 @@ export class Chart {
   // The chart's text alternative.
   #drawTable(visible) {
     const body = byId("chart-rows");
-    if (!byId("chart-table").open) return;
+    if (!byId("chart-table").open) return body.replaceChildren();
     const step = Math.max(1, Math.ceil(visible.length / 30));
     const rows = visible.filter((_, index) => (visible.length - 1 - index) % step === 0).reverse();
     const cells = ["hottest", "mean", "coldest", "best_possible"];
@@ -144,7 +144,7 @@ export class Chart {
       (row, point) => {
         setText(row.cells[0], formatTime(new Date(point.ms)));
         cells.forEach((name, index) => setText(row.cells[index + 1], this.#unit.format(point[name])));
-      });
+      }, (point) => point.ms);
   }
 
   #onPointer(event) {

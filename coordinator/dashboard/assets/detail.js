@@ -1,80 +1,25 @@
-// The dialog that describes one shard, executor or job, and offers `shardctl` commands to copy.
+// What the dialog says about a shard, an executor or a job.
 
-import { readAddress, writeAddress } from "./address.js";
+import { el } from "./dom.js";
+import { formatRoute, formatWhy } from "./events.js";
 import {
-  formatCommand, formatCount, formatDuration, formatEventWord, formatInteger, formatNumber, formatPlacedWork, formatTime,
+  formatCount, formatDuration, formatEventWord, formatInteger, formatNumber, formatPlacedWork, formatTime,
   formatUse, formatWork, humanize, unitFor,
 } from "./format.js";
-import { byId, el, setText } from "./dom.js";
 import { renderJobStates } from "./jobs.js";
-import { paths } from "./paths.js";
-import { hasPools } from "./pools.js";
-
-const TITLES = { shard: "Shard", executor: "Executor", job: "Job" };
-
-export class Detail {
-  #dialog = byId("detail");
-  #api;
-  #namespace;
-  #placement;
-
-  constructor(api, namespace, placement) {
-    this.#api = api;
-    this.#namespace = namespace;
-    this.#placement = placement;
-    byId("detail-close").addEventListener("click", () => this.#dialog.close());
-    this.#dialog.addEventListener("click", (event) => {
-      if (event.target === this.#dialog) this.#dialog.close();
-    });
-    this.#dialog.addEventListener("close", () => {
-      if (!this.#dialog.open) writeAddress(namespace());
-    });
-  }
-
-  /** Render an open dialog again. A link opens it before the placement has given its units. */
-  refresh() {
-    const { kind, name } = readAddress();
-    if (this.#dialog.open) this.open(kind, name);
-  }
-
-  close() {
-    this.#dialog.close();
-  }
-
-  /** Show the dialog. `kind` is "shard", "executor" or "job". */
-  async open(kind, name) {
-    if (!name) return;
-    const namespace = this.#namespace();
-    writeAddress(namespace, kind, name);
-    const link = el("section", { id: "detail-link" }, el("h3", {}, "Link"), renderCopyable(location.href));
-    setText(byId("detail-title"), `${TITLES[kind]} ${name}`);
-    byId("detail-body").replaceChildren(el("p", { class: "quiet" }, "Loading…"));
-    if (!this.#dialog.open) this.#dialog.showModal();
-    try {
-      const { body } = await this.#api.get(paths[kind](namespace, name));
-      const placement = this.#placement();
-      const pool = placement && hasPools(placement) ? body.pool : null;
-      const render = { shard: renderShard, executor: renderExecutor, job: renderJob }[kind];
-      const parts = render(body, { pool, placement, open: this.open.bind(this) });
-      byId("detail-body").replaceChildren(...parts, ...renderCommands(kind, namespace, name, body.jobs), link);
-    } catch (error) {
-      byId("detail-body").replaceChildren(el("p", { role: "alert" }, error.message));
-    }
-  }
-}
 
 function renderFields(pairs) {
   const present = pairs.filter(([, value]) => value !== null && value !== undefined && value !== "");
   return el("dl", { class: "facts" },
-    ...present.flatMap(([name, value]) => [el("dt", {}, name), el("dd", {}, String(value))]));
+    ...present.flatMap(([name, value]) => [el("dt", { "data-key": name }, name), el("dd", { "data-key": name }, String(value))]));
 }
 
-function renderJob({ shards, total }, { open }) {
+export function renderJob({ shards, total }, { open }) {
   const part = total > shards.length ? `${formatInteger(shards.length)} of ` : "";
   return [el("p", {}, `${part}${formatCount(total, "shard")}, worst first.`), renderJobStates("shard", shards, open)];
 }
 
-function renderShard(shard, { pool, open }) {
+export function renderShard(shard, { pool, open }) {
   return [
     shard.why_here ? el("p", {}, `Why here: ${shard.why_here}.`) : null,
     shard.why_no_move ? el("p", {}, `Balancing: ${shard.why_no_move}.`) : null,
@@ -99,20 +44,17 @@ function renderShard(shard, { pool, open }) {
       ["Since", shard.since && formatTime(new Date(shard.since))],
       ["Previous owner", shard.previous],
     ]),
-    shard.jobs ? el("section", {}, el("h3", {}, "Scheduled jobs"), renderJobStates("job", shard.jobs, open)) : null,
+    shard.jobs ? el("section", { "data-key": "jobs" }, el("h3", {}, "Scheduled jobs"), renderJobStates("job", shard.jobs, open)) : null,
     shard.why_not_there?.length
       ? renderSection("Why not on other executors",
         shard.why_not_there.map((other) => `${other.executor}: ${other.why}`))
       : null,
-    shard.history?.length
-      ? renderSection("History", shard.history.map((event) =>
-        `${formatTime(new Date(event.at))} ${formatEventWord(event.kind)}` +
-        `${event.target ? ` → ${event.target}` : ""}${event.detail ? ` — ${event.detail}` : ""}`))
-      : null,
+    shard.history?.length ? renderSection("History", shard.history.map(describeEvent)) : null,
   ].filter(Boolean);
 }
 
-function renderExecutor(executor, { pool, placement }) {
+export function renderExecutor(executor, { pool, placement, drains }) {
+  const drain = drains.find(({ id }) => id === executor.drain);
   const { format } = unitFor(placement !== null, placement?.high_mark);
   const process = executor.process ?? {};
   return [
@@ -146,10 +88,20 @@ function renderExecutor(executor, { pool, placement }) {
       ["Joined", formatTime(new Date(executor.joined_at))],
       ["Restarts in 24 h", executor.restarts
         ? `${formatInteger(executor.restarts)}, the last at ${formatTime(new Date(executor.restarted_at))}` : null],
-      ["Drain", executor.drain],
+      ["Drain", drain ? describeOrder(drain) : executor.drain],
+      ["Cordon", executor.cordon && !executor.cut_off ? describeOrder(executor.cordon) : null],
     ]),
     executor.waiting?.length ? renderSection("Waiting for", executor.waiting.map(formatPlacedWork)) : null,
   ].filter(Boolean);
+}
+
+function describeEvent(event) {
+  const what = `${formatTime(new Date(event.at))} ${formatEventWord(event.kind)}`;
+  return [what, formatRoute(event), formatWhy(event)].filter(Boolean).join(" · ");
+}
+
+function describeOrder({ target, by, reason }) {
+  return `of ${target.replace("/", " ")}, by ${by || "unknown"}${reason && `: ${reason}`}`;
 }
 
 function trafficFields(traffic) {
@@ -166,31 +118,6 @@ function trafficFields(traffic) {
 }
 
 function renderSection(title, lines) {
-  return el("section", {}, el("h3", {}, title), el("ul", {}, ...lines.map((line) => el("li", {}, line))));
-}
-
-function renderCommands(kind, namespace, name, jobs = []) {
-  const runs = jobs.filter((job) => job.state && job.state !== "off" && job.state !== "parked")
-    .map((job) => ["job run", [job.name, name], "--wait"]);
-  const commands = {
-    shard: [["shard inspect", [name]], ["shard drain", [name], "--reason TEXT"], ...runs],
-    executor: [["executor show", [name]], ["executor drain", [name], "--reason TEXT", "--wait"]],
-    job: [["job list", [name]]],
-  };
-  const lines = commands[kind].map((command) => formatCommand(namespace, ...command));
-  return [el("section", {}, el("h3", {}, "Commands"), ...lines.map(renderCopyable))];
-}
-
-function renderCopyable(line) {
-  const button = el("button", { type: "button", "aria-label": `Copy: ${line}` }, "Copy");
-  button.addEventListener("click", async () => {
-    try {
-      await navigator.clipboard.writeText(line);
-      setText(button, "Copied");
-    } catch {
-      setText(button, "Copy manually"); // the Clipboard API needs HTTPS or loopback
-    }
-    setTimeout(() => setText(button, "Copy"), 2000);
-  });
-  return el("div", { class: "command" }, el("code", {}, line), button);
+  return el("section", { "data-key": title }, el("h3", {}, title),
+    el("ul", {}, ...lines.map((line) => el("li", { "data-key": line }, line))));
 }

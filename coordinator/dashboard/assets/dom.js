@@ -65,11 +65,77 @@ export function setWidth(node, ratio) {
   if (node.style.width !== width) node.style.width = width;
 }
 
-/** Render one child per row, reusing existing children to preserve focus. */
-export function renderList(parent, rows, create, update) {
-  while (parent.children.length > rows.length) parent.lastElementChild.remove();
-  while (parent.children.length < rows.length) labelCells(parent.appendChild(create()));
-  rows.forEach((row, index) => update(parent.children[index], row));
+/** A button that opens the dialog of the shard, executor or job that its text names. */
+export function link(kind, open, text = "") {
+  return el("button", { type: "button", class: "link", onclick: (event) => open(kind, event.currentTarget.textContent) }, text);
+}
+
+const rowKeys = new WeakMap();
+
+/**
+ * Render one child per row. A row keeps its child from one call to the next, as `keyOf` identifies
+ * it. By position alone, a focused button would come to stand for another row when the order changes.
+ */
+export function renderList(parent, rows, create, update, keyOf = () => "") {
+  const existing = groupBy(parent.children, (child) => rowKeys.get(child));
+  const children = rows.map((row) => {
+    const key = keyOf(row);
+    const child = existing.get(key)?.shift() ?? labelCells(parent.appendChild(create()));
+    rowKeys.set(child, key);
+    update(child, row);
+    return child;
+  });
+  arrange(parent, children);
+}
+
+/**
+ * Make the children equal to `wanted`, and keep the nodes that need not change, with their focus,
+ * selection, entered text and listeners. Nodes match by type and `id` or `data-key`, and then by order.
+ */
+export function patchChildren(parent, wanted) {
+  const keyOf = (node) => `${node.nodeName} ${node.id || node.dataset?.key || ""}`;
+  const existing = groupBy(parent.childNodes, keyOf);
+  arrange(parent, wanted.map((model) => {
+    const node = existing.get(keyOf(model))?.shift();
+    if (node && !node.isEqualNode(model)) patch(node, model);
+    return node ?? model;
+  }));
+}
+
+function patch(node, model) {
+  if (node instanceof Text) {
+    node.data = model.data;
+    return;
+  }
+  for (const name of node.getAttributeNames()) if (!model.hasAttribute(name)) node.removeAttribute(name);
+  for (const { name, value } of model.attributes) if (node.getAttribute(name) !== value) node.setAttribute(name, value);
+  if (!model.hasAttribute("data-own-text")) patchChildren(node, [...model.childNodes]);
+}
+
+function groupBy(nodes, keyOf) {
+  const groups = new Map();
+  for (const node of nodes) {
+    const key = keyOf(node);
+    if (!groups.has(key)) groups.set(key, []);
+    groups.get(key).push(node);
+  }
+  return groups;
+}
+
+// Moving a node ends its focus and selection, so the others move around the one that has either.
+function arrange(parent, children) {
+  const kept = new Set(children);
+  for (const child of [...parent.childNodes]) if (!kept.has(child)) child.remove();
+  const fixed = [document.activeElement, getSelection().anchorNode]
+    .map((inUse) => children.findIndex((child) => child.contains(inUse))).find((index) => index >= 0) ?? 0;
+  if (children.length === 0) return;
+  if (children[fixed].parentNode !== parent) parent.prepend(children[fixed]);
+  for (let at = fixed - 1; at >= 0; at -= 1) {
+    if (children[at].nextSibling !== children[at + 1]) children[at + 1].before(children[at]);
+  }
+  for (let at = fixed + 1; at < children.length; at += 1) {
+    if (children[at].previousSibling !== children[at - 1]) children[at - 1].after(children[at]);
+  }
 }
 
 // A narrow screen shows each cell below its own copy of the column heading.
@@ -77,6 +143,7 @@ function labelCells(row) {
   for (const cell of row.cells ?? []) {
     cell.dataset.label = row.closest("table").rows[0].cells[cell.cellIndex].textContent;
   }
+  return row;
 }
 
 /** Create a table row with one empty cell per class name. */

@@ -1,10 +1,41 @@
-// The part of a namespace's event log that the page has loaded.
+// The part of a namespace's event log that the page has loaded, and the words for an event.
+
+import { formatEventWord } from "./format.js";
 
 export const EVENTS_PAGE = 1000; // about 0.5 MB
 const EVENTS_KEPT = 10000; // more than a node keeps
 
 // A node drops these kinds together, and usually long before the others.
 const ROUTINE = new Set(["shards_placed", "shards_ended", "handoff_started", "handoff_finished", "handoff_aborted"]);
+
+// These take an executor's shards from it without a handoff. `count` says how many it had.
+export const REMOVALS = new Set(["executor_lost", "executor_closed", "executor_left"]);
+// Their `detail` is the id of an incarnation or a drain, except in a shard's history.
+const WITH_ID = new Set([...REMOVALS, "executor_joined", "executor_restarted", "drain_started", "drain_finished", "drain_ended"]);
+
+/** Whether an event in a list moved an executor's shards. Those reserved for its restart stay. */
+export function isFailover(event, index, events) {
+  if (!REMOVALS.has(event.kind) || event.count === 0) return false;
+  for (let later = index + 1; events[later]?.at === event.at; later += 1) {
+    if (events[later].kind === "shards_reserved" && events[later].executor === event.executor) return false;
+  }
+  return true;
+}
+
+/** Where an event happened: "w1", or "w1 → w2". */
+export function formatRoute(event) {
+  const from = event.executor ?? event.host ?? event.zone ?? "";
+  if (!event.target) return from;
+  // An order, such as a pin, names only its target, whether or not the shard has an owner.
+  return `${from || (event.kind === "shards_placed" ? "unassigned" : "")} → ${event.target}`.trim();
+}
+
+/** An event's cause, reason and author. */
+export function formatWhy(event) {
+  const detail = WITH_ID.has(event.kind) && event.shard === null ? "" : event.detail;
+  const reason = [event.cause && formatEventWord(event.cause), event.reason, detail].filter(Boolean).join(" — ");
+  return [reason, event.by && `by ${event.by}`].filter(Boolean).join(" · ");
+}
 
 export class EventLog {
   /** Oldest first. */
@@ -13,6 +44,8 @@ export class EventLog {
   cursor = "";
   /** The time up to which older events can be requested; null if there are none. */
   olderUntil = null;
+  /** When a node last said that there are no newer events. */
+  atMs = 0;
 
   addNewer({ events, cursor }) {
     if (this.cursor) this.events = [...this.events, ...events].slice(-EVENTS_KEPT);

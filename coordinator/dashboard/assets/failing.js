@@ -1,6 +1,6 @@
 // The errors of the failing shards, commonest first. The table is hidden while none fails.
 
-import { blankRow, byId, el, renderList, setText, setVisible } from "./dom.js";
+import { blankRow, byId, el, link, renderList, setText, setVisible } from "./dom.js";
 import { formatInteger } from "./format.js";
 
 export function showFailing({ errors, failing }, open) {
@@ -11,11 +11,6 @@ export function showFailing({ errors, failing }, open) {
     const [error, count, keys] = row.cells;
     setText(error, group.error || "unknown");
     setText(count, formatInteger(group.shards));
-    renderList(keys, group.keys, () => createLink(open), (line, key) => setText(line.firstChild, key));
-  });
-}
-
-function createLink(open) {
-  const link = el("button", { type: "button", class: "link", onclick: () => open("shard", link.textContent) });
-  return el("div", {}, link);
+    renderList(keys, group.keys, () => el("div", {}, link("shard", open)), (line, key) => setText(line.firstChild, key), String);
+  }, (group) => group.error);
 }

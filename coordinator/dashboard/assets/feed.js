@@ -1,238 +1,228 @@
-// Fetches the dashboard's data: one long poll for events, and periodic refreshes of the rest.
+// Fetches the dashboard's data as readings: one long poll for events, and a poller for each other topic.
 //
-// A refresh follows each event and otherwise runs every 2 s, or less often if responses are slow. A
-// hidden page sends no requests. Browsers allow six connections per node across all tabs, so each
+// A hidden page sends no requests. Browsers allow six connections per node across all tabs, so each
 // page holds only one long poll.
 
-import { ApiError, PAGE_URL } from "./api.js";
+import { ApiError, CUT_OFF_S } from "./api.js";
 import { EVENTS_PAGE, EventLog } from "./events.js";
 import { paths } from "./paths.js";
+import { Poller } from "./poller.js";
 
-const REFRESH_MS = 2000;
-const AFTER_EVENT_MS = 120; // coalesces the events of one commit into one refresh
-const SERIES_MS = 5000;
-const NAMESPACES_MS = 10000;
+const OFTEN = { everyMs: 2000, pauseRatio: 5 };
+const SCANNING = { everyMs: 2000, pauseRatio: 20 }; // the leader reads every shard for these
+const PACES = {
+  cluster: { everyMs: 2000 },
+  namespaces: { everyMs: 10000 },
+  placement: OFTEN,
+  drains: OFTEN,
+  series: { everyMs: 5000, pauseRatio: 5 },
+  jobs: SCANNING,
+  shard: OFTEN,
+  executor: OFTEN,
+  job: SCANNING,
+};
+const CHANGED_BY_EVENTS = ["cluster", "placement", "drains", "shard", "executor"];
 const PEERS_MS = 5000;
-const JOBS_PAUSE_RATIO = 20; // to the time of the last response, for which the leader read every shard
-const WAIT_S = 25;
+export const EVENTS_WAIT_S = 25;
 const CALCULATE_MS = 20000; // plans and capacity tables occupy a thread on the leader
-const AUTO_CALCULATE_SHARDS_MAX = 20000; // above this, calculate only on request
-const CUT_OFF_S = 3; // two election timeouts; after that a node's state may be stale
+export const AUTO_CALCULATE_SHARDS_MAX = 20000; // above this, calculate only on request
 
 export class Feed {
   #api;
   #emit;
+  #emitPeer;
   #namespace = "";
-  #controller = new AbortController();
-  #timer = 0;
-  #isRefreshing = false;
-  #isDue = false;
-  #calculatedAt = 0;
-  #seriesAt = 0;
-  #jobsDueAt = 0;
-  #namespacesAt = 0;
+  #subject = null;
+  #isStarted = false;
+  #controllers = new Map();
+  #pollers = new Map();
+  #calculatedAt = -Infinity;
   #peersAt = -Infinity;
   #since = "";
+  #placement = null;
   #log = new EventLog();
 
-  /** `emit(topic, value)` receives each update. */
-  constructor(api, emit) {
-    this.#api = api;
-    this.#emit = emit;
-    document.addEventListener("visibilitychange", () => this.#restart());
+  /** `emit(reading)` receives each update, and `emitPeer(node, report)` each other node's status. */
+  constructor(api, emit, emitPeer) {
+    [this.#api, this.#emit, this.#emitPeer] = [api, emit, emitPeer];
+    document.addEventListener("visibilitychange", () => this.#restartAll());
+    // A long poll would go on waiting at the node that the page has left.
+    api.onSwitch = () => {
+      this.#restartEvents();
+      this.hurry(...CHANGED_BY_EVENTS);
+    };
   }
 
-  follow(namespace) {
-    this.#namespace = namespace;
-    this.#log = new EventLog();
-    this.#emit("events", this.#log);
-    this.#restart();
+  start() {
+    this.#isStarted = true;
+    this.#restartAll();
+  }
+
+  stop() {
+    this.#isStarted = false;
+    this.#restartAll();
+  }
+
+  /** Read this namespace from its beginning, or none if it is empty. */
+  followNamespace(namespace) {
+    [this.#namespace, this.#log, this.#since, this.#placement] = [namespace, new EventLog(), "", null];
+    this.#restartNamespace();
+  }
+
+  /** Read this `{kind, name}` of the namespace, or none if it is null. */
+  followSubject(subject) {
+    this.#subject = subject;
+    this.#restartSubject();
+  }
+
+  hurry(...topics) {
+    for (const topic of topics) this.#pollers.get(topic)?.hurry();
   }
 
   /** Load one more page of events, if there is one. */
   async loadOlderEvents() {
-    const [log, signal] = [this.#log, this.#controller.signal];
+    const [log, namespace, { signal }] = [this.#log, this.#namespace, this.#controllers.get("namespace")];
     if (log.olderUntil === null) return;
-    try {
-      const { body } = await this.#api.get(paths.olderEvents(this.#namespace, EVENTS_PAGE, log.olderUntil), { signal });
+    await this.#read({ topic: "events", namespace }, signal, async () => {
+      const { body } = await this.#api.get(paths.olderEvents(namespace, EVENTS_PAGE, log.olderUntil), { signal });
       log.addOlder(body);
-      this.#emit("events", this.#log);
-    } catch (error) {
-      if (!signal.aborted) this.#emit("error", error);
+      return { body: this.#log, atMs: this.#log.atMs };
+    });
+  }
+
+  /** Request the plan and the capacity table. */
+  async calculate() {
+    const [namespace, { signal }] = [this.#namespace, this.#controllers.get("namespace")];
+    this.#calculatedAt = Infinity; // no other calculation starts by itself meanwhile
+    for (const topic of ["plan", "capacity"]) {
+      await this.#read({ topic, namespace }, signal, () => this.#api.get(paths[topic](namespace), { waitS: 50, signal }));
     }
+    if (!signal.aborted) this.#calculatedAt = performance.now();
   }
 
-  /** Schedule the next refresh. */
-  scheduleRefresh(ms = AFTER_EVENT_MS) {
-    clearTimeout(this.#timer);
-    if (document.hidden) return;
-    this.#timer = setTimeout(() => this.#refresh(), ms);
+  // Abort a group's requests. Return the signal for its next ones, which is aborted if it must not run.
+  #renew(group, isWanted) {
+    const controller = new AbortController();
+    this.#controllers.get(group)?.abort();
+    this.#controllers.set(group, controller);
+    if (!isWanted || !this.#isStarted || document.hidden) controller.abort();
+    return controller.signal;
   }
 
-  calculate() {
-    this.#calculatedAt = 0;
-    return this.#calculate(true);
+  #restartAll() {
+    const signal = this.#renew("cluster", true);
+    this.#poll({ topic: "cluster" }, signal, () => this.#fetchCluster(signal));
+    this.#poll({ topic: "namespaces" }, signal, () => this.#api.get(paths.namespaces(), { signal }));
+    this.#restartNamespace();
   }
 
-  #restart() {
-    this.#controller.abort();
-    this.#controller = new AbortController();
-    [this.#calculatedAt, this.#seriesAt, this.#jobsDueAt, this.#since] = [0, 0, 0, ""];
-    if (document.hidden) {
-      clearTimeout(this.#timer);
-      return;
+  #restartNamespace() {
+    const namespace = this.#namespace;
+    const signal = this.#renew("namespace", namespace);
+    this.#calculatedAt = -Infinity;
+    this.#poll({ topic: "placement", namespace }, signal, () => this.#fetchPlacement(namespace, signal));
+    this.#poll({ topic: "series", namespace }, signal, () => this.#fetchSeries(namespace, signal));
+    for (const topic of ["drains", "jobs"]) {
+      this.#poll({ topic, namespace }, signal, () => this.#api.get(paths[topic](namespace), { signal }));
     }
-    this.scheduleRefresh(0);
-    if (this.#namespace) this.#pollEvents(this.#controller.signal);
+    this.#restartEvents();
+    this.#restartSubject();
   }
 
-  async #pollEvents(signal) {
+  #restartSubject() {
+    const namespace = this.#namespace;
+    const signal = this.#renew("subject", namespace && this.#subject);
+    if (signal.aborted) return;
+    const { kind, name } = this.#subject;
+    this.#poll({ topic: kind, namespace, name }, signal, () => this.#api.get(paths[kind](namespace, name), { signal }));
+  }
+
+  #poll(about, signal, request) {
+    this.#pollers.set(about.topic, new Poller(() => this.#read(about, signal, request), PACES[about.topic], signal));
+  }
+
+  // Emit a request's result as a reading, unless it was aborted. Resolves to its error, if any.
+  async #read(about, signal, request) {
+    const result = await request().catch((error) => ({ error }));
+    if (!signal.aborted) this.#emit({ ...about, ...result });
+    return result.error;
+  }
+
+  async #restartEvents() {
+    const namespace = this.#namespace;
+    const signal = this.#renew("events", namespace);
     while (!signal.aborted) {
-      try {
-        const { cursor } = this.#log;
-        const path = cursor
-          ? paths.newEvents(this.#namespace, cursor, WAIT_S)
-          : paths.events(this.#namespace, EVENTS_PAGE);
-        const { body } = await this.#api.get(path, { waitS: cursor ? WAIT_S : 0, signal });
-        if (signal.aborted) return;
-        if (body === null) continue;
-        if (body.missed) this.#log = new EventLog();
-        else this.#log.addNewer(body);
-        this.#emit("events", this.#log);
-        if (body.events.length > 0) this.scheduleRefresh();
-      } catch (error) {
-        if (signal.aborted) return;
-        if (error instanceof ApiError && [404, 422].includes(error.status)) this.#log = new EventLog();
-        await sleep(1000 * Math.max(1, error.retryAfterS ?? 1), signal);
-      }
+      const error = await this.#read({ topic: "events", namespace }, signal, () => this.#fetchEvents(namespace, signal));
+      if (!error || signal.aborted) continue;
+      if (error instanceof ApiError && [404, 422].includes(error.status)) this.#log = new EventLog();
+      await new Promise((resolve) => setTimeout(resolve, 1000 * Math.max(1, error.retryAfterS ?? 1)));
     }
   }
 
-  async #refresh() {
-    if (this.#isRefreshing) {
-      this.#isDue = true;
-      return;
-    }
-    this.#isRefreshing = true;
-    const startedAt = performance.now();
-    const signal = this.#controller.signal;
-    try {
-      await this.#fetchCluster(signal);
-      await this.#fetchNamespaces(signal);
-      if (this.#namespace) await this.#fetchPlacement(signal);
-    } catch (error) {
-      if (!signal.aborted) this.#emit("error", error);
-    }
-    this.#isRefreshing = false;
-    const tookMs = performance.now() - startedAt;
-    const isDue = this.#isDue;
-    this.#isDue = false;
-    this.scheduleRefresh(isDue ? AFTER_EVENT_MS : Math.max(REFRESH_MS, 5 * tookMs));
+  async #fetchEvents(namespace, signal) {
+    const { cursor } = this.#log;
+    const path = cursor ? paths.newEvents(namespace, cursor, EVENTS_WAIT_S) : paths.events(namespace, EVENTS_PAGE);
+    const { body } = await this.#api.get(path, { waitS: cursor ? EVENTS_WAIT_S : 0, signal });
+    signal.throwIfAborted();
+    if (body?.missed) this.#log = new EventLog();
+    else if (body) this.#log.addNewer(body);
+    if (cursor && body?.events.length > 0) this.hurry(...CHANGED_BY_EVENTS);
+    this.#log.atMs = Date.now(); // a long poll describes the end of its wait
+    return { body: this.#log, atMs: this.#log.atMs };
   }
 
   async #fetchCluster(signal) {
-    let { body } = await this.#api.get(paths.cluster(), { signal });
-    if (isCutOff(body)) body = await this.#findConnectedNode(body);
-    this.#api.setUrls(body.nodes.map((node) => node.api));
-    this.#emit("cluster", body);
-    this.#fetchPeers(body);
+    let response = await this.#api.get(paths.cluster(), { signal });
+    this.#api.setMembers(response.body.nodes.map((node) => node.api));
+    if (isCutOff(response.body)) response = await this.#findConnectedNode(response.body, signal) ?? response;
+    this.#fetchPeers(response.body, signal);
+    return response;
   }
 
-  // Ask the other nodes for their faults, without delaying the refresh. CORS and the CSP allow this
-  // only from an advertised URL.
-  #fetchPeers(cluster) {
-    const isAllowed = cluster.nodes.some((node) => node.api === PAGE_URL);
-    if (!isAllowed || performance.now() - this.#peersAt < PEERS_MS) return;
+  #peersOf(cluster) {
+    return cluster.nodes.filter(({ node, api }) => node !== cluster.node && this.#api.urls.includes(api));
+  }
+
+  // Ask the other nodes for their faults, without delaying the reading.
+  #fetchPeers(cluster, signal) {
+    if (performance.now() - this.#peersAt < PEERS_MS) return;
     this.#peersAt = performance.now();
-    for (const { node, api } of cluster.nodes) {
-      if (!api || node === cluster.node) continue;
-      this.#api.getFrom(api, paths.cluster(), { mayLogIn: false })
+    for (const { node, api } of this.#peersOf(cluster)) {
+      this.#api.getFrom(api, paths.cluster(), { signal })
         .then(({ body }) => body, () => null)
-        .then((report) => this.#emit("peer", { node, report }));
+        .then((report) => signal.aborted || this.#emitPeer(node, report));
     }
-  }
-
-  async #fetchNamespaces(signal) {
-    const isFresh = this.#namespacesAt && performance.now() - this.#namespacesAt < NAMESPACES_MS;
-    if (isFresh && this.#namespace) return;
-    const { body } = await this.#api.get(paths.namespaces(), { signal });
-    this.#namespacesAt = performance.now();
-    if (!signal.aborted) this.#emit("namespaces", body.namespaces);
   }
 
   // The current node responds but has no leader. Switch to a node that has one.
-  async #findConnectedNode(cluster) {
-    for (const node of cluster.nodes) {
-      if (!node.api || node.node === cluster.node) continue;
-      try {
-        const { body } = await this.#api.getFrom(node.api, paths.cluster());
-        if (isCutOff(body)) continue;
-        this.#api.prefer(node.api);
-        return body;
-      } catch {
-        // Try the next node.
-      }
+  async #findConnectedNode(cluster, signal) {
+    for (const { api } of this.#peersOf(cluster)) {
+      const response = await this.#api.getFrom(api, paths.cluster(), { signal }).catch(() => null);
+      if (!response || isCutOff(response.body)) continue;
+      this.#api.prefer(api);
+      return response;
     }
-    return cluster;
+    return null;
   }
 
-  async #fetchPlacement(signal) {
-    const namespace = this.#namespace;
-    const [drains, placement] = await Promise.all([
-      this.#api.get(paths.drains(namespace), { signal }),
-      this.#api.get(paths.placement(namespace), { signal }),
-    ]);
-    if (signal.aborted) return;
-    this.#emit("drains", drains.body.drains);
-    this.#emit("placement", placement.body);
-    this.shards = placement.body.shards;
-    if (performance.now() - this.#seriesAt >= SERIES_MS || !this.#since) await this.#fetchSeries(signal);
-    if (performance.now() >= this.#jobsDueAt) await this.#fetchJobs(signal);
-    this.#calculate(false);
+  async #fetchPlacement(namespace, signal) {
+    const response = await this.#api.get(paths.placement(namespace), { signal });
+    signal.throwIfAborted();
+    const isDue = performance.now() - this.#calculatedAt >= CALCULATE_MS;
+    if (isDue && response.body.shards <= AUTO_CALCULATE_SHARDS_MAX) this.calculate();
+    // The leader caches a large placement for seconds. Receiving it again does not make it newer.
+    if (response.body.at !== this.#placement?.body.at) this.#placement = response;
+    return this.#placement;
   }
 
-  async #fetchJobs(signal) {
-    const startedAt = performance.now();
-    const { body: { jobs } } = await this.#api.get(paths.jobs(this.#namespace), { signal });
-    if (signal.aborted) return;
-    this.#jobsDueAt = startedAt + Math.max(REFRESH_MS, JOBS_PAUSE_RATIO * (performance.now() - startedAt));
-    this.#emit("jobs", jobs);
-  }
-
-  async #fetchSeries(signal) {
-    const { body } = await this.#api.get(paths.series(this.#namespace, this.#since), { signal });
-    if (signal.aborted) return;
-    this.#seriesAt = performance.now();
-    this.#since = body.points.at(-1)?.at ?? body.shard_counts?.at(-1)?.at ?? this.#since;
-    this.#emit("series", body);
-  }
-
-  async #calculate(isRequested) {
-    if (!isRequested && this.shards > AUTO_CALCULATE_SHARDS_MAX) {
-      this.#emit("large", this.shards);
-      return;
-    }
-    if (performance.now() - this.#calculatedAt < CALCULATE_MS && this.#calculatedAt) return;
-    this.#calculatedAt = performance.now();
-    const signal = this.#controller.signal;
-    for (const topic of ["plan", "capacity"]) {
-      try {
-        const { body } = await this.#api.get(paths[topic](this.#namespace), { waitS: 50, signal });
-        if (!signal.aborted) this.#emit(topic, body);
-      } catch (error) {
-        if (!signal.aborted) this.#emit(`${topic}-error`, error);
-      }
-    }
+  async #fetchSeries(namespace, signal) {
+    const response = await this.#api.get(paths.series(namespace, this.#since), { signal });
+    signal.throwIfAborted();
+    this.#since = response.body.points.at(-1)?.at ?? response.body.shard_counts.at(-1)?.at ?? this.#since;
+    return response;
   }
 }
 
 export function isCutOff(cluster) {
   return cluster.leader === null || (cluster.leader_contact_age_s ?? Infinity) > CUT_OFF_S;
-}
-
-function sleep(ms, signal) {
-  return new Promise((resolve) => {
-    const timer = setTimeout(resolve, ms);
-    signal.addEventListener("abort", () => { clearTimeout(timer); resolve(); }, { once: true });
-  });
 }

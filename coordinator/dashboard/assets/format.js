@@ -91,15 +91,3 @@ const EVENT_WORDS = new Map([["start_failed", "shard failed"], ["poison", "autom
 
 /** An event's kind or cause. */
 export const formatEventWord = (name) => EVENT_WORDS.get(name) ?? humanize(name);
-
-/** Quote text as a single shell argument. */
-function shellQuote(text) {
-  return /^[\w.:@%+/-]+$/.test(text) ? text : `'${text.replaceAll("'", "'\\''")}'`;
-}
-
-/** A `shardctl` command line. A name that begins with "-" is read as an option, unless it follows "--". */
-export function formatCommand(namespace, command, names, ...options) {
-  const quoted = names.map(shellQuote);
-  const rest = names.some((name) => name.startsWith("-")) ? [...options, "--", ...quoted] : [...quoted, ...options];
-  return ["shardctl -n", shellQuote(namespace), command, ...rest].join(" ");
-}

@@ -1,6 +1,6 @@
 // The sortable table of the heaviest shards. The leader selects them, and the page only sorts.
 
-import { blankRow, byId, el, renderList, setText, setVisible } from "./dom.js";
+import { blankRow, byId, link, renderList, setText, setVisible } from "./dom.js";
 import { formatInteger, formatNumber, formatPercent, humanize } from "./format.js";
 
 const collator = new Intl.Collator("en", { numeric: true });
@@ -26,6 +26,7 @@ export class HeaviestTable {
   }
 
   show(placement) {
+    if (!placement) return this.show({ executors: [], heaviest: [], shards: 0 });
     const loads = new Map(placement.executors.map((executor) => [executor.executor, executor.load]));
     this.#rows = placement.heaviest.map((shard) => ({
       ...shard, share: shard.load / loads.get(shard.executor) || 0, hold: HOLDS[shard.hold] ?? humanize(shard.hold),
@@ -50,13 +51,12 @@ export class HeaviestTable {
       setText(load, isMeasured ? formatNumber(shard.load) : "–");
       setText(share, isMeasured ? formatPercent(shard.share) : "–");
       setText(hold, shard.hold);
-    });
+    }, (shard) => shard.key);
   }
 
   #createRow() {
     const row = blankRow("name", "name", "number", "number", "");
-    const link = el("button", { type: "button", class: "link", onclick: () => this.#open("shard", link.textContent) });
-    row.cells[0].append(link);
+    row.cells[0].append(link("shard", this.#open));
     return row;
   }
 }

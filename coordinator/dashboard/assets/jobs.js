@@ -1,24 +1,19 @@
 // The table of scheduled jobs, which is hidden if there are none, and the dialog's tables of jobs.
 
-import { blankRow, byId, el, renderList, setText, setVisible } from "./dom.js";
+import { blankRow, byId, el, link, renderList, setText, setVisible } from "./dom.js";
 import { formatDuration, formatInteger, formatTime } from "./format.js";
 
 const NEVER = "9999-"; // begins the next run of a job that has no schedule
 
 export function showJobs(jobs, open) {
   setVisible(byId("jobs-card"), jobs.length > 0);
-  renderList(byId("jobs"), jobs, () => createRow(open), updateRow);
-}
-
-function createLink(kind, open, text = "") {
-  const link = el("button", { type: "button", class: "link", onclick: () => open(kind, link.textContent) }, text);
-  return link;
+  renderList(byId("jobs"), jobs, () => createRow(open), updateRow, (job) => job.name);
 }
 
 function createRow(open) {
   const row = blankRow("name", "", "number", "number", "number", "number", "why");
-  const createNote = () => el("div", {}, createLink("shard", open), el("span"));
-  row.firstChild.append(createLink("job", open));
+  const createNote = () => el("div", {}, link("shard", open), el("span"));
+  row.firstChild.append(link("job", open));
   row.lastChild.append(createNote(), createNote());
   return row;
 }
@@ -51,7 +46,8 @@ export function renderJobStates(kind, items, open) {
     el("thead", {}, el("tr", {}, ...titles.map((title) => el("th", { scope: "col" }, title)))), body);
   renderList(body, items, () => blankRow("name", "", "", "", "why"), (row, item) => {
     const [name, state, last, next, error] = row.cells;
-    name.append(createLink(kind, open, kind === "job" ? item.name : item.key));
+    row.dataset.key = kind === "job" ? item.name : item.key;
+    name.append(link(kind, open, row.dataset.key));
     state.append(...describeState(item).map((line) => el("div", {}, line)));
     state.classList.toggle("bad", item.state === "failing" || item.state === "late");
     setText(last, item.last_run ? formatTime(new Date(item.last_run)) : "–");

@@ -1,335 +1,226 @@
-// Entry point. Connects the data feed to the views, and shows connection status and data age.
+// Entry point. Tells the feed what the address selects, and draws each view from the readings.
 
-import { readAddress, writeAddress } from "./address.js";
-import { Api, ApiError, PAGE_URL, UnreachableError } from "./api.js";
+import { Address } from "./address.js";
+import { Api, UnreachableError } from "./api.js";
 import { Chart } from "./chart.js";
 import { asCounts, hasLoads } from "./counts.js";
-import { Detail } from "./detail.js";
-import { byId, el, renderList, setText, setTextWithCode, setVisible } from "./dom.js";
+import { Dialog } from "./dialog.js";
+import { byId, setVisible } from "./dom.js";
 import { showFailing } from "./failing.js";
-import { Feed, isCutOff } from "./feed.js";
-import {
-  fleetUnit, formatAge, formatCount, formatDuration, formatInteger, formatPercent, humanize,
-} from "./format.js";
+import { AUTO_CALCULATE_SHARDS_MAX, Feed } from "./feed.js";
 import { HeaviestTable } from "./heaviest.js";
+import { LoadHistory } from "./history.js";
 import { showJobs } from "./jobs.js";
+import { Login } from "./login.js";
 import { PlacementMap } from "./map.js";
-import { faultsOf, showNodes } from "./nodes.js";
+import { busiest, showNamespaces } from "./namespaces.js";
+import { recordReport, showNodes } from "./nodes.js";
 import { showPools } from "./pools.js";
-import {
-  EventsTable, ExecutorsTable, displayStatus, showCapacity, showDrains, showPlan,
-} from "./tables.js";
+import { LIVE_MS, Readings } from "./readings.js";
+import { loadedKeys } from "./search.js";
+import { describeLive, findStaleness, showCardAges, showStatus } from "./status.js";
+import { EventsTable, ExecutorsTable, showCapacity, showDrains, showPlan } from "./tables.js";
+import { showHolds, showLastMove, showLeader, showTiles } from "./tiles.js";
 
-const POINTS_KEPT = 4000; // 12 h at one per minute, 1 h at one per 5 s, and live points
-const MOVES = new Set(["handoff_started", "shards_placed"]);
-const HISTORY_MS = 13 * 3600000;
-const REPORT_KEPT_MS = 60000; // behind a load balancer, a node responds only now and then
+const SUBJECT_TOPICS = ["shard", "executor", "job"];
 
 const state = {
-  points: new Map(), counts: new Map(), crashes: [], log: null, placement: null, cluster: null, reports: new Map(),
-  updatedAt: 0, leaderContactAt: 0, error: null, namespace: null,
+  /** The namespace in the address, and when it was selected. */
+  selected: { namespace: null, atMs: 0 },
+  /** The entry in the list of namespaces that the feed follows, or null. */
+  followed: null,
+  /** The subject of the open dialog, or null. */
+  subject: null,
+  /** Whether the cluster does not list the selected namespace, or lists none. */
+  isAbsent: false,
+  /** Why the page needs a token; null while it does not. */
+  signedOut: null,
+  /** The placement as it is drawn, with counts if no load is reported. */
+  drawn: null,
+  history: new LoadHistory(),
+  /** How far the cluster's clock is ahead of the browser's. */
+  clockOffsetMs: 0,
+  reports: new Map(),
 };
 
-const api = new Api(login);
-const detail = new Detail(api, () => namespace(), () => state.placement);
-const open = (kind, name) => detail.open(kind, name);
+const api = new Api();
+const address = new Address(followAddress);
+const readings = new Readings(address);
+const feed = new Feed(api, onReading, onPeer);
+const login = new Login(signIn);
+const open = (kind, name) => address.selectSubject({ kind, name });
+const dialog = new Dialog(api, address, readings, open);
 const chart = new Chart();
 const map = new PlacementMap(open);
 const executors = new ExecutorsTable(open);
 const heaviest = new HeaviestTable(open);
 const events = new EventsTable(open, () => feed.loadOlderEvents());
 
-const handlers = {
-  cluster(cluster) {
-    state.cluster = cluster;
-    if (cluster.leader !== null) state.leaderContactAt = Date.now() - (cluster.leader_contact_age_s ?? 0) * 1000;
-    state.error = null;
-    recordReport(cluster.node, cluster);
-  },
-  peer: ({ node, report }) => recordReport(node, report),
-  namespaces: showNamespaces,
+// Each function draws the views of one topic of the namespace. Without a body, it empties them.
+const VIEWS = {
   placement(placement) {
-    const drawn = hasLoads(placement) ? placement : asCounts(placement);
-    byId("fleet").classList.toggle("by-count", Boolean(drawn.isByCount));
-    const isFirst = state.placement === null;
-    state.placement = drawn;
-    if (isFirst) detail.refresh();
-    state.updatedAt = Date.now();
-    state.error = null;
-    addPoints(shownSeries(), [{ ...drawn, isLive: true, best_possible: drawn.best_possible_hottest,
-      static_hash: drawn.static_hash_hottest, executors: drawn.executors.length }]);
+    const drawn = placement && !hasLoads(placement) ? asCounts(placement) : placement;
+    state.drawn = drawn;
+    if (drawn) state.history.addPlacement(drawn);
+    byId("fleet").classList.toggle("by-count", Boolean(drawn?.isByCount));
     map.show(drawn);
     executors.show(drawn);
     heaviest.show(placement);
     showTiles(drawn);
-    showHolds(placement.holds ?? []);
-    showFailing(placement, open);
-    showPools(placement.pools, open);
-    showStatus();
+    showHolds(placement?.holds ?? [], api.endpoint);
+    showFailing(placement ?? { errors: [], failing: 0 }, open);
+    showPools(placement?.pools ?? [], open);
+    drawCalculations();
     drawChart();
   },
-  series({ points, shard_counts: counts = [], crashes = [] }) {
-    state.crashes = crashes.map((crash) => ({ ...crash, ms: Date.parse(crash.at) }));
-    addPoints(state.points, points);
-    addPoints(state.counts, counts);
+  series(series) {
+    if (series) state.history.addSeries(series);
     drawChart();
   },
   events(log) {
-    state.log = log;
     events.show(log);
-    showLastMove();
     drawChart();
   },
-  drains: showDrains,
-  jobs: (jobs) => showJobs(jobs, open),
-  plan: (plan) => showPlan(plan, state.placement),
-  capacity: (report) => showCapacity(report, state.placement?.pools.length > 0),
-  "plan-error": (error) => setText(byId("plan-text"), error.message),
-  "capacity-error": (error) => setText(byId("capacity-text"), error.message),
-  large(shards) {
-    const text = `Not updated automatically for ${formatInteger(shards)} shards. Click Calculate.`;
-    if (byId("plan").children.length === 0) setText(byId("plan-text"), text);
-    if (byId("capacity").children.length === 0) setText(byId("capacity-text"), text);
-  },
-  error(error) {
-    state.error = error;
-    showStatus();
-  },
+  drains: (body) => showDrains(body?.drains ?? null, { endpoint: api.endpoint, namespace: address.namespace }),
+  jobs: (body) => showJobs(body?.jobs ?? [], open),
+  plan: drawCalculations,
+  capacity: drawCalculations,
 };
 
-const feed = new Feed(api, (topic, value) => handlers[topic](value));
-api.onSwitch = () => feed.scheduleRefresh();
-
-// Namespace selection
-
-function namespace() {
-  return readAddress().namespace;
-}
-
-function showNamespaces(namespaces) {
-  const names = namespaces.map((item) => item.namespace);
-  const select = byId("namespace");
-  if (select.dataset.names !== names.join("\n")) {
-    select.dataset.names = names.join("\n");
-    select.replaceChildren(...names.map((name) => el("option", { value: name }, name)));
-  }
-  setVisible(byId("empty"), names.length === 0);
-  setVisible(select.parentElement, names.length > 0);
-  setVisible(byId("fleet"), names.length > 0);
-  if (names.length > 0 && !names.includes(namespace())) {
-    writeAddress(busiest(namespaces).namespace);
-    switchNamespace();
-  }
-  select.value = namespace();
-}
-
-// The namespace with the most executors, and among equals with the most shards.
-function busiest(namespaces) {
-  return [...namespaces].sort((a, b) => b.executors - a.executors || b.shards - a.shards)[0];
-}
-
-function followAddress() {
-  const { kind, name } = readAddress();
-  if (namespace() !== state.namespace) switchNamespace();
-  if (kind) detail.open(kind, name);
-  else detail.close();
-}
-
-function switchNamespace() {
-  state.points.clear();
-  state.counts.clear();
-  Object.assign(state, { crashes: [], placement: null, namespace: namespace() });
-  byId("namespace").value = namespace();
-  showJobs([], open);
-  document.title = namespace() ? `${namespace()} – Shard Coordinator` : "Shard Coordinator";
-  feed.follow(namespace());
-}
-
-// Chart, tiles and holds
-
-function shownSeries() {
-  return state.placement?.isByCount ? state.counts : state.points;
-}
-
-function addPoints(series, points) {
-  for (const point of points) series.set(Date.parse(point.at), point);
-  if (series.size > POINTS_KEPT) {
-    for (const ms of [...series.keys()].sort((a, b) => a - b).slice(0, -POINTS_KEPT)) series.delete(ms);
-  }
-}
-
 function drawChart() {
-  const nowMs = Math.max(Date.parse(state.placement?.at ?? 0) || 0, ...shownSeries().keys());
-  const points = [...shownSeries()].filter(([ms]) => ms > nowMs - HISTORY_MS).sort(([a], [b]) => a - b)
-    .map(([ms, point]) => ({ ...point, ms }));
-  const moves = state.log.events.filter((event) => MOVES.has(event.kind))
-    .map((event) => ({ ms: Date.parse(event.at), count: event.count }));
-  const { high_mark: high, low_mark: low, quiet_mark: quiet, start_gap: startGap } = state.placement ?? {};
-  const isByCount = Boolean(state.placement?.isByCount);
-  const { movesKnownFromMs, olderUntil } = state.log;
-  const data = { points, moves, movesKnownFromMs, hasOlder: olderUntil !== null, crashes: state.crashes, isByCount };
-  chart.show({ ...data, unit: fleetUnit(state.placement) }, { high, low, quiet, startGap }, nowMs || Date.now());
+  state.history.showIn(chart, state.drawn, readings.body("events"));
 }
 
-function showTiles(placement) {
-  const all = placement.executors;
-  const statusCounts = new Map();
-  for (const status of all.map(displayStatus)) statusCounts.set(status, (statusCounts.get(status) ?? 0) + 1);
-  setText(byId("tile-executors"), formatInteger(all.length));
-  setText(byId("tile-executors-more"), all.length === 0 ? "none has joined"
-    : [...statusCounts].map(([name, number]) => `${formatInteger(number)} ${humanize(name)}`).join(", "));
-  setText(byId("tile-shards"), formatInteger(placement.shards));
-  const waiting = placement.pools.reduce((sum, pool) => sum + pool.waiting, 0);
-  setText(byId("tile-shards-more"), [
-    `${formatInteger(placement.vacant)} unassigned${waiting ? ` (${formatInteger(waiting)} without room)` : ""}`,
-    placement.failing ? `${formatInteger(placement.failing)} failing` : "",
-    placement.starting ? `${formatInteger(placement.starting)} starting` : "",
-    placement.in_flight ? `${formatInteger(placement.in_flight)} moving` : "",
-    placement.parked ? `${formatInteger(placement.parked)} parked` : "",
-    placement.pinned ? `${formatInteger(placement.pinned)} pinned` : "",
-  ].filter(Boolean).join(", "));
-  byId("tile-shards-more").classList.toggle("bad", placement.vacant > 0 || placement.failing > 0);
-  setText(byId("tile-spread"), formatPercent(placement.spread));
-  setText(byId("tile-spread-more"),
-    placement.isByCount ? "of shard counts" : `best possible ${formatPercent(placement.best_possible)}`);
-  const held = placement.skipped ?? placement.blocked;
-  const isWaiting = placement.skipped && placement.skipped !== "listening"; // that pauses only fine tuning
-  const label = placement.mode === "on" && isWaiting ? "waiting" : humanize(placement.mode);
-  setText(byId("tile-balancer"), placement.pause ? "paused" : placement.blocked ? "blocked" : label);
-  const why = placement.pause
-    ? `by ${placement.pause.by || "unknown"}${placement.pause.reason ? `: ${placement.pause.reason}` : ""}`
-    : placement.holds?.length ? "see Holds below"
-      : placement.skipped_why ?? placement.blocked_why ?? "no holds";
-  setText(byId("tile-balancer-more"), why);
-  byId("tile-balancer-more").classList.toggle("bad", Boolean(placement.blocked) && held !== "off");
-  const moves = Object.entries(placement.moves).map(([cause, number]) => `${formatInteger(number)} ${humanize(cause)}`);
-  setText(byId("map-moves"), moves.length ? `Automatic moves since the last election: ${moves.join(", ")}.` : "");
+function drawCalculations() {
+  const isLarge = state.drawn?.shards > AUTO_CALCULATE_SHARDS_MAX;
+  const absence = isLarge ? "Not calculated automatically for this many shards. Click Calculate." : "–";
+  const [plan, capacity] = [readings.get("plan"), readings.get("capacity")];
+  showPlan(plan.error ? null : plan.body, state.drawn, plan.error?.message ?? absence);
+  showCapacity(capacity.error ? null : capacity.body, state.drawn?.pools.length > 0, capacity.error?.message ?? absence);
 }
 
-function showHolds(holds) {
-  setVisible(byId("holds-card"), holds.length > 0);
-  renderList(byId("holds"), holds, () => el("li", {}, el("span"), " ", el("span")), (item, hold) => {
-    setText(item.firstChild, hold.message);
-    setTextWithCode(item.lastChild, hold.remedy);
-    item.classList.toggle("bad", hold.needs_attention);
-  });
+// Readings
+
+function onReading(reading) {
+  const { topic, body, error } = reading;
+  if (needsAnotherToken(reading)) return signOut(error);
+  // A node without a leader may have lost its state, so its list cannot show that a namespace is gone.
+  if (topic === "namespaces" && reading.isCutOff && readings.body(topic)) return;
+  if (!readings.add(reading)) return;
+  if (topic === "placement" && body && body.at !== state.drawn?.at) state.clockOffsetMs = Date.parse(body.at) - Date.now();
+  if (topic === "placement" && [403, 404].includes(error?.status)) feed.hurry("namespaces");
+  if (topic === "cluster" && !state.followed) feed.hurry("namespaces");
+  if (topic === "cluster" && body) recordReport(state.reports, body, body.node, body);
+  if (topic === "namespaces") followAddress();
+  VIEWS[topic]?.(readings.body(topic));
+  dialog.draw();
+  drawStatus();
 }
 
-function showLastMove() {
-  const last = state.log.events.findLast((event) => event.kind === "handoff_finished" || event.kind === "handoff_started");
-  if (!last) {
-    setText(byId("tile-move"), "–");
-    setText(byId("tile-move-more"), "none recorded");
-    return;
-  }
-  setText(byId("tile-move"), formatAge(Math.max(0, (Date.now() - Date.parse(last.at)) / 1000)));
-  setText(byId("tile-move-more"), last.shard
-    ? `${last.shard}: ${last.executor ?? "unassigned"} → ${last.target ?? "unassigned"}`
-    : formatCount(last.count, "shard"));
+function onPeer(node, report) {
+  recordReport(state.reports, readings.body("cluster"), node, report);
+  drawStatus();
 }
 
-// Connection status
-
-// Keep each member's latest response. `report` is null if the node gave none.
-function recordReport(name, report) {
-  const { cluster, reports } = state;
-  if (report?.node === name) reports.set(name, { ...report, receivedAt: Date.now() });
-  else reports.delete(name);
-  for (const [other, { receivedAt }] of reports) {
-    const isMember = cluster.nodes.some((node) => node.node === other);
-    if (!isMember || Date.now() - receivedAt > REPORT_KEPT_MS) reports.delete(other);
+// Follow the namespace that the address names, while the cluster lists it. Only an address without
+// a namespace is changed: the page never replaces the reader's choice.
+function followAddress() {
+  const list = readings.get("namespaces");
+  const namespaces = list.body?.namespaces ?? [];
+  const { namespace } = address;
+  if (!namespace && namespaces.length > 0) return address.selectNamespace(busiest(namespaces).namespace, { isDefault: true });
+  const listed = namespaces.find((item) => item.namespace === namespace) ?? null;
+  if (namespace !== state.selected.namespace) {
+    state.selected = { namespace, atMs: Date.now() };
+    if (!listed) feed.hurry("namespaces");
   }
-  showNodes(cluster, reports, api);
-  showStatus();
+  // A namespace that was deleted and created again has another time of creation.
+  if (listed?.namespace !== state.followed?.namespace || listed?.created_at !== state.followed?.created_at) {
+    followNamespace(listed);
+  }
+  followSubject(listed && address.subject);
+  // A list from before the selection may lack a new namespace.
+  state.isAbsent = !listed && !list.isCutOff && list.atMs >= state.selected.atMs;
+  showNamespaces(namespaces, namespace, state.isAbsent, api);
+  setVisible(byId("fleet"), !state.isAbsent && state.signedOut === null);
+  document.title = namespace ? `${namespace} – Shard Coordinator` : "Shard Coordinator";
+  drawStatus();
 }
 
-function showStatus() {
-  const { cluster, error } = state;
-  const isDisconnected = error instanceof UnreachableError;
-  if (cluster) {
-    const reachable = cluster.nodes.filter((node) => node.is_reachable && !api.isLost(node.api)).length;
-    setText(byId("tile-leader"), isDisconnected ? "unknown" : cluster.leader ?? "no leader");
-    setText(byId("tile-leader-more"),
-      `term ${cluster.term}, ${reachable} of ${cluster.nodes.length} nodes reachable`);
-  }
-  const [level, text, message] = describeStatus(cluster, error);
-  const pill = byId("status");
-  pill.className = `pill ${level}`;
-  setText(pill, text);
-  const banner = byId("banner");
-  setVisible(banner, Boolean(message));
-  banner.className = `banner ${level}`;
-  setText(banner, message ?? "");
-  byId("fleet").classList.toggle("stale", level === "lost");
-  byId("nodes-card").classList.toggle("stale", isDisconnected);
+function followNamespace(listed) {
+  followSubject(null);
+  Object.assign(state, { followed: listed, history: new LoadHistory() });
+  readings.delete(...Object.keys(VIEWS));
+  for (const draw of Object.values(VIEWS)) draw(null);
+  feed.followNamespace(listed?.namespace ?? "");
 }
 
-function describeStatus(cluster, error) {
-  const ageS = state.updatedAt ? (Date.now() - state.updatedAt) / 1000 : null;
-  const ageText = ageS === null ? "" : ` The data shown is ${formatDuration(ageS)} old.`;
-  if (error instanceof UnreachableError) {
-    return ["lost", "Disconnected", `No node is reachable: ${api.urls.join(", ")}. Retrying.${ageText}`];
-  }
-  if (!cluster) return ["wait", "Connecting", null];
-  const connection = `connected to ${cluster.node}`;
-  if (isCutOff(cluster)) {
-    const contact = state.leaderContactAt
-      ? `lost contact with the leader ${formatDuration((Date.now() - state.leaderContactAt) / 1000)} ago`
-      : "has no leader yet";
-    return ["lost", "No leader", `Node ${cluster.node} ${contact}, and no other reachable node has one. ` +
-      `Executors keep their shards until their leases expire.${ageText}`];
-  }
-  if (error) {
-    const name = error instanceof ApiError ? humanize(error.reason) : "no response";
-    return ["wait", "Waiting", `${name}: ${error.message}.${ageText}`];
-  }
-  const alarm = cluster.alarms.find((item) => item.state === "holding") ?? cluster.alarms[0];
-  const text = `Live, ${connection}`;
-  if (alarm) {
-    return ["bad", text, `Mass failure in ${alarm.namespace}: failover ` +
-      `${alarm.state === "holding" ? "is" : "was"} held because many executors stopped responding. ` +
-      `For details: shardctl -n ${alarm.namespace} mass-failure status`];
-  }
-  const lost = cluster.nodes.filter((node) => !node.is_reachable).map((node) => node.node);
-  if (lost.length > 0) return ["bad", text, `Unreachable: ${lost.join(", ")}. The cluster still has a leader.`];
-  const faulty = cluster.nodes.map((node) => node.node).filter((name) => faultsOf(name, state.reports).length > 0);
-  if (faulty.length > 0) return ["bad", text, `Faults on ${faulty.join(", ")}. See Nodes below.`];
-  const advertisedUrl = cluster.nodes.find((node) => node.node === cluster.node)?.api;
-  if (api.url !== PAGE_URL) {
-    return ["live", text, `The node that served this page was unavailable. Switched to ${cluster.node}.`];
-  }
-  if (advertisedUrl && advertisedUrl !== PAGE_URL && cluster.nodes.length > 1) {
-    setText(byId("advice"), `Open this page at ${advertisedUrl} to let it check the other nodes and fail over.`);
-  }
-  return ["live", text, null];
+function followSubject(subject) {
+  if (subject === state.subject) return;
+  state.subject = subject;
+  readings.delete(...SUBJECT_TOPICS);
+  feed.followSubject(subject);
+  dialog.show(subject);
 }
 
-// Login
+// The topics that must be current for the page to be live. Until the list of namespaces decides
+// what to follow, the page waits for that list, and for a placement that it cannot have yet.
+function awaitedTopics() {
+  if (state.followed) return ["placement", "drains"];
+  return state.isAbsent ? ["namespaces"] : ["namespaces", "placement"];
+}
 
-function login(wasRejected) {
-  const dialog = byId("login");
-  const field = byId("token");
-  setVisible(byId("login-wrong"), wasRejected);
-  field.value = "";
-  if (!dialog.open) dialog.showModal();
-  return new Promise((resolve) => {
-    byId("login-form").addEventListener("submit", (event) => {
-      event.preventDefault();
-      const token = field.value.trim();
-      field.value = "";
-      dialog.close();
-      resolve(token);
-    }, { once: true });
-  });
+function drawStatus() {
+  const { body: cluster, error } = readings.get("cluster");
+  const staleness = findStaleness(readings, api, awaitedTopics());
+  const signedOut = state.signedOut === null ? null
+    : { level: "lost", label: "Signed out", message: `${state.signedOut} Sign in to see the cluster.`.trim() };
+  showStatus(byId("status"), byId("banner"), signedOut ?? staleness ?? describeLive(cluster, state.reports, api));
+  setVisible(byId("sign-in"), signedOut !== null);
+  byId("fleet").classList.toggle("stale", staleness !== null);
+  byId("nodes-card").classList.toggle("stale", Boolean(error) || readings.ageMs("cluster") > LIVE_MS);
+  showLeader(cluster, error instanceof UnreachableError, api);
+  showNodes(cluster, state.reports, api);
+  showLastMove(readings.body("events"), Date.now() + state.clockOffsetMs);
+  showCardAges(readings);
+  dialog.showStatus();
+}
+
+// Signing in
+
+// A 403 for a namespace only says that the token is limited to others. After many failures from one
+// address, a node responds with 429 in place of 401.
+function needsAnotherToken({ error, namespace }) {
+  if (error?.status === 403) return namespace === undefined;
+  return error?.status === 401 || (error?.status === 429 && !readings.body("cluster") && !readings.body("namespaces"));
+}
+
+function signOut(error) {
+  if (error.status !== 401) state.signedOut = `Access was refused: ${error.message}.`;
+  else state.signedOut = api.hasToken ? "The token was not accepted. It may be mistyped, expired or revoked." : "";
+  forgetAll();
+  login.ask(state.signedOut);
+}
+
+function forgetAll() {
+  feed.stop();
+  api.token = "";
+  readings.delete("cluster", "namespaces");
+  state.reports.clear();
+  followAddress();
+}
+
+function signIn(token) {
+  state.signedOut = null;
+  forgetAll();
+  api.token = token;
+  feed.start();
 }
 
 // Startup
 
-byId("login").addEventListener("cancel", (event) => event.preventDefault());
-byId("namespace").addEventListener("change", (event) => {
-  location.hash = `ns=${encodeURIComponent(event.target.value)}`;
-});
-addEventListener("hashchange", followAddress);
+for (const id of ["sign-in", "empty-sign-in"]) byId(id).addEventListener("click", () => login.ask());
+byId("namespace").addEventListener("change", (event) => address.selectNamespace(event.target.value));
 byId("chart-older").addEventListener("click", () => feed.loadOlderEvents());
 byId("chart-table").addEventListener("toggle", () => chart.draw());
 for (const button of document.querySelectorAll("[data-minutes]")) {
@@ -342,7 +233,10 @@ for (const button of document.querySelectorAll("[data-minutes]")) {
 }
 byId("find").addEventListener("submit", (event) => {
   event.preventDefault();
-  open("shard", byId("find-key").value);
+  // Spaces around a key come from pasting it, unless a key with them is known.
+  const text = byId("find-key").value;
+  const key = loadedKeys(state.drawn, readings.body("events")).has(text) ? text : text.trim();
+  if (key) open("shard", key);
 });
 for (const button of document.querySelectorAll("[data-calculate]")) {
   button.addEventListener("click", async () => {
@@ -351,5 +245,8 @@ for (const button of document.querySelectorAll("[data-calculate]")) {
     button.disabled = false;
   });
 }
-setInterval(() => { showLastMove(); showStatus(); }, 1000);
+document.addEventListener("visibilitychange", drawStatus);
+setInterval(drawStatus, 1000);
+followNamespace(null);
 followAddress();
+feed.start();

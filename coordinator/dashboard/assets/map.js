@@ -23,21 +23,26 @@ export class PlacementMap {
   #placement = null;
   #failing = new Set();
   #cells = [];
-  #selected = null;
+  #selected = null; // `{executor, key}`, because the cells' order changes with the loads
   #open;
 
   constructor(open) {
     this.#open = open;
     this.#canvas.addEventListener("pointermove", (event) => this.#onPointer(event));
     this.#canvas.addEventListener("pointerleave", () => this.#select(null));
-    this.#canvas.addEventListener("click", () => this.#openSelected());
+    this.#canvas.addEventListener("click", (event) => {
+      this.#onPointer(event); // a tap has no hover before it
+      this.#openSelected();
+    });
     this.#canvas.addEventListener("keydown", (event) => this.#onKey(event));
     new ResizeObserver(() => this.draw()).observe(this.#canvas.parentElement);
     matchMedia("(prefers-color-scheme: dark)").addEventListener("change", () => this.draw());
   }
 
+  /** Draw a placement, or nothing if it is null. */
   show(placement) {
     this.#placement = placement;
+    if (!placement) return this.#clear();
     this.#failing = new Set(placement.executors.flatMap((executor) => executor.failing_cells ?? []));
     setText(byId("map-warm"), placement.high_mark === null ? "over 10 % above the best possible" : "above the high mark");
     this.#columns = [...placement.executors].sort((a, b) =>
@@ -51,8 +56,21 @@ export class PlacementMap {
         `${placement.coldest_executor} at ${format(placement.coldest)}. Arrow keys select a shard ` +
         "and Enter opens it. The Executors table has the same data.";
     this.#canvas.setAttribute("aria-label", `Placement map. ${summary}`);
-    if (this.#readout.textContent === "") this.#select(null);
     this.draw();
+  }
+
+  #clear() {
+    [this.#columns, this.#cells, this.#selected] = [[], [], null];
+    this.#canvas.width = 0; // erases it
+    this.#canvas.setAttribute("aria-label", "Placement map");
+    byId("map-names").replaceChildren();
+    setText(this.#readout, "");
+  }
+
+  // A selected shard stays selected when it moves. The cell without a key belongs to its executor.
+  get #selectedCell() {
+    const { executor, key } = this.#selected ?? {};
+    return this.#cells.find((cell) => cell.key === key && (key !== null || cell.executor === executor));
   }
 
   draw() {
@@ -104,6 +122,7 @@ export class PlacementMap {
     }
     this.#drawSelection(ctx, palette);
     this.#drawNames(ctx, step, gap);
+    this.#showReadout();
   }
 
   // Names turn vertical if they do not fit. If they still do not, only every nth column has one.
@@ -137,7 +156,9 @@ export class PlacementMap {
     let bottom = HEIGHT;
     const drawCell = (key, load, mark, shards) => {
       const height = heightOf(load);
-      const cell = { columnIndex, key, load, mark, shards, left, width, top: bottom - height, height };
+      const cell = {
+        executor: executor.executor, columnIndex, key, load, mark, shards, left, width, top: bottom - height, height,
+      };
       this.#cells.push(cell);
       ctx.fillStyle = isClosed ? closedColour : this.#cellColour(palette, executor, key === null ? 0 : shards);
       if (mark === "failing") ctx.fillStyle = palette.failing;
@@ -166,7 +187,7 @@ export class PlacementMap {
   }
 
   #drawSelection(ctx, palette) {
-    const cell = this.#cells[this.#selected ?? -1];
+    const cell = this.#selectedCell;
     if (!cell) return;
     ctx.strokeStyle = palette.text;
     ctx.lineWidth = 2;
@@ -195,17 +216,20 @@ export class PlacementMap {
     }[event.key] ?? [0, 0];
     if (!across && !up) return;
     event.preventDefault();
-    const current = this.#cells[this.#selected ?? -1];
+    const current = this.#selectedCell;
     if (!current) return this.#select(0);
     const column = Math.max(0, Math.min(this.#columns.length - 1, current.columnIndex + across));
-    const next = across ? this.#cells.findIndex((cell) => cell.columnIndex === column) : this.#selected + up;
+    const next = across ? this.#cells.findIndex((cell) => cell.columnIndex === column) : this.#cells.indexOf(current) + up;
     if (this.#cells[next]?.columnIndex === column) this.#select(next);
   }
 
   #select(index) {
-    this.#selected = index === null || index < 0 ? null : index;
+    this.#selected = this.#cells[index] ?? null;
     this.draw();
-    const cell = this.#cells[this.#selected ?? -1];
+  }
+
+  #showReadout() {
+    const cell = this.#selectedCell;
     if (!cell) {
       setText(this.#readout, "Hover over a cell or use the arrow keys to read it.");
       return;
@@ -227,9 +251,9 @@ export class PlacementMap {
   }
 
   #openSelected() {
-    const cell = this.#cells[this.#selected ?? -1];
+    const cell = this.#selectedCell;
     if (!cell) return;
-    if (cell.key === null) this.#open("executor", this.#columns[cell.columnIndex].executor);
+    if (cell.key === null) this.#open("executor", cell.executor);
     else this.#open("shard", cell.key);
   }
 }

@@ -1,7 +1,20 @@
 // The table of nodes and their faults. Only a node itself knows some of its faults.
 
-import { blankRow, byId, el, renderList, setText } from "./dom.js";
+import { PAGE_URL } from "./api.js";
+import { blankRow, byId, el, renderList, setText, setVisible } from "./dom.js";
 import { formatAge } from "./format.js";
+
+const REPORT_KEPT_MS = 60000; // behind a load balancer, a node responds only now and then
+
+/** Keep each member's latest response in `reports`. `report` is null if the node gave none. */
+export function recordReport(reports, cluster, name, report) {
+  if (report?.node === name) reports.set(name, { ...report, receivedAt: Date.now() });
+  else reports.delete(name);
+  for (const [other, { receivedAt }] of reports) {
+    const isMember = cluster.nodes.some((node) => node.node === other);
+    if (!isMember || Date.now() - receivedAt > REPORT_KEPT_MS) reports.delete(other);
+  }
+}
 
 /** List a node's faults. `reports` holds the cluster status from each node, by name. */
 export function faultsOf(name, reports) {
@@ -25,7 +38,12 @@ export function faultsOf(name, reports) {
 }
 
 export function showNodes(cluster, reports, api) {
-  renderList(byId("nodes"), cluster.nodes, createRow, (row, node) => {
+  const nodes = cluster?.nodes ?? [];
+  const advertisedUrl = nodes.find((node) => node.node === cluster.node)?.api;
+  const isAlone = advertisedUrl && nodes.length > 1 && !nodes.some((node) => node.api === PAGE_URL);
+  setVisible(byId("nodes-card"), nodes.length > 0);
+  setText(byId("advice"), isAlone ? `Open this page at ${advertisedUrl} to let it check the other nodes and fail over.` : "");
+  renderList(byId("nodes"), nodes, createRow, (row, node) => {
     const isCurrent = node.node === cluster.node;
     const isLost = !node.is_reachable || (node.api !== null && api.isLost(node.api) && !isCurrent);
     const [name, role, contact, storage, dashboard, health] = row.cells;
@@ -43,7 +61,7 @@ export function showNodes(cluster, reports, api) {
     const lines = faults.length > 0 ? faults : [reports.has(node.node) && !isLost ? "no faults" : "unknown"];
     renderList(health, [...lines, ...reports.get(node.node)?.notices ?? []], () => el("div"), setText);
     health.classList.toggle("bad", faults.length > 0);
-  });
+  }, (node) => node.node);
 }
 
 function createRow() {

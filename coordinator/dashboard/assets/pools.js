@@ -1,6 +1,6 @@
 // The table of pools, with their waiting and misplaced shards. Hidden if no limit is configured.
 
-import { blankRow, byId, el, renderList, setText, setVisible } from "./dom.js";
+import { blankRow, byId, el, link, renderList, setText, setVisible } from "./dom.js";
 import { formatCount, formatInteger, formatNumber } from "./format.js";
 
 /** Whether the namespace has a pool besides the default one. */
@@ -8,15 +8,12 @@ export const hasPools = (placement) => placement.pools.length > 1;
 
 export function showPools(pools, open) {
   setVisible(byId("pools-card"), pools.length > 0);
-  renderList(byId("pools"), pools, () => createRow(open), updateRow);
+  renderList(byId("pools"), pools, () => createRow(open), updateRow, (pool) => pool.pool);
 }
 
 function createRow(open) {
   const row = blankRow("", ...Array(7).fill("number"), "why");
-  const example = el("button", {
-    type: "button", class: "link", onclick: () => open("shard", example.textContent),
-  });
-  row.lastChild.append(el("div", { class: "bad" }, example, el("span")), el("div"), el("div", { class: "bad" }));
+  row.lastChild.append(el("div", { class: "bad" }, link("shard", open), el("span")), el("div"), el("div", { class: "bad" }));
   return row;
 }
 

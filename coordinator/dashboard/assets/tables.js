@@ -1,10 +1,12 @@
 // Renders API responses as tables: executors, events, drains, plan and capacity.
 
+import { adaptCommands, endCommands, renderOffer } from "./commands.js";
+import { REMOVALS, formatRoute, formatWhy } from "./events.js";
 import {
   fleetUnit, formatCount, formatDuration, formatEventWord, formatInteger, formatNumber, formatPercent,
   formatPlacedWork, formatTime, formatUse, humanize, unitFor,
 } from "./format.js";
-import { blankRow, byId, el, renderList, setText, setVisible, setWidth } from "./dom.js";
+import { blankRow, byId, el, link, patchChildren, renderList, setText, setVisible, setWidth } from "./dom.js";
 import { hasPools } from "./pools.js";
 
 const PAGE_SIZE = 25;
@@ -23,7 +25,7 @@ export function displayStatus(executor) {
 }
 
 export class ExecutorsTable {
-  #rows = [];
+  #rows = null; // until a placement arrives
   #page = 0;
   #open;
 
@@ -35,6 +37,11 @@ export class ExecutorsTable {
   }
 
   show(placement) {
+    if (!placement) {
+      this.#rows = null;
+      this.#draw();
+      return;
+    }
     this.#rows = [...placement.executors].sort((a, b) => b.utilisation - a.utilisation);
     this.highMark = placement.high_mark ?? 1;
     const hasCapacity = placement.executors.some((executor) => executor.has_capacity);
@@ -59,27 +66,26 @@ export class ExecutorsTable {
 
   #draw() {
     const filter = byId("executors-filter").value.trim().toLowerCase();
-    const matches = this.#rows.filter((row) =>
+    const matches = (this.#rows ?? []).filter((row) =>
       [row.executor, row.host, row.status, humanize(displayStatus(row)), this.hasPools ? row.pool : ""]
         .join("\n").toLowerCase().includes(filter));
     const pages = Math.max(1, Math.ceil(matches.length / PAGE_SIZE));
     this.#page = Math.max(0, Math.min(this.#page, pages - 1));
     const shown = matches.slice(this.#page * PAGE_SIZE, (this.#page + 1) * PAGE_SIZE);
-    renderList(byId("executors"), shown, () => this.#createRow(), (row, executor) => this.#updateRow(row, executor));
+    renderList(byId("executors"), shown, () => this.#createRow(), (row, executor) => this.#updateRow(row, executor),
+      (executor) => executor.executor);
     setVisible(byId("executors-pages"), matches.length > PAGE_SIZE);
     setText(byId("executors-range"),
       `${this.#page * PAGE_SIZE + 1} to ${this.#page * PAGE_SIZE + shown.length} of ${formatInteger(matches.length)}`);
     byId("executors-previous").disabled = this.#page === 0;
     byId("executors-next").disabled = this.#page === pages - 1;
-    setVisible(byId("executors-none"), matches.length === 0);
-    setText(byId("executors-none"), this.#rows.length ? "No executor matches the filter." : "No executor has joined.");
+    setVisible(byId("executors-none"), this.#rows !== null && matches.length === 0);
+    setText(byId("executors-none"), this.#rows?.length ? "No executor matches the filter." : "No executor has joined.");
   }
 
   #createRow() {
     const row = blankRow("name", "", "", "", "meter recent", "meter mean", ...Array(10).fill("number"));
-    row.cells[0].append(el("button", {
-      type: "button", class: "link", onclick: () => this.#open("executor", row.dataset.executor),
-    }));
+    row.cells[0].append(link("executor", this.#open));
     row.cells[3].append(el("span", { class: "badge" }));
     for (const cell of [...row.cells].slice(4, 7)) cell.toggleAttribute("data-loads");
     for (const cell of row.querySelectorAll(".meter")) {
@@ -163,64 +169,56 @@ export class EventsTable {
 
   show(log) {
     if (log !== this.#log) [this.#log, this.#limit] = [log, EVENTS_SHOWN];
-    const all = log.events.filter(EVENT_FILTERS[byId("events-kind").value]);
+    const all = (log?.events ?? []).filter(EVENT_FILTERS[byId("events-kind").value]);
     const matches = all.slice(-this.#limit).reverse();
-    setVisible(byId("events-older"), all.length > matches.length || log.olderUntil !== null);
-    renderList(byId("events"), matches, () => this.#createRow(), (row, event) => this.#updateRow(row, event));
-    setVisible(byId("events-none"), matches.length === 0 && log.cursor !== "");
+    setVisible(byId("events-older"), all.length > matches.length || Boolean(log?.olderUntil));
+    renderList(byId("events"), matches, () => this.#createRow(), (row, event) => this.#updateRow(row, event),
+      (event) => event.id);
+    setVisible(byId("events-none"), matches.length === 0 && Boolean(log?.cursor));
   }
 
   #createRow() {
     const row = blankRow("time", "", "", "route", "why");
-    row.cells[2].append(el("button", {
-      type: "button", class: "link", onclick: () => this.#open("shard", row.dataset.shard),
-    }));
+    row.cells[2].append(link("shard", this.#open));
     return row;
   }
 
   #updateRow(row, event) {
     setText(row.cells[0], formatTime(new Date(event.at)));
     setText(row.cells[1], formatEventWord(event.kind));
-    row.dataset.shard = event.shard ?? "";
-    const link = row.cells[2].firstChild;
-    setVisible(link, event.shard !== null);
-    setText(link, event.shard ?? "");
+    setVisible(row.cells[2].firstChild, event.shard !== null);
+    setText(row.cells[2].firstChild, event.shard ?? "");
     setText(row.cells[3], formatRoute(event));
-    const reason = [event.cause && formatEventWord(event.cause), event.reason, event.detail].filter(Boolean).join(" — ");
     const shardCount = event.count > 1 ? `${formatCount(event.count, "shard")}` : "";
-    setText(row.cells[4], [shardCount, reason, event.by && `by ${event.by}`].filter(Boolean).join(" · "));
+    setText(row.cells[4], [shardCount, formatWhy(event)].filter(Boolean).join(" · "));
   }
 }
 
 const EVENT_FILTERS = {
   all: () => true,
-  moves: (event) => MOVES.has(event.kind),
+  moves: (event) => MOVES.has(event.kind) || (REMOVALS.has(event.kind) && event.count > 0),
   actions: (event) => event.by !== "" && event.by !== "coordinator",
   other: (event) => !MOVES.has(event.kind),
 };
 const MOVES = new Set(
   ["shards_placed", "handoff_started", "handoff_finished", "handoff_aborted", "handoff_overdue", "move_ordered"]);
 
-function formatRoute(event) {
-  const from = event.executor ?? event.host ?? "";
-  return event.target ? `${from || "unassigned"} → ${event.target}` : from;
-}
-
 const DRAIN_RESULTS = { lost: "state may be lost", failing: "shards fail", starting: "shards are starting" };
 
-export function showDrains(drains) {
-  setVisible(byId("drains-none"), drains.length === 0);
-  renderList(byId("drains"), drains, () => {
+/** `drains` is null until they arrive. `context` has the endpoint and the namespace for commands. */
+export function showDrains(drains, context) {
+  setVisible(byId("drains-none"), drains?.length === 0);
+  renderList(byId("drains"), drains ?? [], () => {
     const bar = el("span", { class: "bar wide", "aria-hidden": "true" }, el("span"));
     return el("li", {}, el("div", { class: "row" }, el("strong"), el("span", { class: "badge" })),
-      bar, el("p"), el("p"), el("p", { class: "quiet" }));
+      bar, el("p"), el("p"), el("p", { class: "quiet" }), el("div"));
   }, (item, drain) => {
-    const [head, bar, progress, warnings, reason] = item.children;
+    const [head, bar, progress, warnings, reason, commands] = item.children;
     setText(head.firstChild, drain.target.replace("/", " "));
     const result = DRAIN_RESULTS[drain.result];
     setText(head.lastChild, result ? `${drain.state}, ${result}` : drain.state);
     head.lastChild.className = `badge ${result ? drain.result : drain.state}`;
-    setText(warnings, (drain.warnings ?? []).join(" · "));
+    setText(warnings, adaptCommands(drain.warnings.join(" · "), context.endpoint));
     setVisible(warnings, drain.warnings?.length > 0);
     const counts = [[drain.shards_starting, "starting"], [drain.shards_failing, "failing"], [drain.shards_lost, "may have lost state"]]
       .filter(([count]) => count).map(([count, what]) => `, ${formatInteger(count)} ${what}`).join("");
@@ -238,10 +236,19 @@ export function showDrains(drains) {
       `${drain.finished_at ? `, done at ${formatTime(new Date(drain.finished_at))}` : ""}` +
       `${drain.until ? `, expires at ${formatTime(new Date(drain.until))}` : ""}` +
       `${drain.reason ? ` — ${drain.reason}` : ""}`);
-  });
+    patchChildren(commands, endCommands("drain", drain.target, context).map(renderOffer));
+  }, (drain) => drain.id);
 }
 
-export function showPlan(plan, placement) {
+// Empty the card of a calculation, and say why.
+function showAbsence(topic, text) {
+  setText(byId(`${topic}-text`), text);
+  setVisible(byId(`${topic}-table`), false);
+  byId(topic).replaceChildren();
+}
+
+export function showPlan(plan, placement, absence) {
+  if (!plan) return showAbsence("plan", absence);
   const format = plan.by === "count" ? formatNumber : fleetUnit(placement).format;
   const effect = plan.moves === 0 ? "" :
     ` The ${plan.by === "count" ? "highest shard count" : "hottest executor"} would go ` +
@@ -255,11 +262,12 @@ export function showPlan(plan, placement) {
     setText(row.cells[1], `${move.source} → ${move.target}`);
     setText(row.cells[2], plan.by === "count" ? "–" : formatNumber(move.load));
     setText(row.cells[3], move.why);
-  });
+  }, (move) => move.key);
   setVisible(byId("plan-table"), plan.moved.length > 0);
 }
 
-export function showCapacity(report, hasLimits) {
+export function showCapacity(report, hasLimits, absence) {
+  if (!report) return showAbsence("capacity", absence);
   const { format } = unitFor(report.has_capacity, report.high_mark);
   const caveat = report.lower_bound
     ? ` Real demand is higher, because no time is left on ${report.saturated.join(", ")}.` : "";

@@ -1,0 +1,117 @@
+// The `shardctl` commands that the page offers. Each names the cluster, and has no placeholder that
+// would run: a value that the reader has not entered is left out, so `shardctl` refuses the command.
+
+import { el, setText } from "./dom.js";
+
+/** Quote text as a single shell argument. */
+function quote(text) {
+  return /^[\w.:@%+/-]+$/.test(text) ? text : `'${text.replaceAll("'", "'\\''")}'`;
+}
+
+/** The beginning of every command. */
+export const shardctl = (endpoint) => `shardctl --endpoints ${quote(endpoint)}`;
+
+/** Adapt the commands between backticks in a message of the API. A shell refuses `<why>`. */
+export function adaptCommands(text, endpoint) {
+  return text.replace(/`shardctl ([^`]*)`/g,
+    (_, rest) => `\`${shardctl(endpoint)} ${rest.replace("--reason TEXT", "--reason <why>")}\``);
+}
+
+// `options` maps each flag to its value, or to true. A name that begins with "-" is read as an
+// option, unless it follows "--".
+function formatCommand({ endpoint, namespace }, command, names, options = {}) {
+  const flags = Object.entries(options).filter(([, value]) => value)
+    .map(([flag, value]) => (value === true ? `--${flag}` : `--${flag} ${quote(value)}`));
+  const quoted = names.map(quote);
+  const rest = names.some((name) => name.startsWith("-")) ? [...flags, "--", ...quoted] : [...quoted, ...flags];
+  const scope = options["all-namespaces"] ? [] : ["-n", quote(namespace)];
+  return [shardctl(endpoint), ...scope, command, ...rest].join(" ");
+}
+
+// Each function below returns offers: `{id, effect, line, missing}`. `missing` says what the reader
+// must still enter. `context` has the endpoint, the namespace, and the `reason` and `target` entered.
+
+const missingReason = ({ reason }) => (reason ? "" : "Enter a reason first.");
+
+export function shardCommands(shard, context) {
+  const { reason, target } = context;
+  const line = (verb, options) => formatCommand(context, `shard ${verb}`, [shard.key], options);
+  const isParked = shard.parked !== null;
+  const jobs = (shard.jobs ?? []).filter((job) => job.state && job.state !== "off" && job.state !== "parked");
+  return [
+    { id: "inspect", effect: "Show this shard. Changes nothing.", line: line("inspect") },
+    isParked && { id: "undrain", effect: "Let this parked shard run again.", line: line("undrain", { reason }) },
+    shard.pinned && { id: "unpin", effect: "Remove its pin, so that it can move.", line: line("unpin", { reason }) },
+    isMovable(shard) && {
+      id: "move", effect: "Move it. It stops here, and starts on the other executor.",
+      line: line("move", { to: target, reason, wait: true }), missing: target ? "" : "Choose an executor first.",
+    },
+    !isParked && {
+      id: "drain", effect: "Stop it. It then stays parked, and runs nowhere until you undrain it.", isHarmful: true,
+      line: line("drain", { reason }), missing: missingReason(context),
+    },
+    ...jobs.map(({ name }) => ({
+      id: `run ${name}`, effect: `Run its job ${name} once, now.`,
+      line: formatCommand(context, "job run", [name, shard.key], { wait: true }),
+    })),
+  ].filter(Boolean);
+}
+
+export const isMovable = (shard) => shard.executor !== null && shard.parked === null && !shard.pinned;
+
+/** `drains` are the namespace's drains. */
+export function executorCommands({ executor: name, host, zone, cordon }, drains, context) {
+  const targets = [`executor/${name}`, `host/${host}`, `zone/${zone}`];
+  const drained = targets.filter((target) => drains.some((drain) => drain.target === target));
+  const offerDrain = (id, effect, names, options) => ({
+    id, effect, missing: missingReason(context),
+    line: formatCommand(context, "executor drain", names, { ...options, reason: context.reason, wait: true }),
+  });
+  return [
+    { id: "show", effect: "Show this executor. Changes nothing.", line: formatCommand(context, "executor show", [name]) },
+    ...drained.flatMap((target) => endCommands("drain", target, context)),
+    ...cordon ? endCommands("cordon", cordon.target, context) : [],
+    !drained.includes(targets[0]) &&
+      offerDrain("drain", "Drain this executor. Its shards move to others, which may be on the same host.", [name]),
+    host && !drained.includes(targets[1]) &&
+      offerDrain("drain host", `Drain host ${host} in this namespace. Its shards move to other hosts.`, [], { host }),
+    host && offerDrain("drain host everywhere", `Drain host ${host} in all namespaces, to prepare a reboot.`,
+      [], { host, "all-namespaces": true }),
+  ].filter(Boolean);
+}
+
+/** The commands that end a "drain" or a "cordon" of a target such as `host/h1`. */
+export function endCommands(action, target, context) {
+  const [, kind, name] = target.match(/^(\w+)\/(.*)$/s);
+  const offer = (where, options) => ({
+    id: `un${action} ${kind}${where}`, effect: `End the ${action} of ${kind} ${name}${where}, so that it gets shards again.`,
+    line: formatCommand(context, `executor un${action}`, kind === "executor" ? [name] : [], { ...options, reason: context.reason }),
+  });
+  if (kind !== "host") return [offer("", kind === "zone" ? { zone: name } : {})];
+  return [offer(" in this namespace", { host: name }), offer(" in all namespaces", { host: name, "all-namespaces": true })];
+}
+
+export function jobCommands(name, context) {
+  return [{ id: "list", effect: "List this job's shards. Changes nothing.", line: formatCommand(context, "job list", [name]) }];
+}
+
+export function renderOffer({ id, effect, line, missing, isHarmful }) {
+  return el("div", { class: "offer", "data-key": id },
+    el("p", {}, el("span", { class: isHarmful && "bad" }, effect), " ", el("span", { class: "quiet" }, missing ?? "")),
+    renderCopyable(line, Boolean(missing)));
+}
+
+export function renderCopyable(line, isDisabled = false) {
+  const attributes = { type: "button", "aria-label": `Copy: ${line}`, "data-own-text": true, disabled: isDisabled, onclick: copy };
+  return el("div", { class: "command" }, el("code", {}, line), el("button", attributes, "Copy"));
+}
+
+async function copy({ currentTarget: button }) {
+  try {
+    await navigator.clipboard.writeText(button.previousSibling.textContent);
+    setText(button, "Copied");
+  } catch {
+    setText(button, "Copy manually"); // the Clipboard API needs HTTPS or loopback
+  }
+  setTimeout(() => setText(button, "Copy"), 2000);
+}

@@ -1,0 +1,120 @@
+// The dialog of one shard, executor or job. Like the page, it is drawn again from each reading.
+
+import {
+  executorCommands, isMovable, jobCommands, renderCopyable, renderOffer, shardCommands,
+} from "./commands.js";
+import { renderExecutor, renderJob, renderShard } from "./detail.js";
+import { byId, el, link, patchChildren, setText } from "./dom.js";
+import { formatCount } from "./format.js";
+import { hasPools } from "./pools.js";
+import { loadedKeys, nearKeys } from "./search.js";
+import { findStaleness, showStatus } from "./status.js";
+
+const TITLES = { shard: "Shard", executor: "Executor", job: "Job" };
+const RENDERERS = { shard: renderShard, executor: renderExecutor, job: renderJob };
+
+export class Dialog {
+  #dialog = byId("detail");
+  #api;
+  #address;
+  #readings;
+  #open;
+  #subject = null;
+  #entered = { reason: "", target: "" };
+
+  constructor(api, address, readings, open) {
+    [this.#api, this.#address, this.#readings, this.#open] = [api, address, readings, open];
+    byId("detail-close").addEventListener("click", () => this.#dialog.close());
+    this.#dialog.addEventListener("click", (event) => {
+      if (event.target === this.#dialog) this.#dialog.close();
+    });
+    this.#dialog.addEventListener("close", () => {
+      if (this.#subject && !this.#dialog.open) address.selectSubject(null);
+    });
+    this.#dialog.addEventListener("input", ({ target: field }) => {
+      this.#entered[field.name] = field.value.trim();
+      this.draw();
+    });
+  }
+
+  /** Show the dialog of `{kind, name}`, or none if it is null. */
+  show(subject) {
+    [this.#subject, this.#entered] = [subject, { reason: "", target: "" }];
+    byId("detail-body").replaceChildren();
+    setText(byId("detail-title"), subject ? `${TITLES[subject.kind]} ${subject.name}` : "–");
+    if (!subject) this.#dialog.close();
+    else if (!this.#dialog.open) this.#dialog.showModal();
+    this.draw();
+  }
+
+  draw() {
+    if (!this.#subject) return;
+    const { body, error } = this.#readings.get(this.#subject.kind);
+    patchChildren(byId("detail-body"), body ? this.#renderSubject(body) : this.#renderAbsence(error));
+    this.showStatus();
+  }
+
+  // The dialog covers the page's status, so it has its own.
+  showStatus() {
+    if (!this.#subject) return;
+    const { kind } = this.#subject;
+    const isMissing = this.#readings.get(kind).error?.status === 404;
+    const staleness = findStaleness(this.#readings, this.#api, isMissing ? [] : [kind]);
+    showStatus(byId("detail-status"), byId("detail-banner"), staleness ?? { level: "live", label: "Live" });
+    byId("detail-body").classList.toggle("stale", staleness !== null);
+  }
+
+  #renderSubject(body) {
+    const placement = this.#readings.body("placement");
+    const drains = this.#readings.body("drains")?.drains ?? [];
+    const pool = placement && hasPools(placement) ? body.pool : null;
+    return [
+      ...RENDERERS[this.#subject.kind](body, { pool, placement, drains, open: this.#open }),
+      this.#renderCommands(body, placement, drains),
+      el("section", { id: "detail-link" }, el("h3", {}, "Link"), renderCopyable(`${this.#api.url}/${this.#address.hash}`)),
+    ];
+  }
+
+  #renderAbsence(error) {
+    if (error?.status !== 404) return [];
+    const message = el("p", { role: "alert" }, error.message);
+    if (error.reason !== "shard_not_found") return [message];
+    const keys = loadedKeys(this.#readings.body("placement"), this.#readings.body("events"));
+    const near = nearKeys(this.#subject.name, keys);
+    return [message, el("section", { id: "detail-near" },
+      el("h3", {}, near.length > 0 ? "Similar keys" : "No similar key"),
+      el("ul", {}, ...near.map((key) => el("li", { "data-key": key }, link("shard", this.#open, key)))),
+      el("p", { class: "quiet" }, `Among the ${formatCount(keys.size, "key")} on the map and in the events.`))];
+  }
+
+  #renderCommands(body, placement, drains) {
+    const { kind, name } = this.#subject;
+    const mayMove = kind === "shard" && isMovable(body);
+    const targets = mayMove ? placement?.executors.filter((one) => one.may_receive && one.executor !== body.executor) ?? [] : [];
+    // An executor that can no longer take the shard leaves the list, and so the command.
+    if (!targets.some((one) => one.executor === this.#entered.target)) this.#entered.target = "";
+    const context = { endpoint: this.#api.endpoint, namespace: this.#address.namespace, ...this.#entered };
+    const offers = {
+      shard: () => shardCommands(body, context),
+      executor: () => executorCommands(body, drains, context),
+      job: () => jobCommands(name, context),
+    }[kind]();
+    return el("section", { id: "detail-commands" }, el("h3", {}, "Commands"),
+      el("div", { class: "fields" }, kind === "job" ? null : renderReasonField(), mayMove ? renderTargetField(targets) : null),
+      ...offers.map(renderOffer),
+      el("p", { class: "quiet" }, "The commands use your shell's token and CA file. For those of a profile, add ",
+        el("code", {}, "--profile NAME"), "."));
+  }
+}
+
+function renderReasonField() {
+  return el("label", { class: "choice", "data-key": "reason" }, "Reason",
+    el("input", { id: "detail-reason", name: "reason", autocomplete: "off", maxlength: 1024, placeholder: "for the event log" }));
+}
+
+function renderTargetField(targets) {
+  const options = targets.map(({ executor, host }) =>
+    el("option", { value: executor, "data-key": executor }, host ? `${executor} on ${host}` : executor));
+  return el("label", { class: "choice", "data-key": "target" }, "Move to",
+    el("select", { id: "detail-target", name: "target" }, el("option", { value: "" }, "choose an executor"), ...options));
+}

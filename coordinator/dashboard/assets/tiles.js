@@ -1,0 +1,85 @@
+// The tiles and the holds at the top of the page.
+
+import { adaptCommands } from "./commands.js";
+import { byId, el, renderList, setText, setTextWithCode, setVisible } from "./dom.js";
+import { isFailover } from "./events.js";
+import { formatAge, formatCount, formatEventWord, formatInteger, formatPercent, humanize } from "./format.js";
+import { displayStatus } from "./tables.js";
+
+function clearTiles(...names) {
+  for (const name of names) {
+    setText(byId(`tile-${name}`), "–");
+    setText(byId(`tile-${name}-more`), "");
+  }
+}
+
+export function showLeader(cluster, isDisconnected, api) {
+  if (!cluster) return clearTiles("leader");
+  const reachable = cluster.nodes.filter((node) => node.is_reachable && !api.isLost(node.api)).length;
+  setText(byId("tile-leader"), isDisconnected ? "unknown" : cluster.leader ?? "no leader");
+  setText(byId("tile-leader-more"), `term ${cluster.term}, ${reachable} of ${cluster.nodes.length} nodes reachable`);
+}
+
+export function showTiles(placement) {
+  if (!placement) {
+    clearTiles("executors", "shards", "spread", "balancer");
+    setText(byId("map-moves"), "");
+    return;
+  }
+  const all = placement.executors;
+  const statusCounts = new Map();
+  for (const status of all.map(displayStatus)) statusCounts.set(status, (statusCounts.get(status) ?? 0) + 1);
+  setText(byId("tile-executors"), formatInteger(all.length));
+  setText(byId("tile-executors-more"), all.length === 0 ? "none has joined"
+    : [...statusCounts].map(([name, number]) => `${formatInteger(number)} ${humanize(name)}`).join(", "));
+  setText(byId("tile-shards"), formatInteger(placement.shards));
+  const waiting = placement.pools.reduce((sum, pool) => sum + pool.waiting, 0);
+  setText(byId("tile-shards-more"), [
+    `${formatInteger(placement.vacant)} unassigned${waiting ? ` (${formatInteger(waiting)} without room)` : ""}`,
+    placement.failing ? `${formatInteger(placement.failing)} failing` : "",
+    placement.starting ? `${formatInteger(placement.starting)} starting` : "",
+    placement.in_flight ? `${formatInteger(placement.in_flight)} moving` : "",
+    placement.parked ? `${formatInteger(placement.parked)} parked` : "",
+    placement.pinned ? `${formatInteger(placement.pinned)} pinned` : "",
+  ].filter(Boolean).join(", "));
+  byId("tile-shards-more").classList.toggle("bad", placement.vacant > 0 || placement.failing > 0);
+  setText(byId("tile-spread"), formatPercent(placement.spread));
+  setText(byId("tile-spread-more"),
+    placement.isByCount ? "of shard counts" : `best possible ${formatPercent(placement.best_possible)}`);
+  const held = placement.skipped ?? placement.blocked;
+  const isWaiting = placement.skipped && placement.skipped !== "listening"; // that pauses only fine tuning
+  const label = placement.mode === "on" && isWaiting ? "waiting" : humanize(placement.mode);
+  setText(byId("tile-balancer"), placement.pause ? "paused" : placement.blocked ? "blocked" : label);
+  const why = placement.pause
+    ? `by ${placement.pause.by || "unknown"}${placement.pause.reason ? `: ${placement.pause.reason}` : ""}`
+    : placement.holds?.length ? "see Holds below"
+      : placement.skipped_why ?? placement.blocked_why ?? "no holds";
+  setText(byId("tile-balancer-more"), why);
+  byId("tile-balancer-more").classList.toggle("bad", Boolean(placement.blocked) && held !== "off");
+  const moves = Object.entries(placement.moves).map(([cause, number]) => `${formatInteger(number)} ${humanize(cause)}`);
+  setText(byId("map-moves"), moves.length ? `Automatic moves since the last election: ${moves.join(", ")}.` : "");
+}
+
+export function showHolds(holds, endpoint) {
+  setVisible(byId("holds-card"), holds.length > 0);
+  renderList(byId("holds"), holds, () => el("li", {}, el("span"), " ", el("span")), (item, hold) => {
+    setText(item.firstChild, hold.message);
+    setTextWithCode(item.lastChild, adaptCommands(hold.remedy, endpoint));
+    item.classList.toggle("bad", hold.needs_attention);
+  }, (hold) => `${hold.kind} ${hold.reason}`);
+}
+
+/** `nowMs` is the time by the cluster's clock. A shard's first placement is not a move. */
+export function showLastMove(log, nowMs) {
+  if (!log?.cursor) return clearTiles("move");
+  const last = log.events.findLast((event, index, events) =>
+    event.kind === "handoff_finished" || event.kind === "handoff_started" || isFailover(event, index, events));
+  setText(byId("tile-move"), last ? formatAge(Math.max(0, (nowMs - Date.parse(last.at)) / 1000)) : "–");
+  setText(byId("tile-move-more"), last ? describeMove(last) : "none recorded");
+}
+
+function describeMove({ kind, shard, executor, target, count }) {
+  if (shard) return `${shard}: ${executor ?? "unassigned"} → ${target ?? "unassigned"}`;
+  const cause = kind.startsWith("handoff_") ? "" : `: ${formatEventWord(kind)}`;
+  return `${formatCount(count, "shard")}${executor ? ` from ${executor}` : ""}${cause}`;
+}

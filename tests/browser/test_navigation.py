@@ -1,0 +1,112 @@
+"""Finding and opening a shard on the dashboard, and the words for its events."""
+
+import pytest
+import pytest_asyncio
+
+from tests.api.client import namespace_name, ready_node_and_client
+from tests.api.namespaces import create_namespace_with_pinned_loads
+from tests.browser.page import (
+    BROWSER_MARKS,
+    find_shard,
+    read_text,
+    responses_held,
+    wait_for_script,
+    wait_until_live,
+)
+from tests.waiting import until
+
+pytestmark = BROWSER_MARKS
+
+TENANTS = {f"tenant-{number:02}": 0.01 for number in range(20)}
+LOADS = {"e1": {"Acme-Corp": 0.9}, "e2": {"globex": 0.1, " padded": 0.1, **TENANTS}}
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="session")
+async def api():
+    async with ready_node_and_client() as (_, client):
+        yield client
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="session")
+async def url(api):
+    path = await create_namespace_with_pinned_loads(api, LOADS)
+    return f"{api.base_url}/#ns={namespace_name(path)}"
+
+
+async def test_find_trims_spaces_unless_they_belong_to_the_key(open_tab, url):
+    tab = await open_tab(url)
+    await wait_until_live(tab)
+    for text, key in [(" globex\t\N{NO-BREAK SPACE}", "globex"), (" padded", " padded")]:
+        await find_shard(tab, text)
+        await tab.page.wait_for_selector("#detail .facts")
+        assert await tab.page.text_content("#detail-title") == f"Shard {key}"
+        await tab.page.keyboard.press("Escape")
+
+
+async def test_find_suggests_a_few_near_keys(open_tab, url, save_screenshot):
+    tab = await open_tab(url)
+    await wait_until_live(tab)
+    for text, expected in [
+        ("zzz", []),
+        ("acme-corp", ["Acme-Corp"]),
+        ("corp", ["Acme-Corp"]),
+        ("tenant", list(TENANTS)[:8]),
+        ("globx", ["globex"]),
+        ("golbex", ["globex"]),
+    ]:
+        await tab.page.keyboard.press("Escape")
+        await find_shard(tab, text)
+        await tab.page.wait_for_selector("#detail-near")
+        assert await tab.page.locator("#detail-near li").all_inner_texts() == expected
+    await save_screenshot(tab.page, "near-keys")
+    await tab.page.click("#detail-near button")
+    await tab.page.wait_for_selector("#detail dd:text-is('e2')")
+
+
+async def test_a_tap_on_the_map_opens_the_shard(open_tab, url):
+    tab = await open_tab(url, width=390, has_touch=True, is_mobile=True)
+    await wait_until_live(tab)
+    await tab.page.tap("#map", position={"x": 80, "y": 200})
+    assert await read_text(tab, "#detail[open] #detail-title") == "Shard Acme-Corp"
+
+
+@pytest.mark.parametrize("is_linked", [False, True], ids=["found", "linked"])
+async def test_back_only_closes_the_dialog(open_tab, url, is_linked):
+    tab = await open_tab(f"{url}&shard=globex" if is_linked else url)
+    await wait_until_live(tab)
+    if not is_linked:
+        await find_shard(tab, "globex")
+    await tab.page.wait_for_selector("#detail .facts")
+    await tab.page.go_back()
+    await tab.page.wait_for_selector("#detail", state="hidden")
+    assert tab.page.url == url
+    await tab.page.go_forward()
+    await tab.page.wait_for_selector("#detail .facts")
+    # A closed dialog leaves no entry behind, so Back then leaves the page.
+    await tab.page.keyboard.press("Escape")
+    await wait_for_script(tab, "url => location.href === url", url)
+    await tab.page.go_back()
+    assert tab.page.url == "about:blank"
+
+
+async def test_events_name_the_source_the_cause_and_the_author_but_no_id(open_tab, api):
+    path = await create_namespace_with_pinned_loads(api, {"e1": {"a": 0.1}, "e2": {}})
+    await api.post(f"{path}/shards/a/unpin")
+    await api.post(f"{path}/shards/a/move", {"to": "e2", "reason": "noisy neighbour"})
+    await until(lambda: api.acknowledge_releases(path, "e1"))
+    history = (await api.get(f"{path}/shards/a")).body["history"]
+    (author,) = [event["by"] for event in history if event["kind"] == "move_ordered"]
+    tab = await open_tab(f"{api.base_url}/#ns={namespace_name(path)}&shard=a")
+    text = await read_text(tab, "#detail [data-key=History]")
+    assert "handoff finished · e1 → e2 · operator" in text
+    assert f"noisy neighbour · by {author}" in text
+    await tab.page.wait_for_selector("#events td:text-is('executor joined')")
+    assert "e1-a" not in await read_text(tab, "#events")  # the id of its incarnation
+
+
+async def test_a_chart_without_data_has_no_axis(open_tab, url):
+    tab = await open_tab("about:blank")
+    async with responses_held(tab, "**/balance/*") as is_waiting:
+        await tab.page.goto(url)
+        await is_waiting.wait()
+        assert await tab.page.locator("#chart text").all_text_contents() == ["No data yet."]
