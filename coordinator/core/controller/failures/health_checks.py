@@ -21,7 +21,7 @@ from coordinator.core.tracking.soft_state import SoftState
 def choose_unhealthy(
     namespace: NamespaceState,
     soft: SoftState,
-    pools: Mapping[str, str],
+    pool_of: Mapping[str, str],
     *,
     silent: Container[str],
     faulty: AbstractSet[str],
@@ -30,16 +30,16 @@ def choose_unhealthy(
 ) -> tuple[set[str], set[str]]:
     """Return the workers to empty, and those that must return early to keep within the limit.
 
-    `pools` has the pool of each worker that no operator has taken out of service. The `faulty` ones
-    have a broken link or a failing store. The `earlier` ones are already being emptied for their
-    health check alone, and the `emptied` ones for any cause.
+    `pool_of` has the pool of each worker that no operator has taken out of service. The `faulty`
+    ones have a broken link or a failing store. The `earlier` ones are already being emptied for
+    their health check alone, and the `emptied` ones for any cause.
     """
     if not (earlier or soft.health_checks.failing):
         return set(), set()
     unused = {
         name for name in soft.health_checks.never_passed - earlier if not namespace.owned(name)
     }
-    members = {name: pool for name, pool in pools.items() if name not in unused}
+    members = {name: pool for name, pool in pool_of.items() if name not in unused}
     evidence = soft.health_checks.evidence({n for n in members.keys() - faulty if n not in silent})
     blamed = judge(evidence, members, earlier).blamed
     room = {pool: size // 2 for pool, size in Counter(members.values()).items()}
@@ -68,7 +68,7 @@ def choose_unhealthy(
 def choose_never_healthy(
     namespace: NamespaceState,
     soft: SoftState,
-    pools: Mapping[str, str],
+    pool_of: Mapping[str, str],
     now: float,
     *,
     emptied: AbstractSet[str],
@@ -79,9 +79,9 @@ def choose_never_healthy(
     waiting = soft.health_checks.never_passed | unheard
     if not waiting:
         return set()
-    peers = pools.keys() - waiting - emptied
-    served = {pools[name] for name in peers if _is_healthy(namespace, soft, name)}
-    return {name for name in waiting - emptied if pools.get(name) in served}
+    peers = pool_of.keys() - waiting - emptied
+    served = {pool_of[name] for name in peers if _is_healthy(namespace, soft, name)}
+    return {name for name in waiting - emptied if pool_of.get(name) in served}
 
 
 def _is_healthy(namespace: NamespaceState, soft: SoftState, name: str) -> bool:

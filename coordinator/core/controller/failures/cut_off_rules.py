@@ -1,0 +1,71 @@
+"""How the causes of a cut-off differ."""
+
+from enum import Enum, auto
+from typing import Final, NamedTuple
+
+from coordinator.core.model.actions import CutOff
+
+
+class Emptied(Enum):
+    """When a cut-off worker must give up its shards."""
+
+    ALWAYS = auto()
+    WHILE_BLAMED = auto()
+    """Only while it fails and a peer works."""
+    NEVER = auto()
+
+
+class Limit(Enum):
+    """How many workers may be cut off. In any case, each pool keeps one in service."""
+
+    HALF_OF_NAMESPACE = auto()
+    """It applies while the side of each broken link is chosen."""
+    HALF_OF_POOL = auto()
+    """Those that are emptied for other causes count too."""
+    NONE = auto()
+
+
+class Returns(Enum):
+    """When a cut-off ends."""
+
+    AFTER_DELAY = auto()
+    """Its fault must stay away for a delay, which doubles at each relapse."""
+    AT_ONCE = auto()
+
+
+class Rules(NamedTuple):
+    """How the leader treats one cause."""
+
+    emptied: Emptied
+    limit: Limit
+    returns: Returns
+    description: str
+    """The words after "cut off" in a message."""
+
+
+RULES: Final = {
+    CutOff.UNREACHABLE: Rules(
+        emptied=Emptied.ALWAYS,
+        limit=Limit.HALF_OF_NAMESPACE,
+        returns=Returns.AFTER_DELAY,
+        description="from other workers",
+    ),
+    CutOff.NO_STORE: Rules(
+        emptied=Emptied.WHILE_BLAMED,
+        limit=Limit.NONE,
+        returns=Returns.AFTER_DELAY,
+        description="from its store",
+    ),
+    CutOff.UNHEALTHY: Rules(
+        emptied=Emptied.WHILE_BLAMED,
+        limit=Limit.HALF_OF_POOL,
+        returns=Returns.AFTER_DELAY,
+        description="for its failing health check",
+    ),
+    CutOff.NEVER_HEALTHY: Rules(
+        emptied=Emptied.NEVER,
+        limit=Limit.NONE,
+        returns=Returns.AT_ONCE,
+        description="until its health check passes",
+    ),
+}
