@@ -25,7 +25,6 @@ import logging
 import os
 import re
 import stat
-import string
 import zlib
 from pathlib import Path
 from typing import Final
@@ -161,8 +160,7 @@ class MachineLock(NameLock):
     def __init__(self, folder: str | os.PathLike[str], namespace: str, name: str) -> None:
         super().__init__(folder, namespace, name)
         self._replaced: Final[list[tuple[int, tuple[int, int] | None]]] = []
-        stem = re.escape(name.rstrip(string.digits))
-        self._siblings: Final = re.compile(rf"{re.escape(namespace)}\+({stem}[0-9]+)\.lock")
+        self._siblings: Final = re.compile(rf"{re.escape(namespace)}\+(.+)\.lock")
         try:
             self._boot_id = _BOOT_ID.read_bytes()
         except OSError:
@@ -197,7 +195,7 @@ class MachineLock(NameLock):
     def exited_siblings(self) -> dict[str, str]:
         """Return the name and incarnation of each sibling whose process has died.
 
-        Siblings are executors whose names differ only in the final number, such as web-0 and web-1.
+        Siblings are the other executors of the namespace that have a file in the folder.
         """
         exited: dict[str, str | None] = {}
         with contextlib.suppress(OSError):

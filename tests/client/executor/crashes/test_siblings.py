@@ -1,6 +1,6 @@
 """An executor reports a sibling as exited only if the kernel has released that sibling's lock.
 
-*Siblings* are executors on one machine whose names differ only in their final number. Each locks a
+*Siblings* are executors of one namespace on one machine, whatever their names are. Each locks a
 file, such as `jobs+e2.lock`, and writes its incarnation into it. `exited_siblings()` returns the
 incarnations, by name, in the files that are no longer locked, so that the leader need not wait for
 their leases. In these tests, closing a lock stands for the death of its process.
@@ -89,12 +89,11 @@ def test_a_frozen_process_lives_and_a_killed_one_is_dead_despite_its_children(fo
         assert new_lock("e1").exited_siblings() == {"e2": "i2"}
 
 
-def test_siblings_differ_only_in_their_final_number(new_lock):
-    for name in ("a.b-0", "a.b-12", "axb-1", "a.b-1-1", "other-1"):
+def test_siblings_have_the_same_namespace_and_any_name(new_lock):
+    for name in ("web1-0", "web1-1", "web2-0", "blue"):
         new_lock(name, incarnation="dead").close()
-    new_lock("a.b-3", incarnation="dead", namespace="other").close()
-    # Its own name, other stems and other namespaces do not count. The dot is no wildcard.
-    assert new_lock("a.b-0").exited_siblings() == {"a.b-12": "dead"}
+    new_lock("web1-2", incarnation="dead", namespace="other").close()
+    assert list(new_lock("web1-0").exited_siblings()) == ["blue", "web1-1", "web2-0"]
 
 
 def test_a_siblings_check_leaves_the_record_for_the_replacement_to_read(new_lock):
@@ -178,8 +177,8 @@ def test_a_record_without_an_inode_and_a_boot_id_proves_nothing(new_lock):
 
 
 def test_a_symlink_a_fifo_and_a_folder_prove_nothing(folder, new_lock):
-    new_lock("x", incarnation="i3").close()  # a valid record, but not of a sibling
-    (folder / "jobs+e3.lock").symlink_to("jobs+x.lock")
+    new_lock("x", incarnation="i3", namespace="other").close()  # valid, but not of a sibling
+    (folder / "jobs+e3.lock").symlink_to("other+x.lock")
     os.mkfifo(folder / "jobs+e4.lock")
     (folder / "jobs+e5.lock").mkdir()
     assert new_lock("e1").exited_siblings() == {}
