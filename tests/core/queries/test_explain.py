@@ -25,6 +25,16 @@ def settled_world() -> World:
     return World(executors=3, shards=12, policy=fast_balancing_policy()).run_until_settled()
 
 
+def test_the_quiet_mark_is_not_the_reason_on_a_saturated_executor(monkeypatch):
+    world = World(executors=3, shards=12, load_of=lambda _key: 0.01)
+    for executor in world.executors.values():
+        executor.capacity = 2.0
+    key = keys_on_e1(world.run_for(seconds=60))[0]
+    assert "quiet mark" in explain_shard(world, key).stays
+    monkeypatch.setattr(type(world.soft_state.loads), "is_saturated", lambda _, name: name == "e1")
+    assert explain_shard(world, key).stays.startswith("e1 is saturated")
+
+
 def keys_on_e1(world: World) -> list[str]:
     keys = sorted(world.namespace.owned("e1"))
     assert keys

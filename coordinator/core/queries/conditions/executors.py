@@ -160,7 +160,9 @@ def failing_requests(seen: Observation) -> Iterator[Finding]:
     if errors.total() <= FAILED_SHARE * requests:
         return
     causes = ", ".join(f"{count} {cause}" for cause, count in sorted(errors.items()))
-    yield Finding(f"Of {requests} recent keyed requests, these failed in the middleware: {causes}.")
+    yield Finding(
+        f"Recent keyed requests failed in the middleware: {causes}. Workers ran {requests}."
+    )
 
 
 def unsaved_changes(seen: Observation) -> Iterator[Finding]:

@@ -346,8 +346,8 @@ CONDITIONS: Final = (
         Severity.BLOCKING,
         Alert("Blocked", "ticket", for_minutes=30, reads_hold=False),
         {
-            "floor": "Split the dominant shards in `{ctl} balance status`, or add a larger"
-            " executor.",
+            "floor": "Split the dominant shards, or add a larger executor. `{ctl} shard list"
+            " --sort load` shows the heaviest.",
             "capacity": "If it is too busy, add an executor: see `{ctl} balance capacity`.",
             "pinned": "Run `{ctl} shard unpin KEY`.",
             "cooldown": "Wait, or lower balancer.cooldown_s.",
@@ -415,7 +415,8 @@ CONDITIONS: Final = (
             "no_relief": "Add executors or split the heaviest shards: see `{ctl} balance"
             " capacity`.",
             "by_count": "Report loads and run `{set} balancer.by=auto`, or add executors.",
-            "relievable": "Moves can relieve them. If this lasts, see `{ctl} balance status`.",
+            "relievable": "Moves can relieve them. If this lasts, see in `{ctl} balance plan`"
+            " which moves are rejected.",
             "shared_wait": "The wait shrinks when that stops. If moved shards have cold caches,"
             " pass the cost of a move to the executors as `move_cost_s`, or use handoff.warmup.",
         },
