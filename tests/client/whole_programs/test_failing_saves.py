@@ -49,9 +49,9 @@ def with_callbacks(database, **options):
     return Executor(on_start=lambda _shard: None, on_stop=database.save, **options)
 
 
-def worker(cluster, name, program, database):
+def worker(cluster, name, program, database, keys=KEYS):
     options = {"endpoints": cluster.endpoints, "namespace": "test", "name": name, "host": name}
-    return program(database, keys=KEYS, **options)
+    return program(database, keys=keys, **options)
 
 
 @pytest.mark.parametrize(
@@ -86,3 +86,20 @@ async def test_tenants_whose_saves_always_fail_do_not_keep_a_new_worker_empty():
             await asyncio.sleep(60)
             assert len(added.running()) >= 28
             assert database.lost
+
+
+@pytest.mark.parametrize("timeout_s", [0, 3])
+async def test_an_outage_that_begins_in_a_fast_rebalance_costs_one_turn_of_stops(timeout_s):
+    database, keys = Database(timeout_s), [f"t{number}" for number in range(600)]
+    async with (
+        LocalCluster(policy={"balancer": {"mode": "on"}}) as cluster,
+        worker(cluster, "a", with_generator, database, keys),
+    ):
+        await asyncio.sleep(30)
+        async with worker(cluster, "b", with_generator, database, keys) as added:
+            database.rejects = lambda _key: len(added.running()) > 100 or bool(database.lost)
+            await asyncio.sleep(60)
+            database.rejects = lambda _key: False
+            assert 16 <= len(database.lost) <= 16 + 4  # and the trials
+            await asyncio.sleep(120)
+            assert len(added.running()) >= 290

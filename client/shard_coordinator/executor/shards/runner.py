@@ -676,6 +676,7 @@ class ShardRunner:
         self.observe_lease()
         if shard.state.is_started and error is not None:
             self.report_failure(handle, "error", error, exception)
+            self.waits.decline_optional_stops(self._clock())
         elif shard.state.is_started and shard.state.lease.is_closed and not handle.lease_left_s:
             _log.error("stop_outlasted_lease namespace=%s shard=%r", self._namespace, shard.key)
             self.report_failure(handle, "late")

@@ -54,6 +54,9 @@ _PAUSE_MAX_S: Final = 5.0  # for a shard whose requests overlap and take about t
 # Balancing gives a task time for one block of each worker, which shows their length, and the next.
 _BALANCE_WAIT_S: Final = 2 * SOON_S
 _FAILED_HOLDS_MAX: Final = 2
+_DECLINE_S: Final = (
+    10.0  # the leader withdraws a declined move at once, unless an election delays it
+)
 _NOTICE_S: Final = 0.25  # what remains of `CLEANUP_S` at an exit, after the longest hold
 _WHAT_MAX: Final = 128
 
@@ -83,6 +86,7 @@ class WorkWait:
         self._longest_s = 0.0  # the longest duration seen among that work
         self._hold: Final = MessageHold(shard.activity)
         self._failed_holds = 0  # those that other work has outlasted
+        self._declined_until = -math.inf
         self._is_reported = False
         self._has_flushed = False
         self._move_wait_s: Final = waits.move_wait_s()
@@ -109,6 +113,15 @@ class WorkWait:
             self._task.set_move_queued(is_queued=False)
         self._hold.release()
         self._end_pause()
+
+    def decline(self, now: float) -> bool:
+        """Ask the leader to withdraw the move, if it is optional. Return whether it is."""
+        if not self._hold.is_active:
+            self._declined_until = now + _DECLINE_S
+        return self._is_declined(now)
+
+    def _is_declined(self, now: float) -> bool:
+        return self._required_at == NEVER and now < self._declined_until
 
     def admits_restart(self, now: float) -> bool:
         """Whether a task that has ended may run again, because this stop would not ask it yet."""
@@ -175,6 +188,8 @@ class WorkWait:
                 self._task.end()  # a task does not check `may_act`, so it cannot await its turn
             self._interrupt_late(work, now)  # the next owner does not wait for that turn either
             return Step.STOP
+        if self._is_declined(now):
+            return Step.WAIT
         if not work and not self._hold.is_active and (has_turn or self._must_hold_early(now)):
             self._hold_messages(now)
         if now < self._hold.finished_at:
@@ -267,6 +282,8 @@ class WorkWait:
 
     def next_review_at(self, now: float) -> float:
         """Return when `review` may decide otherwise, if no work begins or ends before."""
+        if self._is_declined(now):
+            return self._declined_until
         if not (work := self._activity.work()):
             return self._hold.next_update_at(now)
         times = [
@@ -318,6 +335,8 @@ class WorkWait:
 
         The coordinator withdraws a balancing move for which work is reported.
         """
+        if self._is_declined(now):
+            return Work(0, 0.0, "the stop of another shard has failed")
         work = self._activity.work()
         if self._required_at == NEVER:
             work = {use: at for use, at in work.items() if _may_make_busy(use)}
@@ -450,6 +469,14 @@ class WorkWaits:
         """Return the wait of a stop that was just queued."""
         wait = self._waits[shard] = WorkWait(shard, self, now)
         return wait
+
+    def decline_optional_stops(self, now: float) -> None:
+        """Keep the shards whose balancing move is queued, because their saves may fail too.
+
+        The leader pauses as well, but a fast rebalance has already asked for over a hundred stops.
+        """
+        if sum(wait.decline(now) for wait in self._waits.values()):
+            self.on_waiting()
 
     def forget(self, shard: Shard) -> None:
         """Drop a wait that has ended."""
