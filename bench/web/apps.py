@@ -73,15 +73,19 @@ def sharded_counter() -> FastAPI:
     return with_probes(app)
 
 
-def stored_counter(shard_count: int | None = SHARD_COUNT) -> FastAPI:
-    """The web guide's counter, in a SQLite file of its own."""
-    app = stored_app(default={"count": 0}, shard_count=shard_count)
+def stored_counter(shard_count: int | None = SHARD_COUNT, **limits: Any) -> FastAPI:
+    """The web guide's counter, in a database of its own."""
+    app = stored_app(default={"count": 0}, shard_count=shard_count, **limits)
 
     @app.post("/count/{name}", response_model=None)
     async def count(name: str, request: Request) -> object:
         counter = request.state.shard_state
         counter["count"] += 1
         return {"name": name, "count": counter["count"], "worker": os.getpid()}
+
+    @app.post("/count/{name}/check", response_model=None)
+    async def check(name: str, request: Request) -> object:
+        return {"name": name, "count": request.state.shard_state["count"], "worker": os.getpid()}
 
     return with_probes(app)
 
@@ -91,49 +95,9 @@ def shard_per_key_counter() -> FastAPI:
     return stored_counter(shard_count=None)
 
 
-def committed_counter() -> FastAPI:
-    """The same counter, which responds only when its database has the count."""
-    app = stored_app(default={"count": 0})
-
-    @app.post("/count/{name}", response_model=None)
-    async def count(name: str, request: Request) -> object:
-        counter = request.state.shard_state
-        counter["count"] = new_count = counter["count"] + 1
-        await request.state.stored.save()
-        return {"name": name, "count": new_count, "worker": os.getpid()}
-
-    return with_probes(app)
-
-
-def postgresql_counter() -> FastAPI:
-    """A counter that updates a row, with one prepared statement and one round trip."""
-    import asyncpg
-
-    update = "UPDATE counts SET count = count + 1 WHERE key = $1 RETURNING count"
-    insert = "INSERT INTO counts VALUES ($1, 0) ON CONFLICT DO NOTHING"
-
-    async def skip_reset(_connection: object) -> None:
-        """Replaces the query with which the pool would reset a connection after each use."""
-
-    @asynccontextmanager
-    async def lifespan(app: FastAPI) -> AsyncIterator[None]:
-        async with asyncpg.create_pool(os.environ["STORE_URL"], reset=skip_reset) as pool:
-            await pool.execute(
-                "SELECT pg_advisory_xact_lock(0);"  # the workers start at the same time
-                "CREATE TABLE IF NOT EXISTS counts (key TEXT PRIMARY KEY, count BIGINT)"
-            )
-            app.state.pool = pool
-            yield
-
-    app = FastAPI(lifespan=lifespan)
-
-    @app.post("/count/{name}", response_model=None)
-    async def count(name: str) -> object:
-        while (new_count := await app.state.pool.fetchval(update, name)) is None:
-            await app.state.pool.execute(insert, name)
-        return {"name": name, "count": new_count, "worker": os.getpid()}
-
-    return with_probes(app)
+def early_counter() -> FastAPI:
+    """The same counter, which responds before its database has the count."""
+    return stored_counter(respond_before_save=True)
 
 
 def redis_counter() -> FastAPI:
@@ -190,6 +154,7 @@ def stored_app(default: object, shard_count: int | None = SHARD_COUNT, **limits:
         key="/count/{name}",
         shard_count=shard_count,
         state=store,
+        **proxy_options(),
     )
     return app
 

@@ -45,7 +45,11 @@ def cached_values() -> FastAPI:
     """`POST /count/KEY` changes a value."""
     # Decoded values share no strings or numbers, like those that are loaded from a database.
     text = msgspec.json.encode({"count": 0, "items": KINDS[os.environ["VALUE_KIND"]].new_items()})
-    app = stored_app(lambda: msgspec.json.decode(text), max_bytes=int(os.environ["MAX_BYTES"]))
+    max_bytes = int(os.environ["MAX_BYTES"])
+    # Unsaved values stay above the limit, so responding first is the worse case.
+    app = stored_app(
+        lambda: msgspec.json.decode(text), max_bytes=max_bytes, respond_before_save=True
+    )
 
     @app.post("/count/{name}", response_model=None)
     async def count(name: str, request: Request) -> object:

@@ -69,6 +69,10 @@ class CounterClient:
         """Increment a key's counter."""
         return await self._post(f"/count/{key}")
 
+    async def check(self, key: str) -> CounterResponse:
+        """Read a key's counter with a POST."""
+        return await self._post(f"/count/{key}/check")
+
     async def call(self, method: str, path: str) -> bytes:
         """Send a request without a body, and return the body of its response."""
         head = await self._request(f"{method} {path}", "Content-Length: 0\r\n", b"200")

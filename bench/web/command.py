@@ -6,10 +6,14 @@ fails on a wrong or lost count, and the other parts still run.
 - warm, warm8: a counter per key with 2 and with 8 workers, compared with counts in Redis
 - fast-client: the same with 2 workers, compared with a minimal Redis client
 - proxy8: the counter with 8 servers behind HAProxy, which learns each key's owner
-- hot: all requests are for one key
+- hot: all requests are for one key of a `SqlStore` that responds first
 - document20, document200: changes to a JSON document of 20 or 200 KB, compared with Redis
 - rates: CPU and latency for 200 KB documents, from rare to frequent changes per key
 - commit, commit-hot: writes that PostgreSQL commits before the response, compared with a row update
+- commit-delay, commit-proxy, commit-single: the same with 1 ms to the database, with routing to the
+  owner, and with one caller
+- commit-large, commit-sqlite, commit-def, commit-unchanged: the same with values of 200 KB, with
+  SQLite, with `def` handlers, and with requests that change nothing
 - rooms, rooms-proxy: messages to WebSocket rooms, compared with Redis's pub/sub
 - crash: how long keys are unavailable after their worker is killed
 - handoff: how long requests wait while their key moves to another worker
@@ -56,12 +60,15 @@ TABLES: Final[dict[str, tuple[str, Mapping[str, Part]]]] = {
     "rooms": ("Messages to a room", workloads.ROOMS),
     "outages": ("A counter in a generator", {"crash": crash.measure, "handoff": handoff.measure}),
     "keys": ("A counter", {"first": keys.measure_first_requests, "new": keys.measure_new_keys}),
-    "large": ("One value in a `SqlStore`", {"large": values.measure_large_value}),
+    "large": (
+        "One value in a `SqlStore` that responds first",
+        {"large": values.measure_large_value},
+    ),
     "memory": ("Keys in one worker", {"memory": values.measure_memory}),
     "max-bytes": ("Values in a full `SqlStore`", {"max-bytes": cache_growth.measure}),
 }
 """The heading and the parts of each table."""
-_PROXY_BY_PART: Final = {"proxy8": HAPROXY, "rooms-proxy": HAPROXY}
+_PROXY_BY_PART: Final = {"proxy8": HAPROXY, "commit-proxy": HAPROXY, "rooms-proxy": HAPROXY}
 
 
 async def measure(folder: Path, names: Sequence[str], sizes: Sizes) -> Result:

@@ -4,7 +4,7 @@ A request changes one of the document's items, and its count of changes.
 """
 
 import os
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 from fastapi import FastAPI, Request
@@ -41,9 +41,15 @@ def new_document(size_bytes: int) -> bytes:
     return msgspec.json.encode(Document(0, items))
 
 
-def stored_documents() -> FastAPI:
-    """Changes the document in memory. `SqlStore` saves it within a second."""
-    app = stored_app(default=msgspec.json.decode(new_document(int(os.environ["DOCUMENT_BYTES"]))))
+def early_documents() -> FastAPI:
+    """Responds first, and has room for all the documents. `SqlStore` saves within a second."""
+    return stored_documents(respond_before_save=True, max_bytes=64 << 20)
+
+
+def stored_documents(**limits: Any) -> FastAPI:
+    """Changes the document in memory."""
+    default = msgspec.json.decode(new_document(int(os.environ["DOCUMENT_BYTES"])))
+    app = stored_app(default=default, **limits)
 
     @app.post("/count/{name}", response_model=None)
     async def change(name: str, request: Request) -> object:

@@ -1,9 +1,9 @@
 """Measures CPU and latency for 200 KB documents, from rare to frequent changes per key.
 
-A `SqlStore` saves a changed key about once a second, and the Redis application rewrites it at every
-change. Which is cheaper therefore depends on the rate per key. The total rate is constant, and the
-number of keys that share it varies. Requests arrive at random times, whether or not earlier ones
-have been answered.
+A `SqlStore` that responds first saves a changed key about once a second, and the Redis application
+rewrites it at every change. Which is cheaper therefore depends on the rate per key. The total rate
+is constant, and the number of keys that share it varies. Requests arrive at random times, whether
+or not earlier ones have been answered.
 
 CPU is that of all server processes, and includes what they use while idle. A turn is measured after
 a lead-in, so it has as many deferred saves as its own changes cause.
@@ -23,7 +23,7 @@ from bench.web.servers import running_apps
 from bench.web.sizes import Sizes
 from bench.web.stores import Store
 from bench.web.traffic import Caller, Increments
-from bench.web.workloads import document_apps
+from bench.web.workloads import RESPONDS_FIRST, document_apps
 from tests.rig.cpu import tree_cpu_s
 from tests.rig.results import percentile
 from tests.rig.web_servers import WAIT_S, Servers
@@ -152,4 +152,4 @@ def _record(samples: Samples, row: str, turn: Turn) -> None:
 
 
 def _label(name: str) -> str:
-    return name if name == REDIS else f"`SqlStore` on {name}"
+    return name if name == REDIS else f"{RESPONDS_FIRST}, on {name}"

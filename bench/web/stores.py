@@ -6,13 +6,16 @@ import enum
 import json
 import signal
 import sqlite3
+import sys
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Final, NamedTuple
+from urllib.parse import urlsplit
 
 from bench.baselines import redis
 from bench.baselines.installed import REDIS
 from bench.cli import create_round_folder
+from tests.ports import free_port
 from tests.rig.web_servers import WAIT_S
 
 SQLITE_URL: Final = "sqlite:///"
@@ -24,6 +27,8 @@ class Store(enum.Enum):
     """Stores nothing on disk."""
     POSTGRESQL = enum.auto()
     """Has its default settings, so a commit waits for the disk."""
+    DISTANT_POSTGRESQL = enum.auto()
+    """The same behind a proxy, which adds 1 ms to each round trip. Its CPU is not counted."""
 
 
 class RunningStore(NamedTuple):
@@ -37,6 +42,8 @@ async def running_store(store: Store, parent_folder: Path) -> AsyncIterator[Runn
     folder = create_round_folder(parent_folder)
     match store:
         case Store.SQLITE:
+            with contextlib.closing(sqlite3.connect(folder / "state.db")) as database:
+                database.execute("PRAGMA journal_mode = WAL")
             yield RunningStore(f"{SQLITE_URL}{folder}/state.db", [])
         case Store.REDIS:
             _require_redis()
@@ -45,6 +52,23 @@ async def running_store(store: Store, parent_folder: Path) -> AsyncIterator[Runn
         case Store.POSTGRESQL:
             with _running_postgresql() as postgresql:
                 yield postgresql
+        case Store.DISTANT_POSTGRESQL:
+            with _running_postgresql() as postgresql:
+                async with _delayed(postgresql) as distant:
+                    yield distant
+
+
+@contextlib.asynccontextmanager
+async def _delayed(store: RunningStore) -> AsyncIterator[RunningStore]:
+    port, target_port, pipe = free_port(), urlsplit(store.url).port, asyncio.subprocess.PIPE
+    command = [sys.executable, "-m", "bench.web.delay", str(port), str(target_port)]
+    proxy = await asyncio.create_subprocess_exec(*command, stdin=pipe, stdout=pipe)
+    try:
+        if proxy.stdout is None or not await proxy.stdout.readline():
+            raise RuntimeError("the proxy that delays the database has not started")
+        yield store._replace(url=store.url.replace(f":{target_port}/", f":{port}/"))
+    finally:
+        await proxy.communicate(b"")  # closes its standard input
 
 
 @contextlib.contextmanager

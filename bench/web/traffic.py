@@ -46,12 +46,14 @@ class Increments:
         server: AppServer,
         sizes: Sizes,
         *,
-        has_one_key: bool = False,
+        key_count: int | None = None,
+        has_one_caller: bool = False,
         saved_within_s: float | None = None,
     ) -> None:
         """With `saved_within_s`, the middleware's `SqlStore` must then have every count."""
         self._server: Final = server
-        self._keys: Final = [f"key-{n}" for n in range(1 if has_one_key else sizes.warm_key_count)]
+        self._keys: Final = [f"key-{n}" for n in range(sizes.warm_key_count)][:key_count]
+        self._caller_count: Final = 1 if has_one_caller else CLIENT_COUNT
         self._saved_within_s: Final = saved_within_s if server.app.key_prefix else None
         self._random: Final = random.Random(0)
         self._responses: Final[list[CounterResponse]] = []
@@ -63,9 +65,11 @@ class Increments:
         async with self._server.connect_clients(CLIENT_COUNT) as clients:
             if not self._responses:  # starts every key
                 self._responses.extend([await clients[0].increment(key) for key in self._keys])
-            yield [functools.partial(self._increment, client, keys) for client in clients]
+            yield [
+                functools.partial(self._call, one, keys) for one in clients[: self._caller_count]
+            ]
 
-    async def _increment(self, client: CounterClient, keys: Sequence[str]) -> float:
+    async def _call(self, client: CounterClient, keys: Sequence[str]) -> float:
         response = await client.increment(self._random.choice(keys))
         self._responses.append(response)
         return response.worker_pid != client.worker_pid
@@ -82,6 +86,16 @@ class Increments:
                     f"the database has {sum(saved.values())} of {expected.total()} increments"
                 )
             await asyncio.sleep(0.5)
+
+
+class Checks(Increments):
+    """POST requests that change nothing, for keys that were incremented once."""
+
+    async def _call(self, client: CounterClient, keys: Sequence[str]) -> float:
+        response = await client.check(self._random.choice(keys))
+        if response.count != 1:
+            raise RuntimeError(f"key {response.key!r} returned count {response.count} instead of 1")
+        return response.worker_pid != client.worker_pid
 
 
 class Room:

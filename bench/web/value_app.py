@@ -1,6 +1,6 @@
 """An application with values of `VALUE_BYTES` in a `SqlStore`, which reports its own pauses.
 
-With `HAS_NAN`, one number in each value is NaN.
+It responds before the save. With `HAS_NAN`, one number in each value is NaN.
 """
 
 import asyncio
@@ -89,7 +89,8 @@ def stored_values() -> FastAPI:
     size_bytes, has_nan = int(os.environ["VALUE_BYTES"]), "HAS_NAN" in os.environ
     # Decoded values share no strings or numbers, like those that are loaded from a database.
     packed = msgspec.msgpack.encode(new_value(size_bytes, has_nan=has_nan))
-    app, watch = stored_app(default=lambda: msgspec.msgpack.decode(packed)), PauseWatch()
+    limits = {"respond_before_save": True, "max_bytes": 64 << 20}
+    app, watch = stored_app(lambda: msgspec.msgpack.decode(packed), **limits), PauseWatch()
 
     @app.api_route("/count/{name}", methods=["GET", "POST"], response_model=None)
     async def use(name: str, request: Request) -> object:

@@ -51,7 +51,7 @@ async def test_a_count_that_the_database_lacks_fails_the_run(tmp_path):
         store=RunningStore(f"sqlite:///{tmp_path}/state.db", pids=[]),
         connect_clients=lambda _: contextlib.nullcontext([SimpleNamespace(increment=increment)]),
     )
-    traffic = Increments(server, QUICK, has_one_key=True, saved_within_s=0)
+    traffic = Increments(server, QUICK, key_count=1, saved_within_s=0)
     async with traffic.callers():  # requests each key once
         pass
     with contextlib.closing(sqlite3.connect(tmp_path / "state.db", isolation_level=None)) as table:
