@@ -3,7 +3,7 @@
 from collections.abc import Callable, Coroutine
 from typing import Any, Final, TypeVar
 
-from shard_coordinator._support.user_code.thread_cpu import Measured, ThreadCpu, current
+from shard_coordinator._support.user_code.thread_cpu import Measured, current
 from shard_coordinator.shard import Shard
 
 A = TypeVar("A")
@@ -13,25 +13,26 @@ T = TypeVar("T")
 class Charges:
     """Measures work for one shard, once measured code has opened it or used one of its keys."""
 
-    __slots__ = ("_cpu", "_name")
+    __slots__ = ("_name", "_step")
 
     def __init__(self, shard: Shard) -> None:
         self._name: Final = shard.namespace, shard.key
-        self._cpu: ThreadCpu | None = None
+        self._step: Callable[..., Any] | None = None
         self.find_recorder()
 
     def find_recorder(self) -> None:
         """Use the recorder of the running code, which may be another shard's code."""
-        if self._cpu is None and (account := current.thread.account) is not None:
-            self._cpu, _ = account
+        if self._step is None and (account := current.thread.account) is not None:
+            cpu, _ = account
+            self._step = cpu.step_for(self._name)
 
     def call(self, function: Callable[[A], T], argument: A) -> T:
         """Call a function on the event loop."""
-        if self._cpu is None:
+        if self._step is None:
             return function(argument)
-        result: T = self._cpu.step_for(self._name)(function, argument)
+        result: T = self._step(function, argument)
         return result
 
     def measure(self, work: Coroutine[Any, Any, T]) -> Coroutine[Any, Any, T]:
         """Wrap a coroutine."""
-        return work if self._cpu is None else Measured(work, self._cpu.step_for(self._name))
+        return work if self._step is None else Measured(work, self._step)

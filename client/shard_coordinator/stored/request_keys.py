@@ -3,6 +3,7 @@
 # ruff: noqa: SLF001 - public attributes of `StoredValue` would have to be kept
 
 import contextvars
+from collections.abc import Awaitable
 from typing import Any, Final
 
 from shard_coordinator.stored import calls
@@ -50,7 +51,7 @@ class RequestKeys:
         self._further = [value for entry, value in last.items() if entry.phase is not Phase.DROPPED]
         self._prune_at = max(_PRUNE_AT, 2 * len(self._further))
 
-    async def save(self) -> None:
+    def save(self) -> Awaitable[None]:
         """Return once the store has the keys' changes. Raises what `StoredValue.save` raises."""
         uses = []
         if (own := self._own) is not None:
@@ -61,7 +62,7 @@ class RequestKeys:
             entry = value._use.entry
             if entry.phase is not Phase.ENDED or value._failure is not entry.error:
                 uses.append((value._cache, value._use))
-        await calls.save_for_response(uses)
+        return calls.save_for_response(uses)
 
     def cancel_request(self) -> None:
         """Cancel the handler, if it still runs."""

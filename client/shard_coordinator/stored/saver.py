@@ -178,6 +178,7 @@ class Saver:
 
     def _add_waiter(self, waiters: dict[Entry, list[Waiter]], entry: Entry) -> Waiter:
         waiter: Waiter = self._loop.create_future()
+        self.queue.has_new_waiter = True
         if entry in waiters:
             waiters[entry].append(waiter)
             return waiter

@@ -13,6 +13,7 @@ from shard_coordinator.shard import Shard, on_job
 from shard_coordinator.stored import calls
 from shard_coordinator.stored.cache import Cache
 from shard_coordinator.stored.entries import Entry, Phase
+from shard_coordinator.stored.key_shard import KeyShard
 from shard_coordinator.stored.loader import load_timeout
 from shard_coordinator.stored.uses import KeyUse
 
@@ -106,20 +107,13 @@ class StoredValue(Generic[T]):
         if self._use.task is None:
             self._cache.memory.blocks[entry] = entry
 
-    @contextlib.contextmanager
-    def for_request(self, state: dict[str, Any]) -> Iterator[None]:
+    def for_request(self, state: dict[str, Any]) -> contextlib.AbstractContextManager[None]:
         """For the middleware: put the value in `state`, and keep its key for `in_use` blocks."""
         state["stored"], self._use.request_state = self, state
         self._cache.fill_request_state(self._use)
         if not self._use.entry.is_readable:  # explains the 500 of a handler that needs the value
             self._failure = Unavailable(self._use.entry.value.message)
-        block_token, request_token = on_job.set(state["shard"].keep_key), _of_request.set(self)
-        try:
-            yield
-        finally:
-            on_job.reset(block_token)
-            _of_request.reset(request_token)
-        self._require_unassigned()
+        return _InRequest(self, state["shard"])
 
     def _require_unassigned(self) -> None:
         state, value = self._use.request_state, self._use.entry.value
@@ -168,6 +162,26 @@ class StoredValue(Generic[T]):
         except Exception as error:
             self._failure = request._failure = error  # noqa: SLF001
             raise
+
+
+class _InRequest:
+    """Sets a request's context. A generator would cost each request twice as much."""
+
+    __slots__ = ("_handle", "_stored", "_tokens")
+
+    def __init__(self, stored: StoredValue[Any], handle: KeyShard) -> None:
+        self._stored: Final = stored
+        self._handle: Final = handle
+
+    def __enter__(self) -> None:
+        self._tokens = on_job.set(self._handle.keep_key), _of_request.set(self._stored)
+
+    def __exit__(self, kind: type[BaseException] | None, *_error: object) -> None:
+        block_token, request_token = self._tokens
+        on_job.reset(block_token)
+        _of_request.reset(request_token)
+        if kind is None:
+            self._stored._require_unassigned()  # noqa: SLF001 - this module's class
 
 
 def last_failure(stored: StoredValue[Any]) -> Exception | None:

@@ -3,6 +3,10 @@
 Few batches are written at a time, so that the changes which arrive during a write share the next
 one. A failed batch is split in half, so that a key which the store refuses ends up alone. Slow
 writes and retries leave room for the other keys.
+
+A write costs the worker and the database as much as several requests do, however few keys it has.
+So it begins only when the requests that have already arrived have joined it. A fixed delay would do
+that too, but a single caller would have to wait for it.
 """
 
 import asyncio
@@ -19,6 +23,9 @@ _BATCH_BYTES: Final = 4 << 20  # a quarter of MariaDB's default packet limit
 _RETRY_S: Final = 0.25
 _RETRIES_AT_ONCE: Final = 2  # the two halves of a failed batch; an outage thus causes few attempts
 _SLOW_S: Final = 0.25  # after so long, a write no longer keeps other batches waiting
+# A request takes several iterations of the event loop from its socket to its save.
+_QUIET_ITERATIONS: Final = 4
+_GATHER_ITERATIONS_MAX: Final = 16
 
 
 @dataclass(slots=True)
@@ -51,6 +58,8 @@ class WriteQueue:
         self._failed: Final[deque[_Batch]] = deque()
         self._writers: Final[dict[asyncio.Task[None], _Writer]] = {}
         self._retry_at = -math.inf
+        self.has_new_waiter = False
+        """Set for each caller that begins to wait for a save."""
 
     @property
     def is_failing(self) -> bool:
@@ -129,8 +138,19 @@ class WriteQueue:
         if self._queue:
             self._add_writer()
 
+    async def _gather(self) -> bool:
+        """Let further changes join the only batch. Return whether there is a batch to write."""
+        quiet = 0
+        for _ in range(_GATHER_ITERATIONS_MAX):
+            if len(self._queue) != 1 or quiet == _QUIET_ITERATIONS:
+                break
+            self.has_new_waiter = False
+            await asyncio.sleep(0)
+            quiet = 0 if self.has_new_waiter else quiet + 1
+        return bool(self._queue)
+
     async def _write_batches(self, writer: _Writer) -> None:
-        while self._queue:
+        while await self._gather():
             batch = self._queue.popleft()
             writer.began_at, writer.is_retrying = self._loop.time(), batch.is_retry
             is_written = await self._write(batch.entries)

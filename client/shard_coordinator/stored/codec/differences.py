@@ -1,6 +1,5 @@
 """Compares a value with what a load of its snapshot gives."""
 
-import contextlib
 import enum
 import math
 from collections.abc import Iterator, Mapping
@@ -55,9 +54,10 @@ def is_comparable(value: Any) -> bool:
 
 
 def _is_equal(value: Any, loaded: Any) -> bool:
-    with contextlib.suppress(Exception):  # the value's own `==`, or not a number
+    try:
         return bool(value == loaded) or (math.isnan(value) and math.isnan(loaded))
-    return False
+    except Exception:  # noqa: BLE001 - the value's own `==`, or not a number
+        return False
 
 
 def _has_kept_type(value: Any, loaded: Any) -> bool:
