@@ -55,7 +55,7 @@ async def test_a_drain_answers_the_slow_messages_that_fit():
         assert not rooms.shards.counts.errors
 
 
-@pytest.mark.parametrize(("message_s", "count"), [("0.01", 2000), ("2", 10)])
+@pytest.mark.parametrize(("message_s", "count"), [("0.01", 2000), ("2", 10), ("30", 1)])
 async def test_balancing_gives_way_to_a_long_backlog(message_s, count):
     async with open_rooms(policy={"balancer": {"mode": "on"}}, count=4) as rooms:
         clients = [rooms.connect(rooms.echo, *[message_s] * count, key=key) for key in "0123"]
@@ -68,16 +68,17 @@ async def test_balancing_gives_way_to_a_long_backlog(message_s, count):
         assert rooms.log.count("saved") == 2
 
 
-async def test_a_balancing_move_that_is_not_withdrawn_waits_for_the_whole_backlog():
+@pytest.mark.parametrize("texts", [["0.01"] * 2000, ["20"], ["10"] * 2], ids=len)
+async def test_a_balancing_move_that_is_not_withdrawn_waits_for_all_messages(texts):
     async with open_rooms() as rooms:
-        client, idle = rooms.connect(rooms.echo, *["0.01"] * 2000), rooms.connect(rooms.echo)
+        client, idle = rooms.connect(rooms.echo, *texts), rooms.connect(rooms.echo)
         await asyncio.sleep(0.1)
         move_for_balance(rooms.executor)
-        await asyncio.sleep(15)
+        await asyncio.sleep(19)
         assert reported_work(rooms.executor)
         assert idle.received == []
-        await asyncio.sleep(6)
-        assert (client.received, rooms.log[-1]) == ([*["0.01"] * 2000, 1012], "saved")
+        await asyncio.sleep(2)
+        assert (client.received, rooms.log[-1]) == ([*texts, 1012], "saved")
 
 
 @pytest.mark.parametrize("event", EVENTS)

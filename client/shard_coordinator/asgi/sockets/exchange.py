@@ -116,9 +116,11 @@ class SocketExchange(Exchange, Socket):
         return self._backlog.is_open(lease_now_s()) and self._has_time_for_backlog
 
     @property
-    def has_long_backlog(self) -> bool:
-        """Whether it certainly has a backlog, for which balancing should not wait."""
+    def is_busy(self) -> bool:
+        """Whether it has a long backlog or a long message, which balancing must not cut."""
         now, backlog = lease_now_s(), self._backlog
+        if (message_at := self.message_at) is not None and now >= message_at + MESSAGE_S:
+            return self.phase not in _ENDING
         is_long = backlog.is_certain(now) and now >= backlog.began_at + LONG_WORK_S
         return is_long and self._is_receiving
 

@@ -17,8 +17,8 @@ socket that nobody reads. A hold therefore has two stages:
 
 The first stage never resumes, or one slow message after another could delay the stop for ever.
 
-A socket's backlog counts as one message from before the hold. Its time is limited only if the move
-is required. Otherwise a long one makes the coordinator withdraw the move.
+A socket's backlog counts as one message from before the hold. Only a required move limits the time
+of either. A long one makes its socket *busy*, and the coordinator withdraws a move for balance.
 """
 
 import abc
@@ -50,8 +50,8 @@ class Socket(Use):
 
     @property
     @abc.abstractmethod
-    def has_long_backlog(self) -> bool:
-        """Whether it certainly has a backlog, for which balancing should not wait."""
+    def is_busy(self) -> bool:
+        """Whether it has a long backlog or a long message, which balancing must not cut."""
 
     @property
     @abc.abstractmethod
@@ -90,6 +90,7 @@ class MessageHold:
         self._flushed_at: dict[Socket, float] = {}  # for those whose message has just ended
         self._brief_until = NEVER
         self._served_until = NEVER  # the end of the first stage
+        self._is_required = True
         self.began_at = NEVER
         self.finished_at = -math.inf
         """When the last message was answered. `NEVER` while one is awaited."""
@@ -118,6 +119,7 @@ class MessageHold:
         """Hold every socket, and let its message be work if it has time, at most until then.
 
         The time for backlogs counts from `backlogs_since`, or else from the beginning of the hold.
+        It is `NEVER` unless the move is required.
         """
         sockets = self._sockets()
         if not self.is_active:
@@ -130,6 +132,7 @@ class MessageHold:
         # An exit may be killed before `until`, so it has no time for two slow messages in a row.
         has_time = now + MESSAGE_S <= until and not is_exiting
         since = self.began_at if backlogs_since is None else backlogs_since
+        self._is_required = since < NEVER
         for socket in sockets:
             socket.limit_backlog(min(since + MESSAGE_S, until), admits_slow=has_time)
         if self._is_serving and not self._may_serve(now, has_time=has_time):
@@ -145,7 +148,7 @@ class MessageHold:
     def _may_serve(self, now: float, *, has_time: bool) -> bool:
         arrivals = (socket.message_at for socket in self._held_at)
         running = [at for at in arrivals if at is not None and now < at + MESSAGE_S]
-        if any(socket.has_backlog for socket in self._held_at):
+        if any(map(self._has_lasting_work, self._held_at)):
             running.append(self.began_at)
         oldest_at = min(running, default=NEVER)
         if oldest_at <= self.began_at:
@@ -181,9 +184,13 @@ class MessageHold:
         else:
             self.finished_at = min(self.finished_at, now + _FLUSH_S)
 
+    def _has_lasting_work(self, socket: Socket) -> bool:
+        """Whether the stop waits for the socket, however long ago its work began."""
+        return socket.has_backlog or (not self._is_required and socket.is_busy)
+
     def _awaited_since(self, socket: Socket, held_at: float, now: float) -> float | None:
         """Return when the socket's message or backlog began, if the stop waits for it."""
-        if socket.has_backlog:
+        if self._has_lasting_work(socket):
             return held_at
         message_at = socket.message_at
         is_awaited = message_at is not None and self._is_awaited(message_at, held_at, now)

@@ -343,7 +343,7 @@ class WorkWait:
         if not work:
             return None
         if self._hold.is_active:
-            is_long = self._required_at == NEVER and _has_long_backlog(self._shard)
+            is_long = self._required_at == NEVER and _has_busy_socket(self._shard)
             return _describe(work, now, NEVER) if is_long else None
         oldest = min(work, key=work.__getitem__)
         began_at, waited_s = work[oldest], now - self._queued_at
@@ -497,7 +497,7 @@ class WorkWaits:
         return [
             shard.key
             for shard in shards
-            if _has_long_work(shard, now, move_wait_s) or _has_long_backlog(shard)
+            if _has_long_work(shard, now, move_wait_s) or _has_busy_socket(shard)
         ]
 
     def waiting(self, now: float) -> dict[str, Work]:
@@ -528,9 +528,9 @@ def _has_long_work(shard: Shard, now: float, move_wait_s: float = 0.0) -> bool:
     return bool(work) and any(_is_long(use, now - at, move_wait_s) for use, at in work.items())
 
 
-def _has_long_backlog(shard: Shard) -> bool:
+def _has_busy_socket(shard: Shard) -> bool:
     uses = shard.activity.requests()
-    return any(isinstance(use, Socket) and use.has_long_backlog for use in uses)
+    return any(isinstance(use, Socket) and use.is_busy for use in uses)
 
 
 def _has_unsaved_changes(shard: Shard) -> bool:
