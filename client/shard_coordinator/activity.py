@@ -23,7 +23,7 @@ _CONNECTION_S: Final = 1.0
 
 STATE_USE: Final = "a use of stored state"
 """The `what` of the blocks that `Stored.use` opens."""
-# A shard's task may hold its state for as long as it runs, so only a short use counts as work.
+# A shard's own tasks may hold its state for as long as they run, so only a short use is work.
 _STATE_USE_S: Final = 2.0
 # A request stops being work without an event, as when its response turns out to be a stream.
 _REQUEST_CHECK_S: Final = 0.1
@@ -509,6 +509,7 @@ class Block(Use):
             self.enclosing = tuple(filter(activity.is_open, _open_blocks.get()))
             _open_blocks.set((*self.enclosing, self))
         run: object = current_run.get()
+        self._may_last: Final = what == STATE_USE and (run is not None or self.scope is not None)
         if (
             run is not self.scope
             and isinstance(run, ShardTaskScope)
@@ -527,7 +528,7 @@ class Block(Use):
     @property
     def changes_in_s(self) -> float:
         """When it stops counting as work."""
-        if self.scope is not None and self._what == STATE_USE:
+        if self._may_last:
             return _STATE_USE_S - self._activity.age_s(self)
         return math.inf
 
@@ -544,7 +545,7 @@ class Block(Use):
     @property
     def ends_with_stop(self) -> bool:
         """Whether it spans a generator's `yield`, or is a task's long use of stored state."""
-        if self.scope is not None and self._what == STATE_USE and not self.is_held:
+        if self._may_last and not self.is_held:
             return self._activity.age_s(self) >= _STATE_USE_S
         return self.is_held
 

@@ -418,6 +418,7 @@ class World:
             profile=executor.profile,
             shards={key: ReportedShard(epoch, self.load_of(key)) for key, epoch in running.items()},
             starting=executor.starts_slowly & running.keys(),
+            stopping=executor.stopping,
             failing=executor.task_failures,
             # The shards that have open client connections.
             runs_tasks=executor.runs_tasks,

@@ -35,6 +35,8 @@ class SimExecutor:
     """Running, but partitioned from the coordinator."""
     hangs_stopping: set[str] = field(default_factory=set)
     """Shards whose stop never ends."""
+    stopping: tuple[str, ...] = ()
+    """What its heartbeats list as stopping."""
     hangs_preparing: set[str] = field(default_factory=set)
     """Shards whose warm-up before a handoff never ends."""
     fails_to_start: set[str] = field(default_factory=set)

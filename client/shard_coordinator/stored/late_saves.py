@@ -1,8 +1,11 @@
 """Makes a move wait for the saves of its shard that are failing or slow."""
 
+import math
 from typing import Final
 
 from shard_coordinator.activity import Activity, Use
+
+_PROOF_S: Final = 1.0  # for how long a late save that has succeeded shows that the store works
 
 
 class LateSaves(Use):
@@ -14,12 +17,21 @@ class LateSaves(Use):
     Waiting for all would never end on a shard whose keys keep changing.
     """
 
-    __slots__ = ("_activity", "_entries", "_failing", "_is_counted", "is_unsaved", "may_make_busy")
+    __slots__ = (
+        "_activity",
+        "_entries",
+        "_failing",
+        "_is_counted",
+        "_works_until",
+        "is_unsaved",
+        "may_make_busy",
+    )
 
     def __init__(self, activity: Activity) -> None:
         self._activity: Final = activity
         self._entries: Final[set[object]] = set()
         self._failing: Final[set[object]] = set()
+        self._works_until = -math.inf
         self._is_counted = self.is_unsaved = self.may_make_busy = False
 
     @property
@@ -37,6 +49,8 @@ class LateSaves(Use):
         if is_failing:
             self._failing.add(entry)
             self.is_unsaved = self.may_make_busy = True
+        elif self._activity.clock() < self._works_until:
+            return
         if not self._entries:
             self._is_counted = True
             self._activity.begin(self)
@@ -50,7 +64,8 @@ class LateSaves(Use):
         self._failing.discard(entry)
         if not self._failing:
             self.is_unsaved = self.may_make_busy = False
-            self._entries.clear()  # those that are still slow at the next tick are added again
+            self._works_until = self._activity.clock() + _PROOF_S
+            self._entries.clear()  # those that are still slow after that are added again
             self.interrupt()
 
     def interrupt(self) -> None:

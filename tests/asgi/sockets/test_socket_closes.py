@@ -348,7 +348,7 @@ async def test_paused_requests_do_not_begin_during_the_last_served_message():
 
 
 @pytest.mark.parametrize("event", ["drain", "exit"])
-@pytest.mark.parametrize("shape", ["cancelled", "catches errors"])
+@pytest.mark.parametrize("shape", ["cancelled", "catches errors", "awaited", "cancelled late"])
 async def test_a_generator_saves_although_its_task_broadcasts_to_listeners(
     monkeypatch, event, shape
 ):
@@ -365,8 +365,9 @@ async def test_a_generator_saves_although_its_task_broadcasts_to_listeners(
         async with asyncio.TaskGroup() as tasks:
             loop = tasks.create_task(play())
             yield
+            await asyncio.sleep(2 * (shape == "cancelled late"))
             game["is_over"] = True
-            if shape == "cancelled":
+            if "cancelled" in shape:
                 loop.cancel()
         rooms.log.append("saved")
 
@@ -382,7 +383,7 @@ async def test_a_generator_saves_although_its_task_broadcasts_to_listeners(
         for _ in range(10):
             rooms.connect(watch)
         await asyncio.sleep(1)
-        assert await rooms.stop(event) < 1.7
+        assert await rooms.stop(event) < (3.2 if shape == "cancelled late" else 1.7)
 
 
 async def test_an_exit_begins_no_second_slow_message():

@@ -1,4 +1,4 @@
-"""Which late saves keep a shard from moving for balance, on an executor whose moves do not wait."""
+"""Which late saves keep a shard from moving for balance."""
 
 import asyncio
 import collections
@@ -9,6 +9,7 @@ import pytest
 from shard_coordinator import Executor, Stored, Unavailable
 from shard_coordinator.executor.shards.work import WorkWaits
 from shard_coordinator.testing import LocalCluster
+from tests.client.executor.runs.run_kinds import move_for_balance, reported_work
 from tests.client.stored.counters import DeletingStore, Store, opened
 
 KEYS_PER_SHARD = 6
@@ -20,9 +21,11 @@ class Fleet:
     def __init__(self, cluster):
         self.cluster, self.database, self.changes = cluster, Store(), collections.Counter()
 
-    def worker(self, name):
+    def worker(self, name, **options):
         stored = Stored(self.load, self.database.save, concurrency=8)
-        executor = Executor(self.cluster.endpoints, namespace="test", name=name, host=name)
+        executor = Executor(
+            self.cluster.endpoints, namespace="test", name=name, host=name, **options
+        )
 
         @executor.shard
         async def run(shard):
@@ -52,10 +55,11 @@ class Fleet:
     [({"delay_s": 1.5}, 2), ({"is_down": True}, 0), ({"delay_s": 150}, 0)],
     ids=["slow", "failing", "hanging"],
 )
-async def test_a_new_worker_gets_shards_unless_their_saves_fail(fault, moved):
+@pytest.mark.parametrize("finish_timeout_s", [None, 300])
+async def test_a_new_worker_gets_shards_unless_their_saves_fail(fault, moved, finish_timeout_s):
     async with LocalCluster(shard_count=4, policy={"balancer": {"mode": "on"}}) as cluster:
         fleet = Fleet(cluster)
-        async with fleet.worker("a"):
+        async with fleet.worker("a", finish_timeout_s=finish_timeout_s):
             await cluster.settle()
             vars(fleet.database).update(fault)
             await asyncio.sleep(20)
@@ -69,6 +73,21 @@ async def test_a_new_worker_gets_shards_unless_their_saves_fail(fault, moved):
                 await asyncio.sleep(15)
         assert (shard_count, states) == (moved, {"owned"})
         assert fleet.database.values == fleet.changes
+
+
+async def test_a_balancing_move_does_not_begin_its_stop_beside_a_save_that_has_begun_to_hang():
+    async with LocalCluster(shard_count=1) as cluster:
+        fleet = Fleet(cluster)
+        async with fleet.worker("a") as a:
+            await cluster.until(a.running)
+            shard, fleet.database.delay_s = a.owned("0"), 15
+            await asyncio.sleep(3)
+            move_for_balance(a)
+            await asyncio.sleep(3)
+            assert (shard.may_act(), reported_work(a)) == (True, [])
+            await asyncio.sleep(7)
+            assert (shard.may_act(), reported_work(a)) == (True, ["saves that are failing"])
+            fleet.database.delay_s = 0.01
 
 
 def is_busy(keys):

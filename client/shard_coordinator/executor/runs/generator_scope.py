@@ -45,7 +45,7 @@ class GeneratorScope(Scope[Member]):
             member.is_background = next(member.ancestors(), None) is None
 
     def _note_error(self, member: Member, error: BaseException) -> bool:
-        if not member.is_background or member.is_cancelled or not self._is_from_stop(error):
+        if not member.is_background or not self._is_from_stop(error):
             return super()._note_error(member, error)
         name = name_of(member.task)
         _log.info("stop_ended_task shard=%r coroutine=%s error=%r", self._shard.key, name, error)

@@ -96,6 +96,8 @@ class GeneratorRun(Run):
         self._has_started.set_result(None)
         try:
             await self._may_stop.wait()
+            if self._worker_error is not None:
+                await self._wait_for_work()
         except asyncio.CancelledError as error:
             self._may_stop.set()
             self._was_interrupted, self.is_serving = True, False
@@ -116,6 +118,15 @@ class GeneratorRun(Run):
             return
         await self._generator.aclose()
         raise RuntimeError("the shard generator yields more than once")
+
+    async def _wait_for_work(self) -> None:
+        """Let the running requests end before a restart saves their changes."""
+        shard = self._shard
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(_EARLY_STOP_MAX_S):
+                await shard.activity.wait_until(
+                    lambda: not (shard.activity.work() and shard.may_act())
+                )
 
     def _worker_ended(self, worker: asyncio.Task[Any]) -> None:
         """Handle the error of a task that the generator holds, which asyncio would never log.

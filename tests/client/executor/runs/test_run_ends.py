@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import contextvars
 import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -193,16 +194,65 @@ async def test_a_pooled_listener_that_serves_another_shard_is_not_named():
             assert not a._code.survivors.notice()
 
 
-async def test_an_owner_waits_for_its_thread():
-    may_end = threading.Event()
+class OwnPool(ThreadPoolExecutor):
+    """The kit treats it like a pool of processes."""
+
+
+@pytest.mark.parametrize(
+    ("kind", "pool_class"),
+    [*((kind, None) for kind in ("owner", "task", "generator", "callbacks")), ("task", OwnPool)],
+)
+async def test_a_stop_waits_for_the_thread_call_that_it_has_cancelled(kind, pool_class):
+    may_end, loop = threading.Event(), asyncio.get_running_loop()
 
     async def run(_shard, log):
         try:
-            await asyncio.to_thread(lambda: log.append(may_end.wait(60)))
+            pool = pool_class and pool_class()
+            await loop.run_in_executor(pool, lambda: log.append(may_end.wait(60)))
         finally:
-            asyncio.get_running_loop().call_later(1, may_end.set)
+            loop.call_later(1, may_end.set)
 
-    assert await log_of_move(run) == [True]
+    assert await log_of_move(run, kind) == [True]
+
+
+async def test_a_stop_waits_for_the_thread_call_that_a_task_has_cancelled_when_asked():
+    may_end = threading.Event()
+
+    async def run(shard, log):
+        child = asyncio.create_task(asyncio.to_thread(lambda: log.append(may_end.wait(60))))
+        await shard.wanted_elsewhere()
+        child.cancel()
+        await asyncio.sleep(2)
+        asyncio.get_running_loop().call_later(1, may_end.set)
+
+    assert await log_of_move(run, "stops_itself") == [True]
+
+
+@pytest.mark.parametrize("use", ["timed out before", "times out in the clean-up", "is shared"])
+async def test_a_stop_waits_for_no_other_thread_call(use):
+    may_end, shared = threading.Event(), []
+
+    async def give_up():
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(asyncio.to_thread(may_end.wait, 60), 0.5)
+
+    async def run(_shard, log):
+        if use == "timed out before":
+            await give_up()
+        elif use == "is shared":
+            shared.append(start_in_library(asyncio.to_thread(may_end.wait, 60)))
+        try:
+            await forever()
+        finally:
+            if use == "times out in the clean-up":
+                await give_up()
+            log.append("ended")
+
+    try:
+        assert await log_of_move(run, "task", within_s=3) == ["ended"]
+    finally:
+        may_end.set()
+        await asyncio.gather(*shared)
 
 
 @pytest.mark.parametrize("kind", ["task", "generator", "callbacks", "sharer"])

@@ -260,6 +260,52 @@ async def test_an_exit_saves_the_recently_used_shards_and_names_the_others(has_p
             assert [key for key in keys if repr(key) in caplog.text] == unsaved_keys
 
 
+@pytest.mark.parametrize("has_peer", [False, True])
+async def test_an_exit_without_a_limit_finishes_the_saves_that_work(has_peer, caplog):
+    async with counter_service(save_s=2) as (cluster, counters), counters.new_executor("a") as a:
+        await counters.add_used_shards(a, count=300)
+        async with counters.new_executor("b") if has_peer else contextlib.nullcontext():
+            await a.leave()
+            assert counters.saved_counts == counters.true_counts
+            counters.save_s = 0
+            await cluster.advance(15)
+            assert await failed_stop_events(cluster) == []
+    assert caplog.text.count("exit_waits_for_saves") == 1
+
+
+@pytest.mark.parametrize(("count", "save_s", "exit_s"), [(3, 3600, 31), (200, 20, 146)])
+async def test_an_exit_without_a_limit_still_ends_and_reports_each_loss_once(count, save_s, exit_s):
+    async with counter_service(save_s) as (cluster, counters), counters.new_executor("a") as a:
+        keys, began_at = await counters.add_used_shards(a, count), cluster.now()
+        await a.leave()
+        assert exit_s - 2 < cluster.now() - began_at < exit_s + 2
+        await cluster.advance(15)  # the leader notices that it has ended
+        assert await unfinished_keys(cluster) == sorted(set(keys) - counters.saved_counts.keys())
+
+
+@pytest.mark.parametrize("back_within_s", [None, 60])
+@pytest.mark.parametrize("killed_after_s", [9, 33])
+async def test_the_leader_reports_the_saves_that_a_kill_prevents(killed_after_s, back_within_s):
+    async with counter_service(save_s=2) as (cluster, counters), counters.new_executor("a") as a:
+        keys = await counters.add_used_shards(a, count=400)
+        leaving = asyncio.create_task(a.leave(back_within_s=back_within_s))
+        await cluster.advance(killed_after_s)
+        cluster.cut("a")
+        unsaved = set(keys) - counters.saved_counts.keys()
+        await cluster.advance(15)
+        reported = set(await unfinished_keys(cluster))
+        assert unsaved <= reported
+        assert len(reported - unsaved) <= 48  # they were saved around its last heartbeat
+        await leaving
+
+
+async def unfinished_keys(cluster):
+    events = [event for event in await failed_stop_events(cluster) if event.cause == "unfinished"]
+    return sorted(
+        key for one in events for key in ([one.shard] if one.shard else json.loads(one.detail))
+    )
+
+
 async def test_hung_stops_are_reported_and_do_not_block_the_others():
     async with (
         counter_service(save_s=1000) as (cluster, counters),

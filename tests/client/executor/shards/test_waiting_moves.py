@@ -1,4 +1,4 @@
-"""With `finish_timeout_s`, a move waits for running work while the shard keeps serving.
+"""A move waits for running work while the shard keeps serving.
 
 Each test has a real node on virtual time. The executor "a" runs the shard "x", and "b" is idle.
 """

@@ -1,4 +1,4 @@
-"""The leader records failed stops for an executor that crashes while it cannot save."""
+"""The leader records failed stops for an executor that ends before it could save."""
 
 import pytest
 
@@ -35,6 +35,18 @@ def test_a_crash_with_overdue_changes_is_recorded_once_for_the_busy_shards(succe
     assert (event.executor, event.shard, event.epoch) == ("a0", keys[0], epoch)
     assert "changes that had been unsaved for 1" in event.detail
     assert world.soft_state.stats.failed_stops_total["crashed"] == 1
+
+
+@pytest.mark.parametrize("unfinished", [0, 2])
+def test_a_kill_during_an_exit_is_recorded_for_the_shards_that_had_not_stopped(unfinished):
+    world = stored_world()
+    keys, executor = sorted(world.keys_owned_by("a0"))[:unfinished], world.executors["a0"]
+    executor.hangs_stopping, executor.stopping = set(keys), tuple(keys)
+    executor.announce_leaving(back_within_s=60)
+    world.run_for(seconds=3).crash("a0")
+    events = failed_stops(world)
+    assert [(event.shard, event.cause) for event in events] == [(key, "unfinished") for key in keys]
+    assert world.soft_state.stats.failed_stops_total["unfinished"] == unfinished
 
 
 def test_a_new_leader_learns_of_the_changes_from_one_heartbeat():

@@ -1,0 +1,167 @@
+"""Without `finish_timeout_s`, a generator's move waits for blocks, and its save always runs."""
+
+import asyncio
+import contextlib
+
+import pytest
+
+from shard_coordinator import Executor, LeaseLost, Misdirected, Stored
+from shard_coordinator.testing import LocalCluster
+from tests.client.executor.runs.run_kinds import (
+    failed_stops,
+    forever,
+    interruptions,
+    move_for_balance,
+    new_executor,
+    reported_work,
+)
+from tests.client.stored.counters import Store
+
+EVENTS = ["balance", "drain", "exit"]
+
+
+class Service:
+    """One shard, whose generator runs `background` in a task group, and saves after that."""
+
+    def __init__(self, cluster, background):
+        self.cluster, self.log = cluster, []
+        self.executor = Executor(cluster.endpoints, namespace="test", name="a")
+
+        @self.executor.shard
+        async def run(shard):
+            self.log.append("loaded")
+            async with asyncio.TaskGroup() as tasks:
+                task = tasks.create_task(background(shard))
+                yield
+                task.cancel()
+            self.log.append("saved")
+
+    async def request(self, duration_s):
+        try:
+            with self.executor.owned("0").in_use():
+                await asyncio.sleep(duration_s)
+                self.log.append("changed")
+        except LeaseLost:
+            self.log.append("interrupted")
+
+    async def stop(self, event):
+        """Return the seconds until the save."""
+        began_at = self.cluster.now()
+        await asyncio.sleep(0)
+        if event == "balance":
+            move_for_balance(self.executor)
+        elif event == "drain":
+            await self.cluster.operator().drain_executor("test", "a", reason="test")
+        else:
+            await self.executor.leave()
+        while "saved" not in self.log:
+            assert self.cluster.now() < began_at + 60
+            await asyncio.sleep(0.01)
+        return self.cluster.now() - began_at
+
+
+@contextlib.asynccontextmanager
+async def serving(background=forever):
+    async with LocalCluster(shard_count=1, policy={"balancer": {"mode": "off"}}) as cluster:
+        service = Service(cluster, background)
+        async with service.executor:
+            await cluster.until(service.executor.running)
+            async with new_executor(cluster, "b", forever):
+                yield service
+
+
+@pytest.mark.parametrize("event", EVENTS)
+@pytest.mark.parametrize("duration_s", [0.05, 4])
+async def test_a_block_ends_before_the_save(event, duration_s):
+    async with serving() as service:
+        await asyncio.gather(service.request(duration_s), service.stop(event))
+        assert service.log == ["loaded", "changed", "saved"]
+
+
+@pytest.mark.parametrize("event", ["drain", "exit"])
+async def test_an_endless_block_is_interrupted_in_time_for_a_save_before_a_kill(event):
+    async with serving() as service:
+        _, stop_s = await asyncio.gather(service.request(3600), service.stop(event))
+        assert service.log == ["loaded", "interrupted", "saved"]
+        assert 5 <= stop_s < 6
+
+
+async def test_balancing_interrupts_no_block():
+    async with serving() as service:
+        request = asyncio.create_task(service.request(30))
+        stop = asyncio.create_task(service.stop("balance"))
+        await asyncio.sleep(20)
+        assert reported_work(service.executor) == ["in_use()"]
+        await asyncio.gather(request, stop)
+        assert service.log == ["loaded", "changed", "saved"]
+
+
+async def loop_of_blocks(shard, duration_s=0.05):
+    while True:
+        with shard.in_use():
+            await asyncio.sleep(duration_s)
+
+
+async def two_loops(shard):
+    async with asyncio.TaskGroup() as tasks:
+        for duration_s in (0.05, 0.07):
+            tasks.create_task(loop_of_blocks(shard, duration_s))
+
+
+async def endless_block(shard):
+    await loop_of_blocks(shard, 3600)
+
+
+@pytest.mark.parametrize(
+    ("background", "event"),
+    [
+        *((loop_of_blocks, event) for event in EVENTS),
+        *((one, event) for one in (two_loops, endless_block) for event in ("drain", "exit")),
+    ],
+)
+async def test_a_background_task_that_the_stop_refuses_or_interrupts_skips_no_save(
+    background, event
+):
+    async with serving(background) as service:
+        assert await service.stop(event) < 6
+        assert service.log == ["loaded", "saved"]
+        assert await failed_stops(service.cluster) == []
+
+
+async def test_a_background_tasks_own_error_still_ends_the_generator():
+    async def fail(_shard):
+        await asyncio.sleep(5)
+        raise Misdirected("another shard")
+
+    async with serving(fail) as service:
+        await service.cluster.until(lambda: service.log == ["loaded", "loaded"])
+        assert [cause for cause, _ in await failed_stops(service.cluster)] == ["crashed"]
+
+
+async def test_a_generator_saves_and_restarts_if_the_move_that_ended_its_task_is_withdrawn():
+    async with serving(endless_block) as service:
+        operator = service.cluster.operator()
+        await operator.drain_executor("test", "a", reason="test")
+        await asyncio.sleep(4)
+        request = asyncio.create_task(service.request(4))  # it outlasts the task's block
+        await asyncio.sleep(2)
+        await operator.undrain_executor("test", "a")
+        await request
+        await asyncio.sleep(10)
+        assert service.log == ["loaded", "changed", "saved", "loaded"]
+
+
+@pytest.mark.parametrize("event", EVENTS)
+async def test_a_poller_that_holds_its_stored_cursor_delays_no_move(event):
+    store = Store()
+    cursors = Stored(store.load, store.save)
+
+    async def poll(shard):
+        async with cursors.open(shard), cursors.use(shard, "cursor"):
+            await forever()
+
+    async with serving(poll) as service:
+        await asyncio.sleep(3)
+        assert await service.stop(event) < 1
+        await asyncio.sleep(3)
+        assert interruptions(service.cluster) == 0
