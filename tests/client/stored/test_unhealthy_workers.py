@@ -102,7 +102,7 @@ async def test_a_key_that_keeps_changing_leaves_promptly_if_its_store_works(save
 
 
 @pytest.mark.usefixtures("virtual_time")
-async def test_failing_saves_make_a_shard_busy_even_if_moves_do_not_wait():
+async def test_failing_saves_make_a_shard_busy():
     waits, store = WorkWaits(None, on_reopen=print, on_waiting=print), DeletingStore()
     async with opened(store) as keys:
         await keys.add()
