@@ -74,8 +74,8 @@ async def test_a_dead_node_is_replaced_by_a_live_one_permanently():
 
 async def test_writes_go_directly_to_the_known_leader():
     async with (
-        scripted_server(ok({})) as leader,
-        scripted_server(ok(NAMESPACES, X_Leader=leader.url)) as follower,
+        scripted_server(ok({}, X_Cluster_Hash=cluster_hash("c"))) as leader,
+        scripted_server(ok(NAMESPACES, X_Leader=leader.url, X_Cluster_Id="c")) as follower,
         connect(follower.url) as connection,
     ):
         await connection.send(calls.cluster(), timeout_s=5)

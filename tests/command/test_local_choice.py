@@ -130,15 +130,16 @@ async def test_chosen_folders_are_separate_nodes_and_a_missing_variable_is_logge
     assert "second_local_node namespace=jobs" in machine.log
 
 
-async def test_a_running_node_of_0_3_0_is_found(machine, tmp_path):
+async def test_a_running_node_that_is_too_old_is_refused_and_gets_no_second_one(machine, tmp_path):
     try:
         release = unpack_release(tmp_path / "release", "0.3.0")
     except ReleaseUnavailableError as error:
         pytest.skip(str(error))
     machine.has_machine_id = False
-    first = await machine.join(source=release, hostname="home")
+    await machine.join(source=release, hostname="home")
     machine.home.mkdir()
-    assert await machine.join(hostname="office") == first
+    assert "too old" in (await machine.join(hostname="office"))["error"]
+    assert len(machine.node_folders()) == 1
 
 
 async def test_another_user_can_neither_redirect_nor_stop_the_service(machine):
