@@ -199,6 +199,8 @@ class FailedStart(Struct, frozen=True, omit_defaults=True):
     epoch: int
     error: str
     fence_epoch: int = 0  # the store's epoch, if the error is a `FencedOut`
+    idle_timeout_s: float = 0.0  # the shard ends after so long without a lookup
+    new_timeout_s: float = 0.0  # likewise, if it has never started
 
 
 StopFailure = Literal["error", "crashed", "late", "unfinished"]
@@ -226,6 +228,7 @@ class Acks(Struct, frozen=True, omit_defaults=True):
     failed_stops: list[FailedStop] = []
     is_repeat: bool = False  # these failed stops were counted before
     is_early: bool = False  # `idle` ends for lack of room
+    only_new: bool = False  # of `idle`, only the shards in their first assignment end
 
 
 class IdleOffer(Struct, frozen=True):
@@ -299,6 +302,7 @@ class HeartbeatAnswer(Struct, frozen=True):
     regressions: int = 0  # shards that began to fail here, and are not known to be broken
     backoff: str = ""  # why the executor is backed off: "failed_starts" or "crashes"
     is_outage: bool = False  # most of the namespace fails
+    accepts_unused: bool = False  # a leader without it rejects `only_new` and `*_timeout_s`
     wants_idle_offers: bool = False  # the executor has a limit on its shards
     has_job_runs: bool = False  # a `JobsRequest` would return requested runs
     follows_crash: bool = False  # at a join: the previous incarnation crashed soon after its start

@@ -36,7 +36,8 @@ class Lookups:
         A shard that is being retired is declared again once it is gone. Returns the refusals of
         the shards that are missing and cannot be declared. The caller then reads the state.
         """
-        self._loop.current()
+        if (view := self._loop.view(namespace)) is not None:
+            view[1].failing_keys.record_lookups(keys, self._clock.monotonic())
         deadline = self._clock.monotonic() + timeout_s
         refusals: Refusals = {}
         while True:

@@ -73,6 +73,24 @@ class ShardReports:
             if shard and shard.epoch == epoch and executor in (shard.executor, shard.target):
                 soft.errors.record(key, executor, error, self._clock.wall_ms())
 
+    def record_timeouts(
+        self, namespace: str, executor: str, failures: Iterable[tuple[str, int, float, float]]
+    ) -> None:
+        """Keep the two timeouts of failed starts, given after their keys and epochs."""
+        if (view := self._loop.view(namespace)) is None:
+            return
+        (state, soft), now = view, self._clock.monotonic()
+        for key, epoch, idle_s, new_s in failures:
+            shard = state.shards.get(key)
+            if shard is None or (shard.executor, shard.epoch) != (executor, epoch):
+                continue
+            if soft.tasks.order_for(shard) is None:
+                soft.failing_keys.record_failure(
+                    shard, now, idle_timeout_s=idle_s, new_timeout_s=new_s
+                )
+            else:  # it has run, and was given up
+                soft.failing_keys.pop(key, None)
+
     def record_fences(self, namespace: str, errors: Iterable[tuple[str, int, str]]) -> None:
         """Look for fences that are ahead of this cluster, given keys, fence epochs and errors."""
         for key, fence_epoch, error in errors:

@@ -266,6 +266,7 @@ class Delivery:
         Raises `Unavailable` if the shard runs nowhere yet, so that `_retry` can try again.
         """
         if worker.router.is_parked(key):
+            worker.shards.unknown.record_parked(key)
             raise errors.ShardParked("the shard is parked")
         if worker.switchboard is None:
             raise errors.Unreachable("this worker is not a member of its namespace")

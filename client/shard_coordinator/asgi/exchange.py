@@ -101,6 +101,12 @@ class Exchange(Progress, Use):
         first = self.first or {}
         return first.get("type") == "websocket.close" or 400 <= first.get("status", 0) < 500
 
+    @property
+    def is_not_found(self) -> bool:
+        """Whether the response says that there is no such resource, or declines a WebSocket."""
+        first = self.first or {}
+        return first.get("type") == "websocket.close" or first.get("status") in (404, 405, 410)
+
     async def send(self, message: Message) -> None:
         """Pass a message of the application to the server."""
         if self._is_abandoned:

@@ -177,6 +177,15 @@ def build_components(
     def incarnation() -> str:
         return heartbeats.incarnation
 
+    def accepts_unused() -> bool:
+        return heartbeats.response.accepts_unused
+
+    def timeout_of_failing_key(key: str) -> float | None:
+        if runner.is_kept(key) or not accepts_unused():
+            return None
+        timeout_s = runner.idle_ttl_s or 0.0
+        return timeout_s if timeout_s < math.inf else 0.0
+
     def send_heartbeat() -> None:
         heartbeats.send_now()
 
@@ -190,6 +199,7 @@ def build_components(
         profile,
         connection,
         incarnation=incarnation,
+        idle_timeout_s=timeout_of_failing_key,
         rng=rng,
         on_closed=send_heartbeat,  # which confirms that the incarnation is closed, and rejoins
     )
@@ -242,6 +252,7 @@ def build_components(
         profile,
         connection,
         runner,
+        accepts_unused=accepts_unused,
         incarnation=incarnation,
         clock=clock,
     )

@@ -21,6 +21,7 @@ from coordinator.core.model.types import (
     Claim,
 )
 from coordinator.core.rules.retirement import is_kept
+from coordinator.core.tracking.failures.unasked import is_first_assignment
 
 ACKS_PER_ENTRY: Final = 1_000
 """The most claims of each kind in one log entry. A request has room for 40,000."""
@@ -48,7 +49,11 @@ async def acks(ctx: RequestContext[AcksRequest]) -> web.Response:
     kept: list[str] = []
     for batch in _batches(body.finished, body.idle):
         kept += await _end_shards(ctx, body.finished[batch], is_idle=False)
-        kept += await _end_idle_shards(ctx, body.idle[batch])
+        idle = body.idle[batch]
+        if body.only_new:
+            kept += [claim.key for claim in idle if not _is_new(ctx, claim.key)]
+            idle = [claim for claim in idle if _is_new(ctx, claim.key)]
+        kept += await _end_idle_shards(ctx, idle)
     cursor = ctx.cursor_of(ctx.namespace)
     return ctx.respond(
         CursorResponse(
@@ -57,6 +62,11 @@ async def acks(ctx: RequestContext[AcksRequest]) -> web.Response:
             repeat_failed_stops=UNSET if are_recorded else True,
         )
     )
+
+
+def _is_new(ctx: RequestContext[AcksRequest], key: str) -> bool:
+    shard = ctx.namespace.shards.get(key)
+    return shard is not None and is_first_assignment(shard)
 
 
 def _batches(*lists: Collection[object]) -> Iterator[slice]:
@@ -70,6 +80,8 @@ async def _acknowledge(ctx: RequestContext[AcksRequest], batch: slice) -> None:
     if failed := body.failed[batch]:
         errors = ((f.key, f.epoch, f.error) for f in failed)
         ctx.app.leader.shard_reports.record_start_errors(name, ctx.executor, errors)
+        timeouts = ((f.key, f.epoch, f.idle_timeout_s, f.new_timeout_s) for f in failed)
+        ctx.app.leader.shard_reports.record_timeouts(name, ctx.executor, timeouts)
     command = Acknowledge(
         namespace=name,
         executor=ctx.executor,

@@ -30,6 +30,7 @@ _FEATURES: Final = HeartbeatResponse(
     accepts_jobs=True,
     accepts_health=True,
     accepts_memory=True,
+    accepts_unused=True,
 )
 """The heartbeat fields that this release accepts. Each response replaces the other values."""
 

@@ -154,6 +154,8 @@ class HeartbeatResponse(Struct, kw_only=True):
     wants_idle_offers: bool | UnsetType = UNSET
     """True if the executor's shards are limited in number, and may end. With an idle timeout, offer
     the idle ones to the `idle` route."""
+    accepts_unused: bool = False
+    """Acknowledgements may include `only_new`, `idle_timeout_s` and `new_timeout_s`."""
     has_job_runs: bool | UnsetType = UNSET
     """True if operators have requested runs of scheduled jobs. Fetch them from the `jobs` route."""
     follows_crash: bool | UnsetType = UNSET
@@ -220,6 +222,11 @@ class FailedClaim(Struct, frozen=True, gc=False, forbid_unknown_fields=True, omi
     error: Annotated[str, Meta(max_length=1024)] = ""  #: Error message, shown to operators.
     fence_epoch: Epoch = 0
     """The epoch in the store, if its fence rejected a write."""
+    idle_timeout_s: Annotated[float, Meta(ge=0)] = 0.0
+    """If not 0, a shard that a lookup created is retired when it has had no lookup for this long,
+    and still fails."""
+    new_timeout_s: Annotated[float, Meta(ge=0)] = 0.0
+    """The same, but only for a shard that has never started."""
 
 
 class FailedStopRecord(
@@ -249,6 +256,8 @@ class AcksRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True)
     is_repeat: bool = False  #: Set after `repeat_failed_stops`, so that they are counted only once.
     is_early: bool = False
     """The `idle` shards end before their timeout, for lack of room. It only affects a metric."""
+    only_new: bool = False
+    """Keep the `idle` shards that have had an earlier assignment."""
 
 
 class IdleOfferRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

@@ -32,6 +32,7 @@ from coordinator.core.controller.failures.failed_jobs import plan_job_moves
 from coordinator.core.controller.failures.failed_starts_and_tasks import judge_failures
 from coordinator.core.controller.failures.lost_changes import plan_lost_changes
 from coordinator.core.controller.failures.poison import plan_poison
+from coordinator.core.controller.failures.unasked import plan_unasked
 from coordinator.core.controller.idle_turns import IDLE_S, idle_s
 from coordinator.core.controller.moves.deadlines import (
     next_action_expiry,
@@ -244,6 +245,7 @@ class Controller:
             plan_cut_offs(namespace, soft, now, at_ms)
             or plan_deadlines(namespace, soft, now, at_ms)
             or plan_action_expiry(namespace, at_ms, has_other_work)
+            or plan_unasked(namespace, soft, now, at_ms)
             or plan_poison(namespace, soft, now, at_ms)
             or _plan_owners(namespace, soft, now, at_ms)
             or plan_declined_moves(namespace, soft, now, at_ms)

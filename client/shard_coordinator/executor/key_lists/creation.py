@@ -67,7 +67,7 @@ async def _send_batches(router: Router, remaining: _Remaining) -> None:
     """Send one batch after another. An error stops all senders, because more would fail alike."""
     while not remaining.refused and (batch := list(islice(remaining.unsent, KEYS_MAX))):
         try:
-            remaining.unowned.extend(await _look_up_together(router, batch))
+            remaining.unowned.extend(await look_up_together(router, batch))
         except errors.ShardCoordinatorError as error:
             if proxies.was_not_forwarded(error):
                 remaining.not_forwarded.extend([*batch, *remaining.unsent])
@@ -86,7 +86,7 @@ async def _look_up_singly(router: Router, keys: Iterator[str]) -> dict[str, Exce
     return failures
 
 
-async def _look_up_together(router: Router, keys: list[str]) -> list[str]:
+async def look_up_together(router: Router, keys: list[str]) -> list[str]:
     """Return the keys that have no owner yet."""
     call = replace(calls.owners(router._namespace, keys), is_optional=True)  # noqa: SLF001
     response = await router._connection.send(call, timeout_s=LOOKUP_TIMEOUT_S)  # noqa: SLF001

@@ -132,6 +132,11 @@ class Scope(Generic[M]):
     def _classify(self, member: M, parent: M | None) -> None:
         """Decide whether a new task is a child."""
 
+    @property
+    def has_running_work(self) -> bool:
+        """Whether a task or a pool's call that the run has started is still running."""
+        return bool(self._members or self._thread_calls)
+
     def has_task(self, task: asyncio.Task[Any]) -> bool:
         """Whether the task belongs to the run. Thread-safe."""
         return task in self._members

@@ -246,12 +246,16 @@ class AckSender:
         connection: Connection,
         *,
         incarnation: Callable[[], str],
+        idle_timeout_s: Callable[[str], float | None],
         rng: random.Random,
         on_closed: Callable[[], object],
     ) -> None:
         self._profile: Final = profile
         self._connection: Final = connection
         self._incarnation: Final = incarnation
+        self._idle_timeout_s: Final = idle_timeout_s  # of a key: 0 for none, None if it is kept
+        self.new_timeout_s = 0.0
+        """If not 0, a key that has never started ends after so long without a lookup."""
         self._rng: Final = rng
         self._on_closed: Final = on_closed
         # Holds the latest epoch per shard and outcome, so the assigned shards bound its size. A
@@ -341,17 +345,18 @@ class AckSender:
             incarnation=self._incarnation(),
             released=refs(Outcome.RELEASED),
             prepared=refs(Outcome.PREPARED),
-            failed=[
-                FailedStart(ack.key, ack.epoch, ack.error, ack.fence_epoch)
-                for ack in steps
-                if ack.outcome is Outcome.FAILED
-            ],
+            failed=[self._failed_start(ack) for ack in steps if ack.outcome is Outcome.FAILED],
             failed_stops=failed_stops,
         )
         call = calls.acks(self._profile.namespace, self._profile.name, acks)
         response = await self._connection.once(call, timeout_s=_ACK_TIMEOUT_S)
         if failed_stops and decoded_answer(call, response).repeat_failed_stops:
             self._unrecorded = [*self._unrecorded, *failed_stops][-ACKS_MAX:]
+
+    def _failed_start(self, ack: Acknowledge) -> FailedStart:
+        idle_s = self._idle_timeout_s(ack.key)
+        timeouts_s = () if idle_s is None else (idle_s, self.new_timeout_s)
+        return FailedStart(ack.key, ack.epoch, ack.error, ack.fence_epoch, *timeouts_s)
 
     def _drop(self, batch: list[Acknowledge | FailedStop]) -> None:
         for ack in batch:

@@ -50,12 +50,14 @@ class RetirementReporter:
         runner: ShardRunner,
         *,
         incarnation: Callable[[], str],
+        accepts_unused: Callable[[], bool],
         clock: Callable[[], float],
     ) -> None:
         self._profile: Final = profile
         self._connection: Final = connection
         self._runner: Final = runner
         self._incarnation: Final = incarnation
+        self._accepts_unused: Final = accepts_unused
         self._clock: Final = clock
         self._finished: dict[Shard, float] = {}  # the time of each shard's next report
         # Found by the last sweep and not reported yet, with how long each must have been unused.
@@ -92,9 +94,18 @@ class RetirementReporter:
         return not (shard in self._refused or activity.is_closed or activity.is_kept())
 
     async def end_early(self, shards: Iterable[Shard], count: int) -> bool:
-        """End up to `count` of these idle shards, in their order. Return whether any ends."""
+        """End up to `count` of these idle shards, in their order. Return False for none."""
         batch = dict.fromkeys(self._next_batch(shards)[:count], SHORT_IDLE_S)
-        return bool(await self._end_idle(batch, is_early=True))
+        kept = await self._end_idle(batch, is_early=True)
+        self._refused.update(kept or ())
+        return kept is not None and len(kept) < len(batch)
+
+    async def end_if_new(self, shards: Iterable[Shard], idle_s: float) -> list[Shard]:
+        """End the next of these idle shards in their first assignment. Return those that stay."""
+        if not self._accepts_unused():
+            return []
+        batch = dict.fromkeys(self._next_batch(shards), idle_s)
+        return await self._end_idle(batch, only_new=True) or []
 
     def _sweep_at(self, ttl_s: float) -> float:
         if self._keep is not None:
@@ -170,30 +181,31 @@ class RetirementReporter:
             is_early = candidates[0] in self._early  # a report has shards of only one kind
             candidates = [shard for shard in candidates if (shard in self._early) == is_early]
             idle_s = {shard: self._idle.pop(shard) for shard in candidates}
-            if await self._end_idle(idle_s, is_early=is_early) is None:
+            if (kept := await self._end_idle(idle_s, is_early=is_early)) is None:
                 self._idle.clear()
+            self._refused.update(kept or ())
 
-    async def _end_idle(self, idle_s: Mapping[Shard, float], *, is_early: bool) -> int | None:
-        """Report the shards that are still unused for so long. Return how many end, or None."""
+    async def _end_idle(
+        self, idle_s: Mapping[Shard, float], *, is_early: bool = False, only_new: bool = False
+    ) -> list[Shard] | None:
+        """Report the shards that are still unused for so long. Return the kept ones, or None."""
         batch = [
             shard
             for shard, least_s in idle_s.items()
             if shard.may_act() and shard.activity.close_if_idle(least_s, RELEASE_WAIT_S)
         ]
-        kept = await self._send(batch, is_idle=True, is_early=is_early)
+        kept = await self._send(batch, is_idle=True, is_early=is_early, only_new=only_new)
         for shard in batch:
             if kept is None:
                 shard.activity.reopen()
             elif shard.key in kept:
-                self._refused.add(shard)
                 shard.activity.touch()  # report it again after another TTL
                 shard.activity.reopen()
         if kept is None:
             return None
-        count = sum(shard.key not in kept for shard in batch)
         if is_early:
-            self._log_early_ends(count)
-        return count
+            self._log_early_ends(sum(shard.key not in kept for shard in batch))
+        return [shard for shard in batch if shard.key in kept]
 
     def _log_early_ends(self, count: int) -> None:
         self._early_total += count
@@ -214,24 +226,24 @@ class RetirementReporter:
         return self._runner.stops.with_room(shards, self._reported, now)[:BATCH_MAX]
 
     async def _send(
-        self, batch: list[Shard], *, is_idle: bool, is_early: bool = False
+        self, batch: list[Shard], *, is_idle: bool, is_early: bool = False, only_new: bool = False
     ) -> set[str] | None:
         if not batch:
             return set()
         refs = [EpochRef(shard.key, shard.epoch) for shard in batch]
-        kept = await self.request_end(refs, is_idle=is_idle, is_early=is_early)
+        kept = await self.request_end(refs, is_idle=is_idle, is_early=is_early, only_new=only_new)
         if kept is not None:
             until = self._clock() + RELEASE_WAIT_S
             self._reported |= {shard: until for shard in batch if shard.key not in kept}
         return kept
 
     async def request_end(
-        self, refs: list[EpochRef], *, is_idle: bool, is_early: bool = False
+        self, refs: list[EpochRef], *, is_idle: bool, is_early: bool = False, only_new: bool = False
     ) -> set[str] | None:
         """Report shards. Return the keys that are kept, or None if a retry may succeed."""
         incarnation = self._incarnation()
         if is_idle:
-            acks = Acks(incarnation, idle=refs, is_early=is_early)
+            acks = Acks(incarnation, idle=refs, is_early=is_early, only_new=only_new)
         else:
             acks = Acks(incarnation, finished=refs)
         call = calls.acks(self._profile.namespace, self._profile.name, acks)

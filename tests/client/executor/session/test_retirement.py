@@ -272,3 +272,18 @@ async def test_threads_lose_no_call_to_shards_that_finish(cluster, namespace):
     async with Operator(cluster.endpoints) as operator:
         events = await operator.events(namespace, kinds=["shards_ended"])
     assert {event.cause for event in events.events} == {"finished"}
+
+
+@pytest.mark.parametrize("idle_timeout_s", [20, None])
+async def test_a_key_that_fails_to_start_ends_only_with_an_idle_timeout(idle_timeout_s):
+    async def start(shard):
+        raise FileNotFoundError(shard.key)
+
+    options = {"on_start": start, "on_stop": start, "idle_timeout_s": idle_timeout_s}
+    async with LocalCluster() as cluster, cluster.executor("a", **options):
+        async with cluster.router() as router:
+            await router.lookup("typo")
+        await cluster.advance(60)
+        async with cluster.operator() as operator:
+            events = (await operator.events("test")).events
+    assert ("shard_retired" in [event.kind for event in events]) == bool(idle_timeout_s)
