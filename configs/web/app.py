@@ -14,12 +14,10 @@ from shard_coordinator.asgi import ShardMiddleware
 
 
 async def count(request: Request) -> JSONResponse:
-    """Add one, and respond when the database has the new count."""
+    """Add one. The response waits until the database has the new count."""
     counter = request.state.shard_state
     counter["count"] += 1
-    response = JSONResponse(counter)
-    await request.state.stored.save()
-    return response
+    return JSONResponse(counter)
 
 
 async def login(_request: Request) -> JSONResponse:
