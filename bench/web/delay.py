@@ -23,7 +23,8 @@ class _End(asyncio.Protocol):
         self.transport = transport
 
     def data_received(self, data: bytes) -> None:
-        self.other.transport.write(data)
+        if not self.other.transport.is_closing():
+            self.other.transport.write(data)
 
     def connection_lost(self, _error: Exception | None) -> None:
         self.other.transport.close()

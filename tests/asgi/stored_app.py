@@ -4,6 +4,7 @@
 
 import asyncio
 import os
+import time
 
 from fastapi import BackgroundTasks, FastAPI, Request, WebSocket
 
@@ -27,6 +28,17 @@ def build_app(name):
         if waits:
             await request.state.stored.save()
         return {"key": request.state.stored.key, "count": count, "worker": name}
+
+    @app.get("/k/{key}")
+    async def read(request: Request):
+        return request.state.shard_state
+
+    @app.post("/k/{key}/marks/{mark}")
+    def add_marks(mark: str, request: Request):
+        """Change the value in a thread, in two steps."""
+        request.state.shard_state[f"first {mark}"] = True
+        time.sleep(0.002)
+        request.state.shard_state[f"second {mark}"] = True
 
     @app.post("/k/{key}/in-thread")
     def count_in_thread(request: Request, tasks: BackgroundTasks):
@@ -77,8 +89,12 @@ def build_app(name):
 def create_app():
     """For a web server in another process."""
     app = build_app(os.environ["WORKER"])
-    within_s = float(os.environ.get("SAVE_WITHIN_S", "1"))
-    state = SqlStore(os.environ["STORE_URL"], default={"count": 0}, save_within_s=within_s)
+    state = SqlStore(
+        os.environ["STORE_URL"],
+        default={"count": 0},
+        save_within_s=float(os.environ.get("SAVE_WITHIN_S", "1")),
+        respond_before_save="RESPONDS_FIRST" in os.environ,
+    )
     app.add_middleware(
         ShardMiddleware, namespace="counts", key="/k/{key}", shard_count=4, state=state
     )

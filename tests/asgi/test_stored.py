@@ -190,9 +190,37 @@ async def test_a_deletion_makes_the_keys_websockets_reconnect(workers: WebWorker
     assert (await workers.post_json("/k/x", via="a"))["count"] == 1
 
 
+async def test_concurrent_def_handlers_are_saved_before_their_forwarded_responses(
+    workers: WebWorkers, tmp_path
+):
+    async def add_marks(mark):
+        await workers.post_json(f"/k/x/marks/{mark}", via="ab"[mark % 2])
+        ((text,),) = query(tmp_path / "db", "SELECT value FROM shard_state")
+        assert f'"second {mark}"' in text
+
+    for name in "ab":
+        app, store = build_app(name), SqlStore(tmp_path / "db", timeout_s=120)
+        app.add_middleware(
+            ShardMiddleware, key="/k/{key}", state=store, **workers.join_options(name)
+        )
+        await workers.serve(name, app)
+    await asyncio.gather(*map(add_marks, range(60)))
+
+
+@pytest.mark.parametrize("via", ["a", "b"])
+async def test_a_change_that_cannot_be_saved_gets_the_frameworks_500(
+    workers: WebWorkers, counts, via
+):
+    await start(workers, "a", counts)
+    await workers.post_json("/k/x", via="a")
+    await start(workers, "b", counts)
+    assert await status_of(workers, "/k/x/assign", via=via) == 500
+
+
+@pytest.mark.parametrize("waits", [False, True])
 @pytest.mark.parametrize("is_outermost", [False, True])
 async def test_a_save_that_times_out_gives_503_with_its_cause(
-    workers: WebWorkers, counts, is_outermost
+    workers: WebWorkers, counts, is_outermost, waits
 ):
     app, state = build_app("a"), Stored(counts.load, counts.save, timeout_s=2)
     options = {"key": "/k/{key}", "state": state, **workers.join_options("a")}
@@ -207,7 +235,7 @@ async def test_a_save_that_times_out_gives_503_with_its_cause(
 
     await until(is_loaded)
     counts.is_down = True
-    async with workers.http.post(workers.url("/k/unsaved?waits=1", via="a")) as response:
+    async with workers.http.post(workers.url(f"/k/unsaved?{waits=}", via="a")) as response:
         assert (response.status, "Retry-After" in response.headers) == (503, False)
         assert "may still be saved" in await response.text()
     counts.is_down = False

@@ -31,6 +31,7 @@ pytestmark = [
 
 SHARED_TEMP = tempfile.gettempdir()  # the database server cannot enter that of a test
 OUTAGE_S = float(os.environ.get("OUTAGE_S", "12"))  # above the store's `timeout_s`
+RESPONDS_FIRST = {"RESPONDS_FIRST": "yes"}
 
 
 @pytest.fixture(scope="module")
@@ -120,7 +121,9 @@ def service(servers, dev_node, http, database):
     return Service(servers, dev_node, http, database)
 
 
-async def test_a_crash_loses_no_awaited_change_and_only_the_last_others(service: Service):
+@pytest.mark.parametrize("variables", [{}, RESPONDS_FIRST], ids=["default", "responds-first"])
+async def test_a_crash_loses_no_answered_change(service: Service, variables):
+    """A service that responds first loses the last changes whose save it has not awaited."""
     acknowledged_at = {"awaited": [], "plain": []}
 
     async def send(key):
@@ -129,7 +132,7 @@ async def test_a_crash_loses_no_awaited_change_and_only_the_last_others(service:
             acknowledged_at[key].append(time.monotonic())
             await asyncio.sleep(0.02)
 
-    await service.start("a")
+    await service.start("a", **variables)
     clients = asyncio.gather(*map(send, acknowledged_at), return_exceptions=True)
     await until(lambda: all(acknowledged_at.values()), within_s=60)
     await asyncio.gather(service.start("b"), asyncio.sleep(6))
@@ -139,13 +142,15 @@ async def test_a_crash_loses_no_awaited_change_and_only_the_last_others(service:
     await service.wait_for_new_owner("plain", old)
     kept = {key: await service.count(key, via="b") - 1 for key in acknowledged_at}
     assert kept["awaited"] - len(acknowledged_at["awaited"]) in {0, 1}  # one was in progress
+    if not variables:
+        assert kept["plain"] - len(acknowledged_at["plain"]) in {0, 1}
     lost_s = killed_at - min(acknowledged_at["plain"][kept["plain"] :], default=killed_at)
     print(f"lost the last {lost_s:.2f} s")  # noqa: T201
     assert lost_s < 4  # for a busy machine; the tests on virtual time require 1 s
 
 
 async def test_a_frozen_former_owner_overwrites_nothing(service: Service):
-    await service.start("a", SAVE_WITHIN_S="600")
+    await service.start("a", SAVE_WITHIN_S="600", **RESPONDS_FIRST)
     assert await service.count("x", via="a", waits=True) == 1
     for _ in range(9):
         await service.count("x", via="a")
@@ -167,9 +172,28 @@ async def test_a_frozen_former_owner_overwrites_nothing(service: Service):
     assert service.saved() == {"x": 3}
 
 
+async def test_in_an_outage_with_a_drain_writes_fail_and_reads_go_on(service: Service):
+    await service.start("a")
+    assert await service.count("x", via="a") == 1
+    await service.start("b")
+    old = await service.owner("x")
+    with service.outage():
+        assert await service.count("x", via="b") is None
+        await until(service.has_overdue_change, within_s=60)
+        await service.operator.drain_executor("counts", old, reason="test")
+        for _ in range(10):
+            assert await service.count("x", via="b") is None
+            async with service.http.get(f"{service.servers.urls['b']}/k/x") as response:
+                assert response.status == 200
+            await asyncio.sleep(0.2)
+    await service.wait_for_new_owner("x", old)
+    assert service.saved() == {"x": 2}  # the first failed change was retried
+    assert await service.reports() == ""
+
+
 async def test_a_database_outage_with_a_drain_loses_nothing(service: Service):
     keys = [f"key-{number}" for number in range(8)]
-    await service.start("a")
+    await service.start("a", **RESPONDS_FIRST)
     counts = {key: await service.count(key, via="a", waits=True) for key in keys}
     await service.start("b")
 
@@ -218,7 +242,7 @@ async def test_a_worker_that_ends_during_an_outage_is_reported(service, signal_n
         return (await service.operator.events("counts", kinds=["stop_failed"])).events
 
     with service.outage():
-        assert await service.count("x", via="a") == 2
+        assert await service.count("x", via="a") is None
         await until(service.has_overdue_change, within_s=60)
         assert not await failed_stops()
         service.servers.processes.send_signal("a", signal_number)
