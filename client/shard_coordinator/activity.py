@@ -204,6 +204,7 @@ class Activity:
         "block_done_at",
         "blocks_done",
         "clock",
+        "commands",
         "finished_at",
         "flushes",
         "has_block_failed",
@@ -242,6 +243,8 @@ class Activity:
         self._saves = 0
         self.flushes: Final[dict[object, Callable[[], object]]] = {}
         """For each open store, a function that saves the shard's changes as running work."""
+        self.commands: Final[dict[object, Callable[[], object]]] = {}
+        """For each command without a stop timeout, a function that ends it as running work."""
         self.scope: ShardTaskScope | None = None
         """The current run of the shard's task, if it has one."""
         self.is_kept: Callable[[], bool] = lambda: False

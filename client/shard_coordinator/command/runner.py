@@ -11,6 +11,7 @@ import subprocess
 import sys
 import weakref
 from collections.abc import Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import IO, Any, Final, NamedTuple, TypedDict, Unpack
 
@@ -19,6 +20,7 @@ from shard_coordinator._support.forks import close_in_children
 from shard_coordinator._support.secret_values import HiddenFrames, hidden_environment
 from shard_coordinator._support.user_code.child_processes import kits_own_child, proof_descriptors
 from shard_coordinator.command import exits, messages
+from shard_coordinator.command.ending import MOVE_WAIT_S, CommandEnding
 from shard_coordinator.command.messages import Channel
 from shard_coordinator.errors import LeaseLost
 from shard_coordinator.lease import LeaseState
@@ -26,7 +28,7 @@ from shard_coordinator.shard import Shard
 
 _log: Final = logging.getLogger("shard_coordinator.command")
 
-# Default time between SIGTERM and SIGKILL. It fits within the default `leave_timeout_s`.
+# Default time between SIGTERM and SIGKILL in a required stop. It fits within an exit's time.
 STOP_TIMEOUT_S: Final = 10.0
 _LAUNCHER: Final = Path(__file__).with_name("launch.py")
 # Commands are killed this fraction of the lease before it ends. Stops begin at 10 %.
@@ -36,6 +38,7 @@ _KILL_MARGIN_MAX_S: Final = 0.4
 _CHECK_INTERVAL_MIN_S: Final = 0.01
 _CHECK_INTERVAL_MAX_S: Final = 0.25
 _DEADLINE_PRECISION_S: Final = 0.005
+_MOVE_CHECK_S: Final = 0.05
 # A supervisor that has not ended this long after its deadline is killed.
 _SUPERVISOR_PATIENCE_S: Final = 1.0
 
@@ -54,18 +57,23 @@ class ProcessOptions(TypedDict, total=False):
 
 
 class StopOptions(NamedTuple):
-    """The signal that asks a command to stop, and the time from then until SIGKILL."""
+    """The signal that asks a command to stop, and the user's time from then until SIGKILL."""
 
     signum: signal.Signals
-    timeout_s: float
+    own_timeout_s: float | None
     ends_when_wanted: bool = False
+
+    @property
+    def timeout_s(self) -> float:
+        """The time until SIGKILL. Unless it is the user's own, only a required stop has it."""
+        return STOP_TIMEOUT_S if self.own_timeout_s is None else self.own_timeout_s
 
 
 async def run_command(
     shard: Shard,
     command: Command,
     *,
-    stop_timeout_s: float = STOP_TIMEOUT_S,
+    stop_timeout_s: float | None = None,
     ends_when_wanted: bool = False,
     **options: Unpack[ProcessOptions],
 ) -> None:
@@ -84,7 +92,8 @@ async def run_command(
         shard: The shard that the command works on.
         command: The program and its arguments. No shell is used.
         stop_timeout_s: The time between SIGTERM and SIGKILL, unless the lease ends earlier.
-            Children are signalled after their parents, so a stop can take twice as long.
+            Children are signalled after their parents, so a stop can take twice as long. By
+            default it is 10 s, but a balancing move never kills the command.
         ends_when_wanted: End the command as soon as `shard.is_wanted_elsewhere` is true. A task
             with `stops_itself=True` otherwise lets it finish.
         **options: `env`, `cwd`, `stdout` and `stderr`, as for `subprocess.Popen`.
@@ -98,7 +107,7 @@ async def run_command(
     """
     if isinstance(command, str | bytes) or not command:
         raise ValueError(f"command must be a list such as ['celery', 'beat'], got {command!r}")
-    if not stop_timeout_s > 0.0:
+    if stop_timeout_s is not None and not stop_timeout_s > 0.0:
         raise ValueError(f"stop_timeout_s must be more than 0 seconds, got {stop_timeout_s!r}")
     if subprocess.PIPE in (options.get("stdout"), options.get("stderr")):
         raise ValueError("nothing would read subprocess.PIPE: pass an open file instead")
@@ -125,6 +134,9 @@ async def run_supervised(
         if not run.was_stopped:
             return run.was_outlived
         was_asked = run.was_asked
+        # Either the move's stop follows, or its withdrawal raises the epoch.
+        while run.was_ended_for_move and shard.epoch == run.epoch and _is_owned(shard):  # noqa: ASYNC110
+            await asyncio.sleep(_MOVE_CHECK_S)
 
 
 def _is_owned(shard: Shard) -> bool:
@@ -150,17 +162,22 @@ class _Run:
         self, shard: Shard, command: list[str], stop: StopOptions, options: ProcessOptions
     ) -> None:
         self._shard: Final = shard
-        self._epoch: Final = shard.epoch
+        self.epoch: Final = shard.epoch
         self._command: Final = command
         self._stop_options: Final = stop
         self._reported: dict[str, float] = {}  # the supervisor's latest messages
         self._cpu_s = 0.0
         self._kill_at = self._timer_at = -math.inf
         self._terminated_at = math.inf  # when the stop began
+        self._limited_at = math.inf  # when its timeout did
+        self._has_warned = False
         self.was_stopped = False  # asked to stop before it exited by itself
         self.was_asked = False  # by the request to its task, so it must not start again
+        self.was_ended_for_move = False  # by a balancing move, whose stop has yet to begin
         self._is_abandoned = False  # cancelled twice, so the command gets no more time
         self._readable: Final = asyncio.Event()
+        wake = partial(asyncio.get_running_loop().call_soon_threadsafe, self._readable.set)
+        self._ending: Final = CommandEnding(shard.activity, wake)
         with contextlib.ExitStack() as own_ends, contextlib.ExitStack() as other_ends:
             connection, other = socket.socketpair()
             own_ends.enter_context(connection)
@@ -184,7 +201,7 @@ class _Run:
         variables = {
             "SHARD_NAMESPACE": self._shard.namespace,
             "SHARD_KEY": self._shard.key,
-            "SHARD_EPOCH": str(self._epoch),
+            "SHARD_EPOCH": str(self.epoch),
         }
         with HiddenFrames():
             return subprocess.Popen(  # noqa: S603 - the user's own command
@@ -202,7 +219,9 @@ class _Run:
         """Wait until all processes have ended, even if cancelled. Raises as `run_command` does."""
         loop, descriptor = asyncio.get_running_loop(), self._channel.socket.fileno()
         cancellation: asyncio.CancelledError | None = None
-        with self._own_ends:  # closing them kills whatever is left
+        has_own_timeout = self._stop_options.own_timeout_s is not None
+        ending = contextlib.nullcontext() if has_own_timeout else self._ending
+        with ending, self._own_ends:  # closing them kills whatever is left
             loop.add_reader(descriptor, self._readable.set)
             try:
                 while not self._has_ended():
@@ -211,7 +230,7 @@ class _Run:
                     except asyncio.CancelledError as error:
                         self._is_abandoned = cancellation is not None
                         cancellation = error
-                        self._stop()
+                        self._stop(is_required=True)
                     if self._channel.is_closed:
                         loop.remove_reader(descriptor)
             finally:
@@ -245,19 +264,36 @@ class _Run:
         self._add_load()
         if has_exited:
             return messages.ENDED in self._reported or self._kill_group()
-        shard = self._shard
-        if messages.EXITED in self._reported or not _is_owned(shard):
-            self._stop()
-        elif self._stop_options.ends_when_wanted and shard.is_wanted_elsewhere:
-            self.was_asked = True
-            self._stop()
-        elif shard.epoch != self._epoch and not shard.activity.is_wanted and not self.was_stopped:
-            _log.info("command_restarts shard=%r epoch=%d", shard.key, shard.epoch)
-            self._stop()
+        self._stop_if_due()
+        self._warn_if_slow()
         self._send_deadlines()
         if system_now_s() > self._kill_at + _SUPERVISOR_PATIENCE_S:
             self._supervisor.kill()
         return False
+
+    def _stop_if_due(self) -> None:
+        shard, is_wanted = self._shard, self._shard.activity.is_wanted
+        has_exited_by_itself = messages.EXITED in self._reported and not self.was_stopped
+        if has_exited_by_itself or not _is_owned(shard):
+            self._stop(is_required=True)
+        elif self._stop_options.ends_when_wanted and shard.is_wanted_elsewhere:
+            self.was_asked = True
+            self._stop(is_required=is_wanted)
+        elif self.was_stopped:
+            return
+        elif self._ending.has_begun:
+            self.was_ended_for_move = True
+            self._stop(is_required=False)
+        elif shard.epoch != self.epoch and not is_wanted:
+            _log.info("command_restarts shard=%r epoch=%d", shard.key, shard.epoch)
+            self._stop(is_required=False)
+
+    def _warn_if_slow(self) -> None:
+        is_slow = system_now_s() >= self._terminated_at + MOVE_WAIT_S
+        if is_slow and self._limited_at == math.inf and not self._has_warned:
+            self._has_warned = True
+            hint = "it starts again once it has ended; if it never does, set a stop timeout"
+            _log.warning("command_still_stopping shard=%r hint=%s", self._shard.key, hint)
 
     def _add_load(self) -> None:
         # A measurement is too low if a process ends during it, and the next one makes up for that.
@@ -265,7 +301,12 @@ class _Run:
             self._shard.add_load(cpu_s - self._cpu_s)
             self._cpu_s = cpu_s
 
-    def _stop(self) -> None:
+    def _stop(self, *, is_required: bool) -> None:
+        """Send the stop signal once. Only a required stop or the user's timeout ends in a kill."""
+        if is_required or self._stop_options.own_timeout_s is not None:
+            self._limited_at = min(self._limited_at, system_now_s())
+        else:
+            self._ending.begin()
         if self._terminated_at == math.inf:
             self._terminated_at = system_now_s()
             self.was_stopped = messages.EXITED not in self._reported
@@ -274,8 +315,8 @@ class _Run:
     def _stop_ends_at(self) -> float:
         """Count the timeout from the latest signal, but allow at most two timeouts in all."""
         timeout_s = self._stop_options.timeout_s
-        signalled_at = self._reported.get(messages.SIGNALLED, self._terminated_at)
-        return min(signalled_at, self._terminated_at + timeout_s) + timeout_s
+        signalled_at = max(self._reported.get(messages.SIGNALLED, 0.0), self._limited_at)
+        return min(signalled_at, self._limited_at + timeout_s) + timeout_s
 
     def _send_deadlines(self) -> None:
         now = system_now_s()  # first, so that a pause here cannot make a deadline later

@@ -104,9 +104,8 @@ def _parse_signal(_context: click.Context, _option: click.Parameter, text: str) 
 @click.option(
     "--stop-timeout",
     type=DURATION,
-    default=STOP_TIMEOUT_S,
-    show_default=True,
-    help="Time between that signal and SIGKILL, unless the lease ends earlier.",
+    help="Time between that signal and SIGKILL, unless the lease ends earlier. By default it is"
+    f" {STOP_TIMEOUT_S:g}s, but a balancing move never kills the command.",
 )
 @click.option(
     "--lock-dir",
@@ -129,7 +128,7 @@ def run(
     capacity: float | None,
     prefix_output: bool,
     stop_signal: signal.Signals,
-    stop_timeout: float,
+    stop_timeout: float | None,
     **options: Any,
 ) -> None:
     """Join as an executor, and keep a command running for each shard that it gets.
@@ -157,7 +156,7 @@ def run(
     is_exported = context.get_parameter_source("router_token_file") is ParameterSource.ENVIRONMENT
     if is_exported and not settings.may_send_exported_token:
         options["router_token_file"] = None
-    if stop_timeout <= 0:
+    if stop_timeout is not None and stop_timeout <= 0:
         raise click.UsageError("--stop-timeout must be more than 0 seconds")
     name = name or f"{default_host().partition('.')[0][:50]}-{os.getpid()}"
     service = Service(list(command), StopOptions(stop_signal, stop_timeout), prefix_output)
@@ -175,7 +174,7 @@ def run(
             capacity=capacity or _available_cores(),
             max_concurrent_callbacks=_CONCURRENT_STOPS_MAX,
             # A child can be signalled at the end of its parent's timeout, and has one of its own.
-            leave_timeout_s=max(LEAVE_TIMEOUT_S, 2 * stop_timeout + _LEAVE_MARGIN_S),
+            leave_timeout_s=max(LEAVE_TIMEOUT_S, 2 * service.stop.timeout_s + _LEAVE_MARGIN_S),
             **options,
             **credentials(settings),
         )

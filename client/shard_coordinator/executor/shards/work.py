@@ -195,7 +195,7 @@ class WorkWait:
         if now < self._hold.finished_at:
             return self._wait_for_messages(work, now)
         if not work and has_turn:
-            work = self._flush_if_unhealthy()
+            work = self._flush_if_unhealthy() or self._end_commands()
         if not work:
             return Step.STOP if not has_turn or activity.close_if_no_work() else Step.PAUSE
         step = self._review_work(work, now, has_turn=has_turn)
@@ -218,6 +218,13 @@ class WorkWait:
         work = self._activity.work()
         self._has_flushed = bool(work)
         return work
+
+    def _end_commands(self) -> dict[object, float]:
+        """Ask the shard's commands to end before an optional stop, and return that as work."""
+        if self._required_at == NEVER:
+            for end in list(self._activity.commands.values()):
+                end()
+        return self._activity.work()
 
     def _report_if_long(self, now: float) -> None:
         if not self._is_reported and self.describe(now) is not None:

@@ -1,0 +1,66 @@
+"""Lets a balancing move wait for a command to end, as for other running work.
+
+Only the stop signal tells how long a command needs. A stop that has begun cannot be withdrawn, so
+it would have to kill a slow command. A balancing move therefore sends the signal before its stop
+begins, and the command's end counts as the shard's work. If that takes long, the leader withdraws
+the move, and the command starts again here once it has ended.
+"""
+
+import threading
+from collections.abc import Callable
+from typing import Final, Self
+
+from shard_coordinator.activity import Activity, Use
+
+MOVE_WAIT_S: Final = 60.0  # as for a task that was asked to return
+
+
+class CommandEnding(Use):
+    """The time from a command's stop signal to its end, for as long as nothing requires a stop."""
+
+    may_be_connection = False
+
+    def __init__(self, activity: Activity, on_begin: Callable[[], object]) -> None:
+        """`on_begin` is called in any thread, when the command must get its signal."""
+        self.has_begun = False
+        self._activity: Final = activity
+        self._on_begin: Final = on_begin
+        self._lock: Final = threading.Lock()  # a task in a thread has an event loop of its own
+
+    @property
+    def is_work(self) -> bool:
+        """Whether a move waits for it. A required stop has its own limit for the command."""
+        return not self._activity.is_wanted
+
+    @property
+    def ends_with_stop(self) -> bool:
+        """Whether the stop that cancels the command's task is due."""
+        return self._activity.is_wanted
+
+    @property
+    def may_make_busy(self) -> bool:  # type: ignore[override]
+        """Whether balancing has waited long enough, and chooses another shard."""
+        return self._activity.age_s(self) >= MOVE_WAIT_S
+
+    @property
+    def what(self) -> str:
+        """A short description for operators."""
+        return "a command that was asked to stop"
+
+    def begin(self) -> None:
+        """Ask the command to end, unless it has been asked or has ended."""
+        with self._lock:
+            if not self.has_begun and self in self._activity.commands:
+                self.has_begun = True
+                self._activity.begin(self)
+                self._on_begin()
+
+    def __enter__(self) -> Self:
+        self._activity.commands[self] = self.begin
+        return self
+
+    def __exit__(self, *_error: object) -> None:
+        with self._lock:
+            del self._activity.commands[self]
+            if self.has_begun:
+                self._activity.end(self)
