@@ -57,7 +57,6 @@ async def measure_first_requests(launcher: Servers, sizes: Sizes, samples: Sampl
         for server in servers:
             async with server.connect_clients(CLIENT_COUNT) as clients:
                 _check_counts_unless_bare(server, (await send_batch(clients, keys)).responses)
-            await _wait_for_saves(server, sizes)
         await _time_first_requests(servers, sizes, samples, "First request, later", "late")
 
 
@@ -76,7 +75,6 @@ async def _time_first_requests(
                     latencies_s.append(time.monotonic() - began_at)
             _check_counts_unless_bare(server, responses)
             samples.add(ROW_BY_APP[server.app], column, statistics.median(latencies_s), "s")
-            await _wait_for_saves(server, sizes)
 
 
 async def measure_new_keys(launcher: Servers, sizes: Sizes, samples: Samples) -> None:
@@ -92,19 +90,12 @@ async def measure_new_keys(launcher: Servers, sizes: Sizes, samples: Samples) ->
                     repetition = await send_batch(clients, keys)
                 _check_counts_unless_bare(server, batch.responses + repetition.responses)
                 batch_by_app[server.app] = batch
-                await _wait_for_saves(server, sizes)
             redis_per_s = batch_by_app[REDIS_COUNTER].requests_per_s
             for app, batch in batch_by_app.items():
                 samples.add(ROW_BY_APP[app], "New keys", batch.requests_per_s, "/s")
                 if app is not REDIS_COUNTER:
                     ratio = batch.requests_per_s / redis_per_s
                     samples.add(ROW_BY_APP[app], "Relative to Redis", ratio)
-
-
-async def _wait_for_saves(server: AppServer, sizes: Sizes) -> None:
-    """Keep one application's deferred work out of the next one's turn."""
-    if server.app.key_prefix is not None:
-        await asyncio.sleep(sizes.saves_s)
 
 
 async def send_batch(clients: list[CounterClient], keys: Iterable[str]) -> Batch:

@@ -37,7 +37,7 @@ class Sizes:
     kept_key_count: int = 10_000
     """The keys that the worker of `memory` holds. This is the default `max_keys`."""
     cache_sizes_mib: tuple[int, ...] = (16, 64)
-    """The values of `max_bytes` in `max-bytes`. The last is the default."""
+    """The values of `max_bytes` in `max-bytes`. The first is the default."""
     move_count: int = 100
     """Moves per round of `handoff`, which moves a busy key between two workers."""
 

@@ -2,15 +2,13 @@
 
 It runs under uvicorn with two workers, 256 shards and a local node (`local://`).
 
-- New keys: throughput, in turns with the same counter in Redis. A round is long enough to include
-  the saves, and its last ones end before the next turn.
+- New keys: throughput, in turns with the same counter in Redis. Only ours waits for the disk.
 - Many keys: the workers' memory while the keys pass through. The server then exits at once, and is
   started again.
 
 The run fails if a count is wrong, or if the exit leaves a key unsaved.
 """
 
-import asyncio
 import contextlib
 import time
 from collections.abc import Sequence
@@ -22,7 +20,7 @@ from bench.samples import Samples
 from bench.web.client import CounterClient, require_consecutive_counts
 from bench.web.keys import CLIENT_COUNT, send_batch
 from bench.web.servers import REDIS_COUNTER, STORED_COUNTER, resident_bytes, running_app
-from bench.web.stores import count_saved, wait_until_saved
+from bench.web.stores import count_saved
 from tests.rig.cpu import cpu_s
 from tests.rig.results import print_progress
 from tests.rig.web_servers import Servers, run_servers
@@ -44,13 +42,10 @@ async def measure_new_keys(launcher: Servers, rounds: int, count: int, samples: 
                     pids = {client.worker_pid for client in clients}
                     cpu_before_s = cpu_s(pids)
                     batch = batch_by_app[server.app] = await send_batch(clients, keys)
-                    if server is stored:
-                        await wait_until_saved(stored.store, count * (round_number + 1))
                     cost_s = (cpu_s(pids) - cpu_before_s) / count
                     again = await send_batch(clients, keys[:_CHECKED_KEYS])
                 require_consecutive_counts(batch.responses + again.responses)
                 samples.add("New keys: worker CPU per request", server.app.column, cost_s, "s")
-                await asyncio.sleep(1)  # for the saves of the second requests
             for app, batch in batch_by_app.items():
                 samples.add("New keys", app.column, batch.requests_per_s, "/s")
             ours, theirs = batch_by_app[stored.app], batch_by_app[redis.app]
@@ -69,7 +64,7 @@ async def measure_many_keys(launcher: Servers, count: int, samples: Samples) -> 
                 samples.add(row, COLUMN, sum(map(resident_bytes, pids)) / 1e6, "MB")
         began_at = time.monotonic()
         await launcher.stop(server.name)
-        samples.add("Exit that saves the remaining keys", COLUMN, time.monotonic() - began_at, "s")
+        samples.add("Exit", COLUMN, time.monotonic() - began_at, "s")
         if (saved := count_saved(server.store)) != count:
             raise RuntimeError(f"only {saved} of {count} keys are saved after the exit")
         await server.start(launcher)

@@ -46,9 +46,10 @@ async def save_for_response(uses: list[tuple[Cache, KeyUse[Entry]]]) -> None:
             waits.append((cache, use, entry, waiter, use.delays_snapshots))
             use.calls_awaited += 1
             use.is_responding = True
-        for _, use, entry, _, _ in waits:
+        for cache, use, entry, _, _ in waits:
             entry.uses.stop_delaying(use)
             use.is_changing = False  # only a stream or background tasks are left
+            cache.saver.check_at_once(entry)
         for cache, _, entry, waiter, _ in waits:
             if (error := await waiter) is not None:
                 raise _timeout(cache, entry, "saved") if error is TIMED_OUT else error

@@ -37,6 +37,7 @@ TICK_S: Final = 0.1
 _WRITE_S: Final = 0.1  # the part of `save_within_s` that is left for the write
 _LATE_S: Final = 1.0  # a move waits for a save that has taken so long
 _REPAIR_S: Final = 0.5  # for a running use to remove what cannot be serialised
+_SMALL_BYTES: Final = 8 << 10
 _LOG_INTERVAL_S: Final = 5.0
 _REPORT_INTERVAL_S: Final = 60.0  # per shard
 _RESUMING: Final = (Phase.LIVE, Phase.CHECKING, Phase.DELETING)
@@ -175,6 +176,14 @@ class Saver:
     def request_for_response(self, entry: Entry) -> Waiter:
         """Like `request`, but only if the entry has changed, and between changing uses."""
         return self._add_waiter(self._responses, entry)
+
+    def check_at_once(self, entry: Entry) -> None:
+        """Take a small value's snapshot for its waiters now, without sharing it with later ones.
+
+        If nothing has changed, they need not be suspended, which costs more than the snapshot.
+        """
+        if entry.size <= _SMALL_BYTES and entry not in self.unsaved:
+            self._check_for_waiters(entry)
 
     def _add_waiter(self, waiters: dict[Entry, list[Waiter]], entry: Entry) -> Waiter:
         waiter: Waiter = self._loop.create_future()

@@ -483,7 +483,7 @@ async def host_with_an_unsaved_change_loses_the_database(site):
     key, shard = await site.find_key("w2-0")
     assert await site.call("w2", "POST", f"/count/{key}") == 200
     site.links["w2"].refuse()
-    assert await site.call("w2", "POST", f"/count/{key}") == 200
+    assert await site.call("w2", "POST", f"/count/{key}") == 503  # the change stays in memory
     site.repeat(lambda: site.call("w1", "POST", f"/count/{key}"), every_s=0.5)
     await until(partial(site.has_only, "w2-0", [shard]), WAIT_S)
     await site.wait_for_scrapes(6)
