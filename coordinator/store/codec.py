@@ -25,7 +25,7 @@ from coordinator.core.model.drained import (
     FailureMark,
 )
 from coordinator.core.model.events import Event
-from coordinator.core.model.formats import BASE_FORMAT, FIRST_FORMAT
+from coordinator.core.model.formats import BASE_FORMAT, FIRST_FORMAT, UNSAVED_FORMAT
 from coordinator.core.model.jobs import JOBS_FORMAT, JobRecords
 from coordinator.core.model.load_checkpoint import LoadCheckpoint, SavedLoads
 from coordinator.core.model.ownership_history import OwnershipRecord
@@ -108,6 +108,7 @@ _COMMANDS: Final[dict[str, type[Command]]] = {
     "RecordJobs": commands.RecordJobs,
     "MarkFailures": commands.MarkFailures,
     "MarkBackoffs": commands.MarkBackoffs,
+    "MarkUnsaved": commands.MarkUnsaved,
 }
 """Commands by log tag. Tags are stored, so a tag stays the same when its class is renamed."""
 
@@ -233,7 +234,7 @@ FORMATS: Final = Formats(
     | dict.fromkeys(_FORMAT_2, 2)
     | dict.fromkeys(_FORMAT_3, 3)
     | {commands.RecordJobs: JOBS_FORMAT, commands.MarkFailures: DRAIN_RESULTS_FORMAT}
-    | {commands.MarkBackoffs: FAILED_PARTS_FORMAT},
+    | {commands.MarkBackoffs: FAILED_PARTS_FORMAT, commands.MarkUnsaved: UNSAVED_FORMAT},
     added_fields.newest_format(Command),
     BASE_FORMAT,
 )

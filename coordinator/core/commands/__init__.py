@@ -42,6 +42,7 @@ from coordinator.core.commands.executors import (
     InheritShards,
     JoinExecutor,
     MarkSilent,
+    MarkUnsaved,
     SettleReserved,
     UpdateExecutor,
 )
@@ -130,6 +131,7 @@ __all__ = [
     "MarkFailures",
     "MarkOverdue",
     "MarkSilent",
+    "MarkUnsaved",
     "MoveMember",
     "MoveShard",
     "NamespaceCommand",
@@ -181,6 +183,7 @@ NamespaceCommand = (
     | CloseWindow
     | ReissueEpochs
     | MarkSilent
+    | MarkUnsaved
     | AssignShards
     | StartHandoffs
     | AbortHandoffs

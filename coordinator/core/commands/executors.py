@@ -125,3 +125,11 @@ class MarkSilent:
     namespace: str
     incarnations: tuple[Incarnation, ...]
     silent_s: float
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MarkUnsaved:
+    """Replace `Namespace.unsaved`, so that any leader can report the loss if one of them ends."""
+
+    namespace: str
+    incarnations: tuple[Incarnation, ...]

@@ -30,7 +30,7 @@ from coordinator.core.controller.drains.pace import start_poll_s
 from coordinator.core.controller.failures.cut_offs import plan_cut_offs
 from coordinator.core.controller.failures.failed_jobs import plan_job_moves
 from coordinator.core.controller.failures.failed_starts_and_tasks import judge_failures
-from coordinator.core.controller.failures.lost_changes import plan_lost_changes
+from coordinator.core.controller.failures.lost_changes import plan_lost_changes, plan_unsaved_marks
 from coordinator.core.controller.failures.poison import plan_poison
 from coordinator.core.controller.failures.unasked import plan_unasked
 from coordinator.core.controller.idle_turns import IDLE_S, idle_s
@@ -208,7 +208,9 @@ class Controller:
         planned = self._plan(namespace, soft, now, at_ms) + plan_memory(namespace, soft, now)
         planned = plan_failure_marks(namespace, soft, planned, now, at_ms) + planned
         planned += plan_backoff_marks(namespace, soft, now, at_ms)
-        planned += plan_lost_changes(namespace, soft, at_ms)
+        # Before the removals that cause them, or an election in between would lose the report.
+        planned = plan_lost_changes(namespace, soft, at_ms) + planned
+        planned += plan_unsaved_marks(namespace, soft, now)
         next_wake = now if planned else self._next_wake(namespace, soft, now, at_ms)
         soft.idle_revision = -1 if planned else namespace.revision
         soft.idle_until = min(next_wake, now + idle_s(namespace, soft, len(state.namespaces)))

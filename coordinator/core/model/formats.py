@@ -19,6 +19,8 @@ BASE_FORMAT: Final = 7
 """Every member must read it, and a leader puts it in force. Only newer ones wait for upgrades."""
 STANDBY_FORMAT: Final = 7
 """Lets a restore make a standby, begin drains that have a result, and merge records of jobs."""
+UNSAVED_FORMAT: Final = 8
+"""Tells later leaders which executors have overdue changes."""
 
 
 def since_format(number: int) -> dict[str, int]:

@@ -7,7 +7,7 @@ from typing import Final
 from msgspec import Struct
 
 from coordinator.core.model.drained import FAILED_PARTS_FORMAT, BackoffMark
-from coordinator.core.model.formats import STANDBY_FORMAT, since_format
+from coordinator.core.model.formats import STANDBY_FORMAT, UNSAVED_FORMAT, since_format
 from coordinator.core.model.policy import Policy
 from coordinator.core.model.shard import Cause
 
@@ -217,6 +217,8 @@ class Namespace:
     backoff_marks: tuple[BackoffMark, ...] = field(
         default=(), metadata=since_format(FAILED_PARTS_FORMAT)
     )
+    unsaved: tuple[tuple[str, str], ...] = field(default=(), metadata=since_format(UNSAVED_FORMAT))
+    """The executors and incarnations whose last heartbeat had an overdue change."""
 
     @property
     def standby_epoch(self) -> int:

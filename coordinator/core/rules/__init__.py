@@ -43,6 +43,7 @@ RULES: Final[dict[type[c.NamespaceCommand], Callable[[Transaction, Any], c.Outco
     c.CloseWindow: claims.close_window,
     c.ReissueEpochs: epochs.reissue,
     c.MarkSilent: executors.mark_silent,
+    c.MarkUnsaved: failed_stops.mark_unsaved,
     c.JoinExecutor: executors.join,
     c.UpdateExecutor: executors.update,
     c.InheritShards: executors.inherit,

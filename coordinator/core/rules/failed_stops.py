@@ -1,9 +1,10 @@
 """Records the stops after which a shard's state may be lost."""
 
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from typing import Final
 
-from coordinator.core.commands import Applied, FailedStop, Outcome, RecordFailedStops
+from coordinator.core.commands import Applied, FailedStop, MarkUnsaved, Outcome, RecordFailedStops
 from coordinator.core.model.events import TEXT_CHARS_MAX, Event, EventKind, StopFailure
 from coordinator.core.state.transaction import Transaction
 
@@ -33,6 +34,13 @@ def record(txn: Transaction, command: RecordFailedStops) -> Outcome:
     for stop in singles:
         emit_failed_stop(txn, command.executor, stop, command.at_ms)
     return Applied(count=len(command.stops))
+
+
+def mark_unsaved(txn: Transaction, command: MarkUnsaved) -> Outcome:
+    """Record which incarnations have overdue changes."""
+    unsaved = tuple((one.executor, one.incarnation) for one in command.incarnations)
+    txn.info = replace(txn.base.info, unsaved=unsaved)
+    return Applied()
 
 
 def emit_failed_stop(txn: Transaction, executor: str | None, stop: FailedStop, at_ms: int) -> None:

@@ -23,6 +23,7 @@ from coordinator.core.model.types import (
     Claim,
     CloseCause,
     ExecutorStatus,
+    Incarnation,
     NamespaceKind,
     Placement,
     TargetKind,
@@ -84,6 +85,7 @@ def _scripted_history(state):
     yield from _format_4_history(state)
     yield from _format_6_history(state)
     yield from _format_7_history(state)
+    yield from _format_8_history()
 
 
 def _loss_of_many_shards():
@@ -258,6 +260,13 @@ def _format_7_history(state):
     yield commands.RestoreRecords(
         shards=(), drains=(drain,), cordons=(), jobs=jobs, saved_at_ms=AT_MS, by="", **common
     )
+
+
+def _format_8_history():
+    """The first entry raises the format, so only the second shows the command's own effect."""
+    for executor in "ab":
+        incarnations = (Incarnation(executor, "first"),)
+        yield commands.MarkUnsaved(namespace="parts", incarnations=incarnations)
 
 
 def _record(machine, entries):

@@ -3,7 +3,7 @@
 from itertools import islice
 from typing import Final
 
-from coordinator.core.commands import Command, FailedStop, RecordFailedStops
+from coordinator.core.commands import Command, FailedStop, MarkUnsaved, RecordFailedStops
 from coordinator.core.model.events import StopFailure
 from coordinator.core.rules.failed_stops import SINGLE_EVENTS_MAX
 from coordinator.core.state.namespace import NamespaceState
@@ -11,6 +11,19 @@ from coordinator.core.tracking.soft_state import SoftState
 
 SHARDS_MAX: Final = 1000
 """As many as an executor may report in one request."""
+
+_MARK_INTERVAL_S: Final = 1.0
+
+
+def plan_unsaved_marks(namespace: NamespaceState, soft: SoftState, now: float) -> list[Command]:
+    """Tell later leaders which executors have overdue changes."""
+    unsaved = soft.traffic.unsaved
+    wanted = unsaved.incarnations()
+    is_stored = tuple((one.executor, one.incarnation) for one in wanted) == namespace.info.unsaved
+    if is_stored or now < unsaved.next_marks_at:
+        return []
+    unsaved.next_marks_at = now + _MARK_INTERVAL_S
+    return [MarkUnsaved(namespace=namespace.info.name, incarnations=wanted)]
 
 
 def plan_lost_changes(namespace: NamespaceState, soft: SoftState, at_ms: int) -> list[Command]:

@@ -328,6 +328,8 @@ def close_command(
 
     The shards of an executor that will return are reserved instead.
     """
+    if cause is not CloseCause.LEFT:  # one that leaves reports its own losses
+        soft.traffic.unsaved.record_crash(namespace, record.id, record.incarnation)
     close = _bare_close(namespace, soft, record, cause=cause, now=now, at_ms=at_ms)
     count, is_kept = removal.BATCH_SHARDS, close.reserve_s > 0.0
     (first,) = _place_batches(namespace, soft, fleet, record, count=count, now=now, is_kept=is_kept)

@@ -44,9 +44,9 @@ class _Worker:
 class TrafficTracker:
     """One namespace's workers: the executors whose heartbeats have `traffic`."""
 
-    def __init__(self) -> None:
+    def __init__(self, namespace: NamespaceState) -> None:
         self._workers: dict[str, _Worker] = {}
-        self.unsaved: Final = UnsavedChanges()
+        self.unsaved: Final = UnsavedChanges(namespace)
 
     def record(self, namespace: NamespaceState, heartbeat: Heartbeat) -> None:
         """Replace the executor's report."""

@@ -4,13 +4,17 @@ An executor that is still retrying a save, or still stopping its shards in an ex
 nothing, so it reports no failed stop. If it then ends without deregistering, the leader records the
 failed stops in its place. An exit that runs out of time also ends that way, but has reported its
 shards, which are not recorded again.
+
+A dead executor cannot tell a new leader either. So those with overdue changes are replicated, but
+not their busy shards, which change with each heartbeat. Such a leader reports all of their shards.
 """
 
 from collections.abc import Container, Iterable
+from math import inf
 from typing import Final, NamedTuple
 
 from coordinator.core.commands import FailedStop
-from coordinator.core.model.types import ExecutorStatus
+from coordinator.core.model.types import ExecutorStatus, Incarnation
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.heartbeat import Heartbeat
 
@@ -36,10 +40,21 @@ class _Report(NamedTuple):
 class UnsavedChanges:
     """One namespace's executors whose last heartbeat had an overdue change, or was leaving."""
 
-    def __init__(self) -> None:
+    def __init__(self, namespace: NamespaceState) -> None:
+        """Begin with what an earlier leader knew of the incarnations that are still registered."""
         self._reports: dict[str, _Report] = {}
         self._failed_epochs: dict[str, dict[str, int]] = {}  # by executor and shard
         self._losses: list[Loss] = []
+        self.next_marks_at = -inf
+        for name, incarnation in namespace.info.unsaved:
+            record = namespace.executors.get(name)
+            if record is not None and incarnation in (record.incarnation, record.predecessor):
+                self._reports[name] = _Report(incarnation, OVERDUE_S, ())
+
+    def incarnations(self) -> tuple[Incarnation, ...]:
+        """Return those that have overdue changes, by name."""
+        overdue = sorted((name, r.incarnation) for name, r in self._reports.items() if r.unsaved_s)
+        return tuple(Incarnation(*one) for one in overdue)
 
     def record(self, heartbeat: Heartbeat) -> None:
         """Replace the incarnation's report. That of a predecessor stays until it is closed."""

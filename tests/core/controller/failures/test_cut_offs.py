@@ -146,7 +146,8 @@ def test_a_worker_that_rarely_runs_is_not_cut_off():
 )
 def test_a_report_counts_only_while_its_target_is_running(heartbeats, is_confirmed):
     """`heartbeats` has the time and event loop lag of the target's heartbeats."""
-    namespace, tracker = namespace_of(state_with(executors=2, shards=1)), TrafficTracker()
+    namespace = namespace_of(state_with(executors=2, shards=1))
+    tracker = TrafficTracker(namespace)
     beats = [
         build_heartbeat("e2", received_at=at, traffic=NO_TRAFFIC, process=ProcessSignals(0, lag, 0))
         for at, lag in [(-1, 0), *heartbeats]
