@@ -11,7 +11,7 @@ A key whose generator raises has no owner, so the leader ends it, once no worker
 import asyncio
 import contextlib
 from itertools import islice
-from typing import Final
+from typing import Any, Final
 
 from shard_coordinator import errors
 from shard_coordinator.asgi.exchange import Exchange
@@ -33,11 +33,11 @@ class UnknownKeys:
     """The keys that may end, as far as one worker knows them."""
 
     def __init__(self) -> None:
-        self._scopes: Final[dict[Shard, Scope]] = {}  # of the shards that may still be unknown
+        self._scopes: Final[dict[Shard, Scope[Any]]] = {}  # of the shards that may still be unknown
         self._not_found: Final[dict[Shard, None]] = {}  # those with a request, the oldest first
         self._parked: Final[dict[str, None]] = {}
 
-    def add(self, shard: Shard, scope: Scope) -> None:
+    def add(self, shard: Shard, scope: Scope[Any]) -> None:
         """Follow a shard that has started, with the scope of its generator."""
         self._scopes[shard] = scope
 
