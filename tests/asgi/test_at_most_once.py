@@ -227,7 +227,7 @@ async def test_a_request_that_waited_for_its_key_is_checked_again_before_it_runs
 ):
     """`admit` can wait, and a stop can begin meanwhile."""
 
-    async def refuse_a_few_times(_shard, _scope):
+    async def refuse_a_few_times(*_arguments):
         workers.events.append("refused" if workers.events.count("refused") < 3 else "admitted")
         return workers.events[-1] == "admitted"
 

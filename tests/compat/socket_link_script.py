@@ -9,6 +9,7 @@ import socket
 
 import msgspec
 
+from shard_coordinator.asgi.client_watch import ClientWatch
 from shard_coordinator.asgi.forwarding import ForwardedRequest, forward, portable_scope
 from shard_coordinator.asgi.link import unix
 from shard_coordinator.asgi.link.addresses import WorkerAddress
@@ -121,10 +122,10 @@ async def exchange_messages(name):
         owner_link.say_goodbye()
 
     scope = portable_scope(SCOPE | scope, {})
-    receive, discard_response = client_messages.get, asyncio.Queue().put
+    client, discard_response = ClientWatch(scope, client_messages.get), asyncio.Queue().put
     await asyncio.gather(
         serve(),
-        forward(caller.open_link(), SHARD_KEY, scope, receive, discard_response, first=requests[0]),
+        forward(caller.open_link(), SHARD_KEY, scope, client, discard_response, first=requests[0]),
         caller.wait_closed(),
         owner.wait_closed(),
     )

@@ -17,6 +17,7 @@ from unittest import mock
 import msgspec
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
+from shard_coordinator.asgi.client_watch import ClientWatch
 from shard_coordinator.asgi.forwarding import forward
 from shard_coordinator.asgi.incoming import serve_forwarded
 from shard_coordinator.asgi.link.channels import Kind
@@ -179,27 +180,27 @@ class Worker:
     """Stands in for a worker that owns one shard, and for its parts."""
 
     name, is_connected, switchboard = "owner", True, None
+    slots = file_check = None
+    turns = SimpleNamespace(try_request=lambda _: True)
 
     def __init__(self) -> None:
         self.lifespan = {"state": {"a": 1}}
         self.executor = self.shards = self
-        self.sessions = SimpleNamespace(admit=lambda _: True, requests=self, load=LOAD)
+        requests = SimpleNamespace(serve=functools.partial(self.serve, None))
+        self.sessions = SimpleNamespace(admit=lambda _: True, requests=requests, load=LOAD)
         self.calls = 0
 
     def owned(self, key: object) -> object:
         return key if key == OWNED else None
 
-    async def admit(self, _shard: object, _scope: object) -> bool:
+    async def admit(self, *_arguments: object) -> bool:
         return True
 
-    async def wait_for_turn(self) -> None:
+    async def wait_for_turn(self, *_arguments: object) -> None:
         pass
 
     async def serve(self, _shard: object, app: Any, *arguments: Any) -> None:
         await app(*arguments)
-
-    async def track(self, _scope: object, send: Any, application: Any) -> None:
-        await application(send)
 
     async def app(self, _scope: object, receive: Any, send: Any) -> None:
         self.calls += 1
@@ -257,8 +258,10 @@ def fuzz_caller(data: bytes) -> None:
         peers._links[OWNER_ADDRESS] = asyncio.get_running_loop().create_future()
         peers._links[OWNER_ADDRESS].set_result(link)
         outcomes = asyncio.gather(
-            forward(link, OWNED, dict(HTTP), receive, send, first=None),
-            forward(link, OWNED, dict(WEBSOCKET), receive, send, first=None),
+            forward(link, OWNED, dict(HTTP), ClientWatch(HTTP, receive), send, first=None),
+            forward(
+                link, OWNED, dict(WEBSOCKET), ClientWatch(WEBSOCKET, receive), send, first=None
+            ),
             peers.ask(OWNER_ADDRESS, "caller", Control.LOAD, 3600),
             return_exceptions=True,
         )

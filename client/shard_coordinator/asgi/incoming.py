@@ -1,6 +1,5 @@
 """Serves the requests that other workers forward to this one."""
 
-import asyncio
 import contextlib
 import logging
 from typing import Any, Final, Protocol
@@ -24,7 +23,6 @@ from shard_coordinator.switchboard import Switchboard
 _log: Final = logging.getLogger("shard_coordinator.asgi")
 
 _ARRIVAL_S: Final = 0.25  # how long a forwarded request waits here before its sender tries again
-_WATCH_CLIENT_S: Final = 0.1  # quicker requests are spared the frames that report a disconnect
 _CONTROLS: Final = {control.value: control for control in Control}
 # The frames that end a channel.
 _NOT_HERE: Final = Kind.REJECT, "the shard is not running there"
@@ -55,7 +53,6 @@ async def serve_forwarded(worker: Owner, channel: Channel, payload: Any) -> None
     """Run the application if the request belongs here, and tell the sender how that ended."""
     # The sender retries after `_NOT_HERE`, so that must be replaced before the application runs.
     outcome: tuple[Kind, object] = _NOT_HERE
-    watch: asyncio.TimerHandle | None = None
     try:
         request = ForwardedRequest(channel, payload, worker.lifespan)
         key, scope, shards = request.key, request.scope, worker.shards
@@ -68,14 +65,14 @@ async def serve_forwarded(worker: Owner, channel: Channel, payload: Any) -> None
             is_here = shard is not None and await shards.admit(shard, scope, request.client_left)
             if shard is not None and is_here and _is_wanted(scope):
                 outcome = _EXITED
-                watch = channel.loop.call_later(_WATCH_CLIENT_S, request.watch_client)
+                channel.call_if_slow(request.watch_client)
                 await shards.serve(shard, worker.app, scope, request.receive, request.send)
                 outcome = _DONE
         elif control in (Control.NEW_SESSION, Control.EXISTING_SESSION):
             await shards.wait_for_turn(scope, request.client_left)
             if _is_wanted(scope) and worker.sessions.admit(control):
                 outcome = _EXITED
-                watch = channel.loop.call_later(_WATCH_CLIENT_S, request.watch_client)
+                channel.call_if_slow(request.watch_client)
                 sessions = worker.sessions.requests
                 await sessions.serve(worker.app, scope, request.receive, request.send)
                 outcome = _DONE
@@ -91,9 +88,7 @@ async def serve_forwarded(worker: Owner, channel: Channel, payload: Any) -> None
         if not is_expected and not isinstance(error, ResponseInterrupted):
             _log.exception("forwarded_request_failed executor=%s", worker.name)
     finally:
-        if watch is not None:
-            watch.cancel()
-        channel.on_unwanted = None
+        channel.on_unwanted = channel.on_slow = None
         channel.close(*outcome)
 
 

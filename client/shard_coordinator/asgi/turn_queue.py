@@ -111,7 +111,8 @@ class TurnQueue:
             request.watch = asyncio.create_task(self._watch(request, request.client_left))
 
     def _remove_late(self, request: _Request) -> None:
-        if request not in (queue := self._late.get(request.shard, {})):
+        queue = self._late.get(request.shard)
+        if queue is None or request not in queue:
             return
         del queue[request]
         if not queue:

@@ -19,12 +19,14 @@ import pytest
 import uvloop
 
 from shard_coordinator.asgi.forwarding import forward
+from shard_coordinator.asgi.link import channels as channels_module
 from shard_coordinator.asgi.link import peers, server, unix, wire
 from shard_coordinator.asgi.link.channels import Kind, Link
 from shard_coordinator.asgi.link.health import TICK_S, PeerHealth
 from shard_coordinator.asgi.link.identity import Credentials
 from shard_coordinator.asgi.link.wire import Wire
 from tests.asgi.workers import WebWorkers
+from tests.client.handles import ManualClock
 from tests.waiting import until
 
 on_both_sockets = pytest.mark.parametrize("is_unix", [True, False], ids=["unix", "tls"])
@@ -110,11 +112,10 @@ async def test_only_a_whole_small_response_takes_one_frame(messages, kinds):
 @pytest.mark.parametrize(
     "messages",
     [
-        [START, body_message(b"whole")],
         [START, *[body_message(b"token", more_body=True)] * 3, body_message(b"")],
         [{"type": "websocket.accept"}, *[{"type": "websocket.send", "text": "working"}] * 3],
     ],
-    ids=["whole", "streamed", "socket"],
+    ids=["streamed", "socket"],
 )
 async def test_the_applications_message_has_left_when_its_send_returns(messages):
     batches, channels = [], []
@@ -127,6 +128,21 @@ async def test_the_applications_message_has_left_when_its_send_returns(messages)
             count = len(batches)
             await channel.send(message)
             assert len(batches) == count + (message is not START)
+
+
+async def test_only_a_burst_of_whole_responses_shares_a_batch(monkeypatch):
+    clock, batches, opened, counts = ManualClock(), [], [], []
+    monkeypatch.setattr(channels_module, "time", SimpleNamespace(monotonic=clock))
+    caller = Link(Link(batches.append, lambda channel, _: opened.append(channel)).receive)
+    for _ in range(6):
+        caller.open(None)
+    caller.flush()
+    for channel, pause_s in zip(opened, [0, 0.001, 0.001, 0.01, 0, 0], strict=True):
+        clock.now += pause_s
+        await channel.send(START)
+        await channel.send(body_message(b"whole"))
+        counts.append(len(batches))
+    assert counts == [1, 1, 1, 2, 2, 3]
 
 
 @pytest.mark.parametrize("chunk_bytes", [1, 3, 7, 10_000])

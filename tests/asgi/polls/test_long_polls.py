@@ -237,7 +237,7 @@ async def test_a_forwarders_exit_ends_only_its_own_polls_also_on_a_busy_key(poll
 
 @pytest.mark.long
 async def test_a_poll_whose_forwarder_is_gone_does_not_begin(polls, monkeypatch):
-    async def admit_later(_shard, _scope):
+    async def admit_later(*_arguments):
         return await polls.take()
 
     await polls.start()

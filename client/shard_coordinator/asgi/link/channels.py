@@ -7,7 +7,9 @@ needs a new protocol name in `wire`.
 
 import asyncio
 import enum
+import math
 import sys
+import time
 from collections import deque
 from collections.abc import Callable
 from typing import Any, Final
@@ -20,6 +22,8 @@ from shard_coordinator.asgi.messages import Message, Scope
 
 # Unread bytes per channel and direction, so that a slow client delays only its own request.
 WINDOW_BYTES: Final = 256 * 1024
+_BURST_S: Final = 0.005  # whole responses within this time may share a batch
+_SLOW_CHECK_S: Final = 0.05
 _MESSAGE_BYTES: Final = 512  # added to each message's size, which also bounds empty messages
 
 
@@ -59,6 +63,8 @@ class Channel:
     """On the owner's side: whether the forwarder is gone, or has asked to end this long poll."""
     on_unwanted: Callable[[], object] | None = None
     """Called at each of those two events."""
+    on_slow: Callable[[], object] | None = None
+    """See `call_if_slow`."""
     _window = WINDOW_BYTES
     _consumed = 0
     _start: _Frame | None = None  # the frame of `http.response.start`, until the next message
@@ -68,11 +74,6 @@ class Channel:
         self._number: Final = number
         self._frames: Final[deque[tuple[Kind, Any]]] = deque()
         self._waiters: Final[list[asyncio.Future[None]]] = []
-
-    @property
-    def loop(self) -> asyncio.AbstractEventLoop:
-        """The event loop. Asking asyncio for it takes a system call."""
-        return self._link.loop
 
     async def whole_response(self) -> tuple[Message, bytes] | None:
         """Wait for the first frame. Return its start and body if it is a `RESPONSE`."""
@@ -103,11 +104,12 @@ class Channel:
         """Send an ASGI message once there is room. Raises OSError if the channel is closed.
 
         As ASGI requires, the application's message has left when this returns, because its handler
-        may hold the event loop next. Only the start of a response waits for the body.
+        may hold the event loop next. The start of a response waits for the body, and a burst of
+        whole responses for the end of the iteration.
         """
         start, self._start = self._start, None
         if start is not None and self._complete(start, message):
-            self._link.flush()
+            self._link.flush_response()
             return
         size = _size(message)
         if size > WINDOW_BYTES + _MESSAGE_BYTES and "body" in message:
@@ -138,6 +140,11 @@ class Channel:
         start[1:] = Kind.RESPONSE, (start[2], body)
         self.deliver(Kind.RESPONSE, None)
         return True
+
+    def call_if_slow(self, callback: Callable[[], object]) -> None:
+        """Call back within 0.1 s, unless the channel closes soon."""
+        self.on_slow = callback
+        self._link.check_later(self._number)
 
     def lift_window(self) -> None:
         """Send all further messages without waiting for room."""
@@ -215,6 +222,10 @@ class Link:
         self._on_open: Final = on_open
         self._unsent: list[_Frame] = []
         self._is_flush_due = False
+        self._burst_ends_at = -math.inf
+        self._unchecked: list[int] = []  # channels, for `check_later`
+        self._checked_once: list[int] = []
+        self._slow_check: asyncio.TimerHandle | None = None
         self._opened = 0
 
     def open(self, request: object) -> Channel:
@@ -244,6 +255,31 @@ class Link:
     def can_change(self, frame: _Frame) -> bool:
         """Whether the frame may still become a `RESPONSE`, because it is the last one queued."""
         return bool(self._unsent) and self._unsent[-1] is frame
+
+    def flush_response(self) -> None:
+        """Send a whole response now, unless it is in a burst and others may follow.
+
+        A batch for each one would cost a light request over a tenth more CPU, and so would a
+        suspension in `send`. Work after such a response delays the rest of the burst anyway.
+        """
+        now = time.monotonic()
+        if not self.channels or now >= self._burst_ends_at:
+            self._burst_ends_at = now + _BURST_S
+            self.flush()
+
+    def check_later(self, number: int) -> None:
+        """Call a channel's `on_slow` if it is open at the second check, with one timer for all."""
+        if self._slow_check is None:
+            self._slow_check = self.loop.call_later(_SLOW_CHECK_S, self._check_slow)
+        self._unchecked.append(number)
+
+    def _check_slow(self) -> None:
+        for number in self._checked_once:
+            if (channel := self.channels.get(number)) is not None and channel.on_slow is not None:
+                channel.on_slow()
+        self._checked_once, self._unchecked, self._slow_check = self._unchecked, [], None
+        if self._checked_once:
+            self._slow_check = self.loop.call_later(_SLOW_CHECK_S, self._check_slow)
 
     def _end_iteration(self) -> None:
         self._is_flush_due = False
