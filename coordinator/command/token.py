@@ -6,13 +6,12 @@ those.
 
 import argparse
 import os
+import re
 import sys
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from typing import Any
-
-import tomlkit
+from typing import Any, Final
 
 from coordinator.api.auth.permissions import Role
 from coordinator.api.auth.tokens import (
@@ -27,6 +26,8 @@ from shard_coordinator._support.parsing.values import (
     expand_home,
     normalize_choice,
 )
+
+_TOKENS_HEADER: Final = re.compile(r"""^[ \t]*\[[ \t"']*tokens[ \t"']*\].*\n""", re.MULTILINE)
 
 
 def main(argv: Sequence[str], now: datetime | None = None) -> int:
@@ -155,9 +156,12 @@ def _with_entry(path: str, label: str, line: str) -> str:
     """Return a token file's text with the line under `[tokens]`, or raise `TokenFileError`."""
     if label in read_tokens(path).labels:
         raise TokenFileError((f"{path} already has the label {label!r}; choose another",))
-    document = tomlkit.parse(Path(path).read_text(encoding="utf-8-sig"))
-    document.setdefault("tokens", {}).update(tomlkit.parse(line))
-    text = document.as_string()
+    text = Path(path).read_text(encoding="utf-8-sig").removesuffix("\n") + "\n"
+    # tomlkit would add the entry last, which is below the comment of the next table.
+    if header := _TOKENS_HEADER.search(text):
+        text = f"{text[: header.end()]}{line}\n{text[header.end() :]}"
+    else:
+        text += f"[tokens]\n{line}\n"
     try:
         parse_tokens(text)
     except TokenFileError as error:

@@ -3,6 +3,7 @@
 import shutil
 from collections.abc import Mapping, Sequence
 from pathlib import Path
+from typing import Any
 from urllib.parse import urlsplit
 
 import tomlkit
@@ -70,7 +71,7 @@ def place_node(folder: Path, staging: Path, node: str, host: Host) -> list[str]:
             raise ProvisionError(f"{other} uses {address}; choose another host or port")
     own: dict[str, object] = {
         "node.name": node,
-        "node.peers": peers,
+        f"node.peers.{node}": host.raft,
         "node.raft_bind": f"{host.bind}:{host.port + 1}",
         "api.bind": f"{host.bind}:{host.port}",
         "api.advertised_url": host.url,
@@ -82,7 +83,8 @@ def place_node(folder: Path, staging: Path, node: str, host: Host) -> list[str]:
         for name in ("tokens.toml", "ca.pem", "api-ca.pem"):
             shutil.copy(folder / source / name, staging / node)
     for other in set(nodes) - {node}:
-        listed = {"node.peers": {**_load(folder, other).node.peers, node: host.raft}}
+        _load(folder, other)  # raises if the file is invalid
+        listed = {f"node.peers.{node}": host.raft}
         _write_edited(folder / other / "node.toml", staging / other / "node.toml", listed)
     names = current_names(folder, Path(source, "api.pem"))
     return [name for name in names if name != _api_host(settings)]
@@ -111,14 +113,20 @@ def _write_edited(source: Path, target: Path, values: Mapping[str, object]) -> N
     """Copy a settings file with some values replaced, keeping the operator's other edits."""
     document = tomlkit.parse(source.read_text(encoding="utf-8-sig"))
     for path, value in values.items():
-        section, key = path.split(".")
-        document.setdefault(section, {})[key] = _toml(value)
+        *sections, key = path.split(".", 2)  # a node's name may have dots
+        table: Any = document
+        for section in sections:
+            table = table.setdefault(section, {})
+        if table.get(key) != value:
+            table[key] = value
     target.parent.mkdir(exist_ok=True)
     target.write_text(document.as_string(), encoding="utf-8")
 
 
 def _settings(name: str, hosts: Mapping[str, Host], config_dir: Path, data_dir: Path) -> str:
     host = hosts[name]
+    peers = tomlkit.inline_table()
+    peers.update({peer: other.raft for peer, other in hosts.items()})
     files = {
         "peer_ca": "ca.pem",
         "peer_certificate": f"{name}.pem",
@@ -132,7 +140,7 @@ def _settings(name: str, hosts: Mapping[str, Host], config_dir: Path, data_dir: 
         {
             "node": {
                 "name": name,
-                "peers": _toml({peer: other.raft for peer, other in hosts.items()}),
+                "peers": peers,
                 "raft_bind": f"{host.bind}:{host.port + 1}",
             },
             "api": {"bind": f"{host.bind}:{host.port}", "advertised_url": host.url},
@@ -140,12 +148,3 @@ def _settings(name: str, hosts: Mapping[str, Host], config_dir: Path, data_dir: 
             "security": {key: str(config_dir / file) for key, file in files.items()},
         }
     )
-
-
-def _toml(value: object) -> object:
-    """Keep a table of members on one line."""
-    if not isinstance(value, dict):
-        return value
-    table = tomlkit.inline_table()
-    table.update(value)
-    return table

@@ -152,7 +152,7 @@ def test_settings_in_another_layout_are_edited_and_keep_their_comments(layout):
     before = load_settings(path, {})
     text = f"# ours\n{path.read_text()}"
     if layout == "section":
-        peers = "".join(f'{name} = "{raft}"\n' for name, raft in before.node.peers.items())
+        peers = "".join(f'{name} = "{raft}" # rack 1\n' for name, raft in before.node.peers.items())
         text = re.sub(r"peers = .*\n", "", text) + f"[node.peers]\n{peers}"
     elif layout == "windows":
         text = "\ufeff" + text.replace("\n", "\r\n")
@@ -163,7 +163,7 @@ def test_settings_in_another_layout_are_edited_and_keep_their_comments(layout):
     after = load_settings(path, {})
     assert after.node.peers == {**before.node.peers, "n2": "b.example:7071"}
     assert (after.api, after.security) == (before.api, before.security)
-    assert path.read_text().startswith("# ours\n")
+    assert re.findall("#.*", path.read_text()) == re.findall("#[^\r\n]*", text)
 
 
 def test_a_kubernetes_folder_is_renewed(capsys):

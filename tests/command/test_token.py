@@ -176,7 +176,6 @@ def test_the_entry_is_added_wherever_a_file_has_its_tokens(tmp_path):
     texts = [
         SAMPLE,
         CERTIFICATES,
-        "tokens = {}\n",
         f"# see [tokens]\n[tokens]\n{CERTIFICATES}",
         f"\ufeff[ tokens ]  # ours\n{CERTIFICATES}".replace("\n", "\r\n"),
         f"{CERTIFICATES}[tokens]",
@@ -196,14 +195,21 @@ def test_the_entry_is_added_wherever_a_file_has_its_tokens(tmp_path):
     [
         (SAMPLE.replace('"wall"', "new"), "already has the label"),
         ("[node]\n", "node: unknown"),
+        ("tokens = {}\n", "omit --add-to"),
     ],
-    ids=["label", "other_file"],
+    ids=["label", "other_file", "inline_table"],
 )
 def test_nothing_is_written_if_one_file_cannot_take_the_entry(tmp_path, capsys, text, error):
     with pytest.raises(SystemExit, match="2"):
         add_token(tmp_path, SAMPLE, text)
     assert error in capsys.readouterr().err
     assert [path.read_text() for path in sorted(tmp_path.iterdir())] == [SAMPLE, text]
+
+
+def test_a_comment_stays_above_its_table(tmp_path):
+    commented = f"# for the frontends\n{CERTIFICATES}"
+    assert add_token(tmp_path, f"[tokens]\n{commented}") == 0
+    assert commented in (tmp_path / "0").read_text()
 
 
 def test_a_full_disk_keeps_the_file_and_prints_the_entry(tmp_path, capsys, monkeypatch):

@@ -102,6 +102,8 @@ async def test_piped_keys_are_declared_listed_in_natural_order_and_deleted(shard
     "table",
     [
         "   id   \n--------\n acme\n globex\n(2 rows)\n\n",  # psql
+        "-[ RECORD 1 ]\nid | acme\n",  # psql -x
+        "*************************** 1. row ***************************\nid: acme\n",  # mysql -E
         "id\nacme\n(1 row)\n",  # psql -A
         "+------+\n| id   |\n+------+\n| acme |\n+------+\n",  # mysql -t
         "┌──────┐\n│  id  │\n├──────┤\n│ acme │\n└──────┘\n",  # sqlite3 -box
