@@ -99,10 +99,11 @@ class FileCheck:
         """Return why the worker takes no keys, or nothing."""
         return REFUSAL if self._stage is Stage.REFUSED else ""
 
-    async def wait_for_decision(self) -> None:
-        """Wait until `is_decided`. That takes at most a few seconds."""
+    async def decision(self) -> bool:
+        """Return `allows_keys` once `is_decided`, which takes at most a few seconds."""
         if not self.is_decided:
             await self._decided.wait()
+        return self.allows_keys
 
     async def answer(self, question: Mapping[str, Any]) -> tuple[Kind, object]:
         """Return the frame that answers `Control.HAS_MARK`."""
@@ -134,7 +135,7 @@ class FileCheck:
         """Ask each of the other workers once."""
         # A table that lists this worker also lists all that have joined before it.
         if all(row.address != address for row in self._router.executors().values()):
-            await asyncio.sleep(_POLL_S)
+            await asyncio.sleep(_RETRY_S if self.is_decided else _POLL_S)
             return
         stage, answers = self._stage, dict[str, Answer | None]()
         if others := self._others(address):
