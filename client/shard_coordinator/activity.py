@@ -215,6 +215,7 @@ class Activity:
         "last_worker",
         "on_begin",
         "scope",
+        "waits_for_job",
         "was_requested",
         "was_unlisted",
     )
@@ -251,6 +252,8 @@ class Activity:
         """Whether a list of keys keeps the shard, however long it is idle."""
         self.on_begin: Callable[[], object] = lambda: None
         """Called in the thread of each request, once `requests` includes it."""
+        self.waits_for_job = False
+        """Whether its stop waits for a job's thread, which may go on for any time."""
         self.was_unlisted = False
         """Whether a list of keys finished the shard. If that is refused, its task must go on."""
         self.was_requested = False

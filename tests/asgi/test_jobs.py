@@ -92,16 +92,20 @@ async def test_a_run_succeeds_only_once_its_change_is_saved(workers: WebWorkers)
 class LongJob:
     """A plain job that runs until `may_end`, and a generator that records how it is closed."""
 
-    def __init__(self, *, is_async=False):
+    def __init__(self, *, kind="plain"):
         self.events, self.may_end = [], threading.Event()
 
-        async def in_pool(shard):
-            await asyncio.to_thread(self.compact, shard)
+        async def in_pool(shard, state):
+            await asyncio.to_thread(self.compact, shard, state)
 
-        jobs = jobs_with(in_pool if is_async else self.compact)
+        def without_state(shard):
+            self.compact(shard, None)
+
+        functions = {"plain": self.compact, "to_thread": in_pool, "stateless": without_state}
+        jobs = jobs_with(functions[kind])
         self.options = {"state": self.database, "always": ["x"], "jobs": jobs}
 
-    def compact(self, _shard):
+    def compact(self, _shard, state):  # noqa: ARG002 - jobs take it by this name
         self.events.append("begin")
         self.may_end.wait(60)
         self.events.append("end")
@@ -114,15 +118,39 @@ class LongJob:
             self.events.append("close")
 
 
-@pytest.mark.parametrize("is_async", [False, True], ids=["plain", "to_thread"])
-async def test_a_stop_that_is_out_of_time_saves_after_the_jobs_thread(workers, is_async, caplog):
-    job = LongJob(is_async=is_async)
+@pytest.mark.parametrize("kind", ["plain", "to_thread"])
+async def test_a_stop_that_is_out_of_time_saves_after_the_jobs_thread(workers, kind, caplog):
+    job = LongJob(kind=kind)
     await workers.start("a", finish_timeout_s=0.1, **job.options)
     await until(lambda: job.events)
     await workers.operator.drain_shard(NAMESPACE, "x", reason="test")
     await until(lambda: "stop_waits_for_job" in caplog.text or "close" in job.events)
     job.may_end.set()
     await until(lambda: len(job.events) == 4)
+    assert job.events == ["begin", "end", "save", "close"]
+
+
+async def test_a_job_that_does_not_take_the_state_delays_no_save(workers):
+    job = LongJob(kind="stateless")
+    await workers.start("a", finish_timeout_s=0.1, **job.options)
+    await until(lambda: job.events)
+    await workers.operator.drain_shard(NAMESPACE, "x", reason="test")
+    await until(lambda: "close" in job.events)
+    job.may_end.set()
+    assert job.events[:3] == ["begin", "save", "close"]
+
+
+async def test_a_default_exit_gives_a_jobs_thread_no_overtime(workers):
+    job = LongJob()
+    await workers.start("a", **job.options)
+    await until(lambda: job.events)
+    shard, stops = workers["a"].executor.owned("x"), workers["a"].executor._components.runner.stops
+    exiting = asyncio.create_task(workers.stop("a"))
+    await until(lambda: shard.activity.waits_for_job, within_s=40)
+    is_working = stops.is_working(shard.activity.clock())
+    job.may_end.set()
+    await exiting
+    assert not is_working
     assert job.events == ["begin", "end", "save", "close"]
 
 

@@ -2,9 +2,9 @@
 
 A stop that is out of time cancels the running work and goes on. A thread cannot be cancelled, so
 the generator would close a database in the middle of the job's statement, or save half of its
-change. The stop therefore waits. If the shard's time runs out meanwhile, another worker may own the
-key, and a save could overwrite newer data. The generator then gets an exception at its `yield`, and
-the stop is reported as failed.
+change. The stop therefore waits for the jobs that take `state`; others must not delay a save. If
+the shard's time runs out meanwhile, another worker may own the key, and a save could overwrite
+newer data. The generator then gets an exception at its `yield`, and the stop is reported as failed.
 """
 
 import asyncio
@@ -16,6 +16,7 @@ from typing import Any, Final
 from shard_coordinator.asgi.rejection import OpenState
 from shard_coordinator.errors import LeaseLost
 from shard_coordinator.executor.jobs.attempts import Attempt
+from shard_coordinator.executor.jobs.definitions import Job
 from shard_coordinator.shard import Shard
 
 _log: Final = logging.getLogger(__name__)
@@ -25,17 +26,17 @@ class JobCalls:
     """The calls of job functions in one middleware. A thread's call can outlast its run."""
 
     def __init__(self) -> None:
-        self._calls: Final[dict[object, Shard]] = {}  # any thread changes it
+        self._calls: Final[dict[object, tuple[Shard, Job]]] = {}  # any thread changes it
         self._late_closes: Final[set[asyncio.Task[None]]] = set()
 
-    def counting(self, call: Callable[..., object]) -> Callable[..., object]:
-        """Wrap a job's `call`, so that its shard waits for it."""
+    def counting(self, job: Job) -> Callable[..., object]:
+        """Return a replacement of the job's `call`, for which its shard can wait."""
 
         def counted(shard: Shard, *arguments: object, **inputs: object) -> object:
             token = object()
-            self._calls[token] = shard
+            self._calls[token] = shard, job
             try:
-                return call(shard, *arguments, **inputs)
+                return job.call(shard, *arguments, **inputs)
             finally:
                 del self._calls[token]
                 shard.activity.notify()
@@ -43,7 +44,7 @@ class JobCalls:
         return counted
 
     def closing_after_jobs(self, open_state: OpenState) -> OpenState:
-        """Wrap a generator, so that it goes on from its `yield` only when no job runs."""
+        """Wrap a generator, so that it goes on from its `yield` only when no job has its state."""
 
         @contextlib.asynccontextmanager
         async def open_for_jobs(shard: Shard) -> AsyncIterator[Any]:
@@ -52,18 +53,23 @@ class JobCalls:
                 try:
                     yield state
                 finally:
-                    if self._has_job(shard):
+                    if self._has_job(shard, with_state=True):
                         await self._delay_close(shard, stack)
 
         return open_for_jobs
 
-    async def wait(self, shard: Shard) -> None:
-        """Wait until no job runs for the shard."""
-        await shard.activity.wait_until(lambda: not self._has_job(shard))
+    async def wait(self, shard: Shard, *, with_state: bool = False) -> None:
+        """Wait until no job runs for the shard, or none that takes its state."""
+        shard.activity.waits_for_job = True
+        try:
+            await shard.activity.wait_until(lambda: not self._has_job(shard, with_state=with_state))
+        finally:
+            shard.activity.waits_for_job = False
 
-    def _has_job(self, shard: Shard) -> bool:
-        has_run = any(isinstance(use, Attempt) for use in shard.activity.requests())
-        return has_run or shard in self._calls.copy().values()
+    def _has_job(self, shard: Shard, *, with_state: bool) -> bool:
+        jobs = [use.job for use in shard.activity.requests() if isinstance(use, Attempt)]
+        jobs += (job for one, job in self._calls.copy().values() if one is shard)
+        return any("state" in job.inputs or not with_state for job in jobs)
 
     async def _delay_close(self, shard: Shard, stack: contextlib.AsyncExitStack) -> None:
         _log.warning(
@@ -72,7 +78,7 @@ class JobCalls:
             "let a long job return once `shard.is_wanted_elsewhere` is true",
         )
         try:
-            await self.wait(shard)
+            await self.wait(shard, with_state=True)
         except asyncio.CancelledError:  # the executor ends, but the process may go on
             task = asyncio.create_task(self._close_late(shard, stack.pop_all()))
             self._late_closes.add(task)
@@ -82,7 +88,7 @@ class JobCalls:
             raise _too_late(shard)
 
     async def _close_late(self, shard: Shard, stack: contextlib.AsyncExitStack) -> None:
-        await self.wait(shard)
+        await self.wait(shard, with_state=True)
         with contextlib.suppress(LeaseLost):
             async with stack:
                 raise _too_late(shard)

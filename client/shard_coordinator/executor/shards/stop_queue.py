@@ -62,8 +62,10 @@ class StopQueue:
         return [shard for shard in self._began_at if self._has_hung(shard, now)]
 
     def is_working(self, now: float) -> bool:
-        """Whether a stop is queued, or is in progress and has not hung."""
-        return bool(self._waiting) or len(self.hung(now)) < len(self._began_at)
+        """Whether a stop is queued, or is in progress and neither has hung nor waits for a job."""
+        return bool(self._waiting) or not all(
+            self._has_hung(shard, now) or shard.activity.waits_for_job for shard in self._began_at
+        )
 
     def _has_hung(self, shard: Shard, now: float) -> bool:
         return now - self._began_at[shard] >= self.release_timeout_s and not shard.activity.saves
