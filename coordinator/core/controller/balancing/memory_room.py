@@ -65,6 +65,8 @@ def limit_by_memory(soft: SoftState, inputs: PlanInputs) -> PlanInputs:
     for pool in by_pool(inputs.executors).values():
         for executor, room, loading in _rooms(soft, pool, inputs.holdings):
             name = executor.name
+            if room - loading > inputs.options.budget:
+                continue  # no plan has so many moves
             if room == 0:
                 changed[name] = replace(executor, is_open=False, lacks_memory=True)
                 continue

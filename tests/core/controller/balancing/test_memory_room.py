@@ -117,3 +117,15 @@ def test_a_new_executor_is_filled_in_steps_as_its_shards_settle(policy, load):
     world.run_for(seconds=20)
     assert len(world.keys_owned_by("e4")) == 3
     assert world.new_owners_since(world.now - 40) == {"e4"}
+
+
+def test_executors_with_plenty_of_room_are_balanced_like_those_without_a_limit():
+    changes = []
+    for memory in (None, MemorySignals(LIMIT, used=110, of_shards=10, settled=10)):
+        world = World(executors=3, shards=30).run_until_settled()
+        world.add_executor("e4")
+        for name in world.executors:
+            report(world, name, memory)
+        changes.append(world.run_for(seconds=30).owner_changes)
+        assert len(world.keys_owned_by("e4")) >= 7
+    assert changes[0] == changes[1]
