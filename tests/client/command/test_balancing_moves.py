@@ -85,6 +85,7 @@ def fleet(cluster, operator, namespace, tmp_path):
 async def test_the_next_owner_starts_once_the_job_has_finished(fleet, options):
     async with fleet.moving(**options):
         await asyncio.sleep(2)
+        assert "b runs" not in fleet.log()
         fleet.finish_jobs()
         await until(lambda: "b runs" in fleet.log())
         assert fleet.log()[2:] == ["a asked", "a finished", "b runs"]
