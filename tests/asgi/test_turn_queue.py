@@ -73,6 +73,32 @@ async def test_a_request_whose_client_has_left_never_runs(workers: WebWorkers, v
     assert not queue._late_bytes
 
 
+async def test_a_watched_request_whose_client_leaves_during_a_move_never_runs(workers: WebWorkers):
+    may_stop = asyncio.Event()
+
+    async def state(_shard):
+        yield
+        workers.events.append("stopping")
+        await may_stop.wait()
+
+    await start_both(workers, state=state)
+    with no_turns(workers["a"]) as queue:
+        request = post(workers, BODIES["small"], "a")
+        await until(lambda: queue._late_count)
+        await workers.begin_handoff("x", to="b")
+        await workers.wait_for_event("stopping")
+    await until(lambda: not queue._late_count)
+    request.cancel()
+    server = workers._servers["a"].server.server_state
+    try:
+        await until(lambda: not server.tasks)
+    finally:
+        may_stop.set()
+    assert await workers.who_serves("/k/x", via="a") == "b"
+    assert "digest called" not in workers.events
+    assert not workers["a"].counts.errors
+
+
 @each_entry
 @pytest.mark.parametrize("event", ["turn comes", "key moves"])
 async def test_watched_requests_arrive_whole(workers: WebWorkers, via, event):

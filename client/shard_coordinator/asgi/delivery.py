@@ -16,7 +16,7 @@ from shard_coordinator import errors, proxies
 from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator._support.log_throttle import LogThrottle
 from shard_coordinator._support.parsing.keys import is_valid_key
-from shard_coordinator.asgi.client_watch import ClientLeft, ClientWatch, has_small_body
+from shard_coordinator.asgi.client_watch import ClientWatch, has_small_body
 from shard_coordinator.asgi.forwarding import (
     OwnerError,
     OwnerLostError,
@@ -24,6 +24,7 @@ from shard_coordinator.asgi.forwarding import (
     forward,
     portable_scope,
 )
+from shard_coordinator.asgi.keys import ClientLeftError
 from shard_coordinator.asgi.link.channels import Link
 from shard_coordinator.asgi.messages import SERVER_PATH, App, Receive, Scope, Send, prepend
 from shard_coordinator.asgi.polls import is_long_poll
@@ -70,7 +71,7 @@ class Delivery:
         self._app: Final = app
         self._timeout_s: Final = timeout_s
         self._is_in_litestar: Final = is_in_litestar
-        self._has_checked_order = is_in_litestar
+        self._has_checked_order = False
         self._waiting = 0
         self._looked_up: Final[set[str]] = set()
         self._log_throttle: Final = LogThrottle(_LOG_INTERVAL_S)
@@ -104,11 +105,7 @@ class Delivery:
     ) -> None:
         """Deliver a request that cannot run here at present."""
         receive = client.receive
-        portable = portable_scope(scope, worker.lifespan)
-        if self._is_in_litestar:
-            portable["path"] = scope[SERVER_PATH]
-        if not self._has_checked_order:
-            self._check_order(scope, portable, worker.lifespan)
+        portable = self._scope_for_owner(scope, worker.lifespan)
         # A small body goes with the request, which saves a round trip between the workers.
         first = await receive() if has_small_body(scope) else None
         set_limit = limit_setter(scope, receive, send) if SENDER_LIMIT in portable else None
@@ -138,7 +135,10 @@ class Delivery:
                     worker.counts.forwarded += 1
                     return
             _check_test_has_coordinator(worker, scope)
-            destination = await self._retry(worker, key, scope, forward_on_link, client.client_left)
+            destination = await self._retry(worker, key, scope, forward_on_link, client)
+        except ClientLeftError:
+            await refuse(self._app, scope, send)
+            return
         except (OwnerError, OwnerLostError) as error:
             worker.counts.forwarded += 1
             await self._report_failed_owner(worker, scope, send, error)
@@ -183,7 +183,7 @@ class Delivery:
         key: str | SessionId,
         scope: Scope,
         forward_on_link: Callable[[Link, str], Awaitable[None]],
-        client_left: ClientLeft,
+        client: ClientWatch,
     ) -> Shard | Destination:
         """Forward the request, or return its shard (for a session, `HERE`) once it can run here."""
         if isinstance(key, str) and not is_valid_key(key):
@@ -206,7 +206,7 @@ class Delivery:
                 try:
                     if isinstance(key, SessionId):
                         return await worker.sessions.deliver(key, forward_to_address)
-                    return await self._attempt(worker, key, scope, forward_to_address, client_left)
+                    return await self._attempt(worker, key, scope, forward_to_address, client)
                 except errors.ShardCoordinatorError as error:
                     if not proxies.is_transient(error):
                         raise
@@ -259,12 +259,14 @@ class Delivery:
         key: str,
         scope: Scope,
         forward_to_address: Forward,
-        client_left: ClientLeft,
+        client: ClientWatch,
     ) -> Shard | Destination:
         """Return the shard if it runs here. Otherwise forward the request, and return `FORWARDED`.
 
         Raises `Unavailable` if the shard runs nowhere yet, so that `_retry` can try again.
         """
+        if client.has_left:
+            raise ClientLeftError
         if worker.router.is_parked(key):
             worker.shards.unknown.record_parked(key)
             raise errors.ShardParked("the shard is parked")
@@ -288,9 +290,17 @@ class Delivery:
         )
         if shard is None:
             return Destination.FORWARDED
-        if not await worker.shards.admit(shard, scope, client_left):
+        if not await worker.shards.admit(shard, scope, client.client_left):
             raise errors.Unassigned("the shard stopped before the request could begin")
         return shard
+
+    def _scope_for_owner(self, scope: Scope, lifespan: Scope) -> Scope:
+        portable = portable_scope(scope, lifespan)
+        if self._is_in_litestar:
+            portable["path"] = scope[SERVER_PATH]
+        elif not self._has_checked_order:
+            self._check_order(scope, portable, lifespan)
+        return portable
 
     def _check_order(self, scope: Scope, portable: Scope, lifespan: Scope) -> None:
         self._has_checked_order = True

@@ -36,7 +36,7 @@ class BodyTooLargeError(Exception):
 
 
 class ClientLeftError(Exception):
-    """The client disconnected while a key function was reading its body."""
+    """The client disconnected before the application could get its request."""
 
 
 class Request:
