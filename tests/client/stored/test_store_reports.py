@@ -96,9 +96,9 @@ async def test_an_empty_executor_takes_the_shards_of_one_without_its_database(tm
 class Outage:
     """Executor "a", whose shards each make one change once their database has failed."""
 
-    def __init__(self, cluster, monkeypatch, store_of, *, catches=False):
+    def __init__(self, cluster, monkeypatch, store_of, *, catches=False, **options):
         self.operator, self.is_down, self.stores = cluster.operator(), False, {}
-        self.executor = Executor(cluster.endpoints, namespace="test", name="a", host="a")
+        self.executor = Executor(cluster.endpoints, namespace="test", name="a", host="a", **options)
         run_call = pool.Pool.run
 
         async def run_unless_down(*args):
@@ -176,7 +176,7 @@ async def test_a_save_that_is_given_up_is_a_failed_stop(tmp_path, monkeypatch, e
 async def test_an_exit_that_loses_changes_names_a_key_and_the_error_once(tmp_path, monkeypatch):
     store = SqlStore(tmp_path / "db")
     async with LocalCluster(shard_count=3) as cluster:
-        outage = Outage(cluster, monkeypatch, lambda _key: store)
+        outage = Outage(cluster, monkeypatch, lambda _key: store, leave_timeout_s=25)
         async with outage.executor:
             await cluster.settle()
             await outage.begin()
@@ -185,6 +185,19 @@ async def test_an_exit_that_loses_changes_names_a_key_and_the_error_once(tmp_pat
             (key, "unfinished", f"key '{key}' is not saved: ConnectionError: the database is away")
             for key in "012"
         ]
+
+
+async def test_an_exit_without_a_limit_outlasts_an_outage_of_a_minute(tmp_path, monkeypatch):
+    store = SqlStore(tmp_path / "db")
+    async with LocalCluster(shard_count=3) as cluster:
+        outage = Outage(cluster, monkeypatch, lambda _key: store)
+        async with outage.executor:
+            await cluster.settle()
+            await outage.begin()
+            asyncio.get_running_loop().call_later(60, setattr, outage, "is_down", False)
+        assert not outage.is_down
+        await asyncio.sleep(60)
+        assert await outage.failed_stops() == []
 
 
 async def test_changes_that_a_failed_task_loses_are_a_failed_stop(tmp_path, monkeypatch):

@@ -20,7 +20,7 @@ import random
 
 import pytest
 
-from shard_coordinator import Misdirected, Operator, RateLimited, blocking
+from shard_coordinator import LeaseLost, Misdirected, Operator, RateLimited, blocking
 from shard_coordinator.executor.session.retirement import FINISH_GRACE_S
 from shard_coordinator.testing import LocalCluster
 from shard_coordinator.transfer.records import ShardRecord
@@ -120,10 +120,12 @@ async def test_a_finished_shard_completes_its_requests_and_admits_no_more():
 async def test_an_endless_stream_does_not_keep_a_finished_shard():
     async with two_processes() as (cluster, service, a, _):
         await a.send_request("job")
-        with service.running_shards["job"].in_use():
-            service.running_shards["job"].finish()
-            # The open `in_use` block delays the retirement by at most `FINISH_GRACE_S`.
-            await cluster.until(lambda: not cluster.owners(), within_s=FINISH_GRACE_S + 1)
+        shard = service.running_shards["job"]
+        # The block delays the retirement by `FINISH_GRACE_S`, and then the stop by 5 s.
+        with contextlib.suppress(LeaseLost), shard.in_use():
+            shard.finish()
+            await asyncio.sleep(FINISH_GRACE_S + 6)
+        await cluster.until(lambda: not cluster.owners(), within_s=1)
 
 
 async def test_a_shard_can_finish_during_its_start():
