@@ -4,11 +4,12 @@ import asyncio
 import contextlib
 import threading
 
+import litestar
 import pytest
 from fastapi import BackgroundTasks, FastAPI, Request, Response
 from fastapi.responses import RedirectResponse, StreamingResponse
 
-from shard_coordinator import Executor, LoadRecorder, Stored
+from shard_coordinator import Executor, LoadRecorder, Stored, shard_for
 from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator.asgi.exchange import LONG_POLL
 from shard_coordinator.asgi.local import LocalShards
@@ -405,3 +406,61 @@ async def test_a_stop_lets_a_response_wait_for_its_save(service, event, is_poll)
         reply = await request
         await service.cluster.until(lambda: not service.shards.running())
     assert (reply.status, reply.saved[0]) == (200, {"k": 1})
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("write_s", [0.02, 0.6, 1.5])
+async def test_writes_that_wait_for_slow_saves_do_not_keep_a_new_worker_empty(write_s):
+    """The saves of a worker queue up, so adding one is the remedy."""
+    database, statuses, workers = Database(), [], []
+    database.delay_s = write_s
+
+    async def start(name):
+        store = Stored(database.load, database.save, concurrency=8)
+        shards = LocalShards(keys := StoredKeys(store, str, 6, ()), 1, LoadRecorder())
+        await stack.enter_async_context(keys.watching())
+        executor = Executor(cluster.endpoints, namespace="test", name=name, finish_timeout_s=300)
+        executor._components.add_move_wait(keys.move_wait_s)
+        executor.shard(shards.run_shard)
+        workers.append((await stack.enter_async_context(executor), shards))
+
+    async def app(scope, receive, send):
+        scope["state"]["shard_state"]["count"] += 1
+        await Response()(scope, receive, send)
+
+    async def record(message):
+        statuses.extend([message["status"]] if "status" in message else [])
+
+    async def write(key):
+        scope = {"type": "http", "method": "POST", "path": "/", "headers": [], STORED_KEY: key}
+        while True:
+            for executor, shards in workers:
+                shard = executor.owned(shard_for(key, 6))
+                if shard is not None and await shards.admit(shard, scope):
+                    return await shards.serve(shard, app, scope, None, record)
+            await asyncio.sleep(0.1)
+
+    cluster = LocalCluster(shard_count=6, policy={"balancer": {"mode": "on"}})
+    async with cluster, contextlib.AsyncExitStack() as stack:
+        await start("a")
+        async with asyncio.TaskGroup() as writes:
+            for number in range(1500):
+                writes.create_task(write(f"k{number % 18}"))
+                await asyncio.sleep(0.1)
+                if number == 200:
+                    await start("b")
+            assert len(workers[1][1].running()) >= 2
+    assert (set(statuses), sum(database.counts().values())) == ({200}, 1500)
+
+
+@pytest.mark.parametrize("is_edited", [False, True])
+async def test_litestar_passes_on_the_wait_and_its_failure(service, is_edited):
+    @litestar.post("/")
+    async def count(request: litestar.Request) -> str:
+        request.state.shard_state["count"] += 1
+        return "ok"
+
+    service.database.edited |= {"k"} if is_edited else set()
+    reply = await service.call_app(litestar.Litestar([count], logging_config=None))
+    expected = (503, {}) if is_edited else (201, {"k": 1})
+    assert (reply.status, reply.saved[0], reply.error) == (*expected, None)

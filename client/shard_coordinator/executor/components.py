@@ -117,12 +117,17 @@ class Components:
 
     def connect_request_slots(self, slots: RequestSlots, move_wait_s: Callable[[], float]) -> None:
         """Report the slots of a web worker, and let its moves wait longer while it has a queue."""
-        monitor, stops = self.heartbeats.monitor, self.runner.stops
+        monitor = self.heartbeats.monitor
         monitor.request_slots, slots.on_change = slots, self.heartbeats.send_now
         if monitor.recorded is not None:
             monitor.recorded.slots = slots
+        self.add_move_wait(move_wait_s)
+
+    def add_move_wait(self, move_wait_s: Callable[[], float]) -> None:
+        """Let a move hold new requests for as long as this function says, or an earlier one."""
+        waits, stops, earlier = self.runner.waits, self.runner.stops, self.runner.waits.move_wait_s
         # Heartbeats do not report that wait, so it counts toward the time for the release.
-        self.runner.waits.move_wait_s = lambda: min(move_wait_s(), stops.release_timeout_s / 3)
+        waits.move_wait_s = lambda: max(earlier(), min(move_wait_s(), stops.release_timeout_s / 3))
 
     def end_messages_at(self, at: float) -> None:
         """Let no WebSocket's message delay a stop beyond that time."""

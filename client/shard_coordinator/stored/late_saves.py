@@ -1,9 +1,14 @@
 """Makes a move wait for the saves of its shard that are failing or slow."""
 
+import asyncio
 import math
 from typing import Final
 
 from shard_coordinator.activity import Activity, Use
+
+_SLOW_S: Final = 0.4  # a response may wait for two writes, and counts as long work after a second
+_STALLED_S: Final = 5.0  # no move may hold requests for two such writes
+_REMEMBER_S: Final = 10.0
 
 _PROOF_S: Final = 1.0  # for how long a late save that has succeeded shows that the store works
 
@@ -73,3 +78,29 @@ class LateSaves(Use):
         if self._is_counted:
             self._is_counted = False
             self._activity.end(self)
+
+
+class SlowWrites:
+    """How long the awaited writes of a cache have recently taken, if that was long.
+
+    The requests that wait for them are running work, and a busy key always has one. Balancing would
+    then move no key of a worker whose saves queue up. So a move may hold new requests for longer.
+    """
+
+    def __init__(self) -> None:
+        self._loop: Final = asyncio.get_running_loop()
+        self._longest_s, self._expires_at = 0.0, -math.inf
+
+    def record(self, unsaved_since: float) -> None:
+        """Record that the store has confirmed an awaited write at its first attempt."""
+        now = self._loop.time()
+        duration_s = now - unsaved_since
+        is_half_expired = now >= self._expires_at - _REMEMBER_S / 2
+        if _SLOW_S <= duration_s <= _STALLED_S and (
+            is_half_expired or duration_s > self._longest_s
+        ):
+            self._longest_s, self._expires_at = duration_s, now + _REMEMBER_S
+
+    def move_wait_s(self) -> float:
+        """Return the time for a running write, for the next one, and a margin."""
+        return 3 * self._longest_s if self._loop.time() < self._expires_at else 0.0

@@ -28,6 +28,7 @@ from shard_coordinator.stored.backends import Backend, Limits, UnsavableError
 from shard_coordinator.stored.deadlines import Deadlines, Waiter
 from shard_coordinator.stored.entries import DELETION, Entry, OpenShard, Phase
 from shard_coordinator.stored.health import HealthTracker
+from shard_coordinator.stored.late_saves import SlowWrites
 from shard_coordinator.stored.uses import PAUSE_S
 from shard_coordinator.stored.write_queue import WriteQueue
 
@@ -57,6 +58,7 @@ class Saver:
     ) -> None:
         self.queue: Final = WriteQueue(backend.abilities, self._write)
         self.deadlines: Final = Deadlines(limits.timeout_s)
+        self.slow_writes: Final = SlowWrites()
         self.is_age_reported = False
         """Whether heartbeats have the age of the oldest unsaved change."""
         self._backend: Final = backend
@@ -369,6 +371,8 @@ class Saver:
         return entry.phase is not Phase.ENDED
 
     def _confirm(self, entry: Entry) -> None:
+        if entry in self._await_write and entry in self.unsaved and entry.error is None:
+            self.slow_writes.record(self.unsaved[entry])
         entry.confirm_write()
         self._abandoned.discard(entry)
         self._mark_saved(entry)

@@ -246,6 +246,6 @@ async def test_a_worker_that_ends_during_an_outage_is_reported(service, signal_n
         await until(service.has_overdue_change, within_s=60)
         assert not await failed_stops()
         service.servers.processes.send_signal("a", signal_number)
-        await until(failed_stops, within_s=90)
+        await until(failed_stops, within_s=180)  # an exit retries for two minutes
         assert shard_for("x", 4) in {event.shard for event in await failed_stops()}
         assert report in await service.reports()
