@@ -46,6 +46,7 @@ SAMPLES: dict[str, list[Call[Any]]] = {
         )
     ],
     "assignments": [calls.assignments(NS, "e", "i", after="c:1", wait_s=30.0)],
+    "offer_idle": [calls.offer_idle("jobs", "e1", protocol.IdleOffer("i1", 1, [2.5]))],
     "jobs": [
         calls.jobs(
             NS,
