@@ -133,8 +133,8 @@ class Turns:
     def __init__(self) -> None:
         self.has_new_request = False
         """Set for each request from the server, which prolongs a gap."""
-        self.upload_waited_at = -math.inf
-        """When the backlog of a WebSocket's upload last waited here, on the lease clock."""
+        self.backlog_seen_at = -math.inf
+        """When a WebSocket last worked through a backlog, on the lease clock."""
         self._accounts: Final[dict[Shard | None, _Account]] = {}  # of the running shards
         self._unmeasured: Final = _Account()
         self._unmeasured.deposit_s = 0.0

@@ -160,6 +160,7 @@ async def test_a_ticker_gets_no_error_and_cuts_no_clean_up(starter):
         await asyncio.sleep(1)
         await rooms.stop()
         assert rooms.log == [*["left"] * 5, "saved"]
+        await asyncio.sleep(1)  # an error would wait for the stop code
         assert not rooms.tasks[0].done()
 
 
@@ -254,11 +255,9 @@ async def test_an_outbox_keeps_its_items_if_the_handler_is_not_receiving(event, 
     sends, removed = [], []
 
     async def deliver():
-        while True:
-            await asyncio.sleep(0.02)
-            with contextlib.suppress(OSError):
-                await sends[0]({"type": "websocket.send", "text": "item"})
-                removed.append("item")
+        with contextlib.suppress(OSError):
+            await sends[0]({"type": "websocket.send", "text": "item"})
+            removed.append("item")
 
     async def device(_scope, receive, send):  # Starlette would itself fail all sends after one
         await receive()
@@ -273,7 +272,8 @@ async def test_an_outbox_keeps_its_items_if_the_handler_is_not_receiving(event, 
 
     async with open_rooms() as rooms:
         client = rooms.connect(type("Device", (), {"as_asgi": lambda: device}))
-        rooms.tasks.append(asyncio.create_task(deliver()))
+        await asyncio.sleep(0.02)
+        rooms.repeat(0.02, lambda: rooms.tasks.append(asyncio.create_task(deliver())))
         await asyncio.sleep(1)
         await rooms.stop(event)
         assert client.received.count("item") == len(removed) > 0

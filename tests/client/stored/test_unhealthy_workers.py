@@ -84,6 +84,21 @@ async def test_a_change_just_before_the_move_is_not_lost(options):
             assert [key for key in keys if a.database.values[key]["count"] == 2] == changed
 
 
+async def test_with_a_health_check_a_move_waits_minutes_for_failing_saves():
+    async with LocalCluster(shard_count=1) as cluster:
+        a, b = Worker(cluster, "a"), Worker(cluster, "b")
+        async with a.executor, b.executor:
+            await cluster.place({"0": "a"})
+            a.database.refused = {"0"}
+            await a.add("0")
+            await asyncio.sleep(3)
+            await cluster.operator().move_shard("test", "0", "b", reason="test")
+            await asyncio.sleep(200)  # longer than a stop retries its saves
+            a.database.refused = set()
+            await cluster.until(b.executor.running)
+            assert a.database.values == {"0": {"count": 1}}
+
+
 @pytest.mark.parametrize("save_s", [0.01, 0.5, 2])
 async def test_a_key_that_keeps_changing_leaves_promptly_if_its_store_works(save_s):
     async with LocalCluster(shard_count=1) as cluster:

@@ -242,7 +242,7 @@ class SocketExchange(Exchange, Socket):
     def _note_backlog(self) -> None:
         """Keep an exiting server going, because it would drop the messages that it has queued."""
         if self._backlog.unread and self._turns is not None:
-            self._turns.upload_waited_at = lease_now_s()
+            self._turns.backlog_seen_at = lease_now_s()
 
     @property
     def _is_next_from_backlog(self) -> bool:
