@@ -77,6 +77,7 @@ REQUESTS: list[tuple[Record, Record]] = [
     (protocol.Failures, reports.TaskFailures),
     (traffic.Traffic, reports.TrafficReport),
     (protocol.KeyListReport, reports.KeyListRecord),
+    (protocol.MemorySignals, reports.MemorySignals),
     (protocol.HealthReport, reports.HealthReport),
     (protocol.Heartbeat, data_plane.HeartbeatRequest),
     (protocol.EpochRef, data_plane.ClaimRecord),
@@ -84,6 +85,7 @@ REQUESTS: list[tuple[Record, Record]] = [
     (protocol.FailedStop, data_plane.FailedStopRecord),
     (protocol.Acks, data_plane.AcksRequest),
     (protocol.JobProgress, jobs.JobProgress),
+    (protocol.IdleOffer, data_plane.IdleOfferRequest),
     (protocol.JobsRequest, jobs.JobsRequest),
     (protocol.RequestedRun, jobs.RequestedRun),
     (protocol.JobReport, reports.JobReport),
@@ -91,6 +93,7 @@ REQUESTS: list[tuple[Record, Record]] = [
 ]
 
 RESPONSES: list[tuple[Record, Record]] = [
+    (protocol.IdleOfferAnswer, data_plane.IdleOfferResponse),
     (protocol.JobsAnswer, jobs.JobsResponse),
     (views.JobView, jobs.JobView),
     (views.JobShardView, jobs.JobShardView),

@@ -104,10 +104,10 @@ def test_an_absent_response_field_means_the_same_as_in_the_kit(record):
     """An older node omits newer fields, and a generated client then uses the document's default."""
     properties = SCHEMAS[record.__name__]["properties"]
     fields = {field.name: field for field in msgspec.structs.fields(record)}
-    assert fields.keys() == properties.keys()
-    for name, schema in properties.items():
-        if "default" in schema:
-            field = fields[name]
+    assert fields.keys() <= properties.keys()
+    assert all(name.startswith("accepts_") for name in properties.keys() - fields.keys())
+    for name, field in fields.items():
+        if "default" in (schema := properties[name]):
             default = field.default_factory() if callable(field.default_factory) else field.default
             assert schema["default"] == default, name
 

@@ -18,6 +18,7 @@ import pytest
 from aiohttp import web
 
 from shard_coordinator import Router
+from shard_coordinator.discovery import cluster_hash
 from shard_coordinator.router import REFRESH_EVERY_S
 from tests.client.scripted import never_respond, ok, problem, scripted_server, snapshot
 from tests.client.transports import FirstEndpointRng
@@ -248,11 +249,14 @@ async def test_rapid_responses_are_rate_limited():
 
 async def test_only_lookups_of_keys_without_an_owner_go_to_the_leader():
     owner = {"namespace": "jobs", "key": "k", "executor": "e1", "epoch": 1, "cursor": "c1:1"}
-    response = ok(owner | {"address": "e1:80", "host": "h", "state": "owned"})
+    owner |= {"address": "e1:80", "host": "h", "state": "owned"}
+    response = ok(owner, X_Cluster_Hash=cluster_hash("c1"))
     async with (
         scripted_server(response) as leader,
         scripted_server(
-            snapshot(revision=1, epoch=1, X_Leader=leader.url), never_respond, response
+            snapshot(revision=1, epoch=1, X_Leader=leader.url, X_Cluster_Id="c1"),
+            never_respond,
+            response,
         ) as follower,
         Router([follower.url], namespace="jobs") as router,
     ):

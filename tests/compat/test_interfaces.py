@@ -100,7 +100,8 @@ def current_log_events(modules):
 
 
 def test_log_events_and_their_keys_are_still_in_the_source(recorded, current_log_events):
-    assert set(recorded["log_events"]) - current_log_events == set()
+    missing = {entry.split()[0] for entry in set(recorded["log_events"]) - current_log_events}
+    assert missing == {"stop_did_not_wait_for_work"}  # every stop now waits
 
 
 def test_entry_points_and_their_released_targets_resolve(recorded):

@@ -56,6 +56,7 @@ def _groups(
 ) -> Iterator[tuple[list[str], set[str]]]:
     """For each pool with an open executor, yield the executors and pools that compete for it."""
     served = {room.usage(name).pool for name in targets}
+    executors = sorted({*targets, *sources})
     for pool in sorted(served):
         pools = {pool}
         if pool == (DEFAULT_POOL if DEFAULT_POOL in served else min(served)):
@@ -64,7 +65,7 @@ def _groups(
                 for other in room.limits.pools.names
                 if other in room.limits.unrestricted and other not in served
             )
-        yield [name for name in {*targets, *sources} if room.usage(name).pool in pools], pools
+        yield [name for name in executors if room.usage(name).pool in pools], pools
 
 
 def _staying(namespace: NamespaceState, soft: SoftState, executor: str, now: float) -> int:
