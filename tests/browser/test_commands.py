@@ -4,6 +4,7 @@ The shared `cluster` has "executor-1" and "executor-2" on "host-1", and two more
 shell has selected another cluster and namespace, which the commands must override.
 """
 
+import json
 import sys
 from pathlib import Path
 
@@ -111,6 +112,30 @@ async def test_a_host_and_an_executor_are_drained_and_brought_back(
     await tab.page.set_viewport_size({"width": 320, "height": 800})
     assert await tab.page.locator("#detail").evaluate("one => one.scrollWidth <= one.clientWidth")
     assert tab.errors == []
+
+
+async def test_the_end_of_one_of_two_drains_promises_no_shards(open_tab, cluster):
+    await cluster.operator.drain_executor(NAMESPACE, "executor-3", reason="a bug")
+    await cluster.operator.drain_host(NAMESPACE, "host-2", reason="a reboot")
+    tab = await open_tab(f"{cluster.nodes.urls[0]}/#ns={NAMESPACE}&executor=executor-3")
+    assert "unless another drain" in await read_text(tab, offer("undrain executor"))
+    await run_offer(tab, "undrain executor")
+    await tab.page.wait_for_selector("#detail dd[data-key=Drain]:has-text('a reboot')")
+    await run_offer(tab, "undrain host in this namespace")
+    await tab.page.wait_for_selector("#detail dd[data-key=Status]:text-is('active')")
+
+
+async def test_a_profile_is_added_where_it_is_not_read_as_a_key(open_tab, cluster, tmp_path):
+    await cluster.operator.declare_shards(NAMESPACE, ["-dash"])
+    config = tmp_path / "shardctl" / "config.toml"
+    config.parent.mkdir()
+    config.write_text('[profiles.NAME]\noutput = "json"\n')
+    tab = await open_tab(f"{cluster.nodes.urls[0]}/#ns={NAMESPACE}&shard=-dash")
+    beginning = await read_text(tab, "#detail-commands > p code")
+    line = (await read_commands(tab))["inspect"].replace("shardctl", beginning, 1)
+    result = await run_as_shown(line, XDG_CONFIG_HOME=str(tmp_path))
+    assert result.status == 0, result.err
+    assert json.loads(result.out)["key"] == "-dash"
 
 
 async def test_a_drain_without_executors_is_ended_from_the_list(open_tab, cluster):

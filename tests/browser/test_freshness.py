@@ -174,6 +174,19 @@ async def test_a_request_that_never_ends_shows_the_age_of_the_data(tab, save_scr
     await save_screenshot(tab.page, "old-data")
 
 
+async def test_the_absence_of_a_shard_gets_old_too(tab):
+    await find_shard(tab, "plum")
+    await tab.page.wait_for_selector("#detail-near")
+    await tab.page.wait_for_selector("#detail-status.live")
+    await tab.page.evaluate(
+        "const send = fetch; window.fetch = (url, options) =>"
+        " url.endsWith('/plum') ? new Promise(() => {}) : send(url, options); null"
+    )
+    await tab.page.wait_for_selector("#detail-status:text-matches('^Data is [0-9]+ s old$')")
+    await tab.page.wait_for_selector("#detail-body.stale")
+    await wait_until_live(tab)
+
+
 async def test_a_placement_from_the_leaders_cache_keeps_its_age(tab, api, path):
     cached = (await api.get(f"{path}/balance/placement")).body
     await tab.page.route(PLACEMENT, lambda route: route.fulfill(json=cached))

@@ -36,11 +36,32 @@ async def url(api):
 async def test_find_trims_spaces_unless_they_belong_to_the_key(open_tab, url):
     tab = await open_tab(url)
     await wait_until_live(tab)
-    for text, key in [(" globex\t\N{NO-BREAK SPACE}", "globex"), (" padded", " padded")]:
+    for text, shown in [(" globex\t\N{NO-BREAK SPACE}", "globex"), (" padded", '" padded"')]:
         await find_shard(tab, text)
         await tab.page.wait_for_selector("#detail .facts")
-        assert await tab.page.text_content("#detail-title") == f"Shard {key}"
+        assert await tab.page.text_content("#detail-title") == f"Shard {shown}"
         await tab.page.keyboard.press("Escape")
+
+
+async def test_keys_that_differ_only_in_blank_characters_have_different_titles(open_tab, api):
+    keys = ["a b", "a b ", " a b", "a  b", "a   b", "a b\N{ZERO WIDTH SPACE}", "\ufeffa b"]
+    path = await create_namespace_with_pinned_loads(api, {"e1": dict.fromkeys(keys, 0.1)})
+    tab = await open_tab(f"{api.base_url}/#ns={namespace_name(path)}")
+    await wait_until_live(tab)
+    pictures = set()
+    for key in keys:
+        await find_shard(tab, key)
+        await tab.page.wait_for_selector("#detail .facts")
+        await tab.page.wait_for_selector("#detail-status.live")
+        pictures.add(await tab.page.locator("#detail-title").screenshot())
+        await tab.page.keyboard.press("Escape")
+    assert len(pictures) == len(keys)
+
+
+async def test_a_link_with_an_impossible_name_is_refused_and_not_awaited(open_tab, url):
+    tab = await open_tab(f"{url}&executor=e1)")
+    await tab.page.wait_for_selector("#detail-body [role=alert]:has-text('does not match')")
+    await tab.page.wait_for_selector("#detail-status.live")
 
 
 async def test_find_suggests_a_few_near_keys(open_tab, url, save_screenshot):

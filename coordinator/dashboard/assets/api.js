@@ -7,13 +7,14 @@ const LOST_FOR_MS = 10000; // an unreachable node is tried last for this long
 const LOCAL_URL = "local:"; // what the node behind `local://` advertises
 export const CUT_OFF_S = 3; // two election timeouts; after that a node's state may be stale
 
-/** An error response from a node. */
+/** An error response from a node. `atMs` is its time, like that of a body. */
 export class ApiError extends Error {
-  constructor(status, problem, retryAfterS) {
+  constructor(status, problem, retryAfterS, atMs) {
     super(problem.detail || problem.title || `status ${status}`);
     this.status = status;
     this.reason = problem.reason || "";
     this.retryAfterS = retryAfterS;
+    this.atMs = atMs;
   }
 }
 
@@ -90,7 +91,7 @@ export class Api {
     if (!response.ok) {
       const problem = await response.json().catch(() => ({}));
       if (!problem.reason) throw new UnreachableError(`status ${response.status} from a proxy`);
-      throw new ApiError(response.status, problem, Number(response.headers.get("Retry-After")) || 0);
+      throw new ApiError(response.status, problem, Number(response.headers.get("Retry-After")) || 0, freshness.atMs);
     }
     return { body: await response.json(), ...freshness };
   }

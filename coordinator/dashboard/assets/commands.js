@@ -84,7 +84,8 @@ export function executorCommands({ executor: name, host, zone, cordon }, drains,
 export function endCommands(action, target, context) {
   const [, kind, name] = target.match(/^(\w+)\/(.*)$/s);
   const offer = (where, options) => ({
-    id: `un${action} ${kind}${where}`, effect: `End the ${action} of ${kind} ${name}${where}, so that it gets shards again.`,
+    id: `un${action} ${kind}${where}`,
+    effect: `End the ${action} of ${kind} ${name}${where}. It gets shards again, unless another drain or cordon covers it.`,
     line: formatCommand(context, `executor un${action}`, kind === "executor" ? [name] : [], { ...options, reason: context.reason }),
   });
   if (kind !== "host") return [offer("", kind === "zone" ? { zone: name } : {})];

@@ -8,10 +8,16 @@ import { byId, el, link, patchChildren, setText } from "./dom.js";
 import { formatCount } from "./format.js";
 import { hasPools } from "./pools.js";
 import { loadedKeys, nearKeys } from "./search.js";
-import { findStaleness, showStatus } from "./status.js";
+import { findStaleness, findStalenessOfAbsence, showStatus } from "./status.js";
 
 const TITLES = { shard: "Shard", executor: "Executor", job: "Job" };
 const RENDERERS = { shard: renderShard, executor: renderExecutor, job: renderJob };
+
+// A 422 says that nothing can have this name, so waiting would not help.
+const saysAbsent = (error) => [404, 422].includes(error?.status);
+
+// Without quotes, "acme " would look like "acme", which is another shard.
+const formatName = (name) => (/^\s|\s\s|\s$/.test(name) ? `"${name}"` : name);
 
 export class Dialog {
   #dialog = byId("detail");
@@ -41,7 +47,7 @@ export class Dialog {
   show(subject) {
     [this.#subject, this.#entered] = [subject, { reason: "", target: "" }];
     byId("detail-body").replaceChildren();
-    setText(byId("detail-title"), subject ? `${TITLES[subject.kind]} ${subject.name}` : "–");
+    setText(byId("detail-title"), subject ? `${TITLES[subject.kind]} ${formatName(subject.name)}` : "–");
     if (!subject) this.#dialog.close();
     else if (!this.#dialog.open) this.#dialog.showModal();
     this.draw();
@@ -58,8 +64,9 @@ export class Dialog {
   showStatus() {
     if (!this.#subject) return;
     const { kind } = this.#subject;
-    const isMissing = this.#readings.get(kind).error?.status === 404;
-    const staleness = findStaleness(this.#readings, this.#api, isMissing ? [] : [kind]);
+    const { error } = this.#readings.get(kind);
+    const staleness = saysAbsent(error) ? findStalenessOfAbsence(this.#readings, this.#api, error)
+      : findStaleness(this.#readings, this.#api, [kind]);
     showStatus(byId("detail-status"), byId("detail-banner"), staleness ?? { level: "live", label: "Live" });
     byId("detail-body").classList.toggle("stale", staleness !== null);
   }
@@ -76,7 +83,7 @@ export class Dialog {
   }
 
   #renderAbsence(error) {
-    if (error?.status !== 404) return [];
+    if (!saysAbsent(error)) return [];
     const message = el("p", { role: "alert" }, error.message);
     if (error.reason !== "shard_not_found") return [message];
     const keys = loadedKeys(this.#readings.body("placement"), this.#readings.body("events"));
@@ -102,8 +109,8 @@ export class Dialog {
     return el("section", { id: "detail-commands" }, el("h3", {}, "Commands"),
       el("div", { class: "fields" }, kind === "job" ? null : renderReasonField(), mayMove ? renderTargetField(targets) : null),
       ...offers.map(renderOffer),
-      el("p", { class: "quiet" }, "The commands use your shell's token and CA file. For those of a profile, add ",
-        el("code", {}, "--profile NAME"), "."));
+      el("p", { class: "quiet" }, "The commands use your shell's token and CA file. For those of a profile, begin with ",
+        el("code", {}, "shardctl --profile NAME"), "."));
   }
 }
 

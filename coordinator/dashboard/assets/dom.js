@@ -4,8 +4,9 @@
 const SVG = "http://www.w3.org/2000/svg";
 const RTL_WORD = "[\u0590-\u061b\u061d-\u08ff\ufb1d-\ufdff\ufe70-\ufefc\u{10800}-\u{10fff}\u{1e800}-\u{1efff}]+";
 const RTL_PHRASE = `${RTL_WORD}(?:(?:[,.!?]? |[\u200c\u200d])${RTL_WORD})*`;
-const DIRECTION_CONTROL = /[\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069]/u;
-const ISOLATED = new RegExp(`(${RTL_PHRASE}|${DIRECTION_CONTROL.source})`, "u");
+// Direction controls, and characters without width that come with pasted text. Some scripts need the joiners.
+const INVISIBLE = /[\u00ad\u061c\u200b\u200e\u200f\u2028-\u202e\u2060\u2066-\u2069\ufeff]/u;
+const ISOLATED = new RegExp(`(${RTL_PHRASE}|${INVISIBLE.source})`, "u");
 
 /** Create an HTML element. `on*` attributes become event listeners. */
 export function el(tag, attributes = {}, ...children) {
@@ -28,14 +29,14 @@ function populate(node, attributes, children) {
   return node;
 }
 
-// Wrap each right-to-left phrase and each direction control in <bdi>. This works on whole messages
-// because the API's explanations contain keys too. The style sheet shows a control's code.
+// Wrap each right-to-left phrase and each invisible character in <bdi>. This works on whole messages
+// because the API's explanations contain keys too. The style sheet shows an invisible character's code.
 function isolate(text) {
   return text.split(ISOLATED).map((part, index) => {
     if (index % 2 === 0) return part;
     const node = document.createElement("bdi");
     node.textContent = part;
-    if (DIRECTION_CONTROL.test(part)) node.dataset.code = part.charCodeAt(0).toString(16).padStart(4, "0");
+    if (INVISIBLE.test(part)) node.dataset.code = part.charCodeAt(0).toString(16).padStart(4, "0");
     return node;
   }).filter(Boolean);
 }

@@ -34,6 +34,16 @@ export function findStaleness(readings, api, topics) {
   if (all.some((reading) => !reading.body)) return { level: "wait", label: cluster ? "Loading" : "Connecting" };
   const ageMs = readings.ageMs("cluster", ...topics);
   if (ageMs <= LIVE_MS && !all.some((reading) => reading.isCutOff)) return null;
+  return describeOld(ageMs);
+}
+
+/** Like `findStaleness`, for the error which says that a dialog's subject does not exist. It ages like a body. */
+export function findStalenessOfAbsence(readings, api, error) {
+  const ageMs = Math.abs(Date.now() - error.atMs);
+  return findStaleness(readings, api, []) ?? (ageMs <= LIVE_MS ? null : describeOld(ageMs));
+}
+
+function describeOld(ageMs) {
   return { level: "wait", label: Number.isFinite(ageMs) ? `Data is ${formatDuration(ageMs / 1000)} old` : "No leader" };
 }
 
