@@ -103,6 +103,12 @@ async def test_the_application_gets_the_body_and_then_the_disconnect():
     assert [await watch.receive() for _ in range(3)] == [part(b"ab"), DISCONNECT, DISCONNECT]
 
 
+async def test_a_small_body_is_forwarded_in_one_message():
+    parts = part(b"a", more=True), part(b"b", more=True), part(b"")
+    watch = ClientWatch(POST, server_with(*parts, DISCONNECT)[0])
+    assert [await watch.receive_small_body(), await watch.receive()] == [part(b"ab"), DISCONNECT]
+
+
 async def test_the_application_gets_the_error_of_an_outer_middleware():
     watch = ClientWatch(POST, server_with(part(b"a", more=True), ValueError("too large"))[0])
     assert not await watch.client_left()

@@ -66,7 +66,8 @@ async def test_a_request_whose_client_has_left_never_runs(workers: WebWorkers, v
         await until(lambda: queue._late_count == 2)
         for request in requests:
             request.cancel()
-        await until(lambda: not queue._late_count)
+        await asyncio.wait({asyncio.create_task(until(lambda: not queue._late_count))})
+        assert not queue._late_count
     assert await workers.who_serves("/k/x", via=via) == "a"
     assert not {"digest called", "bytes called"} & set(workers.events)
     assert not workers["a"].counts.errors

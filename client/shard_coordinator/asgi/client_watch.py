@@ -58,6 +58,15 @@ class ClientWatch:
         while self._has_more and self._can_read:
             await self._read()
 
+    async def receive_small_body(self) -> Message:
+        """Like `receive`, but join the parts. Hypercorn and Granian send the end separately."""
+        first = await self.receive()
+        if not first.get("more_body") or self._reader is not None:
+            return first
+        self._body = bytearray(first.get("body", b""))
+        await self.read_body()
+        return await self.receive()
+
     def start(self) -> None:
         """Read in the background until the disconnect, if the body allows that."""
         if self._reader is None and _may_read_ahead(self._scope):

@@ -107,7 +107,7 @@ class Delivery:
         receive = client.receive
         portable = self._scope_for_owner(scope, worker.lifespan)
         # A small body goes with the request, which saves a round trip between the workers.
-        first = await receive() if has_small_body(scope) else None
+        first = await client.receive_small_body() if has_small_body(scope) else None
         set_limit = limit_setter(scope, receive, send) if SENDER_LIMIT in portable else None
 
         def forward_on_link(link: Link, key: str) -> Awaitable[None]:
