@@ -13,6 +13,7 @@ from shard_coordinator._support.parsing.keys import Key, key_text
 from shard_coordinator._support.waiters import wait_for_change
 from shard_coordinator.activity import Block
 from shard_coordinator.executor.executor import Executor
+from shard_coordinator.executor.lifecycle import Phase
 from shard_coordinator.lease import LeaseState
 from shard_coordinator.router import Router
 from shard_coordinator.shard import Shard
@@ -128,7 +129,7 @@ class Switchboard:
 
 
 def _has_left(executor: Executor) -> bool:
-    return executor._has_left.is_set()  # noqa: SLF001 - internal to the kit
+    return executor._lifecycle.phase is Phase.LEFT  # noqa: SLF001 - internal to the kit
 
 
 def _is_same(executor: Executor, owner: Owner) -> bool:
