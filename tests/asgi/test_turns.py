@@ -5,6 +5,7 @@ A request "computes" by moving that clock, and is charged for it as a recorder w
 
 import asyncio
 import contextlib
+import statistics
 from types import SimpleNamespace
 
 import pytest
@@ -215,6 +216,16 @@ async def test_a_computation_that_yields_does_not_throttle_its_key(loop, step_s,
                     loop.send(key, LIGHT_S, awaits=awaits)
     await loop.finish()
     assert max(loop.delays["same"] + loop.delays["other"]) < 0.8
+
+
+async def test_other_tasks_do_not_use_up_a_slice_between_its_requests(loop):
+    loop.send("export", 0.05, steps=100)
+    export = loop.tasks[0]
+    while not export.done():
+        loop.send("a", LIGHT_S, 10)
+        await asyncio.sleep(0)
+    await loop.finish()
+    assert statistics.mean(loop.delays["a"]) < 0.15
 
 
 @pytest.mark.parametrize("patience", [None, 1, 5])

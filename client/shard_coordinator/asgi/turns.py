@@ -101,9 +101,10 @@ class Charge:
 
 
 class _Slice:
-    """Its time runs from the first request, because other tasks could use it up before that."""
+    """Its time stands still until a request begins, or other tasks could use it up."""
 
-    ends_at = math.inf
+    ends_at = math.inf  # while it stands still
+    _left_s = _SLICE_S
     deposits_s = 0.0
 
     @property
@@ -111,11 +112,15 @@ class _Slice:
         return self.deposits_s >= _SLICE_S or time.monotonic() >= self.ends_at
 
     def has_time(self) -> bool:
-        """The first call starts the time."""
+        """Start the time, if it stands still."""
         now = time.monotonic()
         if self.ends_at == math.inf:
-            self.ends_at = now + _SLICE_S
+            self.ends_at = now + self._left_s
         return now < self.ends_at
+
+    def pause(self) -> None:
+        if self.ends_at != math.inf:
+            self._left_s, self.ends_at = self.ends_at - time.monotonic(), math.inf
 
     def try_begin(self, account: _Account) -> bool:
         if self.deposits_s >= _SLICE_S or not self.has_time():
@@ -232,6 +237,7 @@ class Turns:
             self._is_queueing = True
             self._continue_gap(_QUIET_ITERATIONS, time.monotonic() + _SLICE_S)
         else:
+            self._slice.pause()
             self._wake()
 
     def _continue_gap(self, iterations: int, ends_at: float) -> None:
