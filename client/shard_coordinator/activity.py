@@ -27,6 +27,7 @@ STATE_USE: Final = "a use of stored state"
 _STATE_USE_S: Final = 2.0
 # A request stops being work without an event, as when its response turns out to be a stream.
 _REQUEST_CHECK_S: Final = 0.1
+_REFUSALS_MAX: Final = 10  # in a row; correct code may try a few blocks after one was refused
 
 _open_blocks: Final = contextvars.ContextVar[tuple["Block", ...]]("open_blocks", default=())
 request_blocks: Final = contextvars.ContextVar["RequestBlocks | None"]("blocks", default=None)
@@ -198,6 +199,7 @@ class Activity:
         "_closed_until",
         "_on_change",
         "_paused_until",
+        "_refusals",
         "_requests",
         "_saves",
         "_used_at",
@@ -242,6 +244,7 @@ class Activity:
         self.finished_at: float | None = None
         """When `Shard.finish` takes effect. The shard is closed from then on."""
         self._saves = 0
+        self._refusals: dict[object, int] = {}  # by task, in this iteration of its event loop
         self.flushes: Final[dict[object, Callable[[], object]]] = {}
         """For each open store, a function that saves the shard's changes as running work."""
         self.commands: Final[dict[object, Callable[[], object]]] = {}
@@ -313,6 +316,18 @@ class Activity:
             self.block_done_at, self.has_block_failed = self.clock(), False
         elif isinstance(error, Exception):
             self.has_block_failed = True
+
+    def is_refused_in_a_loop(self, block: "Block") -> bool:
+        """Count a refusal. Return whether a run's task keeps catching them, and never awaits.
+
+        Such a loop would block the event loop for ever, and with it the stop that cancels it.
+        """
+        if block.is_in_thread or current_run.get() is None:
+            return False
+        if block.worker not in self._refusals:
+            asyncio.get_running_loop().call_soon(self._refusals.pop, block.worker)
+        count = self._refusals[block.worker] = self._refusals.get(block.worker, 0) + 1
+        return count > _REFUSALS_MAX
 
     def set_wanted(self, *, is_wanted: bool) -> None:
         """Set `is_wanted`, and wake the tasks that wait for it."""

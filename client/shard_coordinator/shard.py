@@ -1,5 +1,6 @@
 """The thread-safe `Shard` handle that callbacks receive, and the state behind it."""
 
+import asyncio
 import contextvars
 import math
 import threading
@@ -281,7 +282,10 @@ class Shard:
             activity.scope.note_refused_thread(block)
         if scope is not None:
             scope.refuse_work()
-        raise Misdirected(f"shard {self.key!r} is stopping")
+        refusal = Misdirected(f"shard {self.key!r} is stopping")
+        if scope is None and activity.is_refused_in_a_loop(block):
+            raise asyncio.CancelledError from refusal
+        raise refusal
 
     @property
     def is_wanted_elsewhere(self) -> bool:

@@ -1,13 +1,15 @@
 """Runs a shard with the callbacks `on_start` and `on_stop`."""
 
+import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final
 
 from shard_coordinator._support.frameworks.calls import StartAndStop
 from shard_coordinator._support.user_code.callbacks import is_async, run_callback
+from shard_coordinator._support.user_code.run_context import shared_context
+from shard_coordinator.executor.runs.background_scope import BackgroundScope
 from shard_coordinator.executor.runs.run import Run
-from shard_coordinator.executor.runs.scope import Scope
 from shard_coordinator.executor.runs.survivors import Survivors
 from shard_coordinator.shard import Shard
 
@@ -16,6 +18,9 @@ ShardCallback = Callable[[Shard], Awaitable[None] | None]
 
 class CallbackRun(Run):
     """One call of each callback. Nothing shows whether the shard works between them."""
+
+    scope: BackgroundScope
+    _on_end: Callable[[BaseException | None], object]
 
     def __init__(
         self, on_start: ShardCallback, on_stop: ShardCallback, survivors: Survivors, shard: Shard
@@ -26,18 +31,39 @@ class CallbackRun(Run):
         self._on_start: Final = on_start
         self._on_stop: Final = on_stop
         self._shard: Final = shard
-        self.scope = Scope(shard, survivors)
+        self._early_stop: asyncio.Task[None] | None = None
+        self.scope = BackgroundScope(shard, survivors, on_task_missing=self._stop_for_restart)
 
-    async def start(self, on_end: object) -> None:  # noqa: ARG002 - it never ends by itself
+    async def start(self, on_end: Callable[[BaseException | None], object]) -> None:
         """Call `on_start`."""
+        self._on_end = on_end
         with self.scope.entered():
             try:
                 await run_callback(self._on_start, self._shard)
             except Exception:
                 await self.scope.close()
                 raise
+        self.scope.note_started()
 
     async def stop(self) -> None:
         """Call `on_stop`, and wait for the tasks that it has cancelled."""
+        await (self._early_stop or self._call_on_stop())
+
+    def _stop_for_restart(self, error: BaseException) -> None:
+        """End the run, because a move that was then withdrawn has ended one of its tasks."""
+
+        async def stop() -> None:
+            await self.scope.wait_for_work()
+            await self._call_on_stop()
+
+        def report(task: asyncio.Task[None]) -> None:
+            if not task.cancelled():
+                self._on_end(task.exception() or error)
+
+        self.is_serving = False
+        self._early_stop = asyncio.create_task(stop(), context=shared_context())
+        self._early_stop.add_done_callback(report)
+
+    async def _call_on_stop(self) -> None:
         self.scope.begin_clean_up()
         await self.scope.run_and_close(lambda: run_callback(self._on_stop, self._shard))

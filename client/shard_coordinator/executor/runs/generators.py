@@ -12,7 +12,7 @@ from typing import Any, Final, TypeVar
 
 from shard_coordinator._support.store_reports import VALUE_LOST
 from shard_coordinator._support.user_code.pacing import paced
-from shard_coordinator.executor.runs.generator_scope import GeneratorScope
+from shard_coordinator.executor.runs.background_scope import BackgroundScope
 from shard_coordinator.executor.runs.inference.frame_rules import held_tasks
 from shard_coordinator.executor.runs.run import Run
 from shard_coordinator.executor.runs.survivors import Survivors
@@ -29,13 +29,13 @@ _EARLY_STOP_MAX_S: Final = 30.0  # the stop code may wait for `may_act()`, which
 class GeneratorRun(Run):
     """The task that runs one generator."""
 
-    scope: GeneratorScope
+    scope: BackgroundScope
     may_lose_state = True  # a failure skips the code after the `yield`
 
     def __init__(
         self, generator: AsyncGenerator[None, None], survivors: Survivors, shard: Shard
     ) -> None:
-        self.scope = GeneratorScope(shard, survivors, on_task_missing=self._stop_for_restart)
+        self.scope = BackgroundScope(shard, survivors, on_task_missing=self._stop_for_restart)
         self._generator: Final = generator
         self._shard: Final = shard
         self._has_started: Final = asyncio.get_running_loop().create_future()
@@ -89,7 +89,7 @@ class GeneratorRun(Run):
         except StopAsyncIteration:
             return
         self._shard.activity.hold_blocks_of_current_task()
-        self.scope.note_yield()
+        self.scope.note_started()
         self._workers = held_tasks(self._generator)
         for worker in self._workers:
             worker.add_done_callback(self._worker_ended)
@@ -97,7 +97,7 @@ class GeneratorRun(Run):
         try:
             await self._may_stop.wait()
             if self._worker_error is not None:
-                await self._wait_for_work()
+                await self.scope.wait_for_work()
         except asyncio.CancelledError as error:
             self._may_stop.set()
             self._was_interrupted, self.is_serving = True, False
@@ -118,15 +118,6 @@ class GeneratorRun(Run):
             return
         await self._generator.aclose()
         raise RuntimeError("the shard generator yields more than once")
-
-    async def _wait_for_work(self) -> None:
-        """Let the running requests end before a restart saves their changes."""
-        shard = self._shard
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(_EARLY_STOP_MAX_S):
-                await shard.activity.wait_until(
-                    lambda: not (shard.activity.work() and shard.may_act())
-                )
 
     def _worker_ended(self, worker: asyncio.Task[Any]) -> None:
         """Handle the error of a task that the generator holds, which asyncio would never log.

@@ -29,7 +29,7 @@ class Member:
     role = Role.SHARED
     is_from_library = True  # only `owns_tasks` can make it a child
     is_from_callback = True  # a pooled connection calls back in the context of its opener's run
-    is_background = False  # a generator has started it before its `yield`
+    is_background = False  # the start of a generator or of callbacks has created it
     helps_clean_up = False  # it closes a generator, or a task that is ending has started it
     awaited: asyncio.Future[Any] | None = None  # while it is suspended
     has_run = False

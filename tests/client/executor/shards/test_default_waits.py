@@ -23,8 +23,22 @@ EVENTS = ["balance", "drain", "exit"]
 class Service:
     """One shard, whose generator runs `background` in a task group, and saves after that."""
 
-    def __init__(self, cluster, background):
-        self.cluster, self.log = cluster, []
+    def __init__(self, cluster, background, has_callbacks):
+        self.cluster, self.log, tasks = cluster, [], []
+
+        async def start(shard):
+            self.log.append("loaded")
+            tasks.append(asyncio.create_task(background(shard)))
+
+        async def stop(_shard):
+            tasks[-1].cancel()
+            with contextlib.suppress(asyncio.CancelledError):
+                await tasks[-1]
+            self.log.append("saved")
+
+        if has_callbacks:
+            self.executor = cluster.executor("a", on_start=start, on_stop=stop)
+            return
         self.executor = Executor(cluster.endpoints, namespace="test", name="a")
 
         @self.executor.shard
@@ -61,9 +75,9 @@ class Service:
 
 
 @contextlib.asynccontextmanager
-async def serving(background=forever):
+async def serving(background=forever, *, has_callbacks=False):
     async with LocalCluster(shard_count=1, policy={"balancer": {"mode": "off"}}) as cluster:
-        service = Service(cluster, background)
+        service = Service(cluster, background, has_callbacks)
         async with service.executor:
             await cluster.until(service.executor.running)
             async with new_executor(cluster, "b", forever):
@@ -102,6 +116,13 @@ async def loop_of_blocks(shard, duration_s=0.05):
             await asyncio.sleep(duration_s)
 
 
+async def loop_that_catches_errors(shard):
+    for _ in range(100_000):
+        with contextlib.suppress(Exception), shard.in_use():
+            await asyncio.sleep(0.05)
+    raise AssertionError("it has blocked the event loop")
+
+
 async def two_loops(shard):
     async with asyncio.TaskGroup() as tasks:
         for duration_s in (0.05, 0.07):
@@ -115,14 +136,15 @@ async def endless_block(shard):
 @pytest.mark.parametrize(
     ("background", "event"),
     [
-        *((loop_of_blocks, event) for event in EVENTS),
+        *((one, event) for one in (loop_of_blocks, loop_that_catches_errors) for event in EVENTS),
         *((one, event) for one in (two_loops, endless_block) for event in ("drain", "exit")),
     ],
 )
+@pytest.mark.parametrize("has_callbacks", [False, True])
 async def test_a_background_task_that_the_stop_refuses_or_interrupts_skips_no_save(
-    background, event
+    background, event, has_callbacks
 ):
-    async with serving(background) as service:
+    async with serving(background, has_callbacks=has_callbacks) as service:
         assert await service.stop(event) < 6
         assert service.log == ["loaded", "saved"]
         assert await failed_stops(service.cluster) == []
@@ -138,8 +160,11 @@ async def test_a_background_tasks_own_error_still_ends_the_generator():
         assert [cause for cause, _ in await failed_stops(service.cluster)] == ["crashed"]
 
 
-async def test_a_generator_saves_and_restarts_if_the_move_that_ended_its_task_is_withdrawn():
-    async with serving(endless_block) as service:
+@pytest.mark.parametrize("has_callbacks", [False, True])
+async def test_a_shard_saves_and_restarts_if_the_move_that_ended_its_task_is_withdrawn(
+    has_callbacks,
+):
+    async with serving(endless_block, has_callbacks=has_callbacks) as service:
         operator = service.cluster.operator()
         await operator.drain_executor("test", "a", reason="test")
         await asyncio.sleep(4)

@@ -1,13 +1,15 @@
-"""Keeps an error that a stop causes in a generator's background task from skipping the save.
+"""Keeps an error that a stop causes in a background task from skipping the save.
 
-Before the code after the `yield` can cancel such a task, the stop refuses its next block,
-interrupts one that is out of time, and closes the sockets to which it sends. In a task group, the
-resulting error would cancel the generator. So the task ends as if it had returned.
+Before a generator or `on_stop` can cancel such a task, the stop refuses its next block, interrupts
+one that is out of time, and closes the sockets to which it sends. The resulting error would reach
+the stop code through a task group or an `await`. So the task ends as if it had returned.
 
-That applies only to the tasks that the generator itself has started before its `yield`. Any other
-may be a step whose caller needs the error, as in a `gather` of sends.
+That applies only to the tasks that the shard's start code itself has created. Any other may be a
+step whose caller needs the error, as in a `gather` of sends.
 """
 
+import asyncio
+import contextlib
 import logging
 from collections.abc import Callable
 from functools import partial
@@ -23,9 +25,11 @@ from shard_coordinator.shard import Shard
 
 _log: Final = logging.getLogger(__name__)
 
+_WORK_WAIT_S: Final = 30.0  # the shard admits no requests meanwhile
 
-class GeneratorScope(Scope[Member]):
-    """What one run of a shard's generator has started."""
+
+class BackgroundScope(Scope[Member]):
+    """What one run of a generator or of callbacks has started."""
 
     def __init__(
         self,
@@ -39,10 +43,17 @@ class GeneratorScope(Scope[Member]):
         self._on_task_missing: Final = on_task_missing
         self._withdrawal: Alarm | None = None  # set once a task has ended so
 
-    def note_yield(self) -> None:
-        """Take the generator's running tasks for its background tasks."""
+    def note_started(self) -> None:
+        """Take the tasks that the start code has left running for background tasks."""
         for member in self._members.values():
             member.is_background = next(member.ancestors(), None) is None
+
+    async def wait_for_work(self) -> None:
+        """Let the running requests end before a restart saves their changes."""
+        shard, activity = self._shard, self._shard.activity
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(_WORK_WAIT_S):
+                await activity.wait_until(lambda: not (activity.work() and shard.may_act()))
 
     def _note_error(self, member: Member, error: BaseException) -> bool:
         if not member.is_background or not self._is_from_stop(error):
@@ -57,8 +68,11 @@ class GeneratorScope(Scope[Member]):
     def _is_from_stop(self, error: BaseException) -> bool:
         if isinstance(error, BaseExceptionGroup):
             return all(map(self._is_from_stop, error.exceptions))
-        if isinstance(error, Misdirected | LeaseLost):
-            # After the `yield`, a refusal means that something was not saved.
+        is_loop_refused = isinstance(error, asyncio.CancelledError) and isinstance(
+            error.__cause__, Misdirected
+        )
+        if is_loop_refused or isinstance(error, Misdirected | LeaseLost):
+            # During the stop code, a refusal means that something was not saved.
             return self.ending < Ending.CLEANING_UP and not self._is_staying
         # Frameworks replace the error of a send with their own.
         is_closed = isinstance(error, ClosedByStop) or isinstance(error.__context__, ClosedByStop)
