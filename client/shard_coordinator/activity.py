@@ -13,8 +13,8 @@ from functools import partial
 from typing import Any, Final
 
 from shard_coordinator._support.alarm import Alarm
+from shard_coordinator._support.contexts import calling_task, current_run
 from shard_coordinator._support.green_threads import running_loop
-from shard_coordinator._support.user_code.run_context import calling_task, current_run
 from shard_coordinator.errors import LeaseLost
 
 _log: Final = logging.getLogger("shard_coordinator.keeper")

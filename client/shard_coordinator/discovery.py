@@ -12,8 +12,8 @@ from shard_coordinator import errors, proxies
 from shard_coordinator._support.connection.endpoints import Endpoints
 from shard_coordinator._support.connection.host_names import host_name_of
 from shard_coordinator._support.connection.race import first_result
-from shard_coordinator._support.user_code.callbacks import cancel_tasks
-from shard_coordinator._support.user_code.run_context import shared_context
+from shard_coordinator._support.contexts import shared_context
+from shard_coordinator._support.tasks import cancel_tasks
 from shard_coordinator.transport import AiohttpTransport, Response, Transport, TransportFailed
 
 OTHER_CLUSTER: Final = "other_cluster"

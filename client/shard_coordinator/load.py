@@ -17,11 +17,12 @@ from dataclasses import dataclass, field
 from types import TracebackType
 from typing import Any, Final, ParamSpec, TypeVar
 
+from shard_coordinator._support.contexts import is_measured
 from shard_coordinator._support.forks import register_after_fork
 from shard_coordinator._support.loop_time import with_lost_time
 from shard_coordinator._support.parsing.keys import Key, key_text
 from shard_coordinator._support.user_code.callbacks import is_async
-from shard_coordinator._support.user_code.run_context import begin_measuring, is_measured
+from shard_coordinator._support.user_code.run_context import begin_measuring
 from shard_coordinator._support.user_code.thread_cpu import Measured, ShardName, ThreadCpu
 from shard_coordinator._support.user_code.unknown_threads import UnknownThreads
 from shard_coordinator.shard import Shard

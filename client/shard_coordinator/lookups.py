@@ -8,8 +8,8 @@ from itertools import islice
 from typing import Final
 
 from shard_coordinator import calls, errors
-from shard_coordinator._support.user_code.callbacks import cancel_tasks
-from shard_coordinator._support.user_code.run_context import shared_context
+from shard_coordinator._support.contexts import shared_context
+from shard_coordinator._support.tasks import cancel_tasks
 from shard_coordinator.connection import Connection, decoded_answer
 from shard_coordinator.protocol import OwnerAnswer
 

@@ -22,12 +22,12 @@ from shard_coordinator._support.connection.retry import (
     poll_wait_s,
     spread_s,
 )
+from shard_coordinator._support.contexts import shared_context
 from shard_coordinator._support.forks import new_rng
 from shard_coordinator._support.parsing.keys import Key, key_text
 from shard_coordinator._support.rejections import Rejections
+from shard_coordinator._support.tasks import is_cancelling
 from shard_coordinator._support.timeouts import timeout
-from shard_coordinator._support.user_code.callbacks import is_cancelling
-from shard_coordinator._support.user_code.run_context import shared_context
 from shard_coordinator._support.waiters import Waiters, wait_for_change
 from shard_coordinator.connection import NOT_MODIFIED, Access, Connection, decoded_answer
 from shard_coordinator.lookups import LookupBatcher

@@ -8,11 +8,11 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Final
 
+from shard_coordinator._support.contexts import job_attempt
 from shard_coordinator._support.frameworks.flask_sessions import free_last_connection
 from shard_coordinator._support.green_threads import running_loop
 from shard_coordinator._support.store_reports import StoreReports
 from shard_coordinator._support.thread_gate import thread_gate
-from shard_coordinator._support.user_code.run_context import job_attempt
 from shard_coordinator._support.wrong_with import in_use_manager
 from shard_coordinator.activity import STATE_USE, Activity, Block, ShardTaskScope
 from shard_coordinator.errors import LeaseLost, Misdirected

@@ -9,7 +9,7 @@ import contextlib
 import logging
 from typing import Final
 
-from shard_coordinator._support.user_code.callbacks import cancel_tasks
+from shard_coordinator._support.tasks import cancel_tasks
 from shard_coordinator.asgi.link.addresses import host_of
 from shard_coordinator.asgi.link.channels import Kind
 from shard_coordinator.asgi.link.control import Control

@@ -22,7 +22,8 @@ from collections.abc import Callable, Mapping
 from typing import Final
 
 from shard_coordinator._support.log_throttle import LogThrottle
-from shard_coordinator._support.user_code.callbacks import error_text, is_cancelling
+from shard_coordinator._support.tasks import is_cancelling
+from shard_coordinator._support.user_code.callbacks import error_text
 from shard_coordinator.errors import FencedOut, LeaseLost, Misdirected, Refused
 from shard_coordinator.stored.backends import Backend, Limits, UnsavableError
 from shard_coordinator.stored.deadlines import Deadlines, Waiter

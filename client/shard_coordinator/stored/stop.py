@@ -3,7 +3,8 @@
 import asyncio
 from typing import Final
 
-from shard_coordinator._support.user_code.callbacks import error_text, is_cancelling
+from shard_coordinator._support.tasks import is_cancelling
+from shard_coordinator._support.user_code.callbacks import error_text
 from shard_coordinator.errors import Misdirected, OutcomeUnknown
 from shard_coordinator.stored.backends import Limits, UnsavableError
 from shard_coordinator.stored.deadlines import Waiter

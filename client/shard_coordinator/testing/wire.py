@@ -6,8 +6,8 @@ from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Final
 from urllib.parse import SplitResult, unquote, urlsplit
 
+from shard_coordinator._support.contexts import shared_context
 from shard_coordinator._support.timeouts import timeout
-from shard_coordinator._support.user_code.run_context import shared_context
 from shard_coordinator.transport import Response, TransportFailed
 
 # Matches an executor's own requests, but not operator actions on that executor.

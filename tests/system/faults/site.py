@@ -12,7 +12,7 @@ import aiohttp
 import msgspec
 
 from shard_coordinator import Operator
-from shard_coordinator._support.user_code.callbacks import cancel_tasks
+from shard_coordinator._support.tasks import cancel_tasks
 from shard_coordinator.hashing import shard_for
 from tests.client.cli_run import CommandResult, run_shardctl
 from tests.client.fencing.servers import postgresql

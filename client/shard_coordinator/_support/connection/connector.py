@@ -23,9 +23,9 @@ from shard_coordinator._support.connection.address_choice import AddressChoice
 from shard_coordinator._support.connection.endpoints import MEMBERS_MAX
 from shard_coordinator._support.connection.host_names import host_name, ip_of
 from shard_coordinator._support.connection.strict_connector import StrictConnector
+from shard_coordinator._support.contexts import shared_context
 from shard_coordinator._support.outcomes import outcome_of
-from shard_coordinator._support.user_code.callbacks import cancel_tasks
-from shard_coordinator._support.user_code.run_context import shared_context
+from shard_coordinator._support.tasks import cancel_tasks
 
 KEEPALIVE_S: Final = 55.0  # nodes close an idle connection after 75 s, and many proxies after 60 s
 HANDSHAKE_MAX_S: Final = 5.0  # nodes allow no more by default

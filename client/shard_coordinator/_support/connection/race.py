@@ -5,7 +5,7 @@ from collections.abc import Callable, Coroutine, Iterable
 from typing import Any, Final, TypeVar
 
 from shard_coordinator._support.outcomes import outcome_of
-from shard_coordinator._support.user_code.callbacks import cancel_tasks
+from shard_coordinator._support.tasks import cancel_tasks
 
 C = TypeVar("C")
 T = TypeVar("T")

@@ -11,8 +11,8 @@ import sys
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Final
 
+from shard_coordinator._support.contexts import shared_context
 from shard_coordinator._support.forks import register_after_fork
-from shard_coordinator._support.user_code.run_context import shared_context
 
 _log: Final = logging.getLogger("shard_coordinator.callbacks")
 

@@ -8,11 +8,12 @@ import inspect
 import logging
 import queue
 import threading
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable
 from typing import Any, Final, ParamSpec, TypeVar
 
 from shard_coordinator._support.frameworks.calls import call_with_own_state
 from shard_coordinator._support.frameworks.django_connections import django_db
+from shard_coordinator._support.tasks import is_cancelling
 from shard_coordinator._support.user_code import pacing
 from shard_coordinator._support.user_code.thread_cpu import known_threads
 
@@ -21,8 +22,6 @@ T = TypeVar("T")
 
 _log: Final = logging.getLogger("shard_coordinator.callbacks")
 
-# How long a cancelled task may clean up before it is abandoned.
-CANCEL_TIMEOUT_S: Final = 1.0
 THREAD_NAME: Final = "shard-callback"  # while it runs one; virtual time waits for these threads
 _IDLE_THREAD_NAME: Final = "shard-idle"
 THREAD_RETRY_S: Final = 0.5  # delay before retrying when no thread can be started
@@ -32,26 +31,6 @@ def is_async(function: Callable[..., object]) -> bool:
     """Whether the callable is a coroutine function or has an async `__call__`."""
     method = getattr(function, "__call__", None)  # noqa: B004 - not a test for a callable
     return inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(method)
-
-
-def is_cancelling() -> bool:
-    """Whether the current task is being cancelled. If not, a CancelledError is from user code."""
-    task = asyncio.current_task()
-    return task is not None and task.cancelling() > 0
-
-
-async def cancel_tasks(tasks: Iterable[asyncio.Task[object]]) -> None:
-    """Cancel tasks and wait for them to end.
-
-    The wait is limited to `CANCEL_TIMEOUT_S`, because user code may ignore the cancellation.
-    """
-    pending = set(tasks)
-    for task in pending:
-        task.cancel()
-    if pending:
-        _, pending = await asyncio.wait(pending, timeout=CANCEL_TIMEOUT_S)
-    if pending:
-        _log.error("tasks_left_behind tasks=%d", len(pending))
 
 
 async def run_callback(

@@ -19,7 +19,7 @@ from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator._support.connection.host_names import Address, host_name
 from shard_coordinator._support.connection.race import first_result
 from shard_coordinator._support.connection.tls_contexts import StandardContext
-from shard_coordinator._support.user_code.callbacks import cancel_tasks
+from shard_coordinator._support.tasks import cancel_tasks
 from shard_coordinator.asgi.link import unix
 from shard_coordinator.asgi.link.addresses import WorkerAddress, host_of
 from shard_coordinator.asgi.link.channels import Kind, Link

@@ -11,7 +11,7 @@ import math
 from typing import Final
 
 from shard_coordinator._support.clock import lease_now_s
-from shard_coordinator._support.user_code.callbacks import cancel_tasks
+from shard_coordinator._support.tasks import cancel_tasks
 from shard_coordinator.asgi.link.addresses import endpoint_of, host_of
 from shard_coordinator.asgi.link.channels import Kind, Link
 from shard_coordinator.asgi.link.control import Control

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Final
 
 from shard_coordinator._support.forks import close_in_children
-from shard_coordinator._support.user_code.callbacks import cancel_tasks
+from shard_coordinator._support.tasks import cancel_tasks
 from shard_coordinator.asgi.link import unix
 from shard_coordinator.asgi.link.channels import Channel, Kind, Link
 from shard_coordinator.asgi.link.health import PeerHealth

@@ -7,7 +7,7 @@ from functools import partial
 from typing import Final
 
 from shard_coordinator._support.alarm import Alarm
-from shard_coordinator._support.user_code.callbacks import cancel_tasks
+from shard_coordinator._support.tasks import cancel_tasks
 from shard_coordinator._support.user_code.pacing import Pacer
 from shard_coordinator.executor.jobs.attempts import Attempt, JobThreads
 from shard_coordinator.executor.jobs.load import JobLoad

@@ -15,7 +15,8 @@ from contextvars import Context
 from typing import Any, Final
 
 from shard_coordinator._support.alarm import Alarm
-from shard_coordinator._support.user_code.run_context import install_pool_hook, on_pool_call
+from shard_coordinator._support.contexts import on_pool_call
+from shard_coordinator._support.user_code.run_context import install_pool_hook
 
 _WAIT_MAX_S: Final = 300.0  # for work that nobody has cancelled, which may be endless
 # A search visits every task of the loop. This pause limits its share of the CPU in an outage.

@@ -10,7 +10,8 @@ from dataclasses import dataclass
 from typing import Final
 
 from shard_coordinator import errors, proxies
-from shard_coordinator._support.user_code.callbacks import error_text, is_cancelling
+from shard_coordinator._support.tasks import is_cancelling
+from shard_coordinator._support.user_code.callbacks import error_text
 from shard_coordinator.executor.key_lists.creation import (
     PASSING_ERRORS,
     create_shards,

@@ -5,9 +5,9 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final
 
+from shard_coordinator._support.contexts import shared_context
 from shard_coordinator._support.frameworks.calls import StartAndStop
 from shard_coordinator._support.user_code.callbacks import is_async, run_callback
-from shard_coordinator._support.user_code.run_context import shared_context
 from shard_coordinator.executor.runs.background_scope import BackgroundScope
 from shard_coordinator.executor.runs.run import Run
 from shard_coordinator.executor.runs.survivors import Survivors

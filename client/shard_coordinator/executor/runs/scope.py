@@ -17,13 +17,9 @@ from typing import Any, Final, Generic, NamedTuple, TypeVar, cast
 
 from shard_coordinator._support import signals
 from shard_coordinator._support.alarm import Alarm
+from shard_coordinator._support.contexts import CreateTask, calling_task, current_run
 from shard_coordinator._support.user_code import pacing
-from shard_coordinator._support.user_code.run_context import (
-    CreateTask,
-    calling_task,
-    current_run,
-    install_hooks,
-)
+from shard_coordinator._support.user_code.run_context import install_hooks
 from shard_coordinator._support.user_code.stepped import Resume, Stepped, suspension
 from shard_coordinator.activity import current_task
 from shard_coordinator.executor.deadlines import (

@@ -17,7 +17,7 @@ import threading
 from collections.abc import Callable
 from typing import Final
 
-from shard_coordinator._support.user_code.run_context import calling_task, job_attempt
+from shard_coordinator._support.contexts import calling_task, job_attempt
 from shard_coordinator.activity import Block, ShardTaskScope, Use, current_task
 from shard_coordinator.executor.deadlines import NEVER, SOON_S
 from shard_coordinator.executor.runs.members import Member, Role

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final
 
-from shard_coordinator._support.user_code.run_context import shared_context
+from shard_coordinator._support.contexts import shared_context
 from shard_coordinator.executor.deadlines import CLEANUP_S
 from shard_coordinator.shard import Shard
 

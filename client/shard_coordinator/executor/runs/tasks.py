@@ -8,13 +8,13 @@ import logging
 from collections.abc import Callable, Coroutine
 from typing import Any, Final
 
+from shard_coordinator._support.contexts import shared_context
 from shard_coordinator._support.frameworks.calls import call_task
 from shard_coordinator._support.frameworks.django_locals import copy_locals
 from shard_coordinator._support.frameworks.flask_context import current_app
 from shard_coordinator._support.frameworks.flask_sessions import report_shared_session
 from shard_coordinator._support.hints import log_hint
 from shard_coordinator._support.user_code.callbacks import CallbackThread, error_text, is_async
-from shard_coordinator._support.user_code.run_context import shared_context
 from shard_coordinator.errors import LeaseLost, Misdirected, OutcomeUnknown
 from shard_coordinator.executor.runs.run import Run
 from shard_coordinator.executor.runs.scope import Ending

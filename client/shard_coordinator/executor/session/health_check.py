@@ -14,14 +14,11 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Any, Final
 
-from shard_coordinator._support.user_code.callbacks import (
-    error_text,
-    is_async,
-    is_cancelling,
-    run_callback,
-)
+from shard_coordinator._support.contexts import on_pool_call
+from shard_coordinator._support.tasks import is_cancelling
+from shard_coordinator._support.user_code.callbacks import error_text, is_async, run_callback
 from shard_coordinator._support.user_code.redaction import redacted
-from shard_coordinator._support.user_code.run_context import install_pool_hook, on_pool_call
+from shard_coordinator._support.user_code.run_context import install_pool_hook
 from shard_coordinator.protocol import HealthReport
 
 HealthFunction = Callable[[], object]

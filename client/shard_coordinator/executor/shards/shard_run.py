@@ -10,8 +10,8 @@ from collections.abc import Callable
 from typing import Any, Final, Protocol
 
 from shard_coordinator._support.alarm import Alarm
+from shard_coordinator._support.contexts import shared_context
 from shard_coordinator._support.user_code.callbacks import error_text, run_callback
-from shard_coordinator._support.user_code.run_context import shared_context
 from shard_coordinator.executor.deadlines import NEVER
 from shard_coordinator.executor.runs.code import ShardCode
 from shard_coordinator.executor.runs.run import Run

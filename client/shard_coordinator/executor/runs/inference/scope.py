@@ -14,7 +14,7 @@ import weakref
 from collections.abc import Callable, Coroutine
 from typing import Any, Final
 
-from shard_coordinator._support.user_code.run_context import CreateTask, calling_task
+from shard_coordinator._support.contexts import CreateTask, calling_task
 from shard_coordinator._support.user_code.stepped import suspension, unwrapped
 from shard_coordinator.activity import Block, Use, current_task
 from shard_coordinator.errors import Misdirected

@@ -1,0 +1,49 @@
+"""The context variables that say for which run or job the current code works."""
+
+import asyncio
+import contextvars
+from collections.abc import AsyncGenerator, Callable, Coroutine
+from concurrent.futures import Future
+from typing import Any, Final, Protocol
+
+CreateTask = Callable[[Coroutine[Any, Any, Any]], asyncio.Task[Any]]
+OnPoolCall = Callable[[Future[Any], asyncio.Future[Any]], object]
+
+
+class RunContext(Protocol):
+    """What the hooks need of a run."""
+
+    def start_task(self, work: Coroutine[Any, Any, Any], create: CreateTask) -> asyncio.Task[Any]:
+        """Create a task in the run's context."""
+
+    def add_generator(self, generator: AsyncGenerator[Any, Any]) -> None:
+        """Note an async generator at its first iteration."""
+
+    def add_thread_call(self, call: Future[None], func: Any, result: asyncio.Future[Any]) -> None:
+        """Note a call in a pool. It is done when the function has ended, or cannot begin."""
+
+
+current_run: Final = contextvars.ContextVar[RunContext | None]("shard_run", default=None)
+on_pool_call: Final = contextvars.ContextVar[OnPoolCall | None]("on_pool_call", default=None)
+"""Gets each call of a scheduled job in a pool of any kind, and the future that the job awaits."""
+job_attempt: Final = contextvars.ContextVar[Callable[[], object] | None](
+    "job_attempt", default=None
+)
+"""In the code of a scheduled job, a weak reference to its attempt."""
+calling_task: Final = contextvars.ContextVar[Callable[[], asyncio.Task[Any] | None]](
+    "calling_task", default=lambda: None
+)
+"""A weak reference to the run's task from which the running code, such as a thread's call, came."""
+is_measured: Final = contextvars.ContextVar("is_measured", default=False)
+"""Set in the context of measured code. A task that is given a copy of that context is charged to
+the same shard, and one that is given another context serves all shards. Without this variable, the
+copy of a request's context could be as empty as a new one."""
+
+
+def shared_context() -> contextvars.Context:
+    """Return a context for a task that serves all shards, even if one shard's run starts it."""
+    context = contextvars.copy_context()
+    context.run(current_run.set, None)
+    context.run(on_pool_call.set, None)
+    context.run(is_measured.set, False)
+    return context
