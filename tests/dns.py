@@ -8,7 +8,7 @@ import asyncio
 import socket
 import time
 
-from shard_coordinator._support.connection.host_names import host_name
+from shard_coordinator.network.host_names import host_name
 
 
 class StubDns:

@@ -26,7 +26,8 @@ from coordinator.api.schemas import (
     shards,
 )
 from coordinator.core.model import policy, reports
-from shard_coordinator import protocol, traffic, views
+from shard_coordinator import views
+from shard_coordinator.wire import protocol, traffic
 
 Record = type[msgspec.Struct]
 

@@ -20,7 +20,7 @@ import uvloop
 
 from shard_coordinator import Executor, LeaseState, Shard
 from shard_coordinator._support.clock import lease_now_s
-from shard_coordinator.lease import CLOCK_ERROR
+from shard_coordinator.ownership.lease import CLOCK_ERROR
 from tests.rig.simulated_executors import NEVER, ExecutorCounts
 
 UTILIZATION: Final = 0.5

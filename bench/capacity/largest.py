@@ -32,7 +32,7 @@ from bench.capacity.cluster import (
 )
 from bench.capacity.sizes import Sizes
 from bench.samples import Samples
-from shard_coordinator.protocol import OwnerAnswer, decoded
+from shard_coordinator.wire.protocol import OwnerAnswer, decoded
 from tests.rig.results import Table, print_progress
 from tests.rig.simulated_executors import SimulatedExecutor, SimulatedGroup, running_simulated_group
 

@@ -7,8 +7,8 @@ from pathlib import Path
 from random import Random
 from typing import Final, Self
 
+from shard_coordinator.admin.transfer.sheet import NoHeaderError, Row, Sheet
 from shard_coordinator.errors import BadFile
-from shard_coordinator.transfer.sheet import NoHeaderError, Row, Sheet
 from tests.rig.load_snapshots import read_sheet
 
 HOUR_S: Final = 3600

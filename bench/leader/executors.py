@@ -5,7 +5,7 @@ from typing import Final
 
 import msgspec
 
-from shard_coordinator.protocol import AssignmentsAnswer
+from shard_coordinator.wire.protocol import AssignmentsAnswer
 from tests.rig.raw_http import RawHttpClient
 from tests.rig.simulated_executors import SimulatedExecutor, SimulatedGroup
 

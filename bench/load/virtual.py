@@ -16,8 +16,8 @@ from msgspec.structs import replace
 from bench.load.jobs import Jobs, Score
 from bench.load.model import STEP_S, Fleet, Worker
 from shard_coordinator import Executor, LoadRecorder, Shard
-from shard_coordinator.protocol import ProcessSignals
 from shard_coordinator.testing import LocalCluster
+from shard_coordinator.wire.protocol import ProcessSignals
 from tests.fleet.harness import RepeatableLoop
 
 NAMESPACE: Final = "jobs"

@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 
 from bench.web.client import CounterClient, connect_evenly, connect_to_proxy
 from bench.web.stores import RunningStore, Store, running_store
-from shard_coordinator._support.local import local_folder
+from shard_coordinator.network.local import local_folder
 from tests.ports import free_ports
 from tests.rig.owner_proxy import start_proxy
 from tests.rig.web_servers import Servers

@@ -15,9 +15,9 @@ import importlib as _importlib
 import typing as _typing
 
 if _typing.TYPE_CHECKING:
-    from shard_coordinator._support.connection.tls_files import TlsFiles
+    from shard_coordinator.admin.operator import Operator
+    from shard_coordinator.admin.transfer.records import ShardRecord
     from shard_coordinator.command.runner import run_command
-    from shard_coordinator.connection import Access
     from shard_coordinator.errors import (
         BadAnswer,
         BadFile,
@@ -46,16 +46,16 @@ if _typing.TYPE_CHECKING:
     )
     from shard_coordinator.executor.executor import Executor
     from shard_coordinator.executor.health.report import Health
-    from shard_coordinator.hashing import shard_for
-    from shard_coordinator.lease import LeaseState
-    from shard_coordinator.load import LoadRecorder
-    from shard_coordinator.operator import Operator
-    from shard_coordinator.router import Router
-    from shard_coordinator.shard import Shard
+    from shard_coordinator.network.connection import Access
+    from shard_coordinator.network.tls_files import TlsFiles
+    from shard_coordinator.ownership.lease import LeaseState
+    from shard_coordinator.ownership.load import LoadRecorder
+    from shard_coordinator.ownership.shard import Shard
+    from shard_coordinator.routing.router import Router
+    from shard_coordinator.routing.table import Owner
     from shard_coordinator.stored import SqlStore, Stored
     from shard_coordinator.switchboard import Switchboard
-    from shard_coordinator.table import Owner
-    from shard_coordinator.transfer.records import ShardRecord
+    from shard_coordinator.wire.hashing import shard_for
 
 __all__ = [
     "Access",
@@ -103,22 +103,22 @@ __all__ = [
 # Each name is imported at its first use, because the node and both commands import this package
 # for a few helpers. The names that are not listed here are in `errors`.
 _MODULES = {
-    "Access": "connection",
+    "Access": "network.connection",
     "Executor": "executor.executor",
     "Health": "executor.health.report",
-    "LeaseState": "lease",
-    "LoadRecorder": "load",
-    "Operator": "operator",
-    "Owner": "table",
-    "Router": "router",
-    "Shard": "shard",
-    "ShardRecord": "transfer.records",
+    "LeaseState": "ownership.lease",
+    "LoadRecorder": "ownership.load",
+    "Operator": "admin.operator",
+    "Owner": "routing.table",
+    "Router": "routing.router",
+    "Shard": "ownership.shard",
+    "ShardRecord": "admin.transfer.records",
     "SqlStore": "stored",
     "Stored": "stored",
     "Switchboard": "switchboard",
-    "TlsFiles": "_support.connection.tls_files",
+    "TlsFiles": "network.tls_files",
     "run_command": "command.runner",
-    "shard_for": "hashing",
+    "shard_for": "wire.hashing",
 }
 
 

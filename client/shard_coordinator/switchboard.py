@@ -11,13 +11,13 @@ from shard_coordinator import errors
 from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator._support.parsing.keys import Key, key_text
 from shard_coordinator._support.waiters import wait_for_change
-from shard_coordinator.activity import Block
 from shard_coordinator.executor.executor import Executor
 from shard_coordinator.executor.lifecycle import Phase
-from shard_coordinator.lease import LeaseState
-from shard_coordinator.router import Router
-from shard_coordinator.shard import Shard
-from shard_coordinator.table import Owner
+from shard_coordinator.ownership.activity import Block
+from shard_coordinator.ownership.lease import LeaseState
+from shard_coordinator.ownership.shard import Shard
+from shard_coordinator.routing.router import Router
+from shard_coordinator.routing.table import Owner
 
 T = TypeVar("T")
 

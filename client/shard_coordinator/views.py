@@ -8,7 +8,7 @@ from typing import Any
 
 from msgspec import Struct
 
-from shard_coordinator.protocol import ProcessSignals
+from shard_coordinator.wire.protocol import ProcessSignals
 
 # Policies
 

@@ -34,7 +34,7 @@ from coordinator.config.settings import (
 from coordinator.consensus import ConsensusConfig, ConsensusNode
 from coordinator.node import Node
 from coordinator.process import StartOptions, run
-from shard_coordinator._support.local import local_choice, local_folder, local_marks
+from shard_coordinator.network.local import local_choice, local_folder, local_marks
 
 UNUSED_S: Final = 30.0
 """How long the node stays without a connection. It spans a restart of the application."""

@@ -17,8 +17,8 @@ from coordinator.api.dispatch.context import AppContext
 from coordinator.api.http.problems import ApiError
 from coordinator.consensus import ConsensusError
 from coordinator.core.commands import EvictExecutor
-from shard_coordinator._support.local.local_folder import FOLDER_VARIABLE
-from shard_coordinator._support.local.local_marks import digest
+from shard_coordinator.network.local.local_folder import FOLDER_VARIABLE
+from shard_coordinator.network.local.local_marks import digest
 
 log = logging.getLogger("coordinator.local")
 

@@ -9,7 +9,7 @@ import orjson
 from coordinator.conformance.messages import Delivery, Request, Response
 from coordinator.conformance.node import FIRST_REVISION, Json
 from coordinator.conformance.proxy import Handler, Proxy
-from shard_coordinator.protocol import Cursor
+from shard_coordinator.wire.protocol import Cursor
 
 LOW_REVISION: Final = FIRST_REVISION - 1
 _OTHER_CLUSTER: Final = "0" * 32

@@ -11,7 +11,8 @@ from coordinator.demo.display_state import Balance, DisplayState
 from coordinator.demo.fleet import Fleet
 from coordinator.demo.processes import Processes
 from coordinator.demo.workload import Workload
-from shard_coordinator import ShardCoordinatorError, calls
+from shard_coordinator import ShardCoordinatorError
+from shard_coordinator.network import calls
 
 NAMESPACE: Final = "flights"
 EXECUTORS: Final = {f"executor-{number}": f"host-{(number + 1) // 2}" for number in range(1, 11)}

@@ -14,7 +14,7 @@ from coordinator.api.auth.tls import handshake
 from coordinator.api.auth.tokens import generate_token, hash_token
 from coordinator.provision import authority
 from coordinator.provision.authority import ProvisionError
-from shard_coordinator._support.connection.tls_contexts import StandardContext
+from shard_coordinator.network.tls_contexts import StandardContext
 
 
 class Certificate(NamedTuple):

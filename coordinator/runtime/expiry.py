@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from datetime import UTC, datetime
 from typing import Final, NamedTuple
 
-from shard_coordinator._support.connection.tls_contexts import StandardContext
+from shard_coordinator.network.tls_contexts import StandardContext
 
 WARN_BEFORE_S: Final = 7 * 86_400.0
 WARN_EVERY_S: Final = 86_400.0

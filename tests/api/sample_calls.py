@@ -10,8 +10,10 @@ A `*_verb` function sends the action that its argument names, such as cordon or 
 
 from typing import Any, get_args
 
-from shard_coordinator import calls, protocol, views
-from shard_coordinator.calls import Call
+from shard_coordinator import views
+from shard_coordinator.network import calls
+from shard_coordinator.network.calls import Call
+from shard_coordinator.wire import protocol
 
 SHARD_EPOCH = protocol.EpochRef(key="a", epoch=1)
 NS = "ns"

@@ -18,8 +18,10 @@ from coordinator.api.http.problems import Problem
 from coordinator.api.schemas.actions import DryRunResponse
 from coordinator.api.schemas.data_plane import HeartbeatRequest
 from coordinator.core.model.policy import BalancerPolicy, HandoffPolicy, Policy
-from shard_coordinator import calls, protocol, views
-from shard_coordinator.calls import Call
+from shard_coordinator import views
+from shard_coordinator.network import calls
+from shard_coordinator.network.calls import Call
+from shard_coordinator.wire import protocol
 from tests.api.responses import find_route
 from tests.api.sample_calls import SAMPLES
 

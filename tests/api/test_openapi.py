@@ -9,7 +9,7 @@ import re
 import msgspec
 import pytest
 
-from shard_coordinator import protocol
+from shard_coordinator.wire import protocol
 from tests.api.client import ApiClient
 from tests.api.responses import OPENAPI_DOCUMENT
 

@@ -9,7 +9,7 @@ import asyncio
 import pytest
 
 from shard_coordinator.asgi.local import LocalShards
-from shard_coordinator.load import LoadRecorder
+from shard_coordinator.ownership.load import LoadRecorder
 from tests.client.handles import running_shard
 
 

@@ -3,7 +3,7 @@
 import pytest
 
 from shard_coordinator import SqlStore, shard_for
-from shard_coordinator.hashing import is_left_over
+from shard_coordinator.wire.hashing import is_left_over
 from tests.client.cluster import NAMESPACE
 from tests.waiting import until
 

@@ -14,11 +14,12 @@ import pytest
 from aiohttp import web
 from fastapi import FastAPI
 
-from shard_coordinator import Executor, SqlStore, errors, proxies
+from shard_coordinator import Executor, SqlStore, errors
 from shard_coordinator.asgi import ShardMiddleware, middleware, worker
 from shard_coordinator.asgi.link.addresses import PeerAddress, read_address
 from shard_coordinator.asgi.options import ExecutorOptions
-from shard_coordinator.connection import Access
+from shard_coordinator.network import proxies
+from shard_coordinator.network.connection import Access
 from tests.client.scripted import scripted_server
 from tests.client.transports import url_without_server
 from tests.waiting import until

@@ -16,9 +16,9 @@ import litestar.exceptions
 import pytest
 from fastapi import HTTPException
 
+from shard_coordinator.admin.transfer.records import ShardRecord
 from shard_coordinator.asgi import Reject
 from shard_coordinator.asgi.rejection import as_rejection
-from shard_coordinator.transfer.records import ShardRecord
 from tests.asgi.workers import WebWorkers, executor_name
 from tests.client.cluster import NAMESPACE
 from tests.waiting import until

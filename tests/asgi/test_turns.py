@@ -14,8 +14,8 @@ from shard_coordinator import LoadRecorder
 from shard_coordinator._support.loop_time import on_step
 from shard_coordinator.asgi import turns
 from shard_coordinator.asgi.local import LocalShards
-from shard_coordinator.lease import Lease
-from shard_coordinator.shard import HandleState, Shard
+from shard_coordinator.ownership.lease import Lease
+from shard_coordinator.ownership.shard import HandleState, Shard
 from tests.client.handles import ManualClock
 
 HEAVY_S, LIGHT_S = 0.06, 0.0002

@@ -3,7 +3,7 @@
 import time
 from pathlib import Path
 
-from shard_coordinator.traffic import Traffic
+from shard_coordinator.wire.traffic import Traffic
 from tests.browser.cluster import NAMESPACE, POLICY, running_cluster, running_executors
 from tests.browser.page import (
     BROWSER_MARKS,

@@ -14,8 +14,8 @@ from typing import Any
 from urllib.parse import quote
 
 from shard_coordinator import Executor
+from shard_coordinator.network.transport import Response, TransportFailed
 from shard_coordinator.testing.virtual_time import VirtualTime
-from shard_coordinator.transport import Response, TransportFailed
 from tests.client.assignments import Assignment
 from tests.client.callback_log import CallbackLog
 from tests.client.transports import route_of

@@ -15,7 +15,7 @@ from unittest.mock import AsyncMock, patch
 
 from aiohttp import web
 
-from shard_coordinator.discovery import Discovery
+from shard_coordinator.network.discovery import Discovery
 from tests.clock import idle_time
 
 # A handler returns a response, and may be async.

@@ -13,9 +13,10 @@ from uuid import UUID
 
 import pytest
 
-from shard_coordinator import Switchboard, calls, errors
-from shard_coordinator.hashing import shard_for
+from shard_coordinator import Switchboard, errors
+from shard_coordinator.network import calls
 from shard_coordinator.testing import LocalCluster, LoneShard, freeze
+from shard_coordinator.wire.hashing import shard_for
 from tests.client.callback_log import noop
 
 KEYS = [0, 42, UUID(int=7)]

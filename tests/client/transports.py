@@ -9,8 +9,8 @@ import random
 from collections import Counter
 from typing import Any
 
+from shard_coordinator.network.transport import Response
 from shard_coordinator.testing import LocalCluster
-from shard_coordinator.transport import Response
 from tests.ports import free_port
 
 

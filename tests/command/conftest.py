@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from shard_coordinator._support.local import local_folder
+from shard_coordinator.network.local import local_folder
 
 
 @pytest.fixture

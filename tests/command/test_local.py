@@ -18,8 +18,9 @@ import pytest
 from aiohttp import web
 
 import coordinator.command.local  # noqa: F401 - tests.planted checks which copy the node runs
-from shard_coordinator import Executor, Operator, errors, local_node
-from shard_coordinator.local_node import LocalTransport
+from shard_coordinator import Executor, Operator, errors
+from shard_coordinator.network.local import local_node
+from shard_coordinator.network.local.local_node import LocalTransport
 from tests.client.callback_log import noop
 from tests.command.local_node import (
     WAIT_S,

@@ -21,8 +21,8 @@ import aiohttp
 import pytest
 
 from shard_coordinator import Operator, errors
-from shard_coordinator._support.connection.endpoints import parse_endpoints
-from shard_coordinator._support.connection.environment import read_endpoints
+from shard_coordinator.network.endpoints import parse_endpoints
+from shard_coordinator.network.environment import read_endpoints
 from tests.command.local_node import (
     WAIT_S,
     fetch_cluster_id,

@@ -145,7 +145,7 @@ async def test_a_running_node_that_is_too_old_is_refused_and_gets_no_second_one(
 async def test_another_user_can_neither_redirect_nor_stop_the_service(machine):
     program = """
 import fcntl, os, socket, sys
-from shard_coordinator._support.local.local_marks import digest
+from shard_coordinator.network.local.local_marks import digest
 os.setuid(65534)
 name = socket.socket(socket.AF_UNIX)
 name.bind("\\0shard-coordinator-namespace-" + digest("0 jobs"))

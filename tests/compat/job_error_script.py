@@ -6,7 +6,7 @@ The text tells the shard's next owner how many attempts have failed, so it is a 
 import msgspec
 
 from shard_coordinator.executor.jobs import record_errors
-from shard_coordinator.protocol import JobProgress
+from shard_coordinator.wire.protocol import JobProgress
 
 
 def written_records():

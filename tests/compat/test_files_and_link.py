@@ -12,7 +12,7 @@ import msgspec
 import pytest
 
 from shard_coordinator import Operator
-from shard_coordinator.transfer.shard_file import parse_shards
+from shard_coordinator.admin.transfer.shard_file import parse_shards
 from tests.client.cluster import InProcessCluster
 from tests.compat.compare import lost_or_changed_values
 from tests.compat.release import read_fixture_of_each_release, versions_and_keys

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from shard_coordinator import Executor, Operator, Router
-from shard_coordinator._support.local import local_marks
+from shard_coordinator.network.local import local_marks
 from tests.client.callback_log import noop
 from tests.compat.release import read_fixture_of_each_release
 from tests.compat.released_programs import released_executor_command

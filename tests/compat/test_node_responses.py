@@ -5,9 +5,9 @@ from dataclasses import replace
 
 import pytest
 
-from shard_coordinator import calls, proxies
-from shard_coordinator.protocol import Acks, Heartbeat
-from shard_coordinator.transport import AiohttpTransport
+from shard_coordinator.network import calls, proxies
+from shard_coordinator.network.transport import AiohttpTransport
+from shard_coordinator.wire.protocol import Acks, Heartbeat
 from tests.compat.released_programs import released_node_program
 from tests.system.cluster import NodeProcesses
 from tests.waiting import until

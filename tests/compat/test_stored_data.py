@@ -20,7 +20,7 @@ from coordinator.store.codec import FORMATS, encode_snapshot
 from coordinator.store.digests import compute_digest
 from coordinator.store.store import StateMachine
 from shard_coordinator import Owner, Router
-from shard_coordinator.table_file import read_table
+from shard_coordinator.routing.table_file import read_table
 from tests.compat.compare import lost_or_changed_values, snapshot_tables
 from tests.compat.format_script import formats_by_path
 from tests.compat.release import (

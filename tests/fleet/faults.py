@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from shard_coordinator import Executor, Shard
-from shard_coordinator.traffic import Traffic
+from shard_coordinator.wire.traffic import Traffic
 from tests.fleet.harness import SimulatedFleet
 from tests.fleet.ordinary import TenantWorker
 from tests.fleet.process import NAMESPACE, ExecutorProcess

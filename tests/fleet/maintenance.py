@@ -14,8 +14,8 @@ from shard_coordinator import Executor, errors
 from shard_coordinator.cli import hosts, waits
 from shard_coordinator.cli.invocation import Settings
 from shard_coordinator.cli.session import Session
-from shard_coordinator.traffic import Traffic
-from shard_coordinator.transport import TransportFailed
+from shard_coordinator.network.transport import TransportFailed
+from shard_coordinator.wire.traffic import Traffic
 from tests.fleet.process import SwitchableTransport
 
 MAINTENANCE_S = 70

@@ -18,8 +18,8 @@ from dataclasses import dataclass, field
 from typing import Any, Final, Literal
 
 from shard_coordinator import Executor, Shard, errors
+from shard_coordinator.network.transport import Response, Transport, TransportFailed
 from shard_coordinator.testing import LocalCluster
-from shard_coordinator.transport import Response, Transport, TransportFailed
 from tests.fleet.ledger import FailedStart, Ledger
 
 NAMESPACE: Final = "fleet"

@@ -11,8 +11,8 @@ import random
 from collections import Counter, defaultdict
 
 from shard_coordinator import Executor, Router, errors
+from shard_coordinator.network.transport import TransportFailed
 from shard_coordinator.testing import LocalCluster
-from shard_coordinator.transport import TransportFailed
 
 NAMESPACE = "tenants"
 LEASE_S = 10.0

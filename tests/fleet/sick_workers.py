@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from typing import Final
 
 from shard_coordinator import Executor, Shard
-from shard_coordinator.protocol import UNDECLARED_CAPACITY
 from shard_coordinator.testing import LocalCluster
+from shard_coordinator.wire.protocol import UNDECLARED_CAPACITY
 from tests.fleet.harness import RepeatableLoop, quiet_kit, without_stall_detection
 from tests.fleet.incidents.coordinated import CoordinatedFleet
 from tests.fleet.incidents.fleet import Losses

@@ -12,12 +12,12 @@ import msgspec
 from coordinator.api.auth.tokens import TokenFileError, parse_tokens
 from coordinator.config.loader import ENVIRONMENT_PREFIX
 from coordinator.config.settings import SettingsError, parse_settings
+from shard_coordinator.admin.transfer.backup_file import is_backup, read_backup, write_backup
+from shard_coordinator.admin.transfer.shard_file import parse_shards, to_csv, to_json_lines
+from shard_coordinator.admin.transfer.sheet import read_text
 from shard_coordinator.errors import BadFile
-from shard_coordinator.table import RoutingTable
-from shard_coordinator.table_file import read_table, write_table
-from shard_coordinator.transfer.backup_file import is_backup, read_backup, write_backup
-from shard_coordinator.transfer.shard_file import parse_shards, to_csv, to_json_lines
-from shard_coordinator.transfer.sheet import read_text
+from shard_coordinator.routing.table import RoutingTable
+from shard_coordinator.routing.table_file import read_table, write_table
 from tests.fuzz.target import Target, lines_of, scratch_folder, text_of
 
 CONFIGS: Final = Path(__file__).parents[2] / "configs"
@@ -121,12 +121,12 @@ def without_comments(name: str) -> bytes:
 TARGETS: Final = {
     "backup": Target(
         fuzz_backup,
-        ("shard_coordinator.transfer",),
+        ("shard_coordinator.admin.transfer",),
         [BACKUP, with_checksum(BACKUP), gzip.compress(BACKUP, mtime=0)],
     ),
     "shard_file": Target(
         fuzz_shard_file,
-        ("shard_coordinator.transfer",),
+        ("shard_coordinator.admin.transfer",),
         [
             SHEET,
             gzip.compress(SHEET, mtime=0),
@@ -136,7 +136,7 @@ TARGETS: Final = {
             msgspec.json.encode([{"key": "a", "load": 1, "parked": True, "park_reason": "x"}]),
         ],
     ),
-    "table_file": Target(fuzz_table_file, ("shard_coordinator.table",), [TABLE]),
+    "table_file": Target(fuzz_table_file, ("shard_coordinator.routing.table",), [TABLE]),
     "settings": Target(
         fuzz_settings,
         ("coordinator.config", "shard_coordinator._support.parsing.toml", "tomllib"),

@@ -7,7 +7,6 @@ from typing import Any, Final
 from urllib.parse import quote
 
 from coordinator.config.settings import url_error
-from shard_coordinator._support.connection.endpoints import normalize_url, parse_endpoints
 from shard_coordinator._support.parsing.hosts import split_address
 from shard_coordinator.asgi.link.addresses import (
     PeerAddress,
@@ -16,6 +15,7 @@ from shard_coordinator.asgi.link.addresses import (
     host_of,
     read_address,
 )
+from shard_coordinator.network.endpoints import normalize_url, parse_endpoints
 from shard_coordinator.stored.database.urls import find_database
 from tests.fuzz.target import Target, text_of
 
@@ -111,7 +111,7 @@ TARGETS: Final = {
     "endpoints": Target(
         fuzz_endpoints,
         (
-            "shard_coordinator._support.connection.endpoints",
+            "shard_coordinator.network.endpoints",
             "coordinator.runtime.addresses",
             "urllib.parse",
         ),

@@ -29,7 +29,7 @@ from shard_coordinator.asgi.link.portable import describe_error
 from shard_coordinator.asgi.link.server import PeerServer
 from shard_coordinator.asgi.link.wire import Wire
 from shard_coordinator.errors import Misdirected
-from shard_coordinator.protocol import RoutedExecutor
+from shard_coordinator.wire.protocol import RoutedExecutor
 from tests.fuzz.target import Target, run
 from tests.fuzz.targets import split_into_reads
 

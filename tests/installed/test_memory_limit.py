@@ -26,7 +26,7 @@ MIB = 2**20
 LIMIT = 256 * MIB
 READER = """
 import json, mmap, os, pathlib, subprocess, sys
-from shard_coordinator._support.memory_group import find_memory_group, read_memory
+from shard_coordinator.executor.loads.memory_group import find_memory_group, read_memory
 
 group, folder, grown = find_memory_group(), pathlib.Path(sys.argv[1]), {}
 last = read_memory(group)

@@ -52,8 +52,9 @@ def kit(loop, *urls):
 
     import aiohttp
 
-    from shard_coordinator import TlsFiles, calls, errors, transport
-    from shard_coordinator.connection import Connection
+    from shard_coordinator import TlsFiles, errors
+    from shard_coordinator.network import calls, transport
+    from shard_coordinator.network.connection import Connection
 
     transport.CONNECT_TIMEOUT_S = 60
     patch("imported")
@@ -140,7 +141,7 @@ def renewal(url):
     import tempfile
 
     from shard_coordinator import Operator, TlsFiles
-    from shard_coordinator._support.connection import tls_files
+    from shard_coordinator.network import tls_files
 
     patch("imported")
     tls_files.CHECK_INTERVAL_S = tls_files.SETTLE_S = 0.0

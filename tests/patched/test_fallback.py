@@ -9,8 +9,9 @@ from aiohttp.test_utils import make_mocked_request
 
 from coordinator.api.http import forward
 from coordinator.api.http.problems import ApiError
-from shard_coordinator import TlsFiles, transport
-from shard_coordinator.transport import AiohttpTransport, TransportFailed
+from shard_coordinator import TlsFiles
+from shard_coordinator.network import transport
+from shard_coordinator.network.transport import AiohttpTransport, TransportFailed
 from tests.patched.programs import force_fallback
 from tests.waiting import PATIENCE_S
 

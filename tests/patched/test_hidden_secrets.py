@@ -11,13 +11,13 @@ from aiohttp.test_utils import make_mocked_request
 
 from coordinator.api.http.forward import Forwarder
 from coordinator.api.http.problems import ApiError
-from shard_coordinator import Operator, TlsFiles, calls, errors
-from shard_coordinator._support.connection import tls_files
-from shard_coordinator._support.connection.token_file import TokenFile, TokenFileError
+from shard_coordinator import Operator, TlsFiles, errors
 from shard_coordinator._support.secret_values import HiddenFrames
 from shard_coordinator.asgi import ShardMiddleware
 from shard_coordinator.command.runner import run_command
-from shard_coordinator.connection import Connection
+from shard_coordinator.network import calls, tls_files
+from shard_coordinator.network.connection import Connection
+from shard_coordinator.network.token_file import TokenFile, TokenFileError
 from shard_coordinator.stored.database.databases import connect
 from shard_coordinator.stored.database.urls import find_database
 from tests.client.stored.database.sql_counters import shard_at

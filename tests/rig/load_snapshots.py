@@ -11,7 +11,7 @@ from math import fsum
 from pathlib import Path
 from typing import Final
 
-from shard_coordinator.transfer.sheet import NoHeaderError, Sheet, parse_sheet, read_text
+from shard_coordinator.admin.transfer.sheet import NoHeaderError, Sheet, parse_sheet, read_text
 
 SUFFIXES: Final = (".csv", ".csv.gz")
 

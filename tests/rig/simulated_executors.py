@@ -29,10 +29,6 @@ from typing import Final
 import msgspec
 import uvloop
 
-from shard_coordinator import calls
-from shard_coordinator._support.connection.endpoints import Endpoints
-from shard_coordinator._support.connection.retry import DEFAULT_LEASE_S, poll_wait_s
-from shard_coordinator.connection import error_of
 from shard_coordinator.errors import ShardCoordinatorError, TimedOut
 from shard_coordinator.executor.loads.report_schedule import (
     NEARLY_FULL_RATIO,
@@ -41,8 +37,12 @@ from shard_coordinator.executor.loads.report_schedule import (
 )
 from shard_coordinator.executor.session.assignments import PREFER, PollTiming
 from shard_coordinator.executor.session.heartbeats import attempt_timeout_s, retry_delay_s
-from shard_coordinator.protocol import AssignmentsAnswer, HeartbeatAnswer, decoded
-from shard_coordinator.transport import Response
+from shard_coordinator.network import calls
+from shard_coordinator.network.connection import error_of
+from shard_coordinator.network.endpoints import Endpoints
+from shard_coordinator.network.retry import DEFAULT_LEASE_S, poll_wait_s
+from shard_coordinator.network.transport import Response
+from shard_coordinator.wire.protocol import AssignmentsAnswer, HeartbeatAnswer, decoded
 from tests.rig.raw_http import NO_RESPONSE, RawHttpClient
 
 NEVER: Final = sys.float_info.max

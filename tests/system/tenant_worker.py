@@ -18,7 +18,7 @@ from functools import partial
 from pathlib import Path
 
 from shard_coordinator import Executor
-from shard_coordinator.hashing import hashed
+from shard_coordinator.wire.hashing import hashed
 
 NAMESPACE = "tenants"
 FIRST_FLEET = [f"worker-{number}" for number in range(4)]

@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 
 from shard_coordinator.executor.executor import Executor
-from shard_coordinator.shard import Shard
+from shard_coordinator.ownership.shard import Shard
 from shard_coordinator.testing import LocalCluster
 from tests.client.callback_log import noop
 from tests.metrics.promtool import needs_promtool

@@ -16,7 +16,7 @@ from typing import NamedTuple
 import pytest
 
 from shard_coordinator import Operator
-from shard_coordinator.hashing import hashed
+from shard_coordinator.wire.hashing import hashed
 from tests.client.cli_run import run_shardctl
 from tests.system import tenant_worker
 from tests.system.cluster import NodeProcesses

@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from shard_coordinator import Operator, errors
-from shard_coordinator._support.connection import token_file
+from shard_coordinator.network import token_file
 from tests.api.nodes import running_nodes
 from tests.client.cli_run import run_shardctl
 from tests.client.scripted import ok, scripted_server

@@ -6,7 +6,7 @@ from typing import Any
 
 from bench.tenants.workers.app import NAMESPACE, App
 from shard_coordinator import Executor, LoadRecorder, Shard
-from shard_coordinator.transport import AiohttpTransport, Response
+from shard_coordinator.network.transport import AiohttpTransport, Response
 
 
 class RelayedTransport(AiohttpTransport):

@@ -11,8 +11,8 @@ from shard_coordinator._support.outcomes import outcome_of
 from shard_coordinator._support.parsing.keys import Key, is_valid_key, key_text
 from shard_coordinator.executor.key_lists.partial import PartialList
 from shard_coordinator.executor.key_lists.source import KeySource
-from shard_coordinator.router import Router
-from shard_coordinator.shard import Shard
+from shard_coordinator.ownership.shard import Shard
+from shard_coordinator.routing.router import Router
 
 _log: Final = logging.getLogger("shard_coordinator.asgi")
 

@@ -12,7 +12,7 @@ import zlib
 from collections.abc import Awaitable, Callable
 from typing import Final
 
-from shard_coordinator import errors, proxies
+from shard_coordinator import errors
 from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator._support.log_throttle import LogThrottle
 from shard_coordinator._support.parsing.keys import is_valid_key
@@ -41,7 +41,8 @@ from shard_coordinator.asgi.slot_requests import (
 )
 from shard_coordinator.asgi.turn_queue import refuse
 from shard_coordinator.asgi.worker import Worker
-from shard_coordinator.shard import Shard
+from shard_coordinator.network import proxies
+from shard_coordinator.ownership.shard import Shard
 from shard_coordinator.switchboard import wait_for_shard
 
 _log: Final = logging.getLogger("shard_coordinator.asgi")

@@ -7,13 +7,13 @@ import logging
 import math
 from typing import Any, Final
 
-from shard_coordinator.activity import ClosedByStop, Use
 from shard_coordinator.asgi.counts import RequestCounts
 from shard_coordinator.asgi.messages import SERVICE_RESTART, App, Message, Progress, Scope, Send
 from shard_coordinator.asgi.responses import respond
 from shard_coordinator.asgi.servers.aborts import abort_response
 from shard_coordinator.executor.deadlines import CLEANUP_S
-from shard_coordinator.load import Busy
+from shard_coordinator.ownership.activity import ClosedByStop, Use
+from shard_coordinator.ownership.load import Busy
 
 _log: Final = logging.getLogger("shard_coordinator.asgi")
 

@@ -17,7 +17,7 @@ from shard_coordinator.asgi.polls import CHANNEL, is_long_poll
 from shard_coordinator.asgi.sessions.placement import Sessions
 from shard_coordinator.asgi.slot_requests import SLOT_REQUEST, WAITED_S, SlotRequest, needs_slot
 from shard_coordinator.executor.executor import Executor
-from shard_coordinator.shard import Shard
+from shard_coordinator.ownership.shard import Shard
 from shard_coordinator.switchboard import Switchboard
 
 _log: Final = logging.getLogger("shard_coordinator.asgi")

@@ -17,7 +17,7 @@ from shard_coordinator.asgi.rejection import OpenState
 from shard_coordinator.errors import LeaseLost
 from shard_coordinator.executor.jobs.attempts import Attempt
 from shard_coordinator.executor.jobs.definitions import Job
-from shard_coordinator.shard import Shard
+from shard_coordinator.ownership.shard import Shard
 
 _log: Final = logging.getLogger(__name__)
 

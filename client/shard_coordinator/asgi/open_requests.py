@@ -7,7 +7,6 @@ from collections.abc import Awaitable, Callable
 from typing import Final
 
 from shard_coordinator._support.clock import lease_now_s
-from shard_coordinator.activity import Activity
 from shard_coordinator.asgi.counts import RequestCounts
 from shard_coordinator.asgi.exchange import Exchange
 from shard_coordinator.asgi.messages import App, Receive, Scope, Send
@@ -20,6 +19,7 @@ from shard_coordinator.asgi.turn_queue import REFUSED, refuse
 from shard_coordinator.asgi.turns import Turns
 from shard_coordinator.executor.deadlines import CLEANUP_S, NEVER
 from shard_coordinator.executor.shards.message_hold import MessageHold
+from shard_coordinator.ownership.activity import Activity
 
 _log: Final = logging.getLogger("shard_coordinator.asgi")
 

@@ -12,7 +12,7 @@ from typing import Final
 
 from shard_coordinator.asgi.link.control import Control
 from shard_coordinator.asgi.link.peers import PeerClient
-from shard_coordinator.router import Router
+from shard_coordinator.routing.router import Router
 from shard_coordinator.stored.health import StoreHealth
 
 _ASKED_MAX: Final = 8

@@ -7,8 +7,8 @@ few large ones would look idle. Response time is a better estimate, although it 
 
 from typing import Final
 
-from shard_coordinator.load import Busy, LoadRecorder
-from shard_coordinator.shard import Shard
+from shard_coordinator.ownership.load import Busy, LoadRecorder
+from shard_coordinator.ownership.shard import Shard
 
 
 class ResponseTime(Busy):

@@ -15,7 +15,7 @@ from shard_coordinator.asgi.link.channels import Kind
 from shard_coordinator.asgi.link.control import Control
 from shard_coordinator.asgi.link.peers import PeerClient
 from shard_coordinator.errors import Misdirected
-from shard_coordinator.router import Router
+from shard_coordinator.routing.router import Router
 
 _log: Final = logging.getLogger("shard_coordinator.asgi")
 

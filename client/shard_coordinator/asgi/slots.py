@@ -19,7 +19,6 @@ from typing import Final, NamedTuple
 
 from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator._support.log_throttle import LogThrottle
-from shard_coordinator.activity import Use
 from shard_coordinator.asgi.counts import RequestCounts
 from shard_coordinator.asgi.messages import RELEASE_SLOT, App, Receive, Scope, Send
 from shard_coordinator.asgi.slot_order import Account, SlotOrder
@@ -27,7 +26,8 @@ from shard_coordinator.asgi.slot_requests import SESSION, SLOT_REQUEST, Outcome,
 from shard_coordinator.asgi.slot_use import SlotUse
 from shard_coordinator.asgi.turn_queue import TurnQueue, refuse
 from shard_coordinator.asgi.turns import admits_requests
-from shard_coordinator.shard import Shard
+from shard_coordinator.ownership.activity import Use
+from shard_coordinator.ownership.shard import Shard
 
 _log: Final = logging.getLogger("shard_coordinator.asgi")
 

@@ -22,7 +22,7 @@ from shard_coordinator.asgi.messages import App, Scope, Send
 from shard_coordinator.asgi.responses import UNAVAILABLE, respond
 from shard_coordinator.asgi.servers.body_limit import stated_length
 from shard_coordinator.asgi.turns import Turns, Waiter
-from shard_coordinator.shard import Shard
+from shard_coordinator.ownership.shard import Shard
 
 _log: Final = logging.getLogger(__name__)
 

@@ -27,7 +27,7 @@ from collections.abc import Callable, Iterator
 from typing import Final
 
 from shard_coordinator._support.loop_time import on_step
-from shard_coordinator.shard import Shard
+from shard_coordinator.ownership.shard import Shard
 
 _SLICE_S: Final = 0.02
 # A gap ends after so many iterations without a new request. uvloop accepts one connection in each,

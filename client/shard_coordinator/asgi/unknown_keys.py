@@ -18,9 +18,9 @@ from shard_coordinator.asgi.exchange import Exchange
 from shard_coordinator.executor.key_lists.creation import look_up_together
 from shard_coordinator.executor.runs.scope import Scope
 from shard_coordinator.executor.session.retirement import RetirementReporter
-from shard_coordinator.lookups import KEYS_MAX
-from shard_coordinator.router import Router
-from shard_coordinator.shard import Shard
+from shard_coordinator.ownership.shard import Shard
+from shard_coordinator.routing.lookups import KEYS_MAX
+from shard_coordinator.routing.router import Router
 
 NOT_FOUND_S: Final = 10.0  # without a request, before a key ends that was never found
 FAILING_S: Final = 30.0  # the same for one that has never started; other workers try it meanwhile

@@ -3,7 +3,8 @@
 import re
 from typing import Final
 
-from shard_coordinator import errors, proxies
+from shard_coordinator import errors
+from shard_coordinator.network import proxies
 
 DONE: Final = 0
 REFUSED: Final = 1

@@ -9,11 +9,11 @@ from typing import Final
 import msgspec
 
 from shard_coordinator import errors, views
-from shard_coordinator._support.connection.consistency import linearizable_reads
 from shard_coordinator._support.plurals import counted
 from shard_coordinator.cli import errors as cli_errors
 from shard_coordinator.cli.console import print_status
 from shard_coordinator.cli.session import Session
+from shard_coordinator.network.consistency import linearizable_reads
 
 SHOWN_MAX: Final = 20
 _PAGE_SIZE: Final = 1000

@@ -5,10 +5,11 @@ from typing import Final, Literal
 
 from msgspec import Struct
 
-from shard_coordinator import calls, errors
-from shard_coordinator.calls import Call
+from shard_coordinator import errors
 from shard_coordinator.cli.console import print_status
 from shard_coordinator.cli.session import Session
+from shard_coordinator.network import calls
+from shard_coordinator.network.calls import Call
 from shard_coordinator.views import DrainView
 
 _NAMED_MAX: Final = 10

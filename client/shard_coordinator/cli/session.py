@@ -11,21 +11,22 @@ from typing import Any, Final, TypeVar
 
 import click
 
-from shard_coordinator import calls, errors, proxies
-from shard_coordinator._support.connection.environment import load_tls
-from shard_coordinator._support.connection.tls_files import TlsFiles
-from shard_coordinator._support.connection.token_file import TokenFile, TokenFileError
+from shard_coordinator import errors
 from shard_coordinator._support.plurals import counted
-from shard_coordinator.calls import Call
+from shard_coordinator.admin.operator import Operator
 from shard_coordinator.cli import errors as cli_errors
 from shard_coordinator.cli import output
 from shard_coordinator.cli.console import for_stdout, print_data, print_status
 from shard_coordinator.cli.invocation import Settings
 from shard_coordinator.cli.output import FORMATS, Format, TableLayout
-from shard_coordinator.connection import decoded_answer
-from shard_coordinator.operator import Operator
-from shard_coordinator.protocol import decoded
+from shard_coordinator.network import calls, proxies
+from shard_coordinator.network.calls import Call
+from shard_coordinator.network.connection import decoded_answer
+from shard_coordinator.network.environment import load_tls
+from shard_coordinator.network.tls_files import TlsFiles
+from shard_coordinator.network.token_file import TokenFile, TokenFileError
 from shard_coordinator.views import DryRunAnswer
+from shard_coordinator.wire.protocol import decoded
 
 T = TypeVar("T")
 

@@ -6,9 +6,10 @@ from dataclasses import replace
 from http import HTTPStatus
 from typing import Final
 
-from shard_coordinator import calls, errors, proxies
-from shard_coordinator.connection import ATTEMPT_TIMEOUT_S, Connection
-from shard_coordinator.discovery import OTHER_CLUSTER
+from shard_coordinator import errors
+from shard_coordinator.network import calls, proxies
+from shard_coordinator.network.connection import ATTEMPT_TIMEOUT_S, Connection
+from shard_coordinator.network.discovery import OTHER_CLUSTER
 from shard_coordinator.views import ClusterView, HoldView, NodeView
 
 _ELECTION_S: Final = 3.0  # an election is not an outage, so wait this long for a leader

@@ -13,9 +13,9 @@ from typing import Final
 import click
 from click.core import ParameterSource
 
-from shard_coordinator._support.connection.endpoints import parse_endpoints
 from shard_coordinator._support.secret_values import hide
 from shard_coordinator.cli.console import print_status
+from shard_coordinator.network.endpoints import parse_endpoints
 
 # There is no token flag, because other processes can read command-line arguments.
 _TOKEN_VARIABLE: Final = "SHARDCTL_TOKEN"  # noqa: S105 - the variable's name

@@ -17,8 +17,8 @@ from rich.console import Console
 from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
 from rich.table import Column
 
-from shard_coordinator import calls, errors, proxies
-from shard_coordinator._support.connection.consistency import linearizable_reads
+from shard_coordinator import errors
+from shard_coordinator.admin.operator import WAIT_TIMEOUT_S
 from shard_coordinator.cli import awaited_work, failed_stops, hosts
 from shard_coordinator.cli import errors as cli_errors
 from shard_coordinator.cli.console import print_status
@@ -27,7 +27,8 @@ from shard_coordinator.cli.failed_stops import Period
 from shard_coordinator.cli.session import Session
 from shard_coordinator.cli.targets import Target, executors_of, require_seen
 from shard_coordinator.cli.times import DURATION
-from shard_coordinator.operator import WAIT_TIMEOUT_S
+from shard_coordinator.network import calls, proxies
+from shard_coordinator.network.consistency import linearizable_reads
 
 F = TypeVar("F", bound=Callable[..., Any])
 

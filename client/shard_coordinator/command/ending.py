@@ -10,7 +10,7 @@ import threading
 from collections.abc import Callable
 from typing import Final, Self
 
-from shard_coordinator.activity import Activity, Use
+from shard_coordinator.ownership.activity import Activity, Use
 
 MOVE_WAIT_S: Final = 60.0  # as for a task that was asked to return
 

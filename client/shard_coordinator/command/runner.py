@@ -23,8 +23,8 @@ from shard_coordinator.command import exits, messages
 from shard_coordinator.command.ending import MOVE_WAIT_S, CommandEnding
 from shard_coordinator.command.messages import Channel
 from shard_coordinator.errors import LeaseLost
-from shard_coordinator.lease import LeaseState
-from shard_coordinator.shard import Shard
+from shard_coordinator.ownership.lease import LeaseState
+from shard_coordinator.ownership.shard import Shard
 
 _log: Final = logging.getLogger("shard_coordinator.command")
 

@@ -8,7 +8,7 @@ from typing import Final
 
 from shard_coordinator.command.prefixed_output import STDERR, STDOUT, prefixed
 from shard_coordinator.command.runner import ProcessOptions, StopOptions, run_supervised
-from shard_coordinator.shard import Shard
+from shard_coordinator.ownership.shard import Shard
 
 _log: Final = logging.getLogger("shard_coordinator.command")
 

@@ -11,8 +11,6 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-from shard_coordinator.activity import Activity
-from shard_coordinator.connection import Connection
 from shard_coordinator.executor.crashes.name_lock import NameLock
 from shard_coordinator.executor.loads.job_slots import JobSlots
 from shard_coordinator.executor.loads.process_monitor import BacklogCallback, ProcessMonitor
@@ -34,10 +32,12 @@ from shard_coordinator.executor.session.start_reports import StartReporter
 from shard_coordinator.executor.shards.failures import FailureLog
 from shard_coordinator.executor.shards.runner import ShardRunner
 from shard_coordinator.executor.shards.shard_run import ScheduledJobs
-from shard_coordinator.lease import LeaseState
-from shard_coordinator.load import LoadRecorder
-from shard_coordinator.protocol import Failures, KeyListReport
-from shard_coordinator.traffic import Traffic
+from shard_coordinator.network.connection import Connection
+from shard_coordinator.ownership.activity import Activity
+from shard_coordinator.ownership.lease import LeaseState
+from shard_coordinator.ownership.load import LoadRecorder
+from shard_coordinator.wire.protocol import Failures, KeyListReport
+from shard_coordinator.wire.traffic import Traffic
 
 _MOVE_COST_MAX_S: Final = 86_400
 

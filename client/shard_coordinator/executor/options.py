@@ -13,13 +13,13 @@ from typing import Final
 from msgspec import UNSET, UnsetType
 
 from shard_coordinator._support.user_code.callbacks import is_async
-from shard_coordinator.connection import Access, Connection
 from shard_coordinator.executor.crashes.name_lock import MachineLock, NameLock
 from shard_coordinator.executor.health.server import parse_address
 from shard_coordinator.executor.loads.memory_limit import parse_memory_limit
 from shard_coordinator.executor.session.profile import unique_name
 from shard_coordinator.executor.shutdown import validate_back_within
-from shard_coordinator.lease import LeaseState
+from shard_coordinator.network.connection import Access, Connection
+from shard_coordinator.ownership.lease import LeaseState
 
 # Default time limit for joining. It covers an election or a node's startup, and still reports a
 # wrong address promptly.

@@ -6,14 +6,15 @@ import logging
 from collections.abc import Callable
 from typing import Final
 
-from shard_coordinator import calls, errors
+from shard_coordinator import errors
 from shard_coordinator._support.timeouts import timeout
 from shard_coordinator.executor.components import Components
 from shard_coordinator.executor.crashes.name_lock import MachineLock
 from shard_coordinator.executor.session.profile import ExecutorProfile
 from shard_coordinator.executor.shards.events import Leaving
-from shard_coordinator.lease import LeaseState
-from shard_coordinator.shard import Shard
+from shard_coordinator.network import calls
+from shard_coordinator.ownership.lease import LeaseState
+from shard_coordinator.ownership.shard import Shard
 
 _log: Final = logging.getLogger("shard_coordinator.leaving")
 

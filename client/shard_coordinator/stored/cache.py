@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import Final
 
 from shard_coordinator.errors import FencedOut, Misdirected, Unavailable
-from shard_coordinator.shard import Shard, store_reports
+from shard_coordinator.ownership.shard import Shard, store_reports
 from shard_coordinator.stored.backends import Backend, Limits, UnsavableError, start_task
 from shard_coordinator.stored.charges import Charges
 from shard_coordinator.stored.entries import Entry, OpenShard, Phase
@@ -21,7 +21,7 @@ from shard_coordinator.stored.memory import Memory
 from shard_coordinator.stored.saver import TICK_S
 from shard_coordinator.stored.stop import Stop
 from shard_coordinator.stored.uses import KeyUse
-from shard_coordinator.traffic import Traffic
+from shard_coordinator.wire.traffic import Traffic
 
 _READING: Final = (Phase.LOADING, Phase.CHECKING)
 

@@ -4,7 +4,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any, Final, TypeVar
 
 from shard_coordinator._support.user_code.thread_cpu import Measured, current
-from shard_coordinator.shard import Shard
+from shard_coordinator.ownership.shard import Shard
 
 A = TypeVar("A")
 T = TypeVar("T")

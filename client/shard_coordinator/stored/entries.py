@@ -26,7 +26,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
-from shard_coordinator.shard import Shard
+from shard_coordinator.ownership.shard import Shard
 from shard_coordinator.stored.charges import Charges
 from shard_coordinator.stored.codec.codecs import Codec
 from shard_coordinator.stored.codec.fingerprints import fingerprint

@@ -11,7 +11,7 @@ from shard_coordinator._support.frameworks.django_connections import close_broke
 from shard_coordinator._support.user_code.callbacks import CallbackThread, is_async
 from shard_coordinator._support.user_code.thread_cpu import charged_as_caller
 from shard_coordinator.errors import FencedOut
-from shard_coordinator.shard import Shard
+from shard_coordinator.ownership.shard import Shard
 from shard_coordinator.stored.backends import BATCH_MAX, Abilities, Comparison, UnsavableError
 from shard_coordinator.stored.codec.codecs import Codec
 from shard_coordinator.stored.entries import DELETION, Entry, Loaded

@@ -4,7 +4,7 @@ import asyncio
 import math
 from typing import Final
 
-from shard_coordinator.activity import Activity, Use
+from shard_coordinator.ownership.activity import Activity, Use
 
 _SLOW_S: Final = 0.4  # a response may wait for two writes, and counts as long work after a second
 _STALLED_S: Final = 5.0  # no move may hold requests for two such writes

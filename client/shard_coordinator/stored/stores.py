@@ -9,11 +9,10 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, Generic, TypedDict, TypeVar, Unpack, overload
 
 from shard_coordinator._support.parsing.keys import Key, key_text
-from shard_coordinator._support.store_reports import StoreReports
-from shard_coordinator.activity import STATE_USE
 from shard_coordinator.errors import Misdirected
-from shard_coordinator.hashing import shard_for
-from shard_coordinator.shard import Shard, store_reports
+from shard_coordinator.ownership.activity import STATE_USE
+from shard_coordinator.ownership.shard import Shard, store_reports
+from shard_coordinator.ownership.store_reports import StoreReports
 from shard_coordinator.stored import other_keys
 from shard_coordinator.stored.backends import Backend, Limits
 from shard_coordinator.stored.cache import Cache
@@ -34,6 +33,7 @@ from shard_coordinator.stored.values import (
     keeping_for_blocks,
     saving_at_end,
 )
+from shard_coordinator.wire.hashing import shard_for
 
 T = TypeVar("T")
 if TYPE_CHECKING:  # the default keeps a bare `SqlStore` valid, and `typing` has none before 3.13

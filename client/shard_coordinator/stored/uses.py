@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Any, Final, Generic, TypeVar
 
-from shard_coordinator._support.store_reports import VALUE_LOST
+from shard_coordinator.ownership.store_reports import VALUE_LOST
 
 E = TypeVar("E")  # the record of a key
 

@@ -9,7 +9,7 @@ from typing import Any, Final, Generic, Self, TypeVar
 
 from shard_coordinator._support.green_threads import running_loop
 from shard_coordinator.errors import Misdirected, Unavailable
-from shard_coordinator.shard import Shard, on_job
+from shard_coordinator.ownership.shard import Shard, on_job
 from shard_coordinator.stored import calls
 from shard_coordinator.stored.cache import Cache
 from shard_coordinator.stored.entries import Entry, Phase

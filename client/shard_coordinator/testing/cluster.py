@@ -8,15 +8,15 @@ from collections.abc import Callable, Mapping
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Self
 
-from shard_coordinator import transport
 from shard_coordinator._support import clock
 from shard_coordinator._support.extras import install_advice
 from shard_coordinator._support.parsing.keys import Key, key_text
+from shard_coordinator.admin.operator import Operator
 from shard_coordinator.executor.executor import Executor
 from shard_coordinator.executor.jobs.scheduler import schedulers_of
 from shard_coordinator.executor.runs.callbacks import ShardCallback
-from shard_coordinator.operator import Operator
-from shard_coordinator.router import Router
+from shard_coordinator.network import transport
+from shard_coordinator.routing.router import Router
 from shard_coordinator.testing.virtual_time import VirtualTime
 from shard_coordinator.testing.wire import Wire, WireTransport
 

@@ -7,13 +7,13 @@ from typing import Final, NoReturn, Self
 from shard_coordinator import errors
 from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator._support.parsing.keys import Key, key_text
-from shard_coordinator.activity import ShardTaskScope
-from shard_coordinator.lease import Lease
-from shard_coordinator.protocol import RoutedExecutor, RoutingAnswer
-from shard_coordinator.router import LOOKUP_TIMEOUT_S, Router
-from shard_coordinator.shard import HandleState, Shard
-from shard_coordinator.table import Owner
-from shard_coordinator.transport import TransportFailed
+from shard_coordinator.network.transport import TransportFailed
+from shard_coordinator.ownership.activity import ShardTaskScope
+from shard_coordinator.ownership.lease import Lease
+from shard_coordinator.ownership.shard import HandleState, Shard
+from shard_coordinator.routing.router import LOOKUP_TIMEOUT_S, Router
+from shard_coordinator.routing.table import Owner
+from shard_coordinator.wire.protocol import RoutedExecutor, RoutingAnswer
 
 _FOREVER_S: Final = 1e9
 

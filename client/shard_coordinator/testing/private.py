@@ -5,8 +5,8 @@ import os
 import tempfile
 from collections.abc import Iterator
 
-from shard_coordinator._support.connection.endpoints import LOCAL
-from shard_coordinator._support.local.local_folder import FOLDER_VARIABLE, TEST_PREFIX
+from shard_coordinator.network.endpoints import LOCAL
+from shard_coordinator.network.local.local_folder import FOLDER_VARIABLE, TEST_PREFIX
 
 
 @contextlib.contextmanager

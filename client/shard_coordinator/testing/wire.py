@@ -8,7 +8,7 @@ from urllib.parse import SplitResult, unquote, urlsplit
 
 from shard_coordinator._support.contexts import shared_context
 from shard_coordinator._support.timeouts import timeout
-from shard_coordinator.transport import Response, TransportFailed
+from shard_coordinator.network.transport import Response, TransportFailed
 
 # Matches an executor's own requests, but not operator actions on that executor.
 _EXECUTOR_PATH: Final = re.compile(

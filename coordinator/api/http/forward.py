@@ -19,9 +19,9 @@ from yarl import URL
 from coordinator.api.http.peer_http import LeaderResponse, exchange
 from coordinator.api.http.problems import ApiError
 from coordinator.consensus import ConsensusNode, Multiplexer
-from shard_coordinator._support.connection.strict_connector import StrictConnector
-from shard_coordinator._support.connection.tls_contexts import client_context
 from shard_coordinator._support.secret_values import Secret
+from shard_coordinator.network.strict_connector import StrictConnector
+from shard_coordinator.network.tls_contexts import client_context
 
 HOP_HEADER: Final = "X-Forwarded-By"
 """Names the forwarding node. A request with this header is never forwarded again."""

@@ -30,7 +30,7 @@ from coordinator.api.server import listener, throttle
 from coordinator.api.server.throttle import HANDSHAKES_MAX
 from coordinator.node import Node, StartError
 from shard_coordinator import Operator, TlsFiles, errors
-from shard_coordinator.transport import AiohttpTransport, TransportFailed
+from shard_coordinator.network.transport import AiohttpTransport, TransportFailed
 from tests.api.nodes import running_nodes
 from tests.api.raw_http import send_and_read_until_closed
 from tests.api.scraping import Metrics

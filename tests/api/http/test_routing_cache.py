@@ -23,8 +23,8 @@ from coordinator.core.model.policy import Policy
 from coordinator.core.model.types import NamespaceKind
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state_machine import NAMESPACES_MAX, ClusterState
-from shard_coordinator.protocol import RoutingAnswer
-from shard_coordinator.table import RoutingTable
+from shard_coordinator.routing.table import RoutingTable
+from shard_coordinator.wire.protocol import RoutingAnswer
 from tests.core import command_builders as cmd
 from tests.core.builders import namespace_of, start_handoff, state_with
 from tests.core.command_builders import NS

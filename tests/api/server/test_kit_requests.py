@@ -7,8 +7,8 @@ client of the real `node`, and only sets up a namespace with one executor.
 import pytest
 
 from coordinator.node import Node
-from shard_coordinator import calls
-from shard_coordinator.connection import Connection
+from shard_coordinator.network import calls
+from shard_coordinator.network.connection import Connection
 from tests.api.client import ApiClient, namespace_name
 from tests.api.raw_http import count_fast_path_requests
 

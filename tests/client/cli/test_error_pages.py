@@ -1,6 +1,6 @@
 """`shardctl` behind a real nginx that replaces the node's 404 with its own page.
 
-`tests/client/test_proxies.py` has the cases that need a fault at an exact time.
+`tests/client/network/test_proxies.py` has the cases that need a fault at an exact time.
 """
 
 import asyncio

@@ -14,7 +14,7 @@ import time
 import pytest
 
 from shard_coordinator import errors
-from shard_coordinator.traffic import Traffic
+from shard_coordinator.wire.traffic import Traffic
 from tests.waiting import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")

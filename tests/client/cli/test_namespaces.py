@@ -11,7 +11,7 @@ import json
 import pytest
 
 from shard_coordinator.cli import errors as cli_errors
-from shard_coordinator.hashing import shard_for
+from shard_coordinator.wire.hashing import shard_for
 from tests.client.cli_run import FakeTerminal
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")

@@ -13,7 +13,7 @@ from shard_coordinator import Operator
 from shard_coordinator.cli import errors as cli_errors
 from shard_coordinator.cli import session
 from shard_coordinator.cli.commands import run
-from shard_coordinator.transport import Response
+from shard_coordinator.network.transport import Response
 from tests.client.cli_run import run_shardctl
 
 PROFILES = """

@@ -17,8 +17,8 @@ import signal
 import pytest
 
 from shard_coordinator import Operator, errors
+from shard_coordinator.admin.transfer import operations
 from shard_coordinator.cli import errors as cli_errors
-from shard_coordinator.transfer import operations
 from tests.client.cli.running import shardctl_process
 from tests.waiting import until
 

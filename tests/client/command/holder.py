@@ -12,8 +12,8 @@ from pathlib import Path
 
 from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator.command.runner import run_command
-from shard_coordinator.lease import Lease
-from shard_coordinator.shard import HandleState, Shard
+from shard_coordinator.ownership.lease import Lease
+from shard_coordinator.ownership.shard import HandleState, Shard
 
 
 def held_shard(lease_s=600.0, key="acme"):

@@ -12,7 +12,7 @@ import re
 import threading
 from unittest.mock import patch
 
-from shard_coordinator.transport import AiohttpTransport, TransportFailed
+from shard_coordinator.network.transport import AiohttpTransport, TransportFailed
 
 
 class Fault(enum.Enum):

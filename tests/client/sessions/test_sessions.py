@@ -10,7 +10,7 @@ command changed nothing.
 import pytest
 
 from coordinator.core.controller.moves import required_moves
-from shard_coordinator.transfer import operations
+from shard_coordinator.admin.transfer import operations
 from tests.client import cli_run
 from tests.client.sessions.cluster import SessionCluster
 from tests.client.sessions.commands import COMMANDS

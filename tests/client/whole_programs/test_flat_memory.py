@@ -31,7 +31,7 @@ SMALL_HISTORY_LIMITS = {
     "coordinator.core.tracking.failures.crashes.CRASHES_MAX": 4,
     "coordinator.core.tracking.failures.successions.CRASHED_MAX": 4,
     "shard_coordinator.executor.shards.local_shard.RELEASED_MAX": 4,
-    "shard_coordinator.table.DEPARTED_MAX": 2,
+    "shard_coordinator.routing.table.DEPARTED_MAX": 2,
 }
 # Idle shards and leases end quickly, and failover pauses only if every executor is silent.
 POLICY = {

@@ -8,7 +8,7 @@ from coordinator.core.model.jobs import OFF_MS, OVERDUE_KEYS_MAX, JobRecord
 from coordinator.core.queries.conditions.executors import late_jobs
 from coordinator.core.queries.jobs import JobStatus, JobTotals, job_statuses
 from coordinator.core.tracking.jobs import JobTracker
-from shard_coordinator.protocol import JobReport
+from shard_coordinator.wire.protocol import JobReport
 from tests.core import builders as build
 from tests.core import command_builders as cmd
 from tests.core.heartbeats import build_heartbeat

@@ -8,8 +8,8 @@ from collections import defaultdict
 from typing import Final
 
 from shard_coordinator import Executor, Shard, errors, views
-from shard_coordinator.protocol import UNDECLARED_CAPACITY
 from shard_coordinator.testing import LocalCluster
+from shard_coordinator.wire.protocol import UNDECLARED_CAPACITY
 from tests.fleet.harness import Trace
 from tests.fleet.incidents.fleet import Fleet
 from tests.fleet.incidents.link import Link

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Mapping
 from typing import Final
 
-from shard_coordinator.transport import Response, Transport, TransportFailed
+from shard_coordinator.network.transport import Response, Transport, TransportFailed
 from tests.fleet.process import SwitchableTransport
 
 

@@ -7,7 +7,7 @@ import random
 from msgspec.structs import replace
 
 from shard_coordinator import Executor, LoadRecorder
-from shard_coordinator.transport import TransportFailed
+from shard_coordinator.network.transport import TransportFailed
 
 NAMESPACE = "t"
 JOB_SLOTS = 10

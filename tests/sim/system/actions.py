@@ -19,8 +19,8 @@ from pathlib import Path
 from typing import Final
 
 from shard_coordinator import Operator, errors
-from shard_coordinator.transfer.backup_file import read_backup
-from shard_coordinator.transfer.records import ShardRecord
+from shard_coordinator.admin.transfer.backup_file import read_backup
+from shard_coordinator.admin.transfer.records import ShardRecord
 from tests.sim.faults import Event
 from tests.sim.system.config import SimConfig
 from tests.sim.system.loop import Machine

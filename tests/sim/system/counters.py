@@ -24,7 +24,7 @@ from typing import Final
 
 from coordinator.core.model.events import Event
 from shard_coordinator import Executor
-from shard_coordinator.lease import LeaseState
+from shard_coordinator.ownership.lease import LeaseState
 from tests.sim.system.loop import WALL_MS, Process
 from tests.sim.system.ownership import ShardRun
 from tests.sim.world import World

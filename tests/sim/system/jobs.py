@@ -20,7 +20,7 @@ from math import inf
 from typing import Final
 
 from shard_coordinator import LeaseLost, Misdirected, Shard
-from shard_coordinator.transport import Response
+from shard_coordinator.network.transport import Response
 from tests.sim.system.counters import CLOCK_MARGIN
 from tests.sim.system.loop import Process
 from tests.sim.system.ownership import OwnershipChecker

@@ -13,8 +13,8 @@ from dataclasses import dataclass
 from math import inf
 from typing import Final
 
-from shard_coordinator.router import Router
-from shard_coordinator.shard import Shard
+from shard_coordinator.ownership.shard import Shard
+from shard_coordinator.routing.router import Router
 from tests.sim.system.loop import Process
 from tests.sim.world import World
 

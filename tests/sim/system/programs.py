@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import Any, Final
 
 from shard_coordinator import Executor, Operator, Router, Shard, ShardCoordinatorError, errors
-from shard_coordinator.lease import LeaseState
-from shard_coordinator.transport import Response
+from shard_coordinator.network.transport import Response
+from shard_coordinator.ownership.lease import LeaseState
 from tests.sim.system.counters import CounterChecker
 from tests.sim.system.jobs import JobChecker
 from tests.sim.system.loop import Machine, Process

@@ -11,7 +11,7 @@ import random
 from collections.abc import Sequence
 from typing import Final
 
-from shard_coordinator.transport import TransportFailed
+from shard_coordinator.network.transport import TransportFailed
 from tests.sim.system.loop import Machine, Process
 from tests.sim.system.programs import NAMESPACE, Program, SharedContext
 from tests.sim.system.replicas import ReplicaChecker

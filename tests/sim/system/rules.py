@@ -22,9 +22,9 @@ from coordinator.core.tracking.ownership.cluster_restart import RestartGuard
 from coordinator.core.tracking.ownership.leases import LeaseTracker
 from coordinator.core.tracking.soft_state import SoftState
 from coordinator.leader import heartbeats
-from shard_coordinator import lease
 from shard_coordinator.executor.crashes.name_lock import MachineLock, NameLock
 from shard_coordinator.executor.shards.reconciler import Reconciler
+from shard_coordinator.ownership import lease
 from tests.sim.system import unsafe
 
 

@@ -18,7 +18,7 @@ from coordinator.core.state.namespace import NamespaceState
 from shard_coordinator import Executor, Shard
 from shard_coordinator.executor.jobs import definitions
 from shard_coordinator.executor.jobs.records import JobRecords
-from shard_coordinator.protocol import JobProgress
+from shard_coordinator.wire.protocol import JobProgress
 from tests.sim.system import rules
 from tests.sim.system.config import SimConfig, draw_config
 from tests.sim.system.convergence import ConvergenceChecker

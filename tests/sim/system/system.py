@@ -28,7 +28,7 @@ from unittest.mock import patch
 
 from coordinator.core.health import parks
 from coordinator.node import Node
-from shard_coordinator.transport import Response
+from shard_coordinator.network.transport import Response
 from tests.sim.disk import SimDisk
 from tests.sim.faults import Event
 from tests.sim.system import rules

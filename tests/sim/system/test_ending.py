@@ -12,7 +12,7 @@ created, and it never times out.
 import pytest
 
 from coordinator.core.rules import retirement
-from shard_coordinator.activity import Activity
+from shard_coordinator.ownership.activity import Activity
 from tests.sim.system.ending import run_seed
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]

@@ -12,7 +12,8 @@ import pytest
 
 from coordinator.consensus import ConsensusNode
 from coordinator.leader.slow_links import SlowLinkWatch
-from shard_coordinator import Operator, Router, calls
+from shard_coordinator import Operator, Router
+from shard_coordinator.network import calls
 from tests.sim.system import lines
 from tests.sim.system.congestion import CLIENTS, NODES, congest, links_of
 from tests.sim.system.programs import NAMESPACE, ExecutorProgram, Program

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from shard_coordinator._support.timeouts import timeout
-from shard_coordinator.transport import CONNECT_TIMEOUT_S, Response, TransportFailed
+from shard_coordinator.network.transport import CONNECT_TIMEOUT_S, Response, TransportFailed
 from tests.sim.system.loop import Process
 
 DUPLICATE_DELAY_MAX_S: Final = 4.0

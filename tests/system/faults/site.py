@@ -13,7 +13,7 @@ import msgspec
 
 from shard_coordinator import Operator
 from shard_coordinator._support.tasks import cancel_tasks
-from shard_coordinator.hashing import shard_for
+from shard_coordinator.wire.hashing import shard_for
 from tests.client.cli_run import CommandResult, run_shardctl
 from tests.client.fencing.servers import postgresql
 from tests.ports import free_port

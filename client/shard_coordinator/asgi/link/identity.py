@@ -17,11 +17,11 @@ from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 
-from shard_coordinator._support.connection.tls_contexts import StandardContext
 from shard_coordinator._support.forks import register_after_fork
 from shard_coordinator._support.private_folder import private_folder
 from shard_coordinator._support.secret_values import Secret, SecretBytes
 from shard_coordinator.asgi.link.addresses import WorkerAddress
+from shard_coordinator.network.tls_contexts import StandardContext
 
 _WORKERS_MAX: Final = 4096
 

@@ -12,7 +12,7 @@ from typing import Final
 
 from shard_coordinator import errors
 from shard_coordinator._support.clock import lease_now_s
-from shard_coordinator.router import Router
+from shard_coordinator.routing.router import Router
 
 _REQUEST_TIMEOUT_S: Final = 1.0
 _TIMEOUT_S: Final = 2.0  # including the wait for other lookups; less than the caller waits

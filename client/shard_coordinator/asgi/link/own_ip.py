@@ -7,10 +7,10 @@ import sys
 from collections.abc import Sequence
 from typing import Final
 
-from shard_coordinator._support.connection.endpoints import LOCAL
-from shard_coordinator._support.connection.host_names import Address, host_name_of
-from shard_coordinator._support.connection.race import first_result
-from shard_coordinator.transport import is_in_process
+from shard_coordinator.network.endpoints import LOCAL
+from shard_coordinator.network.host_names import Address, host_name_of
+from shard_coordinator.network.race import first_result
+from shard_coordinator.network.transport import is_in_process
 
 # IPV6_ADDR_PREFERENCES and IPV6_PREFER_SRC_PUBLIC. A temporary address would expire in a few days.
 _PREFER_LASTING_ADDRESS: Final = 72, 2

@@ -16,9 +16,6 @@ from functools import partial
 from typing import Any, Final
 
 from shard_coordinator._support.clock import lease_now_s
-from shard_coordinator._support.connection.host_names import Address, host_name
-from shard_coordinator._support.connection.race import first_result
-from shard_coordinator._support.connection.tls_contexts import StandardContext
 from shard_coordinator._support.tasks import cancel_tasks
 from shard_coordinator.asgi.link import unix
 from shard_coordinator.asgi.link.addresses import WorkerAddress, host_of
@@ -28,6 +25,9 @@ from shard_coordinator.asgi.link.health import PeerHealth
 from shard_coordinator.asgi.link.identity import Credentials, Purpose
 from shard_coordinator.asgi.link.wire import CONNECT_TIMEOUT_S, PROTOCOL, Wire
 from shard_coordinator.errors import Misdirected
+from shard_coordinator.network.host_names import Address, host_name
+from shard_coordinator.network.race import first_result
+from shard_coordinator.network.tls_contexts import StandardContext
 
 _log: Final = logging.getLogger("shard_coordinator.asgi")
 

@@ -17,7 +17,7 @@ from shard_coordinator.asgi.link.channels import Kind, Link
 from shard_coordinator.asgi.link.control import Control
 from shard_coordinator.asgi.link.peers import PeerClient
 from shard_coordinator.asgi.link.wire import Wire
-from shard_coordinator.router import Router
+from shard_coordinator.routing.router import Router
 
 _log: Final = logging.getLogger("shard_coordinator.asgi")
 

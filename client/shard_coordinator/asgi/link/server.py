@@ -14,7 +14,7 @@ from shard_coordinator.asgi.link.health import PeerHealth
 from shard_coordinator.asgi.link.identity import Credentials, Purpose
 from shard_coordinator.asgi.link.members import Members
 from shard_coordinator.asgi.link.wire import CONNECT_TIMEOUT_S, PROTOCOL, Wire
-from shard_coordinator.router import Router
+from shard_coordinator.routing.router import Router
 
 _log: Final = logging.getLogger("shard_coordinator.asgi")
 

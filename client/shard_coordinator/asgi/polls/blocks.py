@@ -5,8 +5,8 @@ import weakref
 from collections.abc import Callable
 from typing import Final
 
-from shard_coordinator.activity import Activity, Block, RequestBlocks
 from shard_coordinator.executor.deadlines import MESSAGE_S
+from shard_coordinator.ownership.activity import Activity, Block, RequestBlocks
 
 
 class PollBlocks(RequestBlocks):

@@ -15,7 +15,6 @@ import asyncio
 import math
 from typing import Final
 
-from shard_coordinator.activity import Activity, request_blocks
 from shard_coordinator.asgi.counts import RequestCounts
 from shard_coordinator.asgi.exchange import LONG_POLL, Exchange
 from shard_coordinator.asgi.link.channels import Channel
@@ -23,6 +22,7 @@ from shard_coordinator.asgi.messages import AWAITS_SAVE, App, Message, Receive, 
 from shard_coordinator.asgi.polls.blocks import PollBlocks
 from shard_coordinator.asgi.polls.quiet import Stage, end_when_quiet, let_handlers_run
 from shard_coordinator.executor.deadlines import CLEANUP_S
+from shard_coordinator.ownership.activity import Activity, request_blocks
 
 CHANNEL: Final = "shard_coordinator.channel"  # in a forwarded poll's scope, until it begins
 

@@ -11,8 +11,8 @@ import enum
 import math
 from typing import Final, Protocol
 
-from shard_coordinator.activity import Activity
 from shard_coordinator.asgi.polls.blocks import PollBlocks
+from shard_coordinator.ownership.activity import Activity
 
 _PERIOD_S: Final = 0.05  # for a handler's response to pass through the application
 _IDLE_S: Final = 0.25  # after so long without requests, polls need not be watched first

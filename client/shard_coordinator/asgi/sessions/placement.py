@@ -18,7 +18,7 @@ from shard_coordinator.asgi.link.control import Control
 from shard_coordinator.asgi.link.peers import PeerClient
 from shard_coordinator.asgi.open_requests import OpenRequests
 from shard_coordinator.asgi.sessions.ids import SessionId, tag_of
-from shard_coordinator.router import Router
+from shard_coordinator.routing.router import Router
 
 Forward = Callable[[str, str], Awaitable[None]]
 """Forwards the request, given the worker's address and the key for the link."""

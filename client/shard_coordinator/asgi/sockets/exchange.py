@@ -28,8 +28,8 @@ from shard_coordinator.asgi.sockets.traffic import SocketTraffic
 from shard_coordinator.asgi.turns import Charge, Turns
 from shard_coordinator.executor.deadlines import CLEANUP_S, LONG_WORK_S, MESSAGE_S, QUICK_MESSAGE_S
 from shard_coordinator.executor.shards.message_hold import Socket
-from shard_coordinator.load import Busy
-from shard_coordinator.shard import Shard
+from shard_coordinator.ownership.load import Busy
+from shard_coordinator.ownership.shard import Shard
 
 _log: Final = logging.getLogger("shard_coordinator.asgi")
 

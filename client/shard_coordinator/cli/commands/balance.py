@@ -8,8 +8,9 @@ from typing import Final, Literal
 import click
 import msgspec
 
-from shard_coordinator import calls, errors, views
+from shard_coordinator import errors, views
 from shard_coordinator._support.plurals import counted
+from shard_coordinator.admin.operator import CALCULATION_TIMEOUT_S
 from shard_coordinator.cli import errors as cli_errors
 from shard_coordinator.cli import failed_stops, output, waits
 from shard_coordinator.cli.commands.namespaces import parse_policy
@@ -17,7 +18,7 @@ from shard_coordinator.cli.console import print_data, print_status
 from shard_coordinator.cli.output import Column, TableLayout, field_column
 from shard_coordinator.cli.session import Session, command
 from shard_coordinator.cli.times import DURATION
-from shard_coordinator.operator import CALCULATION_TIMEOUT_S
+from shard_coordinator.network import calls
 
 _WIDTH_MAX: Final = 100
 _LAST_MOVES_SHOWN: Final = 10

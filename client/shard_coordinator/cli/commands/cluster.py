@@ -3,13 +3,15 @@
 import click
 import msgspec
 
-from shard_coordinator import calls, errors, members, views
+from shard_coordinator import errors, views
 from shard_coordinator._support.plurals import counted
+from shard_coordinator.admin import members
 from shard_coordinator.cli import output
 from shard_coordinator.cli.console import print_data, print_status
 from shard_coordinator.cli.errors import printable
 from shard_coordinator.cli.session import Session, command
 from shard_coordinator.cli.survey import Survey, describe_hold, lost_namespace_warnings, read_holds
+from shard_coordinator.network import calls
 
 # Exit codes of the Nagios plugin convention.
 _OK, _WARNING, _CRITICAL = 0, 1, 2

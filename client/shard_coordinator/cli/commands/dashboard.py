@@ -11,13 +11,14 @@ from urllib.parse import quote
 import click
 from aiohttp import web
 
-from shard_coordinator import calls, errors
-from shard_coordinator._support.connection.endpoints import LOCAL
-from shard_coordinator._support.connection.race import first_result
+from shard_coordinator import errors
 from shard_coordinator.cli.console import print_data, print_status
 from shard_coordinator.cli.session import Session, build_command
-from shard_coordinator.connection import ATTEMPT_TIMEOUT_S, default_transport
-from shard_coordinator.transport import TransportFailed
+from shard_coordinator.network import calls
+from shard_coordinator.network.connection import ATTEMPT_TIMEOUT_S, default_transport
+from shard_coordinator.network.endpoints import LOCAL
+from shard_coordinator.network.race import first_result
+from shard_coordinator.network.transport import TransportFailed
 
 _TIMEOUT_S: Final = 90.0  # longer than any long poll
 _HOP_HEADERS: Final = {"connection", "content-encoding", "content-length", "transfer-encoding"}

@@ -2,9 +2,9 @@
 
 import click
 
-from shard_coordinator import calls
 from shard_coordinator.cli import output, waits
 from shard_coordinator.cli.session import Session, command
+from shard_coordinator.network import calls
 
 
 @click.group()

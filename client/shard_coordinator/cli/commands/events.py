@@ -6,13 +6,14 @@ from typing import Any, Final, TypeVar, Unpack
 import click
 import msgspec
 
-from shard_coordinator import calls, errors, views
-from shard_coordinator.calls import EventFilters
+from shard_coordinator import errors, views
 from shard_coordinator.cli import output, prompts
 from shard_coordinator.cli.console import print_status
 from shard_coordinator.cli.errors import printable
 from shard_coordinator.cli.session import Session, command
 from shard_coordinator.cli.times import TIMESTAMP
+from shard_coordinator.network import calls
+from shard_coordinator.network.calls import EventFilters
 
 F = TypeVar("F", bound=Callable[..., Any])
 

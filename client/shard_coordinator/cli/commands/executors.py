@@ -7,15 +7,15 @@ from typing import Any, Final, TypeVar
 
 import click
 
-from shard_coordinator import calls
 from shard_coordinator._support.plurals import counted
-from shard_coordinator.calls import Call, Verb
 from shard_coordinator.cli import failed_stops, hosts, output, prompts, waits
 from shard_coordinator.cli.console import print_status
 from shard_coordinator.cli.session import Session, command
 from shard_coordinator.cli.targets import Target
 from shard_coordinator.cli.times import DURATION
 from shard_coordinator.cli.waits import wait_drained, wait_host_drained, wait_undrained
+from shard_coordinator.network import calls
+from shard_coordinator.network.calls import Call, Verb
 from shard_coordinator.views import DrainView, ExecutorView
 
 F = TypeVar("F", bound=Callable[..., Any])

@@ -5,14 +5,15 @@ from typing import Final
 
 import click
 
-from shard_coordinator import calls, errors
+from shard_coordinator import errors
 from shard_coordinator.cli import errors as cli_errors
 from shard_coordinator.cli import job_tables
 from shard_coordinator.cli.console import print_status
 from shard_coordinator.cli.session import Session, command
 from shard_coordinator.cli.waits import wait_options
-from shard_coordinator.protocol import encoded
+from shard_coordinator.network import calls
 from shard_coordinator.views import JobRunView
+from shard_coordinator.wire.protocol import encoded
 
 _STATES: Final = ("failing", "late", "running", "idle", "parked", "off")
 

@@ -2,9 +2,10 @@
 
 import click
 
-from shard_coordinator import calls, views
+from shard_coordinator import views
 from shard_coordinator.cli.prompts import confirm, yes_option
 from shard_coordinator.cli.session import Session, command
+from shard_coordinator.network import calls
 
 
 @click.group("mass-failure")

@@ -5,7 +5,7 @@ from typing import Any
 import click
 import msgspec
 
-from shard_coordinator import calls, views
+from shard_coordinator import views
 from shard_coordinator._support.parsing.values import (
     is_duration_field,
     normalize_choice,
@@ -15,6 +15,7 @@ from shard_coordinator._support.parsing.values import (
 from shard_coordinator.cli import output
 from shard_coordinator.cli.prompts import confirm, yes_option
 from shard_coordinator.cli.session import Session, command
+from shard_coordinator.network import calls
 
 
 @click.group()

@@ -2,11 +2,12 @@
 
 import click
 
-from shard_coordinator import calls, views
+from shard_coordinator import views
 from shard_coordinator.cli.console import print_status
 from shard_coordinator.cli.output import TableLayout, field_column
 from shard_coordinator.cli.session import Session, command
-from shard_coordinator.protocol import decoded, encoded
+from shard_coordinator.network import calls
+from shard_coordinator.wire.protocol import decoded, encoded
 
 POOLS = TableLayout(
     "pools",

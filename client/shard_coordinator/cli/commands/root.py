@@ -6,8 +6,6 @@ from typing import cast
 import click
 from click.core import ParameterSource
 
-from shard_coordinator._support.connection.endpoints import parse_endpoints
-from shard_coordinator._support.connection.environment import DEFAULT_ENDPOINT
 from shard_coordinator.cli import profiles
 from shard_coordinator.cli.commands.catalog import CatalogGroup
 from shard_coordinator.cli.console import print_data
@@ -15,6 +13,8 @@ from shard_coordinator.cli.invocation import DEFAULT_TIMEOUT_S, Settings, run_gr
 from shard_coordinator.cli.output import FORMATS, Format
 from shard_coordinator.cli.times import DURATION
 from shard_coordinator.cli.token_choice import choose_token, may_send_token
+from shard_coordinator.network.endpoints import parse_endpoints
+from shard_coordinator.network.environment import DEFAULT_ENDPOINT
 
 DISTRIBUTION = "shard-coordinator"
 _OFFLINE_COMMANDS = {"completion", "profile", "version"}

@@ -8,9 +8,9 @@ from typing import Any, Final, Literal, TypeVar
 import click
 import msgspec
 
-from shard_coordinator import calls
 from shard_coordinator._support.parsing.keys import find_table_line
 from shard_coordinator._support.parsing.text import decode_text, line_of
+from shard_coordinator.admin.operator import PAGE_LIMIT
 from shard_coordinator.cli import failed_stops, job_tables, output
 from shard_coordinator.cli.console import print_data, print_status
 from shard_coordinator.cli.prompts import confirm, yes_option
@@ -23,9 +23,9 @@ from shard_coordinator.cli.waits import (
     wait_options,
     wait_parked,
 )
-from shard_coordinator.hashing import shard_for
-from shard_coordinator.operator import PAGE_LIMIT
+from shard_coordinator.network import calls
 from shard_coordinator.views import ShardView
+from shard_coordinator.wire.hashing import shard_for
 
 HISTORY: Final = output.TableLayout(
     "history",

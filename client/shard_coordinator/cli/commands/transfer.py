@@ -16,16 +16,16 @@ from click.core import ParameterSource
 from shard_coordinator import errors
 from shard_coordinator._support.atomic_file import replace_file
 from shard_coordinator._support.plurals import counted
+from shard_coordinator.admin.transfer import operations, shard_file
+from shard_coordinator.admin.transfer.backup_file import is_backup, read_backup
+from shard_coordinator.admin.transfer.records import BackupSummary, Difference, Progress
+from shard_coordinator.admin.transfer.sheet import read_text
 from shard_coordinator.cli.commands.shards import shard
 from shard_coordinator.cli.console import for_stdout, print_status
 from shard_coordinator.cli.prompts import confirm, has_terminal, interrupted_by, yes_option
 from shard_coordinator.cli.session import Session, command, print_warnings
 from shard_coordinator.cli.times import DURATION
-from shard_coordinator.protocol import encoded
-from shard_coordinator.transfer import operations, shard_file
-from shard_coordinator.transfer.backup_file import is_backup, read_backup
-from shard_coordinator.transfer.records import BackupSummary, Difference, Progress
-from shard_coordinator.transfer.sheet import read_text
+from shard_coordinator.wire.protocol import encoded
 
 NAMES_MAX: Final = 10
 _FILE: Final = click.Path(dir_okay=False, path_type=Path)

@@ -12,9 +12,10 @@ from dataclasses import dataclass
 from http import HTTPStatus
 from typing import Final
 
-from shard_coordinator import calls, errors, proxies
-from shard_coordinator.connection import Connection
+from shard_coordinator import errors
 from shard_coordinator.executor.crashes.name_lock import MachineLock
+from shard_coordinator.network import calls, proxies
+from shard_coordinator.network.connection import Connection
 
 _log: Final = logging.getLogger("shard_coordinator.executor")
 

@@ -19,8 +19,8 @@ from shard_coordinator.executor.health.report import Health, format_metrics
 from shard_coordinator.executor.jobs.scheduler import Scheduler
 from shard_coordinator.executor.session.cut_off import CutOff
 from shard_coordinator.executor.session.profile import ExecutorProfile
-from shard_coordinator.lease import LeaseState
-from shard_coordinator.protocol import Failures
+from shard_coordinator.ownership.lease import LeaseState
+from shard_coordinator.wire.protocol import Failures
 
 # Longer than a blocking call waits for an unreachable database. The shards have moved long before.
 STUCK_S: Final = 300.0

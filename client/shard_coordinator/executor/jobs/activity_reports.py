@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from shard_coordinator.executor.jobs.definitions import Job
 from shard_coordinator.executor.jobs.dispatcher import Dispatcher
 from shard_coordinator.executor.jobs.progress import ShardJob
-from shard_coordinator.protocol import JobReport
+from shard_coordinator.wire.protocol import JobReport
 
 # The protocol sets these.
 _LATE_MS: Final = 10_000

@@ -17,8 +17,8 @@ from shard_coordinator.executor.jobs.results import Results
 from shard_coordinator.executor.jobs.run_queue import RunQueue
 from shard_coordinator.executor.jobs.tenants import Tenant
 from shard_coordinator.executor.shards.shard_run import ShardRun
-from shard_coordinator.load import LoadRecorder
-from shard_coordinator.shard import Shard
+from shard_coordinator.ownership.load import LoadRecorder
+from shard_coordinator.ownership.shard import Shard
 
 _POSTPONE_MS: Final = 1_000  # while a shard is about to move, restarts, or lacks a first record
 _BACKLOG_RATIO: Final = 0.1  # of its period; a run that has waited less is only part of a burst

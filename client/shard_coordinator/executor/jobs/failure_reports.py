@@ -20,7 +20,7 @@ from shard_coordinator._support.user_code.redaction import redacted
 from shard_coordinator.executor.jobs.progress import ShardJob
 from shard_coordinator.executor.jobs.tenants import Tenant, all_jobs
 from shard_coordinator.executor.shards.failures import ERRORS_MAX
-from shard_coordinator.protocol import Failures, JobFailure, JobReport
+from shard_coordinator.wire.protocol import Failures, JobFailure, JobReport
 
 _LISTED_MAX: Final = 50  # failing shards that a heartbeat names for each job
 

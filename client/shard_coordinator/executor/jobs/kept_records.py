@@ -8,7 +8,7 @@ or changed the schedule, and the older record would undo that.
 from collections.abc import Callable, Iterator, Mapping
 from typing import Final, NamedTuple
 
-from shard_coordinator.protocol import JobProgress
+from shard_coordinator.wire.protocol import JobProgress
 
 _KEEP_S: Final = 60.0  # for the next owner to start the shard and read its records
 

@@ -6,7 +6,7 @@ from typing import Final
 from shard_coordinator.executor.components import Components
 from shard_coordinator.executor.jobs.tenants import Tenant
 from shard_coordinator.executor.loads.job_slots import JobSlots
-from shard_coordinator.protocol import UNDECLARED_CAPACITY
+from shard_coordinator.wire.protocol import UNDECLARED_CAPACITY
 
 _LOAD_MIN: Final = 0.001  # lighter shards count as equal, so that noise moves none
 # That would let 10,000 idle shards fill ten slots. With the slots as the capacity, the leader

@@ -21,7 +21,7 @@ from shard_coordinator.executor.jobs.retries import (
     with_jitter,
 )
 from shard_coordinator.executor.jobs.schedules import MINUTE_MS, Schedule
-from shard_coordinator.protocol import JobProgress
+from shard_coordinator.wire.protocol import JobProgress
 
 CLOCK_SKEW_MS: Final = 60_000  # nodes let an owner replace a due time that is further ahead
 OFF_MS: Final = 253_402_300_799_000

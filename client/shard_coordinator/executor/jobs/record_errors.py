@@ -16,7 +16,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from shard_coordinator._support.user_code.redaction import TEXT_CHARS_MAX
-from shard_coordinator.protocol import JobProgress
+from shard_coordinator.wire.protocol import JobProgress
 
 _SCHEDULE: Final = "schedule: "
 _LAST_RUN: Final = " | last run: "

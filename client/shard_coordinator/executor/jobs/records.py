@@ -8,14 +8,15 @@ from collections.abc import Callable, Collection, Iterable
 from itertools import islice
 from typing import Final, Protocol
 
-from shard_coordinator import calls, errors, proxies
-from shard_coordinator._support.connection.retry import full_jitter_s
-from shard_coordinator.connection import decoded_answer
+from shard_coordinator import errors
 from shard_coordinator.executor.components import Components
 from shard_coordinator.executor.jobs.kept_records import attempt_order
 from shard_coordinator.executor.session.profile import ExecutorProfile
-from shard_coordinator.protocol import JobProgress, JobsAnswer, JobsRequest, RequestedRun
-from shard_coordinator.shard import Shard
+from shard_coordinator.network import calls, proxies
+from shard_coordinator.network.connection import decoded_answer
+from shard_coordinator.network.retry import full_jitter_s
+from shard_coordinator.ownership.shard import Shard
+from shard_coordinator.wire.protocol import JobProgress, JobsAnswer, JobsRequest, RequestedRun
 
 _log: Final = logging.getLogger("shard_coordinator.jobs")
 

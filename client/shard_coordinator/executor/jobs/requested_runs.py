@@ -17,7 +17,7 @@ from shard_coordinator.executor.jobs.attempts import Attempt
 from shard_coordinator.executor.jobs.progress import ShardJob
 from shard_coordinator.executor.jobs.records import JobRecords
 from shard_coordinator.executor.jobs.tenants import Tenant
-from shard_coordinator.protocol import RequestedRun
+from shard_coordinator.wire.protocol import RequestedRun
 
 _log: Final = logging.getLogger("shard_coordinator.jobs")
 

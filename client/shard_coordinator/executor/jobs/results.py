@@ -16,7 +16,7 @@ from shard_coordinator.executor.jobs.requested_runs import RequestedRuns
 from shard_coordinator.executor.jobs.retries import Failure
 from shard_coordinator.executor.jobs.schedules import MINUTE_MS
 from shard_coordinator.executor.shards.failures import fence_epoch
-from shard_coordinator.protocol import JobProgress
+from shard_coordinator.wire.protocol import JobProgress
 
 _log: Final = logging.getLogger("shard_coordinator.jobs")
 

@@ -15,7 +15,7 @@ from collections.abc import Mapping
 from itertools import filterfalse
 from typing import Final
 
-from shard_coordinator import errors, proxies
+from shard_coordinator import errors
 from shard_coordinator.executor.components import Components
 from shard_coordinator.executor.key_lists.follower import READ_EVERY_S, KeyFollower
 from shard_coordinator.executor.key_lists.listing import Changes, missing_from
@@ -24,8 +24,9 @@ from shard_coordinator.executor.key_lists.source import KeySource, StrictKeys
 from shard_coordinator.executor.key_lists.versions import VersionChanges
 from shard_coordinator.executor.session.retirement import BATCH_MAX
 from shard_coordinator.executor.shards.events import TimePassed
-from shard_coordinator.protocol import EpochRef, KeyListReport
-from shard_coordinator.router import Router
+from shard_coordinator.network import proxies
+from shard_coordinator.routing.router import Router
+from shard_coordinator.wire.protocol import EpochRef, KeyListReport
 
 _log: Final = logging.getLogger("shard_coordinator.keys")
 

@@ -12,10 +12,11 @@ from dataclasses import dataclass, field, replace
 from itertools import islice
 from typing import Final
 
-from shard_coordinator import calls, errors, proxies
-from shard_coordinator.connection import Access
-from shard_coordinator.lookups import KEYS_MAX
-from shard_coordinator.router import LOOKUP_TIMEOUT_S, Router
+from shard_coordinator import errors
+from shard_coordinator.network import calls, proxies
+from shard_coordinator.network.connection import Access
+from shard_coordinator.routing.lookups import KEYS_MAX
+from shard_coordinator.routing.router import LOOKUP_TIMEOUT_S, Router
 
 _REQUESTS_MAX: Final = 8  # at a time: about as many shards as the leader places in one step
 _TIMEOUT_S: Final = 2.0

@@ -9,7 +9,7 @@ from collections.abc import Collection
 from dataclasses import dataclass
 from typing import Final
 
-from shard_coordinator import errors, proxies
+from shard_coordinator import errors
 from shard_coordinator._support.tasks import is_cancelling
 from shard_coordinator._support.user_code.callbacks import error_text
 from shard_coordinator.executor.key_lists.creation import (
@@ -21,8 +21,9 @@ from shard_coordinator.executor.key_lists.holds import Holds
 from shard_coordinator.executor.key_lists.listing import Changes, Listing, missing_from
 from shard_coordinator.executor.key_lists.problems import Problems
 from shard_coordinator.executor.key_lists.source import KeySource, RowReader
-from shard_coordinator.router import Router
-from shard_coordinator.shard import Shard
+from shard_coordinator.network import proxies
+from shard_coordinator.ownership.shard import Shard
+from shard_coordinator.routing.router import Router
 
 _log: Final = logging.getLogger("shard_coordinator.keys")
 

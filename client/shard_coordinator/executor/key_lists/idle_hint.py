@@ -4,9 +4,10 @@ import asyncio
 import logging
 from typing import Final
 
-from shard_coordinator import calls, errors
+from shard_coordinator import errors
 from shard_coordinator._support.hints import log_hint
 from shard_coordinator.executor.components import Components
+from shard_coordinator.network import calls
 
 _log: Final = logging.getLogger("shard_coordinator.executor")
 

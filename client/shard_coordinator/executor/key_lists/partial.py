@@ -7,8 +7,8 @@ from typing import Final
 
 from shard_coordinator.executor.key_lists import follower
 from shard_coordinator.executor.key_lists.source import KeySource
-from shard_coordinator.router import Router
-from shard_coordinator.shard import Shard
+from shard_coordinator.ownership.shard import Shard
+from shard_coordinator.routing.router import Router
 
 _log: Final = logging.getLogger("shard_coordinator.keys")
 

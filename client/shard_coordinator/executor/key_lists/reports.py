@@ -7,7 +7,7 @@ to this executor, and *declined* if the executor also asks the leader to move it
 from collections.abc import Collection, Iterable
 from typing import Final
 
-from shard_coordinator.protocol import KeyListReport
+from shard_coordinator.wire.protocol import KeyListReport
 
 # For each kind of key in a heartbeat. Further keys follow in the next ones.
 _PAGE_BYTES: Final = 32_768

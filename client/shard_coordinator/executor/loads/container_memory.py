@@ -8,9 +8,9 @@ from typing import Final
 
 from msgspec import UNSET, UnsetType
 
-from shard_coordinator._support.memory_group import MemoryUse, find_memory_group, read_memory
+from shard_coordinator.executor.loads.memory_group import MemoryUse, find_memory_group, read_memory
 from shard_coordinator.executor.loads.memory_shares import MemoryShare
-from shard_coordinator.protocol import MemorySignals
+from shard_coordinator.wire.protocol import MemorySignals
 
 SETTLING_S: Final = 10.0  # how long a new shard may take to load its state
 

@@ -14,7 +14,7 @@ from typing import Final
 from msgspec import UNSET, UnsetType
 
 from shard_coordinator.executor.shards.held import HeldShards
-from shard_coordinator.protocol import UNDECLARED_CAPACITY, HeartbeatAnswer
+from shard_coordinator.wire.protocol import UNDECLARED_CAPACITY, HeartbeatAnswer
 
 
 class JobSlots:

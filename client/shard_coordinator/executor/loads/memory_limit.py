@@ -6,7 +6,7 @@ import re
 from pathlib import Path
 from typing import Final
 
-from shard_coordinator.shard import MEMORY_MAX
+from shard_coordinator.ownership.shard import MEMORY_MAX
 
 USABLE_RATIO: Final = 0.85  # of the limit; the rest is for requests, and for shards above the mean
 

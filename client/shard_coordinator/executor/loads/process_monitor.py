@@ -16,7 +16,7 @@ from msgspec import UNSET, UnsetType
 from shard_coordinator.executor.loads.job_slots import JobSlots
 from shard_coordinator.executor.loads.recorded_load import RecordedLoad
 from shard_coordinator.executor.loads.request_slots import RequestSlots
-from shard_coordinator.protocol import ProcessSignals
+from shard_coordinator.wire.protocol import ProcessSignals
 
 BacklogCallback = Callable[[], float]
 

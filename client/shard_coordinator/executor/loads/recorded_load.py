@@ -7,8 +7,8 @@ from typing import Final
 
 from shard_coordinator._support.user_code.anyio_threads import anyio_hook
 from shard_coordinator.executor.loads.request_slots import RequestSlots
-from shard_coordinator.load import LoadRecorder
-from shard_coordinator.protocol import UNDECLARED_CAPACITY
+from shard_coordinator.ownership.load import LoadRecorder
+from shard_coordinator.wire.protocol import UNDECLARED_CAPACITY
 
 _GIL_CORES_MAX: Final = 1.5  # a process that uses more is not limited by the GIL
 _LIMIT_INTERVAL_S: Final = 30.0  # a container can be resized

@@ -7,7 +7,7 @@ from typing import Final, Self
 
 from msgspec import UNSET
 
-from shard_coordinator.protocol import UNDECLARED_CAPACITY, Heartbeat
+from shard_coordinator.wire.protocol import UNDECLARED_CAPACITY, Heartbeat
 
 # A total load that differs from the last report by this fraction is reported at once.
 LOAD_CHANGE_RATIO: Final = 0.1

@@ -8,7 +8,7 @@ from typing import Any, Final
 from shard_coordinator._support.parsing.keys import optional_key_text
 from shard_coordinator._support.tasks import is_cancelling
 from shard_coordinator._support.user_code.callbacks import run_callback
-from shard_coordinator.shard import LOAD_MAX
+from shard_coordinator.ownership.shard import LOAD_MAX
 
 LoadsCallback = Callable[[], Awaitable[Mapping[Any, float]] | Mapping[Any, float]]
 

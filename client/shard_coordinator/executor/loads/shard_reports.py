@@ -14,7 +14,7 @@ from shard_coordinator.executor.loads.report_schedule import (
 )
 from shard_coordinator.executor.loads.sampling import LoadSampler
 from shard_coordinator.executor.shards.runner import ShardRunner
-from shard_coordinator.protocol import Heartbeat
+from shard_coordinator.wire.protocol import Heartbeat
 
 
 class ShardReports:

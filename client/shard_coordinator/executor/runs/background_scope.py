@@ -16,12 +16,12 @@ from functools import partial
 from typing import Final
 
 from shard_coordinator._support.alarm import Alarm
-from shard_coordinator.activity import ClosedByStop
 from shard_coordinator.errors import LeaseLost, Misdirected
 from shard_coordinator.executor.runs.members import Member
 from shard_coordinator.executor.runs.scope import Ending, Scope
 from shard_coordinator.executor.runs.survivors import Survivors, name_of
-from shard_coordinator.shard import Shard
+from shard_coordinator.ownership.activity import ClosedByStop
+from shard_coordinator.ownership.shard import Shard
 
 _log: Final = logging.getLogger(__name__)
 

@@ -11,7 +11,7 @@ from shard_coordinator._support.user_code.callbacks import is_async, run_callbac
 from shard_coordinator.executor.runs.background_scope import BackgroundScope
 from shard_coordinator.executor.runs.run import Run
 from shard_coordinator.executor.runs.survivors import Survivors
-from shard_coordinator.shard import Shard
+from shard_coordinator.ownership.shard import Shard
 
 ShardCallback = Callable[[Shard], Awaitable[None] | None]
 

@@ -16,8 +16,8 @@ from shard_coordinator.executor.runs.survivors import Survivors
 from shard_coordinator.executor.runs.task_scope import TaskScope
 from shard_coordinator.executor.runs.tasks import ShardTask, TaskRun, require_task_function
 from shard_coordinator.executor.runs.threads import in_one_thread
-from shard_coordinator.load import LoadRecorder
-from shard_coordinator.shard import Shard
+from shard_coordinator.ownership.load import LoadRecorder
+from shard_coordinator.ownership.shard import Shard
 
 
 class ShardCode:

@@ -21,7 +21,6 @@ from shard_coordinator._support.contexts import CreateTask, calling_task, curren
 from shard_coordinator._support.user_code import pacing
 from shard_coordinator._support.user_code.run_context import install_hooks
 from shard_coordinator._support.user_code.stepped import Resume, Stepped, suspension
-from shard_coordinator.activity import current_task
 from shard_coordinator.executor.deadlines import (
     NEVER,
     Deadlines,
@@ -31,7 +30,8 @@ from shard_coordinator.executor.deadlines import (
 )
 from shard_coordinator.executor.runs.members import Member, Role
 from shard_coordinator.executor.runs.survivors import Survivors, is_unfinished, name_of
-from shard_coordinator.shard import Shard, lease_ends_at, why_lease_ends
+from shard_coordinator.ownership.activity import current_task
+from shard_coordinator.ownership.shard import Shard, lease_ends_at, why_lease_ends
 
 M = TypeVar("M", bound=Member)
 

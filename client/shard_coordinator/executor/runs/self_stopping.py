@@ -18,13 +18,13 @@ from collections.abc import Callable
 from typing import Final
 
 from shard_coordinator._support.contexts import calling_task, job_attempt
-from shard_coordinator.activity import Block, ShardTaskScope, Use, current_task
 from shard_coordinator.executor.deadlines import NEVER, SOON_S
 from shard_coordinator.executor.runs.members import Member, Role
 from shard_coordinator.executor.runs.scope import Ending
 from shard_coordinator.executor.runs.survivors import Survivors, name_of
 from shard_coordinator.executor.runs.task_scope import TaskScope
-from shard_coordinator.shard import Shard, why_lease_ends
+from shard_coordinator.ownership.activity import Block, ShardTaskScope, Use, current_task
+from shard_coordinator.ownership.shard import Shard, why_lease_ends
 
 _log: Final = logging.getLogger("shard_coordinator.bodies")
 

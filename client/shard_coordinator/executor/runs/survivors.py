@@ -16,7 +16,7 @@ from typing import Any, Final
 
 from shard_coordinator._support.contexts import shared_context
 from shard_coordinator.executor.deadlines import CLEANUP_S
-from shard_coordinator.shard import Shard
+from shard_coordinator.ownership.shard import Shard
 
 _log: Final = logging.getLogger("shard_coordinator.bodies")
 

@@ -7,12 +7,12 @@ import threading
 from collections.abc import Coroutine
 from typing import Any
 
-from shard_coordinator.activity import ShardTaskScope, Use, current_task
 from shard_coordinator.executor.deadlines import CLEANUP_S, NEVER, StopLimits
 from shard_coordinator.executor.runs.members import Role
 from shard_coordinator.executor.runs.scope import Ending, M, Scope
 from shard_coordinator.executor.runs.survivors import Survivors, name_of
-from shard_coordinator.shard import Shard
+from shard_coordinator.ownership.activity import ShardTaskScope, Use, current_task
+from shard_coordinator.ownership.shard import Shard
 
 
 class TaskScope(Scope[M], ShardTaskScope):

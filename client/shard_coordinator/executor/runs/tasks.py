@@ -19,8 +19,8 @@ from shard_coordinator.errors import LeaseLost, Misdirected, OutcomeUnknown
 from shard_coordinator.executor.runs.run import Run
 from shard_coordinator.executor.runs.scope import Ending
 from shard_coordinator.executor.runs.task_scope import TaskScope
-from shard_coordinator.load import LoadRecorder
-from shard_coordinator.shard import Shard
+from shard_coordinator.ownership.load import LoadRecorder
+from shard_coordinator.ownership.shard import Shard
 
 _log: Final = logging.getLogger("shard_coordinator.bodies")
 

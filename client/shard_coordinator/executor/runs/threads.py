@@ -14,7 +14,7 @@ from typing import Any, Final, TypeVar
 from shard_coordinator._support.frameworks.calls import GeneratorSteps
 from shard_coordinator._support.frameworks.flask_context import current_app
 from shard_coordinator._support.user_code.callbacks import CallbackThread
-from shard_coordinator.shard import Shard
+from shard_coordinator.ownership.shard import Shard
 
 T = TypeVar("T")
 

@@ -9,17 +9,7 @@ from dataclasses import replace
 from itertools import islice
 from typing import Final, NamedTuple, Self
 
-from shard_coordinator import calls, errors, proxies
-from shard_coordinator._support.connection.retry import (
-    CAP_S,
-    DEFAULT_LEASE_S,
-    PollLimiter,
-    full_jitter_s,
-    poll_limits_s,
-    poll_wait_s,
-    spread_s,
-)
-from shard_coordinator.connection import NOT_MODIFIED, Connection, decoded_answer
+from shard_coordinator import errors
 from shard_coordinator.executor.session.profile import ExecutorProfile
 from shard_coordinator.executor.shards.events import (
     Acknowledge,
@@ -29,7 +19,18 @@ from shard_coordinator.executor.shards.events import (
     SetArrived,
 )
 from shard_coordinator.executor.shards.runner import ShardRunner
-from shard_coordinator.protocol import (
+from shard_coordinator.network import calls, proxies
+from shard_coordinator.network.connection import NOT_MODIFIED, Connection, decoded_answer
+from shard_coordinator.network.retry import (
+    CAP_S,
+    DEFAULT_LEASE_S,
+    PollLimiter,
+    full_jitter_s,
+    poll_limits_s,
+    poll_wait_s,
+    spread_s,
+)
+from shard_coordinator.wire.protocol import (
     Acks,
     AssignmentsAnswer,
     Cursor,

@@ -3,7 +3,7 @@
 import enum
 from typing import Final
 
-from shard_coordinator.protocol import HeartbeatAnswer
+from shard_coordinator.wire.protocol import HeartbeatAnswer
 
 
 class CutOff(enum.Enum):

@@ -19,7 +19,7 @@ from shard_coordinator._support.tasks import is_cancelling
 from shard_coordinator._support.user_code.callbacks import error_text, is_async, run_callback
 from shard_coordinator._support.user_code.redaction import redacted
 from shard_coordinator._support.user_code.run_context import install_pool_hook
-from shard_coordinator.protocol import HealthReport
+from shard_coordinator.wire.protocol import HealthReport
 
 HealthFunction = Callable[[], object]
 

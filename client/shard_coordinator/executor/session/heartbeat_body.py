@@ -9,19 +9,15 @@ from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
 from shard_coordinator._support.user_code.redaction import TEXT_CHARS_MAX, redacted
-from shard_coordinator.activity import Activity
 from shard_coordinator.executor.crashes.name_lock import NameLock
 from shard_coordinator.executor.loads.container_memory import ContainerMemory
 from shard_coordinator.executor.loads.process_monitor import ProcessMonitor
 from shard_coordinator.executor.session.health_check import HealthCheck
 from shard_coordinator.executor.session.profile import ExecutorProfile
 from shard_coordinator.executor.shards.runner import ShardRunner
-from shard_coordinator.protocol import (
-    Heartbeat,
-    KeyListReport,
-    ProcessSignals,
-)
-from shard_coordinator.traffic import Traffic, bounded
+from shard_coordinator.ownership.activity import Activity
+from shard_coordinator.wire.protocol import Heartbeat, KeyListReport, ProcessSignals
+from shard_coordinator.wire.traffic import Traffic, bounded
 
 _log: Final = logging.getLogger("shard_coordinator.heartbeats")
 

@@ -14,12 +14,8 @@ from typing import Final
 
 from msgspec import UNSET, UnsetType
 
-from shard_coordinator import calls, errors, proxies
-from shard_coordinator._support.connection.endpoints import LOCAL
-from shard_coordinator._support.connection.retry import full_jitter_s, spread_s
+from shard_coordinator import errors
 from shard_coordinator._support.log_throttle import LogThrottle
-from shard_coordinator.activity import Activity
-from shard_coordinator.connection import Connection, decoded_answer
 from shard_coordinator.executor.crashes.name_lock import NameLock
 from shard_coordinator.executor.loads.process_monitor import ProcessMonitor
 from shard_coordinator.executor.loads.shard_reports import ShardReports
@@ -28,12 +24,13 @@ from shard_coordinator.executor.session.heartbeat_body import HeartbeatBody
 from shard_coordinator.executor.session.profile import ExecutorProfile
 from shard_coordinator.executor.shards.runner import ShardRunner
 from shard_coordinator.executor.shards.stop_queue import RELEASE_TIMEOUT_S
-from shard_coordinator.protocol import (
-    Cursor,
-    Heartbeat,
-    HeartbeatAnswer,
-)
-from shard_coordinator.traffic import Traffic
+from shard_coordinator.network import calls, proxies
+from shard_coordinator.network.connection import Connection, decoded_answer
+from shard_coordinator.network.endpoints import LOCAL
+from shard_coordinator.network.retry import full_jitter_s, spread_s
+from shard_coordinator.ownership.activity import Activity
+from shard_coordinator.wire.protocol import Cursor, Heartbeat, HeartbeatAnswer
+from shard_coordinator.wire.traffic import Traffic
 
 _log: Final = logging.getLogger("shard_coordinator.heartbeats")
 

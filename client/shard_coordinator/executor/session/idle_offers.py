@@ -10,8 +10,7 @@ import math
 from collections.abc import Callable
 from typing import Final
 
-from shard_coordinator import calls, errors
-from shard_coordinator.connection import Connection, decoded_answer
+from shard_coordinator import errors
 from shard_coordinator.executor.session.heartbeats import HeartbeatSender
 from shard_coordinator.executor.session.profile import ExecutorProfile
 from shard_coordinator.executor.session.retirement import (
@@ -20,9 +19,11 @@ from shard_coordinator.executor.session.retirement import (
     RetirementReporter,
 )
 from shard_coordinator.executor.shards.runner import ShardRunner
-from shard_coordinator.lease import LeaseState
-from shard_coordinator.protocol import IdleOffer
-from shard_coordinator.shard import Shard
+from shard_coordinator.network import calls
+from shard_coordinator.network.connection import Connection, decoded_answer
+from shard_coordinator.ownership.lease import LeaseState
+from shard_coordinator.ownership.shard import Shard
+from shard_coordinator.wire.protocol import IdleOffer
 
 _log: Final = logging.getLogger(__name__)
 

@@ -11,7 +11,7 @@ from shard_coordinator.executor.loads.memory_shares import MemoryShare, Reported
 from shard_coordinator.executor.session.heartbeats import HeartbeatSender
 from shard_coordinator.executor.session.retirement import RetirementReporter
 from shard_coordinator.executor.shards.runner import ShardRunner
-from shard_coordinator.shard import HandleState
+from shard_coordinator.ownership.shard import HandleState
 
 _log: Final = logging.getLogger("shard_coordinator.executor")
 

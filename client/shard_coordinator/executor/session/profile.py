@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
-from shard_coordinator.protocol import UNDECLARED_CAPACITY
+from shard_coordinator.wire.protocol import UNDECLARED_CAPACITY
 
 _VALID_HOST: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:@-]*")
 

@@ -12,14 +12,15 @@ import math
 from collections.abc import Callable, Iterable, Mapping
 from typing import Final
 
-from shard_coordinator import calls, errors
+from shard_coordinator import errors
 from shard_coordinator._support.log_throttle import LogThrottle
-from shard_coordinator.connection import Connection, decoded_answer
 from shard_coordinator.executor.session.profile import ExecutorProfile
 from shard_coordinator.executor.shards.runner import ShardRunner
-from shard_coordinator.lease import LeaseState
-from shard_coordinator.protocol import Acks, EpochRef
-from shard_coordinator.shard import Shard
+from shard_coordinator.network import calls
+from shard_coordinator.network.connection import Connection, decoded_answer
+from shard_coordinator.ownership.lease import LeaseState
+from shard_coordinator.ownership.shard import Shard
+from shard_coordinator.wire.protocol import Acks, EpochRef
 
 _log: Final = logging.getLogger("shard_coordinator.assignments")
 

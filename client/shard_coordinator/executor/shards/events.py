@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Literal
 
-from shard_coordinator.protocol import Cursor
+from shard_coordinator.wire.protocol import Cursor
 
 DesiredState = Literal["run", "prepare", "release"]
 

@@ -20,10 +20,10 @@ from msgspec.structs import replace
 from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator._support.user_code.callbacks import error_text
 from shard_coordinator._support.user_code.redaction import redacted
-from shard_coordinator.activity import Activity
 from shard_coordinator.errors import FencedOut
-from shard_coordinator.protocol import Failures
-from shard_coordinator.shard import Shard
+from shard_coordinator.ownership.activity import Activity
+from shard_coordinator.ownership.shard import Shard
+from shard_coordinator.wire.protocol import Failures
 
 FIRST_DELAY_S: Final = 0.5  # each further delay is twice as long
 DELAY_MAX_S: Final = 25.0  # so that work resumes within 30 s of a repair

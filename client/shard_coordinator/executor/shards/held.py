@@ -23,8 +23,8 @@ from typing import Final
 from shard_coordinator.executor.shards.local_shard import LocalShard, Phase
 from shard_coordinator.executor.shards.reconciler import Reconciler
 from shard_coordinator.executor.shards.shard_run import ShardRun
-from shard_coordinator.protocol import HeldShard
-from shard_coordinator.shard import LoadMeter
+from shard_coordinator.ownership.shard import LoadMeter
+from shard_coordinator.wire.protocol import HeldShard
 
 
 class HeldShards:

@@ -26,8 +26,8 @@ import math
 from collections.abc import Callable
 from typing import Final
 
-from shard_coordinator.activity import Activity, Use
 from shard_coordinator.executor.deadlines import CLEANUP_S, MESSAGE_S, NEVER, QUICK_MESSAGE_S
+from shard_coordinator.ownership.activity import Activity, Use
 
 _BACKLOG_S: Final = CLEANUP_S  # for an upload to catch up, because a close drops unread messages
 _FLUSH_S: Final = 0.005  # for a writer task to send the last response

@@ -5,7 +5,7 @@ from collections import deque
 from statistics import median_low
 from typing import Final
 
-from shard_coordinator.activity import Activity
+from shard_coordinator.ownership.activity import Activity
 
 _SAMPLES: Final = 15
 _STRAIN_PER_RETRY_S: Final = 1.0

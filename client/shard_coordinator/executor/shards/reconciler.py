@@ -52,8 +52,8 @@ from shard_coordinator.executor.shards.local_shard import (
     Phase,
     ReleasedEpochs,
 )
-from shard_coordinator.lease import LeaseState
-from shard_coordinator.protocol import Cursor
+from shard_coordinator.ownership.lease import LeaseState
+from shard_coordinator.wire.protocol import Cursor
 
 
 class Reconciler:

@@ -12,7 +12,6 @@ from itertools import islice
 from typing import Any, Final, Protocol, assert_never
 
 from shard_coordinator._support.alarm import Alarm
-from shard_coordinator._support.store_reports import StoreReports
 from shard_coordinator._support.tasks import CANCEL_TIMEOUT_S, cancel_tasks
 from shard_coordinator._support.user_code.callbacks import catch_callback, error_text, is_async
 from shard_coordinator._support.user_code.pacing import Pacer
@@ -50,9 +49,10 @@ from shard_coordinator.executor.shards.slow_starts import watch_start
 from shard_coordinator.executor.shards.start_queue import StartQueue
 from shard_coordinator.executor.shards.stop_queue import StopQueue
 from shard_coordinator.executor.shards.work import Step, WorkWaits
-from shard_coordinator.lease import Lease, LeaseState
-from shard_coordinator.protocol import Cursor, EpochRef, FailedStop, StopFailure
-from shard_coordinator.shard import HandleState, Shard
+from shard_coordinator.ownership.lease import Lease, LeaseState
+from shard_coordinator.ownership.shard import HandleState, Shard
+from shard_coordinator.ownership.store_reports import StoreReports
+from shard_coordinator.wire.protocol import Cursor, EpochRef, FailedStop, StopFailure
 
 _log: Final = logging.getLogger("shard_coordinator.keeper")
 

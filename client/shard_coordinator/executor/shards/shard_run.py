@@ -17,9 +17,9 @@ from shard_coordinator.executor.runs.code import ShardCode
 from shard_coordinator.executor.runs.run import Run
 from shard_coordinator.executor.shards.failures import FailureLog
 from shard_coordinator.executor.shards.work import Step, WorkWait, WorkWaits
-from shard_coordinator.lease import Lease
-from shard_coordinator.protocol import HeartbeatAnswer, JobReport
-from shard_coordinator.shard import LEASE_ENDED, HandleState, Shard
+from shard_coordinator.ownership.lease import Lease
+from shard_coordinator.ownership.shard import LEASE_ENDED, HandleState, Shard
+from shard_coordinator.wire.protocol import HeartbeatAnswer, JobReport
 
 _log: Final = logging.getLogger("shard_coordinator.bodies")
 

@@ -6,7 +6,7 @@ import logging
 from collections.abc import AsyncIterator, Callable
 from typing import Final
 
-from shard_coordinator.shard import Shard
+from shard_coordinator.ownership.shard import Shard
 
 _log: Final = logging.getLogger("shard_coordinator.keeper")
 

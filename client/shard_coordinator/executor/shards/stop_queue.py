@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterable, Iterator
 from typing import Final
 
 from shard_coordinator.executor.runs.threads import thread_of
-from shard_coordinator.shard import Shard
+from shard_coordinator.ownership.shard import Shard
 
 RELEASE_TIMEOUT_S: Final = 30.0  # the policy's default, for nodes that do not report theirs
 

@@ -27,7 +27,6 @@ from typing import Final
 from msgspec import UNSET
 
 from shard_coordinator._support.user_code.redaction import redacted
-from shard_coordinator.activity import Activity, Use
 from shard_coordinator.executor.deadlines import (
     CLEANUP_S,
     LONG_WORK_S,
@@ -42,8 +41,9 @@ from shard_coordinator.executor.deadlines import (
 )
 from shard_coordinator.executor.runs.task_scope import TaskScope
 from shard_coordinator.executor.shards.message_hold import MessageHold, Socket
-from shard_coordinator.protocol import Work
-from shard_coordinator.shard import Shard, lease_ends_at
+from shard_coordinator.ownership.activity import Activity, Use
+from shard_coordinator.ownership.shard import Shard, lease_ends_at
+from shard_coordinator.wire.protocol import Work
 
 _log: Final = logging.getLogger("shard_coordinator.keeper")
 

@@ -9,10 +9,10 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 from urllib.parse import parse_qsl, unquote, urlsplit
 
-from shard_coordinator._support.connection.tls_contexts import client_context
 from shard_coordinator._support.extras import install_command
 from shard_coordinator._support.parsing.values import parse_boolean
 from shard_coordinator._support.secret_values import Secret, SecretBytes
+from shard_coordinator.network.tls_contexts import client_context
 
 _log: Final = logging.getLogger("shard_coordinator.stored")
 

@@ -21,7 +21,7 @@ import pytest
 from shard_coordinator import Executor
 from shard_coordinator.executor.crashes import name_lock
 from shard_coordinator.executor.crashes.name_lock import MachineLock, NameLock
-from shard_coordinator.transport import Response
+from shard_coordinator.network.transport import Response
 from tests.client.fake_coordinator import FakeCoordinator, error_response
 from tests.waiting import until
 

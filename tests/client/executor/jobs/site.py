@@ -5,8 +5,8 @@ import contextlib
 from collections import Counter, defaultdict
 from itertools import pairwise
 
+from shard_coordinator.network.transport import TransportFailed
 from shard_coordinator.testing import LocalCluster
-from shard_coordinator.transport import TransportFailed
 
 HOUR, DAY = 3600, 86_400
 

@@ -7,7 +7,7 @@ import pytest
 
 from coordinator.core.tracking.job_runs import Run
 from shard_coordinator import errors
-from shard_coordinator.transport import TransportFailed
+from shard_coordinator.network.transport import TransportFailed
 from tests.client.executor.jobs.site import DAY, HOUR
 
 NOON = {"cron": "0 12 * * *", "timezone": "Europe/Paris"}  # in three hours

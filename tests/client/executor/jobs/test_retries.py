@@ -7,7 +7,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from shard_coordinator import Stored
-from shard_coordinator.transport import TransportFailed
+from shard_coordinator.network.transport import TransportFailed
 from tests.client.executor.jobs.site import DAY, HOUR
 
 DAILY = {"cron": "1 8 * * *"}  # it is 8:00

@@ -5,8 +5,8 @@ from collections import Counter
 
 import pytest
 
-from shard_coordinator import calls
 from shard_coordinator.executor.key_lists import versions
+from shard_coordinator.network import calls
 from shard_coordinator.testing import LocalCluster
 from tests.client.executor.key_lists.followers import SIX, Table, follower, forever
 

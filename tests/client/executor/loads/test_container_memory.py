@@ -10,10 +10,10 @@ import pytest
 from msgspec import UNSET
 
 from shard_coordinator import Executor
-from shard_coordinator._support.memory_group import MemoryUse
 from shard_coordinator.executor.loads.container_memory import SETTLING_S, ContainerMemory
-from shard_coordinator.protocol import MemorySignals
+from shard_coordinator.executor.loads.memory_group import MemoryUse
 from shard_coordinator.testing import LocalCluster
+from shard_coordinator.wire.protocol import MemorySignals
 from tests.client.callback_log import noop
 from tests.client.fake_coordinator import FakeCoordinator
 

@@ -16,7 +16,7 @@ from shard_coordinator import Executor, LoadRecorder
 from shard_coordinator._support.loop_time import LoopTime
 from shard_coordinator.executor.loads.process_monitor import ProcessMonitor
 from shard_coordinator.executor.loads.recorded_load import RecordedLoad
-from shard_coordinator.protocol import UNDECLARED_CAPACITY
+from shard_coordinator.wire.protocol import UNDECLARED_CAPACITY
 from tests.client.assignments import to_run
 from tests.client.fake_coordinator import FakeCoordinator
 from tests.waiting import until

@@ -18,8 +18,8 @@ import pytest
 from shard_coordinator import LoadRecorder
 from shard_coordinator.executor.loads.report_schedule import Report
 from shard_coordinator.executor.shards.reconciler import Reconciler
-from shard_coordinator.protocol import Heartbeat, HeldShard, ProcessSignals
 from shard_coordinator.testing import LocalCluster
+from shard_coordinator.wire.protocol import Heartbeat, HeldShard, ProcessSignals
 
 
 class Service:

@@ -7,7 +7,7 @@ from shard_coordinator import LoadRecorder
 from shard_coordinator.executor.loads.process_monitor import ProcessMonitor
 from shard_coordinator.executor.loads.recorded_load import RecordedLoad
 from shard_coordinator.executor.loads.request_slots import RequestSlots
-from shard_coordinator.protocol import UNDECLARED_CAPACITY
+from shard_coordinator.wire.protocol import UNDECLARED_CAPACITY
 from tests.client.handles import ManualClock
 
 

@@ -10,8 +10,8 @@ import pytest
 
 from shard_coordinator import Executor, FencedOut, LoadRecorder, Misdirected, Stored
 from shard_coordinator.executor.shards.failures import RECOVERED_S, FailureLog, fence_epoch
-from shard_coordinator.protocol import EpochRef
 from shard_coordinator.testing import LocalCluster, LoneShard
+from shard_coordinator.wire.protocol import EpochRef
 from tests.client.executor.runs.run_kinds import failed_stops
 
 

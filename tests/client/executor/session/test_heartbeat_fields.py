@@ -15,9 +15,9 @@ import pytest
 
 from coordinator.core.tracking.intake import record_heartbeat
 from shard_coordinator import Conflict, LeaseState, LoadRecorder
-from shard_coordinator.protocol import Cursor
 from shard_coordinator.testing import LocalCluster
-from shard_coordinator.traffic import Traffic
+from shard_coordinator.wire.protocol import Cursor
+from shard_coordinator.wire.traffic import Traffic
 from tests.client.callback_log import noop
 
 REPORTS = {"starting", "traffic", "job_ages"}

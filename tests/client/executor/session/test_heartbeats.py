@@ -15,7 +15,7 @@ import asyncio
 import pytest
 
 from shard_coordinator import IncarnationClosed, LeaseState
-from shard_coordinator.lease import CLOCK_ERROR
+from shard_coordinator.ownership.lease import CLOCK_ERROR
 from tests.client.assignments import to_run
 from tests.client.fake_coordinator import LEASE_TTL_S, FakeCoordinator, error_response
 from tests.waiting import until

@@ -10,7 +10,7 @@ import asyncio
 
 import pytest
 
-from shard_coordinator.transport import TransportFailed
+from shard_coordinator.network.transport import TransportFailed
 from tests.client.fake_coordinator import FakeCoordinator
 from tests.client.transports import route_of
 

@@ -20,7 +20,7 @@ import contextlib
 import pytest
 
 from shard_coordinator import IncarnationClosed, LeaseState
-from shard_coordinator.transport import Response
+from shard_coordinator.network.transport import Response
 from tests.client.assignments import to_run
 from tests.client.fake_coordinator import LEASE_TTL_S, FakeCoordinator, error_response
 from tests.waiting import until

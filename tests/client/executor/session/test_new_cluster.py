@@ -15,8 +15,8 @@ import json
 import pytest
 
 from shard_coordinator import LeaseState
+from shard_coordinator.network.transport import Response
 from shard_coordinator.testing import LocalCluster
-from shard_coordinator.transport import Response
 from tests.client.assignments import to_run
 from tests.client.fake_coordinator import LEASE_TTL_S, FakeCoordinator, error_response
 from tests.waiting import until

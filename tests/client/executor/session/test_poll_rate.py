@@ -11,9 +11,9 @@ import asyncio
 
 import pytest
 
-from shard_coordinator import calls
 from shard_coordinator.executor.session.assignments import PollTiming
 from shard_coordinator.executor.session.heartbeats import attempt_timeout_s
+from shard_coordinator.network import calls
 from shard_coordinator.testing import LocalCluster
 from tests.client.callback_log import noop
 from tests.client.fake_coordinator import FakeCoordinator, error_response

@@ -13,7 +13,7 @@ import re
 
 import pytest
 
-from shard_coordinator.transport import Response
+from shard_coordinator.network.transport import Response
 from tests.client.assignments import to_release, to_run
 from tests.client.fake_coordinator import LEASE_TTL_S, FakeCoordinator, error_response
 from tests.waiting import until

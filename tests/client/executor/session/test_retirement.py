@@ -21,9 +21,9 @@ import random
 import pytest
 
 from shard_coordinator import LeaseLost, Misdirected, Operator, RateLimited, blocking
+from shard_coordinator.admin.transfer.records import ShardRecord
 from shard_coordinator.executor.session.retirement import FINISH_GRACE_S
 from shard_coordinator.testing import LocalCluster
-from shard_coordinator.transfer.records import ShardRecord
 from tests.client.sample_service import SampleService
 
 TTL_S = 4.0

@@ -19,7 +19,7 @@ from shard_coordinator.executor.shards.events import (
     SetArrived,
 )
 from shard_coordinator.executor.shards.reconciler import Reconciler
-from shard_coordinator.protocol import Cursor
+from shard_coordinator.wire.protocol import Cursor
 from tests.client.assignments import Assignment, to_run
 
 

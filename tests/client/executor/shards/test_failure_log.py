@@ -3,8 +3,8 @@
 import pytest
 
 from shard_coordinator.executor.shards.failures import FailureLog
-from shard_coordinator.lease import Lease
-from shard_coordinator.shard import HandleState, Shard
+from shard_coordinator.ownership.lease import Lease
+from shard_coordinator.ownership.shard import HandleState, Shard
 
 OK, BAD = "a block succeeds", "a block fails"
 

@@ -6,7 +6,7 @@ import pytest
 
 from shard_coordinator import Executor
 from shard_coordinator._support.clock import lease_now_s
-from shard_coordinator.activity import Activity
+from shard_coordinator.ownership.activity import Activity
 from shard_coordinator.testing import LocalCluster
 from tests.client.callback_log import noop
 

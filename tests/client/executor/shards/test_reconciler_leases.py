@@ -26,7 +26,7 @@ from shard_coordinator.executor.shards.events import (
     TimePassed,
 )
 from shard_coordinator.executor.shards.local_shard import HUNG_STOP
-from shard_coordinator.protocol import Cursor
+from shard_coordinator.wire.protocol import Cursor
 from tests.client.assignments import to_prepare, to_release, to_run
 from tests.client.executor.shards.reconciler_driver import (
     ack_failed,

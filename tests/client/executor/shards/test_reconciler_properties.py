@@ -40,7 +40,7 @@ from shard_coordinator.executor.shards.events import (
 )
 from shard_coordinator.executor.shards.held import HeldShards
 from shard_coordinator.executor.shards.reconciler import Reconciler
-from shard_coordinator.protocol import Cursor
+from shard_coordinator.wire.protocol import Cursor
 from tests.client.assignments import Assignment, to_run
 
 KEYS = ("a", "b", "c")

@@ -12,8 +12,8 @@ import pytest
 
 from shard_coordinator import LeaseLost, Misdirected, Switchboard
 from shard_coordinator.executor.shards.events import AssignmentSet, SetArrived
-from shard_coordinator.protocol import Cursor
 from shard_coordinator.testing import LocalCluster
+from shard_coordinator.wire.protocol import Cursor
 
 LIMIT_S = 300
 

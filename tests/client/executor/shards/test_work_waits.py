@@ -5,11 +5,11 @@ import math
 
 import pytest
 
-from shard_coordinator.activity import Use
 from shard_coordinator.executor.deadlines import CLEANUP_S
 from shard_coordinator.executor.shards.work import Step, WorkWaits
-from shard_coordinator.lease import Lease
-from shard_coordinator.shard import HandleState, Shard
+from shard_coordinator.ownership.activity import Use
+from shard_coordinator.ownership.lease import Lease
+from shard_coordinator.ownership.shard import HandleState, Shard
 from tests.client.handles import running_shard
 
 

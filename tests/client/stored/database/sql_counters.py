@@ -3,8 +3,8 @@
 import contextlib
 
 from shard_coordinator import SqlStore
-from shard_coordinator.lease import Lease
-from shard_coordinator.shard import HandleState, Shard
+from shard_coordinator.ownership.lease import Lease
+from shard_coordinator.ownership.shard import HandleState, Shard
 from tests.client.fencing.databases import run_on_databases
 
 on_all_databases = run_on_databases("sqlite", "postgresql", "mariadb")

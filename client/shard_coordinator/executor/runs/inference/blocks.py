@@ -17,10 +17,10 @@ import weakref
 from collections.abc import Mapping
 from typing import Any, Final
 
-from shard_coordinator.activity import Activity, Block, ShardTaskScope, Use, current_task
 from shard_coordinator.executor.deadlines import LONG_WORK_S, SOON_S
 from shard_coordinator.executor.runs.inference.members import WatchedMember
 from shard_coordinator.executor.runs.survivors import name_of
+from shard_coordinator.ownership.activity import Activity, Block, ShardTaskScope, Use, current_task
 
 _SLACK_S: Final = 1.0  # short blocks vary by more than their own length
 _DECAY: Final = 0.9  # per block, so that a long one is forgotten after some dozens of short ones

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from shard_coordinator.executor.runs.survivors import name_of
-from shard_coordinator.shard import Shard
+from shard_coordinator.ownership.shard import Shard
 
 _log: Final = logging.getLogger("shard_coordinator.bodies")
 

@@ -36,7 +36,6 @@ from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
 from shard_coordinator._support.user_code.stepped import suspension
-from shard_coordinator.activity import Block
 from shard_coordinator.executor.deadlines import NEVER
 from shard_coordinator.executor.runs.inference.blocks import Blocks
 from shard_coordinator.executor.runs.inference.frame_rules import (
@@ -47,7 +46,8 @@ from shard_coordinator.executor.runs.inference.frame_rules import (
 from shard_coordinator.executor.runs.inference.members import WatchedMember
 from shard_coordinator.executor.runs.members import Role
 from shard_coordinator.executor.runs.survivors import name_of
-from shard_coordinator.shard import Shard
+from shard_coordinator.ownership.activity import Block
+from shard_coordinator.ownership.shard import Shard
 
 _log: Final = logging.getLogger("shard_coordinator.bodies")
 

@@ -16,7 +16,6 @@ from typing import Any, Final
 
 from shard_coordinator._support.contexts import CreateTask, calling_task
 from shard_coordinator._support.user_code.stepped import suspension, unwrapped
-from shard_coordinator.activity import Block, Use, current_task
 from shard_coordinator.errors import Misdirected
 from shard_coordinator.executor.deadlines import NEVER, StopLimits
 from shard_coordinator.executor.runs.inference.blocks import Blocks
@@ -33,7 +32,8 @@ from shard_coordinator.executor.runs.members import Role
 from shard_coordinator.executor.runs.scope import Ending
 from shard_coordinator.executor.runs.survivors import Survivors, name_of
 from shard_coordinator.executor.runs.task_scope import TaskScope
-from shard_coordinator.shard import Shard
+from shard_coordinator.ownership.activity import Block, Use, current_task
+from shard_coordinator.ownership.shard import Shard
 
 _log: Final = logging.getLogger("shard_coordinator.bodies")
 

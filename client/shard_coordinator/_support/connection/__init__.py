@@ -1,1 +1,0 @@
-"""What every connection to the nodes needs: endpoints, tokens and retries."""

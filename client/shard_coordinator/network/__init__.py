@@ -1,0 +1,1 @@
+"""Takes a request to a node: its address, credentials, retries and failover."""

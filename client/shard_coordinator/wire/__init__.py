@@ -1,0 +1,1 @@
+"""What travels between the kit and the nodes, and the hash of keys."""

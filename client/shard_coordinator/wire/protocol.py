@@ -1,0 +1,452 @@
+"""Request and response bodies of the executor and router API. See `views` for the operator API.
+
+Responses ignore unknown fields and give optional fields defaults, so that clients and nodes of
+different versions work together. Requests omit default values.
+"""
+
+from dataclasses import dataclass
+from numbers import Integral, Real
+from typing import Final, Literal, TypeVar
+
+import msgspec
+from msgspec import UNSET, Struct, UnsetType
+
+from shard_coordinator.wire.traffic import Traffic
+
+T = TypeVar("T")
+
+UNDECLARED_CAPACITY: Final = float("1")
+"""The default capacity: equal to 1.0, but a distinct object. `omit_defaults` compares by identity,
+so a heartbeat omits this value and includes a 1.0 that the user passed."""
+
+_REVISION_DIGITS_MAX: Final = 20  # more than any revision needs, and cheap to parse
+
+
+@dataclass(frozen=True, slots=True)
+class Cursor:
+    """A revision of a namespace in one cluster."""
+
+    cluster_id: str
+    revision: int
+
+    @classmethod
+    def parse(cls, text: str) -> "Cursor":
+        """Parse `"<cluster id>:<revision>"`. Raises ValueError for any other text."""
+        cluster_id, colon, digits = text.rpartition(":")
+        is_number = digits.isascii() and digits.isdigit() and len(digits) <= _REVISION_DIGITS_MAX
+        if not colon or not cluster_id or not is_number:
+            raise ValueError(f"not a cursor: {text[:100]!r}")
+        return cls(cluster_id, int(digits))
+
+    def __str__(self) -> str:
+        return f"{self.cluster_id}:{self.revision}"
+
+
+# Executor requests
+
+
+class HeldShard(Struct, frozen=True, omit_defaults=True):
+    """A shard in a heartbeat. An omitted `load` means that there is no new measurement."""
+
+    epoch: int
+    load: float | UnsetType = UNSET  # mean since the last report, in the unit of `capacity`
+
+
+class MemorySignals(Struct, frozen=True):
+    """The memory of the process's container, in bytes."""
+
+    limit: int
+    used: int  # without what the kernel can drop, or the process can use again
+    of_shards: int  # the part of `used` that was added after joining
+    settled: int  # the number of shards that have had time to load
+    arrivals: int = 0  # the shards that have joined others here, and have had that time
+    of_arrivals: int = 0  # what `used` grew by meanwhile
+
+
+class ProcessSignals(Struct, frozen=True, omit_defaults=True):
+    """Saturation measurements of the process, reported separately from shard loads."""
+
+    cpu_cores: float | UnsetType = UNSET
+    event_loop_lag_s: float | UnsetType = UNSET
+    backlog: float | UnsetType = UNSET
+    busy_ratio: float | UnsetType = UNSET  # 1 if the process has no time left
+    move_pause_s: float | UnsetType = UNSET  # how long a stop and a start usually take
+    job_slots: int = 0  # if they are the default capacity
+    memory: MemorySignals | UnsetType = UNSET  # needs `accepts_memory`
+
+
+class Work(Struct, frozen=True, omit_defaults=True):
+    """Running requests or blocks for which a move or a drain waits."""
+
+    count: int
+    oldest_s: float
+    what: str  # describes the oldest
+    left_s: float | UnsetType = UNSET  # until the executor stops waiting
+
+
+class Failures(Struct, frozen=True, omit_defaults=True):
+    """The consecutive failures of a held shard's task, which the executor restarts."""
+
+    count: int
+    for_s: float  # since the first of them
+    ran_s: float = 0.0  # how long the last failed attempt ran
+    running_s: float = 0.0  # how long the current attempt has run; 0 between attempts
+    error: str = ""  # if omitted, the leader keeps the one that it has
+    fence_epoch: int = 0  # the store's epoch, if the error is a `FencedOut`
+    did_work: bool | None = None  # in or since the last failed attempt; None if that is unknown
+    needs_job: bool = False  # a block or a run has failed, and none has succeeded since
+    may_have_worked: bool = False  # so the shard must not be parked for this attempt
+    worked_before: bool = False  # one succeeded on this executor before the first failure
+    is_scheduled: bool = False  # a scheduled job has failed, and not a task
+
+
+class JobFailure(Struct, frozen=True, omit_defaults=True):
+    """A shard whose last run of a scheduled job has failed."""
+
+    for_s: float  # seconds since its first failed run here began, or else since the shard arrived
+    last_s: float | None = None  # seconds since its last failed run here began, if there was one
+    ran_s: float = 0.0  # how long that run took
+    is_inherited: bool = False  # whether it was failing when the shard arrived
+
+
+class JobReport(Struct, frozen=True, omit_defaults=True):
+    """How one scheduled job fares on an executor."""
+
+    shards: int = 0  # the shards for which the job is on
+    failing: int = 0  # those whose last run has failed, here or on an earlier owner
+    regressed: int = 0  # those of them that began to fail here
+    late: int = 0  # the shards whose run is overdue and has not begun, except retries
+    worked_s: float | None = None  # seconds since a run last succeeded, if any has
+    failing_s: float = 0.0  # the median `for_s` of all failing shards
+    period_s: float = 0.0  # the time between the due times of a failing shard
+    failures: dict[str, JobFailure] = {}  # by key, the failing shards with the lowest `for_s`
+    schedule: str = ""  # a description for operators
+    running: dict[str, float] = {}  # by key, the ages of the oldest runs in seconds
+    overdue: dict[str, float] = {}  # by key, the longest waits for a slot or for the run before
+
+
+class KeyListReport(Struct, frozen=True, omit_defaults=True):
+    """How an executor's list of keys differs from the namespace's shards."""
+
+    digest: str
+    unlisted: list[str] = []  # existing shards that the list lacks
+    declined: list[str] = []  # own shards to move to an executor that lists them
+    updated: list[str] = []  # keys with a new version
+    is_stale: bool = False  # the last read failed or is overdue; without a digest, the first runs
+
+
+class HealthReport(Struct, frozen=True, omit_defaults=True):
+    """The results of the program's own health check. Empty until the first."""
+
+    worked_s: float | None = None  # seconds since it last passed; None if it never has
+    failing_s: float | None = None  # for how many seconds it has failed; None while it passes
+    error: str = ""  # the last one, while it fails
+
+
+class Heartbeat(Struct, frozen=True, omit_defaults=True):
+    """The request that renews a lease and reports the executor's shards."""
+
+    incarnation: str
+    sequence: int
+    shards: dict[str, HeldShard] | UnsetType = UNSET  # every held shard; omitted if unchanged
+    status: Literal["active", "leaving"] = "active"
+    back_within_s: float | UnsetType = UNSET  # when leaving: how long to reserve the shards
+    joining: bool = False
+    predecessor_dead: str = ""  # an earlier incarnation whose process is proven dead
+    host: str = ""
+    address: str = ""
+    zone: str = ""
+    capacity: float = UNDECLARED_CAPACITY
+    version: str = ""
+    labels: dict[str, str] = {}
+    process: ProcessSignals | UnsetType = UNSET
+    last_held: dict[str, int] = {}  # epochs that were held when the lease was lost
+    lease_ttl_s: float | UnsetType = UNSET  # from the last response to this incarnation
+    starting: list[str] = []  # keys in `shards` whose start has not completed
+    max_shards: int | None = None
+    max_memory: int | None = None
+    memory: dict[str, int] = {}  # by key, for the shards that report it
+    stopping: list[str] = []  # keys whose stop is waiting for its turn, or still within its time
+    connected: list[str] = []  # keys in `shards` that have open connections
+    busy: list[str] = []  # keys with long work, which balancing does not move
+    waiting: dict[str, Work] = {}  # by key, for the stops that wait for work
+    other_work: Work | UnsetType = UNSET  # work without a shard, for which a drain waits
+    interrupted: int = 0  # requests and blocks, since the last successful heartbeat
+    traffic: Traffic | UnsetType = UNSET
+    failing: dict[str, Failures] | UnsetType = UNSET  # by key in `shards`, and sent only with it
+    warning: str = ""  # for operators, in every heartbeat while it holds
+    notice: str = ""  # like `warning`, but `cluster check` does not fail for it
+    job_ages: dict[str, float] = {}  # by key, the seconds that its oldest work has run
+    key_list: KeyListReport | UnsetType = UNSET
+    runs_tasks: bool = False  # its shards are spread even under a low load
+    child_errors: dict[str, str] = {}  # by key
+    jobs: dict[str, JobReport] = {}  # by name
+    wants_probe: bool = False  # after `follows_crash`, until a shard has worked
+    health: HealthReport | UnsetType = UNSET
+
+
+class EpochRef(Struct, frozen=True):
+    """A shard key and epoch."""
+
+    key: str
+    epoch: int
+
+
+class FailedStart(Struct, frozen=True, omit_defaults=True):
+    """A failed start and its error message."""
+
+    key: str
+    epoch: int
+    error: str
+    fence_epoch: int = 0  # the store's epoch, if the error is a `FencedOut`
+    idle_timeout_s: float = 0.0  # the shard ends after so long without a lookup
+    new_timeout_s: float = 0.0  # likewise, if it has never started
+
+
+StopFailure = Literal["error", "crashed", "late", "unfinished"]
+
+
+class FailedStop(Struct, frozen=True, omit_defaults=True):
+    """A shard whose state may not have been saved."""
+
+    key: str
+    epoch: int
+    cause: StopFailure
+    error: str = ""
+    fence_epoch: int = 0  # the store's epoch, if the error is a `FencedOut`
+
+
+class Acks(Struct, frozen=True, omit_defaults=True):
+    """Completed steps, failed starts and requests to retire. Safe to send late or twice."""
+
+    incarnation: str
+    released: list[EpochRef] = []
+    prepared: list[EpochRef] = []
+    failed: list[FailedStart] = []
+    idle: list[EpochRef] = []  # running shards to retire
+    finished: list[EpochRef] = []
+    failed_stops: list[FailedStop] = []
+    is_repeat: bool = False  # these failed stops were counted before
+    is_early: bool = False  # `idle` ends for lack of room
+    only_new: bool = False  # of `idle`, only the shards in their first assignment end
+
+
+class IdleOffer(Struct, frozen=True):
+    """The idle shards that an executor would end for others."""
+
+    incarnation: str
+    count: int
+    idle_s: list[float]  # of the least recently used ones
+
+
+class JobProgress(Struct, frozen=True, gc=False, omit_defaults=True):
+    """The record of one scheduled job of one shard. Times are on the leader's clock."""
+
+    key: str
+    job: str
+    next_ms: int  # the earliest due time that has not run
+    due_ms: int = 0  # of the last successful run, like the next two
+    began_ms: int = 0
+    duration_ms: int = 0
+    error: str = ""
+    error_ms: int = 0
+
+
+class RequestedRun(Struct, frozen=True, omit_defaults=True):
+    """A run that an operator has requested. The owner returns it with its progress."""
+
+    id: str
+    job: str
+    key: str
+    epoch: int
+    requested_ms: int
+    state: str = "waiting"  # or running, succeeded, failed or lost
+    due_ms: int = 0
+    duration_ms: int = 0
+    error: str = ""
+
+
+class JobsRequest(Struct, frozen=True, omit_defaults=True):
+    """Records of scheduled jobs to write and to read. Safe to send late or twice."""
+
+    incarnation: str
+    stored_jobs: list[str] = []  # only the leader keeps the records of other jobs
+    records: list[JobProgress] = []
+    read: list[str] = []  # shard keys
+    late_s: float = 0.0
+    runs: list[RequestedRun] = []
+
+
+# Responses to executors
+
+
+class HeartbeatAnswer(Struct, frozen=True):
+    """The heartbeat response: the renewed lease and the executor's status."""
+
+    lease_ttl_s: float
+    heartbeat_interval_s: float
+    cursor: str
+    status: str = "active"
+    term: int = 0
+    on_lease_loss: str = "stop"
+    not_renewed: list[str] = []  # shards excluded from the renewal: their release is overdue
+    idle_shard_ttl_s: float | None = None
+    report_interval_s: float = 0.0  # how long heartbeats may omit unchanged `shards`
+    release_timeout_s: float | None = None
+    can_hand_off: bool = True  # false if the executor is leaving and no other takes shards
+    is_cut_off: bool = False  # it gets no shards, because its links, store or health check fail
+    give_up: list[EpochRef] = []  # failing shards to stop, and then to acknowledge as `failed`
+    listed_elsewhere: list[str] = []  # of `key_list.unlisted`
+    report_starts: bool = False  # the leader wants a heartbeat as soon as new shards run
+    wants_cpu_loads: bool = False  # another executor's loads do not include blocked time
+    regressions: int = 0  # shards that began to fail here, and are not known to be broken
+    backoff: str = ""  # why the executor is backed off: "failed_starts" or "crashes"
+    is_outage: bool = False  # most of the namespace fails
+    accepts_unused: bool = False  # a leader without it rejects `only_new` and `*_timeout_s`
+    wants_idle_offers: bool = False  # the executor has a limit on its shards
+    has_job_runs: bool = False  # a `JobsRequest` would return requested runs
+    follows_crash: bool = False  # at a join: the previous incarnation crashed soon after its start
+    accepts_health: bool = False  # a leader without it is too old for this kit
+    accepts_memory: bool = False  # a leader without it rejects `ProcessSignals.memory`
+    cut_off_cause: str = ""  # with `is_cut_off`
+
+
+class Assignment(Struct, frozen=True):
+    """The desired state of one shard on an executor."""
+
+    key: str
+    epoch: int
+    state: Literal["run", "prepare", "release"]
+    cause: str = ""  # of a release: "balance", "end", or nothing for a required move
+
+
+class AssignmentsAnswer(Struct, frozen=True):
+    """An executor's complete assignments, or their changes if the request preferred a delta."""
+
+    cursor: str
+    assignments: list[Assignment]
+    lease_ttl_s: float = 0.0
+    removed: list[str] | None = None  # set only in a delta
+
+
+class AcksAnswer(Struct, frozen=True):
+    """The cursor at which the acknowledgements took effect."""
+
+    cursor: str = ""
+    kept: list[str] = []  # the idle and finished shards that are exempt from retirement
+    repeat_failed_stops: bool = False  # they were counted, but the cluster cannot store them yet
+
+
+class IdleOfferAnswer(Struct, frozen=True):
+    """How many of the offered places are needed."""
+
+    end: int
+
+
+class JobsAnswer(Struct, frozen=True):
+    """The leader's time, and the records that were requested."""
+
+    now_ms: int
+    interval_s: float  # between requests for which no start or stop waits
+    records: list[JobProgress]
+    runs: list[RequestedRun] = []
+
+
+# Responses to routers
+
+
+class NextOwner(Struct, frozen=True):
+    """The target of a handoff."""
+
+    executor: str
+    address: str = ""
+
+
+class OwnerAnswer(Struct, frozen=True):
+    """The response to an owner lookup."""
+
+    namespace: str
+    key: str
+    executor: str
+    epoch: int
+    address: str = ""
+    host: str = ""
+    state: str = "owned"
+    next: NextOwner | None = None
+    cursor: str = ""
+
+
+class OwnersAnswer(Struct, frozen=True):
+    """The response to a lookup of several shards. It omits those without an owner."""
+
+    owners: list[OwnerAnswer]
+
+
+class RoutedExecutor(Struct, frozen=True):
+    """An executor's entry in the routing table."""
+
+    address: str = ""
+    host: str = ""
+    zone: str = ""
+    status: str = "active"
+
+
+class RoutingAnswer(Struct, frozen=True):
+    """A full routing table, or the changes since the requested cursor."""
+
+    kind: Literal["snapshot", "delta"]
+    cursor: str
+    executors: dict[str, RoutedExecutor] = {}
+    owners: dict[str, tuple[str, int]] = {}
+    moving: dict[str, str] = {}
+    parked: list[str] = []
+    removed: list[str] = []
+
+
+class DepartedAnswer(Struct, frozen=True):
+    """The addresses that an executor had before it left or was replaced."""
+
+    addresses: list[str] = []
+
+
+# Errors
+
+
+class FieldProblem(Struct, frozen=True):
+    """A validation error in one request field."""
+
+    path: str = ""
+    message: str = ""
+
+
+class Problem(Struct, frozen=True):
+    """An RFC 9457 problem."""
+
+    reason: str = ""
+    title: str = ""
+    status: int = 0
+    detail: str = ""
+    instance: str = ""
+    cause: str = ""  # for `incarnation_closed`: expired, superseded, evicted or left
+    leader: str = ""
+    retry_after_s: float | None = None
+    errors: list[FieldProblem] = []
+
+
+def encoded(record: object) -> bytes:
+    """Encode a record as JSON."""
+    return msgspec.json.encode(record, enc_hook=_plain_value)
+
+
+def _plain_value(value: object) -> str | int | float:
+    """Convert the strings and numbers of libraries such as NumPy, which msgspec refuses."""
+    if isinstance(value, str):
+        return str.__str__(value)
+    if isinstance(value, Real):
+        return int(value) if isinstance(value, Integral) else float(value)
+    raise TypeError(f"cannot send a {type(value).__name__} to the coordinator")
+
+
+def decoded(body: bytes, record: type[T]) -> T:
+    """Decode a record from JSON. Raises `msgspec.MsgspecError` if it is invalid."""
+    return msgspec.json.decode(body, type=record)
