@@ -6,7 +6,7 @@ import contextlib
 from starlette.websockets import WebSocket, WebSocketDisconnect
 
 from shard_coordinator import Executor, LoadRecorder
-from shard_coordinator.asgi.local import LocalShards
+from shard_coordinator.asgi.serving.local_shards import LocalShards
 from shard_coordinator.testing import LocalCluster
 from tests.client.executor.runs.run_kinds import (
     forever,

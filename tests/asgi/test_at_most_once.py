@@ -9,8 +9,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from shard_coordinator.asgi.counts import RequestCounts
-from shard_coordinator.asgi.exchange import LONG_POLL, Exchange, ResponseInterrupted
+from shard_coordinator.asgi.base.counts import RequestCounts
+from shard_coordinator.asgi.base.messages import LONG_POLL
+from shard_coordinator.asgi.exchange import Exchange, ResponseInterrupted
 from shard_coordinator.asgi.forwarding import ForwardedRequest, OwnerError, OwnerLostError, forward
 from shard_coordinator.asgi.incoming import serve_forwarded
 from shard_coordinator.asgi.link.channels import WINDOW_BYTES, Kind, Link
@@ -18,7 +19,7 @@ from shard_coordinator.asgi.link.control import Control
 from shard_coordinator.asgi.link.health import PeerHealth
 from shard_coordinator.asgi.link.identity import Credentials
 from shard_coordinator.asgi.link.server import PeerServer
-from shard_coordinator.asgi.open_requests import OpenRequests
+from shard_coordinator.asgi.serving.open_requests import OpenRequests
 from shard_coordinator.errors import Misdirected
 from tests.asgi.sticky_sessions import begin_session_on, start_sticky_worker
 from tests.asgi.workers import WebWorkers

@@ -13,7 +13,7 @@ from typing import NamedTuple
 import uvicorn
 
 from shard_coordinator.asgi import ShardMiddleware
-from shard_coordinator.asgi.worker import Worker
+from shard_coordinator.asgi.worker.worker import Worker
 from tests.asgi.service import build_app
 from tests.client.cluster import NAMESPACE
 from tests.ports import free_port

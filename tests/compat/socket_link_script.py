@@ -9,7 +9,7 @@ import socket
 
 import msgspec
 
-from shard_coordinator.asgi.client_watch import ClientWatch
+from shard_coordinator.asgi.admission.client_watch import ClientWatch
 from shard_coordinator.asgi.forwarding import ForwardedRequest, forward, portable_scope
 from shard_coordinator.asgi.link import unix
 from shard_coordinator.asgi.link.addresses import WorkerAddress

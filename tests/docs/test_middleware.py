@@ -7,8 +7,8 @@ import pytest
 
 from shard_coordinator import Executor
 from shard_coordinator.asgi import ShardMiddleware
-from shard_coordinator.asgi.limits import TimeLimits
 from shard_coordinator.asgi.options import ExecutorOptions
+from shard_coordinator.asgi.worker.limits import TimeLimits
 from shard_coordinator.executor.deadlines import EXIT_SHARE
 from tests.docs.pages import ROOT
 

@@ -17,7 +17,7 @@ from unittest import mock
 import msgspec
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from shard_coordinator.asgi.client_watch import ClientWatch
+from shard_coordinator.asgi.admission.client_watch import ClientWatch
 from shard_coordinator.asgi.forwarding import forward
 from shard_coordinator.asgi.incoming import serve_forwarded
 from shard_coordinator.asgi.link.channels import Kind

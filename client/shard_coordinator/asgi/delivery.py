@@ -16,7 +16,25 @@ from shard_coordinator import errors
 from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator._support.log_throttle import LogThrottle
 from shard_coordinator._support.parsing.keys import is_valid_key
-from shard_coordinator.asgi.client_watch import ClientWatch, has_small_body
+from shard_coordinator.asgi.admission.client_watch import ClientWatch, has_small_body
+from shard_coordinator.asgi.admission.slot_requests import (
+    SESSION,
+    SLOT_REQUEST,
+    WAITED_S,
+    SlotRequest,
+    needs_slot,
+)
+from shard_coordinator.asgi.admission.turn_queue import refuse
+from shard_coordinator.asgi.base.messages import (
+    SERVER_PATH,
+    App,
+    Receive,
+    Scope,
+    Send,
+    is_long_poll,
+    prepend,
+)
+from shard_coordinator.asgi.base.responses import UNAVAILABLE, respond
 from shard_coordinator.asgi.forwarding import (
     OwnerError,
     OwnerLostError,
@@ -26,21 +44,10 @@ from shard_coordinator.asgi.forwarding import (
 )
 from shard_coordinator.asgi.keys import ClientLeftError
 from shard_coordinator.asgi.link.channels import Link
-from shard_coordinator.asgi.messages import SERVER_PATH, App, Receive, Scope, Send, prepend
-from shard_coordinator.asgi.polls import is_long_poll
-from shard_coordinator.asgi.responses import UNAVAILABLE, respond
 from shard_coordinator.asgi.servers.body_limit import SENDER_LIMIT, limit_setter
 from shard_coordinator.asgi.sessions.ids import SessionId
 from shard_coordinator.asgi.sessions.placement import Destination, Forward
-from shard_coordinator.asgi.slot_requests import (
-    SESSION,
-    SLOT_REQUEST,
-    WAITED_S,
-    SlotRequest,
-    needs_slot,
-)
-from shard_coordinator.asgi.turn_queue import refuse
-from shard_coordinator.asgi.worker import Worker
+from shard_coordinator.asgi.worker.worker import Worker
 from shard_coordinator.network import proxies
 from shard_coordinator.ownership.shard import Shard
 from shard_coordinator.switchboard import wait_for_shard

@@ -7,9 +7,17 @@ import logging
 import math
 from typing import Any, Final
 
-from shard_coordinator.asgi.counts import RequestCounts
-from shard_coordinator.asgi.messages import SERVICE_RESTART, App, Message, Progress, Scope, Send
-from shard_coordinator.asgi.responses import respond
+from shard_coordinator.asgi.base.counts import RequestCounts
+from shard_coordinator.asgi.base.messages import (
+    LONG_POLL,
+    SERVICE_RESTART,
+    App,
+    Message,
+    Progress,
+    Scope,
+    Send,
+)
+from shard_coordinator.asgi.base.responses import respond
 from shard_coordinator.asgi.servers.aborts import abort_response
 from shard_coordinator.executor.deadlines import CLEANUP_S
 from shard_coordinator.ownership.activity import ClosedByStop, Use
@@ -17,7 +25,6 @@ from shard_coordinator.ownership.load import Busy
 
 _log: Final = logging.getLogger("shard_coordinator.asgi")
 
-LONG_POLL: Final = "shard_coordinator.long_poll"  # in the scope of a request that is not work
 
 _ENDLESS_HINT: Final = (
     "an exit ends a GET after 8 s, so that it can save before it is killed; if this was a download"

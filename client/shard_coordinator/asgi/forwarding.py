@@ -5,20 +5,22 @@ import contextlib
 import functools
 from typing import Any, Final
 
-from shard_coordinator.asgi.client_watch import ClientWatch
-from shard_coordinator.asgi.exchange import LONG_POLL, Exchange, ResponseInterrupted
-from shard_coordinator.asgi.link.channels import Channel, Kind, Link
-from shard_coordinator.asgi.link.portable import plain_items, rebuild_error
-from shard_coordinator.asgi.messages import (
+from shard_coordinator.asgi.admission.client_watch import ClientWatch
+from shard_coordinator.asgi.admission.slot_requests import SESSION
+from shard_coordinator.asgi.base.messages import (
+    LONG_POLL,
     SERVICE_RESTART,
     STORED_KEY,
     Message,
     Progress,
     Scope,
     Send,
+    is_long_poll,
 )
-from shard_coordinator.asgi.open_requests import OpenRequests
-from shard_coordinator.asgi.polls import ForwardedPoll, is_long_poll
+from shard_coordinator.asgi.exchange import Exchange, ResponseInterrupted
+from shard_coordinator.asgi.link.channels import Channel, Kind, Link
+from shard_coordinator.asgi.link.portable import plain_items, rebuild_error
+from shard_coordinator.asgi.polls import ForwardedPoll
 from shard_coordinator.asgi.servers.aborts import abort_response
 from shard_coordinator.asgi.servers.body_limit import (
     CURRENT_LIMIT,
@@ -28,7 +30,7 @@ from shard_coordinator.asgi.servers.body_limit import (
     may_exceed_limit,
     stated_length,
 )
-from shard_coordinator.asgi.slot_requests import SESSION
+from shard_coordinator.asgi.serving.open_requests import OpenRequests
 from shard_coordinator.errors import Misdirected
 
 _CAN_WATCH: Final = "shard_coordinator.watch"  # in the scope: the forwarder has a `ClientWatch`

@@ -6,16 +6,21 @@ from typing import Any, Final, Protocol
 
 from shard_coordinator import errors
 from shard_coordinator._support.clock import lease_now_s
+from shard_coordinator.asgi.admission.slot_requests import (
+    SLOT_REQUEST,
+    WAITED_S,
+    SlotRequest,
+    needs_slot,
+)
+from shard_coordinator.asgi.base.messages import App, Scope, is_long_poll
 from shard_coordinator.asgi.exchange import ResponseInterrupted
 from shard_coordinator.asgi.forwarding import ForwardedRequest
 from shard_coordinator.asgi.link.channels import Channel, Kind
 from shard_coordinator.asgi.link.control import Control
 from shard_coordinator.asgi.link.portable import describe_error
-from shard_coordinator.asgi.local import LocalShards
-from shard_coordinator.asgi.messages import App, Scope
-from shard_coordinator.asgi.polls import CHANNEL, is_long_poll
+from shard_coordinator.asgi.polls import CHANNEL
+from shard_coordinator.asgi.serving.local_shards import LocalShards
 from shard_coordinator.asgi.sessions.placement import Sessions
-from shard_coordinator.asgi.slot_requests import SLOT_REQUEST, WAITED_S, SlotRequest, needs_slot
 from shard_coordinator.executor.executor import Executor
 from shard_coordinator.ownership.shard import Shard
 from shard_coordinator.switchboard import Switchboard

@@ -11,7 +11,7 @@ from uuid import UUID
 
 from multidict import CIMultiDict
 
-from shard_coordinator.asgi.messages import SERVER_PATH, Message, Receive, Scope, prepend
+from shard_coordinator.asgi.base.messages import SERVER_PATH, Message, Receive, Scope, prepend
 
 BODY_BYTES_MAX: Final = 1024 * 1024
 _TEMPLATE: Final = re.compile(r"(/[^{}]*)\{\w*\}([^{}]*?)/?")

@@ -7,7 +7,7 @@ import pytest
 from fastapi import FastAPI, Request
 
 from shard_coordinator import LeaseLost, Misdirected
-from shard_coordinator.asgi.exchange import LONG_POLL
+from shard_coordinator.asgi.base.messages import LONG_POLL
 from tests.asgi.rooms import open_rooms
 from tests.docs.matching.hosts import manuals_service
 

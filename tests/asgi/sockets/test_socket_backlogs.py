@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from shard_coordinator._support.clock import lease_now_s
-from shard_coordinator.asgi import open_requests
-from shard_coordinator.asgi.counts import RequestCounts
+from shard_coordinator.asgi.base.counts import RequestCounts
+from shard_coordinator.asgi.serving import open_requests
 from tests.asgi.rooms import Client, open_rooms
 from tests.client.executor.runs.run_kinds import move_for_balance, reported_work
 

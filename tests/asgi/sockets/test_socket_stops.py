@@ -13,8 +13,8 @@ from starlette.websockets import WebSocket, WebSocketDisconnect
 
 from shard_coordinator import LeaseLost
 from shard_coordinator._support.clock import lease_now_s
-from shard_coordinator.asgi import open_requests
-from shard_coordinator.asgi.counts import RequestCounts
+from shard_coordinator.asgi.base.counts import RequestCounts
+from shard_coordinator.asgi.serving import open_requests
 from shard_coordinator.asgi.sockets.clean_ups import CleanUps
 from tests.asgi.rooms import Client, open_rooms
 from tests.client.executor.runs.run_kinds import forever, interruptions

@@ -16,9 +16,9 @@ from typing import Any, Final
 
 import msgspec
 
+from shard_coordinator.asgi.base.messages import Message, Scope
 from shard_coordinator.asgi.link.control import Control
 from shard_coordinator.asgi.link.portable import to_builtin
-from shard_coordinator.asgi.messages import Message, Scope
 
 # Unread bytes per channel and direction, so that a slow client delays only its own request.
 WINDOW_BYTES: Final = 256 * 1024

@@ -15,10 +15,17 @@ import asyncio
 import math
 from typing import Final
 
-from shard_coordinator.asgi.counts import RequestCounts
-from shard_coordinator.asgi.exchange import LONG_POLL, Exchange
+from shard_coordinator.asgi.base.counts import RequestCounts
+from shard_coordinator.asgi.base.messages import (
+    AWAITS_SAVE,
+    App,
+    Message,
+    Receive,
+    Scope,
+    Send,
+)
+from shard_coordinator.asgi.exchange import Exchange
 from shard_coordinator.asgi.link.channels import Channel
-from shard_coordinator.asgi.messages import AWAITS_SAVE, App, Message, Receive, Scope, Send
 from shard_coordinator.asgi.polls.blocks import PollBlocks
 from shard_coordinator.asgi.polls.quiet import Stage, end_when_quiet, let_handlers_run
 from shard_coordinator.executor.deadlines import CLEANUP_S
@@ -28,11 +35,6 @@ CHANNEL: Final = "shard_coordinator.channel"  # in a forwarded poll's scope, unt
 
 _QUIET_WAIT_S: Final = 2.0  # a shard that goes on serving may never be quiet
 _DISCONNECT_S: Final = 0.25  # for the application to act on a disconnect
-
-
-def is_long_poll(scope: Scope) -> bool:
-    """Whether it is a declared poll. A WebSocket is none, even if `long_polls` matches it."""
-    return LONG_POLL in scope and scope["type"] == "http"
 
 
 class PollExchange(Exchange):

@@ -13,7 +13,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any, Final
 
-from shard_coordinator.asgi.messages import App, Message, Receive, Scope, Send
+from shard_coordinator.asgi.base.messages import App, Message, Receive, Scope, Send
 from shard_coordinator.asgi.servers.listeners import open_sockets
 from shard_coordinator.asgi.servers.signals import exits_only_by_signal
 

@@ -9,7 +9,7 @@ reports the route's limit before it reads or responds, and the receiving worker 
 from collections.abc import Awaitable, Callable
 from typing import Final
 
-from shard_coordinator.asgi.messages import Receive, Scope, Send
+from shard_coordinator.asgi.base.messages import Receive, Scope, Send
 
 CURRENT_LIMIT: Final = "starlette.max_body_size"
 """The scope key under which Starlette states the limit in force."""

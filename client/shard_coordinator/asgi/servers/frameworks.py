@@ -6,7 +6,7 @@ A forwarded request must pass through them in its owner: they route it, and hand
 from collections.abc import Awaitable, Callable
 from typing import Any, Final, TypeVar
 
-from shard_coordinator.asgi.messages import SERVER_PATH, App, Receive, Scope, Send
+from shard_coordinator.asgi.base.messages import SERVER_PATH, App, Receive, Scope, Send
 from shard_coordinator.asgi.servers.aborts import AbortGuard
 
 RunLifespan = Callable[[App, Scope, Receive, Send], Awaitable[None]]

@@ -4,7 +4,7 @@ import logging
 from collections.abc import Awaitable, Callable
 from typing import Final
 
-from shard_coordinator.asgi.messages import App, Message, Receive, Scope, Send
+from shard_coordinator.asgi.base.messages import App, Message, Receive, Scope, Send
 
 _log: Final = logging.getLogger("shard_coordinator.asgi")
 

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any, Final
 
-from shard_coordinator.asgi.messages import Scope
+from shard_coordinator.asgi.base.messages import Scope
 
 # With this flag, wrapping a descriptor does not apply the default timeout to it.
 _TYPE: Final = socket.SOCK_STREAM | getattr(socket, "SOCK_NONBLOCK", 0)

@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from email.utils import mktime_tz, parsedate_tz
 from typing import Final
 
-from shard_coordinator.asgi.messages import Scope
+from shard_coordinator.asgi.base.messages import Scope
 
 Headers = list[tuple[bytes, bytes]]
 Fields = Mapping[bytes, bytes]

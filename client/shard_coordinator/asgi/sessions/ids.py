@@ -6,7 +6,7 @@ import secrets
 import time
 from typing import Final
 
-from shard_coordinator.asgi.messages import HAVE_HEADERS, Message, Scope, Send
+from shard_coordinator.asgi.base.messages import HAVE_HEADERS, Message, Scope, Send
 from shard_coordinator.asgi.sessions import caching
 from shard_coordinator.asgi.sessions.caching import Headers
 from shard_coordinator.asgi.sessions.routing_cookie import RoutingCookie

@@ -16,7 +16,7 @@ from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator._support.tasks import cancel_tasks
 from shard_coordinator.asgi.link.control import Control
 from shard_coordinator.asgi.link.peers import PeerClient
-from shard_coordinator.asgi.open_requests import OpenRequests
+from shard_coordinator.asgi.serving.open_requests import OpenRequests
 from shard_coordinator.asgi.sessions.ids import SessionId, tag_of
 from shard_coordinator.routing.router import Router
 

@@ -5,7 +5,7 @@ import re
 from dataclasses import dataclass, fields
 from typing import Final
 
-from shard_coordinator.asgi.messages import Scope
+from shard_coordinator.asgi.base.messages import Scope
 from shard_coordinator.asgi.sessions.caching import (
     Fields,
     Headers,

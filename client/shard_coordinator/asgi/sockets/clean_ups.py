@@ -12,7 +12,7 @@ import logging
 from collections.abc import Callable
 from typing import Final
 
-from shard_coordinator.asgi.counts import RequestCounts
+from shard_coordinator.asgi.base.counts import RequestCounts
 
 _log: Final = logging.getLogger("shard_coordinator.asgi")
 

@@ -17,15 +17,15 @@ from collections.abc import Callable
 from typing import Final
 
 from shard_coordinator._support.clock import lease_now_s
-from shard_coordinator.asgi.counts import RequestCounts
+from shard_coordinator.asgi.admission.turns import Charge, Turns
+from shard_coordinator.asgi.base.counts import RequestCounts
+from shard_coordinator.asgi.base.messages import SERVICE_RESTART, App, Message, Receive, Scope, Send
 from shard_coordinator.asgi.exchange import Exchange
-from shard_coordinator.asgi.messages import SERVICE_RESTART, App, Message, Receive, Scope, Send
 from shard_coordinator.asgi.sockets.calls import CallTimeoutError, SocketCalls
 from shard_coordinator.asgi.sockets.clean_ups import CleanUps
 from shard_coordinator.asgi.sockets.inbox import SocketInbox
 from shard_coordinator.asgi.sockets.tasks import Role, SocketTasks
 from shard_coordinator.asgi.sockets.traffic import SocketTraffic
-from shard_coordinator.asgi.turns import Charge, Turns
 from shard_coordinator.executor.deadlines import CLEANUP_S, LONG_WORK_S, MESSAGE_S, QUICK_MESSAGE_S
 from shard_coordinator.executor.shards.message_hold import Socket
 from shard_coordinator.ownership.load import Busy

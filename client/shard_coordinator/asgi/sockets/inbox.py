@@ -4,7 +4,7 @@ import asyncio
 from typing import Any, Final
 
 from shard_coordinator._support.clock import lease_now_s
-from shard_coordinator.asgi.messages import Message, Receive
+from shard_coordinator.asgi.base.messages import Message, Receive
 from shard_coordinator.asgi.sockets.backlog import Backlog
 
 _AT_ONCE_S: Final = 0.001  # a `receive` of a queued message returns within this time

@@ -1,0 +1,1 @@
+"""Decides when a request begins: it needs a slot, and then a turn."""

@@ -1,0 +1,128 @@
+"""Learns whether a waiting request's client has left, without taking a message from anyone.
+
+ASGI reports a disconnect only after the request's body, so a small body is read in advance and kept
+for the application. A large one stays unread. The server's `receive` is never cancelled before the
+request has ended, because gunicorn takes that for a disconnect.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+from shard_coordinator._support.outcomes import outcome_of
+from shard_coordinator.asgi.base.messages import Message, Receive, Scope
+from shard_coordinator.asgi.servers.body_limit import may_exceed_limit, stated_length
+
+SMALL_BODY_BYTES: Final = 64 * 1024
+
+ClientLeft = Callable[[], Awaitable[bool]]
+"""Waits for a disconnect, and returns False if it cannot tell. It may be cancelled."""
+
+
+def has_small_body(scope: Scope) -> bool:
+    """Whether the request is known to have a body that can be read in advance."""
+    if scope.get("method", "GET") == "GET" or may_exceed_limit(scope):
+        return False
+    headers = dict(scope["headers"])
+    length = headers.get(b"content-length", b"")
+    return b"expect" not in headers and length.isdigit() and float(length) <= SMALL_BODY_BYTES
+
+
+def _may_read_ahead(scope: Scope) -> bool:
+    if scope["type"] != "http" or may_exceed_limit(scope) or b"expect" in dict(scope["headers"]):
+        return False
+    return (stated_length(scope) or 0) <= SMALL_BODY_BYTES
+
+
+class ClientWatch:
+    """Stands between the server's `receive` and its callers. Call `close` after the request."""
+
+    _body: bytearray | None = None  # read, and not yet received
+    _read_bytes = 0
+    _has_more = True
+    _end: Message | Exception | None = None  # a disconnect, or the error of an outer middleware
+    _reader: asyncio.Task[None] | None = None
+    _changed: asyncio.Event  # with `_reader`
+
+    def __init__(self, scope: Scope, receive: Receive) -> None:
+        self._scope = scope
+        self._receive: Final = receive
+
+    @property
+    def has_left(self) -> bool:
+        """Whether the disconnect has been read."""
+        return self._end is not None and not isinstance(self._end, Exception)
+
+    async def read_body(self) -> None:
+        """Read the body, or its beginning if it turns out large."""
+        while self._has_more and self._can_read:
+            await self._read()
+
+    async def receive_small_body(self) -> Message:
+        """Like `receive`, but join the parts. Hypercorn and Granian send the end separately."""
+        first = await self.receive()
+        if not first.get("more_body") or self._reader is not None:
+            return first
+        self._body = bytearray(first.get("body", b""))
+        await self.read_body()
+        return await self.receive()
+
+    def start(self) -> None:
+        """Read in the background until the disconnect, if the body allows that."""
+        if self._reader is None and _may_read_ahead(self._scope):
+            self._changed = changed = asyncio.Event()
+            self._reader = asyncio.create_task(self._read_to_end())
+            self._reader.add_done_callback(lambda _: changed.set())
+
+    async def client_left(self) -> bool:
+        """See `ClientLeft`."""
+        self.start()
+        if self._reader is not None:
+            await asyncio.wait({self._reader})
+        return self.has_left
+
+    @property
+    def _can_read(self) -> bool:
+        return self._end is None and self._read_bytes <= SMALL_BODY_BYTES
+
+    async def _read_to_end(self) -> None:
+        await self.read_body()
+        if self._can_read:
+            await self._read()
+
+    async def _read(self) -> None:
+        message = await outcome_of(self._receive)
+        if isinstance(message, Exception) or message["type"] != "http.request":
+            self._end = message
+        else:
+            self._body = self._body or bytearray()
+            self._body += (part := message.get("body", b""))
+            self._read_bytes += len(part)
+            self._has_more = message.get("more_body", False)
+        if self._reader is not None:
+            self._changed.set()
+
+    def receive(self) -> Awaitable[Message]:
+        """Return the client's next message."""
+        if self._reader is None and self._body is None and self._end is None:
+            return self._receive()
+        return self._next_message()
+
+    async def _next_message(self) -> Message:
+        while self._body is None and self._reader is not None and not self._reader.done():
+            self._changed.clear()
+            await self._changed.wait()
+        body, self._body = self._body, None
+        # As in uvicorn, a disconnect replaces an empty body, so that `is_disconnected()` sees it.
+        if body or (body is not None and not self.has_left):
+            return {"type": "http.request", "body": bytes(body), "more_body": self._has_more}
+        if isinstance(end := self._end, Exception):
+            self._end = None
+            raise end
+        return end or await self._receive()
+
+    def close(self) -> None:
+        """Stop reading."""
+        del self._scope  # it may refer to this object
+        if self._reader is not None:
+            self._reader.cancel()

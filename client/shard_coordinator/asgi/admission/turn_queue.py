@@ -1,0 +1,158 @@
+"""Bounds the requests that wait for a turn, and drops those whose clients have left.
+
+The gaps between slices accept every new request, so a backlog moves from the kernel's bounded queue
+into the worker's memory. The bounds are generous, and there is no timeout, because any other server
+would serve a long burst too.
+
+Most waits are short, and watching a client costs about as much as a light request. So a request is
+counted and watched only once it is *late*.
+"""
+
+import asyncio
+import contextlib
+import logging
+from collections import OrderedDict
+from typing import Final
+
+from shard_coordinator._support.clock import lease_now_s
+from shard_coordinator._support.log_throttle import LogThrottle
+from shard_coordinator.asgi.admission.client_watch import SMALL_BODY_BYTES, ClientLeft
+from shard_coordinator.asgi.admission.turns import Turns, Waiter
+from shard_coordinator.asgi.base.counts import RequestCounts
+from shard_coordinator.asgi.base.messages import App, Scope, Send
+from shard_coordinator.asgi.base.responses import UNAVAILABLE, respond
+from shard_coordinator.asgi.servers.body_limit import stated_length
+from shard_coordinator.ownership.shard import Shard
+
+_log: Final = logging.getLogger(__name__)
+
+REFUSED: Final = "shard_coordinator.refused"
+"""In the scope of a request that must not run. It gets `refuse` instead."""
+
+REQUESTS_MAX: Final = 20_000
+BYTES_MAX: Final = 256 * 1024 * 1024
+_BUFFERED_BYTES: Final = 256 * 1024  # about as much of a large body as servers read unasked
+_LATE_S: Final = 0.5
+_CHECK_S: Final = 0.1
+_LOG_INTERVAL_S: Final = 10.0
+
+
+class _Request(Waiter):
+    size = 0  # while it is late
+    watch: asyncio.Task[None] | None = None
+
+    def __init__(
+        self,
+        shard: Shard | None,
+        scope: Scope,
+        client_left: ClientLeft | None,
+        *,
+        follows_key: bool,
+    ) -> None:
+        self.follows_key = follows_key
+        self.shard: Final = shard
+        self.scope: Final = scope
+        self.client_left: Final = client_left
+
+
+class TurnQueue:
+    """The requests of one worker that wait in `turns`."""
+
+    def __init__(self, turns: Turns, counts: RequestCounts) -> None:
+        self.turns: Final = turns
+        self._counts: Final = counts
+        self._new: Final[dict[_Request, float]] = {}  # with the time at which each one is late
+        self._late: Final[dict[Shard | None, OrderedDict[_Request, None]]] = {}
+        self._late_count = self._late_bytes = 0
+        self._is_check_due = False
+        self._log_throttle: Final = LogThrottle(_LOG_INTERVAL_S)
+
+    async def wait(
+        self,
+        shard: Shard | None,
+        scope: Scope,
+        client_left: ClientLeft | None,
+        *,
+        follows_key: bool = False,
+    ) -> bool:
+        """Wait for a turn. Return False if the request is `REFUSED`, or must follow its key."""
+        request = _Request(shard, scope, client_left, follows_key=follows_key)
+        self._new[request] = lease_now_s() + _LATE_S
+        self._schedule_check()
+        try:
+            return await self.turns.wait(shard, request)
+        finally:
+            if self._new.pop(request, None) is None:
+                self._remove_late(request)
+
+    def _schedule_check(self) -> None:
+        if not self._is_check_due:
+            self._is_check_due = True
+            asyncio.get_running_loop().call_later(_CHECK_S, self._check)
+
+    def _check(self) -> None:
+        self._is_check_due = False
+        now = lease_now_s()
+        for request in [request for request, late_at in self._new.items() if late_at <= now]:
+            del self._new[request]
+            self._add_late(request)
+        while self._late_count > REQUESTS_MAX or self._late_bytes > BYTES_MAX:
+            longest = max(self._late.values(), key=len)
+            self._refuse_for_overload(next(reversed(longest)))
+        if self._new:
+            self._schedule_check()
+
+    def _add_late(self, request: _Request) -> None:
+        self._late.setdefault(request.shard, OrderedDict())[request] = None
+        request.size = _size_of(request.scope)
+        self._late_count += 1
+        self._late_bytes += request.size
+        if request.client_left is not None:
+            request.watch = asyncio.create_task(self._watch(request, request.client_left))
+
+    def _remove_late(self, request: _Request) -> None:
+        queue = self._late.get(request.shard)
+        if queue is None or request not in queue:
+            return
+        del queue[request]
+        if not queue:
+            del self._late[request.shard]
+        self._late_count -= 1
+        self._late_bytes -= request.size
+        if request.watch is not None:
+            request.watch.cancel()
+            request.watch = None
+
+    async def _watch(self, request: _Request, client_left: ClientLeft) -> None:
+        if await client_left():
+            request.scope[REFUSED] = True
+            request.dismiss()
+
+    def _refuse_for_overload(self, request: _Request) -> None:
+        self._counts.errors["overloaded"] += 1
+        if self._log_throttle.allows(lease_now_s()):
+            _log.warning(
+                "request_got_no_turn path=%r waiting=%d waiting_bytes=%d hint=%s",
+                request.scope["path"],
+                self._late_count,
+                self._late_bytes,
+                "add workers, or split the key if it needs more than one",
+            )
+        self._remove_late(request)
+        request.scope[REFUSED] = True
+        request.dismiss()
+
+
+def _size_of(scope: Scope) -> int:
+    """Return about how much of a request's headers and body is in memory."""
+    size = sum(len(name) + len(value) for name, value in scope.get("headers", ()))
+    if scope.get("type") != "http":
+        return size
+    length = stated_length(scope)
+    return size + (SMALL_BODY_BYTES if length is None else int(min(length, _BUFFERED_BYTES)))
+
+
+async def refuse(app: App, scope: Scope, send: Send) -> None:
+    """Send 503. Even if the client has left, an outer middleware may need a response."""
+    with contextlib.suppress(OSError):
+        await respond(app, scope, send, 503, UNAVAILABLE)

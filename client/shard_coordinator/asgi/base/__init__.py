@@ -1,0 +1,1 @@
+"""Messages, responses and counters that every step of a request uses."""

@@ -1,0 +1,1 @@
+"""Runs the application for a request that belongs in this worker."""

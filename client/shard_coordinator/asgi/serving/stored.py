@@ -1,0 +1,134 @@
+"""Gives each request its key's value, for a middleware whose `state` is a `Stored`."""
+
+import contextlib
+from collections.abc import AsyncIterator, Callable, Container
+from typing import Any, Final, Self
+
+from shard_coordinator.asgi.base.counts import RequestCounts
+from shard_coordinator.asgi.base.messages import LONG_POLL, STORED_KEY, App, Receive, Scope, Send
+from shard_coordinator.asgi.base.responses import respond
+from shard_coordinator.asgi.rejection import as_rejection, respond_rejected
+from shard_coordinator.asgi.serving.stored_response import (
+    UNAVAILABLE,
+    StoredResponse,
+    StoreErrors,
+    is_write,
+)
+from shard_coordinator.errors import ShardCoordinatorError
+from shard_coordinator.ownership.shard import Shard
+from shard_coordinator.stored import Stored
+from shard_coordinator.stored.database.marks import Marks
+from shard_coordinator.stored.database.sql import SqlBackend
+from shard_coordinator.stored.entries import Entry
+from shard_coordinator.stored.health import HealthTracker, StoreHealth
+from shard_coordinator.stored.late_saves import SlowWrites
+from shard_coordinator.stored.request_keys import RequestKeys
+from shard_coordinator.stored.stores import open_shard, responds_before_save, watched_cache
+from shard_coordinator.stored.uses import KeyUse
+from shard_coordinator.stored.values import StoredValue, saving_at_end
+from shard_coordinator.wire.hashing import is_left_over, shard_for
+
+_UNKNOWN: Final = StoreHealth(None, 0.0, None, "", has_probe=False)
+_NO_KEYS: Final = contextlib.nullcontext()
+
+
+class StoredKeys:
+    """Stands in for the state of every shard."""
+
+    def __init__(
+        self,
+        stored: Stored[Any],
+        read_key: Callable[[Scope], object],
+        shard_count: int | None,
+        always: Container[str],
+    ) -> None:
+        self._stored: Final = stored
+        self._read_key: Final = read_key
+        self._shard_count: Final = shard_count
+        self._always: Final = always
+        self._awaits_saves: Final = not responds_before_save(stored)
+        self._health: HealthTracker | None = None
+        self._slow_writes: SlowWrites | None = None
+        self.marks: Marks | None = None  # of a `SqlStore`, while it is watched
+        self.counts: Final = RequestCounts()
+        self._errors: Final = StoreErrors(self.counts)
+        self.memory: Final = stored.memory
+
+    @contextlib.asynccontextmanager
+    async def watching(self) -> AsyncIterator[None]:
+        """Keep `store_health` up to date during the block, even without shards."""
+        async with watched_cache(self._stored) as cache:
+            cache.loader.is_rejection = _is_rejection
+            self._health, self._slow_writes = cache.health, cache.saver.slow_writes
+            self.marks = cache.backend.marks if isinstance(cache.backend, SqlBackend) else None
+            yield
+
+    def move_wait_s(self) -> float:
+        """Return how long a move may hold new requests, because responses wait for slow saves."""
+        return 0.0 if self._slow_writes is None else self._slow_writes.move_wait_s()
+
+    def store_health(self) -> StoreHealth:
+        """Return whether this worker can use its store."""
+        return _UNKNOWN if self._health is None else self._health.health()
+
+    @contextlib.asynccontextmanager
+    async def open(self, shard: Shard) -> AsyncIterator[Self]:
+        """Run a shard. One for a single key, or from another `shard_count`, ends when empty."""
+        is_for_one_key = self._shard_count is None and shard.key not in self._always
+        ends = is_for_one_key or is_left_over(shard.key, self._shard_count)
+        async with open_shard(self._stored, shard, ends_when_idle=ends, shard_of=self._shard_of):
+            yield self
+
+    @contextlib.asynccontextmanager
+    async def for_job(self, shard: Shard) -> AsyncIterator[StoredValue[Any]]:
+        """Load the shard's own key, and await the save of any change before the block ends."""
+        async with (
+            self._stored.borrow(shard, shard.key) as stored,
+            saving_at_end(self._stored._open_cache(shard), stored),  # noqa: SLF001 - part of the kit
+        ):
+            yield stored
+
+    def _shard_of(self, key: str) -> str:
+        return key if self._shard_count is None else shard_for(key, self._shard_count)
+
+    async def serve(self, app: App, scope: Scope, receive: Receive, send: Send) -> None:
+        """Load the request's key, and run the application."""
+        state, response = scope["state"], None
+        shard, writes = state["shard"], is_write(scope)
+        use: KeyUse[Entry] = KeyUse(
+            is_changing=writes and LONG_POLL not in scope,
+            is_read=not writes and scope["type"] == "http",
+        )
+        try:
+            key = self._key_of(scope, shard)
+            may_delete = scope.get("method") == "DELETE"
+            borrowed = self._stored.borrow(shard, key, allow_unreadable=may_delete, use=use)
+            async with borrowed as stored:
+                keys = RequestKeys(stored) if writes and self._awaits_saves else None
+                response = StoredResponse(app, scope, send, self._errors, stored=stored, keys=keys)
+                with stored.for_request(state), keys or _NO_KEYS:
+                    await app(scope, receive, response.send)
+        except Exception as error:
+            if response is None:
+                await self._refuse(app, scope, send, error)
+            elif not await response.explain(error):
+                raise
+
+    def _key_of(self, scope: Scope, shard: Shard) -> str:
+        key = scope.get(STORED_KEY)
+        if key is None:  # the sender has no `Stored`
+            key = shard.key if self._shard_count is None else self._read_key(scope)
+        if isinstance(key, str) and shard.key == self._shard_of(key):
+            return key
+        raise ShardCoordinatorError("the workers have different values of `key` or `shard_count`")
+
+    async def _refuse(self, app: App, scope: Scope, send: Send, error: Exception) -> None:
+        if (rejection := as_rejection(error)) is not None:
+            await respond_rejected(app, scope, send, rejection)
+            return
+        self._errors.report(scope, error)
+        await respond(app, scope, send, 503, UNAVAILABLE)
+
+
+def _is_rejection(error: Exception) -> bool:
+    return as_rejection(error) is not None

@@ -1,0 +1,77 @@
+"""`Jobs`, the scheduled jobs of a web service."""
+
+from dataclasses import replace
+from typing import Final
+
+from shard_coordinator.asgi.serving.local_shards import LocalShards
+from shard_coordinator.asgi.worker.always import Always
+from shard_coordinator.executor.executor import Executor
+from shard_coordinator.executor.jobs.definitions import Job
+from shard_coordinator.executor.jobs.registry import JobRegistry
+
+
+class Jobs(JobRegistry):
+    """Scheduled jobs for `ShardMiddleware`. Each runs for the keys of `always`, at their owners.
+
+        jobs = Jobs()
+
+        @jobs.job(cron="0 3 * * *")
+        def compact(shard, state): ...
+
+    After the shard, a function may take `state`, `stored` and `due`, by those names. The first two
+    are a handler's `shard_state` and `stored`. With a `Stored`, a run has succeeded only once its
+    change is saved.
+    """
+
+    _job_inputs = ("state", "stored")
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._jobs: Final[list[Job]] = []
+        self._is_in_use = False
+
+    def _add_job(self, job: Job) -> None:
+        if self._is_in_use:
+            raise RuntimeError("register jobs before the application starts")
+        self._jobs.append(job)
+
+    def _take(self) -> list[Job]:
+        """Return the jobs, and refuse further ones."""
+        self._require_schedules()
+        self._is_in_use = True
+        return self._jobs
+
+
+class WorkerJobs:
+    """Gives the jobs to each executor that a worker creates."""
+
+    def __init__(
+        self, jobs: Jobs, always: Always, shards: LocalShards, *, extends_finish_timeout: bool
+    ) -> None:
+        """Raises TypeError or ValueError."""
+        if not isinstance(jobs, Jobs):
+            raise TypeError(f"jobs must be a `shard_coordinator.asgi.Jobs`, got {jobs!r}")
+        if not always.is_used:
+            raise ValueError(
+                "jobs run for the keys of `always`, because any other key may not be running when"
+                " its job is due; pass a list of keys or a function as `always`, and no shard_count"
+            )
+        self._take_jobs: Final = jobs._take  # noqa: SLF001 - a public method would have to be kept
+        self._always: Final = always
+        self._shards: Final = shards
+        self._extends_finish_timeout: Final = extends_finish_timeout
+
+    def finish_timeout_s(self, of_requests_s: float) -> float:
+        """Return how long a required move waits: by default, for any run within its timeout."""
+        jobs = self._take_jobs() if self._extends_finish_timeout else []
+        return max([of_requests_s, *(job.timeout_s or 0.0 for job in jobs)])
+
+    def add_to(self, executor: Executor) -> None:
+        """Raises TypeError or ValueError."""
+        shards = self._shards
+        executor._scheduler.restrict(self._always.lists)  # noqa: SLF001 - part of the kit
+        for job in self._take_jobs():
+            if "stored" in job.inputs and shards.stored is None:
+                raise TypeError(f"job {job.name!r} takes `stored`, but `state` is not a `Stored`")
+            call = shards.job_calls.counting(job)
+            executor._add_job(replace(job, call=call, open_inputs=shards.job_inputs))  # noqa: SLF001
