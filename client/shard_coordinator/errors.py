@@ -26,6 +26,8 @@
     └── IncarnationClosed
 
 Catching a class also catches those below it.
+
+Other workers find these classes by this module's path, so they must not move.
 """
 
 from collections.abc import Mapping, Sequence

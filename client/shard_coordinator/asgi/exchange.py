@@ -1,4 +1,7 @@
-"""Requests in progress, and how they end when their shard stops or their worker exits."""
+"""Requests in progress, and how they end when their shard stops or their worker exits.
+
+Other workers find `ResponseInterrupted` by this module's path, so it must not move.
+"""
 
 import asyncio
 import contextlib

@@ -89,7 +89,7 @@ class Response:
         return lease_s if lease_s > 0.0 else None
 
 
-class TransportFailed(Exception):  # noqa: N818 - a released name
+class TransportFailed(Exception):  # noqa: N818 - names the event
     """No response was received. If `was_sent`, the node may have processed the request."""
 
     def __init__(self, what: str, *, was_sent: bool, has_timed_out: bool = False) -> None:
