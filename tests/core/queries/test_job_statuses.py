@@ -95,9 +95,9 @@ def test_obstacles_to_a_requested_run(job, key, reason):
     assert (obstacle and obstacle.reason) == reason
 
 
-def test_a_worker_that_has_just_joined_is_not_taken_for_an_old_one():
+def test_a_worker_that_has_just_joined_is_not_taken_for_one_without_jobs():
     namespace, tracker = tracked({})
-    assert "upgrade its kit" in tracker.obstacle(namespace, "sync", "a").detail
+    assert "reports no jobs" in tracker.obstacle(namespace, "sync", "a").detail
     tracker.record_reports(build_heartbeat(joining=True))
     assert tracker.obstacle(namespace, "sync", "a") is None
 

@@ -6,6 +6,7 @@ their ceiling of four shards. `offer` stands for an executor's request with its 
 
 import pytest
 
+from coordinator.core.commands import ImportedShard
 from coordinator.core.controller.moves.idle_places import take_idle_shards
 from coordinator.core.controller.moves.required_moves import plan_assignments
 from coordinator.core.health.retries import FailedShard
@@ -123,3 +124,12 @@ def test_free_places_go_to_the_shards_that_have_waited_longest(count):
         world.run_until(lambda _, turn=turn: len(world.namespace.placeable) < count - turn, 5)
         assert world.namespace.shards[keys[turn]].executor == "e1"
     assert not plan_assignments(world.namespace, world.soft_state, world.now, world.wall_ms)
+
+
+def test_shards_that_were_imported_for_an_executor_go_before_older_ones():
+    world = full_world()
+    declare(world, "older")
+    apply_ok(world.state, cmd.import_shards(ImportedShard(key="imported", executor="e1")))
+    world.state.apply(cmd.retire(world.keys_owned_by("e1")[0]))
+    world.run_until(lambda _: len(world.namespace.placeable) == 1, 5)
+    assert set(world.namespace.placeable) == {"older"}
