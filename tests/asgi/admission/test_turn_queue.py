@@ -136,6 +136,21 @@ async def test_beyond_a_bound_the_key_with_the_most_requests_gets_503(
     assert workers.events.count("digest called") == 5
 
 
+@pytest.mark.parametrize(("via", "size", "served"), [("a", 2, 8), ("b", 2, 8), ("a", 60_000, 5)])
+async def test_a_chunked_body_counts_with_its_real_size(
+    workers: WebWorkers, monkeypatch, via, size, served
+):
+    monkeypatch.setattr(turn_queue, "BYTES_MAX", 330_000)
+    await start_both(workers)
+    with no_turns(workers["a"]) as queue:
+        posts = [post(workers, in_chunks(bytes(size)), via) for _ in range(8)]
+        errors = workers["a"].counts.errors
+        await until(lambda: queue._late_count + errors["overloaded"] == len(posts))
+        await until(lambda: queue._late_count <= served)
+    assert (await asyncio.gather(*posts)).count(503) == len(posts) - served
+    assert not queue._late_bytes
+
+
 async def test_the_requests_of_sessions_are_bounded_too(workers: WebWorkers, monkeypatch):
     monkeypatch.setattr(turn_queue, "REQUESTS_MAX", 2)
     await workers.start("a", key=Sticky(header="session"), state=None)

@@ -55,10 +55,10 @@ async def until_ended(workers, key):
 
 @pytest.mark.parametrize("has_state", [False, True])
 async def test_only_a_key_that_was_never_found_ends(workers: WebWorkers, has_state):
-    saved = []
+    saved, computed = [], asyncio.Event()
 
     async def state(shard):
-        task = asyncio.create_task(asyncio.Event().wait()) if shard.key == "computing" else None
+        task = asyncio.create_task(computed.wait()) if shard.key == "computing" else None
         yield
         saved.append(shard.key)
         if task is not None:
@@ -72,6 +72,7 @@ async def test_only_a_key_that_was_never_found_ends(workers: WebWorkers, has_sta
     for key, statuses in (kept | {"unknown": [404, 405], "last": [404]}).items():
         for status in statuses:
             assert (await workers.get(f"/k/{key}/{status}", via="a")).status == status
+    computed.set()
     for key in ("unknown", "last"):
         await until_ended(workers, key)
     assert [key for key in kept if not await exists(workers, key)] == []

@@ -14,6 +14,8 @@ from shard_coordinator.asgi.base.messages import Message, Receive, Scope
 from shard_coordinator.asgi.servers.body_limit import may_exceed_limit, stated_length
 
 SMALL_BODY_BYTES: Final = 64 * 1024
+ON_BODY_READ: Final = "shard_coordinator.on_body_read"
+"""In the scope, a function that gets the number of bytes read so far."""
 
 ClientLeft = Callable[[], Awaitable[bool]]
 """Waits for a disconnect, and returns False if it cannot tell. It may be cancelled."""
@@ -99,6 +101,8 @@ class ClientWatch:
             self._body += (part := message.get("body", b""))
             self._read_bytes += len(part)
             self._has_more = message.get("more_body", False)
+            if on_body_read := self._scope.get(ON_BODY_READ):
+                on_body_read(self._read_bytes)
         if self._reader is not None:
             self._changed.set()
 

@@ -12,11 +12,12 @@ import asyncio
 import contextlib
 import logging
 from collections import OrderedDict
+from functools import partial
 from typing import Final
 
 from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator._support.log_throttle import LogThrottle
-from shard_coordinator.asgi.admission.client_watch import SMALL_BODY_BYTES, ClientLeft
+from shard_coordinator.asgi.admission.client_watch import ON_BODY_READ, SMALL_BODY_BYTES, ClientLeft
 from shard_coordinator.asgi.admission.turns import Turns, Waiter
 from shard_coordinator.asgi.base.counts import RequestCounts
 from shard_coordinator.asgi.base.messages import App, Scope, Send
@@ -104,11 +105,26 @@ class TurnQueue:
 
     def _add_late(self, request: _Request) -> None:
         self._late.setdefault(request.shard, OrderedDict())[request] = None
-        request.size = _size_of(request.scope)
         self._late_count += 1
-        self._late_bytes += request.size
+        length = stated_length(request.scope) if request.scope.get("type") == "http" else 0
+        if length is None:
+            request.scope[ON_BODY_READ] = partial(self._count_read_body, request)
+        self._set_size(request, body_bytes=length or 0)
         if request.client_left is not None:
             request.watch = asyncio.create_task(self._watch(request, request.client_left))
+
+    def _count_read_body(self, request: _Request, read_bytes: int) -> None:
+        """A body without a length counts once the watch has read it, or found it to be large."""
+        is_large = read_bytes > SMALL_BODY_BYTES
+        self._set_size(request, body_bytes=_BUFFERED_BYTES if is_large else read_bytes)
+        self._schedule_check()
+
+    def _set_size(self, request: _Request, *, body_bytes: float) -> None:
+        """Record about how much of the request's headers and body is in memory."""
+        size = sum(len(name) + len(value) for name, value in request.scope.get("headers", ()))
+        size += int(min(body_bytes, _BUFFERED_BYTES))
+        self._late_bytes += size - request.size
+        request.size = size
 
     def _remove_late(self, request: _Request) -> None:
         queue = self._late.get(request.shard)
@@ -119,6 +135,7 @@ class TurnQueue:
             del self._late[request.shard]
         self._late_count -= 1
         self._late_bytes -= request.size
+        request.scope.pop(ON_BODY_READ, None)
         if request.watch is not None:
             request.watch.cancel()
             request.watch = None
@@ -141,15 +158,6 @@ class TurnQueue:
         self._remove_late(request)
         request.scope[REFUSED] = True
         request.dismiss()
-
-
-def _size_of(scope: Scope) -> int:
-    """Return about how much of a request's headers and body is in memory."""
-    size = sum(len(name) + len(value) for name, value in scope.get("headers", ()))
-    if scope.get("type") != "http":
-        return size
-    length = stated_length(scope)
-    return size + (SMALL_BODY_BYTES if length is None else int(min(length, _BUFFERED_BYTES)))
 
 
 async def refuse(app: App, scope: Scope, send: Send) -> None:

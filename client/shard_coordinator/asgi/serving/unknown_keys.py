@@ -48,7 +48,9 @@ class UnknownKeys:
 
     def record_response(self, shard: Shard, exchange: Exchange) -> None:
         """Follow a request that has ended."""
-        if exchange.is_not_found and shard in self._scopes:
+        scope = self._scopes.get(shard)
+        # A generator may be computing what its handlers do not find yet, and must keep the result.
+        if exchange.is_not_found and scope is not None and not scope.has_running_work:
             self._not_found.pop(shard, None)
             self._not_found[shard] = None
         else:
@@ -74,7 +76,6 @@ class UnknownKeys:
             activity = shard.activity
             if len(unused) == KEYS_MAX or 0.0 < activity.idle_s < NOT_FOUND_S:
                 break
-            # A generator may be computing what its handlers do not find yet.
             is_working = self._scopes[shard].has_running_work
             if activity.idle_s and not (is_working or activity.is_closed or activity.is_kept()):
                 unused.append(shard)
