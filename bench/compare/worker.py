@@ -1,6 +1,6 @@
 """A worker whose shards start and stop at once. It prints how many it runs, from its join on.
 
-It runs on the kit of any commit. The arguments are `ENDPOINTS NAMESPACE NAME [KEY...]`.
+It runs on the kit of another commit too. The arguments are `ENDPOINTS NAMESPACE NAME [KEY...]`.
 """
 
 import asyncio
@@ -31,13 +31,9 @@ async def serve(shard: Shard) -> None:
 
 
 async def main(endpoints: str, namespace: str, name: str, *keys: str) -> None:
-    has_tasks = hasattr(Executor, "task")
-    options: dict[str, Any] = {} if has_tasks else {"on_start": start, "on_stop": stop}
-    if keys:
-        options["keys"] = keys
+    options: dict[str, Any] = {"keys": keys} if keys else {}
     executor = Executor(endpoints.split(","), namespace=namespace, name=name, host=name, **options)
-    if has_tasks:
-        executor.task(serve)
+    executor.task(serve)
     async with executor:
         print(len(running), flush=True)
         await executor.run_until_signalled()

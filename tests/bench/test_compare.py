@@ -21,7 +21,7 @@ async def test_the_sides_go_first_in_turn_and_keep_their_columns(tmp_path):
 
 
 async def test_a_worker_imports_the_kit_of_its_tree(tmp_path):
-    (tmp_path / "client.py").write_text("raise SystemExit('the other kit')")
+    (tmp_path / "shard_coordinator.py").write_text("raise SystemExit('the other kit')")
     async with running_workers(tmp_path, tmp_path, []) as workers:
         with pytest.raises(RuntimeError, match="has exited"):
             await workers.start("a")

@@ -37,7 +37,5 @@ def test_the_guides_give_the_default_time_limits():
     limits = TimeLimits.of(None, None, has_state=True)
     work_s = limits.leave_s * EXIT_SHARE
     saved_state = section("guarantees.md", "Saved state")
-    assert f"`leave_timeout_s` ({limits.leave_s:g} s)" in saved_state
-    assert f"the last {limits.leave_s - work_s:g} s to save" in saved_state
-    assert f"{limits.finish_s / 60:g} minutes by default" in saved_state
-    assert f"exits | {100 * EXIT_SHARE:g} % of" in saved_state
+    assert f"An exit | {work_s:g} s ({100 * EXIT_SHARE:g} % of `leave_timeout_s`)" in saved_state
+    assert f"`finish_timeout_s`: {limits.finish_s / 60:g} minutes" in saved_state

@@ -13,11 +13,14 @@ from shard_coordinator import errors
 from tests.recipes.conftest import read_recipe
 from tests.waiting import until
 
-pytest.importorskip("duckdb", reason="run `make test-recipes`")
-
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 TENANTS = [f"t{number}" for number in range(8)]
+
+
+@pytest.fixture(autouse=True)
+def _needs_duckdb():
+    pytest.importorskip("duckdb", reason="run `make test-recipes`")
 
 
 def has_open_file(pid):

@@ -42,7 +42,7 @@ LEFT_OUT = {
     },
     "describes executors, which join and report again": {
         "NamespaceImage": "executors closed reservations memory",
-        "Namespace": "newest_version mass_failure backoff_marks",
+        "Namespace": "newest_version mass_failure backoff_marks unsaved",
         "Shard": "state epoch cause previous since_ms claimed_epoch",
         "Marks": "target is_warm overdue next_cause strikes",
     },
