@@ -13,7 +13,7 @@ import threading
 import weakref
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterator
 from concurrent.futures import Future
-from typing import Any, Final, Generic, NamedTuple, TypeVar, cast
+from typing import Any, Final, Generic, TypeVar, cast
 
 from shard_coordinator._support import signals
 from shard_coordinator._support.alarm import Alarm
@@ -29,6 +29,7 @@ from shard_coordinator.executor.deadlines import (
     thread_deadline,
 )
 from shard_coordinator.executor.runs.members import Member, Role
+from shard_coordinator.executor.runs.pool_calls import PoolCall, watch_waits
 from shard_coordinator.executor.runs.survivors import Survivors, is_unfinished, name_of
 from shard_coordinator.ownership.activity import current_task
 from shard_coordinator.ownership.shard import Shard, lease_ends_at, why_lease_ends
@@ -51,14 +52,6 @@ class Ending(enum.IntEnum):
     COMPLETE = enum.auto()
 
 
-class _PoolCall(NamedTuple):
-    """A function that runs in a pool. Cancelling the task that awaits it does not end it."""
-
-    name: str
-    is_from_clean_up: bool
-    abandoned_at: float = NEVER  # since when no task has awaited it
-
-
 class Scope(Generic[M]):
     """What one run has started. `TaskScope` adds the rules for `@executor.task`."""
 
@@ -76,7 +69,7 @@ class Scope(Generic[M]):
         self._survivors: Final = survivors
         self._members: Final[dict[asyncio.Task[Any] | None, M]] = {}
         self._generators: weakref.WeakKeyDictionary[Any, None] | None = None  # oldest first
-        self._thread_calls: Final[dict[Future[None], _PoolCall]] = {}
+        self._thread_calls: Final[dict[Future[None], PoolCall]] = {}
         self._threads: list[threading.Thread] = []  # those that an owner's tasks have started
         self._began_at: Final = self._clock()
         self._timed_out_at = -NEVER
@@ -165,29 +158,67 @@ class Scope(Generic[M]):
             return
 
         def abandon(_result: object) -> None:
-            self._thread_calls[call] = record._replace(abandoned_at=self._clock())
+            record.abandoned_at = self._clock()
+            if result.cancelled():
+                self._report_if_overtaken(call, record)
             call.add_done_callback(forget)
 
         def forget(_call: object) -> None:
             del self._thread_calls[call]
             self.note_change()
 
-        record = self._thread_calls[call] = _PoolCall(name, self.ending >= Ending.CLEANING_UP)
+        record = PoolCall(name, weakref.ref(result), self.ending >= Ending.CLEANING_UP)
+        self._thread_calls[call] = record
         result.add_done_callback(abandon)
+        watch_waits(result, self._note_wait_ended)
+        if (task := current_task()) is not None and task in self._members:
+            watch_waits(task, self._note_wait_ended)  # as in `shield(to_thread(...))`
+
+    def _note_wait_ended(self, future: asyncio.Future[Any]) -> None:
+        """Note that a task no longer waits for a call's result, or for the task that awaits it.
+
+        Only the first such wait counts. A library may watch its endless call in each request.
+        """
+        member, now = self._members.get(cast("asyncio.Task[Any]", future)), self._clock()
+        result = future if member is None else member.awaited
+        for call, record in self._thread_calls.copy().items():
+            if result is not None and record.result() is result and not record.has_outlasted_a_wait:
+                record.has_outlasted_a_wait = True
+                if now >= self._stopped_at:
+                    record.abandoned_at = now
+                if self.ending is Ending.RETURNED:
+                    self._report_if_overtaken(call, record)
+
+    def _report_if_overtaken(self, call: Future[None], record: PoolCall) -> None:
+        """Warn that the stop code has not waited for a call, which may change what it saves.
+
+        The stop code cannot be held back, because it may be what ends the call.
+        """
+        if call.running() and self._is_cut_by_stop(record) and not record.is_reported:
+            record.is_reported = True
+            _log.warning(
+                "stop_overtakes_thread namespace=%s shard=%r function=%s hint=%s",
+                self._shard.namespace,
+                self._shard.key,
+                record.name,
+                "the stop code does not wait for this call, so a save may miss its changes;"
+                " await it inside `with shard.in_use():`",
+            )
 
     def _threads_awaited_until(self) -> float:
         calls = self._thread_calls.copy().values()
         times = [call.abandoned_at for call in calls if self._is_awaited(call)]
         return thread_deadline(max(times, default=-NEVER), self._timed_out_at, self._cancelled_at)
 
-    def _is_awaited(self, call: _PoolCall) -> bool:
+    def _is_awaited(self, call: PoolCall) -> bool:
         """Whether the run's end waits for the call.
 
         One that the stop has cancelled would run beside the next owner. Any other may serve all
         shards, or the program has given up on it.
         """
-        if self._owns_all_children:
-            return True
+        return self._owns_all_children or self._is_cut_by_stop(call)
+
+    def _is_cut_by_stop(self, call: PoolCall) -> bool:
         return not call.is_from_clean_up and self._stopped_at <= call.abandoned_at < NEVER
 
     @property
@@ -326,9 +357,13 @@ class Scope(Generic[M]):
 
     async def _wait_for_members(self) -> None:
         while True:
-            if self._generators is not None:
-                await asyncio.sleep(0)  # the event loop begins to close those that were dropped
+            if self._generators is not None or self._thread_calls:
+                # The event loop begins to close the generators that were dropped, and tells
+                # `add_thread_call` of the results that the last step has cancelled.
+                await asyncio.sleep(0)
             self.ending = Ending.RETURNED
+            for call, record in self._thread_calls.copy().items():
+                self._report_if_overtaken(call, record)
             if not self._awaited() and self._clock() >= self._threads_awaited_until():
                 return
             self._all_ended = asyncio.Event()

@@ -7,6 +7,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+from asgiref.sync import sync_to_async
 
 from shard_coordinator import LoadRecorder
 from shard_coordinator.testing import LocalCluster
@@ -213,6 +214,111 @@ async def test_a_stop_waits_for_the_thread_call_that_it_has_cancelled(kind, pool
             loop.call_later(1, may_end.set)
 
     assert await log_of_move(run, kind) == [True]
+
+
+def in_pool(function):
+    return asyncio.get_running_loop().run_in_executor(None, function)
+
+
+async def cancel_at_end(function):
+    call = in_pool(function)
+    try:
+        await forever()
+    finally:
+        call.cancel()
+
+
+WAYS_TO_WAIT = {
+    "cancelled at the end": cancel_at_end,
+    "to_thread": asyncio.to_thread,
+    "sync_to_async": lambda call: sync_to_async(call)(),
+    "sync_to_async in any thread": lambda call: sync_to_async(call, thread_sensitive=False)(),
+    "shielded task": lambda call: asyncio.shield(asyncio.to_thread(call)),
+    "shielded future": lambda call: asyncio.shield(in_pool(call)),
+    "wait": lambda call: asyncio.wait([in_pool(call)]),
+}
+
+
+@pytest.mark.parametrize("kind", ["task", "generator"])
+@pytest.mark.parametrize("way", WAYS_TO_WAIT)
+async def test_a_stop_waits_for_a_call_that_it_has_overtaken_and_names_it(way, kind, caplog):
+    may_end = threading.Event()
+
+    async def run(_shard, log):
+        try:
+            await WAYS_TO_WAIT[way](lambda: log.append(may_end.wait(60)))
+        finally:
+            log.append("saved")
+            asyncio.get_running_loop().call_later(1, may_end.set)
+
+    assert await log_of_move(run, kind) == ["saved", True]
+    assert caplog.text.count("stop_overtakes_thread namespace=test shard='0'") == 1
+
+
+async def test_a_call_that_ends_during_the_save_is_named(caplog):
+    may_end = threading.Event()
+
+    async def run(_shard, log):
+        async with saving(log):
+            try:
+                await asyncio.to_thread(may_end.wait, 60)
+            finally:
+                asyncio.get_running_loop().call_later(1, may_end.set)
+
+    assert await log_of_move(run, "task") == ["saved"]
+    assert "stop_overtakes_thread namespace=test shard='0' function=Event.wait" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("remedy", "kind"), [("block", "task"), ("block", "generator"), ("second wait", "task")]
+)
+async def test_a_save_can_follow_its_thread(remedy, kind, caplog):
+    may_end = threading.Event()
+
+    async def run(shard, log):
+        asyncio.get_running_loop().call_later(4, may_end.set)
+        with shard.in_use() if remedy == "block" else contextlib.nullcontext():
+            call = in_pool(lambda: log.append(may_end.wait(60)))
+            try:
+                await asyncio.shield(call)
+            finally:
+                await call
+        await forever()
+
+    async def run_and_save(shard, log):
+        try:
+            await run(shard, log)
+        finally:
+            log.append("saved")
+
+    assert await log_of_move(run_and_save, kind) == [True, "saved"]
+    assert "stop_overtakes_thread" not in caplog.text
+
+
+@pytest.mark.parametrize("kind", ["task", "generator"])
+@pytest.mark.parametrize("use", ["only started", "watched in requests", "started under a shield"])
+async def test_a_stop_does_not_wait_for_the_endless_call_of_a_library(use, kind, caplog):
+    may_end, kept = threading.Event(), []
+
+    async def request():
+        kept.append(asyncio.current_task())
+        reader = in_pool(lambda: may_end.wait(60))
+        while use == "watched in requests":
+            await asyncio.wait([reader], timeout=0.3)
+        await forever()
+
+    async def run(_shard, log):
+        try:
+            await (asyncio.shield(request()) if use == "started under a shield" else request())
+        finally:
+            log.append("ended")
+
+    try:
+        assert await log_of_move(run, kind, within_s=3) == ["ended"]
+    finally:
+        may_end.set()
+        kept[0].cancel()
+    assert "stop_overtakes_thread" not in caplog.text
 
 
 async def test_a_stop_waits_for_the_thread_call_that_a_task_has_cancelled_when_asked():
