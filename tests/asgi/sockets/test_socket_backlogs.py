@@ -29,22 +29,76 @@ async def test_a_stop_answers_a_short_backlog(event, count, caplog):
 
 
 @pytest.mark.parametrize("event", ["drain", "exit"])
-async def test_a_backlog_may_reach_the_server_in_parts(event):
-    async def handle(socket):
-        async for text in socket.iter_text():
-            await socket.send_text(await asyncio.sleep(0.01, text))
-            if len(client.received) % 50 == 48 and len(client.received) < 450:
-                asyncio.get_running_loop().call_later(0.03, send_part)
+@pytest.mark.parametrize(("part", "delay_s"), [(50, 0.03), (1, 0.005)])
+@pytest.mark.parametrize("padding", [0, 50_000])
+async def test_a_backlog_may_reach_the_server_in_parts(event, part, delay_s, padding):
+    text, parts = "0.01" + " " * padding, [part] * (450 // part)
 
-    def send_part():
-        for _ in range(50):
-            client.send("x")
+    async def serve(app, scope, receive, send):
+        async def receive_and_refill():
+            if client._unread.empty() and parts:
+                await asyncio.sleep(delay_s)
+                for _ in range(parts.pop()):
+                    client.send(text)
+            return await receive()
+
+        await rooms.shards.serve(rooms.executor.owned("0"), app, scope, receive_and_refill, send)
 
     async with open_rooms() as rooms:
-        client = rooms.connect(handle)
-        send_part()
+        client = Client(serve, rooms.echo, [text] * 50)
         await rooms.stop(event)
-        assert client.received == [*["x"] * 500, 1012]
+        await client.task
+        assert (client.received.count(text), client.received[-1]) == (500, 1012)
+
+
+@pytest.mark.parametrize("event", EVENTS)
+@pytest.mark.parametrize("round_trip_s", [0.0002, 0.03])
+@pytest.mark.parametrize(
+    ("window", "text"),
+    [(2, "0.02"), (3, "0.02"), (200, "0.001"), (10, "0.02" + " " * 500_000)],
+    ids=["2", "3", "200", "large"],
+)
+async def test_messages_that_responses_prompt_do_not_prolong_a_backlog(
+    event, round_trip_s, window, text, caplog
+):
+    async with open_rooms() as rooms:
+        client = rooms.connect(rooms.echo, *[text] * window)
+        client.round_trip_s = round_trip_s
+        await asyncio.sleep(3)
+        arrived = len(client.received) + client._unread.qsize()
+        assert await rooms.stop(event) < window * float(text) + 0.45
+        assert client.received.count(text) >= arrived
+    assert "dropped" not in caplog.text
+
+
+@pytest.mark.parametrize(("window", "text"), [(3, "0.02"), (3, "0.7"), (200, "0.02")])
+async def test_balancing_moves_rooms_whose_clients_keep_messages_in_flight(window, text):
+    async with open_rooms(policy={"balancer": {"mode": "on"}}, count=4) as rooms:
+        for key in "0123":
+            rooms.connect(rooms.echo, *[text] * window, key=key).round_trip_s = 0.002
+        await rooms.cluster.until(lambda: reported_work(rooms.executor) or "saved" in rooms.log)
+        assert not reported_work(rooms.executor)  # that would withdraw the move
+        await rooms.cluster.until(lambda: rooms.log.count("saved") == 2)
+
+
+async def test_messages_in_flight_leave_no_shard_busy_after_a_withdrawn_move():
+    async with open_rooms(policy={"balancer": {"mode": "on"}}, count=4) as rooms:
+        for key in "0123":
+            rooms.talk(rooms.echo, "0.02", key=key).send("0.02")
+            rooms.connect(rooms.echo, *["0.01"] * 2000, key=key)
+        await rooms.cluster.until(lambda: is_busy(rooms))
+        await asyncio.sleep(21)
+        assert not is_busy(rooms)
+        await rooms.cluster.until(lambda: rooms.log.count("saved") == 2)
+
+
+@pytest.mark.parametrize("event", EVENTS)
+async def test_a_client_that_goes_on_at_its_own_pace_does_not_prolong_a_backlog(event):
+    async with open_rooms() as rooms:
+        client = rooms.connect(rooms.echo, *["0.002"] * 100)
+        rooms.repeat(0.005, lambda: client.send("0.001"))
+        assert await rooms.stop(event) < 0.4
+        assert client.received.count("0.002") == 100
 
 
 async def test_a_drain_answers_the_slow_messages_that_fit():

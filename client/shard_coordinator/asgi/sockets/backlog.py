@@ -2,9 +2,12 @@
 
 A client that sends many messages at once may not resend those that a close drops. ASGI does not
 show how many the server has queued. A `receive` that returns at once suggests a backlog, but a
-nearby client that waits for each response looks the same, and would delay every stop. That client
-never has two messages waiting. So during a stop, a message begins only once the next one has
-arrived, or has had time to. A message without a successor is the backlog's last.
+client that sends a message for each response looks the same, and would delay a stop for ever. So a
+stop *searches* for the end: it begins no message, and reads ahead until the server has no more.
+Without responses, such a client soon sends nothing. Later messages are not part of the backlog.
+
+A search is limited in size and time. If it finds no end, the handler gets the messages that were
+read, and another search follows.
 
 A stop waits for one backlog of each socket. In a large room, some socket would always have another.
 """
@@ -12,34 +15,49 @@ A stop waits for one backlog of each socket. In a large room, some socket would 
 import math
 from typing import Final
 
+from shard_coordinator.executor.deadlines import LONG_WORK_S, MESSAGE_S
+
 # The server needs a moment to read the next part of a backlog. A short backlog gets less time, so
 # that a few messages which have arrived together hardly delay a stop.
-_REFILL_SHARE: Final = 0.1  # of the backlog's duration so far
+_REFILL_SHARE: Final = 0.1  # of the backlog's duration, with that of its unread messages
 _REFILL_MIN_S: Final = 0.01
 _REFILL_MAX_S: Final = 0.25
+_SEARCH_S: Final = 2 * _REFILL_MAX_S
 
 
 class Backlog:
     """The messages of one socket that have arrived before its handler was ready for them."""
 
     def __init__(self) -> None:
-        self.began_at = -math.inf
-        """When the current or last backlog was noticed."""
         self.unread = 0
         """How many of the messages in the inbox belong to it."""
         self.is_finished = False
         """Whether the stop has found its last message."""
+        self._began_at = -math.inf  # when the current or last backlog was noticed
         self._expected_until = -math.inf  # a message that arrives before then belongs to it
         self._queued_at = -math.inf  # when a message last turned out to be queued
-        self._is_certain = False
+        self._message_s = 0.0  # how long the handler takes for one
+        self._search_until = -math.inf
+        self._found = 0  # the unread messages that a search has found
+        self._long_at = math.inf
+        self._exceeds_inbox = False
 
     def is_open(self, now: float) -> bool:
         """Whether the handler has yet to get some of its messages, or more may arrive."""
         return self.unread > 0 or now < self._expected_until
 
-    def is_certain(self, now: float) -> bool:
-        """Whether it is open, and two of its messages have waited at the same time."""
-        return self._is_certain and self.is_open(now)
+    def is_long(self, now: float) -> bool:
+        """Whether what a search has found takes longer than one message may, or has no end."""
+        return self._is_certain and self.is_open(now) and now >= self._long_at
+
+    @property
+    def _is_certain(self) -> bool:
+        return self._found > 0 or self._exceeds_inbox
+
+    @property
+    def needs_search(self) -> bool:
+        """Whether a stop does not know if the next message is the last."""
+        return not self.is_finished and self._found <= 1
 
     def wait_left_s(self, now: float) -> float:
         """Return for how much longer a further message would belong to it."""
@@ -48,26 +66,41 @@ class Backlog:
     def begin_wait(self, now: float) -> None:
         """Record that the handler waits for the server."""
         if self._expected_until == math.inf:
-            refill_s = _REFILL_SHARE * (self._queued_at - self.began_at)
+            duration_s = self._queued_at - self._began_at + self.unread * self._message_s
+            refill_s = _REFILL_SHARE * duration_s
             self._expected_until = now + min(max(_REFILL_MIN_S, refill_s), _REFILL_MAX_S)
 
-    def record_arrival(self, now: float, unread: int, *, was_queued: bool) -> None:
+    def record_arrival(self, now: float, unread: int, waited_s: float, *, was_queued: bool) -> None:
         """Record a message from the server, after which the inbox has `unread` messages."""
         if self.is_finished:
             return
-        # A client that sends at its own pace can have two waiting, because of the look ahead.
-        if was_queued or unread > 2:
+        # A busy server returns even queued messages slowly, but still faster than they are handled.
+        if was_queued or (unread > 2 and waited_s < self._message_s):
             if not self.is_open(now):
-                self.began_at, self._is_certain = now, False
+                self._began_at, self._exceeds_inbox = now, False
             self._queued_at, self._expected_until = now, math.inf
         if now < self._expected_until:
             self.unread = unread
-            self._is_certain |= unread > 1
 
     def take_message(self) -> None:
         """Record that the handler gets a message."""
-        self.unread = max(0, self.unread - 1)
+        self.unread, self._found = max(0, self.unread - 1), max(0, self._found - 1)
 
-    def finish(self) -> None:
-        """Record that no message has followed in time."""
-        self.is_finished, self._is_certain, self._expected_until = True, False, -math.inf
+    def begin_search(self, now: float, message_s: float) -> None:
+        """Record that a stop reads ahead, for a handler that takes that long for a message."""
+        self._search_until, self._message_s = now + _SEARCH_S, message_s
+
+    def search_wait_s(self, now: float) -> float:
+        """Return how long the search waits for a further message. Zero ends it."""
+        self.begin_wait(now)
+        return self.wait_left_s(now) if now < self._search_until else 0.0
+
+    def end_search(self, now: float, unread: int, *, is_full: bool, is_complete: bool) -> None:
+        """Record that the inbox has `unread` messages, which all belong to the backlog."""
+        is_long = is_full or unread * self._message_s >= MESSAGE_S
+        long_at = now + (LONG_WORK_S if is_long else MESSAGE_S)
+        self._long_at = min(self._long_at, long_at) if self._is_certain else long_at
+        self.unread = self._found = unread
+        self._exceeds_inbox = is_full and not is_complete
+        self.is_finished = is_complete or not (is_full or self.wait_left_s(now))
+        self._expected_until = -math.inf if self.is_finished else math.inf

@@ -26,7 +26,7 @@ from shard_coordinator.asgi.sockets.clean_ups import CleanUps
 from shard_coordinator.asgi.sockets.inbox import SocketInbox
 from shard_coordinator.asgi.sockets.tasks import Role, SocketTasks
 from shard_coordinator.asgi.sockets.traffic import SocketTraffic
-from shard_coordinator.executor.deadlines import CLEANUP_S, LONG_WORK_S, MESSAGE_S, QUICK_MESSAGE_S
+from shard_coordinator.executor.deadlines import CLEANUP_S, MESSAGE_S, QUICK_MESSAGE_S
 from shard_coordinator.executor.shards.message_hold import Socket
 from shard_coordinator.ownership.load import Busy
 from shard_coordinator.ownership.shard import Shard
@@ -118,11 +118,15 @@ class SocketExchange(Exchange, Socket):
     @property
     def is_busy(self) -> bool:
         """Whether it has a long backlog or a long message, which balancing must not cut."""
-        now, backlog = lease_now_s(), self._backlog
+        now = lease_now_s()
         if (message_at := self.message_at) is not None and now >= message_at + MESSAGE_S:
             return self.phase not in _ENDING
-        is_long = backlog.is_certain(now) and now >= backlog.began_at + LONG_WORK_S
-        return is_long and self._is_receiving
+        return self._backlog.is_long(now) and self._is_receiving
+
+    @property
+    def may_make_busy(self) -> bool:  # type: ignore[override]
+        """False in a short backlog. A client with messages in flight has one at every attempt."""
+        return self.is_busy or not self.has_backlog
 
     @property
     def _is_receiving(self) -> bool:
@@ -209,16 +213,16 @@ class SocketExchange(Exchange, Socket):
                 is_restart = (
                     unread[0].get("code") == SERVICE_RESTART and self._clean_ups.is_exiting()
                 )
-                return None if is_restart or self.phase in _ENDING else unread.pop(0)
-            elif self._may_be_last_of_backlog:
-                await self._look_ahead()
+                return None if is_restart or self.phase in _ENDING else self._inbox.take()
+            elif self._must_search_backlog:
+                await self._search_backlog()
                 has_turn = False
             elif self._holds_next_message:
                 await self._wait_while_held()
                 has_turn = False
             elif has_turn or (turns := self._turns) is None or self._may_begin(turns):
                 self._begin_message()
-                return unread.pop(0)
+                return self._inbox.take()
             else:
                 has_turn = await self._wait_for_turn(turns)  # a stop may begin meanwhile
         return None
@@ -250,17 +254,19 @@ class SocketExchange(Exchange, Socket):
         return self.phase in _HOLDING and self._backlog.unread > 0 and self._has_time_for_backlog
 
     @property
-    def _may_be_last_of_backlog(self) -> bool:
-        if not self._is_next_from_backlog or self._backlog.is_finished:
-            return False
-        return len(self._inbox.messages) == 1 and not self._inbox.is_complete
+    def _must_search_backlog(self) -> bool:
+        return self._backlog.needs_search and self._is_next_from_backlog
 
-    async def _look_ahead(self) -> None:
-        """Wait briefly for a further message. Without one, the backlog ends."""
-        self._backlog.begin_wait(now := lease_now_s())
-        await self._inbox.read_ahead(self._released, self._backlog.wait_left_s(now))
-        if self._may_be_last_of_backlog:
-            self._backlog.finish()
+    async def _search_backlog(self) -> None:
+        """Read ahead to find the backlog's last message, while no response prompts a new one."""
+        backlog, inbox = self._backlog, self._inbox
+        backlog.begin_search(lease_now_s(), self._traffic.mean_message_s)
+        while self._must_search_backlog:
+            self._note_backlog()
+            if not (inbox.has_room and (wait_s := backlog.search_wait_s(lease_now_s()))):
+                inbox.end_search()
+                return
+            await inbox.read_ahead(self._released, wait_s)
 
     async def _wait_while_held(self) -> None:
         """Wait for the release, or for a further message that could show an upload."""

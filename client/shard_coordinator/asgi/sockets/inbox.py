@@ -9,7 +9,10 @@ from shard_coordinator.asgi.sockets.backlog import Backlog
 
 _AT_ONCE_S: Final = 0.001  # a `receive` of a queued message returns within this time
 _AFTER_CLOSE_S: Final = 1.0  # for a server to return what a closed socket has left
-_AHEAD_MAX: Final = 32  # one at a time would cost each message several iterations of a busy loop
+# The inbox must have room for all that a client sends without waiting for a response.
+_AHEAD_MAX: Final = 1024
+_AHEAD_SIZE_MAX: Final = 1024 * 1024  # in bytes or characters
+_AHEAD_MIN: Final = 32  # of any size
 
 
 class SocketInbox:
@@ -18,6 +21,7 @@ class SocketInbox:
     def __init__(self, receive: Receive, handler: asyncio.Task[Any]) -> None:
         self.messages: Final[list[Message]] = []
         self.backlog: Final = Backlog()
+        self._size = 0  # of the messages
         self._receive: Final = receive
         self._handler: Final = handler
         self._reader: asyncio.Task[None] | None = None  # while it reads ahead
@@ -31,14 +35,31 @@ class SocketInbox:
         return has_disconnect or self._error is not None
 
     @property
+    def _is_full(self) -> bool:
+        return len(self.messages) >= (_AHEAD_MAX if self._size < _AHEAD_SIZE_MAX else _AHEAD_MIN)
+
+    @property
     def has_room(self) -> bool:
         """Whether `read_ahead` can add a message."""
-        return len(self.messages) < _AHEAD_MAX and not self.is_complete
+        return not (self._is_full or self.is_complete)
 
     @property
     def has_message(self) -> bool:
         """Whether the next one is from the client, and not its disconnect."""
         return bool(self.messages) and self.messages[0]["type"] == "websocket.receive"
+
+    def end_search(self) -> None:
+        """Make all of the client's messages so far part of the backlog."""
+        unread = sum(message["type"] == "websocket.receive" for message in self.messages)
+        self.backlog.end_search(
+            lease_now_s(), unread, is_full=self._is_full, is_complete=self.is_complete
+        )
+
+    def take(self) -> Message:
+        """Remove and return the next message."""
+        message = self.messages.pop(0)
+        self._size -= _size_of(message)
+        return message
 
     async def read_after_close(self) -> None:
         """Find out whether a client that has left has sent a further message."""
@@ -76,10 +97,13 @@ class SocketInbox:
         began_at = lease_now_s()
         message = await self._receive()
         self.messages.append(message)
+        self._size += _size_of(message)
         if message["type"] == "websocket.receive":
             now = lease_now_s()
             was_queued = now < began_at + _AT_ONCE_S
-            self.backlog.record_arrival(now, len(self.messages), was_queued=was_queued)
+            self.backlog.record_arrival(
+                now, len(self.messages), now - began_at, was_queued=was_queued
+            )
 
     async def _read_until(self, released: asyncio.Future[None]) -> None:
         try:
@@ -106,3 +130,7 @@ class SocketInbox:
         changed, self._changed = self._changed, None
         if changed is not None:
             changed.set_result(None)
+
+
+def _size_of(message: Message) -> int:
+    return len(message.get("text") or message.get("bytes") or "")
