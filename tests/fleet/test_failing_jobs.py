@@ -7,7 +7,6 @@ import asyncio
 import contextlib
 import random
 from collections import Counter, defaultdict
-from dataclasses import replace
 from itertools import pairwise
 
 import pytest
@@ -113,19 +112,19 @@ async def test_no_lease_is_lost_when_a_leader_refuses_the_report_on_jobs():
     async with running() as fleet:
         deliver, refused = fleet.cluster.wire.request, []
 
-        async def as_older_node(method, url, headers, body, *rest):
+        async def refuse_jobs(method, url, headers, body, *rest):
             body = body and body.replace(b'"jobs"', b'"unknown"')
             response = await deliver(method, url, headers, body, *rest)
             if response.status == 422:
                 refused.append(body)
-            return replace(response, body=response.body.replace(b"accepts_jobs", b"unknown"))
+            return response
 
-        # Capacities return to 1 under that leader, which may then balance. That loses no lease.
+        # Capacities return to 1 without the report, so the leader may balance. That loses no lease.
         await fleet.cluster.operator().pause_balance("t", reason="test")
-        fleet.cluster.wire.request = as_older_node
-        await fleet.cluster.elect()  # an older node leads only after an election
+        fleet.cluster.wire.request = refuse_jobs
         await fleet.watch(30)
-        assert len(refused) == len(fleet.workers)
+        assert len(refused) > len(fleet.workers)
+        assert all(worker.health().is_ready for worker in fleet.workers.values())
         assert not fleet.moves
 
 
