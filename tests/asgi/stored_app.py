@@ -95,7 +95,8 @@ def create_app():
         save_within_s=float(os.environ.get("SAVE_WITHIN_S", "1")),
         respond_before_save="RESPONDS_FIRST" in os.environ,
     )
+    limit = {"leave_timeout_s": 25} if "HAS_EXIT_LIMIT" in os.environ else {}
     app.add_middleware(
-        ShardMiddleware, namespace="counts", key="/k/{key}", shard_count=4, state=state
+        ShardMiddleware, namespace="counts", key="/k/{key}", shard_count=4, state=state, **limit
     )
     return app

@@ -235,7 +235,7 @@ async def test_a_database_outage_with_a_drain_loses_nothing(service: Service):
     ids=["exit", "kill"],
 )
 async def test_a_worker_that_ends_during_an_outage_is_reported(service, signal_number, report):
-    await service.start("a")
+    await service.start("a", HAS_EXIT_LIMIT="1")  # or the exit would retry for two more minutes
     assert await service.count("x", via="a", waits=True) == 1
 
     async def failed_stops():
@@ -246,6 +246,6 @@ async def test_a_worker_that_ends_during_an_outage_is_reported(service, signal_n
         await until(service.has_overdue_change, within_s=60)
         assert not await failed_stops()
         service.servers.processes.send_signal("a", signal_number)
-        await until(failed_stops, within_s=180)  # an exit retries for two minutes
+        await until(failed_stops, within_s=90)
         assert shard_for("x", 4) in {event.shard for event in await failed_stops()}
         assert report in await service.reports()
