@@ -175,7 +175,8 @@ class Heartbeats:
         self, state: NamespaceState, soft: SoftState, heartbeat: Heartbeat, term: int
     ) -> HeartbeatResult:
         needs_relief = soft.overloads.wants_pass and heartbeat.executor in soft.overloads.due
-        if needs_relief or soft.health_checks.is_decision_due:
+        if needs_relief or soft.health_checks.is_decision_due or soft.key_lists.has_first_read:
+            soft.key_lists.has_first_read = False
             self._loop.wake(state.info.name)
         is_held = self._loop.restart.holds(state.info.name, heartbeat.received_at)
         strays = stray_keys(state, heartbeat) if is_held else rejected_claims(state, heartbeat)

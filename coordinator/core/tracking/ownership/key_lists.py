@@ -27,6 +27,8 @@ class KeyLists:
         self._stale: set[str] = set()
         self._had: dict[str, set[str]] = {}
         """By executor, the keys that it both owned and listed before its list last changed."""
+        self.has_first_read = False
+        """Whether an executor has just left `unread`, for which shards may have waited."""
         self._dropped: dict[str, set[str]] = {}
         """By executor, the keys that it has dropped. Tracked only while some list is stale."""
         self._digests: dict[str, str] = {}
@@ -49,6 +51,7 @@ class KeyLists:
                 self.unread.add(name)
                 self._bans = None
             return
+        self.has_first_read |= name in self.unread
         if self._digests.get(name) != report.digest:
             had = self._listed_own_keys(namespace, name)
             self.forget(name)
