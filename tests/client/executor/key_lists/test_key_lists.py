@@ -499,3 +499,19 @@ async def test_a_restart_waits_for_the_end_of_a_start_or_an_outage(is_outage):
         cluster.up()
         await cluster.advance(20)
         assert started == [1, 2]
+
+
+async def test_a_second_executor_gets_its_share_as_soon_as_it_has_read_its_list():
+    async def keys():
+        await asyncio.sleep(0.05)
+        return ["acme", "globex"]
+
+    async with (
+        LocalCluster(policy={"balancer": {"mode": "on"}}) as cluster,
+        follower(cluster, keys, "a") as first,
+    ):
+        await asyncio.sleep(0.4)
+        assert len(first.running()) == 2
+        async with follower(cluster, keys, "b") as second:
+            await asyncio.sleep(0.6)
+            assert len(second.running()) == 1
