@@ -131,5 +131,5 @@ def test_shards_that_were_imported_for_an_executor_go_before_older_ones():
     declare(world, "older")
     apply_ok(world.state, cmd.import_shards(ImportedShard(key="imported", executor="e1")))
     world.state.apply(cmd.retire(world.keys_owned_by("e1")[0]))
-    world.run_until(lambda _: len(world.namespace.placeable) == 1, 5)
-    assert set(world.namespace.placeable) == {"older"}
+    world.run_for(seconds=5)
+    assert [world.namespace.shards[key].executor for key in ("imported", "older")] == ["e1", None]
