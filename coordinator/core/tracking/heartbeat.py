@@ -63,7 +63,7 @@ class Heartbeat(Struct, kw_only=True):
     traffic: TrafficReport | None = None
     """The keys of its `errors` are among `ERROR_CAUSES`."""
     health: HealthReport | None = None
-    """None if the executor has no health check, or does not know yet that it may report one."""
+    """None if the executor has no health check, or sends this heartbeat without its reports."""
     warning: str = ""
     """A problem of the executor that needs an operator."""
     notice: str = ""
