@@ -254,7 +254,7 @@ class Heartbeats:
             )
             return refusal
         at_ms = self._clock.wall_ms()
-        floor = arrival_floor(state, soft, heartbeat.received_at, at_ms)
+        floor = arrival_floor(state, soft, heartbeat, at_ms)
         command = replace(join_command(state, soft, heartbeat, at_ms), epoch_floor=floor)
         with admission.committing(namespace):
             outcome = await self._departures.commit_closing(

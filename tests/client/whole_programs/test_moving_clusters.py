@@ -1,9 +1,12 @@
 """An application with a fenced store moves between real clusters."""
 
+import asyncio
+
 import pytest
 
 from shard_coordinator import Operator
 from shard_coordinator.fencing import MemoryFence, Token
+from tests.client.callback_log import noop
 from tests.client.cli.running import shardctl_at
 from tests.client.cluster import NAMESPACE, InProcessCluster
 from tests.waiting import until
@@ -22,12 +25,18 @@ async def clusters():
         await cluster.stop()
 
 
-async def test_epochs_rise_with_every_move(clusters, callback_log):
+async def hang(_shard):
+    await asyncio.Event().wait()
+
+
+# An executor whose stop has hung does not deregister, so it is still listed when it comes back.
+@pytest.mark.parametrize("on_stop", [noop, hang])
+async def test_epochs_rise_with_every_move(clusters, callback_log, on_stop):
     older, newer = clusters
     epochs = []
     for cluster in (newer, older, newer, older):
         async with callback_log.new_executor(
-            cluster.endpoints, NAMESPACE, "e1", leave_timeout_s=0.05
+            cluster.endpoints, NAMESPACE, "e1", on_stop=on_stop, leave_timeout_s=0.05
         ) as executor:
             await until(executor.running)
             epochs.append(callback_log.latest_handle("a").epoch)

@@ -47,16 +47,20 @@ from coordinator.core.tracking.ownership.claims import highest_claim, replaces_s
 from coordinator.core.tracking.soft_state import SoftState
 
 
-def arrival_floor(namespace: NamespaceState, soft: SoftState, now: float, at_ms: int) -> int:
-    """The `epoch_floor` for a join: the clock if no executor is known to be running, otherwise 0.
+def arrival_floor(
+    namespace: NamespaceState, soft: SoftState, heartbeat: Heartbeat, at_ms: int
+) -> int:
+    """The `epoch_floor` for a join: the clock, or 0 if another executor is known to be running.
 
     The application may come from another cluster, whose epochs its fenced stores remember. Those
     are behind the clock. Milliseconds count, because it may have joined there in the same second.
+    The joiner's predecessor does not count: it may have ended without deregistering.
     """
-    lease_s = namespace.info.policy.lease_ttl_s
+    lease_s, now = namespace.info.policy.lease_ttl_s, heartbeat.received_at
     is_in_use = any(
         name in namespace.executors and not soft.leases.is_silent(name, lease_s, now)
         for name, _ in soft.reports.sequences
+        if name != heartbeat.executor
     )
     return 0 if is_in_use else (at_ms << EPOCH_SHIFT_BITS) // 1000
 

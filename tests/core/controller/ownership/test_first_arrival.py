@@ -108,13 +108,18 @@ def test_a_late_survivor_raises_the_epochs_once():
     assert command.above == clock_epoch(arrived_ms)
 
 
-def test_a_join_raises_the_counter_to_the_clock_unless_an_executor_is_known_to_run():
+def test_a_join_raises_the_counter_to_the_clock_unless_another_executor_is_known_to_run():
     state = state_with(executors=1, shards=1)
     namespace, soft = namespace_of(state), new_soft_state(state)
-    assert arrival_floor(namespace, soft, NOW, 7_500) == clock_epoch(7_000) + (1 << 19)
-    record_heartbeat(namespace, soft, build_heartbeat())
-    assert arrival_floor(namespace, soft, NOW, 7_000) == 0
-    assert arrival_floor(namespace, soft, NOW + LEASE_S, 7_000) == clock_epoch(7_000)
+
+    def floor_for(executor, now=NOW, at_ms=7_000):
+        join = build_heartbeat(executor, joining=True, received_at=now)
+        return arrival_floor(namespace, soft, join, at_ms)
+
+    assert floor_for("e2", at_ms=7_500) == clock_epoch(7_000) + (1 << 19)
+    record_heartbeat(namespace, soft, build_heartbeat("e1"))
+    assert floor_for("e2") == 0
+    assert floor_for("e1") == floor_for("e2", now=NOW + LEASE_S) == clock_epoch(7_000)
 
 
 @pytest.mark.parametrize("floor", [1 << 30, 1 << 60])
