@@ -36,7 +36,7 @@ class BalanceMonitor:
         """The highest load that each reached by receiving shards, divided by the best possible."""
         self._workload: Final = workload
         self._ledger: Final = ledger
-        self._previous_start_counts: dict[ExecutorProcess, int] = {}
+        self._previous_received_counts: dict[ExecutorProcess, int] = {}
         self._previous_loads: dict[ExecutorProcess, float] = {}
 
     def reset_peaks(self) -> None:
@@ -73,14 +73,18 @@ class BalanceMonitor:
     def _update_peak_imbalances(
         self, loads: Mapping[ExecutorProcess, float], executor_count: int
     ) -> None:
-        """Consider only executors that have started shards and gained load since the last call."""
+        """Consider only executors that have received shards and gained load since the last call.
+
+        A task that restarts where it ran only restores that executor's load. Counting it would
+        blame placement for the time that balancing takes to fill an executor that has just joined.
+        """
         peaks = self.peak_imbalance_by_executor
         for process, load in loads.items():
-            has_started_shards = process.start_count > self._previous_start_counts.get(process, 0)
-            if has_started_shards and load > self._previous_loads.get(process, 0.0):
+            has_received = len(process.received) > self._previous_received_counts.get(process, 0)
+            if has_received and load > self._previous_loads.get(process, 0.0):
                 imbalance = self._relative_to_best(load, executor_count)
                 peaks[process.name] = max(imbalance, peaks.get(process.name, 0.0))
-            self._previous_start_counts[process] = process.start_count
+            self._previous_received_counts[process] = len(process.received)
             self._previous_loads[process] = load
 
     def _relative_to_best(self, load: float, executor_count: int) -> float:

@@ -119,6 +119,8 @@ class ExecutorProcess:
         self.running_shards: Final[dict[str, Shard]] = {}
         self.start_count = 0
         """How many shard starts it has completed."""
+        self.received: Final[set[tuple[str, int]]] = set()
+        """The key and epoch of each of those starts. A retry in this process keeps both."""
         self.joined_at = math.inf  # until it has joined
         self.is_leaving_or_drained = False
         """If so, it is not expected to carry load. The harness sets this for a drain."""
@@ -230,6 +232,7 @@ class ExecutorProcess:
             self.running_shards[key] = shard
             if self._transport.is_up:
                 self.start_count += 1
+                self.received.add((key, shard.epoch))
                 ledger.record_up(self, key, self._now())
             try:
                 yield

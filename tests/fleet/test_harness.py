@@ -112,6 +112,22 @@ def test_only_the_healthy_tenants_of_the_ordinary_fleet_run_and_count_as_down():
     assert 0 < run_scenario(scenario, SMALL_ORDINARY_FLEET).downtime_s < 10
 
 
+def test_a_task_that_restarts_on_its_executor_is_not_a_received_shard():
+    async def scenario(fleet: SimulatedFleet):
+        await fleet.operator.change_policy(NAMESPACE, {"balancer": {"mode": "off"}})
+        await fleet.start_and_warm_up(executor_count=1, warm_up_s=20)
+        (full,) = fleet.live_executors
+        fleet.mark_event("an executor joins, and stays empty")
+        fleet.launch_executor()
+        fleet.workload.shard_start_s = 2.0  # so that a sample sees the tenant down
+        start_count = full.start_count
+        await asyncio.sleep(80)  # one tenant loses its connection once
+        assert full.start_count == start_count + 1
+        assert fleet.monitor.imbalance > 1.25
+
+    assert run_scenario(scenario, SMALL_ORDINARY_FLEET).peak_imbalance == 0.0
+
+
 def test_cut_and_repeated_jobs_fail_a_run():
     async def scenario(fleet: SimulatedFleet):
         await fleet.start_and_warm_up(executor_count=1, warm_up_s=40)
