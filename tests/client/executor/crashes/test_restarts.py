@@ -132,8 +132,8 @@ async def test_a_second_process_supersedes_a_live_one_that_holds_the_lock(
 async def test_a_restart_within_back_within_s_moves_no_shards(operator, namespace, new_executor):
     await operator.declare_shards(namespace, KEYS)
     async with new_executor("e2") as other:
+        await until(lambda: len(other.running()) == 8)  # or e1 could get some at their placement
         async with new_executor("e1", back_within_s=20.0, leave_timeout_s=5.0) as leaving:
-            await until(lambda: len(other.running()) == 8)
             for key in KEYS[:4]:
                 await operator.move_shard(namespace, key, "e1", reason="test")
             await until(lambda: len(leaving.running()) == 4)
