@@ -115,8 +115,6 @@ class CompleteList(KeyFollower):
     async def _timed_read(self) -> Changes | None:
         """Read the list, and report it as stale while that takes unusually long."""
         loop = asyncio.get_running_loop()
-        if self._has_list is None:
-            self._heartbeats.send_now()  # the join could not say that there is no list yet
         began_at, timer = loop.time(), loop.call_later(self._overdue_s, self._stop_waiting)
         try:
             changes = await self._read()
