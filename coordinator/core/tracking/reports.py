@@ -126,7 +126,9 @@ class ExecutorReports:
             self._loads.observe_process(heartbeat.executor, heartbeat.process)
         if heartbeat.process is not None and heartbeat.process.busy_ratio is not None:
             self._without_busy_ratio.discard(heartbeat.executor)
-        elif not heartbeat.joining:  # a new process does not know yet that it may send one
+        elif not heartbeat.joining:
+            # The previous release's kit sends none when it joins. Counting that would switch the
+            # other executors' loads and capacities to another unit until its next heartbeat.
             self._without_busy_ratio.add(heartbeat.executor)
         if heartbeat.wants_probe:
             self.wanting_probe.add(heartbeat.executor)
