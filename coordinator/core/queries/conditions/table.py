@@ -328,7 +328,9 @@ CONDITIONS: Final = (
             "mixed_versions": "Finish the deploy, wait for mixed_version_hold_s, or run `{ctl}"
             " balance now`.",
             "restarting": "It ends by itself, soon after the last executor has joined.",
-            "stale_data": "Report load from every executor, or run `{set} balancer.by=count`.",
+            "stale_data": "If shards keep starting and ending, the new ones are not measured yet,"
+            " and urgent moves continue. Otherwise, report load from every executor, or run"
+            " `{set} balancer.by=count`.",
             "listening": "It ends by itself. To balance at once, run `{ctl} balance now`.",
             "recent_moves": "No action is needed: the gap narrows as moves become rarer, and"
             " does not apply to full or added executors. To level the load once, run `{ctl}"
