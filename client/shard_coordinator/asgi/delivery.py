@@ -44,6 +44,7 @@ from shard_coordinator.asgi.forwarding import (
 )
 from shard_coordinator.asgi.keys import ClientLeftError
 from shard_coordinator.asgi.link.channels import Link
+from shard_coordinator.asgi.link.scope_identity import NOT_SENT
 from shard_coordinator.asgi.servers.body_limit import SENDER_LIMIT, limit_setter
 from shard_coordinator.asgi.sessions.ids import SessionId
 from shard_coordinator.asgi.sessions.placement import Destination, Forward
@@ -313,7 +314,7 @@ class Delivery:
     def _check_order(self, scope: Scope, portable: Scope, lifespan: Scope) -> None:
         self._has_checked_order = True
         added = changed_state(scope, lifespan).difference(portable.get("state", ()))
-        if lost := added | (scope.keys() & {"user", "auth", "session"}):
+        if lost := added.union(portable.get(NOT_SENT, ())):
             _log.warning(
                 "scope_values_not_forwarded names=%s hint=%s",
                 ",".join(sorted(lost)),

@@ -20,6 +20,12 @@ from shard_coordinator.asgi.base.messages import (
 from shard_coordinator.asgi.exchange import Exchange, ResponseInterrupted
 from shard_coordinator.asgi.link.channels import Channel, Kind, Link
 from shard_coordinator.asgi.link.portable import plain_items, rebuild_error
+from shard_coordinator.asgi.link.scope_identity import (
+    NAMES,
+    NOT_SENT,
+    add_placeholders,
+    portable_identity,
+)
 from shard_coordinator.asgi.polls import ForwardedPoll
 from shard_coordinator.asgi.servers.aborts import abort_response
 from shard_coordinator.asgi.servers.body_limit import (
@@ -67,8 +73,10 @@ def portable_scope(scope: Scope, lifespan: Scope) -> Scope:
     """Return the part of a request's scope that is sent to its owner."""
     # Removing a few entries is faster than copying the others one by one.
     portable = {**scope, _CAN_WATCH: True}
-    for name in scope.keys() - _SCOPE_KEYS:
+    for name in (others := scope.keys() - _SCOPE_KEYS):
         del portable[name]
+    if not others.isdisjoint(NAMES):
+        portable |= portable_identity(scope)
     if extensions := scope.get("extensions"):
         portable["extensions"] = {
             name: extensions[name] for name in extensions.keys() & _EXTENSIONS
@@ -283,6 +291,8 @@ class ForwardedRequest:
         scope["state"] = {**lifespan.get("state", {}), **scope.get("state", {})}
         for name in scope.pop(_UNSET, ()):
             scope["state"].pop(name, None)
+        if NOT_SENT in scope:
+            add_placeholders(scope, scope.pop(NOT_SENT))
         if "router" in lifespan and "type" not in lifespan:  # of the parent, if the app is mounted
             scope["router"] = lifespan["router"]
         if "app" in lifespan:  # Starlette sets it outside its middleware stack
