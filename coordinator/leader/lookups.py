@@ -56,9 +56,13 @@ class Lookups:
                 return refusals
 
     async def _declare(self, namespace: str, keys: list[str], *, create: bool) -> Refusals:
-        if create:
-            return await self._declarations.declare(namespace, keys)
-        return {key: Refused(Reason.SHARD_NOT_FOUND, f"no shard {key!r}") for key in keys}
+        if not create:
+            return {key: Refused(Reason.SHARD_NOT_FOUND, f"no shard {key!r}") for key in keys}
+        refusals = await self._declarations.declare(namespace, keys)
+        is_full = any(one.reason is Reason.QUOTA_EXCEEDED for one in refusals.values())
+        if is_full and (view := self._loop.view(namespace)) is not None:
+            view[1].limits.refused_at = self._clock.monotonic()
+        return refusals
 
 
 def _gets_owner_soon(state: NamespaceState, shard: Shard) -> bool:

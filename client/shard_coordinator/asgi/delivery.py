@@ -220,7 +220,7 @@ class Delivery:
                     if not proxies.is_transient(error):
                         raise
                     if isinstance(error, errors.RateLimited) and not proxies.is_proxy_error(error):
-                        if not _expects_room(error):
+                        if not _expects_room(worker, error):
                             raise
                         delay_s = _RETRY_MAX_S
                     if lease_now_s() >= ends_at or self._is_full or _is_futile(worker, key):
@@ -351,9 +351,10 @@ async def _return_shard(shard: Shard) -> Shard:
     return shard
 
 
-def _expects_room(error: errors.RateLimited) -> bool:
+def _expects_room(worker: Worker, error: errors.RateLimited) -> bool:
     """Whether the namespace is full only until other shards end."""
-    return error.reason == "quota_exceeded" and (error.retry_after_s or math.inf) <= _ATTEMPT_S
+    is_brief = (error.retry_after_s or math.inf) <= _ATTEMPT_S
+    return error.reason == "quota_exceeded" and (is_brief or worker.shards.unknown.can_make_room)
 
 
 def _owner_address(worker: Worker, key: str | SessionId) -> str:

@@ -304,6 +304,7 @@ class HeartbeatAnswer(Struct, frozen=True):
     is_outage: bool = False  # most of the namespace fails
     accepts_unused: bool = False  # a leader without it rejects `only_new` and `*_timeout_s`
     wants_idle_offers: bool = False  # the executor has a limit on its shards
+    needs_room: bool = False  # another shard waits for a place
     has_job_runs: bool = False  # a `JobsRequest` would return requested runs
     follows_crash: bool = False  # at a join: the previous incarnation crashed soon after its start
     accepts_health: bool = False  # a leader without it is too old for this kit

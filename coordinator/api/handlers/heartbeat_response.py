@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from coordinator.api.schemas.data_plane import ClaimRecord, HeartbeatResponse
 from coordinator.core.controller.failures.readiness import backoff_cause, count_regressions
+from coordinator.core.controller.moves.idle_places import needs_room
 from coordinator.core.controller.ownership.key_lists import listed_elsewhere
 from coordinator.core.model.types import ExecutorStatus, NamespaceKind
 from coordinator.core.tracking.heartbeat import Heartbeat
@@ -67,6 +68,8 @@ def heartbeat_response(
     has_ceiling = policy.max_shards_per_executor or heartbeat.profile.max_shards
     if has_ceiling and state.info.kind is NamespaceKind.OPEN:
         response.wants_idle_offers = True
+    if needs_room(state, soft, name, heartbeat.received_at):
+        response.needs_room = True
     if soft.jobs.runs.has_offers(state, name, heartbeat.received_at):
         response.has_job_runs = True
     if give_up := soft.tasks.to_give_up(name):

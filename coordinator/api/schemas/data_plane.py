@@ -156,6 +156,8 @@ class HeartbeatResponse(Struct, kw_only=True):
     the idle ones to the `idle` route."""
     accepts_unused: bool = False
     """Acknowledgements may include `only_new`, `idle_timeout_s` and `new_timeout_s`."""
+    needs_room: bool | UnsetType = UNSET
+    """True if another shard waits for a place that this executor could free."""
     has_job_runs: bool | UnsetType = UNSET
     """True if operators have requested runs of scheduled jobs. Fetch them from the `jobs` route."""
     follows_crash: bool | UnsetType = UNSET

@@ -1,4 +1,4 @@
-"""Keys that have never worked end by themselves, and no others do.
+"""Keys that have never worked end when their places are needed, and no others do.
 
 `workers` runs web workers under uvicorn in this process, with a real node. The application responds
 to `/k/KEY/STATUS` with that status.
@@ -29,6 +29,11 @@ def short_timeouts(monkeypatch):
     monkeypatch.setattr(worker, "FAILING_S", 3.0)
 
 
+@pytest.fixture
+def no_room(monkeypatch):
+    monkeypatch.setattr(unknown_keys, "NOT_FOUND_MAX", 0)
+
+
 async def start(workers: WebWorkers, name, **options):
     async def respond(request):
         return Response(status_code=request.path_params["status"])
@@ -53,6 +58,65 @@ async def until_ended(workers, key):
     await until(has_ended, within_s=20)
 
 
+async def limit_keys(workers, limit, count):
+    """Set one of the limits on keys, and return the middleware's options for it."""
+    policies = {
+        "namespace": {"max_shards": count},
+        "memory": {"default_shard_memory": 1, "max_memory_per_executor": count},
+    }
+    if limit == "worker":
+        return {"max_shards": count}
+    await workers.operator.change_policy(NAMESPACE, policies[limit])
+    return {}
+
+
+@pytest.mark.parametrize("limit", ["namespace", "worker", "memory"])
+async def test_keys_that_were_never_found_stay_until_another_needs_a_place(workers, limit):
+    stopped = []
+
+    async def state(shard):
+        yield
+        stopped.append(shard.key)
+
+    await start(workers, "a", state=state, **await limit_keys(workers, limit, 20))
+    for number in range(20):
+        assert (await workers.get(f"/k/{number}/404", via="a")).status == 404
+    await asyncio.sleep(3)
+    assert stopped == []
+    assert (await workers.get("/k/real/200", via="a")).status == 200
+    await until(lambda: "0" in stopped, within_s=20)
+
+
+async def test_a_key_makes_room_for_a_request_to_another_worker(workers: WebWorkers):
+    async def is_served():
+        return (await workers.get("/k/real/200", via="b")).status == 200
+
+    await workers.operator.change_policy(NAMESPACE, {"max_shards": 1})
+    await start(workers, "a")
+    assert (await workers.get("/k/unknown/404", via="a")).status == 404
+    await start(workers, "b")
+    await until(is_served, within_s=30)
+
+
+@pytest.mark.usefixtures("no_room")
+async def test_a_key_that_was_just_asked_for_keeps_its_place(workers: WebWorkers, monkeypatch):
+    monkeypatch.setattr(unknown_keys, "NOT_FOUND_S", 600.0)
+    await start(workers, "a")
+    await workers.get("/k/polled/404", via="a")
+    await asyncio.sleep(2)
+    assert await exists(workers, "polled")
+
+
+async def test_a_worker_keeps_only_the_latest_keys_that_were_never_found(workers, monkeypatch):
+    monkeypatch.setattr(unknown_keys, "NOT_FOUND_MAX", 2)
+    await start(workers, "a")
+    for key in "abac":
+        await workers.get(f"/k/{key}/404", via="a")
+    await until_ended(workers, "b")
+    assert [key for key in "abc" if await exists(workers, key)] == ["a", "c"]
+
+
+@pytest.mark.usefixtures("no_room")
 @pytest.mark.parametrize("has_state", [False, True])
 async def test_only_a_key_that_was_never_found_ends(workers: WebWorkers, has_state):
     saved, computed = [], asyncio.Event()
@@ -79,6 +143,7 @@ async def test_only_a_key_that_was_never_found_ends(workers: WebWorkers, has_sta
     assert sorted(saved) == (["last", "unknown"] if has_state else [])
 
 
+@pytest.mark.usefixtures("no_room")
 async def test_a_key_that_has_moved_may_have_worked_and_stays(workers: WebWorkers):
     await start(workers, "a")
     await workers.get("/k/moved/200", via="a")

@@ -1,15 +1,18 @@
-"""Ends the keys that have never worked, once nobody asks for them.
+"""Ends the keys that have never worked, so that a crawler cannot fill the namespace.
 
-Any request creates a shard, so a crawler could fill the namespace. A key ends if each of its
-responses has said that it does not exist. Other client errors do not count: a key with only 401s
-may be counting failed logins. The leader ends a key only in its first assignment, because one that
-has moved here may have worked before.
+Any request creates a shard. A key may end if each of its responses has said that it does not exist.
+Even such a key can have state that we cannot see, such as a rate limit or a result that is not
+ready. So it stays until nobody asks for it and another needs its place. Other client errors do not
+count, because a key with only 401s may be counting failed logins. The leader ends a key only in its
+first assignment, because one that has moved here may have worked before.
 
 A key whose generator raises has no owner, so the leader ends it, once no worker looks it up.
 """
 
 import asyncio
 import contextlib
+import math
+from collections.abc import Callable
 from itertools import islice
 from typing import Any, Final
 
@@ -22,9 +25,11 @@ from shard_coordinator.ownership.shard import Shard
 from shard_coordinator.routing.lookups import KEYS_MAX
 from shard_coordinator.routing.router import Router
 
-NOT_FOUND_S: Final = 10.0  # without a request, before a key ends that was never found
-FAILING_S: Final = 30.0  # the same for one that has never started; other workers try it meanwhile
+NOT_FOUND_MAX: Final = 10_000  # keys per worker; without it, a crawler could exhaust its memory
+NOT_FOUND_S: Final = 10.0  # without a request, before a key that was never found may end
+FAILING_S: Final = 30.0  # without a request, before a key ends that has never started
 _REVIEW_S: Final = 1.0
+_ENDED_RATIO: Final = 0.1  # of the keys that were never found, in each review while room is needed
 _BATCH_S: Final = 0.05  # for the stops of the last batch
 _PARKED_MAX: Final = 10_000
 
@@ -36,6 +41,11 @@ class UnknownKeys:
         self._scopes: Final[dict[Shard, Scope[Any]]] = {}  # of the shards that may still be unknown
         self._not_found: Final[dict[Shard, None]] = {}  # those with a request, the oldest first
         self._parked: Final[dict[str, None]] = {}
+
+    @property
+    def can_make_room(self) -> bool:
+        """Whether some keys here would end for others."""
+        return bool(self._not_found)
 
     def add(self, shard: Shard, scope: Scope[Any]) -> None:
         """Follow a shard that has started, with the scope of its generator."""
@@ -61,24 +71,30 @@ class UnknownKeys:
         if len(self._parked) < _PARKED_MAX:
             self._parked[key] = None
 
-    async def end_unused(self, retirements: RetirementReporter) -> None:
-        """End the keys that were never found. Runs until cancelled."""
+    async def make_room(
+        self, retirements: RetirementReporter, needs_room: Callable[[], bool]
+    ) -> None:
+        """End the least recently used keys that were never found. Runs until cancelled."""
         while True:
-            shards = self._unused()
-            kept = await retirements.end_if_new(shards, NOT_FOUND_S) if shards else []
-            for shard in kept:
-                self.forget(shard)
-            await asyncio.sleep(_BATCH_S if len(shards) > 1 else _REVIEW_S)
+            await asyncio.sleep(_REVIEW_S)
+            total = len(self._not_found)
+            needed = math.ceil(total * _ENDED_RATIO) if needs_room() else 0
+            idle = (shard for shard in self._not_found if shard.activity.idle_s)
+            oldest = [*islice(idle, max(needed, total - NOT_FOUND_MAX))]
+            while shards := self._unused(oldest):
+                for shard in await retirements.end_if_new(shards, NOT_FOUND_S):
+                    self.forget(shard)
+                await asyncio.sleep(_BATCH_S)
 
-    def _unused(self) -> list[Shard]:
+    def _unused(self, shards: list[Shard]) -> list[Shard]:
         unused: list[Shard] = []
-        for shard in self._not_found:
-            activity = shard.activity
-            if len(unused) == KEYS_MAX or 0.0 < activity.idle_s < NOT_FOUND_S:
-                break
-            is_working = self._scopes[shard].has_running_work
-            if activity.idle_s and not (is_working or activity.is_closed or activity.is_kept()):
+        for shard in filter(self._not_found.__contains__, shards):
+            if shard.activity.is_kept() or self._scopes[shard].has_running_work:
+                self.forget(shard)
+            elif shard.activity.idle_s >= NOT_FOUND_S and not shard.activity.is_closed:
                 unused.append(shard)
+                if len(unused) == KEYS_MAX:
+                    break
         return unused
 
     async def report_parked(self, router: Router) -> None:

@@ -533,7 +533,11 @@ class Worker:
         self.counts.count_cancelled_clean_up = executor.count_interruption
         if header := self._settings.owner_header:
             self.shards.owner_header = header.lower().encode(), quote(self.name).encode()
-        ending = asyncio.create_task(self.shards.unknown.end_unused(components.retirements))
+        ending = asyncio.create_task(
+            self.shards.unknown.make_room(
+                components.retirements, lambda: components.heartbeats.response.needs_room
+            )
+        )
         try:
             async with executor:
                 if check is not None and self.executor is None:

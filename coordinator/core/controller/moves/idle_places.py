@@ -9,17 +9,20 @@ idle shards, and the leader takes as many as places are lacking, the least recen
 from collections import Counter
 from collections.abc import Collection, Iterator
 from heapq import nsmallest
-from itertools import chain, islice
+from itertools import chain, filterfalse, islice
 from math import inf
+from typing import Final
 
 from coordinator.core.controller.moves.required_moves import sources_of_moves
 from coordinator.core.controller.placement.backoffs import open_names
 from coordinator.core.model.eligibility import Room
 from coordinator.core.model.pools import DEFAULT_POOL
 from coordinator.core.state.namespace import NamespaceState
-from coordinator.core.state.room import live_limits
+from coordinator.core.state.room import accepting, live_limits
 from coordinator.core.tracking.moves.pool_indexes import PoolIndex
 from coordinator.core.tracking.soft_state import SoftState
+
+_FULL_POOLS_S: Final = 0.25  # finding them reads every executor, so heartbeats share the result
 
 
 def take_idle_shards(namespace: NamespaceState, soft: SoftState, now: float) -> dict[str, int]:
@@ -49,6 +52,34 @@ def take_idle_shards(namespace: NamespaceState, soft: SoftState, now: float) -> 
     for name, count in taken.items():
         offers[name].take(count, now)
     return dict(taken)
+
+
+def needs_room(namespace: NamespaceState, soft: SoftState, executor: str, now: float) -> bool:
+    """Whether another shard waits for a place that the executor could free, and does not offer."""
+    limits, record = soft.limits, namespace.executors[executor]
+    if now <= limits.refused_at + namespace.info.policy.heartbeat_interval_s:
+        return True
+    if limits.index is None or limits.idle_shards([executor], now):
+        return False
+    room = Room(live_limits(namespace))
+    if now >= limits.full_pools_at + _FULL_POOLS_S:
+        limits.full_pools = _full_pools(namespace, soft, limits.index, room)
+        limits.full_pools_at = now
+    pools = limits.full_pools
+    return namespace.is_eligible(record) and any(room.serves(executor, pool) for pool in pools)
+
+
+def _full_pools(
+    namespace: NamespaceState, soft: SoftState, index: PoolIndex, room: Room
+) -> set[str]:
+    """Return the pools with a shard that is unassigned or must move, and that fits nowhere."""
+    keys = [key for shards in index.unassigned.values() for key in islice(shards.up_to(inf), 1)]
+    for name in sources_of_moves(namespace, soft):
+        keys += islice(filterfalse(namespace.in_flight.__contains__, namespace.owned(name)), 1)
+    if not keys:
+        return set()
+    fits, pool_of = room.largest_fits(accepting(namespace)), namespace.pools.of_key
+    return {pool_of(key) for key in keys if room.limits.memory_of(key) > fits[pool_of(key)]}
 
 
 def _groups(

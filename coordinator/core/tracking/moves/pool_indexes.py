@@ -162,6 +162,11 @@ class LimitTracker:
     """When to reset the memory of one more shard that fits nowhere."""
     offers: dict[str, IdleOffer] = field(default_factory=dict)
     """By executor."""
+    refused_at: float = -inf
+    """When a lookup last could not create its shard, because the namespace was full."""
+    full_pools: Collection[str] = ()
+    """The pools that lack room for a shard, as of `full_pools_at`."""
+    full_pools_at: float = -inf
 
     @property
     def is_indexing(self) -> bool:

@@ -7,7 +7,7 @@ their ceiling of four shards. `offer` stands for an executor's request with its 
 import pytest
 
 from coordinator.core.commands import ImportedShard
-from coordinator.core.controller.moves.idle_places import take_idle_shards
+from coordinator.core.controller.moves.idle_places import needs_room, take_idle_shards
 from coordinator.core.controller.moves.required_moves import plan_assignments
 from coordinator.core.health.retries import FailedShard
 from coordinator.core.model.pools import Pool, WhenEmpty
@@ -73,6 +73,55 @@ def test_a_shard_that_is_stopping_counts_as_a_free_place():
     declare(world, "a")
     apply_ok(world.state, cmd.retire(world.keys_owned_by("e2")[0]))
     assert take(world) == {}
+
+
+def asked_for_room(world):
+    world.soft_state.limits.full_pools_at -= 1
+    names = world.namespace.executors
+    return [n for n in names if needs_room(world.namespace, world.soft_state, n, world.now)]
+
+
+BY_MEMORY = {"max_shards_per_executor": None, "default_shard_memory": 2}
+
+
+@pytest.mark.parametrize(
+    ("policy", "expected"),
+    [
+        ({}, ["e1", "e2"]),
+        ({"max_shards_per_executor": 5}, []),
+        ({"max_shards_per_executor": None}, []),
+        (BY_MEMORY | {"max_memory_per_executor": 9}, ["e1", "e2"]),
+        (BY_MEMORY | {"max_memory_per_executor": 10}, []),
+    ],
+)
+def test_executors_are_asked_for_room_only_while_a_shard_fits_nowhere(policy, expected):
+    world = full_world(**policy)
+    assert asked_for_room(world) == []
+    declare(world, "a")
+    assert asked_for_room(world) == expected
+
+
+def test_an_executor_of_another_pool_or_with_an_offer_is_not_asked_for_room():
+    eu = Pool(name="eu", keys=("0", "1", "2", "3", "a"), zones=("eu",))
+    world = full_world(["eu1", "us1"], pools=(eu,))
+    declare(world, "a")
+    assert asked_for_room(world) == ["eu1"]
+    offer(world, eu1=[1])
+    assert asked_for_room(world) == []
+
+
+def test_a_drain_asks_the_other_executors_for_room():
+    world = full_world()
+    apply_ok(world.state, cmd.drain("e1"))
+    assert asked_for_room(world) == ["e2"]
+
+
+def test_all_executors_are_asked_for_room_once_after_a_refused_lookup():
+    world = full_world(max_shards_per_executor=None)
+    world.soft_state.limits.refused_at = world.now
+    assert asked_for_room(world) == ["e1", "e2"]
+    world.now += world.namespace.info.policy.heartbeat_interval_s + 0.1
+    assert asked_for_room(world) == []
 
 
 def test_no_shard_ends_for_one_that_waits_for_its_retry():
