@@ -7,7 +7,7 @@ from typing import Final
 
 from coordinator.consensus import NotLeader
 from coordinator.core.controller.moves.idle_places import take_idle_shards
-from coordinator.core.tracking.moves.idle_offers import OFFER_S, IdleOffer
+from coordinator.core.tracking.moves.idle_offers import OFFER_S, SLOW_STOP_S, IdleOffer
 from coordinator.leader.loop import LeaderLoop
 from coordinator.runtime.clock import Clock
 from coordinator.store.store import ReplicatedStore
@@ -70,7 +70,7 @@ class IdleOffers:
         watches = self._store.watches
         while not watches.is_closed and (state := self._store.state.namespaces.get(name)):
             waiting.is_changed.set()
-            await watches.wait((name, None), state.revision, OFFER_S)
+            await watches.wait((name, None), state.revision, SLOW_STOP_S / 4)
         waiting.respond(waiting.responses)
 
     async def _decide(self, name: str, waiting: _Waiting) -> None:

@@ -17,8 +17,10 @@ from coordinator.core.controller.moves.required_moves import sources_of_moves
 from coordinator.core.controller.placement.backoffs import open_names
 from coordinator.core.model.eligibility import Room
 from coordinator.core.model.pools import DEFAULT_POOL
+from coordinator.core.model.shard import Fate
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state.room import accepting, live_limits
+from coordinator.core.tracking.moves.idle_offers import SLOW_STOP_S
 from coordinator.core.tracking.moves.pool_indexes import PoolIndex
 from coordinator.core.tracking.soft_state import SoftState
 
@@ -32,7 +34,7 @@ def take_idle_shards(namespace: NamespaceState, soft: SoftState, now: float) -> 
     if index is None or not (index.unassigned or sources):
         return {}
     room, targets = Room(live_limits(namespace)), open_names(namespace, soft, now)
-    taken = Counter[str]()
+    taken, slow_stops = Counter[str](), _slow_stops(namespace, soft, now)
     for executors, pools in _groups(room, targets, sources):
         offered = [
             (offer.received_at - idle_s, name)
@@ -43,6 +45,7 @@ def take_idle_shards(namespace: NamespaceState, soft: SoftState, now: float) -> 
         spare = sum(
             (room.usage(name).max_shards if name in targets else 0)
             - _staying(namespace, soft, name, now)
+            - slow_stops[name]
             for name in executors
         )
         if offered and spare < inf:
@@ -80,6 +83,20 @@ def _full_pools(
         return set()
     fits, pool_of = room.largest_fits(accepting(namespace)), namespace.pools.of_key
     return {pool_of(key) for key in keys if room.limits.memory_of(key) > fits[pool_of(key)]}
+
+
+def _slow_stops(namespace: NamespaceState, soft: SoftState, now: float) -> Counter[str]:
+    """By executor, count the ending shards whose places are no longer worth waiting for.
+
+    If all saves hang, one more stop each second would take the idle shards out of service for
+    nothing. Each further stop therefore gets as long as the earlier ones have had together.
+    """
+    shards = namespace.shards.get_all(namespace.in_flight)
+    owners = {(s.key, s.epoch): s.executor for s in shards if s.fate is Fate.RETIRED and s.executor}
+    since = {stop: soft.limits.ending_since.get(stop, now) for stop in owners}
+    soft.limits.ending_since = since
+    slow_s = max(SLOW_STOP_S, (now - min(since.values(), default=now)) / 2)
+    return Counter(owners[stop] for stop, at in since.items() if now - at >= slow_s)
 
 
 def _groups(

@@ -11,6 +11,9 @@ OFFER_S: Final = 2.0
 KNOWN_S: Final = 3 * OFFER_S
 """How long an offer's count is believed. An executor with idle shards offers them all the time."""
 
+SLOW_STOP_S: Final = 1.0
+"""How long a new shard waits for one stop, before another idle shard ends for it."""
+
 
 @dataclass(slots=True)
 class IdleOffer:

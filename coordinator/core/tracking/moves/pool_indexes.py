@@ -162,6 +162,8 @@ class LimitTracker:
     """When to reset the memory of one more shard that fits nowhere."""
     offers: dict[str, IdleOffer] = field(default_factory=dict)
     """By executor."""
+    ending_since: dict[tuple[str, int], float] = field(default_factory=dict)
+    """By key and epoch, when each shard that is being retired was first counted as a free place."""
     refused_at: float = -inf
     """When a lookup last could not create its shard, because the namespace was full."""
     full_pools: Collection[str] = ()

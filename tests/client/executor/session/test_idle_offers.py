@@ -18,12 +18,14 @@ class Fleet:
     def __init__(self, cluster, router):
         self.cluster, self.router = cluster, router
         self.starts, self.stops, self.executors = [], [], {}
+        self.save_s = {}
 
     async def start(self, shard):
         self.starts.append(shard.key)
 
     async def stop(self, shard):
         self.stops.append(shard.key)
+        await asyncio.sleep(self.save_s.get(shard.key, 0))
 
     async def use(self, *keys, pause_s=1.0):
         for key in keys:
@@ -71,6 +73,19 @@ async def test_one_place_is_enough_also_after_an_election():
         await fleet.cluster.elect()
         await fleet.use(*"456", pause_s=0)
         assert (fleet.starts, len(fleet.stops)) == ([*"123456"], 4)
+
+
+@pytest.mark.parametrize("slow", ["1", "12"])
+async def test_a_new_key_does_not_wait_for_a_slow_save_while_others_are_idle(slow):
+    async with fleet_with(max_shards=2, idle_timeout_s=600) as fleet:
+        fleet.save_s = dict.fromkeys(slow, 15)
+        await fleet.use(*"1234")
+        using = asyncio.create_task(fleet.use("5"))
+        await asyncio.sleep(1.5 * len(slow))
+        assert "5" in fleet.starts
+        await using
+        await asyncio.sleep(20)
+        assert fleet.stops == [*"123"[: len(slow) + 1]]
 
 
 async def test_shards_that_are_in_use_or_declared_stay():

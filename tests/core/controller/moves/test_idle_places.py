@@ -11,7 +11,7 @@ from coordinator.core.controller.moves.idle_places import needs_room, take_idle_
 from coordinator.core.controller.moves.required_moves import plan_assignments
 from coordinator.core.health.retries import FailedShard
 from coordinator.core.model.pools import Pool, WhenEmpty
-from coordinator.core.tracking.moves.idle_offers import KNOWN_S, OFFER_S, IdleOffer
+from coordinator.core.tracking.moves.idle_offers import KNOWN_S, OFFER_S, SLOW_STOP_S, IdleOffer
 from tests.core import command_builders as cmd
 from tests.core.builders import apply_ok
 from tests.core.controller.placement.pools_and_ceilings import (
@@ -73,6 +73,23 @@ def test_a_shard_that_is_stopping_counts_as_a_free_place():
     declare(world, "a")
     apply_ok(world.state, cmd.retire(world.keys_owned_by("e2")[0]))
     assert take(world) == {}
+
+
+def test_another_shard_ends_after_a_slow_stop_but_ever_more_rarely():
+    world = full_world()
+    declare(world, "a")
+    keys, ended_at = [*world.keys_owned_by("e1"), *world.keys_owned_by("e2")], []
+    for second in range(20):
+        offer(world, e1=[20, 20])
+        if taken := take(world):
+            assert taken == {"e1": 1}
+            ended_at.append(second)
+            apply_ok(world.state, cmd.retire(keys.pop()))
+            offer(world, e1=[20, 20])
+            assert take(world) == {}
+        for stop in (since := world.soft_state.limits.ending_since):
+            since[stop] -= SLOW_STOP_S
+    assert ended_at == [0, 1, 2, 4, 8, 16]
 
 
 def asked_for_room(world):
