@@ -3,10 +3,11 @@
 import asyncio
 import contextlib
 import threading
+from typing import Annotated
 
 import litestar
 import pytest
-from fastapi import BackgroundTasks, FastAPI, Request, Response
+from fastapi import BackgroundTasks, Depends, FastAPI, Request, Response
 from fastapi.responses import RedirectResponse, StreamingResponse
 
 from shard_coordinator import Executor, LoadRecorder, Stored, shard_for
@@ -149,6 +150,19 @@ async def test_a_successful_write_waits_for_its_save(service, method, response, 
     reply = await service.call(answering(response), method, layers=layers)
     assert (reply.status, reply.is_complete) == (response.status_code, True)
     assert reply.saved[0] == ({"k": 1} if waits else {})
+    await service.cluster.until(lambda: service.database.counts() == {"k": 1})
+
+
+@pytest.mark.parametrize(("scope", "expected"), [("function", {"k": 1}), ("request", {})])
+async def test_only_a_dependency_of_the_function_ends_before_the_response(service, scope, expected):
+    async def counting(request: Request):
+        yield
+        await add(request)
+
+    async def handler(_: Annotated[None, Depends(counting, scope=scope)]):
+        pass
+
+    assert (await service.call(handler)).saved[0] == expected
     await service.cluster.until(lambda: service.database.counts() == {"k": 1})
 
 
