@@ -162,6 +162,31 @@ async def test_a_request_gives_up_its_slot_after_a_second_of_waiting_for_its_cli
         assert pool.most_running == 1
 
 
+@pytest.mark.parametrize(("work_s", "expected_s"), [(0.5, 10.1), (0.05, 2)])
+async def test_only_the_waits_of_an_uploads_handler_count_against_its_slot(work_s, expected_s):
+    """The client sends a part each 0.1 s. A slower handler always finds the next one waiting."""
+    parts = list(range(20, 0, -1))
+
+    async def receive():
+        await asyncio.sleep(max(0, began_at + 0.1 * parts.pop() - lease_now_s()))
+        return {"type": "http.request", "more_body": bool(parts)}
+
+    async def app(_scope, receive, _send):
+        while parts:
+            await receive()
+            await asyncio.sleep(work_s)
+
+    async with open_pool(1) as pool:
+        scope = {"type": "http", "method": "POST", "path": "/0"}
+        scope[SLOT_REQUEST] = SlotRequest(began_at := lease_now_s(), None)
+        shard = pool.rooms.executor.owned("0")
+        assert await pool.shards.admit(shard, scope)
+        upload = asyncio.ensure_future(pool.shards.serve(shard, app, scope, receive, None))
+        assert await pool.send("1", 0) == 200
+        assert lease_now_s() - began_at == pytest.approx(expected_s, abs=0.15)
+        await upload
+
+
 async def test_no_failure_or_cancellation_loses_a_slot():
     async with open_pool(1) as pool:
         failing = pool.send("0", 1, error=errors.Misdirected("from the handler"))
