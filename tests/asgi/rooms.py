@@ -20,6 +20,7 @@ class Client:
     """A socket whose server, like some real ones, sends the handler no disconnect after a close."""
 
     has_left = False
+    send_s = 0  # how long the server takes to send it a response
     round_trip_s = None  # if set, it sends each response back as its next message
 
     def __init__(self, serve, handler, texts):
@@ -45,6 +46,8 @@ class Client:
     async def _deliver(self, message):
         if self.has_left:
             raise ConnectionResetError
+        if self.send_s and "text" in message:
+            await asyncio.sleep(self.send_s)
         if message["type"] != "websocket.accept":
             self.received.append(message.get("text") or message["code"])
         if self.round_trip_s is not None and "text" in message:

@@ -7,8 +7,9 @@ import pytest
 from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator.asgi.base.counts import RequestCounts
 from shard_coordinator.asgi.serving import open_requests
+from shard_coordinator.executor.shards import work
 from tests.asgi.rooms import Client, open_rooms
-from tests.client.executor.runs.run_kinds import move_for_balance, reported_work
+from tests.client.executor.runs.run_kinds import failed_stops, move_for_balance, reported_work
 
 EVENTS = ["balance", "restart", "drain", "exit"]
 
@@ -101,12 +102,139 @@ async def test_a_client_that_goes_on_at_its_own_pace_does_not_prolong_a_backlog(
         assert client.received.count("0.002") == 100
 
 
-async def test_a_drain_answers_the_slow_messages_that_fit():
+async def drain(rooms, within_s):
+    await rooms.cluster.operator().drain_executor("test", "a", reason="test")
+    await rooms.cluster.until(lambda: "saved" in rooms.log, within_s=within_s)
+    await asyncio.gather(*(client.task for client in rooms.clients))
+
+
+@pytest.mark.parametrize(("text", "count"), [("0.01", 3000), ("0.7", 20), ("0.2", 600), ("6", 20)])
+async def test_a_drain_answers_a_long_backlog_and_serves_the_room_meanwhile(text, count, caplog):
     async with open_rooms() as rooms:
-        fits, exceeds = (rooms.connect(rooms.echo, *["0.7"] * count) for count in (10, 20))
-        assert await rooms.stop("drain") < 8.25
-        assert (fits.received.count("0.7"), exceeds.received.count("0.7")) == (10, 11)
+        client = rooms.connect(rooms.echo, *[text] * count)
+        other = rooms.talk(rooms.echo, "0.01", round_trip_s=1)
+        rooms.send_requests(1, lambda: asyncio.sleep(0.01))
+        await asyncio.sleep(0.1)
+        draining = asyncio.create_task(drain(rooms, float(text) * count + 2))
+        await asyncio.sleep(12)
+        assert reported_work(rooms.executor)  # for the operator who waits
+        await draining
+        assert client.received == [*[text] * count, 1012]
+        assert len(other.received) > 0.9 * float(text) * count
+        assert rooms.longest_pause_s < 0.6
+        assert await failed_stops(rooms.cluster) == []
+    assert "dropped" not in caplog.text
+
+
+async def test_a_drain_answers_the_slow_messages_that_fit_its_limit(caplog):
+    async with open_rooms(finish_timeout_s=30) as rooms:
+        client = rooms.connect(rooms.echo, *["0.7"] * 100)
+        assert await rooms.stop("drain") < 30.5
+        assert client.received.count("0.7") > 30
         assert not rooms.shards.counts.errors
+    assert caplog.text.count("websocket_backlog_dropped") == 1
+
+
+async def test_a_client_that_always_sends_too_fast_delays_a_drain_only_until_its_limit():
+    async with open_rooms(finish_timeout_s=60) as rooms:
+        client = rooms.connect(rooms.echo, *["0.05"] * 2000)
+        rooms.repeat(0.04, lambda: client.send("0.05"))
+        await drain(rooms, 61)
+
+
+@pytest.mark.parametrize(("text", "count", "slow_count"), [("0.2", 300, 15), ("0.005", 12000, 14)])
+async def test_a_long_backlog_delays_slow_and_new_sockets_only_briefly(text, count, slow_count):
+    async with open_rooms() as rooms:
+        shard, scope = rooms.executor.owned("0"), {"type": "websocket"}
+        client = rooms.connect(rooms.echo, *[text] * count)
+        slow = rooms.talk(rooms.echo, "3", round_trip_s=0.5)
+        draining = asyncio.create_task(drain(rooms, 62))
+        await asyncio.sleep(9)
+        assert await rooms.shards.admit(shard, scope)
+        new = rooms.talk(rooms.echo, "5", round_trip_s=0.5)
+        await asyncio.sleep(49)
+        assert not await rooms.shards.admit(shard, scope)
+        await draining
+        assert client.received == [*[text] * count, 1012]
+        assert slow.received.count("3") >= slow_count
+        assert new.received.count("5") >= 8
+        assert not rooms.shards.counts.errors
+
+
+async def test_a_backlog_that_is_slower_than_earlier_messages_keeps_no_socket_out():
+    async with open_rooms() as rooms:
+        client = rooms.connect(rooms.echo, *["0.001"] * 2000)
+        await asyncio.sleep(10)
+        for _ in range(20):
+            client.send("3")
+        draining = asyncio.create_task(drain(rooms, 62))
+        await asyncio.sleep(6)
+        assert await rooms.shards.admit(rooms.executor.owned("0"), {"type": "websocket"})
+        await draining
+        assert client.received.count("3") == 20
+
+
+async def test_a_backlog_delays_the_end_of_its_shard_only_as_long_as_a_message(monkeypatch):
+    async with open_rooms() as rooms:
+        reconciler = type(rooms.executor._components.runner.reconciler)
+        monkeypatch.setattr(reconciler, "release_cause", lambda *_: "end")
+        rooms.connect(rooms.echo, *["0.2"] * 300)
+        await drain(rooms, 8.5)
+
+
+async def test_a_long_backlog_closes_no_socket_whose_client_reads_slowly():
+    async with open_rooms() as rooms:
+        rooms.connect(rooms.echo, *["0.2"] * 100)
+        other = rooms.connect(rooms.echo)
+        draining = asyncio.create_task(drain(rooms, 22))
+        await asyncio.sleep(5)
+        other.send_s = 2
+        other.send("0.01")
+        await draining
+        assert other.received == ["0.01", 1012]
+
+
+async def test_a_long_backlog_pauses_no_requests_after_holds_that_failed(monkeypatch):
+    monkeypatch.setattr(work, "_FAILED_HOLDS_MAX", 0)
+    async with open_rooms() as rooms:
+        rooms.connect(rooms.echo, *["0.2"] * 300)
+        rooms.send_requests(1, lambda: asyncio.sleep(0.01))
+        await drain(rooms, 62)
+        assert rooms.longest_pause_s < 9
+
+
+async def test_a_backlog_that_begins_after_the_idle_sockets_closed_gets_the_time_of_a_message():
+    async with open_rooms() as rooms:
+        busy, idle = rooms.connect(rooms.echo, "0.01"), rooms.connect(rooms.echo)
+        rooms.connect(rooms.echo, "1")
+        draining = asyncio.create_task(drain(rooms, 10))
+        await asyncio.sleep(0.5)
+        busy.send("3")  # it is served, and turns out slow
+        await rooms.cluster.until(lambda: idle.received == [1012])
+        for _ in range(300):
+            busy.send("0.2")
+        await draining
+        assert busy.received.count("0.2") > 10
+
+
+async def test_a_drain_beside_a_client_with_slow_messages_in_flight_waits_for_them_once():
+    async with open_rooms() as rooms:
+        client = rooms.connect(rooms.echo, *["0.4"] * 50)
+        client.round_trip_s = 0.002
+        await drain(rooms, 22)
+
+
+@pytest.mark.parametrize(("event", "within_s"), [("exit", 8.5), ("failing health check", 24)])
+async def test_an_exit_or_a_failing_health_check_ends_a_drains_wait_for_a_backlog(event, within_s):
+    async with open_rooms() as rooms:
+        rooms.connect(rooms.echo, *["0.2"] * 600)
+        draining = asyncio.create_task(drain(rooms, 20 + within_s))
+        await asyncio.sleep(20)
+        if event == "exit":
+            await rooms.executor.leave()
+        else:
+            rooms.executor._components.runner.waits.set_unhealthy(lease_now_s(), 20)
+        await draining
 
 
 @pytest.mark.parametrize(("message_s", "count"), [("0.01", 2000), ("2", 10), ("30", 1)])

@@ -193,7 +193,7 @@ async def test_a_room_moves_although_its_requests_wait_for_messages():
             await asyncio.sleep(0.05)
 
     async with open_rooms() as rooms:
-        rooms.connect(rooms.echo, *["3"] * 100)
+        rooms.talk(rooms.echo, "3")
         device = rooms.connect(rooms.echo)
         rooms.send_requests(0.7, ask_device)
         assert await rooms.stop() < 30
@@ -459,7 +459,7 @@ async def test_a_last_message_may_begin_long_work_during_which_the_room_serves()
     async with open_rooms() as rooms:
         client = rooms.connect(export, "a", "b")
         await rooms.stop()
-        assert (client.received, rooms.log) == (["a", 1012], ["serves", "serves", "saved"])
+        assert (client.received, rooms.log) == (["a", "b", 1012], [*["serves"] * 4, "saved"])
 
 
 async def test_a_message_finishes_beside_work_that_is_out_of_time():

@@ -39,6 +39,7 @@ class Backlog:
         self._message_s = 0.0  # how long the handler takes for one
         self._search_until = -math.inf
         self._found = 0  # the unread messages that a search has found
+        self._searched_at, self._searched_count = -math.inf, 0  # at the end of that search
         self._long_at = math.inf
         self._exceeds_inbox = False
 
@@ -49,6 +50,14 @@ class Backlog:
     def is_long(self, now: float) -> bool:
         """Whether what a search has found takes longer than one message may, or has no end."""
         return self._is_certain and self.is_open(now) and now >= self._long_at
+
+    def is_far_from_end(self, now: float, message_s: float) -> bool:
+        """Whether a slow message that began now would probably end before it."""
+        if self._found:  # the lifetime mean misses slower messages, and the waits for turns
+            begun = max(1, self._searched_count - self._found)
+            message_s = max(message_s, (now - self._searched_at) / begun)
+        has_no_end = self._is_certain and not self.is_finished and now >= self._began_at + MESSAGE_S
+        return has_no_end or self.unread * message_s >= MESSAGE_S
 
     @property
     def _is_certain(self) -> bool:
@@ -101,6 +110,7 @@ class Backlog:
         long_at = now + (LONG_WORK_S if is_long else MESSAGE_S)
         self._long_at = min(self._long_at, long_at) if self._is_certain else long_at
         self.unread = self._found = unread
+        self._searched_at, self._searched_count = now, unread
         self._exceeds_inbox = is_full and not is_complete
         self.is_finished = is_complete or not (is_full or self.wait_left_s(now))
         self._expected_until = -math.inf if self.is_finished else math.inf

@@ -27,7 +27,7 @@ from shard_coordinator.asgi.sockets.inbox import SocketInbox
 from shard_coordinator.asgi.sockets.tasks import Role, SocketTasks
 from shard_coordinator.asgi.sockets.traffic import SocketTraffic
 from shard_coordinator.executor.deadlines import CLEANUP_S, MESSAGE_S, QUICK_MESSAGE_S
-from shard_coordinator.executor.shards.message_hold import Socket
+from shard_coordinator.executor.shards.message_hold import Served, Socket
 from shard_coordinator.ownership.load import Busy
 from shard_coordinator.ownership.shard import Shard
 
@@ -65,7 +65,7 @@ class SocketExchange(Exchange, Socket):
     _released: asyncio.Future[None]  # while `_HOLDING`
     _on_finished: Callable[[], object]  # while `FINISHING`
     _left_queue: asyncio.Event  # while `QUEUED`
-    _serves_quick = False  # while `_HOLDING`
+    _served = Served.UPLOADS  # while `_HOLDING`
     _backlog_until = -math.inf  # by when a stop wants the messages of a backlog to end
     _admits_slow_backlog = False
     _is_from_backlog = False  # the handler's message began during a hold, as part of one
@@ -114,6 +114,12 @@ class SocketExchange(Exchange, Socket):
         if self._traffic.message_at is not None:
             return self._is_from_backlog
         return self._backlog.is_open(lease_now_s()) and self._has_time_for_backlog
+
+    @property
+    def outlasts_a_message(self) -> bool:
+        """Whether a stop should wait for its backlog for longer than one message may take."""
+        message_s = self._traffic.mean_message_s
+        return self.has_backlog and self._backlog.is_far_from_end(lease_now_s(), message_s)
 
     @property
     def is_busy(self) -> bool:
@@ -279,8 +285,9 @@ class SocketExchange(Exchange, Socket):
     def _holds_next_message(self) -> bool:
         if self.phase not in _HOLDING or self._is_next_from_backlog:
             return False
-        is_exempt = self._traffic.is_quick if self._serves_quick else self._is_upload
-        return not is_exempt
+        if self._served is Served.UPLOADS:
+            return not self._is_upload
+        return self._served is Served.QUICK and not self._traffic.is_quick
 
     @property
     def _is_upload(self) -> bool:
@@ -422,14 +429,18 @@ class SocketExchange(Exchange, Socket):
         is_from_drops = self._clean_up_sends > 0 and not self._task.cancelling()
         return is_from_drops and isinstance(error, asyncio.CancelledError)
 
-    def hold(self, on_finished: Callable[[], object] | None, *, serves_quick: bool) -> None:
+    def hold(self, on_finished: Callable[[], object] | None, served: Served) -> None:
         """Hold further messages. With a callback, the current one is work until it ends."""
         if self.phase in _ENDING:
             return
         if self.phase is Phase.SERVING:
             self._released = asyncio.get_running_loop().create_future()
-            self._writes.limit(_SEND_S)
-        self.phase, self._serves_quick = Phase.HELD, serves_quick
+        elif served is Served.ALL and self._served is not served:  # wake a held message
+            self._released.set_result(None)
+            self._released = asyncio.get_running_loop().create_future()
+        if self.phase is Phase.SERVING or served is not self._served:
+            self._writes.limit(None if served is Served.ALL else _SEND_S)
+        self.phase, self._served = Phase.HELD, served
         if on_finished is not None:
             self.phase, self._on_finished = Phase.FINISHING, on_finished
 

@@ -19,9 +19,12 @@ The first stage never resumes, or one slow message after another could delay the
 
 A socket's backlog counts as one message from before the hold. Only a required move limits the time
 of either. A long one makes its socket *busy*, and the coordinator withdraws a move for balance.
+A drain gives a backlog the time of any work, but only in the first stage. While its end is further
+off than a message may take, the hold *serves all*, even slow and new sockets.
 """
 
 import abc
+import enum
 import math
 from collections.abc import Callable
 from typing import Final
@@ -33,6 +36,14 @@ _BACKLOG_S: Final = CLEANUP_S  # for an upload to catch up, because a close drop
 _FLUSH_S: Final = 0.005  # for a writer task to send the last response
 _CHECK_S: Final = 0.1  # a message runs out of time without an event
 _BRIEF_S: Final = 0.25  # a wait for which requests can pause, and held sockets can stay open
+
+
+class Served(enum.Enum):
+    """The sockets whose further messages a hold lets begin, apart from a backlog."""
+
+    UPLOADS = enum.auto()
+    QUICK = enum.auto()
+    ALL = enum.auto()
 
 
 class Socket(Use):
@@ -47,6 +58,11 @@ class Socket(Use):
     @abc.abstractmethod
     def has_backlog(self) -> bool:
         """Whether a stop waits for its queued messages, or for the one of them that it is in."""
+
+    @property
+    @abc.abstractmethod
+    def outlasts_a_message(self) -> bool:
+        """Whether a stop should wait for its backlog for longer than one message may take."""
 
     @property
     @abc.abstractmethod
@@ -72,7 +88,7 @@ class Socket(Use):
         """Close the socket if its handler waits for a message, and would not get one."""
 
     @abc.abstractmethod
-    def hold(self, on_finished: Callable[[], object] | None, *, serves_quick: bool) -> None:
+    def hold(self, on_finished: Callable[[], object] | None, served: Served) -> None:
         """Hold further messages. With a callback, the current one is work until it ends."""
 
     @abc.abstractmethod
@@ -91,6 +107,8 @@ class MessageHold:
         self._brief_until = NEVER
         self._served_until = NEVER  # the end of the first stage
         self._is_required = True
+        self.serves_all = False
+        """Whether it delays nobody for now, because it waits for a long backlog."""
         self.began_at = NEVER
         self.finished_at = -math.inf
         """When the last message was answered. `NEVER` while one is awaited."""
@@ -114,29 +132,38 @@ class MessageHold:
         return any(at is not None and _BRIEF_S <= now - at < MESSAGE_S for at in arrivals)
 
     def update(
-        self, now: float, until: float, *, is_exiting: bool, backlogs_since: float | None = None
+        self,
+        now: float,
+        until: float,
+        *,
+        is_exiting: bool,
+        backlogs_since: float | None = None,
+        hurried_at: float = -math.inf,
     ) -> None:
         """Hold every socket, and let its message be work if it has time, at most until then.
 
         The time for backlogs counts from `backlogs_since`, or else from the beginning of the hold.
-        It is `NEVER` unless the move is required.
+        It is `NEVER` unless the move is required. In the first stage, that time does not begin
+        before `hurried_at`.
         """
         sockets = self._sockets()
         if not self.is_active:
             if not sockets:
                 return
             self.began_at, self.finished_at, self._brief_until = now, NEVER, now + _BRIEF_S
-            self._held_at, self._activity.holds_messages = {}, True
-            self._served_until = NEVER
+            self._held_at, self._served_until = {}, NEVER
         self._held_at = {socket: self._held_at.get(socket, now) for socket in sockets}
         # An exit may be killed before `until`, so it has no time for two slow messages in a row.
         has_time = now + MESSAGE_S <= until and not is_exiting
         since = self.began_at if backlogs_since is None else backlogs_since
         self._is_required = since < NEVER
+        since = max(since, min(hurried_at, self._served_until))
         for socket in sockets:
             socket.limit_backlog(min(since + MESSAGE_S, until), admits_slow=has_time)
         if self._is_serving and not self._may_serve(now, has_time=has_time):
             self._end_serving(now)
+        self.serves_all = self._is_serving and any(one.outlasts_a_message for one in sockets)
+        self._activity.holds_messages = not self.serves_all
         self._hold_sockets(now, until)
         if not self._is_serving:
             self._close_early(now)
@@ -167,12 +194,14 @@ class MessageHold:
 
     def _hold_sockets(self, now: float, until: float) -> None:
         awaited_before, self._awaited = self._awaited, {}
+        served = Served.QUICK if self._is_serving else Served.UPLOADS
+        served = Served.ALL if self.serves_all else served
         for socket, held_at in self._held_at.items():
             message_at = self._awaited_since(socket, held_at, now)
             if message_at is None or now >= until:
-                socket.hold(None, serves_quick=self._is_serving)
+                socket.hold(None, served)
                 continue
-            socket.hold(self._activity.notify, serves_quick=self._is_serving)
+            socket.hold(self._activity.notify, served)
             self._awaited[socket] = message_at
             if socket not in awaited_before:
                 self._activity.begin(socket)  # so that the work looks younger than the connection
@@ -227,7 +256,7 @@ class MessageHold:
     def release(self, *, only_idle: bool = False) -> None:
         """End the hold. With `only_idle`, a socket that is in a message needs a later call."""
         self.began_at, self.finished_at, self._awaited = NEVER, -math.inf, {}
-        self._activity.holds_messages = False
+        self._activity.holds_messages = self.serves_all = False
         for socket in list(self._held_at):
             if not only_idle or socket.message_at is None:
                 socket.release()

@@ -29,6 +29,7 @@ from msgspec import UNSET
 from shard_coordinator._support.user_code.redaction import redacted
 from shard_coordinator.executor.deadlines import (
     CLEANUP_S,
+    HEALTH_GRACE_S,
     LONG_WORK_S,
     MESSAGE_S,
     NEVER,
@@ -259,11 +260,14 @@ class WorkWait:
         interrupt_at = self._interrupt_at(None, min(now, self._hold.began_at))
         exit_began_at = self._waits.limits.exit_began_at
         limited_since = max(min(now, self._hold.began_at), self._required_at)
+        # An unhealthy worker probably fails each message, and a closed shard serves nobody else.
+        unhealthy_at = self._waits.failing_since + HEALTH_GRACE_S
         self._hold.update(
             now,
             until=min(interrupt_at, self._waits.messages_end_at),
             is_exiting=exit_began_at < NEVER,
             backlogs_since=min(limited_since, exit_began_at),  # an exit may be killed soon after
+            hurried_at=min(exit_began_at, unhealthy_at, self._closed_at),
         )
 
     def _wait_for_messages(self, work: Mapping[object, float], now: float) -> Step:
@@ -283,7 +287,7 @@ class WorkWait:
 
     def _has_time_for_requests(self, now: float) -> bool:
         # Requests that wait for a socket's next message would outlast every hold.
-        if self._failed_holds >= _FAILED_HOLDS_MAX:
+        if self._failed_holds >= _FAILED_HOLDS_MAX and not self._hold.serves_all:
             return False
         return now < min(self._closed_at, self._waits.messages_end_at - LONG_WORK_S)
 
@@ -350,8 +354,12 @@ class WorkWait:
         if not work:
             return None
         if self._hold.is_active:
-            is_long = self._required_at == NEVER and _has_busy_socket(self._shard)
-            return _describe(work, now, NEVER) if is_long else None
+            if self._required_at == NEVER:
+                is_long = _has_busy_socket(self._shard)
+            else:
+                is_long = now >= self._hold.began_at + MESSAGE_S + CLEANUP_S
+            ends_at = self._interrupt_at(None, self._hold.began_at)
+            return _describe(work, now, ends_at) if is_long else None
         oldest = min(work, key=work.__getitem__)
         began_at, waited_s = work[oldest], now - self._queued_at
         if self._task is not None and self._required_at == NEVER:
