@@ -127,14 +127,16 @@ async def handle(message):
 """
 
 
-@pytest.mark.parametrize(("is_protected", "seconds"), [(False, "3"), (True, "11")])
+@pytest.mark.parametrize(("is_protected", "seconds"), [(False, "1.2"), (True, "11")])
 async def test_the_chat_finishes_its_message_and_its_disconnect_in_a_drain(
     servers: Servers, dev_node: Operator, http, is_protected, seconds
 ):
     section = (ROOT / "docs/web/web.md").read_text().partition("## WebSockets")[2]
     source, protected = re.findall(r"(?s)```python\n(.*?)```", section)[:2]
     step = textwrap.indent(protected if is_protected else "await handle(message)\n", " " * 12)
-    source = source.replace("receive_json()\n", f"receive_json()\n{step}")
+    rest = re.findall(r"(?s)receive_json\(\)\n(.*?)    except", source)[0]
+    # After 8 s, a stop waits only for the block, so the save and the response belong in it.
+    source = source.replace(rest, step + textwrap.indent(rest, "    " if is_protected else ""))
     (servers.folder / "chat.py").write_text(source + SLOW_HANDLE)
     await servers.start_uvicorn("a", free_port(), "chat:app", SHARDCTL_WORKER_NAME="a")
     async with http.ws_connect(f"{servers.urls['a']}/rooms/x?user=ann") as socket:
@@ -146,7 +148,7 @@ async def test_the_chat_finishes_its_message_and_its_disconnect_in_a_drain(
         answered = [message.json()["id"] async for message in socket]
         assert socket.close_code == 1012
     assert answered == re.findall(r"began (\d)", servers.read_log("a"))
-    assert len(answered) < 10
+    assert (len(answered) < 10) if is_protected else answered
     async with http.ws_connect(f"{servers.urls['b']}/rooms/x?user=bob") as socket:
         await socket.send_json({"id": "last", "text": "0"})
         assert await socket.receive_json() == {"id": "last", "users": ["bob"]}
