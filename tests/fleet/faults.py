@@ -294,15 +294,16 @@ async def everything(fleet: SimulatedFleet, signal: Signal) -> None:
     await asyncio.sleep(60)
     joined = fleet.launch_executor(version="1")
     fleet.workload.failing_executors.add(joined.name)
-    await asyncio.sleep(90)
-    await fleet.cluster.elect()
-    await asyncio.sleep(90)
-    # Tenants whose starts fail have no owner, and are tried in turn. Broken links do not stop
-    # balancing, because overload breaks them too, and then the new host is the remedy.
-    if signal.worker not in (StartWorker, LinkWorker):
-        views = {view.executor: view for view in await fleet.operator.executors(NAMESPACE)}
-        tests_max = 8 + len(fleet.workload.revoked_tenants)
-        fleet.require_at_most("tenants on the new host", views[joined.name].shards, tests_max)
+    for leader_count in (1, 2):  # each may move eight failing tenants as tests
+        if leader_count == 2:
+            await fleet.cluster.elect()
+        await asyncio.sleep(90)
+        # Tenants whose starts fail have no owner, and are tried in turn. Broken links do not stop
+        # balancing, because overload breaks them too, and then the new host is the remedy.
+        if signal.worker not in (StartWorker, LinkWorker):
+            views = {view.executor: view for view in await fleet.operator.executors(NAMESPACE)}
+            tests_max = 8 * leader_count + len(fleet.workload.revoked_tenants)
+            fleet.require_at_most("tenants on the new host", views[joined.name].shards, tests_max)
     fleet.mark_event("the database is back")
     fleet.workload.failing_executors.clear()
     await require_work(fleet, signal.deadline_s)
