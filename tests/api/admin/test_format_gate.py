@@ -12,6 +12,7 @@ says whether the *move budget*, which limits how much the balancer moves in a pe
 urgent moves ("all") or not ("tuning").
 """
 
+import contextlib
 from unittest.mock import ANY, Mock
 
 import pytest
@@ -85,7 +86,9 @@ async def test_a_leader_puts_the_base_format_in_force(cluster: UpgradingCluster)
     await cluster.start_node("n2", FORMATS)
     await cluster.wait_until_ready_at_the_old_format()
     await cluster.transfer_leadership_to("n2")
-    await until(lambda: cluster.state.format == BASE_FORMAT)
+    with contextlib.suppress(TimeoutError):
+        await until(lambda: cluster.state.format == BASE_FORMAT)
+    assert cluster.state.format == BASE_FORMAT
 
 
 async def test_a_member_below_the_base_format_gets_no_link_and_is_named_until_its_upgrade(

@@ -9,6 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from shard_coordinator import Switchboard
+from shard_coordinator.errors import LeaseLost
 from shard_coordinator.executor.session import memory_monitor
 from tests.api.scraping import Metrics
 from tests.client.executor.session.memory_fleet import BASE, MIB, memory_fleet
@@ -165,8 +166,11 @@ def web_worker(monkeypatch):
                 @contextlib.asynccontextmanager
                 async def serving(key):
                     await router.lookup(key, timeout_s=2)
-                    async with board.serving(key, timeout_s=2) as shard:
-                        yield shard
+                    try:
+                        async with board.serving(key, timeout_s=2) as shard:
+                            yield shard
+                    except LeaseLost as error:
+                        raise AssertionError(f"{key} ended during a request") from error
 
                 yield fleet, serving
 
