@@ -5,6 +5,7 @@ to `/k/KEY/STATUS` with that status.
 """
 
 import asyncio
+import contextlib
 
 import pytest
 from starlette.applications import Starlette
@@ -43,12 +44,20 @@ async def start(workers: WebWorkers, name, **options):
     await workers.serve(name, app)
 
 
+async def no_state(_shard):
+    yield
+
+
 async def exists(workers, key):
     try:
         await workers.operator.shard(NAMESPACE, key)
     except errors.NotFound:
         return False
     return True
+
+
+async def is_served(workers, key, via="a"):
+    return (await workers.get(f"/k/{key}/200", via=via)).status == 200
 
 
 async def until_ended(workers, key):
@@ -87,15 +96,69 @@ async def test_keys_that_were_never_found_stay_until_another_needs_a_place(worke
     await until(lambda: "0" in stopped, within_s=20)
 
 
-async def test_a_key_makes_room_for_a_request_to_another_worker(workers: WebWorkers):
-    async def is_served():
-        return (await workers.get("/k/real/200", via="b")).status == 200
+async def test_a_key_whose_request_gave_up_before_its_start_makes_room(workers: WebWorkers):
+    await start(workers, "a", state=no_state, max_shards=1, timeout_s=0.2)
+    await until(lambda: is_served(workers, "first"), within_s=30)
+    assert (await workers.get("/k/abandoned/404", via="a")).status == 503
+    await until(lambda: exists(workers, "abandoned"))
+    await workers.operator.retire_shard(NAMESPACE, "first")
+    await until(lambda: workers["a"].executor.owned("abandoned"))
+    await until(lambda: is_served(workers, "real"), within_s=30)
+    assert not await exists(workers, "abandoned")
 
+
+@pytest.mark.parametrize("kind", ["declared", "computing", "in a request", "moved"])
+async def test_a_key_without_a_response_keeps_its_place_if_it_may_work(workers: WebWorkers, kind):
+    is_over = asyncio.Event()
+
+    async def state(shard):
+        task = asyncio.create_task(is_over.wait()) if shard.key == "computing" else None
+        yield
+        if task is not None:
+            task.cancel()
+
+    await start(workers, "a", state=state, max_shards=2)
+    if kind == "declared":
+        await workers.operator.declare_shards(NAMESPACE, [kind])
+    elif kind == "moved":
+        await workers.get("/k/moved/200", via="a")
+        await workers.stop("a")
+        await start(workers, "a", state=state, max_shards=2)
+    else:
+        await workers["a"].router.lookup(kind)
+    await until(lambda: workers["a"].executor.owned(kind))
+    shard = workers["a"].executor.owned(kind)
+    with shard.in_use() if kind == "in a request" else contextlib.nullcontext():
+        await workers["a"].router.lookup("unasked")
+        await until(lambda: is_served(workers, "real"), within_s=60)
+    assert (await exists(workers, "unasked"), shard.may_act()) == (False, True)
+
+
+async def test_without_a_generator_a_key_that_has_moved_makes_room(workers: WebWorkers):
+    await start(workers, "a", max_shards=1)
+    await workers.get("/k/crawled/404", via="a")
+    await workers.stop("a")
+    await start(workers, "a", max_shards=1)
+    await until(lambda: workers["a"].executor.owned("crawled"))
+    await until(lambda: is_served(workers, "real"), within_s=60)
+    assert not await exists(workers, "crawled")
+
+
+@pytest.mark.usefixtures("no_room")
+async def test_a_key_without_a_request_ends_only_for_another(workers: WebWorkers):
+    await start(workers, "a")
+    await workers["a"].router.lookup("unasked")
+    await workers.get("/k/unknown/404", via="a")
+    await until_ended(workers, "unknown")
+    assert await exists(workers, "unasked")
+
+
+async def test_a_key_makes_room_for_a_request_to_another_worker(workers: WebWorkers):
     await workers.operator.change_policy(NAMESPACE, {"max_shards": 1})
     await start(workers, "a")
     assert (await workers.get("/k/unknown/404", via="a")).status == 404
     await start(workers, "b")
-    await until(is_served, within_s=30)
+    await until(lambda: is_served(workers, "real", via="b"), within_s=30)
 
 
 @pytest.mark.usefixtures("no_room")
@@ -145,9 +208,9 @@ async def test_only_a_key_that_was_never_found_ends(workers: WebWorkers, has_sta
 
 @pytest.mark.usefixtures("no_room")
 async def test_a_key_that_has_moved_may_have_worked_and_stays(workers: WebWorkers):
-    await start(workers, "a")
+    await start(workers, "a", state=no_state)
     await workers.get("/k/moved/200", via="a")
-    await start(workers, "b")
+    await start(workers, "b", state=no_state)
     await workers.stop("a")
     for key in ("moved", "unknown"):
         assert (await workers.get(f"/k/{key}/404", via="b")).status == 404

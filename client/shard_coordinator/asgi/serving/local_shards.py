@@ -75,7 +75,7 @@ class LocalShards:
         """Added to every response."""
         self.is_exiting: Callable[[], bool] = lambda: False
         """Whether the worker has begun to exit."""
-        self.unknown: Final = UnknownKeys()
+        self.unknown: Final = UnknownKeys(has_generator=state is not None)
         # A store ends its own shards, and hashed ones are limited in number.
         self._may_be_unknown: Final = self.stored is None and shard_count is None
         self.job_calls: Final = JobCalls()

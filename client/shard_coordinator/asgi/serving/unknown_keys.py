@@ -3,8 +3,11 @@
 Any request creates a shard. A key may end if each of its responses has said that it does not exist.
 Even such a key can have state that we cannot see, such as a rate limit or a result that is not
 ready. So it stays until nobody asks for it and another needs its place. Other client errors do not
-count, because a key with only 401s may be counting failed logins. The leader ends a key only in its
-first assignment, because one that has moved here may have worked before.
+count, because a key with only 401s may be counting failed logins. A key without any response also
+makes room: its request may have given up while it waited for a place.
+
+A key that has moved here may have worked before, and its generator may have started work that we
+cannot see. So with a generator, the leader ends a key only in its first assignment.
 
 A key whose generator raises has no owner, so the leader ends it, once no worker looks it up.
 """
@@ -12,8 +15,8 @@ A key whose generator raises has no owner, so the leader ends it, once no worker
 import asyncio
 import contextlib
 import math
-from collections.abc import Callable
-from itertools import islice
+from collections.abc import Callable, Iterable
+from itertools import filterfalse, islice
 from typing import Any, Final
 
 from shard_coordinator import errors
@@ -37,7 +40,8 @@ _PARKED_MAX: Final = 10_000
 class UnknownKeys:
     """The keys that may end, as far as one worker knows them."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, has_generator: bool) -> None:
+        self._has_generator: Final = has_generator
         self._scopes: Final[dict[Shard, Scope[Any]]] = {}  # of the shards that may still be unknown
         self._not_found: Final[dict[Shard, None]] = {}  # those with a request, the oldest first
         self._parked: Final[dict[str, None]] = {}
@@ -77,18 +81,19 @@ class UnknownKeys:
         """End the least recently used keys that were never found. Runs until cancelled."""
         while True:
             await asyncio.sleep(_REVIEW_S)
-            total = len(self._not_found)
-            needed = math.ceil(total * _ENDED_RATIO) if needs_room() else 0
-            idle = (shard for shard in self._not_found if shard.activity.idle_s)
-            oldest = [*islice(idle, max(needed, total - NOT_FOUND_MAX))]
+            total, ratio = len(self._not_found), _ENDED_RATIO if needs_room() else 0.0
+            oldest = _first_idle(self._not_found, max(total * ratio, total - NOT_FOUND_MAX))
+            unasked = filterfalse(self._not_found.__contains__, self._scopes)
+            oldest += _first_idle(unasked, (len(self._scopes) - total) * ratio)
             while shards := self._unused(oldest):
-                for shard in await retirements.end_if_new(shards, NOT_FOUND_S):
+                only_new = self._has_generator
+                for shard in await retirements.end_unused(shards, NOT_FOUND_S, only_new=only_new):
                     self.forget(shard)
                 await asyncio.sleep(_BATCH_S)
 
     def _unused(self, shards: list[Shard]) -> list[Shard]:
         unused: list[Shard] = []
-        for shard in filter(self._not_found.__contains__, shards):
+        for shard in filter(self._scopes.__contains__, shards):
             if shard.activity.is_kept() or self._scopes[shard].has_running_work:
                 self.forget(shard)
             elif shard.activity.idle_s >= NOT_FOUND_S and not shard.activity.is_closed:
@@ -107,3 +112,7 @@ class UnknownKeys:
             if keys := [*filter(router.is_parked, keys)]:  # a lookup would create a deleted one
                 with contextlib.suppress(errors.ShardCoordinatorError):
                     await look_up_together(router, keys)
+
+
+def _first_idle(shards: Iterable[Shard], count: float) -> list[Shard]:
+    return [*islice((shard for shard in shards if shard.activity.idle_s), math.ceil(count))]

@@ -101,12 +101,17 @@ class RetirementReporter:
         self._refused.update(kept or ())
         return kept is not None and len(kept) < len(batch)
 
-    async def end_if_new(self, shards: Iterable[Shard], idle_s: float) -> list[Shard]:
-        """End the next of these idle shards in their first assignment. Return those that stay."""
+    async def end_unused(
+        self, shards: Iterable[Shard], idle_s: float, *, only_new: bool
+    ) -> list[Shard]:
+        """End the next of these idle shards, or only those in their first assignment.
+
+        Return those that stay.
+        """
         if not self._accepts_unused():
             return []
         batch = dict.fromkeys(self._next_batch(shards), idle_s)
-        return await self._end_idle(batch, only_new=True) or []
+        return await self._end_idle(batch, only_new=only_new) or []
 
     def _sweep_at(self, ttl_s: float) -> float:
         if self._keep is not None:
