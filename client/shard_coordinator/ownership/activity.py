@@ -216,7 +216,6 @@ class Activity:
         "is_wanted",
         "last_worker",
         "on_begin",
-        "save_delayed_until",
         "scope",
         "waits_for_job",
         "was_requested",
@@ -257,9 +256,7 @@ class Activity:
         self.on_begin: Callable[[], object] = lambda: None
         """Called in the thread of each request, once `requests` includes it."""
         self.waits_for_job = False
-        """Whether its stop has saved, and waits for a job's thread that may go on for any time."""
-        self.save_delayed_until = -math.inf
-        """Until when a job's thread kept the stop code from running. Infinite while it does."""
+        """Whether its stop waits for a job's thread, which may go on for any time."""
         self.was_unlisted = False
         """Whether a list of keys finished the shard. If that is refused, its task must go on."""
         self.was_requested = False

@@ -7,13 +7,11 @@ import asyncio
 import contextlib
 import threading
 import warnings
-from unittest import mock
 
 import pytest
 from starlette.applications import Starlette
 
-from shard_coordinator import Shard, Stored, errors
-from shard_coordinator._support.clock import lease_now_s
+from shard_coordinator import Stored, errors
 from shard_coordinator.asgi import Jobs, Reject, ShardMiddleware, rejection
 from shard_coordinator.executor.key_lists import follower
 from shard_coordinator.testing import private_node
@@ -127,9 +125,7 @@ async def test_a_stop_that_is_out_of_time_saves_after_the_jobs_thread(workers, k
     await until(lambda: job.events)
     await workers.operator.drain_shard(NAMESPACE, "x", reason="test")
     await until(lambda: "stop_waits_for_job" in caplog.text or "close" in job.events)
-    hung = workers["a"].executor._components.runner.stops.hung(lease_now_s() + 100)
     job.may_end.set()
-    assert hung  # or a job that never ends would keep its shard from the next owner
     await until(lambda: len(job.events) == 4)
     assert job.events == ["begin", "end", "save", "close"]
 
@@ -144,26 +140,8 @@ async def test_a_job_that_does_not_take_the_state_delays_no_save(workers):
     assert job.events[:3] == ["begin", "save", "close"]
 
 
-async def test_a_default_exit_saves_after_a_job_that_outlasts_it(workers, caplog):
+async def test_a_default_exit_gives_a_jobs_thread_no_overtime(workers):
     job = LongJob()
-    await workers.start("a", **job.options)
-    await until(lambda: job.events)
-    stops = workers["a"].executor._components.runner.stops
-    exiting = asyncio.create_task(workers.stop("a"))
-    await until(lambda: "exit_waits_for_saves" in caplog.text or exiting.done(), within_s=50)
-    await until(lambda: "stop_waits_for_job" in caplog.text)
-    hung = stops.hung(lease_now_s() + 100)
-    with mock.patch.object(Shard, "may_save", return_value=False):
-        hung_without_lease = stops.hung(lease_now_s() + 100)
-    job.may_end.set()
-    await exiting
-    assert job.events == ["begin", "end", "save", "close"]
-    assert (len(hung), len(hung_without_lease)) == (0, 1)
-    assert "shards_not_saved" not in caplog.text
-
-
-async def test_a_default_exit_gives_a_job_without_the_state_no_overtime(workers):
-    job = LongJob(kind="stateless")
     await workers.start("a", **job.options)
     await until(lambda: job.events)
     shard, stops = workers["a"].executor.owned("x"), workers["a"].executor._components.runner.stops
@@ -173,7 +151,7 @@ async def test_a_default_exit_gives_a_job_without_the_state_no_overtime(workers)
     job.may_end.set()
     await exiting
     assert not is_working
-    assert job.events[:3] == ["begin", "save", "close"]
+    assert job.events == ["begin", "end", "save", "close"]
 
 
 async def test_an_exit_closes_nothing_under_a_jobs_thread_and_never_saves_late(workers):

@@ -10,7 +10,6 @@ newer data. The generator then gets an exception at its `yield`, and the stop is
 import asyncio
 import contextlib
 import logging
-import math
 from collections.abc import AsyncIterator, Callable
 from typing import Any, Final
 
@@ -59,19 +58,13 @@ class JobCalls:
 
         return open_for_jobs
 
-    async def wait(self, shard: Shard) -> None:
-        """Wait until no job runs for the shard, whose state was closed."""
+    async def wait(self, shard: Shard, *, with_state: bool = False) -> None:
+        """Wait until no job runs for the shard, or none that takes its state."""
         shard.activity.waits_for_job = True
         try:
-            await shard.activity.wait_until(lambda: not self._has_job(shard, with_state=False))
+            await shard.activity.wait_until(lambda: not self._has_job(shard, with_state=with_state))
         finally:
             shard.activity.waits_for_job = False
-
-    async def _wait_for_state(self, shard: Shard) -> None:
-        activity = shard.activity
-        activity.save_delayed_until = math.inf
-        await activity.wait_until(lambda: not self._has_job(shard, with_state=True))
-        activity.save_delayed_until = activity.clock()
 
     def _has_job(self, shard: Shard, *, with_state: bool) -> bool:
         jobs = [use.job for use in shard.activity.requests() if isinstance(use, Attempt)]
@@ -85,7 +78,7 @@ class JobCalls:
             "let a long job return once `shard.is_wanted_elsewhere` is true",
         )
         try:
-            await self._wait_for_state(shard)
+            await self.wait(shard, with_state=True)
         except asyncio.CancelledError:  # the executor ends, but the process may go on
             task = asyncio.create_task(self._close_late(shard, stack.pop_all()))
             self._late_closes.add(task)
@@ -95,7 +88,7 @@ class JobCalls:
             raise _too_late(shard)
 
     async def _close_late(self, shard: Shard, stack: contextlib.AsyncExitStack) -> None:
-        await self._wait_for_state(shard)
+        await self.wait(shard, with_state=True)
         with contextlib.suppress(LeaseLost):
             async with stack:
                 raise _too_late(shard)

@@ -407,7 +407,7 @@ class ShardRunner:
         """Stop every shard, because the process exits at `deadline`."""
         for shard in self._shards.values():
             shard.limit_lease(deadline, "the time for the exit is over")
-        self._is_exiting = self.stops.is_exiting = True
+        self._is_exiting = True
         self.feed(Leaving(stops_all=True))
 
     def abandon_stops(self) -> list[Shard]:

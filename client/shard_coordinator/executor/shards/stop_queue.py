@@ -25,7 +25,6 @@ class StopQueue:
 
     def __init__(self, slots: int) -> None:
         self.release_timeout_s = RELEASE_TIMEOUT_S
-        self.is_exiting = False
         self._slots: Final = slots
         self._hurried_s = math.inf
         self._waiting: Final[dict[str, Shard]] = {}
@@ -63,17 +62,13 @@ class StopQueue:
         return [shard for shard in self._began_at if self._has_hung(shard, now)]
 
     def is_working(self, now: float) -> bool:
-        """Whether a stop is queued, or is in progress, has not hung and has yet to save."""
+        """Whether a stop is queued, or is in progress and neither has hung nor waits for a job."""
         return bool(self._waiting) or not all(
             self._has_hung(shard, now) or shard.activity.waits_for_job for shard in self._began_at
         )
 
     def _has_hung(self, shard: Shard, now: float) -> bool:
-        began_at = self._began_at[shard]
-        # Only an exit has a limit of its own. In a move, a job that hangs would keep the shard.
-        if self.is_exiting and shard.may_save():
-            began_at = max(began_at, shard.activity.save_delayed_until)
-        return now - began_at >= self.release_timeout_s and not shard.activity.saves
+        return now - self._began_at[shard] >= self.release_timeout_s and not shard.activity.saves
 
     def add(self, shard: Shard, now: float, *, is_requested: bool) -> None:
         """Queue a stop, or update a queued one. It gets no turn until `line_up`."""
