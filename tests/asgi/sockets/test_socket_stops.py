@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import functools
+import itertools
 import math
 import re
 import time
@@ -185,17 +186,20 @@ async def test_a_long_request_ends_the_hold():
         assert rooms.log == ["0", 1012, 1012, "saved"]
 
 
-async def test_a_room_moves_although_its_requests_wait_for_messages():
+@pytest.mark.parametrize(("answer_s", "every_s"), [(0, 0.7), (0.5, 0.2), (1.5, 0.7)])
+async def test_a_room_moves_although_its_requests_wait_for_messages(answer_s, every_s):
     async def ask_device():
+        device = next(devices)
         expected = len(device.received) + 1
-        device.send("0")
-        while len(device.received) < expected:  # noqa: ASYNC110 - virtual time
+        device.send(str(answer_s))
+        while len(device.received) < expected and not device.task.done():  # noqa: ASYNC110
             await asyncio.sleep(0.05)
 
     async with open_rooms() as rooms:
         rooms.talk(rooms.echo, "3")
-        device = rooms.connect(rooms.echo)
-        rooms.send_requests(0.7, ask_device)
+        devices = itertools.cycle([rooms.connect(rooms.echo) for _ in range(10)])
+        rooms.send_requests(every_s, ask_device)
+        await asyncio.sleep(5)
         assert await rooms.stop() < 30
         assert not rooms.shards.counts.errors
 
