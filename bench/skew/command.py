@@ -29,7 +29,7 @@ from bench.samples import Samples
 from bench.skew.caller import call_site
 from bench.skew.scenes import SCENES, Timing, draw_requests
 from bench.skew.score import Score, score
-from bench.skew.site import RELEASE, SYSTEMS, Site, running_site
+from bench.skew.site import SYSTEMS, Site, running_site
 from tests.rig.owner_proxy import HAPROXY
 from tests.rig.releases import ROOT, ReleaseUnavailableError, unpack_release
 from tests.rig.results import print_progress
@@ -181,7 +181,7 @@ def main(argv: Sequence[str]) -> int:
     with tempfile.TemporaryDirectory(prefix="shard-coordinator-source-") as folder:
         try:
             if "release" in args.systems:
-                unpack_release(Path(folder), RELEASE)
+                unpack_release(Path(folder))
         except ReleaseUnavailableError as error:
             parser.error(f"{error}; leave `release` out of --systems")
         player = Player(args.systems, timing, Path(folder))

@@ -12,10 +12,8 @@ from bench.skew.scenes import Scene
 from bench.sources import run_servers_of
 from tests.ports import free_ports
 from tests.rig.owner_proxy import HAPROXY
+from tests.rig.releases import LAST_RELEASE
 from tests.rig.web_servers import Servers, wait_for_port
-
-RELEASE: Final = "0.16.0"
-"""The last release in which keys did not take turns."""
 
 
 class System(NamedTuple):
@@ -35,7 +33,7 @@ class System(NamedTuple):
 SYSTEMS: Final = {
     "hashing": System("Hashing", "plain"),
     "bounded": System("Bounded loads", "plain", ("loop", "pool"), balance_factor=150),
-    "release": System(f"Ours, {RELEASE}", "sharded"),
+    "release": System(f"Ours, {LAST_RELEASE}", "sharded"),
     "default": System("Ours, by default", "sharded"),
     "limited": System("Ours, with `max_concurrent_requests`", "limited", ("pool",)),
 }
