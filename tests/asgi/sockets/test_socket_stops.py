@@ -189,6 +189,7 @@ async def test_a_long_request_ends_the_hold():
 @pytest.mark.parametrize(("answer_s", "every_s"), [(0, 0.7), (0.5, 0.2), (1.5, 0.7)])
 async def test_a_room_moves_although_its_requests_wait_for_messages(answer_s, every_s):
     async def ask_device():
+        """A request that waits until a socket has answered a message, or has closed."""
         device = next(devices)
         expected = len(device.received) + 1
         device.send(str(answer_s))
@@ -199,7 +200,7 @@ async def test_a_room_moves_although_its_requests_wait_for_messages(answer_s, ev
         rooms.talk(rooms.echo, "3")
         devices = itertools.cycle([rooms.connect(rooms.echo) for _ in range(10)])
         rooms.send_requests(every_s, ask_device)
-        await asyncio.sleep(5)
+        await asyncio.sleep(5)  # so that the stop begins in steady traffic
         assert await rooms.stop() < 30
         assert not rooms.shards.counts.errors
 
