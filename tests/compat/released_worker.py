@@ -14,12 +14,8 @@ import uvicorn
 from fastapi import Request, Response
 
 from shard_coordinator import asgi
+from shard_coordinator.asgi.link import unix
 from tests.asgi.service import build_app
-
-try:
-    from shard_coordinator.asgi.link import unix
-except ImportError:  # before 0.5.0
-    from shard_coordinator.asgi import peers as unix
 
 
 def state(shard):

@@ -16,6 +16,7 @@ from shard_coordinator.admin.transfer.shard_file import parse_shards
 from tests.client.cluster import InProcessCluster
 from tests.compat.compare import lost_or_changed_values
 from tests.compat.release import read_fixture_of_each_release, versions_and_keys
+from tests.compat.scope_key_script import forwarded_scope_keys
 from tests.compat.socket_link_script import exchange_messages, link_names
 
 TRANSFERS = read_fixture_of_each_release("transfer.msgpack.gz")
@@ -23,6 +24,7 @@ TRANSFERS = read_fixture_of_each_release("transfer.msgpack.gz")
 EXPORTS = {version: transfer["exports"] for version, transfer in TRANSFERS.items()}
 SOCKET_LINKS = read_fixture_of_each_release("socket_link.msgpack.gz")
 SOCKET_EXCHANGES = {version: link["exchanges"] for version, link in SOCKET_LINKS.items()}
+SCOPE_KEYS = read_fixture_of_each_release("scope_keys.json")
 
 
 def backup_contents(data):
@@ -69,6 +71,11 @@ def test_export_file_is_read_whole(version, name):
 async def test_workers_send_the_recorded_messages_over_a_socket(version, name):
     recorded = SOCKET_EXCHANGES[version][name]
     assert lost_or_changed_values(recorded, await exchange_messages(name)) == []
+
+
+@pytest.mark.parametrize("version", SCOPE_KEYS)
+async def test_forwarded_requests_have_the_recorded_scope_keys(version):
+    assert lost_or_changed_values(SCOPE_KEYS[version], await forwarded_scope_keys()) == []
 
 
 @pytest.mark.parametrize("version", SOCKET_LINKS)

@@ -86,9 +86,7 @@ def test_metric_names_types_and_labels_are_kept(recorded):
 
 
 def test_logger_names_are_kept(recorded, modules):
-    # The manual of 0.17.0 teaches to configure its logger `client.NAME` under the package's name.
-    taught = [name.replace("client.", "shard_coordinator.") for name in recorded["loggers"]]
-    assert breaking_changes(taught, describe.logger_names(modules)) == []
+    assert breaking_changes(recorded["loggers"], describe.logger_names(modules)) == []
 
 
 @pytest.fixture(scope="module")
@@ -101,7 +99,7 @@ def current_log_events(modules):
 
 def test_log_events_and_their_keys_are_still_in_the_source(recorded, current_log_events):
     missing = {entry.split()[0] for entry in set(recorded["log_events"]) - current_log_events}
-    assert missing == {"stop_did_not_wait_for_work"}  # every stop now waits
+    assert missing == set()
 
 
 def test_entry_points_and_their_released_targets_resolve(recorded):

@@ -22,6 +22,7 @@ RELEASE_COMMITS: Final = {
     "0.15.0": "6f7267b556f7644aadb70f009cc1af5e76c154d4",
     "0.16.0": "15f58d6560e6ca3409c5810b0f0ae979b4282982",
     "0.17.0": "1674361a63215749acdb8812b856f76176ace230",
+    "0.18.0": "174fd58586751f5fcf6aed35449db3506fa227f4",
 }
 LAST_RELEASE: Final = [*RELEASE_COMMITS][-1]
 """The only release that must work beside the current code. The data of all must open."""

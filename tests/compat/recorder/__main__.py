@@ -27,6 +27,7 @@ from tests.compat.recorder import (
     transfer,
 )
 from tests.compat.recorder.json_lines import format_json
+from tests.compat.scope_key_script import forwarded_scope_keys
 from tests.compat.socket_link_script import SOCKET_EXCHANGES, exchange_messages, link_names
 from tests.compat.task_lock_script import task_lock_files
 
@@ -56,6 +57,7 @@ if __name__ == "__main__":
     write("transfer.msgpack.gz", asyncio.run(transfer.record_transfer()))
     exchanges = {name: asyncio.run(exchange_messages(name)) for name in SOCKET_EXCHANGES}
     write("socket_link.msgpack.gz", {"names": link_names(), "exchanges": exchanges})
+    write("scope_keys.json", asyncio.run(forwarded_scope_keys()))
     write("sql.msgpack.gz", asyncio.run(sql.record_sql()))
     write("sticky.json", asyncio.run(sticky.record_sticky()))
     write("local.msgpack.gz", asyncio.run(local.record_local()))

@@ -8,7 +8,7 @@ from pathlib import Path
 from unittest import mock
 
 from shard_coordinator import Executor, Operator, Router
-from shard_coordinator._support.local import local_choice, local_folder, local_marks
+from shard_coordinator.network.local import local_choice, local_folder, local_marks
 from shard_coordinator.testing import private_node
 from tests.waiting import until
 

@@ -20,8 +20,8 @@ from coordinator.core.model.events import EventKind
 from coordinator.core.model.load_checkpoint import pack_chunk
 from coordinator.core.model.shard import SHARD_FIELDS
 from coordinator.store import codec
-from shard_coordinator.protocol import RoutedExecutor, RoutingAnswer
-from shard_coordinator.table_file import write_table
+from shard_coordinator.routing.table_file import write_table
+from shard_coordinator.wire.protocol import RoutedExecutor, RoutingAnswer
 from tests.store.encoding import decode_snapshot, encode_entry
 
 VARIANTS = len(EventKind)

@@ -9,8 +9,8 @@ import asyncio
 from pathlib import Path
 
 from shard_coordinator import Executor, Operator, Router, views
-from shard_coordinator.transfer.records import ShardRecord
-from shard_coordinator.transfer.shard_file import parse_shards, to_csv, to_json_lines
+from shard_coordinator.admin.transfer.records import ShardRecord
+from shard_coordinator.admin.transfer.shard_file import parse_shards, to_csv, to_json_lines
 from tests.client.cluster import NAMESPACE, InProcessCluster
 from tests.waiting import until
 
