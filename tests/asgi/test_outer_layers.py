@@ -148,6 +148,19 @@ async def test_a_lost_user_does_not_pass_for_anonymous(workers: WebWorkers, use,
     assert "put that middleware inside ShardMiddleware" in caplog.text
 
 
+@pytest.mark.parametrize("is_lazy", [False, True])
+@pytest.mark.parametrize("name", ["user", "auth", "session"])
+def test_a_default_hides_a_lost_identity_except_where_it_decides_access(name, is_lazy):
+    add_placeholders(scope := {"type": "websocket"}, {name: is_lazy})
+    for attribute in ("username", "id", "email", "issuer", "hash"):
+        assert getattr(scope[name], attribute, None) is None
+        with pytest.raises(RuntimeError, match=f"without its '{name}'"):
+            getattr(scope[name], attribute)
+    for attribute in ("is_anonymous", "isAdmin", "has_perm", "can_edit", "authenticated", "scopes"):
+        with pytest.raises(RuntimeError, match=f"without its '{name}'"):
+            getattr(scope[name], attribute, None)
+
+
 async def test_a_session_is_not_copied_because_its_changes_would_be_lost(workers):
     app = responding_with(lambda scope: scope.get("session", {}).pop("id", None))
     await serve_behind(workers, {"session": {"id": 1}}, lambda: app)
@@ -200,7 +213,7 @@ async def test_a_user_of_channels_fails_unless_inner_layers_find_it_again(
     workers: WebWorkers, channels_layers, is_repeated_inside
 ):
     def build(options):
-        app = responding_with(lambda scope: getattr(scope.get("user"), "username", None))
+        app = responding_with(lambda scope: scope["user"].username)
         inner = channels_layers(app) if is_repeated_inside else app
         return channels_layers(ShardMiddleware(inner, key="/k/{key}", **options))
 

@@ -32,6 +32,7 @@ from shard_coordinator.asgi.base.messages import (
     Scope,
     Send,
     is_long_poll,
+    is_write,
     prepend,
 )
 from shard_coordinator.asgi.base.responses import UNAVAILABLE, respond
@@ -45,7 +46,7 @@ from shard_coordinator.asgi.forwarding import (
 from shard_coordinator.asgi.keys import ClientLeftError
 from shard_coordinator.asgi.link.channels import Link
 from shard_coordinator.asgi.link.scope_identity import NOT_SENT
-from shard_coordinator.asgi.servers.body_limit import SENDER_LIMIT, limit_setter
+from shard_coordinator.asgi.servers.body_limit import SENDER_LIMIT, limit_setter, stated_length
 from shard_coordinator.asgi.sessions.ids import SessionId
 from shard_coordinator.asgi.sessions.placement import Destination, Forward
 from shard_coordinator.asgi.worker.worker import Worker
@@ -101,7 +102,7 @@ class Delivery:
                     return
             if isinstance(key, str) and worker.executor is not None:
                 shard = worker.executor.owned(key)
-                if shard is not None and await shards.admit(shard, scope, client.client_left):
+                if shard is not None and await shards.admit(shard, scope, client):
                     worker.counts.local += 1
                     await shards.serve(shard, self._app, scope, client.receive, send)
                     return
@@ -115,6 +116,8 @@ class Delivery:
         """Deliver a request that cannot run here at present."""
         receive = client.receive
         portable = self._scope_for_owner(scope, worker.lifespan)
+        if is_write(scope):
+            await client.keep_body()  # it may wait for its key here, or for a turn in the owner
         # A small body goes with the request, which saves a round trip between the workers.
         first = await client.receive_small_body() if has_small_body(scope) else None
         set_limit = limit_setter(scope, receive, send) if SENDER_LIMIT in portable else None
@@ -167,7 +170,7 @@ class Delivery:
         if isinstance(destination, Shard):
             await worker.shards.serve(destination, self._app, scope, receive, send)
         else:
-            await worker.shards.wait_for_turn(scope, client.client_left)
+            await worker.shards.wait_for_turn(scope, client)
             await worker.sessions.requests.serve(self._app, scope, receive, send)
 
     async def _report_failed_owner(
@@ -274,7 +277,7 @@ class Delivery:
 
         Raises `Unavailable` if the shard runs nowhere yet, so that `_retry` can try again.
         """
-        if client.has_left:
+        if client.has_left and not is_write(scope):
             raise ClientLeftError
         if worker.router.is_parked(key):
             worker.shards.unknown.record_parked(key)
@@ -299,7 +302,7 @@ class Delivery:
         )
         if shard is None:
             return Destination.FORWARDED
-        if not await worker.shards.admit(shard, scope, client.client_left):
+        if not await worker.shards.admit(shard, scope, client):
             raise errors.Unassigned("the shard stopped before the request could begin")
         return shard
 
@@ -334,9 +337,9 @@ def is_test_client(scope: Scope) -> bool:
 
 async def _prepare_for_slot(key: str | SessionId, scope: Scope, client: ClientWatch) -> None:
     """Let the request wait for a slot, which it should not hold while a small body arrives."""
-    if has_small_body(scope):
-        await client.read_body()
-    scope[SLOT_REQUEST] = SlotRequest(lease_now_s(), client.client_left)
+    if has_small_body(scope) and stated_length(scope):
+        await client.keep_body()
+    scope[SLOT_REQUEST] = SlotRequest(lease_now_s(), client)
     if isinstance(key, SessionId):
         scope[SESSION] = zlib.crc32(key.value)
 

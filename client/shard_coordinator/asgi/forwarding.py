@@ -331,6 +331,13 @@ class ForwardedRequest:
         if is_open and (self._came_with_body or stated_length(self.scope) == 0):
             self._request_messages()
 
+    @property
+    def read_bytes(self) -> None:
+        """None, because a body of unknown length stays with the forwarder."""
+
+    async def keep_body(self) -> None:
+        """Do nothing, because the forwarder has done that."""
+
     async def client_left(self) -> bool:
         """Wait until the client or its forwarder has left, before the application has begun."""
         if self._can_watch:

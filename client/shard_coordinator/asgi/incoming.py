@@ -67,14 +67,14 @@ async def serve_forwarded(worker: Owner, channel: Channel, payload: Any) -> None
             shard = None if worker.executor is None else worker.executor.owned(key)
             if shard is None:
                 shard = await _arrival(worker, key)
-            is_here = shard is not None and await shards.admit(shard, scope, request.client_left)
+            is_here = shard is not None and await shards.admit(shard, scope, request)
             if shard is not None and is_here and _is_wanted(scope):
                 outcome = _EXITED
                 channel.call_if_slow(request.watch_client)
                 await shards.serve(shard, worker.app, scope, request.receive, request.send)
                 outcome = _DONE
         elif control in (Control.NEW_SESSION, Control.EXISTING_SESSION):
-            await shards.wait_for_turn(scope, request.client_left)
+            await shards.wait_for_turn(scope, request)
             if _is_wanted(scope) and worker.sessions.admit(control):
                 outcome = _EXITED
                 channel.call_if_slow(request.watch_client)
@@ -103,7 +103,7 @@ def _prepare(request: ForwardedRequest, channel: Channel, *, has_slots: bool) ->
     if is_long_poll(scope):
         scope[CHANNEL] = channel
     elif has_slots and needs_slot(scope):
-        scope[SLOT_REQUEST] = SlotRequest(lease_now_s() - waited_s, request.client_left)
+        scope[SLOT_REQUEST] = SlotRequest(lease_now_s() - waited_s, request)
 
 
 def _is_wanted(scope: Scope) -> bool:

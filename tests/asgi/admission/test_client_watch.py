@@ -109,6 +109,27 @@ async def test_a_small_body_is_forwarded_in_one_message():
     assert [await watch.receive_small_body(), await watch.receive()] == [part(b"ab"), DISCONNECT]
 
 
+@pytest.mark.parametrize("is_forwarded", [False, True])
+async def test_a_body_that_an_outer_middleware_repeats_arrives_once(is_forwarded):
+    watch = ClientWatch(POST, server_with(part(b"ab"), part(b"ab"), DISCONNECT)[0])
+    received = [await watch.receive_small_body()] if is_forwarded else []
+    assert not await watch.client_left()
+    received += [await watch.receive() for _ in range(2 - len(received))]
+    assert received == [part(b"ab"), DISCONNECT]
+
+
+@pytest.mark.parametrize("header", [(b"content-length", b"2"), (b"transfer-encoding", b"chunked")])
+async def test_a_kept_body_is_read_to_its_end_and_no_further(header):
+    receive, unread = server_with(part(b"a", more=True), part(b"b"), DISCONNECT)
+    watch = ClientWatch({**POST, "headers": [header]}, receive)
+    for _ in range(2):
+        await watch.keep_body()
+        await asyncio.sleep(0)
+    assert unread == [DISCONNECT]
+    assert await watch.client_left()
+    assert await watch.receive() == part(b"ab")
+
+
 async def test_the_application_gets_the_error_of_an_outer_middleware():
     watch = ClientWatch(POST, server_with(part(b"a", more=True), ValueError("too large"))[0])
     assert not await watch.client_left()

@@ -2,12 +2,14 @@
 
 import asyncio
 import contextlib
+from unittest.mock import Mock
 
 import pytest
 
 from shard_coordinator import errors
 from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator.asgi.admission import slots as slots_module
+from shard_coordinator.asgi.admission.client_watch import Client
 from shard_coordinator.asgi.admission.slot_requests import SLOT_REQUEST, SlotRequest
 from shard_coordinator.asgi.admission.slots import Slots
 from shard_coordinator.executor.loads.request_slots import RequestSlots
@@ -28,7 +30,7 @@ class Pool:
         rooms.executor._components.connect_request_slots(reports, self.slots.move_wait_s)
         self.running = self.most_running = 0
 
-    def send(self, key, seconds, *, background_s=0, client_left=None, error=None):
+    def send(self, key, seconds, *, background_s=0, client=None, error=None):
         statuses = []
 
         async def record(message):
@@ -51,7 +53,7 @@ class Pool:
 
         async def request():
             scope = {"type": "http", "method": "POST", "path": f"/{key}", "headers": []}
-            scope[SLOT_REQUEST] = SlotRequest(lease_now_s(), client_left)
+            scope[SLOT_REQUEST] = SlotRequest(lease_now_s(), client)
             shard = self.rooms.executor.owned(key)
             if shard is None or not await self.shards.admit(shard, scope):
                 return REROUTED
@@ -223,7 +225,8 @@ async def test_a_full_queue_refuses_the_requests_of_the_hot_key(monkeypatch):
 async def test_a_request_whose_client_has_left_never_runs(leaves_after_s):
     async with open_pool(1) as pool:
         has_left, first = asyncio.Event(), pool.send("0", 60)
-        abandoned, last = pool.send("0", 1, client_left=has_left.wait), pool.send("0", 1)
+        client = Mock(Client, client_left=has_left.wait)
+        abandoned, last = pool.send("0", 1, client=client), pool.send("0", 1)
         await asyncio.sleep(1)
         if leaves_after_s == 3:
             first.cancel()

@@ -8,6 +8,8 @@ import contextlib
 import hashlib
 
 import pytest
+from starlette.requests import Request
+from yarl import URL
 
 from shard_coordinator.asgi import Sticky
 from shard_coordinator.asgi.admission import turn_queue
@@ -56,26 +58,113 @@ async def in_chunks(body):
         yield body[offset : offset + 10_000]
 
 
+async def abandon(workers, requests, via):
+    """Disconnect the clients, and wait until the server has noticed."""
+    connections = workers._servers[via].server.server_state.connections
+    count = len(connections) - len(requests)
+    for request in requests:
+        request.cancel()
+    await until(lambda: len(connections) <= count)
+
+
+async def abandon_post(workers, body, via):
+    """Send a POST that waits for a turn in "a", and leave. Return the digest of its body."""
+    framing, content = {
+        "no length": (b"\r\n", b""),
+        "empty": (b"Content-Length: 0\r\n\r\n", b""),
+        "chunked": (b"Transfer-Encoding: chunked\r\n\r\n4\r\npaid\r\n0\r\n\r\n", b"paid"),
+    }.get(body, (b"Content-Length: 4\r\n\r\npaid", b"paid"))
+    url = URL(workers.url("/", via=via))
+    reader, writer = await asyncio.open_connection(url.host, url.port)
+    writer.write(b"POST /k/x/digest HTTP/1.1\r\nHost: a\r\n" + framing)
+    writer.write_eof()
+    assert await reader.read() == b""  # the server has seen the disconnect
+    writer.close()
+    await until(lambda: workers["a"].shards.turn_queue._late_count)
+    return content
+
+
+@pytest.fixture
+def bodies_read(monkeypatch):
+    read, body = [], Request.body
+
+    async def record(request):
+        read.append(await body(request))
+        return read[-1]
+
+    monkeypatch.setattr(Request, "body", record)
+    return read
+
+
 @each_entry
-@pytest.mark.parametrize("body", ["none", "small", "chunked", "with slots"])
-async def test_a_request_whose_client_has_left_never_runs(workers: WebWorkers, via, body):
-    await start_both(workers, max_concurrent_requests=10 if body == "with slots" else None)
+@pytest.mark.parametrize("slots", [None, 10])
+async def test_a_read_whose_client_has_left_never_runs(workers: WebWorkers, via, slots):
+    await start_both(workers, max_concurrent_requests=slots)
     with no_turns(workers["a"]) as queue:
-        data = in_chunks(BODIES["small"]) if body == "chunked" else BODIES.get(body, b"")
-        get = asyncio.create_task(workers.get("/k/x/bytes?count=1", via=via))
-        requests = [get, post(workers, data, via)]
-        await until(lambda: queue._late_count == 2)
-        for request in requests:
-            request.cancel()
-        await asyncio.wait({asyncio.create_task(until(lambda: not queue._late_count))})
-        assert not queue._late_count
+        request = asyncio.create_task(workers.get("/k/x/bytes?count=1", via=via))
+        await until(lambda: queue._late_count)
+        request.cancel()
+        await until(lambda: not queue._late_count)
     assert await workers.who_serves("/k/x", via=via) == "a"
-    assert not {"digest called", "bytes called"} & set(workers.events)
+    assert "bytes called" not in workers.events
     assert not workers["a"].counts.errors
     assert not queue._late_bytes
 
 
-async def test_a_watched_request_whose_client_leaves_during_a_move_never_runs(workers: WebWorkers):
+@each_entry
+@pytest.mark.parametrize(
+    "body", ["no length", "empty", "small", "chunked", "with slots", "key moves"]
+)
+async def test_a_write_whose_client_has_left_runs_with_its_body(
+    workers: WebWorkers, bodies_read, via, body
+):
+    await start_both(workers, max_concurrent_requests=10 if body == "with slots" else None)
+    with no_turns(workers["a"]):
+        content = await abandon_post(workers, body, via)
+        if body == "key moves":
+            await workers.begin_handoff("x", to="b")
+            await until(lambda: workers["b"].executor.owned("x"))
+    await until(lambda: bodies_read)
+    assert bodies_read == [content]
+    assert not workers["a"].counts.errors
+
+
+@each_entry
+@pytest.mark.parametrize("is_chunked", [False, True])
+async def test_abandoned_writes_are_dropped_only_while_the_queue_is_crowded(
+    workers: WebWorkers, monkeypatch, caplog, via, is_chunked
+):
+    monkeypatch.setattr(turn_queue, "_CROWDED_BYTES", 150_000)
+    await start_both(workers)
+    posts, body = [], BODIES["small"]
+    with no_turns(workers["a"]) as queue:
+        for _ in range(5):
+            posts.append(post(workers, in_chunks(body) if is_chunked else body, via))
+            await until(lambda: queue._late_bytes + queue._unseen_bytes > len(posts) * len(body))
+        await abandon(workers, posts, via)
+        await until(lambda: queue._late_count == 2)
+    await until(lambda: workers.events.count("digest called") == 2)
+    assert workers["a"].counts.errors == {"overloaded": 3}
+    assert caplog.text.count("abandoned_write_dropped") == 1
+    assert not queue._late_bytes + queue._unseen_bytes
+
+
+async def test_a_write_runs_if_its_client_leaves_after_the_crowding(
+    workers: WebWorkers, monkeypatch
+):
+    monkeypatch.setattr(turn_queue, "_CROWDED_BYTES", 0)
+    await start_both(workers)
+    with no_turns(workers["a"]) as queue:
+        request = post(workers, b"paid", "a")
+        await until(lambda: queue._late_count)
+        monkeypatch.setattr(turn_queue, "_CROWDED_BYTES", 1_000_000)
+        await abandon(workers, [request], "a")
+        await workers.begin_handoff("x", to="b")
+        await until(lambda: workers["b"].executor.owned("x"))
+    await workers.wait_for_event("digest called")
+
+
+async def test_a_watched_read_whose_client_leaves_during_a_move_never_runs(workers: WebWorkers):
     may_stop = asyncio.Event()
 
     async def state(_shard):
@@ -85,7 +174,7 @@ async def test_a_watched_request_whose_client_leaves_during_a_move_never_runs(wo
 
     await start_both(workers, state=state)
     with no_turns(workers["a"]) as queue:
-        request = post(workers, BODIES["small"], "a")
+        request = asyncio.create_task(workers.get("/k/x/bytes?count=1", via="a"))
         await until(lambda: queue._late_count)
         await workers.begin_handoff("x", to="b")
         await workers.wait_for_event("stopping")
@@ -97,7 +186,7 @@ async def test_a_watched_request_whose_client_leaves_during_a_move_never_runs(wo
     finally:
         may_stop.set()
     assert await workers.who_serves("/k/x", via="a") == "b"
-    assert "digest called" not in workers.events
+    assert "bytes called" not in workers.events
     assert not workers["a"].counts.errors
 
 

@@ -1,13 +1,15 @@
-"""Learns whether a waiting request's client has left, without taking a message from anyone.
+"""Keeps a waiting request's body, and learns whether its client has left.
 
-ASGI reports a disconnect only after the request's body, so a small body is read in advance and kept
-for the application. A large one stays unread. The server's `receive` is never cancelled before the
-request has ended, because gunicorn takes that for a disconnect.
+uvicorn discards an unread body at a disconnect, and ASGI reports a disconnect only after the body.
+So a small body is read in advance and kept for the application. A large one stays unread. Only
+`start` reads past the body's end, where an outer middleware that has read the body may repeat it or
+report a disconnect. The server's `receive` is never cancelled before the request has ended, because
+gunicorn takes that for a disconnect.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable
-from typing import Final
+from collections.abc import Awaitable
+from typing import Final, Protocol
 
 from shard_coordinator._support.outcomes import outcome_of
 from shard_coordinator.asgi.base.messages import Message, Receive, Scope
@@ -15,19 +17,27 @@ from shard_coordinator.asgi.servers.body_limit import may_exceed_limit, stated_l
 
 SMALL_BODY_BYTES: Final = 64 * 1024
 ON_BODY_READ: Final = "shard_coordinator.on_body_read"
-"""In the scope, a function that gets the number of bytes read so far."""
+"""In the scope, a function to call when `Client.read_bytes` has grown."""
 
-ClientLeft = Callable[[], Awaitable[bool]]
-"""Waits for a disconnect, and returns False if it cannot tell. It may be cancelled."""
+
+class Client(Protocol):
+    """The sender of a request that has not begun."""
+
+    @property
+    def read_bytes(self) -> int | None:
+        """How much of the body was read in advance. None if another worker does that."""
+
+    async def keep_body(self) -> None:
+        """Let a small body outlast a disconnect. This waits only for one of a stated length."""
+
+    async def client_left(self) -> bool:
+        """Wait for a disconnect, or return False if it cannot be seen. This may be cancelled."""
 
 
 def has_small_body(scope: Scope) -> bool:
-    """Whether the request is known to have a body that can be read in advance."""
-    if scope.get("method", "GET") == "GET" or may_exceed_limit(scope):
-        return False
-    headers = dict(scope["headers"])
-    length = headers.get(b"content-length", b"")
-    return b"expect" not in headers and length.isdigit() and float(length) <= SMALL_BODY_BYTES
+    """Whether the request is known to have a body that can be read in advance, or an empty one."""
+    is_get = scope.get("method", "GET") == "GET"
+    return not is_get and stated_length(scope) is not None and _may_read_ahead(scope)
 
 
 def _may_read_ahead(scope: Scope) -> bool:
@@ -40,8 +50,9 @@ class ClientWatch:
     """Stands between the server's `receive` and its callers. Call `close` after the request."""
 
     _body: bytearray | None = None  # read, and not yet received
-    _read_bytes = 0
+    read_bytes = 0
     _has_more = True
+    _awaits_disconnect = False
     _end: Message | Exception | None = None  # a disconnect, or the error of an outer middleware
     _reader: asyncio.Task[None] | None = None
     _changed: asyncio.Event  # with `_reader`
@@ -55,54 +66,64 @@ class ClientWatch:
         """Whether the disconnect has been read."""
         return self._end is not None and not isinstance(self._end, Exception)
 
-    async def read_body(self) -> None:
-        """Read the body, or its beginning if it turns out large."""
-        while self._has_more and self._can_read:
-            await self._read()
+    async def keep_body(self) -> None:
+        """See `Client`."""
+        if self._reader is not None or not self._has_more:
+            return
+        if has_small_body(self._scope):
+            await self._read_body()  # a task could begin after the disconnect
+        else:
+            self._start_reader()
 
     async def receive_small_body(self) -> Message:
         """Like `receive`, but join the parts. Hypercorn and Granian send the end separately."""
-        first = await self.receive()
-        if not first.get("more_body") or self._reader is not None:
-            return first
-        self._body = bytearray(first.get("body", b""))
-        await self.read_body()
+        await self.keep_body()
         return await self.receive()
 
     def start(self) -> None:
         """Read in the background until the disconnect, if the body allows that."""
-        if self._reader is None and _may_read_ahead(self._scope):
-            self._changed = changed = asyncio.Event()
-            self._reader = asyncio.create_task(self._read_to_end())
-            self._reader.add_done_callback(lambda _: changed.set())
+        if not self._awaits_disconnect:
+            self._awaits_disconnect = True
+            self._start_reader()
 
     async def client_left(self) -> bool:
-        """See `ClientLeft`."""
+        """See `Client`."""
         self.start()
         if self._reader is not None:
             await asyncio.wait({self._reader})
         return self.has_left
 
+    def _start_reader(self) -> None:
+        if (self._reader is None or self._reader.done()) and _may_read_ahead(self._scope):
+            self._changed = changed = asyncio.Event()
+            self._reader = asyncio.create_task(self._read_ahead())
+            self._reader.add_done_callback(lambda _: changed.set())
+
     @property
     def _can_read(self) -> bool:
-        return self._end is None and self._read_bytes <= SMALL_BODY_BYTES
+        return self._end is None and self.read_bytes <= SMALL_BODY_BYTES
 
-    async def _read_to_end(self) -> None:
-        await self.read_body()
-        if self._can_read:
+    async def _read_body(self) -> None:
+        """Read the body, or its beginning if it turns out large."""
+        while self._has_more and self._can_read:
+            await self._read()
+
+    async def _read_ahead(self) -> None:
+        await self._read_body()
+        if self._awaits_disconnect and self._can_read:
             await self._read()
 
     async def _read(self) -> None:
         message = await outcome_of(self._receive)
         if isinstance(message, Exception) or message["type"] != "http.request":
             self._end = message
-        else:
+        elif self._has_more:  # otherwise an outer middleware has repeated the body
             self._body = self._body or bytearray()
             self._body += (part := message.get("body", b""))
-            self._read_bytes += len(part)
+            self.read_bytes += len(part)
             self._has_more = message.get("more_body", False)
             if on_body_read := self._scope.get(ON_BODY_READ):
-                on_body_read(self._read_bytes)
+                on_body_read()
         if self._reader is not None:
             self._changed.set()
 

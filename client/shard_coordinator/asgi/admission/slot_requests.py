@@ -3,7 +3,7 @@
 import enum
 from typing import Final
 
-from shard_coordinator.asgi.admission.client_watch import ClientLeft
+from shard_coordinator.asgi.admission.client_watch import Client
 from shard_coordinator.asgi.base.messages import Scope, is_long_poll
 
 SLOT_REQUEST: Final = "shard_coordinator.slot_request"
@@ -27,11 +27,11 @@ class Outcome(enum.Enum):
 class SlotRequest:
     """One request's need for a slot."""
 
-    __slots__ = ("arrived_at", "client_left", "outcome")
+    __slots__ = ("arrived_at", "client", "outcome")
 
-    def __init__(self, arrived_at: float, client_left: ClientLeft | None) -> None:
+    def __init__(self, arrived_at: float, client: Client | None) -> None:
         self.arrived_at: Final = arrived_at
-        self.client_left: Final = client_left
+        self.client: Final = client
         self.outcome = Outcome.MOVED
 
 

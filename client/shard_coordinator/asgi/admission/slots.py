@@ -147,10 +147,10 @@ class Slots:
         if self.waiting > WAITING_MAX:  # a hot key must not make the other keys' requests fail
             longest = max(self._queues.values(), key=lambda one: len(one.waiting))
             self._stop_waiting(longest, next(reversed(longest.waiting)), Outcome.OVERLOADED)
-        client_left = request.client_left
+        client = request.client
         with contextlib.ExitStack() as stack:
             if not result.done():
-                client_left = None  # this watch also covers the wait for a turn
+                client = None  # this watch also covers the wait for a turn
                 left_s = request.arrived_at + self._timeout_s - lease_now_s()
                 timeout = loop.call_later(left_s, self._time_out, queue, request)
                 watch = asyncio.create_task(self._watch_client(queue, request))
@@ -162,7 +162,7 @@ class Slots:
                 return outcome
             if not (
                 self._turn_queue.turns.try_request(queue.shard)
-                or await self._turn_queue.wait(queue.shard, scope, client_left)
+                or await self._turn_queue.wait(queue.shard, scope, client)
             ):
                 return Outcome.GOT_NO_TURN
         if request.outcome is Outcome.CLIENT_LEFT:
@@ -173,7 +173,7 @@ class Slots:
         self._stop_waiting(queue, request, Outcome.OVERLOADED)
 
     async def _watch_client(self, queue: _Queue, request: SlotRequest) -> None:
-        if request.client_left is not None and await request.client_left():
+        if request.client is not None and await request.client.client_left():
             request.outcome = Outcome.CLIENT_LEFT  # it may have got its slot in the same iteration
             self._stop_waiting(queue, request, Outcome.CLIENT_LEFT)
 

@@ -1,4 +1,4 @@
-"""Bounds the requests that wait for a turn, and drops those whose clients have left.
+"""Bounds the requests that wait for a turn, and drops the reads whose clients have left.
 
 The gaps between slices accept every new request, so a backlog moves from the kernel's bounded queue
 into the worker's memory. The bounds are generous, and there is no timeout, because any other server
@@ -6,6 +6,10 @@ would serve a long burst too.
 
 Most waits are short, and watching a client costs about as much as a light request. So a request is
 counted and watched only once it is *late*.
+
+A write runs although its client has left, as it does in any other server: the sender of a webhook
+or a beacon does not wait, and does not retry. But under lasting overload such writes would fill the
+memory, so they are dropped while the queue is *crowded*.
 """
 
 import asyncio
@@ -17,10 +21,10 @@ from typing import Final
 
 from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator._support.log_throttle import LogThrottle
-from shard_coordinator.asgi.admission.client_watch import ON_BODY_READ, SMALL_BODY_BYTES, ClientLeft
+from shard_coordinator.asgi.admission.client_watch import ON_BODY_READ, SMALL_BODY_BYTES, Client
 from shard_coordinator.asgi.admission.turns import Turns, Waiter
 from shard_coordinator.asgi.base.counts import RequestCounts
-from shard_coordinator.asgi.base.messages import App, Scope, Send
+from shard_coordinator.asgi.base.messages import App, Scope, Send, is_write
 from shard_coordinator.asgi.base.responses import UNAVAILABLE, respond
 from shard_coordinator.asgi.servers.body_limit import stated_length
 from shard_coordinator.ownership.shard import Shard
@@ -32,6 +36,7 @@ REFUSED: Final = "shard_coordinator.refused"
 
 REQUESTS_MAX: Final = 20_000
 BYTES_MAX: Final = 256 * 1024 * 1024
+_CROWDED_BYTES: Final = 16 * 1024 * 1024
 _BUFFERED_BYTES: Final = 256 * 1024  # about as much of a large body as servers read unasked
 _LATE_S: Final = 0.5
 _CHECK_S: Final = 0.1
@@ -40,20 +45,21 @@ _LOG_INTERVAL_S: Final = 10.0
 
 class _Request(Waiter):
     size = 0  # while it is late
+    unseen_bytes = 0  # likewise: the most that its forwarder keeps of a body without a length
     watch: asyncio.Task[None] | None = None
 
     def __init__(
         self,
         shard: Shard | None,
         scope: Scope,
-        client_left: ClientLeft | None,
+        client: Client | None,
         *,
         follows_key: bool,
     ) -> None:
         self.follows_key = follows_key
         self.shard: Final = shard
         self.scope: Final = scope
-        self.client_left: Final = client_left
+        self.client: Final = client
 
 
 class TurnQueue:
@@ -64,7 +70,7 @@ class TurnQueue:
         self._counts: Final = counts
         self._new: Final[dict[_Request, float]] = {}  # with the time at which each one is late
         self._late: Final[dict[Shard | None, OrderedDict[_Request, None]]] = {}
-        self._late_count = self._late_bytes = 0
+        self._late_count = self._late_bytes = self._unseen_bytes = 0
         self._is_check_due = False
         self._log_throttle: Final = LogThrottle(_LOG_INTERVAL_S)
 
@@ -72,12 +78,14 @@ class TurnQueue:
         self,
         shard: Shard | None,
         scope: Scope,
-        client_left: ClientLeft | None,
+        client: Client | None,
         *,
         follows_key: bool = False,
     ) -> bool:
         """Wait for a turn. Return False if the request is `REFUSED`, or must follow its key."""
-        request = _Request(shard, scope, client_left, follows_key=follows_key)
+        if client is not None and is_write(scope):
+            await client.keep_body()
+        request = _Request(shard, scope, client, follows_key=follows_key)
         self._new[request] = lease_now_s() + _LATE_S
         self._schedule_check()
         try:
@@ -99,7 +107,8 @@ class TurnQueue:
             self._add_late(request)
         while self._late_count > REQUESTS_MAX or self._late_bytes > BYTES_MAX:
             longest = max(self._late.values(), key=len)
-            self._refuse_for_overload(next(reversed(longest)))
+            self._report_overload("request_got_no_turn", newest := next(reversed(longest)))
+            self._refuse(newest)
         if self._new:
             self._schedule_check()
 
@@ -107,14 +116,26 @@ class TurnQueue:
         self._late.setdefault(request.shard, OrderedDict())[request] = None
         self._late_count += 1
         length = stated_length(request.scope) if request.scope.get("type") == "http" else 0
-        if length is None:
-            request.scope[ON_BODY_READ] = partial(self._count_read_body, request)
         self._set_size(request, body_bytes=length or 0)
-        if request.client_left is not None:
-            request.watch = asyncio.create_task(self._watch(request, request.client_left))
+        if (client := request.client) is None:
+            return
+        if length is None and client.read_bytes is None:
+            request.unseen_bytes = SMALL_BODY_BYTES
+            self._unseen_bytes += request.unseen_bytes
+        elif length is None:
+            request.scope[ON_BODY_READ] = partial(self._count_read_body, request, client)
+            self._count_read_body(request, client)
+        if self._may_drop(request):
+            request.watch = asyncio.create_task(self._watch(request, client))
 
-    def _count_read_body(self, request: _Request, read_bytes: int) -> None:
-        """A body without a length counts once the watch has read it, or found it to be large."""
+    def _may_drop(self, request: _Request) -> bool:
+        """Whether the request should not run if its client has left."""
+        is_crowded = self._late_bytes + self._unseen_bytes > _CROWDED_BYTES
+        return is_crowded or not is_write(request.scope)
+
+    def _count_read_body(self, request: _Request, client: Client) -> None:
+        """A body without a length counts once it has been read, or found to be large."""
+        read_bytes = client.read_bytes or 0
         is_large = read_bytes > SMALL_BODY_BYTES
         self._set_size(request, body_bytes=_BUFFERED_BYTES if is_large else read_bytes)
         self._schedule_check()
@@ -135,26 +156,31 @@ class TurnQueue:
             del self._late[request.shard]
         self._late_count -= 1
         self._late_bytes -= request.size
+        self._unseen_bytes -= request.unseen_bytes
         request.scope.pop(ON_BODY_READ, None)
         if request.watch is not None:
             request.watch.cancel()
             request.watch = None
 
-    async def _watch(self, request: _Request, client_left: ClientLeft) -> None:
-        if await client_left():
-            request.scope[REFUSED] = True
-            request.dismiss()
+    async def _watch(self, request: _Request, client: Client) -> None:
+        if await client.client_left() and self._may_drop(request):
+            if is_write(request.scope):
+                self._report_overload("abandoned_write_dropped", request)
+            self._refuse(request)
 
-    def _refuse_for_overload(self, request: _Request) -> None:
+    def _report_overload(self, event: str, request: _Request) -> None:
         self._counts.errors["overloaded"] += 1
-        if self._log_throttle.allows(lease_now_s()):
+        if self._log_throttle.allows(lease_now_s(), event):
             _log.warning(
-                "request_got_no_turn path=%r waiting=%d waiting_bytes=%d hint=%s",
+                "%s path=%r waiting=%d waiting_bytes=%d hint=%s",
+                event,
                 request.scope["path"],
                 self._late_count,
                 self._late_bytes,
                 "add workers, or split the key if it needs more than one",
             )
+
+    def _refuse(self, request: _Request) -> None:
         self._remove_late(request)
         request.scope[REFUSED] = True
         request.dismiss()

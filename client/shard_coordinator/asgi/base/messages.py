@@ -16,7 +16,13 @@ SERVER_PATH: Final = "shard_coordinator.path"  # in the scope, if Litestar has c
 LONG_POLL: Final = "shard_coordinator.long_poll"  # in the scope of a request that is not work
 SERVICE_RESTART: Final = 1012  # the WebSocket close code that asks a client to reconnect
 _PRIVATE_RESTART: Final = 4012
+_READ_METHODS: Final = ("GET", "HEAD", "OPTIONS")
 HAVE_HEADERS: Final = {"http.response.start", "websocket.accept", "websocket.http.response.start"}
+
+
+def is_write(scope: Scope) -> bool:
+    """Whether it is an HTTP request whose method says that it may change something."""
+    return scope.get("method", "GET") not in _READ_METHODS and scope["type"] == "http"
 
 
 def is_long_poll(scope: Scope) -> bool:

@@ -4,11 +4,15 @@ Middleware outside ours may set `user`, `auth` and `session` to objects of the w
 the request. If they were just missing in the owner, `scope.get("user")` would find nobody. Refusing
 all such requests would break the programs that need them only in the key function, or on other
 routes. So the owner gets a placeholder, which fails at any use.
+
+Error trackers look at each request's user, as in `getattr(user, "email", None)`, and must not fail
+the request. So a default can hide the error, except where it would decide who may do what.
 """
 
-import functools
+import re
 import sys
 from collections.abc import Mapping
+from functools import partial
 from typing import Final, NoReturn
 
 from shard_coordinator.asgi.base.messages import Scope
@@ -18,6 +22,10 @@ NAMES: Final = frozenset({"user", "auth", "session"})
 # In the scope: those of `NAMES` that were not sent, and whether each is a lazy object of Django.
 NOT_SENT: Final = "shard_coordinator.not_sent"
 _DJANGO: Final = "django.utils.functional"
+# `isinstance` reads `__class__`, and `scopes` are Starlette's permissions.
+_DECIDES_ACCESS: Final = re.compile(
+    r"_?(is|has|can)[_A-Z].*|authenticated|anonymous|scopes|__class__"
+)
 
 
 def portable_identity(scope: Scope) -> Scope:
@@ -39,27 +47,32 @@ def add_placeholders(scope: Scope, not_sent: Mapping[str, bool]) -> None:
         if not (is_lazy and _DJANGO in sys.modules):
             scope[name] = _Placeholder(name)
         elif name != "session" or scope["type"] != "http":
-            scope[name] = sys.modules[_DJANGO].SimpleLazyObject(functools.partial(_refuse, name))
+            scope[name] = sys.modules[_DJANGO].SimpleLazyObject(partial(_Placeholder, name))
 
 
-def _refuse(name: str) -> NoReturn:
-    raise RuntimeError(
-        f"the request was forwarded without its {name!r}, which middleware outside ShardMiddleware"
-        " has set; put that middleware inside ShardMiddleware"
-    )
+class _NotForwardedError(AttributeError, RuntimeError):
+    """An error that `getattr` and `hasattr` take for a missing attribute."""
 
 
 class _Placeholder:
-    """Raises an error that `getattr` and `hasattr` do not hide."""
+    """Raises `RuntimeError` at any use."""
 
     def __init__(self, name: str) -> None:
-        object.__setattr__(self, "name", name)
+        text = (
+            f"the request was forwarded without its {name!r}, which middleware outside"
+            " ShardMiddleware has set; put that middleware inside ShardMiddleware"
+        )
+        object.__setattr__(self, "text", text)
 
     def __repr__(self) -> str:
         return "<not forwarded>"
 
-    def _fail(self, *_: object) -> NoReturn:
-        _refuse(object.__getattribute__(self, "name"))
+    def __getattribute__(self, attribute: str) -> NoReturn:
+        kind = RuntimeError if _DECIDES_ACCESS.fullmatch(attribute) else _NotForwardedError
+        raise kind(object.__getattribute__(self, "text"))
 
-    __getattribute__ = __setattr__ = __bool__ = __eq__ = __hash__ = __str__ = _fail
+    def _fail(self, *_: object) -> NoReturn:
+        raise RuntimeError(object.__getattribute__(self, "text"))
+
+    __setattr__ = __bool__ = __eq__ = __hash__ = __str__ = _fail
     __getitem__ = __setitem__ = __delitem__ = __iter__ = __len__ = _fail

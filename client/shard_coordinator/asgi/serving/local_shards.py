@@ -10,7 +10,7 @@ from functools import partial
 from typing import Any, Final
 
 from shard_coordinator._support.contexts import current_run
-from shard_coordinator.asgi.admission.client_watch import ClientLeft
+from shard_coordinator.asgi.admission.client_watch import Client
 from shard_coordinator.asgi.admission.slot_requests import SLOT_REQUEST, Outcome
 from shard_coordinator.asgi.admission.slots import Slots
 from shard_coordinator.asgi.admission.turn_queue import REFUSED, TurnQueue, refuse
@@ -22,6 +22,7 @@ from shard_coordinator.asgi.base.messages import (
     Scope,
     Send,
     is_long_poll,
+    is_write,
     with_header,
 )
 from shard_coordinator.asgi.base.responses import respond
@@ -33,7 +34,7 @@ from shard_coordinator.asgi.serving.file_check import FileCheck
 from shard_coordinator.asgi.serving.job_calls import JobCalls
 from shard_coordinator.asgi.serving.response_time import ResponseTime
 from shard_coordinator.asgi.serving.stored import StoredKeys
-from shard_coordinator.asgi.serving.stored_response import StoreErrors, is_write, serve_with_stores
+from shard_coordinator.asgi.serving.stored_response import StoreErrors, serve_with_stores
 from shard_coordinator.asgi.serving.unknown_keys import UnknownKeys
 from shard_coordinator.asgi.sockets.clean_ups import CleanUps
 from shard_coordinator.asgi.sockets.exchange import SocketExchange
@@ -163,9 +164,7 @@ class LocalShards:
                 if isinstance(use, Exchange) and began_at <= begun_by:
                     use.stop_waiting_if_endless()
 
-    async def admit(
-        self, shard: Shard, scope: Scope, client_left: ClientLeft | None = None
-    ) -> bool:
+    async def admit(self, shard: Shard, scope: Scope, client: Client | None = None) -> bool:
         """Wait until a request for a running shard can be served. If False, route it again."""
         if (check := self.file_check) is not None and not check.allows_keys:
             is_allowed = await check.decision()
@@ -175,7 +174,7 @@ class LocalShards:
             await self.slots.acquire(shard, scope)
             return request.outcome is not Outcome.MOVED
         if not self.turns.try_request(shard):
-            has_turn = await self.turn_queue.wait(shard, scope, client_left, follows_key=True)
+            has_turn = await self.turn_queue.wait(shard, scope, client, follows_key=True)
             if not (has_turn and admits_requests(shard)):
                 return REFUSED in scope
         if shard.activity.holds_messages and scope["type"] == "websocket":
@@ -184,10 +183,10 @@ class LocalShards:
             return False
         return True
 
-    async def wait_for_turn(self, scope: Scope, client_left: ClientLeft | None) -> None:
+    async def wait_for_turn(self, scope: Scope, client: Client | None) -> None:
         """Wait until a request without a shard may begin, or is `REFUSED`."""
         if not self.turns.try_request(None):
-            await self.turn_queue.wait(None, scope, client_left)
+            await self.turn_queue.wait(None, scope, client)
 
     def serve(
         self, shard: Shard, app: App, scope: Scope, receive: Receive, send: Send

@@ -5,14 +5,21 @@ from collections.abc import AsyncIterator, Callable, Container
 from typing import Any, Final, Self
 
 from shard_coordinator.asgi.base.counts import RequestCounts
-from shard_coordinator.asgi.base.messages import LONG_POLL, STORED_KEY, App, Receive, Scope, Send
+from shard_coordinator.asgi.base.messages import (
+    LONG_POLL,
+    STORED_KEY,
+    App,
+    Receive,
+    Scope,
+    Send,
+    is_write,
+)
 from shard_coordinator.asgi.base.responses import respond
 from shard_coordinator.asgi.rejection import as_rejection, respond_rejected
 from shard_coordinator.asgi.serving.stored_response import (
     UNAVAILABLE,
     StoredResponse,
     StoreErrors,
-    is_write,
 )
 from shard_coordinator.errors import ShardCoordinatorError
 from shard_coordinator.ownership.shard import Shard

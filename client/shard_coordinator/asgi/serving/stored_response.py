@@ -39,13 +39,7 @@ _NOT_CONFIRMED: Final = (
 )
 _DISCARDED: Final = "The key was changed, deleted or moved during the request."
 _NO_CONTENT: Final = (204, 304)
-_READ_METHODS: Final = ("GET", "HEAD", "OPTIONS")
 _LOG_INTERVAL_S: Final = 5.0
-
-
-def is_write(scope: Scope) -> bool:
-    """Whether it is an HTTP request whose success tells the client that a change was made."""
-    return scope.get("method", "GET") not in _READ_METHODS and scope["type"] == "http"
 
 
 class StoreErrors:
