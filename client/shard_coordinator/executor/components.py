@@ -123,6 +123,11 @@ class Components:
             monitor.recorded.slots = slots
         self.add_move_wait(move_wait_s)
 
+    def connect_stored_state(self, move_wait_s: Callable[[], float]) -> None:
+        """Declare that a `Stored` is all the state, and let moves wait for its slow saves."""
+        self.retirements.is_state_stored = True
+        self.add_move_wait(move_wait_s)
+
     def add_move_wait(self, move_wait_s: Callable[[], float]) -> None:
         """Let a move hold new requests for as long as this function says, or an earlier one."""
         waits, stops, earlier = self.runner.waits, self.runner.stops, self.runner.waits.move_wait_s
@@ -172,6 +177,7 @@ def build_components(
     concurrency_max: int,
     finish_timeout_s: float | None,
     idle_timeout_s: float | None,
+    min_idle_s: float | None,
     other_work: Activity | None,
     traffic: Callable[[], Traffic] | None,
     on_lease_state: Callable[[LeaseState], object],
@@ -182,11 +188,12 @@ def build_components(
     def incarnation() -> str:
         return heartbeats.incarnation
 
-    def accepts_unused() -> bool:
-        return heartbeats.response.accepts_unused
-
-    def timeout_of_failing_key(key: str) -> float | None:
-        if runner.is_kept(key) or not accepts_unused():
+    def timeout_of_failing_key(key: str, epoch: int) -> float | None:
+        if runner.is_kept(key) or not heartbeats.response.accepts_unused:
+            return None
+        # The leader would take a failed restart for a shard that has never started, and remember
+        # that. It gets the timeout with the next failure, which is in another assignment.
+        if runner.may_be_restart(epoch):
             return None
         timeout_s = runner.idle_ttl_s or 0.0
         return timeout_s if timeout_s < math.inf else 0.0
@@ -257,8 +264,8 @@ def build_components(
         profile,
         connection,
         runner,
-        accepts_unused=accepts_unused,
         incarnation=incarnation,
+        min_idle_s=min_idle_s,
         clock=clock,
     )
     offers = IdleOffers(

@@ -82,6 +82,14 @@ class ExecutorSettings:
             raise ValueError(f"`{option}` needs a `name` that stays the same across restarts")
 
 
+def validate_min_idle(min_idle_s: float | None) -> float | None:
+    """Return the option `min_idle_s`, or raise ValueError."""
+    is_number = isinstance(min_idle_s, int | float) and not isinstance(min_idle_s, bool)
+    if min_idle_s is not None and not (is_number and min_idle_s >= 0):
+        raise ValueError(f"min_idle_s must be a number of seconds, at least 0, got {min_idle_s!r}")
+    return min_idle_s
+
+
 def reject_unknown_options(access: Iterable[str], executor_class: type) -> None:
     """Python's own error would name `Connection`, which gets the remaining arguments."""
     for option in access:

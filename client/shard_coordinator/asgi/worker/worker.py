@@ -526,7 +526,7 @@ class Worker:
             )
             components.connect_request_slots(self._slot_reports, slots.move_wait_s)
         if self.shards.stored is not None:
-            components.add_move_wait(self.shards.stored.move_wait_s)
+            components.connect_stored_state(self.shards.stored.move_wait_s)
         executor.shard(self.shards.run_shard)
         if jobs is not None:
             jobs.add_to(executor)

@@ -247,14 +247,14 @@ class AckSender:
         connection: Connection,
         *,
         incarnation: Callable[[], str],
-        idle_timeout_s: Callable[[str], float | None],
+        idle_timeout_s: Callable[[str, int], float | None],
         rng: random.Random,
         on_closed: Callable[[], object],
     ) -> None:
         self._profile: Final = profile
         self._connection: Final = connection
         self._incarnation: Final = incarnation
-        self._idle_timeout_s: Final = idle_timeout_s  # of a key: 0 for none, None if it is kept
+        self._idle_timeout_s: Final = idle_timeout_s  # by key and epoch; None if the shard is kept
         self.new_timeout_s = 0.0
         """If not 0, a key that has never started ends after so long without a lookup."""
         self._rng: Final = rng
@@ -355,7 +355,7 @@ class AckSender:
             self._unrecorded = [*self._unrecorded, *failed_stops][-ACKS_MAX:]
 
     def _failed_start(self, ack: Acknowledge) -> FailedStart:
-        idle_s = self._idle_timeout_s(ack.key)
+        idle_s = self._idle_timeout_s(ack.key, ack.epoch)
         timeouts_s = () if idle_s is None else (idle_s, self.new_timeout_s)
         return FailedStart(ack.key, ack.epoch, ack.error, ack.fence_epoch, *timeouts_s)
 

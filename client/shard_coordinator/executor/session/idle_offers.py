@@ -1,23 +1,20 @@
 """Offers the places of idle shards to the leader, and frees those that other shards need.
 
-It runs if the executor has both a limit on its shards and an idle timeout. The leader holds each
+It runs if the executor has a limit on its shards, and they may end early. The leader holds each
 offer for a moment, so that a new key need not wait for the next heartbeat.
 """
 
 import asyncio
 import logging
 import math
+from collections import deque
 from collections.abc import Callable
 from typing import Final
 
 from shard_coordinator import errors
 from shard_coordinator.executor.session.heartbeats import HeartbeatSender
 from shard_coordinator.executor.session.profile import ExecutorProfile
-from shard_coordinator.executor.session.retirement import (
-    SHARDS_PER_S,
-    SHORT_IDLE_S,
-    RetirementReporter,
-)
+from shard_coordinator.executor.session.retirement import SHARDS_PER_S, RetirementReporter
 from shard_coordinator.executor.shards.runner import ShardRunner
 from shard_coordinator.network import calls
 from shard_coordinator.network.connection import Connection, decoded_answer
@@ -53,8 +50,9 @@ class IdleOffers:
         self._retirements: Final = retirements
         self._clock: Final = clock
         # The idle shards of the last search, least recently used first, with the time of that use.
-        self._idle: dict[Shard, float] = {}
+        self._idle: deque[tuple[Shard, float]] = deque()
         self._search_at = -math.inf
+        self._has_advised = False
 
     async def run(self) -> None:
         """Make offers until cancelled."""
@@ -62,6 +60,7 @@ class IdleOffers:
         while True:
             if not self._is_wanted:
                 self._idle.clear()
+                self._advise()
                 await asyncio.sleep(self._heartbeats.interval_s)
                 continue
             shards = self._idle_shards()
@@ -73,26 +72,41 @@ class IdleOffers:
 
     @property
     def _is_wanted(self) -> bool:
-        has_timeout = bool(self._runner.idle_ttl_s)
+        is_allowed = self._retirements.may_give_up_places
         is_connected = self._runner.state is LeaseState.CONNECTED
-        return has_timeout and is_connected and self._heartbeats.response.wants_idle_offers
+        return is_allowed and is_connected and self._heartbeats.response.wants_idle_offers
+
+    def _advise(self) -> None:
+        """Name the option once, if shards wait for places that it could free."""
+        response = self._heartbeats.response
+        is_full = response.wants_idle_offers and response.needs_room
+        if self._has_advised or self._retirements.may_give_up_places or not is_full:
+            return
+        if not all(shard.activity.is_kept() for shard in self._runner.started()):
+            self._has_advised = True
+            _log.warning(
+                "shards_wait_for_room namespace=%s hint=%s",
+                self._profile.namespace,
+                "max_shards is reached; pass `min_idle_s` if unused keys may end to make room",
+            )
 
     def _idle_shards(self) -> list[Shard]:
-        now, may_end = self._clock(), self._retirements.may_end_early
+        """Return the least recently used ones that still may end, as many as fit in an offer."""
+        now, retirements = self._clock(), self._retirements
         if now >= self._search_at:  # it visits every shard, so a large executor searches less often
             self._search_at = now + self._runner.live_count / SHARDS_PER_S
-            uses = [(shard, shard.activity.used_at) for shard in self._runner.started()]
-            uses.sort(key=lambda use: use[1])
-            self._idle = {s: at for s, at in uses if at <= now - SHORT_IDLE_S and may_end(s)}
-        return [
-            shard
-            for shard, used_at in self._idle.items()
-            if shard.activity.used_at == used_at and shard.may_act() and may_end(shard)
-        ]
+            self._idle = deque(retirements.idle_shards(math.inf, is_room_short=True))
+        first: list[tuple[Shard, float]] = []
+        while self._idle and len(first) < _OFFERED_MAX:
+            shard, used_at = self._idle.popleft()
+            if shard.activity.used_at == used_at and retirements.may_end_early(shard):
+                first.append((shard, used_at))
+        self._idle.extendleft(reversed(first))
+        return [shard for shard, _ in first]
 
     async def _offer(self, shards: list[Shard]) -> None:
-        idle_s = [round(shard.activity.idle_s, 3) for shard in shards[:_OFFERED_MAX]]
-        offer = IdleOffer(self._heartbeats.incarnation, len(shards), idle_s)
+        idle_s = [round(shard.activity.idle_s, 3) for shard in shards]
+        offer = IdleOffer(self._heartbeats.incarnation, len(self._idle), idle_s)
         call = calls.offer_idle(self._profile.namespace, self._profile.name, offer)
         try:
             response = await self._connection.once(call, timeout_s=_TIMEOUT_S)

@@ -10,6 +10,8 @@ import contextlib
 import logging
 import math
 from collections.abc import Callable, Iterable, Mapping
+from itertools import chain
+from operator import itemgetter
 from typing import Final
 
 from shard_coordinator import errors
@@ -51,14 +53,17 @@ class RetirementReporter:
         runner: ShardRunner,
         *,
         incarnation: Callable[[], str],
-        accepts_unused: Callable[[], bool],
+        min_idle_s: float | None,
         clock: Callable[[], float],
     ) -> None:
+        self.is_state_stored = False
+        """Whether a `Stored` is all the state, so that an early end loses nothing."""
         self._profile: Final = profile
         self._connection: Final = connection
         self._runner: Final = runner
         self._incarnation: Final = incarnation
-        self._accepts_unused: Final = accepts_unused
+        self._has_min_idle: Final = min_idle_s is not None
+        self._min_idle_s: Final = max(min_idle_s or 0.0, SHORT_IDLE_S)
         self._clock: Final = clock
         self._finished: dict[Shard, float] = {}  # the time of each shard's next report
         # Found by the last sweep and not reported yet, with how long each must have been unused.
@@ -70,6 +75,9 @@ class RetirementReporter:
         # Shards that the coordinator refused to end. They are not reported early again, because
         # each report makes their requests wait.
         self._refused: set[Shard] = set()
+        # Shards that would have made room, but had changes to save. The save counts as a use, so
+        # they go first once they are idle again. Otherwise all others would be saved before them.
+        self._saved_first: dict[Shard, None] = {}
         self._reported: dict[Shard, float] = {}  # until when each release is expected
         self._swept_at = -math.inf
 
@@ -78,38 +86,74 @@ class RetirementReporter:
         while True:
             self._runner.retirement_due.clear()
             await self._report_finished()
-            if ttl_s := self._runner.idle_ttl_s:
+            if ttl_s := self.ttl_s:
                 await self._report_idle(ttl_s)
             await self._wait()
+
+    @property
+    def ttl_s(self) -> float | None:
+        """The idle timeout, which is infinite with `min_idle_s` alone. None without either."""
+        return self._runner.idle_ttl_s or (math.inf if self._has_min_idle else None)
+
+    @property
+    def may_give_up_places(self) -> bool:
+        """Whether idle shards may end for others at the limit on their number."""
+        return self._has_min_idle or (self.is_state_stored and bool(self._runner.idle_ttl_s))
 
     def make_room(self, keep: int) -> None:
         """End the least recently used shards beyond this number, if idle shards may end."""
         is_due = self._clock() >= self._swept_at + self._runner.live_count / SHARDS_PER_S
-        if self._runner.idle_ttl_s and is_due:
+        if self.ttl_s and is_due:
             self._keep = keep
             self._runner.retirement_due.set()
 
+    def idle_shards(self, ttl_s: float, *, is_room_short: bool) -> list[tuple[Shard, float]]:
+        """Return the idle shards that no list keeps, least recently used first, with that time.
+
+        If room is short, `min_idle_s` is long enough, except for a shard that was refused.
+        """
+        now = self._clock()
+        least_s = min(ttl_s, self._min_idle_s) if is_room_short else ttl_s
+        uses = [
+            (shard, used_at)
+            for shard in self._runner.started()
+            if now - (used_at := shard.activity.used_at) >= least_s
+            and (now - used_at >= ttl_s or shard not in self._refused)
+            and not shard.activity.is_kept()
+        ]
+        return sorted(uses, key=itemgetter(1))
+
     def may_end_early(self, shard: Shard) -> bool:
-        """Whether the shard is open, and neither a list nor the coordinator is known to keep it."""
+        """Whether the shard is idle and open, and neither a list nor the coordinator keeps it."""
         activity = shard.activity
-        return not (shard in self._refused or activity.is_closed or activity.is_kept())
+        is_idle = activity.idle_s >= self._min_idle_s and shard.may_act()
+        return is_idle and not (shard in self._refused or activity.is_closed or activity.is_kept())
 
     async def end_early(self, shards: Iterable[Shard], count: int) -> bool:
-        """End up to `count` of these idle shards, in their order. Return False for none."""
-        batch = dict.fromkeys(self._next_batch(shards)[:count], SHORT_IDLE_S)
+        """End up to `count` of these idle shards, in their order. Return whether to go on now."""
+        self._saved_first = dict.fromkeys(filter(self._runner.holds, self._saved_first))
+        candidates = dict.fromkeys(chain(filter(self.may_end_early, self._saved_first), shards))
+        batch: dict[Shard, float] = {}
+        for shard in self._next_batch(candidates):
+            if len(batch) == count:
+                break
+            if _save_changes(shard):
+                self._saved_first[shard] = None
+            else:
+                batch[shard] = self._min_idle_s
         kept = await self._end_idle(batch, is_early=True)
         self._refused.update(kept or ())
-        return kept is not None and len(kept) < len(batch)
+        return bool(batch) and kept is not None
 
     async def end_unused(
-        self, shards: Iterable[Shard], idle_s: float, *, only_new: bool
+        self, shards: list[Shard], idle_s: float, *, only_new: bool
     ) -> list[Shard]:
         """End the next of these idle shards, or only those in their first assignment.
 
         Return those that stay.
         """
-        if not self._accepts_unused():
-            return []
+        if only_new and (restarted := [s for s in shards if self._runner.may_be_restart(s.epoch)]):
+            return restarted
         batch = dict.fromkeys(self._next_batch(shards), idle_s)
         return await self._end_idle(batch, only_new=only_new) or []
 
@@ -119,10 +163,10 @@ class RetirementReporter:
         return self._swept_at + min(max(ttl_s / 8, _SWEEP_MIN_S), _SWEEP_MAX_S)
 
     async def _wait(self) -> None:
-        if self._finished or (self._idle and self._runner.idle_ttl_s):
+        if self._finished or (self._idle and self.ttl_s):
             await asyncio.sleep(_POLL_S)
             return
-        ttl_s = self._runner.idle_ttl_s
+        ttl_s = self.ttl_s
         wait_s = max(_POLL_S, self._sweep_at(ttl_s) - self._clock()) if ttl_s else None
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(wait_s):
@@ -164,30 +208,25 @@ class RetirementReporter:
     def _sweep(self, ttl_s: float) -> None:
         keep, self._keep, self._swept_at = self._keep, None, self._clock()
         self._refused = set(filter(self._runner.holds, self._refused))
-        least_s = ttl_s if keep is None else min(ttl_s, SHORT_IDLE_S)
-        idle = [
-            shard
-            for shard in self._runner.started()
-            if shard.activity.idle_s >= (ttl_s if shard in self._refused else least_s)
-            and not shard.activity.is_kept()
-        ]
-        idle.sort(key=lambda shard: shard.activity.idle_s)
         excess = 0 if keep is None else len(self._runner.granted()) - keep
+        idle = self.idle_shards(ttl_s, is_room_short=excess > 0)
+        now = self._clock()
         self._idle = {
-            shard: min(ttl_s, max(least_s, shard.activity.idle_s))
-            for place, shard in enumerate(idle)
-            if place >= len(idle) - excess or shard.activity.idle_s >= ttl_s
+            shard: min(ttl_s, now - used_at)
+            for place, (shard, used_at) in enumerate(idle)
+            if place < excess or now - used_at >= ttl_s
         }
         self._early = {shard for shard, idle_s in self._idle.items() if idle_s < ttl_s}
 
     async def _report_idle(self, ttl_s: float) -> None:
         if self._clock() >= self._sweep_at(ttl_s):
             self._sweep(ttl_s)
-        while candidates := self._next_batch(reversed(self._idle)):
+        while candidates := self._next_batch(self._idle):
             is_early = candidates[0] in self._early  # a report has shards of only one kind
             candidates = [shard for shard in candidates if (shard in self._early) == is_early]
             idle_s = {shard: self._idle.pop(shard) for shard in candidates}
-            if (kept := await self._end_idle(idle_s, is_early=is_early)) is None:
+            saved = {shard: s for shard, s in idle_s.items() if not _save_changes(shard)}
+            if (kept := await self._end_idle(saved, is_early=is_early)) is None:
                 self._idle.clear()
             self._refused.update(kept or ())
 
@@ -262,3 +301,13 @@ class RetirementReporter:
         except errors.ShardCoordinatorError as error:
             _log.info("acks_failed executor=%s error=%s", self._profile.name, error)
             return None
+
+
+def _save_changes(shard: Shard) -> bool:
+    """Begin to save the changes of the shard's stores. Return whether it has any.
+
+    Its stop would save them too, but gives up after some time, and nothing forces that stop.
+    """
+    for flush in list(shard.activity.flushes.values()):
+        flush()
+    return not shard.activity.idle_s

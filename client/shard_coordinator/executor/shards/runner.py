@@ -116,6 +116,7 @@ class ShardRunner:
         self._slow_starts: Final[dict[str, Callable[[], None]]] = {}
         self._is_exiting = False
         self._is_spawning = False
+        self._lost_epoch = 0  # the highest of the shards that were here when a lease ended
         self.assignment_awaited: Final = asyncio.Event()  # lets the poller skip its rate limit
         self.idle_ttl_s = self._own_idle_ttl_s = idle_timeout_s
         self.is_kept: Callable[[str], bool] = lambda _key: False  # see `Activity.is_kept`
@@ -456,6 +457,14 @@ class ShardRunner:
         """Make `may_act()` false for every shard."""
         for shard in self._shards.values():
             shard.revoke()
+            self._lost_epoch = max(self._lost_epoch, shard.state.epoch)
+
+    def may_be_restart(self, epoch: int) -> bool:
+        """Whether a shard may have run here in this epoch before, until a lease ended.
+
+        If the lease returns, the shard starts again, and the leader sees only one assignment.
+        """
+        return epoch <= self._lost_epoch
 
     def _perform(self, action: Action) -> None:
         match action:

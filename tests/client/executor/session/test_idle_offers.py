@@ -1,4 +1,4 @@
-"""With a limit on its shards and an idle timeout, an executor ends idle shards for new ones.
+"""With a limit on its shards and `min_idle_s`, an executor ends idle shards for new ones.
 
 `LocalCluster` has a real leader, in virtual time.
 """
@@ -53,8 +53,8 @@ async def fleet_with(policy=None, **options):
 @pytest.mark.parametrize(
     "options",
     [
-        {"max_shards": 2, "idle_timeout_s": 600},
-        {"policy": {"max_shards_per_executor": 2, "idle_shard_ttl_s": 600}},
+        {"max_shards": 2, "min_idle_s": 0},
+        {"policy": {"max_shards_per_executor": 2, "idle_shard_ttl_s": 600}, "min_idle_s": 0.5},
     ],
     ids=["options", "policy"],
 )
@@ -68,7 +68,7 @@ async def test_a_shard_ends_only_when_another_needs_its_place(options):
 
 
 async def test_one_place_is_enough_also_after_an_election():
-    async with fleet_with(max_shards=1, idle_timeout_s=600) as fleet:
+    async with fleet_with(max_shards=1, min_idle_s=0.5) as fleet:
         await fleet.use(*"123", pause_s=0)
         await fleet.cluster.elect()
         await fleet.use(*"456", pause_s=0)
@@ -77,7 +77,7 @@ async def test_one_place_is_enough_also_after_an_election():
 
 @pytest.mark.parametrize("slow", ["1", "12"])
 async def test_a_new_key_does_not_wait_for_a_slow_save_while_others_are_idle(slow):
-    async with fleet_with(max_shards=2, idle_timeout_s=600) as fleet:
+    async with fleet_with(max_shards=2, min_idle_s=0.5) as fleet:
         fleet.save_s = dict.fromkeys(slow, 15)
         await fleet.use(*"1234")
         using = asyncio.create_task(fleet.use("5"))
@@ -89,7 +89,7 @@ async def test_a_new_key_does_not_wait_for_a_slow_save_while_others_are_idle(slo
 
 
 async def test_shards_that_are_in_use_or_declared_stay():
-    async with fleet_with(max_shards=1, idle_timeout_s=600) as fleet:
+    async with fleet_with(max_shards=1, min_idle_s=0.5) as fleet:
         await fleet.cluster.declare("declared")
         with (await fleet.use("declared", "busy")).in_use():
             with pytest.raises(errors.Unassigned):
@@ -108,7 +108,7 @@ async def test_without_an_idle_timeout_no_shard_ends():
 
 
 async def test_a_full_executor_is_drained_without_force():
-    async with fleet_with(max_shards=2, idle_timeout_s=600) as fleet:
+    async with fleet_with(max_shards=2, min_idle_s=0.5) as fleet:
         await fleet.use(*"1234")
         await asyncio.sleep(3)
         async with fleet.cluster.operator() as operator:
