@@ -80,7 +80,7 @@ REQUESTS: list[tuple[Record, Record]] = [
     (protocol.KeyListReport, reports.KeyListRecord),
     (protocol.MemorySignals, reports.MemorySignals),
     (protocol.HealthReport, reports.HealthReport),
-    (protocol.Heartbeat, data_plane.HeartbeatRequest),
+    (protocol.Heartbeat, reports.HeartbeatRequest),
     (protocol.EpochRef, data_plane.ClaimRecord),
     (protocol.FailedStart, data_plane.FailedClaim),
     (protocol.FailedStop, data_plane.FailedStopRecord),

@@ -64,7 +64,6 @@ from coordinator.api.schemas.data_plane import (
     AssignmentsResponse,
     CursorResponse,
     DepartedResponse,
-    HeartbeatRequest,
     HeartbeatResponse,
     IdleOfferRequest,
     IdleOfferResponse,
@@ -74,6 +73,7 @@ from coordinator.api.schemas.data_plane import (
     RoutingResponse,
 )
 from coordinator.api.schemas.jobs import JobsRequest, JobsResponse
+from coordinator.core.model.reports import HeartbeatRequest
 
 _DATA_PLANE: Final = (
     Route(

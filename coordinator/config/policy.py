@@ -29,14 +29,10 @@ def _fields(section: type) -> dict[str, dataclasses.Field[Any]]:
     return {field.name: field for field in dataclasses.fields(section)}
 
 
-def _bounds(field: dataclasses.Field[Any]) -> Meta:
-    return Meta(**field.metadata["bounds"])
-
-
 def _input_type(field: dataclasses.Field[Any]) -> Any:
     options: list[Any] = [*(get_args(field.type) or [field.type])]
     if field.metadata["bounds"]:
-        options[0] = Annotated[options[0], _bounds(field)]
+        options[0] = Annotated[options[0], Meta(**field.metadata["bounds"])]
     if alias := field.metadata["null_alias"]:
         options.insert(1, Literal[alias])
     return Union[*options]
@@ -91,9 +87,6 @@ POLICY_DESCRIPTIONS: Final[dict[type, dict[str, str]]] = {
     for kind in (section, partial)
 }
 """Field descriptions of the request and response types, for OpenAPI and the manual."""
-
-LeaseSeconds = Annotated[float, _bounds(_fields(Policy)["lease_ttl_s"])]
-ShardCount = Annotated[int, _bounds(_fields(Policy)["max_shards"])]
 
 
 def merged(policy: _Section, fields: Struct) -> _Section:

@@ -16,8 +16,8 @@ from msgspec import Meta, Struct, field
 from msgspec.structs import asdict, replace
 
 from coordinator.config.loader import ErrorCollector, build, override
-from coordinator.config.policy import PolicyFields, ShardCount, contradictions, merged
-from coordinator.core.model.policy import Policy
+from coordinator.config.policy import PolicyFields, contradictions, merged
+from coordinator.core.model.policy import Policy, ShardCount
 from coordinator.core.model.types import NamespaceKind, kind_error
 from shard_coordinator._support.parsing.hosts import is_loopback, split_address
 from shard_coordinator._support.parsing.toml import parse_toml

@@ -140,7 +140,7 @@ class Heartbeats:
             return None
         if not record_heartbeat(state, soft, heartbeat):
             return None
-        if heartbeat.shards is not None:
+        if heartbeat.body.shards is not None:
             soft.reports.read_s[heartbeat.executor] = self._clock.monotonic() - now
         self._count("ok")
         return self._result(state, soft, heartbeat, confirmed.term)
@@ -236,7 +236,7 @@ class Heartbeats:
             UpdateExecutor(
                 namespace=state.info.name,
                 executor=heartbeat.executor,
-                incarnation=heartbeat.incarnation,
+                incarnation=heartbeat.body.incarnation,
                 profile=heartbeat.profile,
                 at_ms=self._clock.wall_ms(),
             )
@@ -292,11 +292,11 @@ class Heartbeats:
             command = AdoptClaims(
                 namespace=state.info.name,
                 executor=heartbeat.executor,
-                incarnation=heartbeat.incarnation,
+                incarnation=heartbeat.body.incarnation,
                 claims=chunk,
                 is_held=True,
                 at_ms=heartbeat.at_ms,
-                lease_s=0.0 if heartbeat.joining else heartbeat.lease_s,
+                lease_s=0.0 if heartbeat.body.joining else heartbeat.lease_s,
             )
             outcome = await self._store.execute(command)
             if isinstance(outcome, Refused):

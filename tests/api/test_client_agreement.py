@@ -16,8 +16,8 @@ import pytest
 from coordinator.api.dispatch.route import LeaderForwarding, Route
 from coordinator.api.http.problems import Problem
 from coordinator.api.schemas.actions import DryRunResponse
-from coordinator.api.schemas.data_plane import HeartbeatRequest
 from coordinator.core.model.policy import BalancerPolicy, HandoffPolicy, Policy
+from coordinator.core.model.reports import HeartbeatRequest
 from shard_coordinator import views
 from shard_coordinator.network import calls
 from shard_coordinator.network.calls import Call

@@ -13,6 +13,8 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple, Self, TypeVar
 
+from msgspec import UNSET
+
 from coordinator.core import commands
 from coordinator.core.controller.controller import Controller
 from coordinator.core.controller.ownership.membership import close_command, join_command
@@ -36,6 +38,7 @@ from coordinator.core.tracking.soft_state import SoftState
 from tests.core import command_builders as cmd
 from tests.core.builders import EPOCH_BASE, close_claim_window, state_without_namespaces
 from tests.core.command_builders import NS
+from tests.core.heartbeat_fields import new_heartbeat
 from tests.core.invariants import invariant_violations
 from tests.core.simulated_executor import CLOCK_ERROR, UNDECLARED_CAPACITY, SimExecutor
 
@@ -410,7 +413,7 @@ class World:
         executor.next_heartbeat_at = self.now + interval_s / executor.clock_rate
         executor.sequence += 1
         running = executor.running
-        return Heartbeat(
+        return new_heartbeat(
             executor=executor.name,
             incarnation=executor.incarnation,
             sequence=executor.sequence,
@@ -432,7 +435,7 @@ class World:
             health=None if executor.joining else executor.report_health(self.now),
             memory=self.shard_memory,
             process=executor.report_process(),
-            declares_capacity=executor.capacity != UNDECLARED_CAPACITY,
+            capacity=UNSET if executor.capacity == UNDECLARED_CAPACITY else executor.capacity,
             predecessor_dead=executor.predecessor_dead,
             # The shards that it stopped after a lost lease, which it may still claim.
             last_held={
@@ -452,7 +455,7 @@ class World:
             command = commands.AdoptClaims(
                 namespace=NS,
                 executor=heartbeat.executor,
-                incarnation=heartbeat.incarnation,
+                incarnation=heartbeat.body.incarnation,
                 claims=chunk,
                 is_held=True,  # the executor still runs these shards
                 at_ms=heartbeat.at_ms,

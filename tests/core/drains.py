@@ -2,14 +2,13 @@
 
 from dataclasses import replace
 
-from msgspec import structs
-
 from coordinator.core.model.reports import TaskFailures
 from coordinator.core.planner import run_to_completion
 from coordinator.core.queries.drains import drain_results
 from coordinator.core.queries.holds import list_holds
 from tests.core import command_builders as cmd
 from tests.core.controller_world import NO_BALANCING, World
+from tests.core.heartbeat_fields import with_fields
 
 REPORTS = {
     "task": TaskFailures(count=2, for_s=1.0),
@@ -28,7 +27,7 @@ class TimedWorld(World):
     """What every executor reports on its jobs."""
 
     def _next_heartbeat(self, executor):
-        return structs.replace(super()._next_heartbeat(executor), jobs=self.jobs or {})
+        return with_fields(super()._next_heartbeat(executor), jobs=self.jobs or {})
 
     def apply_command(self, command):
         is_timed = hasattr(command, "at_ms")

@@ -6,8 +6,6 @@ Tests of the controller use them to supply single heartbeats, without simulating
 `AT_MS` is an arbitrary small number, and differs from the realistic one in `command_builders`.
 """
 
-from msgspec import structs
-
 from coordinator.core import commands
 from coordinator.core.state_machine import ClusterState
 from coordinator.core.tracking.heartbeat import Heartbeat
@@ -15,6 +13,7 @@ from coordinator.core.tracking.soft_state import SoftState
 from tests.core.builders import apply_ok, namespace_of
 from tests.core.command_builders import executor_profile
 from tests.core.controller_world import ReportedShard
+from tests.core.heartbeat_fields import new_heartbeat, with_fields
 
 NOW = 1000.0
 AT_MS = 5_000
@@ -28,9 +27,9 @@ def new_soft_state(state: ClusterState) -> SoftState:
 def build_heartbeat(executor: str = "e1", sequence: int = 1, **changes: object) -> Heartbeat:
     """A heartbeat of the executor's first incarnation, by default without a shard report.
 
-    `changes` are fields of `Heartbeat`.
+    `changes` are fields of `Heartbeat` or of its body.
     """
-    first = Heartbeat(
+    first = new_heartbeat(
         executor=executor,
         incarnation=f"{executor}-1",
         sequence=sequence,
@@ -40,7 +39,7 @@ def build_heartbeat(executor: str = "e1", sequence: int = 1, **changes: object) 
         received_at=NOW,
         at_ms=AT_MS,
     )
-    return structs.replace(first, **changes)
+    return with_fields(first, **changes)
 
 
 def force_recovery(state: ClusterState) -> ClusterState:

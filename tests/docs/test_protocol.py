@@ -16,11 +16,16 @@ from coordinator.api.schemas.data_plane import (
     AcksRequest,
     AssignmentsResponse,
     CursorResponse,
-    HeartbeatRequest,
     HeartbeatResponse,
     RoutingResponse,
 )
-from coordinator.core.model.reports import HealthReport, RunningWork, TaskFailures, TrafficReport
+from coordinator.core.model.reports import (
+    HealthReport,
+    HeartbeatRequest,
+    RunningWork,
+    TaskFailures,
+    TrafficReport,
+)
 from shard_coordinator import shard_for
 from tests.api.responses import OPENAPI_DOCUMENT
 from tests.docs.pages import ROOT

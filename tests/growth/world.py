@@ -17,7 +17,6 @@ from coordinator.core.model.policy import Policy
 from coordinator.core.model.pools import Pool, WhenEmpty
 from coordinator.core.model.reports import HeldShard, JobFailure, JobReport, TaskFailures
 from coordinator.core.model.types import CloseCause, TargetKind
-from coordinator.core.tracking.heartbeat import Heartbeat
 from coordinator.core.tracking.intake import record_heartbeat
 from coordinator.leader.loop import LeaderLoop
 from coordinator.leader.standby import Standby
@@ -25,6 +24,7 @@ from tests.api.client import api_client, wait_until_ready
 from tests.api.nodes import cluster_settings, running_nodes
 from tests.core import command_builders as cmd
 from tests.core.command_builders import AT_MS, NS
+from tests.core.heartbeat_fields import new_heartbeat
 
 LIMITS = {
     "no-limits": {},
@@ -220,7 +220,7 @@ class World:
         jobs = [key for key in owned if key.startswith("job")]
         failed = {key: JobFailure(self.now, 1.0) for key in jobs[:1000] if key.endswith("9")}
         report = JobReport(len(jobs), len(failed), worked_s=1.0, failures=failed)
-        return Heartbeat(
+        return new_heartbeat(
             executor=record.id,
             incarnation=record.incarnation,
             sequence=self.sequence,

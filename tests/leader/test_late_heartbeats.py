@@ -94,7 +94,7 @@ async def test_an_overloaded_leader_reads_no_list_and_catches_up_afterwards(monk
             heartbeats = count_calls(overload, Heartbeats, "try_heartbeat")
             await cluster.advance(60)
         assert len(heartbeats) > 50
-        assert all(report.is_list_unread and not report.shards for _, report, _ in heartbeats)
+        assert all(report.is_list_unread and not report.body.shards for _, report, _ in heartbeats)
         assert stopped == []
 
         await turn_on_balancing(cluster)
@@ -159,5 +159,5 @@ async def test_an_overloaded_leader_reads_the_lists_while_it_checks_its_journal(
         monkeypatch.setattr(RestartGuard, "is_checking", lambda *_: True)
         heartbeats = count_calls(monkeypatch, Heartbeats, "try_heartbeat")
         await cluster.advance(30)
-        assert any(report.shards for _, report, _ in heartbeats)
+        assert any(report.body.shards for _, report, _ in heartbeats)
         assert not any(report.is_list_unread for _, report, _ in heartbeats)

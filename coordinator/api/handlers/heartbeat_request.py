@@ -11,10 +11,12 @@ from coordinator.api.dispatch.context import BaseContext
 from coordinator.api.handlers.executor_access import check_token_hosts
 from coordinator.api.http.problems import ApiError, invalid
 from coordinator.api.http.query import check_keys, executor_id
-from coordinator.api.schemas.data_plane import (
+from coordinator.core.model.reports import (
+    HealthReport,
     HeartbeatRequest,
+    RunningWork,
+    TrafficReport,
 )
-from coordinator.core.model.reports import HealthReport, RunningWork, TrafficReport
 from coordinator.core.model.types import (
     ExecutorProfile,
     ExecutorStatus,
@@ -50,18 +52,17 @@ def authorized_heartbeat(ctx: BaseContext, body: HeartbeatRequest) -> Heartbeat:
         check_keys("shards", body.shards)
     if body.last_held:
         check_keys("last_held", body.last_held)
-    # CPython passes more than 15 keywords through a dict, which takes twice as long as this.
     report = Heartbeat(
         executor=executor,
-        incarnation=body.incarnation,
-        sequence=body.sequence,
-        joining=body.joining,
+        body=_cleaned(body),
         profile=_profile(body, capacity, None if record is None else record.profile),
-        shards=body.shards,
         received_at=ctx.received_at,
         at_ms=app.clock.wall_ms(),
     )
-    _copy_optional_fields(body, report)
+    if body.starting and body.shards:
+        report.starting = body.shards.keys() & body.starting
+    if body.connected and body.shards:
+        report.connected = body.shards.keys() & body.connected
     return report
 
 
@@ -72,39 +73,22 @@ def _with_location(body: HeartbeatRequest, registered: ExecutorProfile) -> Heart
     return replace(body, host=body.host or registered.host, zone=body.zone or registered.zone)
 
 
-def _copy_optional_fields(body: HeartbeatRequest, report: Heartbeat) -> None:
-    report.failing = body.failing
-    report.stopping = body.stopping
-    report.busy = body.busy
-    report.interrupted = body.interrupted
-    report.runs_tasks = body.runs_tasks
-    report.jobs = body.jobs
-    report.wants_probe = body.wants_probe
-    report.job_ages = body.job_ages
-    report.child_errors = body.child_errors
-    report.memory = body.memory
-    report.key_list = body.key_list
-    report.declares_capacity = body.capacity is not UNSET
-    report.process = body.process
-    report.predecessor_dead = body.predecessor_dead
-    report.last_held = body.last_held
-    report.lease_s = body.lease_ttl_s or 0.0
-    if body.starting and body.shards:
-        report.starting = body.shards.keys() & body.starting
-    if body.connected and body.shards:
-        report.connected = body.shards.keys() & body.connected
+def _cleaned(body: HeartbeatRequest) -> HeartbeatRequest:
+    """Bound the texts and causes that the leader keeps and shows."""
+    changes: dict[str, object] = {}
     if body.waiting:
-        report.waiting = {key: _work(work) for key, work in body.waiting.items()}
+        changes["waiting"] = {key: _work(work) for key, work in body.waiting.items()}
     if body.other_work is not None:
-        report.other_work = _work(body.other_work)
+        changes["other_work"] = _work(body.other_work)
     if body.traffic is not None:
-        report.traffic = _traffic(body.traffic)
+        changes["traffic"] = _traffic(body.traffic)
     if body.health is not None:
-        report.health = _health(body.health)
+        changes["health"] = _health(body.health)
     if body.warning:
-        report.warning = one_line(body.warning, ERROR_CHARS_MAX)
+        changes["warning"] = one_line(body.warning, ERROR_CHARS_MAX)
     if body.notice:
-        report.notice = one_line(body.notice, ERROR_CHARS_MAX)
+        changes["notice"] = one_line(body.notice, ERROR_CHARS_MAX)
+    return replace(body, **changes) if changes else body
 
 
 def _work(work: RunningWork) -> RunningWork:

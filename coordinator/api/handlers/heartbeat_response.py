@@ -58,12 +58,12 @@ def heartbeat_response(
         release_timeout_s=policy.handoff.release_timeout_s,
         regressions=count_regressions(state, soft, name) or UNSET,
     )
-    if heartbeat.joining:
+    if heartbeat.body.joining:
         response.follows_crash = soft.crashes.has_crashed_early(state, name) or UNSET
     is_leaving = heartbeat.profile.status is ExecutorStatus.LEAVING
     if is_leaving and not any(map(state.accepts, state.executors.values())):
         response.can_hand_off = False
-    if heartbeat.key_list is not None:
+    if heartbeat.body.key_list is not None:
         response.listed_elsewhere = listed_elsewhere(state, soft, heartbeat) or UNSET
     has_ceiling = policy.max_shards_per_executor or heartbeat.profile.max_shards
     if has_ceiling and state.info.kind is NamespaceKind.OPEN:

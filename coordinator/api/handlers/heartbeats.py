@@ -23,11 +23,9 @@ from coordinator.api.handlers.large_heartbeats import LargeHeartbeatReader
 from coordinator.api.http.encoding import make_decoder
 from coordinator.api.http.problems import refused
 from coordinator.api.http.sliced_decoding import SLICE_BYTES
-from coordinator.api.schemas.data_plane import (
-    HeartbeatRequest,
-    HeartbeatResponse,
-)
+from coordinator.api.schemas.data_plane import HeartbeatResponse
 from coordinator.core.commands import Refused
+from coordinator.core.model.reports import HeartbeatRequest
 from coordinator.core.tracking.heartbeat import Heartbeat
 from coordinator.leader.heartbeats import ConfirmedTerm
 

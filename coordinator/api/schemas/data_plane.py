@@ -4,115 +4,17 @@ from typing import Annotated, Literal
 
 from msgspec import UNSET, Meta, Struct, UnsetType
 
-from coordinator.config.policy import LeaseSeconds, ShardCount
 from coordinator.core.model.events import StopFailure
-from coordinator.core.model.jobs import JOBS_MAX
-from coordinator.core.model.policy import MEMORY_MAX, LeaseLoss
+from coordinator.core.model.policy import LeaseLoss
 from coordinator.core.model.reports import (
     Epoch,
-    HealthReport,
-    HeldShard,
-    JobReport,
-    KeyListRecord,
-    Measurement,
-    ProcessSignals,
-    RunningWork,
+    IncarnationId,
     ShardKey,
-    ShortText,
-    TaskFailures,
-    TrafficReport,
 )
-from coordinator.core.model.types import EPOCH_MAX, ExecutorStatus
 
-Incarnation = Annotated[str, Meta(pattern=r"^[A-Za-z0-9-]{1,64}$(?!\n)")]
-Capacity = Annotated[float, Meta(gt=0, le=1_000_000_000_000)]
-HostName = Annotated[str, Meta(pattern=r"^([A-Za-z0-9][A-Za-z0-9._:@-]{0,127})?$(?!\n)")]
 ExecutorName = Annotated[str, Meta(pattern=r"^[A-Za-z0-9][A-Za-z0-9._:@-]{0,127}$(?!\n)")]
-JobName = Annotated[str, Meta(pattern=r"^[^\x00-\x1f\x7f-\x9f]{1,128}$(?!\n)")]
+Incarnation = IncarnationId
 SchedulingStatus = Literal["active", "cordoned", "draining", "drained"]
-
-
-class HeartbeatRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A lease renewal, with the executor's shards and their loads."""
-
-    incarnation: Incarnation  #: A random ID, generated at each process start.
-    sequence: Annotated[int, Meta(ge=0, le=EPOCH_MAX)]  #: Increase it for every attempt.
-    status: ExecutorStatus = ExecutorStatus.ACTIVE  #: `leaving` starts a graceful shutdown.
-    back_within_s: Annotated[float, Meta(ge=0, le=86_400)] | None = None
-    """With `leaving`: reserve the shards for this many seconds, up to `return_window_s`."""
-    joining: bool = False  #: True until this incarnation receives its first 200.
-    predecessor_dead: Annotated[str, Meta(pattern=r"^[A-Za-z0-9-]{0,64}$(?!\n)")] = ""
-    """An earlier incarnation with this name whose process has provably exited."""
-    host: HostName = ""
-    """The machine's name, for host drains. If it is empty, the incarnation keeps its host."""
-    address: ShortText = ""  #: Where routers reach this executor. Send it in every heartbeat.
-    zone: ShortText = ""
-    """The executor's zone, for pools and drains. If it is empty, the incarnation keeps its zone."""
-    capacity: Capacity | UnsetType = UNSET
-    """The load this executor can carry. If omitted, its relative size is 1 with no load limit."""
-    version: ShortText = ""  #: The executor's software version, used to detect deploys.
-    labels: Annotated[dict[str, str], Meta(max_length=32)] = {}  #: Pools can select by these.
-    max_shards: ShardCount | None = None  #: Lowers `max_shards_per_executor` for this executor.
-    max_memory: Annotated[int, Meta(ge=1, le=MEMORY_MAX)] | None = None
-    """Lowers `max_memory_per_executor` for this executor."""
-    memory: dict[str, Annotated[int, Meta(ge=0, le=MEMORY_MAX)]] | None = None
-    """The memory of held shards, by key. An omitted shard keeps its last value."""
-    process: ProcessSignals | None = None  #: Saturation signals.
-    shards: dict[str, HeldShard] | None = None
-    """Every held shard, by key. Omitted or null means unchanged, so send `{}` for none. A
-    recovering namespace returns 503 until the current leader has received the list."""
-    starting: tuple[str, ...] = ()
-    """Keys in `shards` whose start has not completed; other keys are ignored."""
-    stopping: tuple[str, ...] = ()
-    """Keys whose stop is waiting for its turn, or began less than `release_timeout_s` ago. Their
-    release is not overdue. With `leaving`, list all held keys in the order in which to move
-    them."""
-    connected: tuple[str, ...] = ()
-    """Keys in `shards` that have open connections; other keys are ignored. Balancing prefers to
-    move other shards."""
-    busy: tuple[str, ...] = ()
-    """Held keys with work that has run for at least a second. Balancing does not move them."""
-    waiting: dict[str, RunningWork] = {}
-    """By key, the work that a stop waits for. List these keys in `stopping` too. Like `busy`, it
-    does not depend on `shards`, and is empty if omitted."""
-    other_work: RunningWork | None = None
-    """Work that belongs to no shard. An executor that can have any always sends this. A drain is
-    complete only after a heartbeat with `count` 0."""
-    interrupted: Annotated[int, Meta(ge=0, le=2**31)] = 0
-    """Requests and jobs that were cut short since the last successful heartbeat, for the
-    metrics."""
-    traffic: TrafficReport | None = None
-    """The requests of an executor that forwards to others."""
-    failing: dict[str, TaskFailures] | None = None
-    """By key in `shards`, the tasks that failed and have not run for two minutes since. An executor
-    that restarts tasks sends it with every `shards`, even if it is empty."""
-    warning: str = ""
-    """A problem that needs an operator, in every heartbeat while it lasts. The first 256 characters
-    are kept."""
-    notice: str = ""
-    """Like `warning`, but `shardctl cluster check` only prints it."""
-    job_ages: Annotated[dict[str, Measurement], Meta(max_length=100)] = {}
-    """By key, the seconds that the shard's oldest job has run, for the 100 oldest. It does not
-    depend on `shards`, and is empty if omitted."""
-    child_errors: Annotated[dict[str, str], Meta(max_length=100)] = {}
-    """By key, an error in background work beside which the shard keeps running. It is only shown.
-    It does not depend on `shards`, and is empty if omitted."""
-    key_list: KeyListRecord | None = None
-    """In every heartbeat of an executor that runs only certain keys."""
-    runs_tasks: bool = False
-    """Whether its shards are background tasks, which are spread over all executors even under a low
-    load."""
-    jobs: Annotated[dict[JobName, JobReport], Meta(max_length=JOBS_MAX)] = {}
-    """Every scheduled job of the executor, by name, in every heartbeat."""
-    wants_probe: bool = False
-    """After `follows_crash`, until a shard has worked: the executor is given a shard if it has
-    none."""
-    health: HealthReport | None = None
-    """In every heartbeat of an executor that has a health check."""
-    last_held: dict[ShardKey, Epoch] = {}  #: Epochs of shards stopped because the lease expired.
-    lease_ttl_s: LeaseSeconds | None = None
-    """The value from the last response. A cluster that lost its state waits this long before it
-    assigns unclaimed shards, because an unreachable executor may have the same lease."""
 
 
 class ClaimRecord(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
@@ -247,7 +149,7 @@ class FailedStopRecord(
 class AcksRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """An executor's acknowledgements. Late and repeated entries are harmless."""
 
-    incarnation: Incarnation  #: The incarnation that received the assignments.
+    incarnation: IncarnationId  #: The incarnation that received the assignments.
     released: list[ClaimRecord] = []  #: Shards that have stopped.
     prepared: list[ClaimRecord] = []  #: Shards that have warmed up.
     failed: list[FailedClaim] = []  #: Shards that failed to start or warm up.
@@ -265,7 +167,7 @@ class AcksRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True)
 class IdleOfferRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The idle shards that an executor would end, if other shards needed their places."""
 
-    incarnation: Incarnation  #: The incarnation that runs them.
+    incarnation: IncarnationId  #: The incarnation that runs them.
     count: Annotated[int, Meta(ge=0, le=10_000_000)]  #: How many there are.
     idle_s: Annotated[list[Annotated[float, Meta(ge=0, le=1e10)]], Meta(max_length=100)] = []
     """For how many seconds the least recently used of them have been unused."""

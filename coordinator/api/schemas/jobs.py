@@ -4,9 +4,8 @@ from typing import Annotated, Final
 
 from msgspec import Meta, Struct, structs
 
-from coordinator.api.schemas.data_plane import Incarnation, JobName
 from coordinator.core.model.jobs import JOBS_MAX, JobRecord
-from coordinator.core.model.reports import Measurement, ShardKey, ShortText
+from coordinator.core.model.reports import IncarnationId, JobName, Measurement, ShardKey, ShortText
 from coordinator.core.queries.jobs import JobState
 from coordinator.core.tracking.job_runs import RunState
 
@@ -59,7 +58,7 @@ class RequestedRun(
 class JobsRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Records to write and to read. Safe to send late or twice."""
 
-    incarnation: Incarnation  #: The executor's incarnation, which may have been closed.
+    incarnation: IncarnationId  #: The executor's incarnation, which may have been closed.
     stored_jobs: Annotated[tuple[JobName, ...], Meta(max_length=JOBS_MAX)] = ()
     """All jobs of this executor whose records are replicated. Only the leader keeps the others."""
     records: Annotated[tuple[JobProgress, ...], _BATCH] = ()  #: The records that have changed.

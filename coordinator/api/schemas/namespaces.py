@@ -5,8 +5,8 @@ from typing import Literal
 from msgspec import Struct
 
 from coordinator.api.schemas.actions import Reason
-from coordinator.config.policy import PolicyFields, ShardCount
-from coordinator.core.model.policy import Policy
+from coordinator.config.policy import PolicyFields
+from coordinator.core.model.policy import Policy, ShardCount
 from coordinator.core.model.types import NamespaceKind
 
 

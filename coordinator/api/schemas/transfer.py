@@ -8,11 +8,11 @@ from typing import Annotated, Final
 from msgspec import Meta, Struct
 
 from coordinator.api.schemas.actions import Reason
-from coordinator.api.schemas.data_plane import ExecutorName, HostName
+from coordinator.api.schemas.data_plane import ExecutorName
 from coordinator.api.schemas.jobs import JobProgress, UnixMs
-from coordinator.config.policy import PolicyFields, ShardCount
-from coordinator.core.model.policy import Policy
-from coordinator.core.model.reports import Measurement, ShardKey, ShortText
+from coordinator.config.policy import PolicyFields
+from coordinator.core.model.policy import Policy, ShardCount
+from coordinator.core.model.reports import HostName, Measurement, ShardKey, ShortText
 from coordinator.core.model.types import NamespaceKind, TargetKind
 
 RECORDS_MAX: Final = 500

@@ -5,9 +5,11 @@ add a field, declare it here with `since` set to an unreleased format, add it to
 view, and run `make rewrite`.
 """
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, fields
 from enum import StrEnum
-from typing import Final, TypeVar
+from typing import Annotated, Final, TypeVar
+
+from msgspec import Meta
 
 from coordinator.core.model.formats import FIRST_FORMAT, since_format
 from coordinator.core.model.pools import Pool
@@ -409,3 +411,8 @@ class Policy:
         "replaces the whole list.",
         since=2,
     )
+
+
+_BOUNDS: Final = {one.name: one.metadata.get("bounds", {}) for one in fields(Policy)}
+LeaseSeconds = Annotated[float, Meta(**_BOUNDS["lease_ttl_s"])]
+ShardCount = Annotated[int, Meta(**_BOUNDS["max_shards"])]

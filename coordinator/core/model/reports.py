@@ -1,4 +1,4 @@
-"""The parts of a heartbeat. The API decodes and publishes them, and the core reads them.
+"""A heartbeat's body and its parts. The API decodes and publishes them, and the core reads them.
 
 A *task* runs for as long as its shard is held, and each restart of it is an *attempt*. *Work* is
 one message, request or `in_use()` block. A *job* is always a scheduled function, and each call of
@@ -7,10 +7,11 @@ it is a *run*. The one exception is the released name `needs_job`, which is abou
 
 from typing import Annotated
 
-from msgspec import Meta, Struct
+from msgspec import UNSET, Meta, Struct, UnsetType
 
-from coordinator.core.model.jobs import OVERDUE_KEYS_MAX
-from coordinator.core.model.types import EPOCH_MAX
+from coordinator.core.model.jobs import JOBS_MAX, OVERDUE_KEYS_MAX
+from coordinator.core.model.policy import MEMORY_MAX, LeaseSeconds, ShardCount
+from coordinator.core.model.types import EPOCH_MAX, ExecutorStatus
 
 Measurement = Annotated[float, Meta(ge=0, le=1_000_000_000_000)]
 Epoch = Annotated[int, Meta(ge=0, le=EPOCH_MAX)]
@@ -18,6 +19,10 @@ Count = Annotated[int, Meta(ge=0, le=EPOCH_MAX)]
 ShardKey = Annotated[str, Meta(min_length=1, max_length=256)]
 ReportedKeys = Annotated[tuple[ShardKey, ...], Meta(max_length=16_384)]
 ShortText = Annotated[str, Meta(pattern=r"^[^\x00-\x1f\x7f-\x9f]{0,256}$(?!\n)")]
+IncarnationId = Annotated[str, Meta(pattern=r"^[A-Za-z0-9-]{1,64}$(?!\n)")]
+Capacity = Annotated[float, Meta(gt=0, le=1_000_000_000_000)]
+HostName = Annotated[str, Meta(pattern=r"^([A-Za-z0-9][A-Za-z0-9._:@-]{0,127})?$(?!\n)")]
+JobName = Annotated[str, Meta(pattern=r"^[^\x00-\x1f\x7f-\x9f]{1,128}$(?!\n)")]
 
 
 class HeldShard(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
@@ -169,3 +174,86 @@ class KeyListRecord(Struct, frozen=True, forbid_unknown_fields=True):
     is_stale: bool = False
     """The last read failed or is overdue, so the list attracts no shards. With an empty `digest`,
     the first read is in progress, and other executors are preferred."""
+
+
+class HeartbeatRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """A lease renewal, with the executor's shards and their loads."""
+
+    incarnation: IncarnationId  #: A random ID, generated at each process start.
+    sequence: Annotated[int, Meta(ge=0, le=EPOCH_MAX)]  #: Increase it for every attempt.
+    status: ExecutorStatus = ExecutorStatus.ACTIVE  #: `leaving` starts a graceful shutdown.
+    back_within_s: Annotated[float, Meta(ge=0, le=86_400)] | None = None
+    """With `leaving`: reserve the shards for this many seconds, up to `return_window_s`."""
+    joining: bool = False  #: True until this incarnation receives its first 200.
+    predecessor_dead: Annotated[str, Meta(pattern=r"^[A-Za-z0-9-]{0,64}$(?!\n)")] = ""
+    """An earlier incarnation with this name whose process has provably exited."""
+    host: HostName = ""
+    """The machine's name, for host drains. If it is empty, the incarnation keeps its host."""
+    address: ShortText = ""  #: Where routers reach this executor. Send it in every heartbeat.
+    zone: ShortText = ""
+    """The executor's zone, for pools and drains. If it is empty, the incarnation keeps its zone."""
+    capacity: Capacity | UnsetType = UNSET
+    """The load this executor can carry. If omitted, its relative size is 1 with no load limit."""
+    version: ShortText = ""  #: The executor's software version, used to detect deploys.
+    labels: Annotated[dict[str, str], Meta(max_length=32)] = {}  #: Pools can select by these.
+    max_shards: ShardCount | None = None  #: Lowers `max_shards_per_executor` for this executor.
+    max_memory: Annotated[int, Meta(ge=1, le=MEMORY_MAX)] | None = None
+    """Lowers `max_memory_per_executor` for this executor."""
+    memory: dict[str, Annotated[int, Meta(ge=0, le=MEMORY_MAX)]] | None = None
+    """The memory of held shards, by key. An omitted shard keeps its last value."""
+    process: ProcessSignals | None = None  #: Saturation signals.
+    shards: dict[str, HeldShard] | None = None
+    """Every held shard, by key. Omitted or null means unchanged, so send `{}` for none. A
+    recovering namespace returns 503 until the current leader has received the list."""
+    starting: tuple[str, ...] = ()
+    """Keys in `shards` whose start has not completed; other keys are ignored."""
+    stopping: tuple[str, ...] = ()
+    """Keys whose stop is waiting for its turn, or began less than `release_timeout_s` ago. Their
+    release is not overdue. With `leaving`, list all held keys in the order in which to move
+    them."""
+    connected: tuple[str, ...] = ()
+    """Keys in `shards` that have open connections; other keys are ignored. Balancing prefers to
+    move other shards."""
+    busy: tuple[str, ...] = ()
+    """Held keys with work that has run for at least a second. Balancing does not move them."""
+    waiting: dict[str, RunningWork] = {}
+    """By key, the work that a stop waits for. List these keys in `stopping` too. Like `busy`, it
+    does not depend on `shards`, and is empty if omitted."""
+    other_work: RunningWork | None = None
+    """Work that belongs to no shard. An executor that can have any always sends this. A drain is
+    complete only after a heartbeat with `count` 0."""
+    interrupted: Annotated[int, Meta(ge=0, le=2**31)] = 0
+    """Requests and jobs that were cut short since the last successful heartbeat, for the
+    metrics."""
+    traffic: TrafficReport | None = None
+    """The requests of an executor that forwards to others."""
+    failing: dict[str, TaskFailures] | None = None
+    """By key in `shards`, the tasks that failed and have not run for two minutes since. An executor
+    that restarts tasks sends it with every `shards`, even if it is empty."""
+    warning: str = ""
+    """A problem that needs an operator, in every heartbeat while it lasts. The first 256 characters
+    are kept."""
+    notice: str = ""
+    """Like `warning`, but `shardctl cluster check` only prints it."""
+    job_ages: Annotated[dict[str, Measurement], Meta(max_length=100)] = {}
+    """By key, the seconds that the shard's oldest job has run, for the 100 oldest. It does not
+    depend on `shards`, and is empty if omitted."""
+    child_errors: Annotated[dict[str, str], Meta(max_length=100)] = {}
+    """By key, an error in background work beside which the shard keeps running. It is only shown.
+    It does not depend on `shards`, and is empty if omitted."""
+    key_list: KeyListRecord | None = None
+    """In every heartbeat of an executor that runs only certain keys."""
+    runs_tasks: bool = False
+    """Whether its shards are background tasks, which are spread over all executors even under a low
+    load."""
+    jobs: Annotated[dict[JobName, JobReport], Meta(max_length=JOBS_MAX)] = {}
+    """Every scheduled job of the executor, by name, in every heartbeat."""
+    wants_probe: bool = False
+    """After `follows_crash`, until a shard has worked: the executor is given a shard if it has
+    none."""
+    health: HealthReport | None = None
+    """In every heartbeat of an executor that has a health check."""
+    last_held: dict[ShardKey, Epoch] = {}  #: Epochs of shards stopped because the lease expired.
+    lease_ttl_s: LeaseSeconds | None = None
+    """The value from the last response. A cluster that lost its state waits this long before it
+    assigns unclaimed shards, because an unreachable executor may have the same lease."""

@@ -111,7 +111,7 @@ def _measured_usage(
     namespace: NamespaceState, soft: SoftState, heartbeat: Heartbeat
 ) -> Usage | None:
     """None if the executor does not say what a move costs, or only its lag shows it as full."""
-    name, signals, capacity = heartbeat.executor, heartbeat.process, heartbeat.profile.capacity
+    name, signals, capacity = heartbeat.executor, heartbeat.body.process, heartbeat.profile.capacity
     if signals is None or signals.move_pause_s is None:
         return None
     used, shards = signals.busy_ratio or 0.0, len(namespace.owned(name))

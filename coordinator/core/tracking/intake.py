@@ -32,29 +32,28 @@ def can_list_wait(namespace: NamespaceState, soft: SoftState, executor: str, now
 
 def validate_heartbeat(namespace: NamespaceState, soft: SoftState, heartbeat: Heartbeat) -> Verdict:
     """Whether a heartbeat can be acknowledged, and if not, what must happen first."""
+    body = heartbeat.body
     record = namespace.executors.get(heartbeat.executor)
-    name = (heartbeat.executor, heartbeat.incarnation)
+    name = (heartbeat.executor, body.incarnation)
     over = namespace.closed.get(name)
     if over is not None:
-        return incarnation_closed(heartbeat.executor, heartbeat.incarnation, over)
+        return incarnation_closed(heartbeat.executor, body.incarnation, over)
     error = epoch_error(namespace, heartbeat)
     if error is not None:
         return error
     if record is not None and record.evicted and record.ending and namespace.info.standby_epoch:
         return RequiredAction.WAIT  # a restore is removing the record, after which it can claim
-    if record is None or record.incarnation != heartbeat.incarnation:
+    if record is None or record.incarnation != body.incarnation:
         return _validate_unknown(namespace, soft, heartbeat)
     if record.evicted:
-        return incarnation_closed(heartbeat.executor, heartbeat.incarnation, CloseCause.EVICTED)
-    if soft.leases.is_closing(heartbeat.executor, heartbeat.incarnation):
+        return incarnation_closed(heartbeat.executor, body.incarnation, CloseCause.EVICTED)
+    if soft.leases.is_closing(heartbeat.executor, body.incarnation):
         return RequiredAction.WAIT
     seen = soft.reports.sequences.get(name)
-    if seen is not None and heartbeat.sequence < seen:
-        return Refused(
-            Reason.STALE_SEQUENCE, f"sequence {heartbeat.sequence} after {seen} was seen"
-        )
+    if seen is not None and body.sequence < seen:
+        return Refused(Reason.STALE_SEQUENCE, f"sequence {body.sequence} after {seen} was seen")
     window = namespace.info.window
-    omits_list = heartbeat.shards is None and not heartbeat.joining
+    omits_list = body.shards is None and not body.joining
     if window and omits_list and (window.needs_seal or soft.reports.lacks_shard_list(heartbeat)):
         return Refused(
             Reason.RECOVERING, "namespace is recovering; include `shards` in the heartbeat"
@@ -72,11 +71,11 @@ def _validate_unknown(namespace: NamespaceState, soft: SoftState, heartbeat: Hea
             Reason.RECOVERING,
             "executors can join once the leases of their previous cluster have expired; retry",
         )
-    if heartbeat.joining or is_claim(namespace, heartbeat):
+    if heartbeat.body.joining or is_claim(namespace, heartbeat):
         return RequiredAction.JOIN
     return Refused(
         Reason.INCARNATION_CLOSED,
-        f"unknown incarnation {heartbeat.incarnation!r} of executor {heartbeat.executor!r}:"
+        f"unknown incarnation {heartbeat.body.incarnation!r} of executor {heartbeat.executor!r}:"
         ' send "joining": true in the first heartbeat',
         cause=CloseCause.EXPIRED,
     )
@@ -84,18 +83,19 @@ def _validate_unknown(namespace: NamespaceState, soft: SoftState, heartbeat: Hea
 
 def record_heartbeat(namespace: NamespaceState, soft: SoftState, heartbeat: Heartbeat) -> bool:
     """Renew the lease and record the report. Return False if renewal is blocked."""
+    body = heartbeat.body
     name, ttl_s = heartbeat.executor, namespace.info.policy.lease_ttl_s
-    if not soft.leases.renew(name, heartbeat.incarnation, ttl_s, heartbeat.received_at):
+    if not soft.leases.renew(name, body.incarnation, ttl_s, heartbeat.received_at):
         return False
     soft.arrival.observe(namespace, heartbeat.received_at)
     if namespace.info.window is not None:
         soft.claims.record_report(namespace, heartbeat)
-    if heartbeat.shards is not None:
+    if body.shards is not None:
         _record_starts(namespace, soft, heartbeat)
         _record_tasks(namespace, soft, heartbeat)
     elif name not in soft.reports.listing and not heartbeat.is_list_unread:
         _record_starts(namespace, soft, heartbeat)  # no list will ever confirm them
-    if heartbeat.jobs:
+    if body.jobs:
         soft.job_failures.record(namespace, heartbeat)
     soft.jobs.record_reports(heartbeat)
     soft.reports.record(namespace, heartbeat)
@@ -106,11 +106,11 @@ def record_heartbeat(namespace: NamespaceState, soft: SoftState, heartbeat: Hear
     if namespace.drain_targets or namespace.failure_marks:
         _record_drained(namespace, soft, heartbeat)
     soft.key_lists.record(namespace, heartbeat)
-    for key in heartbeat.key_list.updated if heartbeat.key_list else ():
+    for key in body.key_list.updated if body.key_list else ():
         soft.forgive(key, heartbeat.received_at)
-    soft.stats.interrupted_total += heartbeat.interrupted
-    if heartbeat.memory:
-        soft.limits.record_memory(namespace, name, heartbeat.memory)
+    soft.stats.interrupted_total += body.interrupted
+    if body.memory:
+        soft.limits.record_memory(namespace, name, body.memory)
     return True
 
 
@@ -130,22 +130,23 @@ def _record_drained(namespace: NamespaceState, soft: SoftState, heartbeat: Heart
     soft.drained.record_starts(heartbeat)
     if soft.fails_as_a_whole(name):
         soft.drained.record_failures(name, namespace.owned(name), TASK)
-    elif heartbeat.failing:
+    elif heartbeat.body.failing:
         soft.drained.record_failures(name, soft.tasks.down(namespace, name), TASK)
         soft.drained.record_failures(name, soft.tasks.scheduled.get(name, ()), JOB)
 
 
 def _record_tasks(namespace: NamespaceState, soft: SoftState, heartbeat: Heartbeat) -> None:
+    body = heartbeat.body
     name = heartbeat.executor
-    if heartbeat.failing is None or name not in soft.unstarted:
+    if body.failing is None or name not in soft.unstarted:
         return
     started = len(namespace.owned(name)) - soft.unstarted.count(namespace, name)
     soft.tasks.record(namespace, heartbeat, started)
     scheduled = soft.tasks.scheduled.get(name, {})
-    if heartbeat.runs_tasks and not heartbeat.jobs:
+    if body.runs_tasks and not body.jobs:
         soft.job_failures.record_unnamed(namespace, heartbeat, scheduled, started)
-    if not heartbeat.failing:
+    if not body.failing:
         return
     for key, series in (soft.tasks.down(namespace, name) | scheduled).items():
         at_ms = heartbeat.at_ms - round(1000 * (heartbeat.received_at - series.last_at))
-        soft.errors.record(key, heartbeat.executor, heartbeat.failing[key].error, max(0, at_ms))
+        soft.errors.record(key, heartbeat.executor, body.failing[key].error, max(0, at_ms))

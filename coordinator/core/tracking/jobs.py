@@ -35,9 +35,10 @@ class JobTracker:
 
     def record_reports(self, heartbeat: Heartbeat) -> None:
         """Keep the executor's jobs. A first heartbeat without any does not prove it has none."""
+        body = heartbeat.body
         executor = heartbeat.executor
-        if heartbeat.jobs or (executor in self._may_report and not heartbeat.joining):
-            self.reports[executor] = heartbeat.jobs
+        if body.jobs or (executor in self._may_report and not body.joining):
+            self.reports[executor] = body.jobs
         else:
             self.reports.pop(executor, None)
         self._may_report.add(executor)

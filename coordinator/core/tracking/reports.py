@@ -78,8 +78,8 @@ class ExecutorReports:
         The first would meanwhile look ten times as large as the others, and get most shards.
         """
         name = heartbeat.executor
-        self.stopping[name] = heartbeat.stopping
-        signals = (self._loads.process(name), heartbeat.process)
+        self.stopping[name] = heartbeat.body.stopping
+        signals = (self._loads.process(name), heartbeat.body.process)
         has_slots = any(one is not None and one.job_slots for one in signals)
         if has_slots and heartbeat.profile.capacity != namespace.executors[name].profile.capacity:
             interval_s = namespace.info.policy.heartbeat_interval_s
@@ -87,16 +87,17 @@ class ExecutorReports:
 
     def record(self, namespace: NamespaceState, heartbeat: Heartbeat) -> None:
         """Record an accepted heartbeat. The loads of a retried heartbeat count only once."""
-        name = (heartbeat.executor, heartbeat.incarnation)
-        is_repeated = self.sequences.get(name) == heartbeat.sequence
-        self.sequences[name] = heartbeat.sequence
+        body = heartbeat.body
+        name = (heartbeat.executor, body.incarnation)
+        is_repeated = self.sequences.get(name) == body.sequence
+        self.sequences[name] = body.sequence
         self._record_executor(heartbeat)
         if heartbeat.is_list_unread:
             self._unread.add(heartbeat.executor)
             if heartbeat.executor in self._recorded_at:
                 self._loads.skip_report(heartbeat.executor, heartbeat.received_at)
-        elif heartbeat.shards is None:
-            if heartbeat.joining:
+        elif body.shards is None:
+            if body.joining:
                 self.keys.setdefault(heartbeat.executor, ())
             self._strays.repeat_report(heartbeat.executor, heartbeat.received_at)
         elif not is_repeated:
@@ -111,30 +112,31 @@ class ExecutorReports:
 
     def _record_executor(self, heartbeat: Heartbeat) -> None:
         """Record the fields that do not depend on the shard list."""
-        self.stopping[heartbeat.executor] = heartbeat.stopping
-        if heartbeat.warning:
-            self.warnings[heartbeat.executor] = heartbeat.warning
+        body = heartbeat.body
+        self.stopping[heartbeat.executor] = body.stopping
+        if body.warning:
+            self.warnings[heartbeat.executor] = body.warning
         else:
             self.warnings.pop(heartbeat.executor, None)
-        if heartbeat.notice:
-            self.notices[heartbeat.executor] = heartbeat.notice
+        if body.notice:
+            self.notices[heartbeat.executor] = body.notice
         else:
             self.notices.pop(heartbeat.executor, None)
         if heartbeat.profile.status is ExecutorStatus.LEAVING:
-            self.leaving.add((heartbeat.executor, heartbeat.incarnation))
-        if heartbeat.process is not None:
-            self._loads.observe_process(heartbeat.executor, heartbeat.process)
-        if heartbeat.process is not None and heartbeat.process.busy_ratio is not None:
+            self.leaving.add((heartbeat.executor, body.incarnation))
+        if body.process is not None:
+            self._loads.observe_process(heartbeat.executor, body.process)
+        if body.process is not None and body.process.busy_ratio is not None:
             self._without_busy_ratio.discard(heartbeat.executor)
-        elif not heartbeat.joining:
+        elif not body.joining:
             # The previous release's kit sends none when it joins. Counting that would switch the
             # other executors' loads and capacities to another unit until its next heartbeat.
             self._without_busy_ratio.add(heartbeat.executor)
-        if heartbeat.wants_probe:
+        if body.wants_probe:
             self.wanting_probe.add(heartbeat.executor)
         else:
             self.wanting_probe.discard(heartbeat.executor)
-        if heartbeat.runs_tasks:
+        if body.runs_tasks:
             self.task_runners.add(heartbeat.executor)
         if heartbeat.declares_capacity:
             self.declared_capacity.add(heartbeat.executor)
@@ -219,19 +221,19 @@ class ExecutorReports:
         window ends. A newly started process runs none.
         """
         return (
-            heartbeat.shards is None
-            and not heartbeat.joining
+            heartbeat.body.shards is None
+            and not heartbeat.body.joining
             and heartbeat.executor not in self.keys
         )
 
     def _record_shards(self, namespace: NamespaceState, heartbeat: Heartbeat) -> None:
-        shards, owned = heartbeat.shards or {}, namespace.owned(heartbeat.executor)
+        shards, owned = heartbeat.body.shards or {}, namespace.owned(heartbeat.executor)
         values = [held.load for held in shards.values()]
         values = self._loads.fill_idle(heartbeat.executor, shards, values, heartbeat.received_at)
         if heartbeat.starting:  # a shard that does not serve yet is not idle
             pairs = zip(shards, values, strict=True)
             values = [None if key in heartbeat.starting else load for key, load in pairs]
-        if heartbeat.failing:
+        if heartbeat.body.failing:
             # A failing shard keeps its load, so that an outage does not look like an imbalance.
             failing = self._tasks.failing(namespace, heartbeat.executor)
             kept = {key: self._loads.smoothed(key) for key in failing}

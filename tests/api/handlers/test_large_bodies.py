@@ -49,7 +49,7 @@ async def test_a_heartbeat_keeps_all_known_keys_and_a_few_others(node, api, spy)
     await api.post(f"{ns_path}/shards", {"keys": KEYS[-50:]})
     calls = spy(node.app[APP_CONTEXT].leader.heartbeats, "try_heartbeat")
     await api.join(ns_path, "e1", shards=HELD, stopping=KEYS)
-    report = calls[-1].args[1]
+    report = calls[-1].args[1].body
     assert [*report.shards] == [*report.stopping] == KEYS[:10] + KEYS[-50:]
     assert (await api.heartbeat(ns_path, "e2", shards=HELD | {"\n": {"epoch": 1}})).status == 422
 

@@ -8,7 +8,7 @@ import pytest
 from coordinator.api.http import sliced_decoding
 from coordinator.api.http.encoding import JSON, MSGPACK, make_decoder
 from coordinator.api.http.problems import ApiError
-from coordinator.api.schemas.data_plane import HeartbeatRequest
+from coordinator.core.model.reports import HeartbeatRequest
 
 decode_at_once = make_decoder(
     HeartbeatRequest, has_msgpack=True, is_optional=False, unique_keys=False

@@ -4,12 +4,11 @@
 every shard runs and no handoff is open.
 """
 
-from msgspec import structs
-
 from coordinator.core.model.types import NamespaceKind
 from coordinator.core.tracking.heartbeat import Heartbeat
 from tests.core.command_builders import AT_MS
 from tests.core.controller_world import LEASE_EXPIRY_S, NO_BALANCING, World
+from tests.core.heartbeat_fields import with_fields
 from tests.core.heartbeats import build_heartbeat
 
 CLAIM_WINDOW_S = LEASE_EXPIRY_S
@@ -39,4 +38,4 @@ def heartbeat_with_report(executor: str = "e1", **changes: object) -> Heartbeat:
     Its wall time is a realistic one, because that limits the epochs that it may claim.
     """
     fields = {"shards": {}, "at_ms": AT_MS} | changes
-    return structs.replace(build_heartbeat(executor), **fields)
+    return with_fields(build_heartbeat(executor), **fields)

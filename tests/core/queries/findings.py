@@ -3,14 +3,13 @@
 import re
 import shlex
 
-from msgspec import structs
-
 from coordinator.core.controller.failures.readiness import count_regressions
 from coordinator.core.queries.conditions.model import Severity
 from coordinator.core.queries.holds import remedy
 from coordinator.core.tracking.intake import record_heartbeat
 from tests.client.cli_run import commands_by_name
 from tests.core.controller_world import World
+from tests.core.heartbeat_fields import with_fields
 from tests.core.queries.world_queries import current_holds
 
 
@@ -51,5 +50,5 @@ def notice(world: World, name: str) -> str:
 
 
 def send_heartbeat(world: World, executor: str, **fields) -> None:
-    heartbeat = structs.replace(world._next_heartbeat(world.executors[executor]), **fields)
+    heartbeat = with_fields(world._next_heartbeat(world.executors[executor]), **fields)
     record_heartbeat(world.namespace, world.soft_state, heartbeat)

@@ -73,12 +73,13 @@ def join_command(
     The predecessor is assessed for a crash now if it is proven dead or owns nothing. Otherwise
     that happens when its lease expires.
     """
+    body = heartbeat.body
     record = namespace.executors.get(heartbeat.executor)
     holder = "" if record is None else record.predecessor or record.incarnation
     if record is not None:
         soft.crashes.record_age(namespace, record, at_ms)
     verdict = NO_CRASH
-    if holder and (heartbeat.predecessor_dead == holder or not namespace.owned(heartbeat.executor)):
+    if holder and (body.predecessor_dead == holder or not namespace.owned(heartbeat.executor)):
         verdict = assess_crash(namespace, soft, heartbeat.executor, holder, heartbeat.received_at)
         if highest_claim(heartbeat) is None:
             _count_crash(namespace, soft, heartbeat.executor, holder, heartbeat.received_at)
@@ -91,10 +92,10 @@ def join_command(
     return JoinExecutor(
         namespace=namespace.info.name,
         executor=heartbeat.executor,
-        incarnation=heartbeat.incarnation,
+        incarnation=body.incarnation,
         profile=heartbeat.profile,
         at_ms=at_ms,
-        predecessor_dead=heartbeat.predecessor_dead,
+        predecessor_dead=body.predecessor_dead,
         claimed=claimed,
         **verdict._asdict(),
     )

@@ -133,8 +133,8 @@ def _is_returning(namespace: NamespaceState, heartbeat: Heartbeat) -> bool:
     """Whether the executor claims shards, or has had a lease under this name."""
     name = heartbeat.executor
     return (
-        not heartbeat.joining
-        or bool(heartbeat.last_held)
+        not heartbeat.body.joining
+        or bool(heartbeat.body.last_held)
         or name in namespace.executors
         or name in namespace.reservations
         or any(closed == name for closed, _ in namespace.closed)

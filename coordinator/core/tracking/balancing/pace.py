@@ -56,10 +56,11 @@ class MovePace:
 
     def record_heartbeat(self, heartbeat: Heartbeat, started: Collection[str]) -> None:
         """Judge the moves whose starts this heartbeat confirms, and those whose tasks now fail."""
-        lag_s = heartbeat.process and heartbeat.process.event_loop_lag_s
+        body = heartbeat.body
+        lag_s = body.process and body.process.event_loop_lag_s
         lag_max_s = RELIEF_LAG_S if self.is_relief else STRAINED_LAG_S
         is_strained = heartbeat.is_late or (lag_s or 0.0) >= lag_max_s
-        failing = set(heartbeat.failing or ())
+        failing = set(body.failing or ())
         if is_strained or 2 * len(failing.intersection(started)) > len(started):
             self.struggling.add(heartbeat.executor)
         elif started:

@@ -41,11 +41,11 @@ class HealthCheckTracker:
 
     def record(self, heartbeat: Heartbeat) -> None:
         """Replace the executor's report."""
-        name, report, at = heartbeat.executor, heartbeat.health, heartbeat.received_at
+        name, report, at = heartbeat.executor, heartbeat.body.health, heartbeat.received_at
         previous = self._last.get(name)
         if report is None:
             # A first heartbeat cannot have the field, so it does not show that the check is gone.
-            if previous is not None and not heartbeat.joining:
+            if previous is not None and not heartbeat.body.joining:
                 self.forget(name)
             return
         if previous is not None and name in self.failing and name not in self.never_passed:

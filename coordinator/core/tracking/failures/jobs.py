@@ -38,7 +38,7 @@ class JobFailureTracker:
     def record(self, namespace: NamespaceState, heartbeat: Heartbeat) -> None:
         """Replace the report of an executor that names its jobs."""
         uptime_s = _uptime_s(namespace, heartbeat)
-        jobs = {job: _status(one, heartbeat, uptime_s) for job, one in heartbeat.jobs.items()}
+        jobs = {job: _status(one, heartbeat, uptime_s) for job, one in heartbeat.body.jobs.items()}
         self._replace(heartbeat, jobs)
 
     def record_unnamed(

@@ -103,8 +103,8 @@ class TaskFailureTracker:
         name, now = heartbeat.executor, heartbeat.received_at
         tasks_before, jobs_before = self._series.pop(name, {}), self.scheduled.pop(name, {})
         owned = namespace.owned(name)
-        for key, report in (heartbeat.failing or {}).items():
-            held = (heartbeat.shards or {}).get(key)
+        for key, report in (heartbeat.body.failing or {}).items():
+            held = (heartbeat.body.shards or {}).get(key)
             if held is None or owned.get(key) != held.epoch:
                 continue
             before = jobs_before if report.is_scheduled else tasks_before

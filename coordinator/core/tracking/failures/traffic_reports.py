@@ -50,14 +50,15 @@ class TrafficTracker:
 
     def record(self, namespace: NamespaceState, heartbeat: Heartbeat) -> None:
         """Replace the executor's report."""
-        name, traffic, at = heartbeat.executor, heartbeat.traffic, heartbeat.received_at
+        body = heartbeat.body
+        name, traffic, at = heartbeat.executor, body.traffic, heartbeat.received_at
         self.unsaved.record(heartbeat)
         if traffic is None:
             self._workers.pop(name, None)
             return
         sample, worker = Sample(at, traffic), self._workers.get(name)
-        if worker is None or worker.incarnation != heartbeat.incarnation:
-            worker = _Worker(heartbeat.incarnation, sample, RateWindow(sample), timely_since=at)
+        if worker is None or worker.incarnation != body.incarnation:
+            worker = _Worker(body.incarnation, sample, RateWindow(sample), timely_since=at)
             self._workers[name] = worker
         if _is_late(heartbeat, worker.last.at, namespace.info.policy.heartbeat_interval_s):
             worker.timely_since = at
@@ -130,7 +131,7 @@ class TrafficTracker:
 
 def _is_late(heartbeat: Heartbeat, previous_at: float, interval_s: float) -> bool:
     delay_s = heartbeat.received_at - previous_at - interval_s
-    lag_s = heartbeat.process.event_loop_lag_s if heartbeat.process else None
+    lag_s = heartbeat.body.process.event_loop_lag_s if heartbeat.body.process else None
     return max(delay_s, lag_s or 0.0) >= LATE_S
 
 

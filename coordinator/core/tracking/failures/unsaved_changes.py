@@ -58,15 +58,14 @@ class UnsavedChanges:
 
     def record(self, heartbeat: Heartbeat) -> None:
         """Replace the incarnation's report. That of a predecessor stays until it is closed."""
-        name, traffic = heartbeat.executor, heartbeat.traffic
+        body = heartbeat.body
+        name, traffic = heartbeat.executor, body.traffic
         if traffic is not None and traffic.unsaved_s >= OVERDUE_S:
-            keys = frozenset((*heartbeat.busy, *heartbeat.stopping))
-            self._reports[name] = _Report(heartbeat.incarnation, traffic.unsaved_s, keys)
+            keys = frozenset((*body.busy, *body.stopping))
+            self._reports[name] = _Report(body.incarnation, traffic.unsaved_s, keys)
         elif heartbeat.profile.status is ExecutorStatus.LEAVING:
-            self._reports[name] = _Report(
-                heartbeat.incarnation, None, frozenset(heartbeat.stopping)
-            )
-        elif name not in self._reports or self._reports[name].incarnation == heartbeat.incarnation:
+            self._reports[name] = _Report(body.incarnation, None, frozenset(body.stopping))
+        elif name not in self._reports or self._reports[name].incarnation == body.incarnation:
             self.forget(name)
 
     def record_failed_stops(

@@ -89,7 +89,7 @@ class PendingStarts:
         if not self._starts:
             return []
         keys = [key for key, start in self._starts.items() if start.executor == heartbeat.executor]
-        if keys and (listed := heartbeat.shards) is not None:
+        if keys and (listed := heartbeat.body.shards) is not None:
             keys = [key for key in keys if key in listed and key not in heartbeat.starting]
         for key in keys:
             del self._starts[key]

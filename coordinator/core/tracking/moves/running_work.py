@@ -45,21 +45,22 @@ class WorkTracker:
 
     def record(self, namespace: NamespaceState, heartbeat: Heartbeat) -> None:
         """Replace the executor's report. Keys that it does not own are dropped."""
+        body = heartbeat.body
         name = heartbeat.executor
-        has_work = heartbeat.busy or heartbeat.waiting or heartbeat.other_work or heartbeat.job_ages
-        if not (has_work or heartbeat.child_errors):
+        has_work = body.busy or body.waiting or body.other_work or body.job_ages
+        if not (has_work or body.child_errors):
             self._reports.pop(name, None)
             return
         owned = namespace.owned(name)
         drain = namespace.drain_of(namespace.executors[name]) if namespace.drains else None
         self._reports[name] = _Report(
-            busy=frozenset(filter(owned.__contains__, heartbeat.busy)),
-            waiting={key: work for key, work in heartbeat.waiting.items() if key in owned},
-            other=heartbeat.other_work,
-            ages={key: age_s for key, age_s in heartbeat.job_ages.items() if key in owned},
+            busy=frozenset(filter(owned.__contains__, body.busy)),
+            waiting={key: work for key, work in body.waiting.items() if key in owned},
+            other=body.other_work,
+            ages={key: age_s for key, age_s in body.job_ages.items() if key in owned},
             child_errors={
                 key: one_line(text, ERROR_CHARS_MAX)
-                for key, text in heartbeat.child_errors.items()
+                for key, text in body.child_errors.items()
                 if key in owned
             },
             at=heartbeat.received_at,

@@ -38,7 +38,7 @@ class UnstartedShards:
 
     def record(self, namespace: NamespaceState, heartbeat: Heartbeat) -> None:
         """Compare a heartbeat's shard list, if it has one, with the executor's assignments."""
-        name, listed = heartbeat.executor, heartbeat.shards
+        name, listed = heartbeat.executor, heartbeat.body.shards
         if listed is None or namespace.executors[name].predecessor is not None:
             return
         owned, before = namespace.owned(name), self._reports.get(name)

@@ -80,12 +80,17 @@ class ClaimTracker:
 
     def record_report(self, namespace: NamespaceState, heartbeat: Heartbeat) -> None:
         """Keep the heartbeat's highest epoch, lease and valid `last_held` claims."""
+        body = heartbeat.body
         ceiling = epoch_ceiling(heartbeat.at_ms)
-        epochs = (self.highest, *heartbeat.running_epochs().values(), *heartbeat.last_held.values())
+        epochs = (
+            self.highest,
+            *heartbeat.running_epochs().values(),
+            *body.last_held.values(),
+        )
         self.highest = max((epoch for epoch in epochs if epoch <= ceiling), default=0)
-        if _accepts_claims(namespace) and not heartbeat.joining:
+        if _accepts_claims(namespace) and not body.joining:
             self.longest_lease_s = max(self.longest_lease_s, heartbeat.lease_s)
-        claims = self._without_retired(namespace, heartbeat.last_held)
+        claims = self._without_retired(namespace, body.last_held)
         for claim, resolution in _resolve_all(namespace, heartbeat.executor, claims, is_held=False):
             if claim.epoch > ceiling or not _changes(resolution):
                 continue
@@ -196,7 +201,7 @@ def stray_keys(namespace: NamespaceState, heartbeat: Heartbeat) -> list[str]:
     """The keys that a registered incarnation reports but does not own."""
     is_waiting = namespace.executors[heartbeat.executor].predecessor is not None
     owned = () if is_waiting else namespace.owned(heartbeat.executor)
-    return sorted(key for key in heartbeat.shards or () if key not in owned)
+    return sorted(key for key in heartbeat.body.shards or () if key not in owned)
 
 
 def _has_longer_lease(namespace: NamespaceState, heartbeat: Heartbeat) -> bool:
@@ -205,7 +210,7 @@ def _has_longer_lease(namespace: NamespaceState, heartbeat: Heartbeat) -> bool:
     An unreachable executor may hold an equally long lease, so the window must be extended.
     """
     window = namespace.info.window
-    return window is not None and not heartbeat.joining and heartbeat.lease_s > window.lease_s
+    return window is not None and not heartbeat.body.joining and heartbeat.lease_s > window.lease_s
 
 
 def is_claim(namespace: NamespaceState, heartbeat: Heartbeat) -> bool:
@@ -213,14 +218,14 @@ def is_claim(namespace: NamespaceState, heartbeat: Heartbeat) -> bool:
 
     It must list its shards. Otherwise it could be running anything.
     """
-    return namespace.info.window is not None and heartbeat.shards is not None
+    return namespace.info.window is not None and heartbeat.body.shards is not None
 
 
 def highest_claim(heartbeat: Heartbeat) -> int | None:
     """The highest epoch in the heartbeat; None for a newly started process."""
-    if heartbeat.joining:
+    if heartbeat.body.joining:
         return None
-    return max((0, *heartbeat.running_epochs().values(), *heartbeat.last_held.values()))
+    return max((0, *heartbeat.running_epochs().values(), *heartbeat.body.last_held.values()))
 
 
 def replaces_stale_record(namespace: NamespaceState, heartbeat: Heartbeat) -> bool:
@@ -243,10 +248,10 @@ def epoch_error(namespace: NamespaceState, heartbeat: Heartbeat) -> Refused | No
     Accepting it would renew a shard that the executor does not own. An impossible epoch in
     `last_held` is only ignored.
     """
-    if namespace.info.window is None or not heartbeat.shards:
+    if namespace.info.window is None or not heartbeat.body.shards:
         return None
     ceiling = epoch_ceiling(heartbeat.at_ms)
-    for key, shard in heartbeat.shards.items():
+    for key, shard in heartbeat.body.shards.items():
         if shard.epoch > ceiling:
             return Refused(
                 Reason.INVALID,

@@ -116,7 +116,7 @@ class RestartGuard:
         name = (namespace.info.name, heartbeat.executor)
         is_held = self.holds(name[0], heartbeat.received_at)
         is_first = name not in self._unstarted
-        if heartbeat.shards is None and not heartbeat.joining:
+        if heartbeat.body.shards is None and not heartbeat.body.joining:
             return not (is_held and is_first)  # it could be running anything
         found = self._unknown_epoch(namespace, heartbeat) if is_first or is_held else ""
         if is_held and namespace.info.window is None:
@@ -146,16 +146,17 @@ class RestartGuard:
 
     def _unknown_lease(self, namespace: NamespaceState, heartbeat: Heartbeat) -> str:
         """Describe a lease that the executor has, but that this state does not account for."""
-        if heartbeat.joining or (heartbeat.executor, heartbeat.incarnation) in namespace.closed:
+        body = heartbeat.body
+        if body.joining or (heartbeat.executor, body.incarnation) in namespace.closed:
             return ""
         info, record = namespace.info, namespace.executors.get(heartbeat.executor)
-        if record is None or record.incarnation != heartbeat.incarnation:
+        if record is None or record.incarnation != body.incarnation:
             # One with earlier epochs is from a deleted namespace, or was closed long ago.
             epochs = heartbeat.reported_epochs().values()
             is_earlier = any(epoch < self.first_epoch for epoch in epochs)
             return "" if is_earlier else "has an unknown incarnation"
         # An executor that lost its lease may have missed that the policy shortened it.
-        may_be_expired = info.policy_version > 1 and heartbeat.last_held and not heartbeat.shards
+        may_be_expired = info.policy_version > 1 and body.last_held and not body.shards
         if heartbeat.lease_s > info.lease_bound_s and not may_be_expired:
             return f"has a lease of {heartbeat.lease_s:g} s"
         return ""
@@ -173,7 +174,7 @@ class RestartGuard:
         if name not in self._unstarted:
             old = {key: epoch for key, epoch in owned.items() if epoch < self.first_epoch}
             self._unstarted[name] = _Unstarted(old)
-        unstarted, running = self._unstarted[name], heartbeat.shards or {}
+        unstarted, running = self._unstarted[name], heartbeat.body.shards or {}
         unstarted.epochs = {
             key: epoch
             for key, epoch in unstarted.epochs.items()

@@ -45,7 +45,7 @@ class FirstArrival:
         """
         if namespace.executors or namespace.info.window is not None:
             return -inf, 0.0
-        is_survivor = not heartbeat.joining and heartbeat.lease_s > 0.0
+        is_survivor = not heartbeat.body.joining and heartbeat.lease_s > 0.0
         if is_survivor or (not namespace.closed and was_restored(namespace)):
             # If no executor joined after an earlier wait, the application did not move then.
             # The old cluster may have renewed leases since, so the wait starts again.

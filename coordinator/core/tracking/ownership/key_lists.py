@@ -41,7 +41,7 @@ class KeyLists:
 
     def record(self, namespace: NamespaceState, heartbeat: Heartbeat) -> None:
         """Record a heartbeat's report of its list."""
-        name, report = heartbeat.executor, heartbeat.key_list
+        name, report = heartbeat.executor, heartbeat.body.key_list
         if report is None or heartbeat.profile.status is ExecutorStatus.LEAVING:
             self.forget(name)
             return

@@ -2,8 +2,6 @@
 
 from dataclasses import dataclass, replace
 
-from msgspec import structs
-
 from coordinator.core.controller.placement.backoffs import backed_off
 from coordinator.core.health.exclusions import Fault
 from coordinator.core.model.reports import KeyListRecord
@@ -12,6 +10,7 @@ from coordinator.core.queries.explain import explain
 from coordinator.core.queries.shard_health import health_of, namespace_health
 from tests.core import command_builders as cmd
 from tests.core.controller_world import NO_BALANCING, World
+from tests.core.heartbeat_fields import with_fields
 from tests.core.queries.findings import warning
 
 ERROR = "OperationalError: no such table"
@@ -77,8 +76,8 @@ class TaskWorld(World):
                     task.count, for_s, attempt_s, running_s, did_work=self.did_work, **self.flags
                 )
             if task.count and not running_s:
-                heartbeat.shards[key] = replace(heartbeat.shards[key], load=0.0)
-        return structs.replace(heartbeat, failing=failing)
+                heartbeat.body.shards[key] = replace(heartbeat.body.shards[key], load=0.0)
+        return with_fields(heartbeat, failing=failing)
 
     def _send_heartbeat(self, controller, executor):
         super()._send_heartbeat(controller, executor)
@@ -122,7 +121,7 @@ class ListedTaskWorld(TaskWorld):
     def _next_heartbeat(self, executor):
         keys = sorted(self.lacks.get(executor.name, ()))
         report = KeyListRecord(str(keys), unlisted=keys, declined=keys)
-        return structs.replace(super()._next_heartbeat(executor), key_list=report)
+        return with_fields(super()._next_heartbeat(executor), key_list=report)
 
     def break_e1(self, own_count):
         """Make all tasks fail on e1. Return so many of its keys, which only it lists."""

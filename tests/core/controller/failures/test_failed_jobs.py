@@ -8,7 +8,6 @@ from dataclasses import replace
 from statistics import median_high
 
 import pytest
-from msgspec import structs
 
 from coordinator.core.controller.placement.backoffs import backed_off
 from coordinator.core.health.jobs import FailedJob, JobHealth, is_outage
@@ -16,6 +15,7 @@ from coordinator.core.model.reports import JobFailure, JobReport, TaskFailures
 from coordinator.core.queries.shard_health import Health, all_failing_keys, namespace_health
 from tests.core import command_builders as cmd
 from tests.core.controller_world import NO_BALANCING, World, fast_balancing_policy
+from tests.core.heartbeat_fields import with_fields
 from tests.core.queries.findings import holds_by_name, notice, regressions, send_heartbeat
 
 RETRY_S = 4
@@ -79,7 +79,7 @@ class JobWorld(World):
         )
         jobs = dict.fromkeys(self.job_names(name), report)
         jobs["poll"] = JobReport(shards=report.shards, worked_s=0.0)
-        return structs.replace(
+        return with_fields(
             super()._next_heartbeat(executor),
             failing=failing,
             runs_tasks=True,

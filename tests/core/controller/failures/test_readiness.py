@@ -1,13 +1,13 @@
 """Which failures the leader counts against an executor's readiness."""
 
 import pytest
-from msgspec import structs
 
 from coordinator.core.controller.failures.readiness import backoff_cause
 from coordinator.core.health.exclusions import Fault
 from coordinator.core.tracking.failures.crashes import PROBATION_S
 from tests.core.controller.failures.task_worlds import TaskWorld
 from tests.core.controller_world import fast_balancing_policy
+from tests.core.heartbeat_fields import with_fields
 from tests.core.queries.findings import regressions
 
 
@@ -84,9 +84,7 @@ def test_standbys_that_ask_for_a_probe_get_the_only_shard_in_turn():
         sorted(world.executors.keys() - world.owners.values()),
         world._next_heartbeat,
     )
-    world._next_heartbeat = lambda one: structs.replace(
-        heartbeat(one), wants_probe=one.name in asking
-    )
+    world._next_heartbeat = lambda one: with_fields(heartbeat(one), wants_probe=one.name in asking)
     while asking:
         since = world.now
         assert [move.target for move in world.run_for(60).started_handoffs(since)] == [

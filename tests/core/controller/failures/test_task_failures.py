@@ -7,7 +7,6 @@ failures, and stops a shard that it is told to give up.
 from dataclasses import replace
 
 import pytest
-from msgspec import structs
 
 from coordinator.core import commands
 from coordinator.core.controller.balancing.planner_input import (
@@ -29,6 +28,7 @@ from coordinator.core.tracking.intake import record_heartbeat
 from tests.core import command_builders as cmd
 from tests.core.controller.failures.task_worlds import ERROR, Failures, TaskWorld
 from tests.core.controller_world import NO_BALANCING, fast_balancing_policy
+from tests.core.heartbeat_fields import with_fields
 from tests.core.heartbeats import reported_epochs
 from tests.core.queries.findings import warning
 from tests.core.queries.world_queries import current_holds
@@ -306,7 +306,7 @@ def test_a_parked_shard_stays_blamed_through_an_election_and_a_retry_until_it_is
         world.run_for(1)
     assert len(world.leader_commands(commands.ParkPoison)) == 2
     key_list = KeyListRecord("digest", updated=("0", "1"))
-    heartbeat = structs.replace(world._next_heartbeat(world.executors["e1"]), key_list=key_list)
+    heartbeat = with_fields(world._next_heartbeat(world.executors["e1"]), key_list=key_list)
     record_heartbeat(world.namespace, world.soft_state, heartbeat)
     assert world.run_for(1.5).owners["0"]
     assert not world.soft_state.failures.is_blamed(world.namespace.shards["0"])
@@ -364,7 +364,7 @@ def test_a_clock_that_is_set_back_does_not_make_working_tasks_look_new():
     world = TaskWorld(shards=24)
     world.revoked = set(world.keys_owned_by("e1")[:2])
     heartbeat = world.run_for(10)._next_heartbeat(world.executors["e1"])
-    heartbeat = structs.replace(heartbeat, at_ms=heartbeat.at_ms - 3_600_000)
+    heartbeat = with_fields(heartbeat, at_ms=heartbeat.at_ms - 3_600_000)
     record_heartbeat(world.namespace, world.soft_state, heartbeat)
     assert world.soft_state.tasks.evidence["e1"][Signal.TASK].working == 6
 
@@ -400,7 +400,7 @@ def test_a_broken_task_is_parked_also_if_each_executor_has_one_shard():
 def test_failures_of_shards_that_the_executor_does_not_hold_are_ignored():
     world = TaskWorld()
     own, other = world.keys_owned_by("e1")[0], world.keys_owned_by("e2")[0]
-    heartbeat = structs.replace(
+    heartbeat = with_fields(
         world._next_heartbeat(world.executors["e1"]),
         shards=reported_epochs({own: 1, other: world.epochs[other]}),
         failing=dict.fromkeys([own, other, "unknown"], Failures(9, 99.0)),

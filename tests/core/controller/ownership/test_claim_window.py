@@ -17,7 +17,6 @@ Heartbeats are by default from e1-1, the first incarnation of e1. They are not f
 from dataclasses import replace
 
 import pytest
-from msgspec import structs
 
 from coordinator.core import commands
 from coordinator.core.commands import Reason
@@ -53,6 +52,7 @@ from tests.core.controller_world import (
     LEASE_S,
     balance_status,
 )
+from tests.core.heartbeat_fields import with_fields
 from tests.core.heartbeats import NOW, force_recovery, new_soft_state, reported_epochs
 
 IMPOSSIBLE_EPOCH = 2**52
@@ -81,7 +81,7 @@ def commit_claims(state: ClusterState, soft: SoftState, heartbeat: Heartbeat) ->
     """Commit the claims, as the leader does before it responds."""
     claims = tuple(soft.claims.uncommitted(namespace_of(state), heartbeat))
     command = replace(
-        cmd.adopt_claims(heartbeat.executor, incarnation=heartbeat.incarnation), claims=claims
+        cmd.adopt_claims(heartbeat.executor, incarnation=heartbeat.body.incarnation), claims=claims
     )
     outcome = apply_ok(state, command)
     soft.record_claims(namespace_of(state), command, outcome, NOW)
@@ -117,13 +117,13 @@ def test_a_longer_previous_lease_is_committed_before_the_response() -> None:
     soft = new_soft_state(state)
     # `lease_s` is the length of the lease that the executor got from the previous cluster.
     initial_window_s = window_length_s(state)
-    heartbeat = heartbeat_with_report(lease_s=initial_window_s)
+    heartbeat = heartbeat_with_report(lease_ttl_s=initial_window_s)
     assert validate_heartbeat(namespace, soft, heartbeat) is None
     # A process that is joining never had a lease, so its value is ignored.
-    heartbeat = heartbeat_with_report(joining=True, lease_s=60.0)
+    heartbeat = heartbeat_with_report(joining=True, lease_ttl_s=60.0)
     assert validate_heartbeat(namespace, soft, heartbeat) is None
     # A running executor's longer lease must be committed first, and extends the window.
-    heartbeat = heartbeat_with_report(shards={}, lease_s=60.0)
+    heartbeat = heartbeat_with_report(shards={}, lease_ttl_s=60.0)
     assert validate_heartbeat(namespace, soft, heartbeat) is RequiredAction.CLAIM
     apply_ok(state, replace(cmd.adopt_claims("e1"), lease_s=60.0))
     assert window_length_s(state) == 60.0
@@ -134,7 +134,7 @@ def test_a_longer_previous_lease_is_committed_before_the_response() -> None:
     assert window_ends_at(namespace, soft, NOW) == pytest.approx(NOW + 60.6)  # plus 1 %
     # After the window, reported leases no longer matter.
     close_claim_window(state)
-    assert validate_heartbeat(namespace, soft, structs.replace(heartbeat, lease_s=90.0)) is None
+    assert validate_heartbeat(namespace, soft, with_fields(heartbeat, lease_ttl_s=90.0)) is None
 
 
 @pytest.mark.parametrize(

@@ -72,7 +72,7 @@ def test_a_new_leader_counts_from_the_first_arrival():
 
 @pytest.mark.parametrize(
     ("is_restored", "first_arrival"),
-    [(False, {"lease_s": LEASE_S}), (True, {"joining": True})],
+    [(False, {"lease_ttl_s": LEASE_S}), (True, {"joining": True})],
     ids=["a survivor", "a new process in a restored namespace"],
 )
 def test_after_an_empty_window_executors_join_one_lease_after_the_first_arrival(
@@ -101,7 +101,7 @@ def test_after_an_empty_window_executors_join_one_lease_after_the_first_arrival(
 def test_a_late_survivor_raises_the_epochs_once():
     world = World(executors=0, shards=2, policy=NO_BALANCING)
     arrived_ms = world.wall_ms
-    survivor = heartbeat_with_report(lease_s=LEASE_S, received_at=world.now)
+    survivor = heartbeat_with_report(lease_ttl_s=LEASE_S, received_at=world.now)
     validate_heartbeat(world.namespace, world.soft_state, survivor)
     world.run_for(seconds=3.0)
     (command,) = world.leader_commands(commands.RaiseEpochFloor)

@@ -16,6 +16,7 @@ from coordinator.core.queries.blocked_shards import BlockedShards
 from coordinator.core.queries.headroom import headroom_without
 from tests.core.controller_world import World, fast_balancing_policy
 from tests.core.drains import begin_drain, drain_holds
+from tests.core.heartbeat_fields import with_fields
 from tests.core.queries.world_queries import explain_shard
 
 
@@ -35,7 +36,7 @@ class ListWorld(World):
         )
         if executor.name in self.unread:
             report = KeyListRecord("", is_stale=True)
-        return structs.replace(super()._next_heartbeat(executor), key_list=report)
+        return with_fields(super()._next_heartbeat(executor), key_list=report)
 
     def heartbeat_of(self, name):
         return self._next_heartbeat(self.executors[name])
@@ -99,7 +100,7 @@ def test_executors_that_are_leaving_or_have_no_list_keep_no_key(world):
     lists = world.soft_state.key_lists
     first, *others = map(world.heartbeat_of, world.executors)
     for heartbeat in others:
-        heartbeat.key_list = None
+        heartbeat.body = structs.replace(heartbeat.body, key_list=None)
         lists.record(world.namespace, heartbeat)
         assert listed_elsewhere(world.namespace, world.soft_state, heartbeat) == []
     assert lists.is_listed("any")
@@ -111,7 +112,8 @@ def test_executors_that_are_leaving_or_have_no_list_keep_no_key(world):
 def test_the_keys_of_ended_shards_are_forgotten(world):
     lists, heartbeat = world.soft_state.key_lists, world.heartbeat_of("e1")
     for key in "abcd":
-        heartbeat.key_list = structs.replace(heartbeat.key_list, unlisted=[key])
+        key_list = structs.replace(heartbeat.body.key_list, unlisted=[key])
+        heartbeat = with_fields(heartbeat, key_list=key_list)
         lists.record(SimpleNamespace(shards={key}), heartbeat)
     assert [key for key in "abcd" if not lists.is_listed(key)] == ["d"]
 

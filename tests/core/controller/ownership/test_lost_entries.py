@@ -138,7 +138,7 @@ def test_a_waiting_successor_is_renewed_for_no_shard_and_extends_the_window():
     apply_ok(state, FORCED_RECOVERY)
     soft = new_soft_state(state)
     waiting = heartbeat_with_report(
-        incarnation="e1-2", shards=reported_epochs({"0": epoch_of(state, "0")}), lease_s=60.0
+        incarnation="e1-2", shards=reported_epochs({"0": epoch_of(state, "0")}), lease_ttl_s=60.0
     )
     assert validate_heartbeat(namespace, soft, waiting) is None
     assert rejected_claims(namespace, waiting) == ["0"]

@@ -1,11 +1,11 @@
 """Builds the heartbeats that the balancer's trackers read."""
 
 from coordinator.core.model.types import ExecutorProfile
-from coordinator.core.tracking.heartbeat import Heartbeat
+from tests.core.heartbeat_fields import new_heartbeat
 
 
 def heartbeat(received_at=0.1, executor="e1", **fields):
-    return Heartbeat(
+    return new_heartbeat(
         executor=executor,
         incarnation="i",
         sequence=1,

@@ -15,7 +15,6 @@ of e1 are e1-1, e1-2 and so on.
 from dataclasses import replace
 
 import pytest
-from msgspec import structs
 
 from coordinator.core import commands
 from coordinator.core.controller.controller import Controller
@@ -24,7 +23,6 @@ from coordinator.core.model import ownership_history
 from coordinator.core.model.policy import Policy
 from coordinator.core.model.types import NamespaceKind
 from coordinator.core.state.claims import clock_epoch
-from coordinator.core.tracking.heartbeat import Heartbeat
 from coordinator.core.tracking.ownership.cluster_restart import (
     CHECK_S,
     IGNORED_HEARTBEATS,
@@ -43,6 +41,7 @@ from tests.core.builders import (
 )
 from tests.core.command_builders import NS, executor_profile
 from tests.core.controller_world import LEASE_EXPIRY_S, WALL_MS
+from tests.core.heartbeat_fields import new_heartbeat, with_fields
 from tests.core.heartbeats import reported_epochs
 
 RECOVER = commands.RecoverCluster(cluster_id="2", epoch_base=1, at_ms=1, outdated_id="cluster")
@@ -67,9 +66,9 @@ def heartbeat_of_e1(state, **changes):
     """A heartbeat during the hold in which e1 reports shard "0" under its current epoch.
 
     `changes` are fields of the heartbeat. `last_held` has the epochs of the shards that were
-    stopped after a lost lease, and `lease_s` is the length of the executor's last lease.
+    stopped after a lost lease, and `lease_ttl_s` is the length of the executor's last lease.
     """
-    usual = Heartbeat(
+    usual = new_heartbeat(
         executor="e1",
         incarnation="e1-1",
         sequence=1,
@@ -79,7 +78,7 @@ def heartbeat_of_e1(state, **changes):
         received_at=1.0,
         at_ms=WALL_MS,
     )
-    return structs.replace(usual, **changes)
+    return with_fields(usual, **changes)
 
 
 def test_a_node_holds_without_a_time_limit_until_it_knows_whether_its_peers_restarted_too():
@@ -122,8 +121,8 @@ def test_there_is_no_hold_once_the_node_trusts_its_state_to_be_current():
             "reports epoch 1002 of shard '1'",
         ),
         ({"incarnation": "later", "shards": {}}, "has an unknown incarnation"),
-        ({"lease_s": 60.0, "shards": {}, "last_held": {"0": 1_000}}, "has a lease of 60 s"),
-        ({"lease_s": 60.0}, "has a lease of 60 s"),
+        ({"lease_ttl_s": 60.0, "shards": {}, "last_held": {"0": 1_000}}, "has a lease of 60 s"),
+        ({"lease_ttl_s": 60.0}, "has a lease of 60 s"),
     ],
 )
 def test_a_heartbeat_is_renewed_unless_it_is_evidence_of_lost_entries(changes, evidence):
@@ -211,7 +210,7 @@ def test_a_lost_epoch_is_evidence_although_a_new_entry_has_reused_it():
     lost_epoch_report = heartbeat_of_e1(state, shards=reported_epochs({"1": state.next_epoch}))
     # The restart of e2 assigns shard "1" again, under the epoch that e1 reports for it.
     apply_ok(state, cmd.join("e2", incarnation="e2-2", predecessor_dead="e2-1"))
-    assert epoch_of(state, "1") == lost_epoch_report.shards["1"].epoch
+    assert epoch_of(state, "1") == lost_epoch_report.body.shards["1"].epoch
     assert not guard.check_heartbeat(namespace_of(state), lost_epoch_report)
 
 
@@ -222,7 +221,7 @@ def test_an_epoch_above_the_owners_is_evidence_on_a_node_that_caught_up_late():
     apply_ok(state, cmd.join("e1", incarnation="e1-2", predecessor_dead="e1-1"))
     guard.begin(state, now=0.0)
     assert not guard.check_heartbeat(
-        namespace_of(state), structs.replace(lost_epoch_report, incarnation="e1-2")
+        namespace_of(state), with_fields(lost_epoch_report, incarnation="e1-2")
     )
 
 
@@ -241,10 +240,12 @@ def test_in_a_claim_window_only_an_epoch_slightly_ahead_is_evidence(ahead, is_ev
 def test_an_expired_lease_from_before_a_policy_change_is_no_evidence():
     state, guard = state_and_guard_after_restart()
     apply_ok(state, cmd.set_policy(Policy(lease_ttl_s=8.0)))
-    expired = heartbeat_of_e1(state, lease_s=60.0, shards={}, last_held={"0": epoch_of(state, "0")})
+    expired = heartbeat_of_e1(
+        state, lease_ttl_s=60.0, shards={}, last_held={"0": epoch_of(state, "0")}
+    )
     assert guard.check_heartbeat(namespace_of(state), expired)
     # The same lease is evidence if the executor still runs shards under it.
-    assert not guard.check_heartbeat(namespace_of(state), heartbeat_of_e1(state, lease_s=60.0))
+    assert not guard.check_heartbeat(namespace_of(state), heartbeat_of_e1(state, lease_ttl_s=60.0))
 
 
 def test_an_executor_is_not_renewed_until_it_has_listed_its_shards_once():
