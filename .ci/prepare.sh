@@ -25,8 +25,8 @@ install_missing() (
 
 install_for_gate() {
   # prometheus provides promtool, and systemd provides systemd-analyze.
-  install_missing postgresql mariadb-server redis-server nginx haproxy prometheus iptables \
-    iproute2 nodejs systemd jq sqlite3 gcc libc6-dev busybox
+  install_missing postgresql pgbouncer mariadb-server redis-server nginx haproxy prometheus \
+    iptables iproute2 nodejs systemd jq sqlite3 gcc libc6-dev busybox
   make setup-extras
 }
 

@@ -1,14 +1,13 @@
 """Every TLS connection refuses a wrong server after a library has replaced `ssl.SSLContext`."""
 
 import re
-import subprocess
-import sys
 import tomllib
 
 import pytest
 
 from tests.client.fencing import servers as database_servers
 from tests.docs.pages import ROOT
+from tests.packages import install
 
 pytestmark = pytest.mark.long
 
@@ -23,19 +22,12 @@ RIGHT_REQUESTS = [
 ]
 
 
-def install(requirement, folder):
-    """Install a package into a folder for PYTHONPATH, and return that. Needs a package index."""
-    command = [sys.executable, "-m", "uv", "pip", "install", "--python", sys.executable]
-    subprocess.run([*command, "--target", folder, requirement], check=True)
-    return str(folder)
-
-
 @pytest.fixture(scope="module")
 def lowest_aiohttp(tmp_path_factory):
     """The lowest version that the kit allows, and a folder that has it."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     version = re.search(r"aiohttp>=([\d.]+)", " ".join(project["dependencies"]))[1]
-    return version, install(f"aiohttp=={version}", tmp_path_factory.mktemp("aiohttp"))
+    return version, install(tmp_path_factory.mktemp("aiohttp"), f"aiohttp=={version}")
 
 
 @pytest.mark.parametrize(
@@ -101,7 +93,7 @@ async def test_a_store_trusts_only_the_ca_in_its_url(database_urls, run_program,
 async def test_an_older_pymysql_sends_no_login_without_tls(run_program, tmp_path):
     with database_servers.mariadb() as login:
         url = "mariadb://{user}:wrong@{host}:{port}/fence?ssl_verify_cert=1".format(**login)
-        folder = install("pymysql<1.2", tmp_path)
+        folder = install(tmp_path, "pymysql<1.2")
         (error,) = await run_program("databases", "none:never", url, PYTHONPATH=folder)
     assert "the server does not offer it" in error  # a login would be denied
 

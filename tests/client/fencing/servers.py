@@ -101,6 +101,17 @@ def copy_certificate(stem, folder):
         os.chown(path, unprivileged_user().get("user", -1), -1)
 
 
+def running_postgresql(folder, login, *options):
+    """Run the server whose files are in `folder`/data."""
+    # -F turns fsync off, and the empty -k turns the Unix socket off.
+    command = [find_program("postgres", "postgresql"), "-D", "data", "-F", "-k", "", *options]
+    command += ["-h", login["host"], "-p", str(login["port"])]
+    # SIGQUIT is an immediate shutdown that also ends the child processes.
+    return running_server(
+        folder, command, lambda: psycopg.connect(**login, dbname="postgres"), signal.SIGQUIT
+    )
+
+
 @contextlib.contextmanager
 def postgresql(host=HOST, certificate=None):
     """Run a server with the database `fence`, and yield the arguments to connect with.
@@ -108,38 +119,59 @@ def postgresql(host=HOST, certificate=None):
     `host` can be this machine's address in a test's private network. With `certificate`, the
     server offers TLS.
     """
-    initdb, server = find_program("initdb", "postgresql"), find_program("postgres", "postgresql")
+    initdb = find_program("initdb", "postgresql")
     with folder_and_port(setup=PASSWORD) as (folder, port):
         options = f"-D data -U {USER} -A password --pwfile=setup -E UTF8 --no-locale --no-sync"
         run_initializer(folder, [initdb, *options.split()])
-        (folder / "data/pg_hba.conf").write_text("host all all samenet password\n")
+        (folder / "data/pg_hba.conf").write_text("host all,replication all samenet password\n")
         login = {"host": host, "port": port, "user": USER, "password": PASSWORD}
-        # -F turns fsync off, and the empty -k turns the Unix socket off.
-        command = [server, "-D", "data", "-F", "-h", host, "-p", str(port), "-k", ""]
+        tls = []
         if certificate:
             copy_certificate(certificate, folder)
-            command += ["-l", f"--ssl_cert_file={folder}/tls.pem"]
-            command += [f"--ssl_key_file={folder}/tls.key"]
-
-        def connect():
-            return psycopg.connect(**login, dbname="postgres", autocommit=True)
-
-        # SIGQUIT is an immediate shutdown that also ends the child processes.
-        with running_server(folder, command, connect, stop_signal=signal.SIGQUIT):
-            with connect() as connection:
+            tls = ["-l", f"--ssl_cert_file={folder}/tls.pem", f"--ssl_key_file={folder}/tls.key"]
+        with running_postgresql(folder, login, *tls):
+            with psycopg.connect(**login, dbname="postgres", autocommit=True) as connection:
                 connection.execute("CREATE DATABASE fence")  # the default for this user
             yield login
 
 
 @contextlib.contextmanager
-def mariadb(certificate=None):
+def postgresql_standby(primary, port=None):
+    """Run a standby of the server with this login, and yield its own."""
+    backup = find_program("pg_basebackup", "postgresql")
+    with folder_and_port() as (folder, spare_port):
+        source = psycopg.conninfo.make_conninfo(**primary)
+        options = "-D data --write-recovery-conf --no-sync --checkpoint=fast"
+        run_initializer(folder, [backup, "-d", source, *options.split()])
+        login = primary | {"port": port or spare_port}
+        with running_postgresql(folder, login):
+            yield login
+
+
+@contextlib.contextmanager
+def pgbouncer(server):
+    """Run a pooler in transaction mode for the server with this login, and yield its own."""
+    pooler = find_program("pgbouncer", "pgbouncer")
+    with folder_and_port(setup=f'"{USER}" "{PASSWORD}"\n') as (folder, port):
+        (folder / "ini").write_text(
+            f"[databases]\n* = host={server['host']} port={server['port']}\n"
+            f"[pgbouncer]\nlisten_addr = {HOST}\nlisten_port = {port}\nunix_socket_dir =\n"
+            "auth_type = plain\nauth_file = setup\npool_mode = transaction\n"
+        )
+        command = [pooler, "ini"]
+        with running_server(folder, command, lambda: socket.create_connection((HOST, port))):
+            yield server | {"host": HOST, "port": port}
+
+
+@contextlib.contextmanager
+def mariadb(certificate=None, *, admin=False):
     """Run a server with the database `fence`, and yield the arguments to connect with."""
     install = find_program("mariadb-install-db", "mariadb-server")
     server = find_program("mariadbd", "mariadb-server")
     setup = (
         "CREATE DATABASE fence CHARACTER SET utf8mb4;\n"
         f"CREATE USER {USER}@'{HOST}' IDENTIFIED BY '{PASSWORD}';\n"
-        f"GRANT ALL ON fence.* TO {USER}@'{HOST}';\n"
+        f"GRANT ALL ON {'*' if admin else 'fence'}.* TO {USER}@'{HOST}';\n"
     )
     with folder_and_port(setup) as (folder, port):
         options = [

@@ -8,7 +8,6 @@ lock file, that also keeps out the writers that are not a `SqlStore`.
 """
 
 import contextlib
-import os
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
@@ -20,16 +19,15 @@ LOG_BYTES_MAX: Final = 2 << 20
 class Checkpoints:
     """Replaces the automatic checkpoints of one connection."""
 
-    def __init__(self, sqlite3: Any, connection: Any, connect: Callable[[], Any]) -> None:
+    def __init__(
+        self, sqlite3: Any, connection: Any, connect: Callable[[], Any], file: Path
+    ) -> None:
         self._error: Final = sqlite3.Error
         self._connection: Final = connection
         connection.execute("PRAGMA wal_autocheckpoint = 0")
         # The file then shrinks when the log starts again, so its size tells when the log is long.
         connection.execute(f"PRAGMA journal_size_limit = {LOG_BYTES_MAX}").fetchall()
-        connection.text_factory = bytes  # a path need not be UTF-8
-        path = connection.execute("PRAGMA database_list").fetchall()[0][2]  # with links resolved
-        connection.text_factory = str
-        self._log: Final = Path(os.fsdecode(path) + "-wal")
+        self._log: Final = Path(f"{file}-wal")
         self._locker: Final = connect()
 
     def run_if_due(self) -> None:

@@ -15,6 +15,7 @@ import socket
 import ssl
 import time
 from collections.abc import Sequence
+from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -23,6 +24,12 @@ from shard_coordinator._support.secret_values import HiddenFrames
 from shard_coordinator.stored.database.checkpoints import Checkpoints
 from shard_coordinator.stored.database.primary import connect_to_primary
 from shard_coordinator.stored.database.urls import Database, mysql_tls
+from shard_coordinator.stored.database.write_turns import (
+    ATTEMPT_S,
+    BusyError,
+    WriteTurns,
+    repeat_while_busy,
+)
 
 CONNECT_S: Final = 5
 LOCK_WAIT_S: Final = 1  # on a server, for the few locks that a statement cannot skip
@@ -35,6 +42,12 @@ _POSTGRESQL_DEFAULTS: Final = {
     "keepalives_interval": 1,
     "tcp_user_timeout": 2000 * CONNECT_S,
 }
+# A statement of its own would add a sixth to the server's work. Reading the setting only once would
+# lower a stricter one after a reload. The subquery runs once, before the first row is written.
+_POSTGRESQL_DURABLE: Final = (
+    "(SELECT CASE current_setting('synchronous_commit')"
+    " WHEN 'off' THEN set_config('synchronous_commit', 'local', true) ELSE '' END) IS NOT NULL"
+)
 _POSTGRESQL_LOCK_TIMEOUT: Final = b"55P03"
 _POSTGRESQL_PREPARED_ELSEWHERE: Final = {b"26000", b"42P05"}
 _POSTGRESQL_DENIALS: Final = {b"42501", b"23502"}  # a privilege, and NOT NULL on an added column
@@ -44,6 +57,7 @@ _MYSQL_LOCK_ERRORS: Final = {1205, 1213}  # a timeout, and a deadlock
 _MYSQL_DENIALS: Final = {1142, 1143}  # for a table, and for a column
 # A duplicate, a value that is too long, two for foreign keys, SIGNAL, and two for CHECK.
 _MYSQL_REFUSALS: Final = {1062, 1406, 1451, 1452, 1644, 3819, 4025}
+_MYSQL_FLUSHES_AT_COMMIT: Final = {1, 3}  # MariaDB's 3 also flushes when it prepares
 _MYSQL_PACKET_OVERHEAD: Final = 16
 _MYSQL_CA_ADVICE: Final = (
     "the URL's `ssl_ca` must name the CA of the server's certificate, and no other is then trusted"
@@ -89,6 +103,10 @@ class Connection(abc.ABC):
     """An expression that is 1 on a standby, or on a former primary."""
     lock_shared = lock_exclusive = ""
     """Clauses that lock the selected rows, and leave out those that another session has locked."""
+    durable = "1 = 1"
+    """A true condition that each write must have. It makes the commit wait for the disk."""
+    unsafe_settings: tuple[str, ...] = ()
+    """Those with which a crash loses commits, and which this session cannot change."""
 
     @abc.abstractmethod
     def execute(self, sql: str, arguments: Sequence[object] = ()) -> int:
@@ -114,11 +132,14 @@ class Connection(abc.ABC):
         """End the running statement. Safe in any thread."""
 
 
-def connect(database: Database, timeout_s: float) -> Connection:
-    """Connect. `timeout_s` limits each statement."""
-    kinds = {"sqlite": _Sqlite, "postgresql": _Postgresql, "mysql": _Mysql}
+def connect(database: Database, timeout_s: float, search_s: float = CONNECT_S) -> Connection:
+    """Connect. `timeout_s` limits each statement, and `search_s` those that look for a primary."""
     with HiddenFrames():
-        return kinds[database.kind](database.options, timeout_s)  # type: ignore[abstract]
+        if database.kind == "sqlite":
+            return _Sqlite(database.options)
+        if database.kind == "postgresql":
+            return _Postgresql(database.options, timeout_s, search_s)
+        return _Mysql(database.options, timeout_s)
 
 
 def _process_comment() -> str:
@@ -134,35 +155,41 @@ class _Sqlite(Connection):
     now = "(julianday('now') - 2440587.5) * 86400"
     is_read_only = "0"
 
-    def __init__(self, options: dict[str, Any], timeout_s: float) -> None:
+    def __init__(self, options: dict[str, Any]) -> None:
         self._sqlite3: Final = importlib.import_module("sqlite3")
         open_file = functools.partial(
             self._sqlite3.connect,
             **options,
-            timeout=CONNECT_S - LOCK_WAIT_S,
+            timeout=ATTEMPT_S,
             isolation_level=None,
             cached_statements=16,
         )
         self._connection: Final = open_file()
-        deadline = time.monotonic() + min(timeout_s, CONNECT_S)
         with contextlib.ExitStack() as on_error:
             on_error.callback(self._connection.close)
-            while not self._switch_to_wal(deadline):
-                time.sleep(0.01)
-            self._checkpoints: Final = Checkpoints(self._sqlite3, self._connection, open_file)
+            self._run("PRAGMA journal_mode = WAL").fetchall()  # reads then never wait for a write
+            self._run("PRAGMA synchronous = FULL")  # some builds have a lower default in WAL mode
+            file = self._find_file()
+            self._turns: Final = WriteTurns(file)
+            self._checkpoints: Final = Checkpoints(self._sqlite3, self._connection, open_file, file)
             on_error.pop_all()
 
-    def _switch_to_wal(self, deadline: float) -> bool:
-        """Reads then never wait for a write. This statement itself does not wait for a lock."""
-        try:
-            self._run("PRAGMA journal_mode = WAL", ()).fetchall()
-        except LockedError:
-            if time.monotonic() >= deadline:
-                raise
-            return False
-        return True
+    def _find_file(self) -> Path:
+        """Return the path with links resolved. It need not be UTF-8."""
+        self._connection.text_factory = bytes
+        path = self._run("PRAGMA database_list").fetchall()[0][2]
+        self._connection.text_factory = str
+        return Path(os.fsdecode(path))
 
-    def _run(self, sql: str, arguments: Sequence[object], *, is_write: bool = False) -> Any:
+    def _run(self, sql: str, arguments: Sequence[object] = (), *, is_write: bool = False) -> Any:
+        repeat = self._turns.run if is_write else repeat_while_busy
+        attempt = functools.partial(self._attempt, sql, arguments, is_write=is_write)
+        try:
+            return repeat(attempt, time.monotonic() + CONNECT_S - LOCK_WAIT_S)
+        except BusyError as error:
+            raise LockedError(error) from error
+
+    def _attempt(self, sql: str, arguments: Sequence[object], *, is_write: bool) -> Any:
         try:
             if is_write:
                 self._checkpoints.run_if_due()
@@ -170,7 +197,7 @@ class _Sqlite(Connection):
         except self._sqlite3.Error as error:
             name = getattr(error, "sqlite_errorname", "")
             if name.startswith("SQLITE_BUSY"):
-                raise LockedError(error) from error
+                raise BusyError(error) from error
             if name == "SQLITE_CONSTRAINT_NOTNULL":
                 raise DeniedError(error) from error
             if name == "SQLITE_TOOBIG":
@@ -193,6 +220,7 @@ class _Sqlite(Connection):
         return Rows(sql, _flatten(rows))
 
     def close(self) -> None:
+        self._turns.close()
         self._checkpoints.close()
         self._connection.close()
 
@@ -208,10 +236,10 @@ class _Postgresql(Connection):
     lock_shared = "FOR SHARE SKIP LOCKED"
     lock_exclusive = "FOR UPDATE SKIP LOCKED"
 
-    def __init__(self, options: dict[str, Any], timeout_s: float) -> None:
+    def __init__(self, options: dict[str, Any], timeout_s: float, search_s: float) -> None:
         self._psycopg: Final = importlib.import_module("psycopg")
         options = _POSTGRESQL_DEFAULTS | options | {"client_encoding": "utf8"}
-        self._connection: Final = connect_to_primary(self._psycopg, options)
+        self._connection: Final = connect_to_primary(self._psycopg, options, search_s)
         # A copy, so that `abort` never meets a number that has been closed and used again.
         self._socket: Final = socket.socket(fileno=socket.dup(self._connection.fileno()))
         self._prepared: dict[str, bytes] | None = {}  # None behind a pooler
@@ -225,6 +253,23 @@ class _Postgresql(Connection):
         ).encode()
         if self._has_lz4():  # the default compression takes most of the CPU of a large write
             self._settings += b" SET LOCAL default_toast_compression = lz4;"
+        with contextlib.ExitStack() as on_error:
+            on_error.callback(self.close)
+            self._check_durability()
+            on_error.pop_all()
+
+    def _check_durability(self) -> None:
+        ((may_set, synchronous_commit, fsync),) = self.select(
+            "has_function_privilege('set_config(text, text, boolean)', 'EXECUTE'),"
+            " current_setting('synchronous_commit'), current_setting('fsync')",
+            "",
+        )
+        if may_set == b"t":  # some who use row security revoke it
+            self.durable = _POSTGRESQL_DURABLE
+        elif synchronous_commit == b"off":
+            self.unsafe_settings += ("synchronous_commit=off",)
+        if fsync == b"off":
+            self.unsafe_settings += ("fsync=off",)
 
     def _has_lz4(self) -> bool:
         """It needs PostgreSQL 14, and a build with that library."""
@@ -396,7 +441,11 @@ class _Mysql(Connection):
             "SET SESSION sql_mode = 'STRICT_ALL_TABLES',"
             f" innodb_lock_wait_timeout = {LOCK_WAIT_S}, lock_wait_timeout = {LOCK_WAIT_S}"
         )
-        ((version, self._packet_max),) = self.select("VERSION(), @@max_allowed_packet", "")
+        ((version, self._packet_max, flush),) = self.select(
+            "VERSION(), @@max_allowed_packet, @@innodb_flush_log_at_trx_commit", ""
+        )
+        if flush not in _MYSQL_FLUSHES_AT_COMMIT:
+            self.unsafe_settings += (f"innodb_flush_log_at_trx_commit={flush}",)
         if "MariaDB" in version or version.startswith("5."):
             self.lock_shared = "LOCK IN SHARE MODE /*M!100600 SKIP LOCKED */"
         else:

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import logging
 import time
 from collections.abc import Callable
 from typing import Final, TypeVar
@@ -17,10 +18,13 @@ from shard_coordinator.stored.database.databases import (
 from shard_coordinator.stored.database.table import Table
 from shard_coordinator.stored.database.urls import Database
 
+_log: Final = logging.getLogger("shard_coordinator.stored")
+
 T = TypeVar("T")
 
 _HUNG_MAX: Final = 16  # threads whose call has passed its deadline
 _STATEMENT_S_MIN: Final = 30.0  # the driver's and the server's own limit, behind the deadline
+_UNSAFE: Final = "a crash of the database or its machine can lose changes that were confirmed"
 
 
 class _Session:
@@ -51,9 +55,11 @@ class Pool:
     def __init__(self, database: Database, table: str, call_s: float) -> None:
         self._database: Final = database
         self._table: Final = table
+        self._call_s: Final = call_s
         self._statement_s: Final = max(_STATEMENT_S_MIN, call_s)
         self._idle: Final[list[_Session]] = []
         self._hung: list[_Session] = []
+        self._logged_settings: Final[set[str]] = set()
         self._is_closed = False
 
     async def run(self, call: Callable[[Table, float], T], timeout_s: float) -> T:
@@ -70,6 +76,7 @@ class Pool:
             raise
         else:
             is_usable = True
+            self._log_unsafe_settings(session)
             return result
         finally:
             self._release(session, is_usable=is_usable)
@@ -82,12 +89,18 @@ class Pool:
 
     def _open(self, session: _Session) -> Table:
         if session.table is None:
-            session.connection = connect(self._database, self._statement_s)
+            session.connection = connect(self._database, self._statement_s, self._call_s)
             if not session.is_closed:  # `Table` creates tables, which a closed session must not
                 session.table = Table(session.connection, self._database, self._table)
         if session.is_closed or session.table is None:
             raise TimeoutError
         return session.table
+
+    def _log_unsafe_settings(self, session: _Session) -> None:
+        for setting in session.connection.unsafe_settings if session.connection else ():
+            if setting not in self._logged_settings:
+                self._logged_settings.add(setting)
+                _log.warning("commits_not_durable setting=%r hint=%r", setting, _UNSAFE)
 
     def _release(self, session: _Session, *, is_usable: bool) -> None:
         if is_usable and not self._is_closed:

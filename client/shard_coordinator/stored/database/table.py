@@ -184,7 +184,8 @@ class Table:
             )
         self._connection.execute(
             "INSERT INTO shard_fence (namespace, shard, epoch)"
-            f" SELECT w.ns, w.shard, w.fence FROM {w.sql} WHERE 1 = 1 ON {update}",
+            f" SELECT w.ns, w.shard, w.fence FROM {w.sql}"
+            f" WHERE {self._connection.durable} ON {update}",
             w.arguments,
         )
 
@@ -239,7 +240,7 @@ class Table:
             )
         else:
             rest = (
-                f"WHERE {connection.now} < ? AND w.fence ="
+                f"WHERE {connection.durable} AND {connection.now} < ? AND w.fence ="
                 f" (SELECT f.epoch FROM shard_fence f WHERE {_FENCE_OF_W} {connection.lock_shared})"
                 f" AND (w.new_version = 1 OR (SELECT {_ROW_IS_SEEN} FROM {name} s"
                 f" WHERE {_ROW_OF_W} {connection.lock_exclusive}))"
@@ -256,7 +257,8 @@ class Table:
         fence = "SELECT f.epoch FROM shard_fence f WHERE f.namespace = ? AND f.shard = ?"
         expires_at = deadline + self._clock_offset_s
         return connection.execute(
-            f"DELETE FROM {self._name} WHERE namespace = ? AND state_key = ? AND version = ?"
+            f"DELETE FROM {self._name} WHERE {connection.durable}"
+            " AND namespace = ? AND state_key = ? AND version = ?"
             f" AND epoch = ? AND {connection.now} < ? AND ({fence} {connection.lock_shared}) = ?",
             [namespace, write.key, *write.seen, expires_at, namespace, shard, epoch],
         )

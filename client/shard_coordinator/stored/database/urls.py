@@ -16,6 +16,9 @@ from shard_coordinator.network.tls_contexts import client_context
 
 _log: Final = logging.getLogger("shard_coordinator.stored")
 
+# Every release of psycopg 3 works.
+_PYMYSQL_MIN: Final = (1, 0)  # for `ssl_disabled`
+_SQLITE_MIN: Final = (3, 24)  # for `ON CONFLICT`
 _URL: Final = re.compile(
     r"(?P<scheme>[a-z0-9]+)(?:\+\w+)?://(?P<rest>.*)", re.IGNORECASE | re.DOTALL
 )
@@ -69,7 +72,7 @@ def find_database(url: str | os.PathLike[str]) -> Database:
     if scheme in {"postgresql", "postgres"}:
         return Database("postgresql", _postgresql_options(rest))
     if scheme in {"mariadb", "mysql"}:
-        _import("pymysql", "pymysql")
+        _require_pymysql()
         return Database("mysql", _mysql_options(rest))
     raise ValueError(f"the URL must begin with sqlite, postgresql or mariadb, not {scheme!r}")
 
@@ -81,6 +84,28 @@ def _import(module: str, package: str) -> Any:
         raise ImportError(f"this database needs a driver: {install_command(package)}") from error
 
 
+def _require_pymysql() -> None:
+    found = _import("pymysql", "pymysql").VERSION[:2]  # `__version__` imitates another driver's
+    if found < _PYMYSQL_MIN:
+        lowest = _dotted(_PYMYSQL_MIN)
+        raise ImportError(
+            f"this database needs PyMySQL {lowest} or later, but {_dotted(found)} is installed:"
+            f" {install_command(f'pymysql>={lowest}')}"
+        )
+
+
+def _require_sqlite() -> None:
+    if (found := importlib.import_module("sqlite3").sqlite_version_info) < _SQLITE_MIN:
+        raise ImportError(
+            f"the store needs SQLite {_dotted(_SQLITE_MIN)} or later, but this Python has"
+            f" {_dotted(found)}; use a Python with a newer one, or another database"
+        )
+
+
+def _dotted(version: tuple[int, ...]) -> str:
+    return ".".join(map(str, version))
+
+
 def _bare_path(text: str) -> str:
     if _EXPLICIT_PATH.match(text) or _SQLITE_FILE.fullmatch(text) or _is_file(text):
         return text
@@ -90,6 +115,7 @@ def _bare_path(text: str) -> str:
 
 
 def _sqlite(text: str) -> Database:
+    _require_sqlite()
     if _is_file(text):
         return Database("sqlite", {"database": text})
     if _VARIABLE.search(text):

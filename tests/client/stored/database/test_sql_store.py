@@ -127,7 +127,7 @@ async def test_connections_that_the_server_closed_are_replaced_without_an_error(
                 db.execute(f"KILL {number}")
         assert killed
         assert await add("new") == 1
-    assert not caplog.records
+    assert [line.split()[0] for line in caplog.messages] == ["commits_not_durable"]  # of the rig
 
 
 @on_all_databases
