@@ -26,11 +26,13 @@ class Limits:
     max_bytes: int = 16 << 20
     timeout_s: float = 10.0
     respond_before_save: bool = False
+    show_unsaved: bool = False
 
     def __post_init__(self) -> None:
         numbers = dataclasses.asdict(self)
-        if not isinstance(flag := numbers.pop("respond_before_save"), bool):
-            raise TypeError(f"respond_before_save must be True or False, got {flag!r}")
+        for name in ("respond_before_save", "show_unsaved"):
+            if not isinstance(flag := numbers.pop(name), bool):
+                raise TypeError(f"{name} must be True or False, got {flag!r}")
         for name, value in numbers.items():
             if not value > 0:
                 raise ValueError(f"{name} must be above 0, got {value!r}")
@@ -100,7 +102,8 @@ class Backend(Protocol):
         """Write the snapshots, and return the error of each that is not confirmed.
 
         `FencedOut` and `UnsavableError` are final, as is `Refused` for a deletion. After any other
-        error, returned or raised, the snapshot may have been written, and the write is repeated.
+        error, returned or raised, the write is repeated. If it may have taken effect, the backend
+        records that with `entry.numbers.doubt()`.
         """
         ...
 

@@ -13,6 +13,7 @@ from shard_coordinator.errors import FencedOut, Misdirected, Unavailable
 from shard_coordinator.ownership.shard import Shard, store_reports
 from shard_coordinator.stored.backends import Backend, Limits, UnsavableError, start_task
 from shard_coordinator.stored.charges import Charges
+from shard_coordinator.stored.deadlines import TIMED_OUT
 from shard_coordinator.stored.entries import Entry, OpenShard, Phase
 from shard_coordinator.stored.health import InferredHealth, ProbedHealth
 from shard_coordinator.stored.late_saves import LateSaves
@@ -98,12 +99,17 @@ class Cache:
         if entry is None or not is_ready or entry.uses.pauses(use):
             entry = await self._wait_for_entry(shard, key)
         if self.saver.refuses(entry, is_read=use.is_read):
-            raise Unavailable(f"key {key!r} has changes that are not saved") from entry.error
+            raise _not_saved(entry) from entry.error
+        if use.is_changing and not use.may_confirm:
+            self.saver.rule_out_unawaited(entry)
         use.task = asyncio.current_task()
         self._attach(use, entry)
 
     def _attach(self, use: KeyUse[Entry], entry: Entry) -> None:
-        use.entry = entry
+        use.entry, use.known_error = entry, None
+        use.began_after = use.saved_after = entry.numbers.queued
+        if use.is_own:
+            entry.mark_own()
         entry.uses.add(use)
         entry.uses.delay_snapshots(use)
         self.saver.record_use(entry)
@@ -112,6 +118,8 @@ class Cache:
         """Record the end of a use."""
         use.task = use.request_state = None
         entry = use.entry
+        if use.may_confirm and not use.has_waited:
+            entry.numbers.expect_unawaited()
         entry.uses.remove(use)
         self.memory.touch(entry)
         if entry.uses or entry.phase is not Phase.LIVE:
@@ -216,6 +224,9 @@ class Cache:
         deadline = self.loop.time() + self.limits.timeout_s
         if entry.phase in _READING:  # that read may be older than the edit, so it does not count
             await self._wait_for_read(entry, deadline)
+        await self._compare(entry, deadline)
+
+    async def _compare(self, entry: Entry, deadline: float) -> None:
         self.memory.revive_if_dropped(entry)
         if entry.phase is Phase.LIVE:
             self.loader.start(entry)
@@ -224,30 +235,47 @@ class Cache:
         await self._wait_for_read(entry, deadline)
 
     async def refresh(self, run: OpenShard, key: str) -> None:
-        """Discard an outdated copy of a key that other shards can write too."""
+        """Discard an outdated copy of a key that other shards can write too.
+
+        Only a read or a write that begins after this call shows that the copy is current. An
+        earlier write may have been committed and replaced already, with its result still on its
+        way. A later write saves the read: it fails for an outdated copy, and the block awaits it.
+        """
         entry = run.entries.get(key)
-        if entry is None:
-            return
-        # While this shard is changing the key, its copy is the newest, or else its write will fail.
-        if entry.was_written and entry.uses.is_running:
-            return
-        if entry.phase is Phase.LOADING or not self.saver.differs(entry):
-            await self.compare_with_store(entry)
+        if entry is None or entry.awaits_trial or self.saver.is_overdue(entry):
+            return  # `begin` loads it, waits or refuses
+        deadline = self.loop.time() + self.limits.timeout_s
+        if entry.pending is not None:
+            written = self.saver.wait_for_pending(entry)
+            self.saver.deadlines.add(written)
+            if await written is TIMED_OUT:
+                raise _not_saved(entry) from entry.error
+        elif entry.phase in _READING:
+            await self._wait_for_read(entry, deadline)
+        if entry.pending is None:
+            await self._compare(entry, deadline)
 
     # Shards
 
     def holds(self, namespace: str, shard: str, key: str) -> bool:
-        """Whether that shard is open here, and has the key in memory."""
+        """Whether that shard is open here, and has the key in memory as its own."""
         run = self._runs_by_name.get((namespace, shard))
-        return run is not None and key in run.entries
+        return run is not None and key in run.entries and run.entries[key].is_own
 
     def open_shard(
-        self, shard: Shard, *, ends_when_idle: bool, shard_of: Callable[[str], str] | None
+        self,
+        shard: Shard,
+        *,
+        ends_when_idle: bool,
+        shard_of: Callable[[str], str] | None,
+        shard_count: int | None,
     ) -> None:
         """Let the shard's keys be used."""
         if shard in self.shards:
             raise RuntimeError(f"shard {shard.key!r} is already open; open it once, when it starts")
-        run = OpenShard(shard, ends_when_idle, shard_of, LateSaves(shard.activity), Charges(shard))
+        is_only_shard = shard_count == 1
+        late_saves = LateSaves(shard.activity)
+        run = OpenShard(shard, ends_when_idle, shard_of, is_only_shard, late_saves, Charges(shard))
         self.shards[shard] = self._runs_by_name[shard.namespace, shard.key] = run
         shard.activity.flushes[self] = lambda: self.saver.flush(run)
         if (reports := store_reports(shard)) is not None:
@@ -269,3 +297,7 @@ class Cache:
             if self.shards.pop(shard) is self._runs_by_name.get(name):
                 del self._runs_by_name[name]
             self._close_if_unused()
+
+
+def _not_saved(entry: Entry) -> Unavailable:
+    return Unavailable(f"key {entry.key!r} has changes that are not saved")

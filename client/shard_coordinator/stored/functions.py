@@ -105,6 +105,10 @@ class Functions:
             if len({change.shard for change in changes.values()}) > 1:
                 raise  # smaller batches will show which shard it means
             errors |= dict.fromkeys(changes, error)
+        except BaseException:
+            for entry in changes:
+                entry.numbers.doubt()
+            raise
         return errors
 
     async def _save_all(self, changes: Mapping[Entry, Change]) -> None:

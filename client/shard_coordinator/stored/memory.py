@@ -129,6 +129,7 @@ class Memory:
             self.revive_if_dropped(entry)
             if entry.phase is not Phase.ENDED:
                 self.saver.record_use(entry)
+                entry.numbers.expect_unawaited()
                 self.touch(entry)
             if entry.phase is Phase.ENDED or not is_open:
                 del self.blocks[block]

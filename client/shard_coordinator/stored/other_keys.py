@@ -10,16 +10,29 @@ from shard_coordinator.stored.cache import Cache
 from shard_coordinator.stored.entries import OpenShard
 
 
-def is_own(run: OpenShard, key: str, request_key: str | None) -> bool:
+def is_own(cache: Cache, run: OpenShard, key: str, request_key: str | None) -> bool:
     """Whether this is the key's home, or the key is a child of the request's, as `ann/cart` is."""
-    if run.is_home_of(key):
+    if run.is_home_of(key) and not _is_home_by_chance(cache, run, key, request_key):
         return True
     parent = request_key or run.shard.key  # without `shard_count`, a shard is named for its key
     return run.is_home_of(parent) and key.startswith((f"{parent}/", f"{parent}:"))
 
 
+def _is_home_by_chance(cache: Cache, run: OpenShard, key: str, request_key: str | None) -> bool:
+    """Whether a request uses a key that gets no requests, and only has the hash of this shard.
+
+    The requests of other shards may use that key in the same way. If this shard trusted its memory,
+    it would miss their changes, and its writes would make the key read-only for them.
+    """
+    if request_key in (None, key) or run.is_only_shard or cache.backend.is_last_writer is None:
+        return False
+    return not cache.holds(run.shard.namespace, run.shard.key, key)
+
+
 async def may_change(cache: Cache, run: OpenShard, key: str, request_key: str | None) -> bool:
     """Whether a key that is not the shard's own can be taken for one that its home does not use."""
+    if run.is_home_of(key):
+        return True  # a request for the key would share this value
     if key == run.shard.key and request_key is not None and request_key.isdigit():
         return False  # requests have numeric keys, so this is one of them, and not the shard's name
     namespace, home = run.shard.namespace, run.home_of(key)

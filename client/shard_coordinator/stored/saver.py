@@ -11,7 +11,7 @@ A change takes these steps. An entry can be at several, because it can change ag
 4. The store confirms the write, and the entry leaves `unsaved`. A failed write is queued again.
 
 A write confirms only the changes in its snapshot. Whoever requests a save therefore waits first for
-a new snapshot, and then for the write of that one.
+a new snapshot, and then for the write of that one. Whoever has only seen their changes joins them.
 """
 
 import asyncio
@@ -26,7 +26,7 @@ from shard_coordinator._support.tasks import is_cancelling
 from shard_coordinator._support.user_code.callbacks import error_text
 from shard_coordinator.errors import FencedOut, LeaseLost, Misdirected, Refused
 from shard_coordinator.stored.backends import Backend, Limits, UnsavableError
-from shard_coordinator.stored.deadlines import Deadlines, Waiter
+from shard_coordinator.stored.deadlines import TIMED_OUT, Deadlines, Waiter
 from shard_coordinator.stored.entries import DELETION, Entry, OpenShard, Phase
 from shard_coordinator.stored.health import HealthTracker
 from shard_coordinator.stored.late_saves import SlowWrites
@@ -42,6 +42,7 @@ _REPAIR_S: Final = 0.5  # for a running use to remove what cannot be serialised
 _SMALL_BYTES: Final = 8 << 10
 _LOG_INTERVAL_S: Final = 5.0
 _REPORT_INTERVAL_S: Final = 60.0  # per shard
+_LOSS: Final = "changes_lost shard=%r key=%r error=%s"
 _RESUMING: Final = (Phase.LIVE, Phase.CHECKING, Phase.DELETING)
 
 
@@ -115,15 +116,20 @@ class Saver:
         """Whether a snapshot is scheduled."""
         return entry in self._due
 
+    def unsaved_s(self, entry: Entry) -> float:
+        """Return the age of the entry's oldest unsaved change, or 0 if none was found."""
+        since = self.unsaved.get(entry)
+        return 0.0 if since is None else self._loop.time() - since
+
     def is_overdue(self, entry: Entry) -> bool:
         """Whether a change has been unsaved for `timeout_s`."""
-        since = self.unsaved.get(entry)
-        return since is not None and self._loop.time() - since >= self._limits.timeout_s
+        return self.unsaved_s(entry) >= self._limits.timeout_s
 
     def refuses(self, entry: Entry, *, is_read: bool) -> bool:
         """Whether a new use must fail, so that no more changes pile up behind an overdue one.
 
-        Reads go on, unless the key also gets changes that nobody waits for. Those may be theirs.
+        Reads that may show it go on, unless the key also gets changes that nobody waits for. Those
+        may be theirs.
         """
         since = (self._unawaited_since if is_read else self.unsaved).get(entry)
         return since is not None and self._loop.time() - since >= self._limits.timeout_s
@@ -179,6 +185,43 @@ class Saver:
     def request_for_response(self, entry: Entry) -> Waiter:
         """Like `request`, but only if the entry has changed, and between changing uses."""
         return self._add_waiter(self._responses, entry)
+
+    def is_awaited(self, entry: Entry) -> bool:
+        """Whether the value may have an unsaved change for which someone waits, or has waited.
+
+        A waiter that has timed out or was cancelled stays in its list until the write is confirmed.
+        """
+        return self._last_waiters(entry) is not None
+
+    def _last_waiters(self, entry: Entry) -> list[Waiter] | None:
+        before_snapshot = self._responses.get(entry) or self._await_snapshot.get(entry)
+        return before_snapshot or self._await_write.get(entry)
+
+    def join(self, entry: Entry) -> Waiter:
+        """Wait with those who already wait. That causes no snapshot and no write."""
+        waiter: Waiter = self._loop.create_future()
+        if (waiters := self._last_waiters(entry)) is None:
+            waiter.set_result(None)
+        elif self.is_overdue(entry):
+            waiter.set_result(TIMED_OUT)
+        else:
+            waiters.append(waiter)
+        return waiter
+
+    def wait_for_pending(self, entry: Entry) -> Waiter:
+        """Wait for the write of the entry's pending snapshot."""
+        waiter: Waiter = self._loop.create_future()
+        self._await_write.setdefault(entry, []).append(waiter)
+        return waiter
+
+    def rule_out_unawaited(self, entry: Entry) -> None:
+        """See whether earlier uses have only read a small value, before a new one changes it.
+
+        Afterwards, no snapshot could tell their changes from those of the new use.
+        """
+        is_in_question = entry.numbers.expects_unawaited_changes and entry.size <= _SMALL_BYTES
+        if is_in_question and not (entry.uses or self.differs(entry)):
+            entry.numbers.record_unchanged()
 
     def check_at_once(self, entry: Entry) -> None:
         """Take a small value's snapshot for its waiters now, without sharing it with later ones.
@@ -287,6 +330,10 @@ class Saver:
         if waiters:
             earlier = [waiter for waiter in self._await_write.get(entry, ()) if not waiter.done()]
             self._await_write[entry] = earlier + waiters
+        if snapshot == (entry.saved if entry.pending is None else entry.pending):
+            entry.numbers.record_unchanged()
+        elif not (waiters or entry.uses.will_wait or snapshot == DELETION):
+            entry.numbers.expect_unawaited()
         if not entry.needs_write(snapshot, is_awaited=bool(callers)):
             entry.set_error(None)
             self._mark_saved(entry)
@@ -443,12 +490,25 @@ class Saver:
             self.lose(other, error)
 
     def lose(self, entry: Entry, error: Exception) -> None:
-        """End an entry, and report the changes that are lost with it."""
+        """End an entry, and report the changes that are lost with it.
+
+        They are only logged if none can have been confirmed to anyone.
+        """
         if entry.phase is Phase.ENDED:
             return
         if entry.phase is not Phase.LOADING and self.differs(entry):
-            _report_loss(entry, error)
+            if self._may_be_confirmed(entry):
+                _report_loss(entry, error)
+            else:
+                _log.warning(_LOSS, entry.run.shard.key, entry.key, error)
         self._on_end(entry, error)
+
+    def _may_be_confirmed(self, entry: Entry) -> bool:
+        """Whether someone may have been told of the entry's unsaved changes."""
+        if entry.numbers.has_unawaited_changes or entry.uses.may_confirm:
+            return True
+        # A change that no use accounts for, as by a task that a request has left behind.
+        return not (self.is_awaited(entry) or entry.uses.is_running or entry.pending is not None)
 
     def retry_invalid(self) -> None:
         """See whether the values that responses wait for have been repaired."""
@@ -513,7 +573,7 @@ def _unsaved_text(entry: Entry) -> str:
 
 def _report_loss(entry: Entry, error: Exception) -> None:
     shard = entry.run.shard
-    _log.error("changes_lost shard=%r key=%r error=%s", shard.key, entry.key, error)
+    _log.error(_LOSS, shard.key, entry.key, error)
     text = f"key {entry.key!r} lost its unsaved changes: {error_text(error)}"
     shard.report_failure(text, cause=error)
 

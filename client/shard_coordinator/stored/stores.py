@@ -13,7 +13,7 @@ from shard_coordinator.errors import Misdirected
 from shard_coordinator.ownership.activity import STATE_USE
 from shard_coordinator.ownership.shard import Shard, store_reports
 from shard_coordinator.ownership.store_reports import StoreReports
-from shard_coordinator.stored import other_keys
+from shard_coordinator.stored import calls, other_keys
 from shard_coordinator.stored.backends import Backend, Limits
 from shard_coordinator.stored.cache import Cache
 from shard_coordinator.stored.codec import codecs
@@ -53,6 +53,7 @@ class LimitOptions(TypedDict, total=False):
     max_bytes: int
     timeout_s: float
     respond_before_save: bool
+    show_unsaved: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,7 +90,10 @@ class Stored(Generic[T]):
         fenced: Whether `load` and `save` use a fence. If so, saves go on after the lease has ended.
         concurrency: How many loads, and how many saves, run at a time.
         respond_before_save: Lets the middleware report a success whose change is not saved yet,
-            and can still be lost. By default, only responses to GET, HEAD and OPTIONS do not wait.
+            and can still be lost. No response then waits.
+        show_unsaved: Lets a response to GET, HEAD or OPTIONS show a change for whose save another
+            request still waits. A key can then be read during an outage, but that change can be
+            lost.
         save_within_s: How soon a change is saved if nothing waits for it. Defaults to 1.
         idle_s: How long an unused key stays in memory. Defaults to 300.
         max_keys: Above this many keys, the least recently used are dropped. Defaults to 10,000.
@@ -159,19 +163,23 @@ class Stored(Generic[T]):
             shard_for("", shard_count)  # rejects a wrong count
             shard_of = functools.partial(shard_for, shard_count=shard_count)
         shard = _real(shard)
-        return self._opening(shard, shard_of, store_reports(shard), ends_when_idle=ends_when_idle)
+        reports = store_reports(shard)
+        return self._opening(shard, shard_of, shard_count, reports, ends_when_idle=ends_when_idle)
 
     def _opening(
         self,
         shard: Shard,
         shard_of: Callable[[str], str] | None,
+        shard_count: int | None,
         reports: StoreReports | None,
         *,
         ends_when_idle: bool,
     ) -> _Opening:
         def enter() -> None:
             cache = self._cache()
-            cache.open_shard(shard, ends_when_idle=ends_when_idle, shard_of=shard_of)
+            cache.open_shard(
+                shard, ends_when_idle=ends_when_idle, shard_of=shard_of, shard_count=shard_count
+            )
             if self._table_user is not None:
                 self._table_user.open(shard, cache.shards[shard].entries)
             if reports is not None:
@@ -220,7 +228,7 @@ class Stored(Generic[T]):
         with shard.in_use(STATE_USE):
             cache = self._open_cache(shard)
             run = cache.admitting(shard)
-            if key is None or other_keys.is_own(run, name, request_key):
+            if key is None or other_keys.is_own(cache, run, name, request_key):
                 async with self.borrow(shard, name, allow_unreadable=allow_unreadable) as value:
                     self._hold_response_for(value)
                     with keeping_for_blocks(cache, value):
@@ -228,13 +236,16 @@ class Stored(Generic[T]):
                 return
             await cache.refresh(run, name)
             if await other_keys.may_change(cache, run, name, request_key):
+                use: KeyUse[Entry] = KeyUse(is_own=False, may_confirm=False, saves_at_end=True)
                 async with (
-                    self.borrow(shard, name, allow_unreadable=allow_unreadable) as value,
+                    self.borrow(shard, name, allow_unreadable=allow_unreadable, use=use) as value,
                     saving_at_end(cache, value),
                 ):
                     self._hold_response_for(value)
                     with keeping_for_blocks(cache, value):
                         yield value
+                if (keys := request_keys.get()) is not None:
+                    keys.discard(value)  # the conflict of a later block does not concern it
             else:
                 async with ForeignValue[T](cache, shard, name) as value:
                     yield value
@@ -271,14 +282,25 @@ def open_shard(
     *,
     ends_when_idle: bool,
     shard_of: Callable[[str], str] | None,
+    shard_count: int | None,
 ) -> contextlib.AbstractAsyncContextManager[None]:
     """`Stored.open` for the middleware, which knows each key's shard and reports health itself."""
-    return stored._opening(shard, shard_of, None, ends_when_idle=ends_when_idle)  # noqa: SLF001 - a method would be a public name
+    return stored._opening(shard, shard_of, shard_count, None, ends_when_idle=ends_when_idle)  # noqa: SLF001 - a method would be a public name
 
 
-def responds_before_save(stored: Stored[Any]) -> bool:
-    """Whether the user has accepted that a change can be lost after its response."""
-    return stored._limits.respond_before_save  # noqa: SLF001 - as above
+@contextlib.asynccontextmanager
+async def use_for_job(stored: Stored[T], shard: Shard) -> AsyncIterator[StoredValue[T]]:
+    """Load the shard's own key. The block ends once its changes are saved or discarded."""
+    cache = stored._open_cache(shard)  # noqa: SLF001 - as above
+    use: KeyUse[Entry] = KeyUse(may_confirm=False, saves_at_end=True)
+    async with stored.borrow(shard, shard.key, use=use) as value:
+        yield value
+        await calls.save_for_job(cache, use)
+
+
+def limits_of(stored: Stored[Any]) -> Limits:
+    """Return the store's options."""
+    return stored._limits  # noqa: SLF001 - as above
 
 
 @contextlib.asynccontextmanager
@@ -321,8 +343,8 @@ class SqlStore(Stored[_Value]):
         encode: In place of `type`: `encode(value)` returns bytes or a JSON value to store.
         decode: `decode(data)` makes a value from what is stored.
         table: The table's name. Each store of a namespace needs its own.
-        **limits: `respond_before_save`, `save_within_s`, `idle_s`, `max_keys`, `max_bytes` and
-            `timeout_s`; see `Stored`.
+        **limits: `respond_before_save`, `show_unsaved`, `save_within_s`, `idle_s`, `max_keys`,
+            `max_bytes` and `timeout_s`; see `Stored`.
 
     """
 

@@ -30,7 +30,13 @@ class KeyUse(Generic[E]):
     task: asyncio.Task[Any] | None = None  # set while user code runs
     delays_snapshots: bool = False
     is_changing: bool = True  # it may be halfway through a change; see the top of this file
-    is_read: bool = False  # a GET, HEAD or OPTIONS request
+    is_read: bool = False  # a GET, HEAD or OPTIONS request that may show unsaved changes
+    is_own: bool = True  # see `other_keys.py`
+    may_confirm: bool = True  # it can tell someone of its change without waiting for the save
+    has_waited: bool = False  # for the save of its changes
+    began_after: int = 0  # the number of the entry's last snapshot before this use
+    saved_after: int = 0  # the same before the changes that it has not saved yet
+    known_error: type | None = None  # of the entry's error, if user code has got that
     is_responding: bool = False  # its response waits for a save, so it can repair no value
     saves_at_end: bool = False  # so it learns of a conflict without being interrupted
     calls_awaited: int = 0  # of `save`, `delete` and `reload`
@@ -97,6 +103,19 @@ class Uses(Generic[E]):
     def may_repair(self) -> bool:
         """Whether user code has the value, and can go on before that is saved."""
         return any(use.task is not None and not use.is_responding for use in self._all)
+
+    @property
+    def may_confirm(self) -> bool:
+        """Whether user code has the value, and may have told someone of an unsaved change."""
+        return any(use.may_confirm and not use.calls_awaited for use in self._running())
+
+    @property
+    def will_wait(self) -> bool:
+        """Whether user code has the value that confirms nothing before its save."""
+        return any(not use.may_confirm for use in self._running())
+
+    def _running(self) -> Iterator[KeyUse[E]]:
+        return (use for use in self._all if use.task is not None)
 
     def add(self, use: KeyUse[E]) -> None:
         """Record a use."""

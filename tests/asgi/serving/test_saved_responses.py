@@ -8,131 +8,31 @@ from typing import Annotated
 import litestar
 import pytest
 from fastapi import BackgroundTasks, Depends, FastAPI, Request, Response
-from fastapi.responses import RedirectResponse, StreamingResponse
+from fastapi.responses import RedirectResponse
 
 from shard_coordinator import Executor, LoadRecorder, Stored, shard_for
-from shard_coordinator._support.clock import lease_now_s
-from shard_coordinator.asgi.admission.slot_requests import SLOT_REQUEST, SlotRequest
 from shard_coordinator.asgi.admission.slots import Slots
 from shard_coordinator.asgi.base.messages import LONG_POLL, STORED_KEY
 from shard_coordinator.asgi.serving.local_shards import LocalShards
 from shard_coordinator.asgi.serving.stored import StoredKeys
 from shard_coordinator.errors import FencedOut
 from shard_coordinator.testing import LocalCluster
+from tests.asgi.serving.stored_service import (
+    WRITE_S,
+    Database,
+    add,
+    answering,
+    read,
+    service_of,
+    streaming,
+)
 from tests.client.executor.runs.run_kinds import forever, new_executor
-from tests.client.stored.counters import DeletingStore
-
-WRITE_S = 0.2
-
-
-class Database(DeletingStore):
-    def __init__(self):
-        super().__init__()
-        self.delay_s, self.edited = WRITE_S, set()
-
-    async def save(self, shard, key, value):
-        if key in self.edited:
-            self.edited.remove(key)
-            raise FencedOut("edited", epoch=shard.epoch, highest=shard.epoch)
-        await super().save(shard, key, value)
-
-    def counts(self):
-        return {key: value["count"] for key, value in self.values.items()}
-
-
-class Reply:
-    """What a client has received, and what the database had at each message."""
-
-    status = error = None
-    is_complete = False
-
-    def __init__(self):
-        self.body, self.saved, self.headers = b"", [], {}
-
-
-class Service:
-    def __init__(self, cluster, has_generator, options):
-        self.cluster, self.database = cluster, (database := Database())
-        self.store = Stored(database.load, database.save, delete=database.delete, **options)
-        state = self.open_store if has_generator else StoredKeys(self.store, str, 1, ())
-        self.shards = LocalShards(state, 1, LoadRecorder())
-        self.executor = Executor(
-            cluster.endpoints, namespace="test", name="a", finish_timeout_s=300
-        )
-        self.executor.shard(self.shards.run_shard)
-
-    async def open_store(self, shard):
-        async with self.store.open(shard):
-            yield
-
-    async def call(self, handler, method="POST", key="k", *, layers=0, **fields):
-        """Serve a request with a FastAPI handler."""
-
-        async def pass_on(request, call_next):
-            return await call_next(request)
-
-        app = FastAPI()
-        app.api_route("/", methods=[method])(handler)
-        for _ in range(layers):
-            app.middleware("http")(pass_on)
-        return await self.call_app(app, method, key, **fields)
-
-    async def call_app(self, app, method="POST", key="k", **fields):
-        reply, began_at, unread = Reply(), self.cluster.now(), asyncio.Queue()
-        unread.put_nowait({"type": "http.request"})
-
-        async def send(message):
-            reply.saved.append(self.database.counts())
-            reply.took_s = self.cluster.now() - began_at
-            if message["type"] == "http.response.start":
-                reply.status, reply.headers = message["status"], dict(message["headers"])
-            else:
-                reply.body += message.get("body", b"")
-                reply.is_complete = not message.get("more_body")
-
-        scope = {"type": "http", "method": method, "path": "/", "headers": [], "query_string": b""}
-        scope |= {STORED_KEY: key, SLOT_REQUEST: SlotRequest(lease_now_s(), None), **fields}
-        shard = self.executor.owned("0")
-        assert await self.shards.admit(shard, scope)
-        try:
-            await self.shards.serve(shard, app, scope, unread.get, send)
-        except Exception as error:  # noqa: BLE001 - as a server does
-            reply.error = error
-        return reply
-
-
-@contextlib.asynccontextmanager
-async def service_of(*, has_generator=False, **options):
-    """Yield a service that has loaded the key "k"."""
-    async with LocalCluster(shard_count=1, policy={"balancer": {"mode": "off"}}) as cluster:
-        service = Service(cluster, has_generator, options)
-        async with service.executor:
-            await cluster.until(service.shards.running)
-            await service.call(read, "GET")
-            yield service
-            service.database.is_down = False
 
 
 @pytest.fixture
 async def service():
     async with service_of() as service:
         yield service
-
-
-async def read(request: Request):
-    return request.state.shard_state
-
-
-async def add(request: Request):
-    request.state.shard_state["count"] += 1
-
-
-def answering(response):
-    async def handler(request: Request):
-        await add(request)
-        return response
-
-    return handler
 
 
 @pytest.mark.parametrize("layers", [0, 2])
@@ -142,7 +42,9 @@ def answering(response):
         *((method, Response("ok"), True) for method in ("POST", "PUT", "PATCH", "DELETE", "MOVE")),
         ("POST", Response(status_code=204), True),
         ("POST", RedirectResponse("/", 303), True),
-        ("POST", Response(status_code=409), False),
+        ("POST", Response(status_code=409), True),
+        ("POST", Response(status_code=500), False),
+        ("GET", Response(status_code=404), False),
         *((method, Response("ok"), False) for method in ("GET", "HEAD", "OPTIONS")),
     ],
 )
@@ -207,21 +109,6 @@ async def test_the_writes_to_a_hot_key_share_saves_and_wait_only_once(service, l
     assert len(service.database.writes) <= 7
 
 
-def streaming(chunks, headers=None, before_end=lambda: None):
-    async def handler(request: Request):
-        async def generate():
-            for chunk in chunks:
-                await add(request)
-                yield chunk
-            await add(request)
-            before_end()
-
-        await add(request)
-        return StreamingResponse(generate(), headers=headers)
-
-    return handler
-
-
 @pytest.mark.parametrize("layers", [0, 1])
 @pytest.mark.parametrize("chunks", [[], ["a", "b"]])
 async def test_a_stream_waits_before_its_start_and_its_end(service, chunks, layers):
@@ -276,7 +163,7 @@ async def test_a_failed_save_fails_the_request(service, fault, status, text, lay
         assert (reply.status, isinstance(reply.error, ValueError | TypeError)) == (None, True)
     else:
         assert (reply.status, reply.error, text in reply.body) == (status, None, True)
-        assert (b"retry-after" in reply.headers) == (fault == "edit")
+        assert b"retry-after" not in reply.headers
     assert layers or not mails  # Starlette's layer lets the application run ahead
     service.database.is_down = False
     await asyncio.sleep(1)
@@ -384,25 +271,29 @@ async def test_a_handler_may_retry_a_block_after_a_conflict(service):
     assert (reply.status, reply.saved[0]) == (200, {"k/cart": 1})
 
 
-async def test_writes_that_wait_for_the_database_leave_their_slots_to_reads(service):
-    shards = service.shards
+@pytest.mark.parametrize("is_stream", [False, True])
+@pytest.mark.parametrize("method", ["POST", "GET"])
+async def test_responses_that_wait_for_the_database_leave_their_slots(service, method, is_stream):
+    await service.call(read, "GET", "other")
+    shards, handler = service.shards, streaming(["a"]) if is_stream else add
     shards.slots, service.database.is_down = Slots(2, 25, shards.turn_queue, shards.counts), True
-    writes = asyncio.gather(*(service.call(add) for _ in range(20)))
-    await asyncio.sleep(1)
-    assert (await service.call(read, "GET")).took_s < 0.01
+    writes = asyncio.gather(service.call(add), *(service.call(handler, method) for _ in range(20)))
+    await asyncio.sleep(1.1)
+    assert (await service.call(read, "GET", "other")).took_s < 0.01
     assert {reply.status for reply in await writes} == {503}
 
 
-async def test_reads_go_on_in_an_outage_unless_they_change_the_key(service):
-    service.database.is_down = True
-    assert (await service.call(add)).status == 503
-    await asyncio.sleep(20)
-    refused = await service.call(add)
-    assert (refused.status, refused.took_s < 0.01) == (503, True)
-    assert (await service.call(read, "GET")).status == 200
-    assert (await service.call(add, "GET")).status == 200
-    await asyncio.sleep(12)
-    assert (await service.call(read, "GET")).status == 503
+async def test_with_show_unsaved_reads_go_on_in_an_outage_unless_they_change_the_key():
+    async with service_of(show_unsaved=True) as service:
+        service.database.is_down = True
+        assert (await service.call(add)).status == 503
+        await asyncio.sleep(20)
+        refused = await service.call(add)
+        assert (refused.status, refused.took_s < 0.01) == (503, True)
+        assert (await service.call(read, "GET")).body == b'{"count":1}'
+        assert (await service.call(add, "GET")).status == 200
+        await asyncio.sleep(12)
+        assert (await service.call(read, "GET")).status == 503
 
 
 @pytest.mark.parametrize("is_poll", [False, True])

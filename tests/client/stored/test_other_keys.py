@@ -2,20 +2,24 @@
 
 import asyncio
 import contextlib
+import itertools
+import sqlite3
 
 import pytest
 
-from shard_coordinator import FencedOut, Misdirected, SqlStore, shard_for
+from shard_coordinator import FencedOut, Misdirected, OutcomeUnknown, SqlStore, shard_for
+from shard_coordinator.stored.database.sql import SqlBackend
+from shard_coordinator.stored.request_keys import RequestKeys
 from tests.client.handles import running_shard
 
 
 class User:
     """The requests for one key."""
 
-    def __init__(self, store, name):
+    def __init__(self, store, name, shard_count=256):
         self.store, self.name = store, name
         self.shard, state, _ = running_shard(epoch=1 + int(shard_for(name, 256)))
-        state.key = shard_for(name, 256)
+        state.key = shard_for(name, shard_count)
 
     @contextlib.asynccontextmanager
     async def use(self, key):
@@ -99,3 +103,116 @@ async def test_an_account_is_not_taken_for_the_shard_with_its_number(user):
     payer = await user("1")
     with pytest.raises(Misdirected, match="another shard"):
         await payer.add(payer.shard.key)
+
+
+async def delete(user, key):
+    async with user.use(key) as counter:
+        await counter.delete()
+
+
+async def test_a_copy_from_before_a_deletion_does_not_undo_it(user):
+    ann, bob = await user("ann"), await user("bob")
+    assert [await bob.add("order"), await ann.add("order")] == [1, 2]
+    await delete(bob, "order")
+    assert [await bob.add("order"), await ann.add("order", 0)] == [1, 1]
+
+
+async def test_a_block_from_before_a_deletion_does_not_replace_the_new_row(user):
+    ann, bob = await user("ann"), await user("bob")
+    await bob.add("order")
+    with pytest.raises(FencedOut):  # noqa: PT012
+        async with ann.use("order") as counter:
+            await delete(bob, "order")
+            await bob.add("order", 5)
+            counter.value += 1
+    assert await ann.add("order", 0) == 5
+
+
+async def test_a_block_reads_the_key_while_another_block_has_it(user):
+    ann, bob = await user("ann"), await user("bob")
+    await ann.add("order")
+    async with ann.use("order"):
+        await bob.add("order")
+        assert await ann.add("order", 0) == 2
+
+
+def after_next_write(monkeypatch, action):
+    """Call the action between the next statement's commit and the use of its result."""
+    send = SqlBackend._send
+
+    async def send_and_act(backend, writes):
+        monkeypatch.setattr(SqlBackend, "_send", send)
+        return await action(backend, writes, await send(backend, writes))
+
+    monkeypatch.setattr(SqlBackend, "_send", send_and_act)
+
+
+async def test_a_block_does_not_trust_a_write_whose_result_is_late(user, monkeypatch):
+    async def overtake(_backend, _writes, result):
+        await bob.add("order")
+        reads.append(asyncio.create_task(ann.add("order", 0)))
+        for _ in range(20):
+            await asyncio.sleep(0)
+        return result
+
+    ann, bob, reads = await user("ann"), await user("bob"), []
+    after_next_write(monkeypatch, overtake)
+    assert [await ann.add("order"), await reads[0]] == [1, 2]
+
+
+@pytest.mark.parametrize("result", ["lost", "read late"])
+async def test_a_write_that_another_has_replaced_is_not_called_discarded(user, monkeypatch, result):
+    async def overtake(backend, writes, _result):
+        await bob.add("order")
+        if result == "lost":
+            backend._doubt(writes, until=0.0)
+            raise ConnectionError
+        return 1, await backend._read(list(writes.values()))  # as if it had written a batch in part
+
+    ann, bob = await user("ann"), await user("bob")
+    after_next_write(monkeypatch, overtake)
+    with pytest.raises(OutcomeUnknown, match="may or may not"):
+        await ann.add("order")
+    assert await ann.add("order", 0) == 2
+
+
+@pytest.mark.parametrize("key", ["order", "ann/cart"])
+async def test_a_change_that_another_block_has_saved_is_not_called_discarded(user, tmp_path, key):
+    ann = await user("ann")
+    with pytest.raises(OutcomeUnknown, match="may or may not"):  # noqa: PT012
+        async with ann.use(key) as counter:
+            counter.value += 1
+            async with ann.use(key) as other:
+                await other.save()
+            with contextlib.closing(sqlite3.connect(tmp_path / "db")) as database, database:
+                database.execute("UPDATE shard_state SET version = version + 1, epoch = 0")
+            counter.value += 1
+            await counter.save()
+    assert await ann.add(key, 0) == 1
+
+
+async def test_a_later_conflict_does_not_fail_a_request_whose_block_is_saved(user):
+    ann, bob = await user("ann"), await user("bob")
+    with (keys := RequestKeys(None, is_write=True)):
+        await ann.add("order")
+        with RequestKeys(None, is_write=True), pytest.raises(FencedOut):
+            async with ann.use("order") as counter:
+                counter.value += await bob.add("order")
+        await keys.save(is_success=True)
+
+
+async def test_a_user_with_the_keys_hash_uses_it_like_all_others(user):
+    names = (f"user{number}" for number in itertools.count())
+    name = next(one for one in names if shard_for(one, 256) == shard_for("order", 256))
+    ann = await user("ann")
+    unlucky = await user(name, ann.store)
+    assert [await one.add("order") for one in (ann, unlucky, ann, unlucky)] == [1, 2, 3, 4]
+
+
+async def test_the_only_shard_trusts_its_memory_for_every_key(tmp_path):
+    store = SqlStore(tmp_path / "db", default=0, timeout_s=120, save_within_s=600)
+    ann = User(store, "ann", shard_count=1)
+    async with store.open(ann.shard, shard_count=1):
+        assert [await ann.add("order"), await ann.add("order")] == [1, 2]
+        with contextlib.closing(sqlite3.connect(tmp_path / "db")) as database:
+            assert database.execute("SELECT * FROM shard_state").fetchall() == []

@@ -35,9 +35,11 @@ async def test_no_use_begins_during_a_stop_or_after_it(store):
                 counter.value["count"] = 1
             store.delay_s = 1
             during = asyncio.create_task(later(0.5, keys.add()))
-        for call in (during, keys.add(), counter.save(), counter.delete()):
+        for call in (during, keys.add(), counter.delete()):
             with pytest.raises(Misdirected, match="stop"):
                 await call
+        with pytest.raises(OutcomeUnknown, match="stop"):  # the stop has saved its change
+            await counter.save()
         with pytest.raises(Misdirected, match="can no longer be changed"):
             counter.value = {}
     assert store.values == {"k": {"count": 1}}

@@ -306,7 +306,7 @@ async def test_a_fenced_out_shard_stops_serving_and_ends_its_uses(store):
 
 
 @pytest.mark.parametrize("fenced", [False, True])
-async def test_after_the_lease_only_a_fenced_store_is_written(store, fenced):
+async def test_after_the_lease_only_a_fenced_store_is_written(store, fenced, caplog):
     async with serving(store, fenced=fenced) as service:
         with contextlib.suppress(LeaseLost):
             async with service.use("k") as counter:
@@ -315,7 +315,8 @@ async def test_after_the_lease_only_a_fenced_store_is_written(store, fenced):
                 await counter.save()
         await asyncio.sleep(5)
         assert store.values == ({"k": {"count": 1}} if fenced else {})
-        assert fenced or "LeaseLost" in str(await service.reports())
+        assert fenced or "error=the lease ended" in caplog.text
+        assert await service.reports() == []  # its caller has got the error
 
 
 async def test_a_lease_that_continues_keeps_loading_and_saving(store):

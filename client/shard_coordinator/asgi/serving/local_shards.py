@@ -22,7 +22,6 @@ from shard_coordinator.asgi.base.messages import (
     Scope,
     Send,
     is_long_poll,
-    is_write,
     with_header,
 )
 from shard_coordinator.asgi.base.responses import respond
@@ -34,7 +33,7 @@ from shard_coordinator.asgi.serving.file_check import FileCheck
 from shard_coordinator.asgi.serving.job_calls import JobCalls
 from shard_coordinator.asgi.serving.response_time import ResponseTime
 from shard_coordinator.asgi.serving.stored import StoredKeys
-from shard_coordinator.asgi.serving.stored_response import StoreErrors, serve_with_stores
+from shard_coordinator.asgi.serving.stored_response import StoreErrors, may_wait, serve_with_stores
 from shard_coordinator.asgi.serving.unknown_keys import UnknownKeys
 from shard_coordinator.asgi.sockets.clean_ups import CleanUps
 from shard_coordinator.asgi.sockets.exchange import SocketExchange
@@ -228,7 +227,7 @@ class LocalShards:
         try:
             if isinstance(state, _LOADS_PER_REQUEST):
                 await measure(state.serve(app, scope, receive, exchange.send))
-            elif shard.activity.flushes and is_write(scope):  # it has an open store
+            elif shard.activity.flushes and may_wait(scope):  # it has an open store
                 errors = self._store_errors
                 await measure(serve_with_stores(app, scope, receive, exchange.send, errors))
             else:

@@ -20,6 +20,7 @@ from shard_coordinator.asgi.serving.stored_response import (
     UNAVAILABLE,
     StoredResponse,
     StoreErrors,
+    may_wait,
 )
 from shard_coordinator.errors import ShardCoordinatorError
 from shard_coordinator.ownership.shard import Shard
@@ -30,9 +31,9 @@ from shard_coordinator.stored.entries import Entry
 from shard_coordinator.stored.health import HealthTracker, StoreHealth
 from shard_coordinator.stored.late_saves import SlowWrites
 from shard_coordinator.stored.request_keys import RequestKeys
-from shard_coordinator.stored.stores import open_shard, responds_before_save, watched_cache
+from shard_coordinator.stored.stores import limits_of, open_shard, use_for_job, watched_cache
 from shard_coordinator.stored.uses import KeyUse
-from shard_coordinator.stored.values import StoredValue, saving_at_end
+from shard_coordinator.stored.values import StoredValue
 from shard_coordinator.wire.hashing import is_left_over, shard_for
 
 _UNKNOWN: Final = StoreHealth(None, 0.0, None, "", has_probe=False)
@@ -53,7 +54,9 @@ class StoredKeys:
         self._read_key: Final = read_key
         self._shard_count: Final = shard_count
         self._always: Final = always
-        self._awaits_saves: Final = not responds_before_save(stored)
+        limits = limits_of(stored)
+        self._holds_writes: Final = not limits.respond_before_save
+        self._holds_reads: Final = self._holds_writes and not limits.show_unsaved
         self._health: HealthTracker | None = None
         self._slow_writes: SlowWrites | None = None
         self.marks: Marks | None = None  # of a `SqlStore`, while it is watched
@@ -83,17 +86,18 @@ class StoredKeys:
         """Run a shard. One for a single key, or from another `shard_count`, ends when empty."""
         is_for_one_key = self._shard_count is None and shard.key not in self._always
         ends = is_for_one_key or is_left_over(shard.key, self._shard_count)
-        async with open_shard(self._stored, shard, ends_when_idle=ends, shard_of=self._shard_of):
+        async with open_shard(
+            self._stored,
+            shard,
+            ends_when_idle=ends,
+            shard_of=self._shard_of,
+            shard_count=self._shard_count,
+        ):
             yield self
 
-    @contextlib.asynccontextmanager
-    async def for_job(self, shard: Shard) -> AsyncIterator[StoredValue[Any]]:
-        """Load the shard's own key, and await the save of any change before the block ends."""
-        async with (
-            self._stored.borrow(shard, shard.key) as stored,
-            saving_at_end(self._stored._open_cache(shard), stored),  # noqa: SLF001 - part of the kit
-        ):
-            yield stored
+    def for_job(self, shard: Shard) -> contextlib.AbstractAsyncContextManager[StoredValue[Any]]:
+        """Load the shard's own key. The block ends once its changes are saved or discarded."""
+        return use_for_job(self._stored, shard)
 
     def _shard_of(self, key: str) -> str:
         return key if self._shard_count is None else shard_for(key, self._shard_count)
@@ -102,16 +106,18 @@ class StoredKeys:
         """Load the request's key, and run the application."""
         state, response = scope["state"], None
         shard, writes = state["shard"], is_write(scope)
+        waits = self._holds_writes if writes else self._holds_reads and may_wait(scope)
         use: KeyUse[Entry] = KeyUse(
             is_changing=writes and LONG_POLL not in scope,
-            is_read=not writes and scope["type"] == "http",
+            is_read=not (writes or waits) and scope["type"] == "http",
+            may_confirm=not waits,
         )
         try:
             key = self._key_of(scope, shard)
             may_delete = scope.get("method") == "DELETE"
             borrowed = self._stored.borrow(shard, key, allow_unreadable=may_delete, use=use)
             async with borrowed as stored:
-                keys = RequestKeys(stored) if writes and self._awaits_saves else None
+                keys = RequestKeys(stored, is_write=writes) if waits else None
                 response = StoredResponse(app, scope, send, self._errors, stored=stored, keys=keys)
                 with stored.for_request(state), keys or _NO_KEYS:
                     await app(scope, receive, response.send)

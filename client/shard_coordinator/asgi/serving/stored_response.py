@@ -1,8 +1,13 @@
-"""The response to a request that uses a `Stored`: it reports success only after the save.
+"""The response to a request that uses a `Stored`: it tells of a change only after the save.
 
-The wait comes before each message that tells the client of a success: the start of the response,
-and its end. If the length is known, the start is kept until the first part of the body. An ordinary
+The response to a write waits for its keys' changes, unless it reports a server error. The wait
+comes before each message that tells the client of the result: the start of the response, and its
+end. If the length is known, the start is kept until the first part of the body. An ordinary
 response is thus delayed once, and not by a second write for the changes of other requests.
+
+The response to a read may show a change for whose save someone else waits. A client whose write has
+timed out would find its change, and rely on it. So the read waits for that save too, once, before
+its start. It causes no snapshot and no write, so a read that counts its views is not delayed.
 """
 
 import asyncio
@@ -16,6 +21,7 @@ from shard_coordinator._support.log_throttle import LogThrottle
 from shard_coordinator.asgi.base.counts import RequestCounts
 from shard_coordinator.asgi.base.messages import (
     AWAITS_SAVE,
+    LONG_POLL,
     RELEASE_SLOT,
     SERVICE_RESTART,
     App,
@@ -23,23 +29,40 @@ from shard_coordinator.asgi.base.messages import (
     Receive,
     Scope,
     Send,
+    is_write,
 )
 from shard_coordinator.asgi.base.responses import respond, respond_with
 from shard_coordinator.asgi.servers.aborts import abort_response
 from shard_coordinator.errors import OutcomeUnknown, Refused, ShardCoordinatorError, Unavailable
 from shard_coordinator.executor.deadlines import CLEANUP_S
+from shard_coordinator.stored import calls
 from shard_coordinator.stored.request_keys import RequestKeys
 from shard_coordinator.stored.values import StoredValue, last_failure
 
 _log: Final = logging.getLogger(__name__)
 
 UNAVAILABLE: Final = "The key's state is unavailable."
-_NOT_CONFIRMED: Final = (
-    b"The database has not confirmed the change in time. It may still be saved.\n"
-)
+_NOT_CONFIRMED: Final = "The database has not confirmed the change in time. It may still be saved."
 _DISCARDED: Final = "The key was changed, deleted or moved during the request."
 _NO_CONTENT: Final = (204, 304)
 _LOG_INTERVAL_S: Final = 5.0
+_STREAM_SLOT_S: Final = 1.0  # a waiting stream keeps its slot until the unsaved change is so old
+
+
+def may_wait(scope: Scope) -> bool:
+    """Whether the request's response may wait for a save, and so fail during an outage.
+
+    WebSockets never do, and nor do two kinds of reads. A poll may have taken an item, which a 503
+    would lose, and a browser's `EventSource` never reconnects after a 503.
+    """
+    if is_write(scope):
+        return True
+    if scope["type"] != "http" or LONG_POLL in scope:
+        return False
+    for name, value in scope["headers"]:
+        if name == b"accept" and b"text/event-stream" in value.lower():
+            return False
+    return True
 
 
 class StoreErrors:
@@ -59,8 +82,8 @@ class StoreErrors:
 async def serve_with_stores(
     app: App, scope: Scope, receive: Receive, send: Send, errors: StoreErrors
 ) -> None:
-    """Run a write on a shard whose `state` generator has opened a `Stored`."""
-    keys = RequestKeys(None)
+    """Run a request on a shard whose `state` generator has opened a `Stored`."""
+    keys = RequestKeys(None, is_write=is_write(scope))
     response = StoredResponse(app, scope, send, errors, stored=None, keys=keys)
     try:
         with keys:
@@ -71,7 +94,7 @@ async def serve_with_stores(
 
 
 class StoredResponse:
-    """Holds a success until the save, and answers 503 with the cause if the store fails.
+    """Holds a response until the save, and answers 503 with the cause if the store fails.
 
     That 503 replaces a 500. Some frameworks let the store's exception through, and others send
     their 500 first.
@@ -90,6 +113,7 @@ class StoredResponse:
         "_send",
         "_start",
         "_stored",
+        "_waits",
     )
 
     def __init__(
@@ -112,7 +136,8 @@ class StoredResponse:
         self._start: Message | None = None  # while it is kept
         self._last: Message | None = None  # that was passed on
         self._bytes_left = math.inf
-        self._is_success = False  # and the client does not have all of it yet
+        self._waits = False  # before one of its further messages
+        self._is_success = False
         self._is_replaced = False
         self._save_error: Exception | None = None
 
@@ -125,21 +150,24 @@ class StoredResponse:
             if status == 500 and (failure := self._failure()) is not None:
                 await self._replace(failure)
                 return
-            self._is_success = self._keys is not None and status < 400
-            if self._is_success:
+            self._is_success = status < 400
+            if self._keys is not None and status < 500:
+                self._waits = self._keys.is_write or bool(self._keys.unconfirmed())
+                if not self._waits:
+                    self._keys.record_start()
+            if self._waits:
                 self._scope[AWAITS_SAVE] = True
                 self._bytes_left = _length_of(message)
                 if self._bytes_left != math.inf:
                     self._start = message
                     return
                 await self._save(is_end=False)
-        elif self._is_success:
+        elif self._waits:
             self._bytes_left -= len(message.get("body", b""))
             # A client that has all the stated bytes does not wait for a last, empty message.
             is_end = self._bytes_left <= 0 or not message.get("more_body")
             if is_end or self._start is not None:
                 await self._save(is_end=is_end)
-                self._is_success = self._bytes_left > 0
             if (start := self._start) is not None:
                 self._start, self._last = None, start
                 await self._send(start)
@@ -156,10 +184,12 @@ class StoredResponse:
         if keys is None:
             return
         scope[AWAITS_SAVE] = True
-        if is_end and (release_slot := scope.get(RELEASE_SLOT)) is not None:
-            release_slot()  # or a slow database would leave no slot for reads
+        slot_timer = self._release_slot(keys, is_end=is_end)
         try:
-            await keys.save()
+            if keys.is_write:
+                await keys.save(is_success=self._is_success)
+            else:
+                await calls.join_saves(keys.unconfirmed(), is_end=is_end)
         except Exception as error:
             self._save_error, self._start = error, None
             if self._last is None and (failure := self._failure()) is not None:
@@ -170,7 +200,24 @@ class StoredResponse:
             # Some adapters for WSGI wait for ever once their sending task has failed.
             asyncio.get_running_loop().call_later(CLEANUP_S, keys.cancel_request)
             raise  # so that no stream goes on, and no background task runs
+        finally:
+            if slot_timer is not None:
+                slot_timer.cancel()
         scope[AWAITS_SAVE] = is_end
+        self._waits = keys.is_write and self._bytes_left > 0
+        keys.record_start()
+
+    def _release_slot(self, keys: RequestKeys, *, is_end: bool) -> asyncio.TimerHandle | None:
+        """Free the request's slot, or a slow database would leave none for other keys.
+
+        A stream still has its work to do, which the slots limit. So it gets a timer instead.
+        """
+        if (release := self._scope.get(RELEASE_SLOT)) is None:
+            return None
+        if is_end:
+            release()
+            return None
+        return asyncio.get_running_loop().call_later(_STREAM_SLOT_S - keys.unsaved_s(), release)
 
     async def explain(self, error: Exception) -> bool:
         """Respond to the application's exception if it is the store's. Return whether it was."""
@@ -203,11 +250,16 @@ class StoredResponse:
     async def _replace(self, failure: Exception) -> None:
         app, scope, self._is_replaced = self._app, self._scope, True
         self._report(scope, failure)
-        if isinstance(failure, OutcomeUnknown):  # without Retry-After: a retry could count twice
-            headers = {"content-type": "text/plain; charset=utf-8"}
-            await respond_with(app, scope, self._send, 503, headers=headers, body=_NOT_CONFIRMED)
+        is_unknown = isinstance(failure, OutcomeUnknown)
+        if is_unknown:
+            text = _NOT_CONFIRMED
         else:
             text = UNAVAILABLE if isinstance(failure, Unavailable) else _DISCARDED
+        # Without Retry-After: the handler has run, and may have changed this key or another.
+        if is_unknown or is_write(scope):
+            headers, body = {"content-type": "text/plain; charset=utf-8"}, f"{text}\n".encode()
+            await respond_with(app, scope, self._send, 503, headers=headers, body=body)
+        else:
             await respond(app, scope, self._send, 503, text)
 
 

@@ -43,6 +43,7 @@ class Dispatcher:
         self._pacer, self._recorder = pacer, recorder
         self._threads: Final = JobThreads()
         self._running: Final[dict[ShardJob, Attempt]] = {}
+        self._with_slot: Final[set[ShardJob]] = set()  # all but those whose save is overdue
 
     def open(self) -> None:
         """Use the running event loop."""
@@ -56,7 +57,7 @@ class Dispatcher:
 
     @property
     def running(self) -> Mapping[ShardJob, Attempt]:
-        """The runs that have a slot."""
+        """The runs that have begun and not ended."""
         return self._running
 
     def add(self, job: ShardJob) -> None:
@@ -77,7 +78,7 @@ class Dispatcher:
     def begin_due_runs(self) -> None:
         """Fill the free slots, and set the timer for the next run."""
         now_ms = self._records.now_ms()
-        while (job := self._queue.next_beside(self._running, now_ms)) and job.ready_ms <= now_ms:
+        while (job := self._queue.next_beside(self._with_slot, now_ms)) and job.ready_ms <= now_ms:
             run = self._tenants[job.record.key].run
             until_ms = self._results.last_retry_waits_until(job, now_ms)
             if until_ms is None and self._may_begin(job, run):
@@ -99,15 +100,22 @@ class Dispatcher:
         zone = UTC if job.schedule is None else job.schedule.zone
         attempt = Attempt(definition, shard, job.begin(now_ms), now_ms, self._load.slots, zone=zone)
         self._running[job] = attempt
+        self._with_slot.add(job)
         self._results.record_begin(job, attempt)
         shard.activity.begin(attempt)
-        attempt.start(self._threads, self._pacer, self._recorder, partial(self._fail, job))
+        fail, release_slot = partial(self._fail, job), partial(self._release_slot, job)
+        attempt.start(self._threads, self._pacer, self._recorder, fail, release_slot)
         attempt.task.add_done_callback(lambda _: self._end(job))
 
     def _fail(self, job: ShardJob, error: BaseException) -> None:
         self._results.record_error(job, self._running[job], error)
 
+    def _release_slot(self, job: ShardJob) -> None:
+        self._with_slot.discard(job)
+        self.begin_due_runs()
+
     def _end(self, job: ShardJob) -> None:
+        self._with_slot.discard(job)
         attempt = self._running.pop(job)
         self._results.record_end(job, attempt)
         attempt.shard.activity.end(attempt)

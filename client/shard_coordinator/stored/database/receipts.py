@@ -1,6 +1,7 @@
 """What a `SqlStore` knows about a key's row, and what it concludes from the result of a write."""
 
 import enum
+import secrets
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -9,6 +10,7 @@ from shard_coordinator.stored.database.table import Found, Row, Write
 from shard_coordinator.stored.entries import DELETION, Entry
 
 _EDITED_BY_HAND: Final = 0  # the epoch that the manual asks for
+_RANDOM_EPOCHS: Final = 2**52  # JSON keeps such numbers exact
 
 
 @dataclass(slots=True)
@@ -16,14 +18,29 @@ class Receipt:
     """The state of a row on which the next write depends."""
 
     seen: Row | None
-    epoch: int  # the shard's at the load; it goes into each new version of the row
+    epoch: int  # it goes into each new version of the row; see `choose_epoch`
     is_in_doubt: bool = False  # a write since `seen` may have taken effect
     text_hash: int = 0  # of the value in `seen`, to notice an edit that kept the version
     loaded: tuple[Row | None, int] = field(init=False)  # `seen` and `text_hash` at the load
+    shard_epoch: int = field(init=False)  # at the load
     lost_version: int = 0  # the highest version that the database has confirmed and then lost
 
     def __post_init__(self) -> None:
-        self.loaded = (self.seen, self.text_hash)
+        self.loaded, self.shard_epoch = (self.seen, self.text_hash), self.epoch
+
+    def choose_epoch(self, *, is_own: bool) -> None:
+        """Use the shard's epoch for its own key, and a random, negative one for any other.
+
+        Versions begin again after a deletion. With the shard's epoch, a new row could thus look
+        like the deleted one, of which another shard still has a copy. That shard would overwrite
+        it, or take it for a lost write. A negative epoch is also never taken for the key's home.
+        """
+        if self.is_in_doubt:  # the row may have the present one
+            return
+        if is_own:
+            self.epoch = self.shard_epoch
+        elif self.epoch >= 0:
+            self.epoch = -1 - secrets.randbelow(_RANDOM_EPOCHS)
 
     def confirm(self, row: Row | None, text: bytes | None) -> None:
         """Record the row's present state."""
@@ -71,6 +88,7 @@ def next_write(entry: Entry, snapshot: bytes) -> Write:
     if snapshot == DELETION and receipt.is_in_doubt and receipt.seen is None:
         # An insert may still be committing. Another insert waits for it, but a deletion would not.
         snapshot = entry.saved or DELETION
+    receipt.choose_epoch(is_own=entry.is_own)
     new = None if snapshot == DELETION else receipt.next_row
     return Write(Token.of(entry.run.shard), entry.key, snapshot, receipt.seen, new)
 

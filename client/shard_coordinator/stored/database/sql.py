@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Any, Final, TypeVar
 
 from shard_coordinator._support.parsing.keys import is_valid_key
-from shard_coordinator.errors import Refused
+from shard_coordinator.errors import FencedOut, Refused
 from shard_coordinator.fencing.tokens import Token, fenced_out
 from shard_coordinator.stored.backends import (
     BATCH_MAX,
@@ -70,6 +70,7 @@ class SqlBackend:
             deletes=True,
             has_default=True,
         )
+        self._rows_per_update: Final = 2 if database.kind == "mysql" else 1  # as it counts them
         self._codec: Final = codec
         self._default: Final = default
         self._call_s: Final = max(CONNECT_S, limits.timeout_s / 2)  # leaves time for a retry
@@ -222,16 +223,20 @@ class SqlBackend:
         # After a deletion, versions begin again, so a delayed write could match the row.
         if group[first] == DELETION and self._may_arrive(first.key):
             return {first: TimeoutError("the deletion waits for an earlier write to expire")}
+        return await self._write_and_judge(group)
+
+    async def _write_and_judge(self, group: dict[Entry, bytes]) -> dict[Entry, Exception | None]:
         writes = {entry: next_write(entry, snapshot) for entry, snapshot in group.items()}
         began_at = time.monotonic()
         count, rows = await self._send(writes)
         outcomes: dict[Entry, Exception | None] = {}
-        low_fences = []
+        low_fences, unexplained = [], count
         for place, (entry, write) in enumerate(writes.items()):
             receipt: Receipt = entry.receipt
             found = None if rows is None else rows[place]
             match judge(write, found, receipt, any_written=count > 0):
                 case Verdict.WRITTEN:
+                    unexplained -= self._least_count(write, receipt)
                     receipt.confirm(write.new, write.text)
                     self._refusals.record_write(entry, write, began_at)
                     if write.text == group[entry]:
@@ -249,9 +254,17 @@ class SqlBackend:
                     outcomes[entry] = changed_outside(entry.key, write.token.epoch)
                 case Verdict.BLOCKED:
                     outcomes[entry] = _blocked(entry)
+        if unexplained > 0:  # a row may have been written, and already replaced by another writer
+            self._doubt([e for e, error in outcomes.items() if isinstance(error, FencedOut)], 0.0)
         if low_fences:
             await self._run(lambda table, _: table.raise_fences(low_fences))
         return outcomes
+
+    def _least_count(self, write: Write, receipt: Receipt) -> int:
+        """Return how much a row that has the write's value must have added to the row count."""
+        if receipt.is_in_doubt:  # an earlier statement may have written it
+            return 0
+        return 1 if write.seen is None else self._rows_per_update
 
     async def _send(self, writes: dict[Entry, Write]) -> tuple[int, list[Found] | None]:
         """Run the statement. If its outcome is unknown, put the keys in doubt."""
@@ -283,6 +296,7 @@ class SqlBackend:
         self._may_arrive_until = {key: at for key, at in earlier.items() if at > now}
         for entry in entries:
             entry.receipt.is_in_doubt = True
+            entry.numbers.doubt()
             self._may_arrive_until[entry.key] = max(until, earlier.get(entry.key, 0.0))
 
 

@@ -14,7 +14,7 @@ SEEN, NEXT, EDITED = Row(3, 1), Row(4, 5), Row(4, 0)
 
 def write_of(receipt, snapshot):
     run = types.SimpleNamespace(shard=Token("n", "0", 5))
-    entry = types.SimpleNamespace(run=run, key="k", receipt=receipt, saved=b"default")
+    entry = types.SimpleNamespace(run=run, key="k", receipt=receipt, saved=b"default", is_own=True)
     return next_write(entry, snapshot)
 
 
