@@ -34,6 +34,8 @@ class ShardReports:
                 totals[command.cause] = totals.get(command.cause, 0) + outcome.count
                 if is_early:
                     stats.ended_early_total += outcome.count
+                    ending = (one for one in command.claims if one.key in view[0].in_flight)
+                    view[1].balancer.failed_moves.record_early_ends(ending)
             return outcome
 
         return await run_shielded(commit())

@@ -44,7 +44,7 @@ SKIPS: Final[Mapping[str, str]] = {
     "stale_data": "too many shards have no recent load report",
     "listening": "fine tuning waits for a longer sample of the loads",
     "store_failing": "workers cannot use their store",
-    "stops_failing": "a move's stop has failed, and further moves could lose more state",
+    "stops_failing": "a shard's stop has failed, and further moves could lose more state",
     "tasks_failing": "most tasks are failing",
     "starts_failing": "shards fail to start, and no start has succeeded since",
 }

@@ -6,8 +6,11 @@ ready. So it stays until nobody asks for it and another needs its place. Other c
 count, because a key with only 401s may be counting failed logins. A key without any response also
 makes room: its request may have given up while it waited for a place.
 
-A key that has moved here may have worked before, and its generator may have started work that we
-cannot see. So with a generator, the leader ends a key only in its first assignment.
+This is only for a program that has not said when its keys may end, by an idle timeout or
+`min_idle_s`. A key that has called `in_use()` has worked, whatever it responds.
+
+A key that has moved or restarted may have worked before, and its generator may have started work
+that we cannot see. So with a generator, a key ends only in its first run.
 
 A key whose generator raises has no owner, so the leader ends it, once no worker looks it up.
 """
@@ -45,11 +48,12 @@ class UnknownKeys:
         self._scopes: Final[dict[Shard, Scope[Any]]] = {}  # of the shards that may still be unknown
         self._not_found: Final[dict[Shard, None]] = {}  # those with a request, the oldest first
         self._parked: Final[dict[str, None]] = {}
+        self._is_enabled = True
 
     @property
     def can_make_room(self) -> bool:
         """Whether some keys here would end for others."""
-        return bool(self._not_found)
+        return self._is_enabled and bool(self._not_found)
 
     def add(self, shard: Shard, scope: Scope[Any]) -> None:
         """Follow a shard that has started, with the scope of its generator."""
@@ -81,6 +85,9 @@ class UnknownKeys:
         """End the least recently used keys that were never found. Runs until cancelled."""
         while True:
             await asyncio.sleep(_REVIEW_S)
+            self._is_enabled = retirements.ttl_s is None  # the policy can change
+            if not self._is_enabled:
+                continue
             total, ratio = len(self._not_found), _ENDED_RATIO if needs_room() else 0.0
             oldest = _first_idle(self._not_found, max(total * ratio, total - NOT_FOUND_MAX))
             unasked = filterfalse(self._not_found.__contains__, self._scopes)

@@ -4,6 +4,7 @@ Only an executor knows which of its shards are idle, and only the leader knows w
 waits. An executor that kept some places free by itself would end shards that nobody has displaced,
 so a fleet whose shards fit exactly would load them again and again. Executors therefore offer their
 idle shards, and the leader takes as many as places are lacking, the least recently used first.
+A stop can fail and lose state, so `FailedMoves` limits how many it takes at once.
 """
 
 from collections import Counter
@@ -30,11 +31,17 @@ _FULL_POOLS_S: Final = 0.25  # finding them reads every executor, so heartbeats 
 def take_idle_shards(namespace: NamespaceState, soft: SoftState, now: float) -> dict[str, int]:
     """Take from the open offers, and return how many shards each chosen executor must end."""
     index, offers = soft.limits.index, soft.limits.offers
-    sources = sources_of_moves(namespace, soft)
+    sources, failed = sources_of_moves(namespace, soft), soft.balancer.failed_moves
+    failed.review(namespace, now)
+    failed.record_waiting(
+        namespace.unassigned_count + sum(len(namespace.owned(s)) for s in sources)
+    )
     if index is None or not (index.unassigned or sources):
         return {}
     room, targets = Room(live_limits(namespace)), open_names(namespace, soft, now)
     taken, slow_stops = Counter[str](), _slow_stops(namespace, soft, now)
+    unreported = sum(offer.ending(now) for offer in offers.values())
+    allowed = failed.allowed_early_ends(now, unreported=unreported, slow=slow_stops.total())
     for executors, pools in _groups(room, targets, sources):
         offered = [
             (offer.received_at - idle_s, name)
@@ -51,7 +58,8 @@ def take_idle_shards(namespace: NamespaceState, soft: SoftState, now: float) -> 
         if offered and spare < inf:
             ready = soft.failures.ready(_unassigned(index, pools), now)
             waiting = sum(1 for _ in islice(ready, max(0, int(spare)) + len(offered)))
-            taken.update(name for _, name in nsmallest(waiting - int(spare), offered))
+            count = min(waiting - int(spare), allowed - taken.total())
+            taken.update(name for _, name in nsmallest(count, offered))
     for name, count in taken.items():
         offers[name].take(count, now)
     return dict(taken)
@@ -86,17 +94,12 @@ def _full_pools(
 
 
 def _slow_stops(namespace: NamespaceState, soft: SoftState, now: float) -> Counter[str]:
-    """By executor, count the ending shards whose places are no longer worth waiting for.
-
-    If all saves hang, one more stop each second would take the idle shards out of service for
-    nothing. Each further stop therefore gets as long as the earlier ones have had together.
-    """
+    """By executor, count the ending shards whose places are no longer worth waiting for."""
     shards = namespace.shards.get_all(namespace.in_flight)
     owners = {(s.key, s.epoch): s.executor for s in shards if s.fate is Fate.RETIRED and s.executor}
     since = {stop: soft.limits.ending_since.get(stop, now) for stop in owners}
     soft.limits.ending_since = since
-    slow_s = max(SLOW_STOP_S, (now - min(since.values(), default=now)) / 2)
-    return Counter(owners[stop] for stop, at in since.items() if now - at >= slow_s)
+    return Counter(owners[stop] for stop, at in since.items() if now - at >= SLOW_STOP_S)
 
 
 def _groups(

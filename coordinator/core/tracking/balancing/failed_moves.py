@@ -1,4 +1,4 @@
-"""Pauses balancing while the stops that it causes fail, because each may lose a shard's state.
+"""Pauses balancing and early ends while their stops fail, because each may lose a shard's state.
 
 A program that saves in its stop code learns only there that its database is down. Nothing reports
 the repair either, so after a pause only a move can test it. Balancing then moves one shard at a
@@ -6,15 +6,20 @@ time, until a few in a row have stopped cleanly. One would not do: it may have h
 
 Only the stops of these moves count. A tenant whose save always fails could otherwise renew the
 pause whenever it ends. Its shard is not chosen again for a while, so the next move tests another.
+
+A shard that ends early, to make room for another, counts like such a move. The first failure cannot
+be foreseen, and a burst of new keys would stop as many shards before it. A small fixed limit would
+starve a fleet whose stops are slow. So early ends begin one at a time, and each clean stop allows
+one more at once, but never more than the shards that wait.
 """
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
 from math import inf
 from typing import Final
 
 from coordinator.core.health.exclusions import Delays
 from coordinator.core.model.shard import Cause
-from coordinator.core.model.types import HandoffStart
+from coordinator.core.model.types import Claim, HandoffStart
 from coordinator.core.state.namespace import NamespaceState
 
 PAUSES: Final = Delays(first_s=5.0, max_s=300.0, memory_s=600.0)
@@ -26,6 +31,9 @@ CLEAN_STOPS: Final = 3
 HOLD_S: Final = 900.0
 """For so long, a shard whose stop has failed is not chosen again."""
 
+SLOW_ENDS_MAX: Final = 2
+"""So many slow stops do not count against the limit on early ends. More suggest an outage."""
+
 _VOLUNTARY: Final = (Cause.BALANCE, Cause.RESTART)
 
 
@@ -33,14 +41,16 @@ class FailedMoves:
     """The outcomes of one namespace's voluntary moves. A new leader starts without a pause."""
 
     def __init__(self) -> None:
-        self._open: dict[str, HandoffStart] = {}
-        """The moves by key, until they have ended or their stops have failed."""
+        self._open: dict[str, HandoffStart | Claim] = {}
+        """The moves and early ends by key, until they have ended or their stops have failed."""
         self._trials: set[str] = set()
         """Those of them that began after the last failure, to test whether stops work again."""
         self._clean_stops_left = 0
         self._pause_s = 0.0
         self._paused_until = -inf
         self._held_until: dict[str, float] = {}
+        self._has_last_stop_failed = False
+        self._early_ends_max = 1
 
     def is_paused(self, now: float) -> bool:
         """Whether no voluntary move may begin."""
@@ -50,6 +60,18 @@ class FailedMoves:
         """How many of so many moves may begin after the pause."""
         return min(moves, 0 if self._open else 1) if self._clean_stops_left else moves
 
+    def allowed_early_ends(self, now: float, *, unreported: int, slow: int) -> int:
+        """How many more early ends may begin, beside those that executors are about to report."""
+        if self.is_paused(now):
+            return 0
+        ending = sum(isinstance(stop, Claim) for stop in self._open.values())
+        limit = self._early_ends_max + min(slow, SLOW_ENDS_MAX)
+        return max(0, self.allowed(limit - ending) - unreported)
+
+    def record_waiting(self, count: int) -> None:
+        """Lower the limit on early ends to the number of shards that may need a place."""
+        self._early_ends_max = max(1, min(self._early_ends_max, count))
+
     @property
     def held(self) -> Collection[str]:
         """The shards that stay because their stop has failed."""
@@ -57,30 +79,43 @@ class FailedMoves:
 
     def record_moves(self, moves: Iterable[HandoffStart]) -> None:
         """Follow the voluntary ones of these moves, which have just begun."""
-        voluntary = {move.key: move for move in moves if move.cause in _VOLUNTARY}
+        self._follow({move.key: move for move in moves if move.cause in _VOLUNTARY})
+
+    def record_early_ends(self, claims: Iterable[Claim]) -> None:
+        """Follow these shards, which have just begun to end early."""
+        self._follow({claim.key: claim for claim in claims})
+
+    def _follow(self, voluntary: Mapping[str, HandoffStart | Claim]) -> None:
         self._open |= voluntary
         if self._clean_stops_left:
             self._trials.update(voluntary)
 
     def record_failure(self, key: str, epoch: int, now: float) -> None:
-        """Begin the next pause, if a voluntary move caused this stop."""
+        """Begin the next pause, if a voluntary move or an early end caused this stop."""
         if key not in self._open or self._open[key].epoch != epoch:
             return
         del self._open[key]
-        self._held_until[key] = now + HOLD_S
+        # Executors choose which shards end early, so a broken tenant has its turn again and again.
+        is_known_fault = key in self._held_until and not self._has_last_stop_failed
+        self._held_until[key], self._has_last_stop_failed = now + HOLD_S, True
+        if is_known_fault:
+            self._trials.discard(key)
+            return
         # Moves that began together are one attempt, however far apart their stops time out.
         if key in self._trials or not self._clean_stops_left:
             self._pause_s = PAUSES.after(self._pause_s)
         self._paused_until = now + self._pause_s
-        self._clean_stops_left = CLEAN_STOPS
+        self._clean_stops_left, self._early_ends_max = CLEAN_STOPS, 1
         self._trials.clear()
 
     def review(self, namespace: NamespaceState, now: float) -> None:
         """Count the moves that have ended. An executor reports a failed stop before its release."""
         for key in self._open.keys() - namespace.in_flight:
-            target = self._open.pop(key).target
-            if key in self._trials and key in namespace.owned(target):  # or else it was withdrawn
-                self._clean_stops_left -= 1
+            stop = self._open.pop(key)
+            if isinstance(stop, Claim) or key in namespace.owned(stop.target):  # not withdrawn
+                self._has_last_stop_failed = False
+                self._clean_stops_left -= key in self._trials
+                self._early_ends_max += isinstance(stop, Claim)
             self._trials.discard(key)
         if self._clean_stops_left <= 0 or now >= self._paused_until + PAUSES.memory_s:
             self._clean_stops_left, self._pause_s = 0, 0.0

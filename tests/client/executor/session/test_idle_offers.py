@@ -5,10 +5,12 @@
 
 import asyncio
 import contextlib
+import math
 
 import pytest
 
-from shard_coordinator import errors
+from shard_coordinator import blocking, errors
+from shard_coordinator._support.outcomes import outcome_of
 from shard_coordinator.testing import LocalCluster
 
 
@@ -18,7 +20,7 @@ class Fleet:
     def __init__(self, cluster, router):
         self.cluster, self.router = cluster, router
         self.starts, self.stops, self.executors = [], [], {}
-        self.save_s = {}
+        self.save_s, self.broken, self.lost = {}, set(), []
 
     async def start(self, shard):
         self.starts.append(shard.key)
@@ -26,6 +28,13 @@ class Fleet:
     async def stop(self, shard):
         self.stops.append(shard.key)
         await asyncio.sleep(self.save_s.get(shard.key, 0))
+        if shard.key in self.broken:
+            self.lost.append(shard.key)
+            raise OSError("the disk is full")
+
+    async def create(self, keys):
+        """Look the keys up together, without waiting for their places."""
+        await asyncio.gather(*(outcome_of(self.router.lookup, key) for key in keys))
 
     async def use(self, *keys, pause_s=1.0):
         for key in keys:
@@ -99,12 +108,68 @@ async def test_shards_that_are_in_use_or_declared_stay():
         assert fleet.stops == ["busy"]
 
 
-async def test_without_an_idle_timeout_no_shard_ends():
-    async with fleet_with(max_shards=1) as fleet:
-        await fleet.use("1", "2")
+@pytest.mark.parametrize(
+    "options",
+    [{}, {"idle_timeout_s": 600}, {"policy": {"idle_shard_ttl_s": 600}}],
+    ids=["no timeout", "option", "policy"],
+)
+async def test_without_min_idle_s_a_new_shard_waits_and_the_log_says_so_once(options, caplog):
+    async with fleet_with(max_shards=1, **options) as fleet:
+        await fleet.use("1", "2", pause_s=5)
+        assert "min_idle_s" not in caplog.text
         with pytest.raises(errors.Unassigned):
-            await fleet.router.lookup("new", timeout_s=10)
+            await fleet.router.lookup("new", timeout_s=20)
         assert fleet.stops == []
+        assert caplog.text.count("`min_idle_s`") == len(fleet.executors)
+
+
+async def test_a_shard_stays_for_min_idle_s_after_its_last_use():
+    async with fleet_with(max_shards=1, min_idle_s=20) as fleet:
+        await fleet.use("1", "2", pause_s=5)
+        await fleet.use("1", pause_s=0)
+        await fleet.create(["new"])
+        await fleet.cluster.until(lambda: fleet.stops)
+        assert fleet.stops == ["2"]
+        assert 15 <= fleet.executors[fleet.cluster.owners()["1"]].owned("1").activity.idle_s < 16
+
+
+@pytest.mark.parametrize(("save_s", "lost"), [(0, 3), (0.5, 3), (5, 4)])
+async def test_a_burst_of_keys_costs_few_shards_while_saves_fail(save_s, lost):
+    old, new = ([f"{kind}{number}" for number in range(20)] for kind in ("old", "new"))
+    async with fleet_with(max_shards=10, min_idle_s=0.5) as fleet:
+        await fleet.use(*old, pause_s=0.1)
+        fleet.broken, fleet.save_s = set(old), dict.fromkeys(old, save_s)
+        await asyncio.gather(fleet.create(new), asyncio.sleep(20))
+        assert len(fleet.lost) == lost
+        fleet.broken, fleet.save_s = set(), {}
+        await fleet.cluster.until(lambda: set(new) <= set(fleet.starts), within_s=30)
+
+
+async def test_slow_saves_that_work_soon_run_together():
+    old, new = ([f"{kind}{number}" for number in range(30)] for kind in ("old", "new"))
+    async with fleet_with(max_shards=15, min_idle_s=0.5) as fleet:
+        await fleet.use(*old, pause_s=0.1)
+        fleet.save_s = dict.fromkeys(old, 0.9)
+        began_at = fleet.cluster.now()
+        await fleet.create(new)
+        await fleet.cluster.until(lambda: set(new) <= set(fleet.starts))
+        assert fleet.cluster.now() - began_at < 6
+
+
+async def test_one_broken_shard_pauses_the_others_only_once():
+    async with fleet_with(max_shards=1, min_idle_s=0.5) as fleet:
+        fleet.broken = {"1"}
+        await fleet.use(*"1234")
+        for key in "123" * 4:
+            async with asyncio.timeout(3):
+                await fleet.use(key)
+        assert len(fleet.lost) == 5
+
+
+@pytest.mark.parametrize("value", [-1, math.nan, "1", True])
+def test_min_idle_s_must_be_a_duration(value):
+    with pytest.raises(ValueError, match="min_idle_s must be a number of seconds"):
+        blocking.Executor("http://127.0.0.1:1", namespace="test", min_idle_s=value)
 
 
 async def test_a_full_executor_is_drained_without_force():

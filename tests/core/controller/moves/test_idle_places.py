@@ -11,6 +11,8 @@ from coordinator.core.controller.moves.idle_places import needs_room, take_idle_
 from coordinator.core.controller.moves.required_moves import plan_assignments
 from coordinator.core.health.retries import FailedShard
 from coordinator.core.model.pools import Pool, WhenEmpty
+from coordinator.core.model.types import Claim
+from coordinator.core.tracking.balancing.failed_moves import PAUSES
 from coordinator.core.tracking.moves.idle_offers import KNOWN_S, OFFER_S, SLOW_STOP_S, IdleOffer
 from tests.core import command_builders as cmd
 from tests.core.builders import apply_ok
@@ -29,8 +31,18 @@ def offer(world, **idle_s):
         world.soft_state.limits.offers[name] = IdleOffer(len(times), times, world.now)
 
 
-def take(world):
+def take(world, clean_stops=10):
+    """By default, enough early ends have just succeeded that they may begin together."""
+    gone = [Claim(f"gone{number}", 1) for number in range(clean_stops)]
+    world.soft_state.balancer.failed_moves.record_early_ends(gone)
     return take_idle_shards(world.namespace, world.soft_state, world.now)
+
+
+def end_early(world, key):
+    claim = Claim(key, world.namespace.shards[key].epoch)
+    apply_ok(world.state, cmd.retire(key))
+    world.soft_state.balancer.failed_moves.record_early_ends([claim])
+    return claim
 
 
 def declare(world, *keys):
@@ -75,21 +87,62 @@ def test_a_shard_that_is_stopping_counts_as_a_free_place():
     assert take(world) == {}
 
 
-def test_another_shard_ends_after_a_slow_stop_but_ever_more_rarely():
+def test_another_shard_ends_after_a_slow_stop_but_only_twice():
     world = full_world()
     declare(world, "a")
     keys, ended_at = [*world.keys_owned_by("e1"), *world.keys_owned_by("e2")], []
     for second in range(20):
         offer(world, e1=[20, 20])
-        if taken := take(world):
+        if taken := take(world, clean_stops=0):
             assert taken == {"e1": 1}
             ended_at.append(second)
-            apply_ok(world.state, cmd.retire(keys.pop()))
+            end_early(world, keys.pop())
             offer(world, e1=[20, 20])
             assert take(world) == {}
         for stop in (since := world.soft_state.limits.ending_since):
             since[stop] -= SLOW_STOP_S
-    assert ended_at == [0, 1, 2, 4, 8, 16]
+    assert ended_at == [0, 1, 2]
+
+
+@pytest.mark.parametrize(("clean_stops", "expected"), [(0, 1), (1, 2), (2, 3), (9, 4)])
+def test_each_clean_stop_allows_one_more_early_end_at_once(clean_stops, expected):
+    world = full_world()
+    offer(world, e1=[9, 9, 9, 9], e2=[1, 1, 1, 1])
+    declare(world, *"abcd")
+    assert take(world, clean_stops) == {"e1": expected}
+    assert take(world, clean_stops=0) == {}
+
+
+def test_clean_stops_count_only_while_shards_wait():
+    world = full_world()
+    take(world)
+    offer(world, e1=[9, 9, 9, 9])
+    declare(world, *"abcd")
+    assert take(world, clean_stops=0) == {"e1": 1}
+
+
+def test_a_failed_early_end_pauses_the_others_and_balancing():
+    world = full_world()
+    failed = world.soft_state.balancer.failed_moves
+    claim = end_early(world, world.keys_owned_by("e2")[0])
+    failed.record_failure(claim.key, claim.epoch, world.now - PAUSES.first_s + 0.1)
+    offer(world, e1=[9, 9, 9, 9])
+    declare(world, *"abcd")
+    assert (take(world, clean_stops=0), failed.is_paused(world.now)) == ({}, True)
+    world.now += 0.2
+    assert take(world, clean_stops=0) == {"e1": 1}
+
+
+@pytest.mark.parametrize("is_only_one", [True, False])
+def test_a_known_fault_renews_the_pause_only_after_another_failure(is_only_one):
+    world = full_world()
+    failed = world.soft_state.balancer.failed_moves
+    for epoch in (1, 2):
+        world.now += PAUSES.first_s
+        take(world, clean_stops=int(is_only_one))
+        failed.record_early_ends([Claim("broken", epoch)])
+        failed.record_failure("broken", epoch, world.now)
+    assert failed.is_paused(world.now) is not is_only_one
 
 
 def asked_for_room(world):
