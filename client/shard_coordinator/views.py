@@ -240,9 +240,7 @@ class DrainView(Struct, frozen=True):
     shards_starting: int = 0  # moved shards that are not yet confirmed to run
     shards_failing: int = 0  # moved shards that fail now, and did not before
     shards_failed_once: int = 0  # moved shards whose single failure does not count
-    backed_off: list[str] | None = (
-        None  # up to 10 other executors; None from a node that is too old
-    )
+    backed_off: list[str] | None = None  # up to 10 other executors
     starting: list[str] = []  # the keys of up to 10 of the shards in `shards_starting`
 
 

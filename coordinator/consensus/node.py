@@ -432,7 +432,7 @@ class ConsensusNode:
     def when_current(self, callback: Callable[[bool], None]) -> PendingRead | None:
         """On a follower, call `callback` with whether a local read is now linearizable.
 
-        Returns None, without a call, if there is no leader that supports this.
+        Returns None, without a call, if there is no link to a leader.
         """
         return None if self._links is None else self._reads.request(callback)
 
@@ -445,13 +445,13 @@ class ConsensusNode:
 
     @property
     def leader_streams(self) -> Multiplexer | None:
-        """The streams to the leader, if it is another node and supports them."""
+        """The streams to the leader, if it is another node and is connected."""
         leader = self._raft.leader
         return None if leader is None or self._links is None else self._links.streams.get(leader)
 
     @property
     def peer_streams(self) -> dict[str, Multiplexer]:
-        """The streams to each connected peer that supports them."""
+        """The streams to each connected peer."""
         return {} if self._links is None else dict(self._links.streams)
 
     def take_snapshot(self) -> None:

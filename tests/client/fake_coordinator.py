@@ -134,7 +134,7 @@ class FakeCoordinator:
             "cursor": self._cursor,
             "on_lease_loss": self.on_lease_loss,
             "not_renewed": self.not_renewed,
-            "accepts_health": True,
+            "accepts_unused": True,
             **self.flags,
         }
         return self.heartbeat_override or self._ok(renewal)

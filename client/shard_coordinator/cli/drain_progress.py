@@ -79,9 +79,6 @@ def _describe_starts(view: _View) -> Iterator[str]:
 def _describe_backoffs(view: _View) -> Iterator[str]:
     """Name the backed-off executors. Raises `Conflict` if the view cannot give a strict result."""
     for prefix, drain in _drains_by_prefix(view).items():
-        if drain.backed_off is None:
-            problem = "the nodes are too old for --strict; upgrade them. The drain continues"
-            raise errors.Conflict(problem, reason="conflict")
         if drain.result == "unknown":
             problem = f"drain {drain.id} has no result for --strict; undrain its target and repeat"
             raise errors.Conflict(problem, reason="conflict")

@@ -72,7 +72,7 @@ class ProcessSignals(Struct, frozen=True, omit_defaults=True):
     busy_ratio: float | UnsetType = UNSET  # 1 if the process has no time left
     move_pause_s: float | UnsetType = UNSET  # how long a stop and a start usually take
     job_slots: int = 0  # if they are the default capacity
-    memory: MemorySignals | UnsetType = UNSET  # needs `accepts_memory`
+    memory: MemorySignals | UnsetType = UNSET
 
 
 class Work(Struct, frozen=True, omit_defaults=True):
@@ -302,13 +302,11 @@ class HeartbeatAnswer(Struct, frozen=True):
     regressions: int = 0  # shards that began to fail here, and are not known to be broken
     backoff: str = ""  # why the executor is backed off: "failed_starts" or "crashes"
     is_outage: bool = False  # most of the namespace fails
-    accepts_unused: bool = False  # a leader without it rejects `only_new` and `*_timeout_s`
+    accepts_unused: bool = False  # a leader without it is too old for this kit
     wants_idle_offers: bool = False  # the executor has a limit on its shards
     needs_room: bool = False  # another shard waits for a place
     has_job_runs: bool = False  # a `JobsRequest` would return requested runs
     follows_crash: bool = False  # at a join: the previous incarnation crashed soon after its start
-    accepts_health: bool = False  # a leader without it is too old for this kit
-    accepts_memory: bool = False  # a leader without it rejects `ProcessSignals.memory`
     cut_off_cause: str = ""  # with `is_cut_off`
 
 

@@ -1,7 +1,7 @@
 """Forwards requests to the leader, over at most one hop.
 
 Requests travel over the peer link, so a follower can forward whenever it has a leader. The leader's
-API port is used only if the leader is too old for that, or if only the API has TLS.
+API port is used if only the API has TLS.
 """
 
 import asyncio

@@ -86,7 +86,7 @@ class LinkPool:
         self.api_urls: dict[str, str] = {}
         self.up: dict[str, Link] = {}
         self.streams: dict[str, Multiplexer] = {}
-        """The streams to each connected peer that supports them."""
+        """The streams to each connected peer."""
         self.services: Services = {}
         self.handlers: dict[str, Callable[[str, Message], None]] = {"streams": self._on_streams}
         """By type, the handlers of messages that do not go to `on_message`."""

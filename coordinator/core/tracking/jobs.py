@@ -30,18 +30,16 @@ class JobTracker:
         self._lateness: dict[str, tuple[float, float]] = {}  # with the time of the report
         self.reports: dict[str, Mapping[str, JobReport]] = {}
         """By executor, once its jobs are known. Empty if it has none."""
-        self._may_report: set[str] = set()  # the executors that have had `accepts_jobs` from us
         self.runs = RunRequests(self.obstacle)
 
     def record_reports(self, heartbeat: Heartbeat) -> None:
-        """Keep the executor's jobs. A first heartbeat without any does not prove it has none."""
+        """Keep the executor's jobs. A joining heartbeat without any does not prove it has none."""
         body = heartbeat.body
         executor = heartbeat.executor
-        if body.jobs or (executor in self._may_report and not body.joining):
+        if body.jobs or not body.joining:
             self.reports[executor] = body.jobs
         else:
             self.reports.pop(executor, None)
-        self._may_report.add(executor)
 
     def names(self) -> set[str]:
         """The jobs that any executor reports."""
@@ -119,4 +117,3 @@ class JobTracker:
         """Drop the report of an incarnation that has ended."""
         self._lateness.pop(executor, None)
         self.reports.pop(executor, None)
-        self._may_report.discard(executor)

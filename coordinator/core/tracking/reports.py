@@ -129,7 +129,7 @@ class ExecutorReports:
         if body.process is not None and body.process.busy_ratio is not None:
             self._without_busy_ratio.discard(heartbeat.executor)
         elif not body.joining:
-            # The previous release's kit sends none when it joins. Counting that would switch the
+            # An executor may send none when it joins. Counting that would switch the
             # other executors' loads and capacities to another unit until its next heartbeat.
             self._without_busy_ratio.add(heartbeat.executor)
         if body.wants_probe:

@@ -132,12 +132,9 @@ async def test_the_command_and_the_request_agree(fault, plain, strict, is_strict
     assert (status, response.status) == (strict if is_strict else plain)
 
 
-@pytest.mark.parametrize(
-    ("fields", "error"), [({"result": "ok"}, "too old"), ({"backed_off": []}, "no result")]
-)
-async def test_strict_refuses_the_result_of_an_older_node(fields, error):
-    with pytest.raises(errors.Conflict, match=error):
-        DrainWait(600, is_strict=True).update(DrainView("d-1", state="drained", **fields))
+async def test_strict_refuses_a_drain_without_a_result():
+    with pytest.raises(errors.Conflict, match="no result"):
+        DrainWait(600, is_strict=True).update(DrainView("d-1", state="drained", backed_off=[]))
 
 
 def test_single_failures_are_mentioned():

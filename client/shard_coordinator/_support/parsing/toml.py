@@ -3,11 +3,7 @@
 import re
 import tomllib
 import unicodedata
-from typing import Any, Final
-
-from shard_coordinator._support.parsing.values import parse_boolean, parse_duration
-
-_UNQUOTED: Final = re.compile(r"=\s*([\w.]+(?: \w+)?)\s*(?:[#,}]|$)")
+from typing import Any
 
 
 def parse_toml(text: str) -> dict[str, Any]:
@@ -24,8 +20,6 @@ def _describe_syntax_error(text: str, message: str) -> str:
     message = re.sub(r""" \(['"].*['"],?\)|(?<=key) ['"].*['"]""", "", message)
     if position := re.search(r"\(at line (\d+), column (\d+)\)$", message):
         line, column = text.split("\n")[int(position[1]) - 1], int(position[2]) - 1
-        if advice := _advise_on_value(line, column):
-            return f"{message}; {advice}"
         rest = line[column:]
         if rest.startswith("```"):
             return f"{message}; remove the Markdown code fence"
@@ -35,16 +29,3 @@ def _describe_syntax_error(text: str, message: str) -> str:
         if rest[:1].isalpha() or rest.startswith(("~", "/")):
             return f"{message}; put text in double quotes"
     return message
-
-
-def _advise_on_value(line: str, column: int) -> str | None:
-    """Say how to write the value at the column, if it is a boolean or a duration."""
-    unquoted = _UNQUOTED.match(line, max(line.rfind("=", 0, column), 0))
-    if unquoted is None or column >= unquoted.end(1):
-        return None
-    value = unquoted[1]
-    if (flag := parse_boolean(value)) is not None:
-        return f"write {str(flag).lower()} instead of {value}"
-    if parse_duration(value) is not None and value[-1].isalpha():
-        return f'write the duration in quotes: "{value}"'
-    return None

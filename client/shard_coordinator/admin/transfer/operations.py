@@ -180,7 +180,7 @@ async def _plan(
         changes = [_only(name, "create the namespace"), *_jobs(name, copy)]
         return _Plan(copy, begin, Removals(), changes)
     becomes_standby = check.shards is not None
-    why_not = "" if becomes_standby else why_stay or standby.why_nodes_make_none(cluster)
+    why_not = "" if becomes_standby else why_stay or standby.EXECUTORS_RESPOND
     view = await send(calls.namespace(name))  # the check may have taken half a lease
     keeps_shards = bool(view.executors) and (is_same or not becomes_standby)
     removed, changes = await _compare(

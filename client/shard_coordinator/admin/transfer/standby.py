@@ -15,7 +15,10 @@ from shard_coordinator import views
 from shard_coordinator.admin.transfer.records import Backup
 from shard_coordinator.wire.protocol import decoded, encoded
 
-_STANDBY_FORMAT: Final = 7
+EXECUTORS_RESPOND: Final = (
+    "its executors still respond; for a standby, stop them, wait for one lease, and repeat"
+    " the restore"
+)
 _HOLD_FIELDS: Final = (
     "on_lease_loss",
     "mass_failure_hold_s",
@@ -38,25 +41,6 @@ def why_executors_stay(view: views.NamespaceView, own: Backup, *, replace: bool)
             " repeat the restore"
         )
     return ""
-
-
-def why_nodes_make_none(cluster: views.ClusterView) -> str:
-    """Explain a dry run in which the nodes would make no standby."""
-    lacking = [
-        node.node
-        for node in cluster.nodes
-        if not (node.is_reachable and node.formats and node.formats[1] >= _STANDBY_FORMAT)
-    ]
-    if lacking and cluster.format < _STANDBY_FORMAT:
-        return (
-            f"the cluster can begin to use format {_STANDBY_FORMAT} only while every node runs"
-            f" 0.11.0 or later; start or upgrade {', '.join(lacking)}, or remove a lost node with"
-            " `shardctl cluster remove-member`, and repeat the restore"
-        )
-    return (
-        "its executors still respond; for a standby, stop them, wait for one lease, and repeat"
-        " the restore"
-    )
 
 
 def is_held(view: views.NamespaceView) -> bool:

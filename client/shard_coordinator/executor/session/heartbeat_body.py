@@ -46,7 +46,6 @@ class HeartbeatBody:
         self.runs_tasks = False
         self.health_check: HealthCheck | None = None
         self.container: ContainerMemory | None = None
-        self.reports_memory = False  # whether the last response had `accepts_memory`
         self.wants_probe = False  # set by the readiness check
         self._profile: Final = profile
         self._runner: Final = runner
@@ -107,7 +106,7 @@ class HeartbeatBody:
 
     def _read_process(self, now: float) -> ProcessSignals:
         process = self._monitor.read(now)
-        if self.container is not None and self.reports_memory:
+        if self.container is not None:
             process = replace(process, memory=self.container.report(now, self._runner.live_count))
         pause_s = self._runner.pauses.typical_s()
         if pause_s is None:

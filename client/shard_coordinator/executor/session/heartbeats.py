@@ -247,23 +247,20 @@ class HeartbeatSender:
 
     async def _check_release(self, renewal: HeartbeatAnswer, timeout_s: float) -> None:
         """Refuse to join under a leader that is too old. Running shards keep their lease."""
-        if renewal.accepts_health:
+        if renewal.accepts_unused:
             return
         if not self.joined.is_set():
             call = calls.deregister(self._profile.namespace, self._profile.name, self.incarnation)
             with contextlib.suppress(errors.ShardCoordinatorError):  # its lease then expires
                 await self._connection.once(call, timeout_s=timeout_s)
             raise errors.Conflict(_TOO_OLD, reason="conflict")
-        if self.response.accepts_health:
+        if self.response.accepts_unused:
             _log.error("leader_too_old executor=%s hint=%s", self._profile.name, _TOO_OLD)
 
     def _apply_settings(self, renewal: HeartbeatAnswer) -> None:
         if not self.has_response:
             self.follows_crash = renewal.follows_crash
         self.response = renewal
-        if self.body.container is not None and renewal.accepts_memory != self.body.reports_memory:
-            self.body.reports_memory = renewal.accepts_memory
-            self.send_now()  # balancing begins to fill a new executor before its next heartbeat
         self._lease_ttl_s = renewal.lease_ttl_s
         self.interval_s = max(0.01, renewal.heartbeat_interval_s)
         has_changed = renewal.status != self.status and not self._wants_no_shards

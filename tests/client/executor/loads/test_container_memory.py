@@ -68,16 +68,13 @@ def in_container(executor, used):
 
 
 @pytest.mark.usefixtures("virtual_time")
-async def test_memory_is_reported_at_once_but_only_while_the_leader_accepts_it():
+async def test_memory_is_reported_from_the_first_heartbeat_on():
     fake = FakeCoordinator()
-    fake.heartbeat_interval_s, fake.flags = 2.0, {"accepts_memory": True}
+    fake.heartbeat_interval_s = 2.0
     executor = Executor("http://a", namespace="n", transport=fake, on_start=noop, on_stop=noop)
     async with in_container(executor, lambda: 100):
         await asyncio.sleep(0.1)
-        assert ["memory" in one["process"] for one in fake.heartbeats] == [False, True]
-        fake.flags = {}
-        await asyncio.sleep(10)
-        assert "memory" not in fake.heartbeats[-1]["process"]
+        assert ["memory" in one["process"] for one in fake.heartbeats] == [True]
 
 
 class Worker:

@@ -19,7 +19,7 @@ TIMED_OUT = "`health` did not return within 5 s"
 @pytest.fixture
 async def fake(virtual_time):
     coordinator = FakeCoordinator(virtual_time)
-    coordinator.heartbeat_interval_s, coordinator.flags = 2.0, {"accepts_health": True}
+    coordinator.heartbeat_interval_s = 2.0
     return coordinator
 
 

@@ -21,7 +21,7 @@ postgresql = fencing.postgresql
 async def running_example(login):
     """Yield a function that returns the last report, the link to the database, and a pool."""
     fake, link = FakeCoordinator(), Link(login["port"])
-    fake.heartbeat_interval_s, fake.flags = 0.2, {"accepts_health": True}
+    fake.heartbeat_interval_s = 0.2
     server = await asyncio.start_server(link.relay, "127.0.0.1", 0)
     port = server.sockets[0].getsockname()[1]
     url = "postgresql://{user}:{password}@127.0.0.1:{}/fence".format(port, **login)
