@@ -1,7 +1,7 @@
 """How the kit runs user callbacks: coroutine functions on the event loop, others in a thread.
 
-`run_callback` returns the callback's result or raises its error. `try_callback` returns the error
-as text, or None after a success.
+`run_callback` returns the callback's result or raises its error. `catch_callback` returns the
+error, or None after a success.
 """
 
 import asyncio
@@ -12,7 +12,7 @@ import threading
 import pytest
 
 from shard_coordinator._support.user_code import callbacks
-from shard_coordinator._support.user_code.callbacks import run_callback, try_callback
+from shard_coordinator._support.user_code.callbacks import catch_callback, error_text, run_callback
 from tests.waiting import until
 
 
@@ -41,6 +41,11 @@ async def test_every_kind_of_callable_is_supported():
 
 async def test_threads_are_daemons_so_that_a_hung_callback_cannot_keep_the_process():
     assert await run_callback(lambda: threading.current_thread().daemon)
+
+
+async def try_callback(function, *args):
+    error = await catch_callback(run_callback(function, *args), function, None)
+    return None if error is None else error_text(error)
 
 
 async def test_a_callback_error_is_returned_as_text():

@@ -46,15 +46,6 @@ async def run_callback(
     return await pacing.paced(result) if inspect.isawaitable(result) else result
 
 
-async def try_callback(
-    function: Callable[P, Awaitable[object] | object], *args: P.args, **kwargs: P.kwargs
-) -> str | None:
-    """Run a callback. Return None on success, or log the exception and return its text."""
-    shard = args[0] if args else None
-    error = await catch_callback(run_callback(function, *args, **kwargs), function, shard)
-    return None if error is None else error_text(error)
-
-
 async def catch_callback(
     call: Awaitable[object], function: object, shard: object
 ) -> BaseException | None:
