@@ -10,7 +10,7 @@ import os
 import random
 import shlex
 from collections.abc import Callable
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec import UNSET, UnsetType
 
@@ -18,6 +18,7 @@ from shard_coordinator import errors
 from shard_coordinator._support.log_throttle import LogThrottle
 from shard_coordinator.executor.crashes.name_lock import NameLock
 from shard_coordinator.executor.loads.process_monitor import ProcessMonitor
+from shard_coordinator.executor.loads.report_schedule import Report
 from shard_coordinator.executor.loads.shard_reports import ShardReports
 from shard_coordinator.executor.session.cut_off import CutOff, cut_off_cause
 from shard_coordinator.executor.session.heartbeat_body import HeartbeatBody
@@ -57,6 +58,21 @@ START_NODES: Final = (
     "check `endpoints` or SHARDCTL_ENDPOINTS (with https:// for TLS), and that the nodes are"
     " running (`shard-coordinator dev` starts one for development, and `local://` needs none)"
 )
+
+
+class _Attempt(NamedTuple):
+    """A heartbeat, and what was true when it was sent."""
+
+    heartbeat: Heartbeat
+    report: Report | None  # its list of shards, if one was due
+    sent_at: float
+    was_leaving: bool
+    seen: Cursor | None  # of the newest assignments
+
+
+class _Response(NamedTuple):
+    renewal: HeartbeatAnswer
+    status: int
 
 
 class HeartbeatSender:
@@ -183,10 +199,38 @@ class HeartbeatSender:
         except TimeoutError:
             self.monitor.observe_lag(self._clock() - due_at)
 
-    async def _send(self, *, has_reports: bool = True) -> None:
+    async def _send(self) -> None:
         """Send a heartbeat. A rejected report must not cost the lease, so retry without any."""
+        try:
+            attempt, response = await self._exchange(has_reports=True)
+        except errors.ShardCoordinatorError as error:
+            if not _is_body_rejected(error):
+                raise
+            # The loads stay unacknowledged, so the retry includes them.
+            await self._accept(*await self._exchange(has_reports=False))
+            if self._rejection_log.allows(self._clock()):
+                _log.warning("reports_rejected executor=%s error=%s", self._profile.name, error)
+        else:
+            await self._accept(attempt, response)
+
+    async def _exchange(self, *, has_reports: bool) -> tuple[_Attempt, _Response]:
+        """Get a renewal. A cluster that lost state grants one only for a list of the shards."""
+        while True:
+            attempt = self._begin_attempt(has_reports=has_reports)
+            call = calls.heartbeat(self._profile.namespace, self._profile.name, attempt.heartbeat)
+            try:
+                response = await self._connection.once(call, timeout_s=self._timeout_s)
+                return attempt, _Response(decoded_answer(call, response), response.status)
+            except (errors.IncarnationClosed, errors.Recovering):
+                if attempt.report is not None:  # true at the latest in the second round
+                    raise
+
+    @property
+    def _timeout_s(self) -> float:
+        return attempt_timeout_s(self._lease_ttl_s, self.interval_s)
+
+    def _begin_attempt(self, *, has_reports: bool) -> _Attempt:
         self._sequence += 1
-        timeout_s = attempt_timeout_s(self._lease_ttl_s, self.interval_s)
         # Count from before sending, so that the lease ends here before it ends on the coordinator.
         sent_at = self._clock()
         heartbeat = self.body.with_profile(self._build_heartbeat())
@@ -199,29 +243,15 @@ class HeartbeatSender:
             heartbeat, sent_at, self.interval_s, with_starting=has_reports
         )
         self._reports.schedule.set_interval(0.0)  # after a failure, the next heartbeat has a report
-        call = calls.heartbeat(self._profile.namespace, self._profile.name, heartbeat)
-        was_leaving = self._is_leaving
         seen = self._runner.reconciler.cursor
-        try:
-            response = await self._connection.once(call, timeout_s=timeout_s)
-            renewal = decoded_answer(call, response)
-        except (errors.IncarnationClosed, errors.Recovering):
-            if report is not None:
-                raise
-            # A cluster that lost state accepts only an executor that lists its shards.
-            await self._send(has_reports=has_reports)
-            return
-        except (errors.Invalid, errors.Unreachable) as error:
-            # A proxy may have a lower limit for bodies than the nodes.
-            is_rejected = isinstance(error, errors.Invalid) or error.status == _TOO_LARGE
-            if not (is_rejected and has_reports):
-                raise
-            await self._send(has_reports=False)  # loads stay unacknowledged, so it includes them
-            if self._rejection_log.allows(sent_at):
-                _log.warning("reports_rejected executor=%s error=%s", self._profile.name, error)
-            return
+        return _Attempt(heartbeat, report, sent_at, self._is_leaving, seen)
+
+    async def _accept(self, attempt: _Attempt, response: _Response) -> None:
+        """Check a renewal, extend the lease, and mark what the heartbeat reported as delivered."""
+        heartbeat, report, sent_at, was_leaving, seen = attempt
+        renewal = response.renewal
         cursor = _checked_cursor(renewal, response.status, seen)
-        await self._check_release(renewal, timeout_s)
+        await self._check_release(renewal)
         self._cluster_id = cursor.cluster_id
         self.cut_off = cut_off_cause(renewal)
         self._apply_settings(renewal)
@@ -245,14 +275,14 @@ class HeartbeatSender:
         if was_leaving:
             self.leave_acknowledged.set()
 
-    async def _check_release(self, renewal: HeartbeatAnswer, timeout_s: float) -> None:
+    async def _check_release(self, renewal: HeartbeatAnswer) -> None:
         """Refuse to join under a leader that is too old. Running shards keep their lease."""
         if renewal.accepts_unused:
             return
         if not self.joined.is_set():
             call = calls.deregister(self._profile.namespace, self._profile.name, self.incarnation)
             with contextlib.suppress(errors.ShardCoordinatorError):  # its lease then expires
-                await self._connection.once(call, timeout_s=timeout_s)
+                await self._connection.once(call, timeout_s=self._timeout_s)
             raise errors.Conflict(_TOO_OLD, reason="conflict")
         if self.response.accepts_unused:
             _log.error("leader_too_old executor=%s hint=%s", self._profile.name, _TOO_OLD)
@@ -334,19 +364,21 @@ class HeartbeatSender:
         self.last_error = error
         if not self.joined.is_set():
             self._check_denial(error, sent_at)
-        # A proxy's error page has no reason.
-        is_rejected = isinstance(error, errors.Refused) and bool(error.reason)
         since = sent_at if self._silent_since is None else self._silent_since
-        self._silent_since = None if is_rejected else max(since, self._connection.quorum_at)
-        is_final = isinstance(error, errors.Refused) and error.reason != "stale_sequence"
-        if is_final and not proxies.is_transient(error):
-            if not self.joined.is_set():
-                # Retrying cannot fix a wrong name, token or namespace.
-                raise _with_advice(error, self._profile.namespace) from None
-            if is_rejected and not (
-                isinstance(error, errors.NotFound) and self._is_other_cluster()
-            ):
-                self._runner.end_lease()
+        is_silent = not _is_refused_by_node(error)
+        self._silent_since = max(since, self._connection.quorum_at) if is_silent else None
+        if _is_final(error) and not self.joined.is_set():
+            raise _with_advice(error, self._profile.namespace) from None
+        if self._ends_lease(error):
+            self._runner.end_lease()
+        self._log_failure(error, failures)
+
+    def _ends_lease(self, error: errors.ShardCoordinatorError) -> bool:
+        if isinstance(error, errors.NotFound) and self._is_other_cluster():
+            return False
+        return _is_final(error) and _is_refused_by_node(error)
+
+    def _log_failure(self, error: errors.ShardCoordinatorError, failures: int) -> None:
         if error.reason == _CLUSTER_FULL:
             _log.warning(
                 "join_refused namespace=%s executor=%s attempt=%d error=%s",
@@ -422,6 +454,24 @@ def retry_delay_s(
     wait_s = full_jitter_s(failures, rng, base_s=interval_s / 8, cap_s=interval_s)
     requested_s = min(error.retry_after_s or 0.0, interval_s / 2)
     return max(wait_s, rng.uniform(requested_s / 2, requested_s))
+
+
+def _is_body_rejected(error: errors.ShardCoordinatorError) -> bool:
+    """A proxy may have a lower limit for bodies than the nodes."""
+    is_too_large = isinstance(error, errors.Unreachable) and error.status == _TOO_LARGE
+    return is_too_large or isinstance(error, errors.Invalid)
+
+
+def _is_refused_by_node(error: errors.ShardCoordinatorError) -> bool:
+    """A proxy's error page has no reason."""
+    return isinstance(error, errors.Refused) and bool(error.reason)
+
+
+def _is_final(error: errors.ShardCoordinatorError) -> bool:
+    """Whether a retry cannot help, as with a wrong name, token or namespace."""
+    if not isinstance(error, errors.Refused) or error.reason == "stale_sequence":
+        return False
+    return not proxies.is_transient(error)
 
 
 def _with_advice(
