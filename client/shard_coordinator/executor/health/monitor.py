@@ -8,7 +8,7 @@ import asyncio
 import contextlib
 import math
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Mapping
 from typing import Final
 
 from shard_coordinator._support.forks import register_after_fork
@@ -17,9 +17,11 @@ from shard_coordinator.executor.components import Components
 from shard_coordinator.executor.health.readiness import Facts, Readiness
 from shard_coordinator.executor.health.report import Health, format_metrics
 from shard_coordinator.executor.jobs.scheduler import Scheduler
+from shard_coordinator.executor.lifecycle import Lifecycle, Phase
 from shard_coordinator.executor.session.cut_off import CutOff
 from shard_coordinator.executor.session.profile import ExecutorProfile
 from shard_coordinator.ownership.lease import LeaseState
+from shard_coordinator.ownership.shard import Shard
 from shard_coordinator.wire.protocol import Failures
 
 # Longer than a blocking call waits for an unreachable database. The shards have moved long before.
@@ -43,15 +45,19 @@ class HealthMonitor:
         self,
         profile: ExecutorProfile,
         components: Components,
+        lifecycle: Lifecycle,
         scheduler: Scheduler,
+        *,
         list_problem: Callable[[], str],
         clock: Callable[[], float],
     ) -> None:
-        self.is_leaving = self.has_failed = False
+        self._lifecycle: Final = lifecycle
+        self._is_detached = False  # after the exit, a failed join or a fork
         self._profile, self._scheduler, self._list_problem = profile, scheduler, list_problem
         self._runner, self._heartbeats = components.runner, components.heartbeats
         self._clock: Final = clock
         self._readiness: Final = Readiness()
+        self._heartbeats.body.wants_probe = lambda: self._readiness.wants_probe
         self._loop: asyncio.AbstractEventLoop | None = None
         self._reason = _NOT_JOINED
         self._values: dict[str, float] = {}
@@ -61,11 +67,11 @@ class HealthMonitor:
 
     def attach(self) -> None:
         """Read the facts on the running event loop from now on."""
-        self._loop, self.is_leaving = asyncio.get_running_loop(), False
+        self._loop, self._is_detached = asyncio.get_running_loop(), False
 
     def detach(self) -> None:
         """Stop using the event loop."""
-        self._loop, self._values, self.is_leaving = None, {}, True
+        self._loop, self._values, self._is_detached = None, {}, True
 
     def check(self) -> Health:
         """Return the current health."""
@@ -78,7 +84,7 @@ class HealthMonitor:
             "loop_blocked_seconds": blocked_s,
         }
         return Health(
-            is_live=not (is_stuck or self.has_failed),
+            is_live=not is_stuck and self._lifecycle.failure is None,
             is_ready=not reason,
             reason=reason,
             metrics=format_metrics(
@@ -113,9 +119,9 @@ class HealthMonitor:
 
     def _obstacle(self) -> str:
         """Return why the executor cannot run shards. This does not need the event loop."""
-        if self.has_failed:
+        if self._lifecycle.failure is not None:
             return "the executor has ended with an error"
-        if self.is_leaving:
+        if self._is_detached or self._lifecycle.phase in (Phase.LEAVING, Phase.LEFT):
             return "the executor is leaving"
         if not self._heartbeats.joined.is_set():
             return _NOT_JOINED
@@ -127,28 +133,41 @@ class HealthMonitor:
         return "" if cause is None else _CUT_OFF_REASONS[cause]
 
     def _update(self) -> None:
-        runner, response, now = self._runner, self._heartbeats.response, self._clock()
         if not self._heartbeats.has_response:
             return
+        runner, now = self._runner, self._clock()
         started, failures = runner.started(), runner.failures.report(now)
         failing = {
             one.key for one in started if one.key in failures and _is_failing(failures[one.key])
         }
-        regressed = {key for key in failing if not failures[key].is_scheduled}
-        regressed |= failing & self._scheduler.failures.regressed_keys()
-        failed, succeeded, next_runs_s = self._scheduler.failures.results()
+        self._reason = self._readiness.check(self._facts(started, failures, failing), now)
+        self._values = {
+            "shards": len(started),
+            "shards_failing": len(failing),
+            "oldest_work_seconds": max(runner.work_ages(now).values(), default=0.0),
+            "job_late_seconds": self._scheduler.late_s() if self._scheduler.jobs else 0.0,
+        }
+
+    def _facts(
+        self, started: Collection[Shard], failures: Mapping[str, Failures], failing: set[str]
+    ) -> Facts:
+        jobs, response = self._scheduler.failures, self._heartbeats.response
+        # A job that was already failing at the previous owner says nothing about this executor.
+        began_here = {key for key in failing if not failures[key].is_scheduled}
+        began_here |= failing & jobs.regressed_keys()
+        failed_jobs, succeeded_jobs, next_runs_s = jobs.results()
         if not self._scheduler.jobs and any(one.needs_job for one in failures.values()):
-            failed.add(_BLOCKS)
+            failed_jobs.add(_BLOCKS)
         if any(shard.activity.block_done_at > -math.inf for shard in started):
-            succeeded.add(_BLOCKS)
-        facts = Facts(
+            succeeded_jobs.add(_BLOCKS)
+        return Facts(
             obstacle=self._obstacle(),
             list_problem=self._list_problem(),
-            assigned=len(runner.granted()),
+            assigned=len(self._runner.granted()),
             started=len(started),
-            failing=len(regressed),
-            failed_jobs=frozenset(failed),
-            succeeded_jobs=frozenset(succeeded),
+            failing=len(began_here),
+            failed_jobs=frozenset(failed_jobs),
+            succeeded_jobs=frozenset(succeeded_jobs),
             next_runs_s=tuple(next_runs_s.items()),
             term=response.term,
             regressions=response.regressions,
@@ -156,14 +175,6 @@ class HealthMonitor:
             is_outage=response.is_outage,
             follows_crash=self._heartbeats.follows_crash,
         )
-        self._reason = self._readiness.check(facts, now)
-        self._heartbeats.body.wants_probe = self._readiness.wants_probe
-        self._values = {
-            "shards": len(started),
-            "shards_failing": len(failing),
-            "oldest_work_seconds": max(runner.work_ages(now).values(), default=0.0),
-            "job_late_seconds": self._scheduler.late_s() if self._scheduler.jobs else 0.0,
-        }
 
 
 def _is_failing(failures: Failures) -> bool:

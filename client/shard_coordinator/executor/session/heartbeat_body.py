@@ -46,7 +46,7 @@ class HeartbeatBody:
         self.runs_tasks = False
         self.health_check: HealthCheck | None = None
         self.container: ContainerMemory | None = None
-        self.wants_probe = False  # set by the readiness check
+        self.wants_probe: Callable[[], bool] = bool  # asks the readiness check
         self._profile: Final = profile
         self._runner: Final = runner
         self._monitor: Final = monitor
@@ -83,7 +83,7 @@ class HeartbeatBody:
             stopping=runner.stopping(is_leaving=heartbeat.status == "leaving"),
             connected=[shard.key for shard in runner.in_use() if shard.activity.is_connected],
             runs_tasks=self.runs_tasks,
-            wants_probe=self.wants_probe,
+            wants_probe=self.wants_probe(),
             traffic=self._read_traffic(),
             warning=self._warnings(),
             notice=self._notices(lock),
