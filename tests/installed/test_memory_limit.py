@@ -86,12 +86,18 @@ def limited():
     folder = parent.folder / f"shard-coordinator-memory-{os.getpid()}"
     folder.mkdir()
     try:
-        (folder / ("memory.max" if parent.is_v2 else "memory.limit_in_bytes")).write_text(
-            f"{LIMIT}"
-        )
-        yield "/bin/sh", "-ec", 'echo $$ > "$0/cgroup.procs"; exec "$@"', folder
+        yield limit_group(folder, LIMIT)
     finally:
+        for child in filter(Path.is_dir, list(folder.iterdir())):
+            child.rmdir()
         folder.rmdir()
+
+
+def limit_group(folder, limit):
+    """Limit a cgroup, and return the start of a command that runs in it."""
+    is_v2 = (folder / "memory.max").exists()
+    (folder / ("memory.max" if is_v2 else "memory.limit_in_bytes")).write_text(f"{limit}")
+    return "/bin/sh", "-ec", 'echo $$ > "$0/cgroup.procs"; exec "$@"', folder
 
 
 def _can_limit_children(folder, is_v2):
@@ -106,6 +112,23 @@ def test_all_memory_counts_except_what_the_kernel_can_drop(limited):
     expected = {"cached file": 0, "cached names": 0, "rows": 64, "shared memory": 32, "child": 32}
     assert limit == LIMIT
     assert grown_mib == pytest.approx(expected, abs=8)
+
+
+def test_a_neighbour_that_fills_the_slice_leaves_less_room_than_the_units_limit(limited):
+    folder, units = limited[-1], []
+    if (folder / "memory.max").exists():
+        (folder / "cgroup.subtree_control").write_text("+memory")
+    for name in ("own", "neighbour"):
+        (folder / name).mkdir()
+        units.append(limit_group(folder / name, LIMIT - 16 * MIB))
+    fill = "rows = b'x' * (160 << 20); print(flush=True); input()"
+    measure = READER.partition("def measure")[0] + "print(last.limit - last.used)"
+    command = [*units[1], sys.executable, "-Sc", fill]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as neighbour:
+        neighbour.stdout.readline()
+        room = int(run(*units[0], sys.executable, "-c", measure, folder))
+        neighbour.communicate(b"\n")
+    assert 0 < room < LIMIT - 160 * MIB
 
 
 @contextlib.contextmanager

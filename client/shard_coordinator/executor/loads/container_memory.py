@@ -7,6 +7,7 @@ from functools import partial
 from typing import Final
 
 from msgspec import UNSET, UnsetType
+from msgspec.structs import replace
 
 from shard_coordinator.executor.loads.memory_group import MemoryUse, find_memory_group, read_memory
 from shard_coordinator.executor.loads.memory_shares import MemoryShare
@@ -26,14 +27,16 @@ class ContainerMemory:
 
     Workers that share a container each take its whole growth for their own. Their shards then seem
     as many times larger as there are workers, which divides the free memory between them.
+
+    Neighbours in a parent cgroup, such as other units of a slice, only take room away.
     """
 
     def __init__(self, read: Callable[[], MemoryUse | None]) -> None:
         """Create it before the executor has any shard."""
         self._read: Final = read
         first = read() or MemoryUse(0, 0)
-        self._base: Final = first.used
-        self._share: Final = MemoryShare(first.limit - first.used)
+        self._base: Final = first.used - first.of_neighbours
+        self._share: Final = MemoryShare(first.limit - self._base)
         self._counts: Final[deque[tuple[float, int]]] = deque()
         """The time and the number of shards at each report, back to `SETTLING_S` ago."""
         self._last_settled = MemorySignals(0, 0, 0, 0)
@@ -45,6 +48,10 @@ class ContainerMemory:
         """Measure now, with this many shards."""
         if (use := self._read()) is None:
             return UNSET
+        own = self._measure(now, held, MemoryUse(use.used - use.of_neighbours, use.limit))
+        return replace(own, used=own.used + use.of_neighbours)
+
+    def _measure(self, now: float, held: int, use: MemoryUse) -> MemorySignals:
         settled = self._count_settled(now, held)
         self._share.update(max(0, use.used - self._base), held=held, started=held)
         # The rest of the growth was freed by shards that have left, and Python will use it again.

@@ -16,26 +16,46 @@ _V1_USED: Final = ("total_active_anon", "total_inactive_anon", "total_unevictabl
 
 
 class MemoryUse(NamedTuple):
-    """In bytes. `used` covers all processes of the group."""
+    """In bytes. `used` covers all processes of the cgroup that has this limit."""
 
     used: int
     limit: int
+    of_neighbours: int = 0  # the part of `used` that is outside the process's own container
 
 
-def find_memory_group(root: Path = Path("/")) -> Cgroup | None:
-    """Return the process's cgroup or that parent which has the lowest limit, if any has one.
+class MemoryGroup(NamedTuple):
+    """The cgroups whose limits the process can reach."""
+
+    own: Cgroup  # its container or unit, which has the lowest limit
+    parents: list[Cgroup]  # their limits are higher, but neighbours may fill them
+
+
+def find_memory_group(root: Path = Path("/")) -> MemoryGroup | None:
+    """Return None unless the process's cgroup or one of its parents has a limit.
 
     Of equal limits, a parent's is reached first, because its other children use it too.
     """
     groups = reversed(own_cgroups("memory", root))
-    limits = {group: use.limit for group in groups if (use := read_memory(group))}
-    return min(limits, key=limits.__getitem__, default=None)
+    limits = {group: use.limit for group in groups if (use := _read_level(group))}
+    if not limits:
+        return None
+    own = min(limits, key=limits.__getitem__)
+    return MemoryGroup(own, [group for group in limits if group.folder in own.folder.parents])
 
 
-def read_memory(group: Cgroup) -> MemoryUse | None:
-    """Return None if the group has no limit, or cannot be read."""
+def read_memory(group: MemoryGroup) -> MemoryUse | None:
+    """Return the use of the level that has the least room now, or None if the limit is gone."""
+    if (own := _read_level(group.own)) is None:
+        return None
+    levels = [own, *filter(None, map(_read_level, group.parents))]
+    fullest = min(levels, key=lambda use: use.limit - use.used)
+    return fullest._replace(of_neighbours=max(0, fullest.used - own.used))
+
+
+def _read_level(group: Cgroup) -> MemoryUse | None:
+    """Return None if the cgroup has no limit, or cannot be read."""
     try:
-        used, limit = _read_v2(group.folder) if group.is_v2 else _read_v1(group.folder)
+        used, limit, _ = _read_v2(group.folder) if group.is_v2 else _read_v1(group.folder)
     except (OSError, ValueError, KeyError):
         return None
     # The counters are neither exact nor read at the same moment.
