@@ -30,7 +30,7 @@ T = TypeVar("T")
 ATTEMPT_S: Final = 0.02  # SQLite's own wait for the lock; enough on a fast disk
 _NOTE_S: Final = 3 * ATTEMPT_S  # after this, the note's writer may be frozen or dead
 # A note outlasts its wait by this share, which leaves the lock free for programs that write none.
-_PAUSE_SHARE: Final = 0.1
+_PAUSE_SHARE: Final = 0.15
 _POLL_S: Final = 0.005
 _NOTE: Final = struct.Struct("d")  # its expiry by `time.monotonic()`, which processes share
 _PLACES: Final = 128  # a note that another writer overwrites is back at the next attempt
