@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from shard_coordinator._support.parsing.keys import find_table_line
-from shard_coordinator._support.parsing.text import decode_text, line_of
+from shard_coordinator._support.parsing.text import MARK_PROBLEM, decode_text, find_marked, line_of
 from shard_coordinator._support.user_code.child_processes import kits_own_child
 
 _log: Final = logging.getLogger("shard_coordinator.command")
@@ -125,7 +125,10 @@ def parse_output(output: bytes, shell_command: str) -> list[_Row]:
         text = decode_text(output)
     except UnicodeDecodeError as error:
         raise ValueError(f"line {line_of(error)} of --shards-from is not UTF-8") from None
-    lines = [line for line in map(str.strip, text.replace("\r", "\n").split("\n")) if line]
+    printed = text.replace("\r\n", "\n").replace("\r", "\n").split("\n")
+    if number := find_marked(printed):
+        raise ValueError(f"line {number} of --shards-from {MARK_PROBLEM}")
+    lines = [line for line in map(str.strip, printed) if line]
     if lines and (decoration := _find_decoration(lines, shell_command)):
         raise ValueError(
             f"--shards-from printed a table, with the line {decoration[:40]!r}; print only rows,"

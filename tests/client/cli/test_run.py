@@ -13,6 +13,7 @@ from tests.client.cli_run import run_shardctl
         (["-n", "jobs", "--", "no-such-program"], "cannot run 'no-such-program'"),
         (["-n", "jobs", "--", "celery beat"], "leave out the quotes"),
         (["-n", "jobs", "--shard", "", "true"], "--shard takes"),
+        (["-n", "jobs", "--shard", "\ufeffa", "true"], "byte order mark"),
         (["-n", "jobs", "--shard", "a", "--shards-from", "ls", "true"], "not both"),
         (["-n", "jobs", "--label", "gpu", "true"], "NAME=VALUE"),
         (["-n", "jobs", "--capacity", "0", "true"], "--capacity"),

@@ -117,6 +117,29 @@ async def test_a_piped_table_declares_nothing(shardctl, monkeypatch, table):
     assert (await shardctl("shard list -o name")).lines == []
 
 
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("command", ["declare", "delete --yes"])
+async def test_joined_files_with_byte_order_marks_change_nothing(
+    shardctl, monkeypatch, command, encoding
+):
+    await shardctl("shard declare acme")
+    joined = "acme\r\n\r\nglobex\r\n".encode(encoding) + "hooli\r\n".encode(encoding)
+    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(joined)))
+    result = await shardctl(f"shard {command} -")
+    assert result.status == cli_errors.USAGE
+    assert "line 4 of standard input begins with a byte order mark" in result.err
+    assert (await shardctl("shard list -o name")).lines == ["acme"]
+
+
+async def test_a_key_with_a_byte_order_mark_cannot_be_declared_but_can_be_deleted(
+    shardctl, operator, namespace
+):
+    assert "byte order mark" in (await shardctl("shard declare a \ufeffhooli")).err
+    await operator.declare_shards(namespace, ["\ufeffhooli"])
+    assert (await shardctl("shard delete \ufeffhooli --yes")).status == 0
+    assert (await shardctl("shard list -o name")).lines == []
+
+
 async def test_inspect_explains_why_a_shard_is_where_it_is_and_why_it_stays(
     shardctl, new_executor, operator, namespace
 ):

@@ -32,6 +32,8 @@ def test_lines_are_keys_with_optional_versions(output, rows):
         (b"slug\na\n(1 row)\n", "1 row"),
         (b"id\n1\n", "'id'"),
         (b"a\n\xe9\n", "line 2 .* UTF-8"),
+        ("a\r\n\r\n".encode("utf-8-sig") * 2, "line 3 .* byte order mark"),
+        ("a\n".encode("utf-16") * 2, "line 2 .* byte order mark"),
     ],
 )
 def test_other_output_is_an_error_that_names_the_cause(output, cause):

@@ -11,6 +11,7 @@ from typing import Any, Final
 import msgspec
 
 from shard_coordinator._support.parsing.keys import KEY_BYTES_MAX, is_valid_key
+from shard_coordinator._support.parsing.text import MARK_PROBLEM, find_marked
 from shard_coordinator._support.parsing.values import parse_boolean
 from shard_coordinator.admin.transfer import cells
 from shard_coordinator.admin.transfer.records import ShardRecord
@@ -82,6 +83,8 @@ def _json_rows(text: str, name: str) -> Iterator[tuple[str, _Fields]]:
             lines, unit = (bytes(item).decode() for item in items), "item"
         for number, line in enumerate(lines, 1):
             place = f"{unit} {number}"
+            if find_marked([line]):
+                raise BadFile(f"{name}, {place}: the line {MARK_PROBLEM}")
             if line.strip():
                 item = msgspec.json.decode(line, type=dict[str, Any])
                 yield place, {k if k in COLUMNS else column_name(k): v for k, v in item.items()}

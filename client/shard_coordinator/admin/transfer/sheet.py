@@ -15,7 +15,7 @@ from math import fsum, isclose
 from typing import BinaryIO, Final, NamedTuple
 
 from shard_coordinator._support.parsing.keys import BORDER_LINES_MAX, find_table_line
-from shard_coordinator._support.parsing.text import decode_text, line_of
+from shard_coordinator._support.parsing.text import MARK_PROBLEM, decode_text, find_marked, line_of
 from shard_coordinator.admin.transfer import cells
 from shard_coordinator.errors import BadFile
 
@@ -110,6 +110,9 @@ def parse_sheet(text: str, name: str, required: tuple[str, ...] = ()) -> Sheet:
         raise NoHeaderError(f"{name}, row {header.number}: no `{min(missing)}` column")
     previous = header.number
     for row in _rows(lines, sheet, header.number + 1):
+        # A joined file begins in the first column. A key that really has a mark is escaped.
+        if find_marked([*row.cells[:1], sheet.cell(row, "key")]):
+            raise sheet.error(row, f"a cell {MARK_PROBLEM}")
         filled = sum(bool(cell.strip()) for cell in row.cells)
         if not filled or row.cells == header.cells:
             continue

@@ -14,6 +14,7 @@ from click.core import ParameterSource
 from shard_coordinator._support.cpu_limit import cpu_limit
 from shard_coordinator._support.log_writer import NonBlockingHandler
 from shard_coordinator._support.parsing.keys import is_valid_key
+from shard_coordinator._support.parsing.text import MARK_PROBLEM, find_marked
 from shard_coordinator.cli import errors as cli_errors
 from shard_coordinator.cli.invocation import Settings
 from shard_coordinator.cli.session import credentials
@@ -230,6 +231,8 @@ def _key_source(shards: tuple[str, ...], shell_command: str | None) -> KeySource
     for key in shards:
         if not is_valid_key(key):
             raise click.UsageError(f"--shard takes 1 to 256 bytes of printable text, not {key!r}")
+    if number := find_marked(shards):
+        raise click.UsageError(f"--shard {shards[number - 1]!r} {MARK_PROBLEM}")
     return StrictKeys(shards) or None
 
 

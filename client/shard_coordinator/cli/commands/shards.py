@@ -9,7 +9,7 @@ import click
 import msgspec
 
 from shard_coordinator._support.parsing.keys import find_table_line
-from shard_coordinator._support.parsing.text import decode_text, line_of
+from shard_coordinator._support.parsing.text import MARK_PROBLEM, decode_text, find_marked, line_of
 from shard_coordinator.admin.operator import PAGE_LIMIT
 from shard_coordinator.cli import failed_stops, job_tables, output
 from shard_coordinator.cli.console import print_data, print_status
@@ -327,6 +327,8 @@ async def declare(
 
     With `-`, read one key per line from standard input. --wait waits until each has an owner.
     """
+    if number := find_marked(keys):  # `delete` takes such an argument, to remove an earlier mistake
+        raise click.UsageError(f"the key {keys[number - 1]!r} {MARK_PROBLEM}")
     keys = _with_stdin(keys)
     call = calls.declare_shards(session.namespace, keys)
     await session.change(call, "created", f"shards declared: {len({*keys})}")
@@ -346,6 +348,8 @@ def _with_stdin(keys: tuple[str, ...]) -> tuple[str, ...]:
         text = decode_text(data)
     except UnicodeDecodeError as error:
         raise click.UsageError(f"line {line_of(error)} of standard input is not UTF-8") from None
+    if number := find_marked(text.splitlines()):
+        raise click.UsageError(f"line {number} of standard input {MARK_PROBLEM}")
     lines = [key for line in text.splitlines() if (key := line.strip())]
     if not lines:
         raise click.UsageError("standard input has no keys")

@@ -85,6 +85,11 @@ def test_every_form_of_the_same_list_gives_the_same_records(data):
         ("key,executor,pinned\na,e1,maybe\n", "row 2: pinned must be true or false"),
         ("key,executor\na,my host\n", "row 2: .* not an executor name"),
         (PLAIN.encode("cp1252"), "row 2: not valid UTF-8"),
+        ("key\na\n".encode("utf-8-sig") * 2, "row 3: .* byte order mark"),
+        ("key\r\na\r\n".encode("utf-16") * 2, "row 3: .* byte order mark"),
+        ('"load","key"\n1,a\n'.encode("utf-8-sig") * 2, "row 3: .* byte order mark"),
+        ("load,key\n1,\ufeffa\n", "row 2: .* byte order mark"),
+        ('{"key": "a"}\n'.encode("utf-8-sig") * 2, "line 2: .* byte order mark"),
         (b"PK\x03\x04", "workbook"),  # the start of an .xlsx file
         ('{"key": 1}\n{"key": "1"}', "line 2: .* appears twice"),
         ('{"key": "a"}\n{"key": ', "line 2: "),
@@ -149,3 +154,9 @@ RECORDS = st.builds(
 def test_round_trip_is_exact(records):
     assert parse(to_csv(records)) == records
     assert parse(to_json_lines(records)) == records
+
+
+@pytest.mark.parametrize("encode", [to_csv, to_json_lines])
+def test_the_export_of_a_key_that_has_a_byte_order_mark_can_be_imported(encode):
+    records = [ShardRecord("\ufeffa", pin=""), ShardRecord("b\ufeff", pin="")]
+    assert parse(encode(records)) == records
