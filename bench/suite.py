@@ -105,8 +105,12 @@ ARGUMENTS_BY_BENCHMARK: Final = {
 }
 
 PRINTED_ONLY: Final = {
+    "balance-spread",
+    "day-large",
     "fanout",
+    "fleet",
     "handoff",
+    "jobs-faults",
     "jobs-idle",
     "jobs-list",
     "leader-busy",

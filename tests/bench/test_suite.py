@@ -120,7 +120,7 @@ def test_the_manual_quotes_only_existing_commands():
 
 @pytest.mark.parametrize(
     ("name", "option"),
-    [("balance-spread", "--data"), ("day-rules", "--days")],
+    [("balance", "--data"), ("day-rules", "--days")],
 )
 def test_a_table_may_need_data_whose_path_stays_off_the_page(tmp_path, monkeypatch, name, option):
     commands, page = [], tmp_path / "page.md"
