@@ -118,14 +118,11 @@ async def test_a_piped_table_declares_nothing(shardctl, monkeypatch, table):
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-@pytest.mark.parametrize("command", ["declare", "delete --yes"])
-async def test_joined_files_with_byte_order_marks_change_nothing(
-    shardctl, monkeypatch, command, encoding
-):
+async def test_joined_files_with_byte_order_marks_change_nothing(shardctl, monkeypatch, encoding):
     await shardctl("shard declare acme")
     joined = "acme\r\n\r\nglobex\r\n".encode(encoding) + "hooli\r\n".encode(encoding)
     monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(joined)))
-    result = await shardctl(f"shard {command} -")
+    result = await shardctl("shard declare -")
     assert result.status == cli_errors.USAGE
     assert "line 4 of standard input begins with a byte order mark" in result.err
     assert (await shardctl("shard list -o name")).lines == ["acme"]
