@@ -33,7 +33,9 @@ class Memory:
 
     def __init__(self, backend: Backend, limits: Limits, health: HealthTracker) -> None:
         self.entries: Final[OrderedDict[Entry, _Slot]] = OrderedDict()  # least recently used first
-        self.saver: Final = Saver(backend, limits, health, on_change=self.touch, on_end=self.end)
+        self.saver: Final = Saver(
+            backend, limits, health, on_change=self._record_change, on_end=self.end
+        )
         self.blocks: Final[dict[object, Entry]] = {}
         """The key of each `in_use` block. Any thread adds to it."""
         self._limits: Final = limits
@@ -73,6 +75,10 @@ class Memory:
             self._bytes += size - slot.size
             slot.used_at, slot.size = self._loop.time(), size
             self.entries.move_to_end(entry)
+
+    def _record_change(self, entry: Entry) -> None:
+        self.touch(entry)
+        entry.run.shard.touch()  # whatever has changed the value may go on
 
     def was_used_since(self, entry: Entry, since: float) -> bool:
         """Whether an entry in memory has had a use, a block or a change since that time."""

@@ -248,13 +248,21 @@ class Saver:
         for entry in entries:
             self._check_for_waiters(entry)
 
-    def flush(self, run: OpenShard) -> None:
-        """Save the shard's changes now. A move waits for them, as it does for late saves."""
+    def flush(self, run: OpenShard) -> bool:
+        """Save the shard's changes now, and return whether it has any.
+
+        A move waits for them, as it does for late saves. The shard of a single key is cheap enough
+        to search also for a change outside any use.
+        """
+        has_changes = False
         for entry in list(run.entries.values()):
-            may_differ = entry in self._due or entry in self._postponed or entry in self.unsaved
+            is_watched = entry in self._due or entry in self._postponed or entry in self.unsaved
+            may_differ = is_watched or len(run.entries) == 1
             if may_differ and entry.phase in _RESUMING and self.differs(entry):
                 run.late_saves.add(entry)
                 self.request(entry)
+                has_changes = True
+        return has_changes
 
     def delete(self, entry: Entry) -> Waiter:
         """Delete the key. The result is None once it is deleted, or else the error."""

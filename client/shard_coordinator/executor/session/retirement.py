@@ -308,6 +308,5 @@ def _save_changes(shard: Shard) -> bool:
 
     Its stop would save them too, but gives up after some time, and nothing forces that stop.
     """
-    for flush in list(shard.activity.flushes.values()):
-        flush()
-    return not shard.activity.idle_s
+    has_changes = [flush() for flush in list(shard.activity.flushes.values())]
+    return any(has_changes)
