@@ -16,6 +16,7 @@ from tests.api.nodes import cluster_settings, running_nodes
 from tests.api.tokens_file import write_tokens_file
 from tests.browser.page import (
     BROWSER_MARKS,
+    TIMEOUT_S,
     OpenTab,
     SaveScreenshot,
     find_shard,
@@ -23,6 +24,7 @@ from tests.browser.page import (
     read_text,
     sign_in,
 )
+from tests.waiting import until
 
 pytestmark = BROWSER_MARKS
 
@@ -116,6 +118,33 @@ async def test_a_revoked_token_leaves_a_message_and_no_data(site, save_screensho
     await sign_in(tab, tokens["spare"])
     await wait_for_data(tab)
     await tab.page.wait_for_selector("#detail .facts")
+
+
+async def test_signing_out_forgets_the_token_and_clears_the_page(site, save_screenshot):
+    tab, tokens, _ = site
+    assert await tab.page.is_hidden("#sign-out")
+    await sign_in(tab, tokens["wall"])
+    await wait_for_data(tab)
+    await find_shard(tab, "5")
+    await tab.page.wait_for_selector("#detail .facts")
+    await tab.page.click("#detail-close")
+    assert await tab.page.is_visible("#sign-out")
+    await save_screenshot(tab.page, "signed-in")
+    await tab.page.click("#sign-out")
+    requests = []
+    tab.page.on("request", lambda request: requests.append(request))
+    assert await read_text(tab, "#status") == "Signed out"
+    assert await read_text(tab, "main") == ""
+    assert await tab.page.is_hidden("#sign-out")
+    assert await tab.page.input_value("#find-key") == ""
+    await until(lambda: "flights" not in tab.page.url, TIMEOUT_S)
+    assert not re.search(r"77|n1|flights|Owner", await tab.page.text_content("html"))
+    await save_screenshot(tab.page, "signed-out-by-button")
+    await tab.page.click("#sign-in")
+    await sign_in(tab, tokens["spare"])
+    await wait_for_data(tab)
+    sent = {request.headers.get("authorization") for request in requests if "/v1/" in request.url}
+    assert sent == {f"Bearer {tokens['spare']}"}
 
 
 @pytest.mark.parametrize("role", ["worker", "metrics"])

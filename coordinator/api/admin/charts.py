@@ -8,6 +8,7 @@ from math import inf
 from typing import Final
 
 from aiohttp import web
+from msgspec.structs import replace
 
 from coordinator.api.admin.awaited_work import shown_status
 from coordinator.api.admin.balance_views import describe_blocked, hold_views, pause_view
@@ -27,6 +28,7 @@ from coordinator.api.schemas.charts import (
     ExecutorColumn,
     FailingShard,
     HeavyShard,
+    OwnedShards,
     PlacementResponse,
     SeriesPoint,
     SeriesResponse,
@@ -67,6 +69,7 @@ KEYS_PER_ERROR_MAX: Final = 3
 CRASHES_MAX: Final = 100
 SERIES_MS: Final = 12 * 3600 * 1000
 _COLUMN_WORK: Final = 50
+_LOOKUPS_PER_SLICE: Final = 2_000
 _SORT_WORK: Final = 4  # Cost of sorting a shard by load, relative to counting it.
 
 
@@ -150,7 +153,7 @@ def _build_placement(
         hashed = yield from current_baseline(soft, loads.values(), capacities, BOUND_MAX)
     bound = yield from pooled_bound(inputs.executors, loads)
     columns = yield from _build_columns(namespace, soft, inputs, now, at_ms)
-    heaviest = yield from _heaviest_shards(inputs, columns)
+    heaviest = yield from _heaviest_shards(namespace, inputs, columns)
     hold_list = hold_views(namespace, soft, app)
     yield len(soft.failures) + _COLUMN_WORK * len(columns)
     # Count the same executors as GET /balance.
@@ -238,6 +241,7 @@ def _build_columns(
     ttl_s = namespace.info.policy.lease_ttl_s
     backoffs = backed_off(namespace, soft, now)
     restarts = restart_times(namespace, at_ms)
+    strays = Counter(executor for executor, _, _ in soft.strays.confirmed(namespace, now))
     columns: list[ExecutorColumn] = []
     for member in inputs.executors:
         name = member.name
@@ -260,6 +264,7 @@ def _build_columns(
             shards=len(shards.keys),
             starting=health[Health.STARTING],
             failing=health[Health.FAILING],
+            strays=strays[name],
             restarts=len(restarts[name]),
             pool=usage.pool,
             max_shards=None if usage.max_shards == inf else int(usage.max_shards),
@@ -277,11 +282,54 @@ def _build_columns(
             cells=cells,
             failing_cells=_failing_cells(namespace, soft, cells, now),
             rest=len(shards.keys) - len(cells),
-            rest_load=max(0.0, shards.total - sum(load for _, load, _ in cells)),
+            rest_load=_rest_load(shards, cells),
+            owned=None,
         )
-        columns.append(column)
         yield _SORT_WORK * len(shards.keys) + _COLUMN_WORK
+        owned = yield from _owned_shards(
+            namespace, soft, inputs, column, cells_max=cells_max, now=now
+        )
+        columns.append(replace(column, owned=owned))
     return columns
+
+
+def _owned_shards(
+    namespace: NamespaceState,
+    soft: SoftState,
+    inputs: PlannerInput,
+    column: ExecutorColumn,
+    *,
+    cells_max: int,
+    now: float,
+) -> Incremental[OwnedShards | None]:
+    """Describe what the executor owns, unless its column already does."""
+    name = column.executor
+    outgoing, incoming = len(namespace.outgoing(name)), len(namespace.incoming(name))
+    # The counts also differ if a handoff was withdrawn after the inputs were collected.
+    if not outgoing and not incoming and len(namespace.owned(name)) == column.shards:
+        return None
+    keys, mean, loads = [*namespace.owned(name)], soft.loads.mean(), list[float]()
+    for start in range(0, len(keys), _LOOKUPS_PER_SLICE):
+        batch = soft.loads.loads_of(keys[start : start + _LOOKUPS_PER_SLICE])
+        loads += (mean if load is None else load for load in batch)
+        yield _SORT_WORK * len(batch)
+    shards = ShardLoads.of(keys, loads)
+    cells = _heaviest_cells(shards, inputs.holdings.holds, cells_max)
+    return OwnedShards(
+        shards=len(keys),
+        outgoing=outgoing,
+        incoming=incoming,
+        load=shards.total,
+        utilisation=shards.total / column.capacity,
+        cells=cells,
+        failing_cells=_failing_cells(namespace, soft, cells, now),
+        rest=len(keys) - len(cells),
+        rest_load=_rest_load(shards, cells),
+    )
+
+
+def _rest_load(shards: ShardLoads, cells: list[Cell]) -> float:
+    return max(0.0, shards.total - sum(load for _, load, _ in cells))
 
 
 def _failing_cells(
@@ -292,7 +340,7 @@ def _failing_cells(
 
 
 def _heaviest_shards(
-    inputs: PlannerInput, columns: list[ExecutorColumn]
+    namespace: NamespaceState, inputs: PlannerInput, columns: list[ExecutorColumn]
 ) -> Incremental[list[HeavyShard]]:
     """Merge the columns, reading an executor's other shards only if they could be in the list."""
     heaviest: list[HeavyShard] = []
@@ -304,13 +352,24 @@ def _heaviest_shards(
             cells = _heaviest_cells(shards, inputs.holdings.holds, HEAVIEST_MAX)
             yield _SORT_WORK * column.shards
         heaviest += [
-            HeavyShard(key=key, executor=column.executor, load=load, hold=hold)
+            HeavyShard(
+                key=key,
+                executor=column.executor,
+                owner=_owner(namespace, key) or column.executor,
+                load=load,
+                hold=hold,
+            )
             for key, load, hold in cells
             if load > floor
         ]
         heaviest = sorted(heaviest, key=lambda shard: -shard.load)[:HEAVIEST_MAX]
         yield _SORT_WORK * HEAVIEST_MAX
     return heaviest
+
+
+def _owner(namespace: NamespaceState, key: str) -> str | None:
+    shard = namespace.shards.get(key)
+    return None if shard is None else shard.executor
 
 
 def _heaviest_cells(shards: ShardLoads, holds: Mapping[str, ShardHold], count: int) -> list[Cell]:

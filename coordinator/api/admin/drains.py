@@ -15,6 +15,7 @@ from coordinator.api.admin.action_warnings import no_executors
 from coordinator.api.admin.drain_checks import commit_drain, recent_overload
 from coordinator.api.admin.drain_views import drain_views
 from coordinator.api.admin.executors import NO_EXECUTOR, cordon_view, respond_executor
+from coordinator.api.admin.other_namespaces import find_uses_elsewhere
 from coordinator.api.admin.previews import preview_checked_drain
 from coordinator.api.admin.route_table import RouteTable
 from coordinator.api.admin.submit import OriginFields, action_fields, expiry_ms, submit_command
@@ -45,6 +46,7 @@ from coordinator.core.commands import (
 from coordinator.core.model.actions import Cordon, Drain, Target, targets_of
 from coordinator.core.model.types import TargetKind
 from coordinator.core.state.namespace import NamespaceState
+from coordinator.leader.plan_worker import run_cooperatively
 
 routes: Final = RouteTable()
 _NAMED_MAX: Final = 10
@@ -186,7 +188,12 @@ async def list_drains(ctx: RequestContext[None]) -> web.Response:
     namespace = ctx.namespace
     drains = sorted(namespace.drains.values(), key=lambda drain: (drain.since_ms, drain.id))
     views = await drain_views(ctx, drains)
-    return ctx.respond_read(DrainsResponse(drains=views), namespace)
+    response = DrainsResponse(
+        drains=views,
+        elsewhere=await run_cooperatively(find_uses_elsewhere(ctx, drains)),
+        has_hidden_namespaces=bool(ctx.caller.namespaces),
+    )
+    return ctx.respond_read(response, namespace)
 
 
 @routes.read(

@@ -11,6 +11,20 @@ from coordinator.core.model.policy import BalancerMode
 Cell = tuple[str, float, str]
 
 
+class OwnedShards(Struct, frozen=True, kw_only=True):
+    """The shards that an executor owns now. A shard in handoff counts towards its owner."""
+
+    shards: int  #: Number of these shards.
+    outgoing: int  #: How many of them are in a handoff.
+    incoming: int  #: Number of other shards that are being handed to it.
+    load: float  #: Their total smoothed load.
+    utilisation: float  #: That load divided by the executor's capacity.
+    cells: list[Cell]  #: The heaviest, as in the executor's `cells`.
+    failing_cells: list[str]  #: The keys in `cells` whose shards are failing.
+    rest: int  #: Number of them that are not in `cells`.
+    rest_load: float  #: Total load of those that are not in `cells`.
+
+
 class ExecutorColumn(Struct, frozen=True, kw_only=True):
     """An executor and its shards. A shard in handoff counts towards its next owner."""
 
@@ -25,6 +39,7 @@ class ExecutorColumn(Struct, frozen=True, kw_only=True):
     shards: int  #: Number of its shards.
     starting: int  #: How many of those that it owns have not started.
     failing: int  #: How many of those that it owns have a failing task.
+    strays: int  #: Number of shards that it runs although it does not own them.
     restarts: int  #: How often, in the last 24 hours, a process of this name ended without leaving.
     pool: str  #: The pool that its zone and labels select.
     max_shards: int | None  #: Its shard ceiling.
@@ -45,6 +60,7 @@ class ExecutorColumn(Struct, frozen=True, kw_only=True):
     failing_cells: list[str]  #: The keys in `cells` whose shards are failing.
     rest: int  #: Number of its shards that are not in `cells`.
     rest_load: float  #: Total load of the shards that are not in `cells`.
+    owned: OwnedShards | None  #: What it owns now; null if it takes part in no handoff.
 
 
 class HeavyShard(Struct, frozen=True, kw_only=True):
@@ -52,6 +68,7 @@ class HeavyShard(Struct, frozen=True, kw_only=True):
 
     key: str  #: Shard key.
     executor: str  #: Its owner, or its next owner during a handoff.
+    owner: str  #: Its owner, also during a handoff.
     load: float  #: Its smoothed load; an estimate if it is unmeasured.
     hold: str  #: Why it cannot move, as in `cells`.
 

@@ -202,7 +202,25 @@ class DrainView(Struct, frozen=True, kw_only=True):
     or failing shards. A script should check that this is empty."""
 
 
+class NamespaceUse(Struct, frozen=True, kw_only=True):
+    """The executors of a host or zone in one namespace that are not drained."""
+
+    namespace: str  #: Namespace name.
+    shards: int  #: Number of shards that they own.
+    is_draining: bool  #: Whether a drain covers each of them.
+
+
+class UseElsewhere(Struct, frozen=True, kw_only=True):
+    """A drain's host or zone that is still in use in other namespaces."""
+
+    target: str  #: As in the drain.
+    namespace_count: int  #: Number of those namespaces.
+    namespaces: list[NamespaceUse]  #: The 10 in which it has the most shards.
+
+
 class DrainsResponse(Struct, frozen=True, kw_only=True):
     """A list of drains."""
 
     drains: list[DrainView]  #: Active drains, oldest first.
+    elsewhere: list[UseElsewhere]  #: Their targets in the other namespaces that the caller may see.
+    has_hidden_namespaces: bool  #: Whether the caller is limited to some namespaces.

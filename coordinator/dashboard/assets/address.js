@@ -74,5 +74,6 @@ export class Address {
 }
 
 function formatHash(namespace, subject) {
+  if (!namespace) return "#";
   return `#${new URLSearchParams({ ns: namespace, ...(subject && { [subject.kind]: subject.name }) })}`;
 }

@@ -69,6 +69,10 @@ export function executorCommands({ executor: name, host, zone, cordon }, drains,
   });
   return [
     { id: "show", effect: "Show this executor. Changes nothing.", line: formatCommand(context, "executor show", [name]) },
+    {
+      id: "shards", effect: "List its shards, heaviest first. Changes nothing.",
+      line: formatCommand(context, "shard list", [], { executor: name, sort: "load" }),
+    },
     ...drained.flatMap((target) => endCommands("drain", target, context)),
     ...cordon ? endCommands("cordon", cordon.target, context) : [],
     !drained.includes(targets[0]) &&
@@ -89,7 +93,9 @@ export function endCommands(action, target, context) {
     line: formatCommand(context, `executor un${action}`, kind === "executor" ? [name] : [], { ...options, reason: context.reason }),
   });
   if (kind !== "host") return [offer("", kind === "zone" ? { zone: name } : {})];
-  return [offer(" in this namespace", { host: name }), offer(" in all namespaces", { host: name, "all-namespaces": true })];
+  const here = offer(" in this namespace", { host: name });
+  // Only a drain can be ordered for all namespaces.
+  return action === "drain" ? [here, offer(" in all namespaces", { host: name, "all-namespaces": true })] : [here];
 }
 
 export function jobCommands(name, context) {

@@ -1,12 +1,15 @@
 // What the dialog says about a shard, an executor or a job.
 
-import { el } from "./dom.js";
+import { el, link } from "./dom.js";
+import { describeElsewhere } from "./drains.js";
 import { formatRoute, formatWhy } from "./events.js";
 import {
-  formatCount, formatDuration, formatEventWord, formatInteger, formatNumber, formatPlacedWork, formatTime,
-  formatUse, formatWork, humanize, unitFor,
+  formatCount, formatDuration, formatEventWord, formatHold, formatInteger, formatNumber, formatPlacedWork,
+  formatTime, formatUse, formatWork, humanize, unitFor,
 } from "./format.js";
 import { renderJobStates } from "./jobs.js";
+
+const HEAVIEST_SHOWN = 10;
 
 function renderFields(pairs) {
   const present = pairs.filter(([, value]) => value !== null && value !== undefined && value !== "");
@@ -53,8 +56,14 @@ export function renderShard(shard, { pool, open }) {
   ].filter(Boolean);
 }
 
-export function renderExecutor(executor, { pool, placement, drains }) {
-  const drain = drains.find(({ id }) => id === executor.drain);
+export function renderExecutor(executor, { pool, placement, drainList, open }) {
+  const drain = drainList.drains.find(({ id }) => id === executor.drain);
+  const elsewhere = [`host/${executor.host}`, `zone/${executor.zone}`]
+    .filter((target) => drainList.drains.some((one) => one.target === target))
+    .map((target) => describeElsewhere(drainList, target)).find(Boolean);
+  const column = placement?.executors.find((one) => one.executor === executor.executor);
+  // Like the placement, the executor's own figures leave out the shards that it is handing over.
+  const { load, utilisation } = column?.owned ?? executor;
   const { format } = unitFor(placement !== null, placement?.high_mark);
   const process = executor.process ?? {};
   return [
@@ -69,15 +78,16 @@ export function renderExecutor(executor, { pool, placement, drains }) {
       ["Address", executor.address],
       ["Version", executor.version],
       ["Recent utilisation", executor.recent_utilisation == null ? null : format(executor.recent_utilisation)],
-      ["Mean utilisation", executor.utilisation === null ? null : format(executor.utilisation)],
+      ["Mean utilisation", executor.utilisation === null ? null : format(utilisation)],
       ["Recent load", executor.recent_load == null ? null : formatNumber(executor.recent_load)],
       ["Mean load", executor.load === null ? "unknown"
-        : executor.utilisation === null ? formatNumber(executor.load)
-        : `${formatNumber(executor.load)} of ${formatNumber(executor.capacity)}`],
+        : executor.utilisation === null ? formatNumber(load)
+        : `${formatNumber(load)} of ${formatNumber(executor.capacity)}`],
       ["Shards", formatCount(executor.shards, "shard") +
         (executor.failing ? `, ${executor.failing} failing` : "") +
         (executor.starting ? `, ${executor.starting} starting` : "") +
-        (executor.releasing ? `, ${executor.releasing} being released` : "")],
+        (executor.releasing ? `, ${executor.releasing} being released` : "") +
+        (column?.strays ? `, ${column.strays} running but not owned` : "")],
       ["Shard ceiling", executor.max_shards && formatInteger(executor.max_shards)],
       ["Memory", executor.memory || executor.max_memory ? formatUse(executor.memory, executor.max_memory) : null],
       ["Heartbeat", executor.heartbeat_age_s === null ? null : `${formatDuration(executor.heartbeat_age_s)} ago`],
@@ -91,8 +101,22 @@ export function renderExecutor(executor, { pool, placement, drains }) {
       ["Drain", drain ? describeOrder(drain) : executor.drain],
       ["Cordon", executor.cordon && !executor.cut_off ? describeOrder(executor.cordon) : null],
     ]),
+    elsewhere && el("p", { class: "elsewhere" }, elsewhere),
     executor.waiting?.length ? renderSection("Waiting for", executor.waiting.map(formatPlacedWork)) : null,
+    column?.cells.length > 0 && renderHeaviest(column, open),
   ].filter(Boolean);
+}
+
+function renderHeaviest({ cells, shards, load: total }, open) {
+  const shown = cells.slice(0, HEAVIEST_SHOWN);
+  const items = shown.map(([key, load, hold]) => {
+    const notes = [total > 0 && hold !== "unmeasured" && `load ${formatNumber(load)}`, formatHold(hold)].filter(Boolean);
+    return el("li", { "data-key": key }, link("shard", open, key), " ", el("span", { class: "quiet" }, notes.join(", ")));
+  });
+  return el("section", { id: "detail-heaviest" },
+    el("h3", {}, total > 0 ? "Heaviest shards" : "Shards", " ",
+      el("small", {}, `${formatInteger(shown.length)} of ${formatInteger(shards)}`)),
+    el("ul", {}, ...items));
 }
 
 function describeEvent(event) {

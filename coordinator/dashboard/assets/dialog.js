@@ -6,6 +6,7 @@ import {
 import { renderExecutor, renderJob, renderShard } from "./detail.js";
 import { byId, el, link, patchChildren, setText } from "./dom.js";
 import { formatCount } from "./format.js";
+import { atOwners } from "./owners.js";
 import { hasPools } from "./pools.js";
 import { loadedKeys, nearKeys } from "./search.js";
 import { findStaleness, findStalenessOfAbsence, showStatus } from "./status.js";
@@ -27,13 +28,14 @@ export class Dialog {
   #open;
   #subject = null;
   #entered = { reason: "", target: "" };
+  /** Where the first press of the latest click or double click was; null before any on this subject. */
+  #press = null;
 
   constructor(api, address, readings, open) {
     [this.#api, this.#address, this.#readings, this.#open] = [api, address, readings, open];
     byId("detail-close").addEventListener("click", () => this.#dialog.close());
-    this.#dialog.addEventListener("click", (event) => {
-      if (event.target === this.#dialog) this.#dialog.close();
-    });
+    this.#dialog.addEventListener("mousedown", (event) => this.#onPress(event));
+    this.#dialog.addEventListener("click", (event) => this.#onClick(event), { capture: true });
     this.#dialog.addEventListener("close", () => {
       if (this.#subject && !this.#dialog.open) address.selectSubject(null);
     });
@@ -45,7 +47,7 @@ export class Dialog {
 
   /** Show the dialog of `{kind, name}`, or none if it is null. */
   show(subject) {
-    [this.#subject, this.#entered] = [subject, { reason: "", target: "" }];
+    [this.#subject, this.#entered, this.#press] = [subject, { reason: "", target: "" }, null];
     byId("detail-body").replaceChildren();
     setText(byId("detail-title"), subject ? `${TITLES[subject.kind]} ${formatName(subject.name)}` : "–");
     if (!subject) this.#dialog.close();
@@ -71,13 +73,31 @@ export class Dialog {
     byId("detail-body").classList.toggle("stale", staleness !== null);
   }
 
+  #onPress(event) {
+    if (event.detail <= 1) this.#press = { isOutside: this.#isOutside(event) };
+  }
+
+  // Closing discards what was typed, so only a click that begins and ends outside does it. The rest
+  // of the double click that opened the dialog hits whatever is now below the pointer, and is ignored.
+  #onClick(event) {
+    if (event.detail > 1 && !this.#press) event.stopPropagation();
+    else if (this.#press?.isOutside && this.#isOutside(event)) this.#dialog.close();
+  }
+
+  // The dialog is also the target of events in its padding and on its scroll bar.
+  #isOutside({ target, clientX: x, clientY: y }) {
+    const { left, right, top, bottom } = this.#dialog.getBoundingClientRect();
+    return target === this.#dialog && (x < left || x > right || y < top || y > bottom);
+  }
+
   #renderSubject(body) {
-    const placement = this.#readings.body("placement");
-    const drains = this.#readings.body("drains")?.drains ?? [];
+    const reported = this.#readings.body("placement");
+    const placement = reported && atOwners(reported);
+    const drainList = this.#readings.body("drains") ?? { drains: [] };
     const pool = placement && hasPools(placement) ? body.pool : null;
     return [
-      ...RENDERERS[this.#subject.kind](body, { pool, placement, drains, open: this.#open }),
-      this.#renderCommands(body, placement, drains),
+      ...RENDERERS[this.#subject.kind](body, { pool, placement, drainList, open: this.#open }),
+      this.#renderCommands(body, placement, drainList.drains),
       el("section", { id: "detail-link" }, el("h3", {}, "Link"), renderCopyable(`${this.#api.url}/${this.#address.hash}`)),
     ];
   }

@@ -15,11 +15,29 @@ const WITH_ID = new Set([...REMOVALS, "executor_joined", "executor_restarted", "
 
 /** Whether an event in a list moved an executor's shards. Those reserved for its restart stay. */
 export function isFailover(event, index, events) {
+  if (event.kind === "reservation_ended") return event.count > 0;
   if (!REMOVALS.has(event.kind) || event.count === 0) return false;
   for (let later = index + 1; events[later]?.at === event.at; later += 1) {
     if (events[later].kind === "shards_reserved" && events[later].executor === event.executor) return false;
   }
   return true;
+}
+
+/**
+ * The last event that changed a shard's owner. A first placement does not, nor does a handoff before
+ * it has finished, because it can be withdrawn. A shard that has failed moves without a handoff.
+ */
+export function findLastMove(events) {
+  const failedOn = new Map();
+  let last;
+  events.forEach((event, index) => {
+    const { kind, shard, executor, target } = event;
+    if (kind === "handoff_finished" || isFailover(event, index, events)) last = event;
+    if (kind === "shards_placed" && (failedOn.get(shard) ?? target) !== target) last = { ...event, executor: failedOn.get(shard) };
+    if (kind === "start_failed" && shard !== null) failedOn.set(shard, executor);
+    else if (ROUTINE.has(kind)) failedOn.delete(shard);
+  });
+  return last;
 }
 
 /** Where an event happened: "w1", or "w1 → w2". */

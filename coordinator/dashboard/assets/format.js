@@ -91,3 +91,8 @@ const EVENT_WORDS = new Map([["start_failed", "shard failed"], ["poison", "autom
 
 /** An event's kind or cause. */
 export const formatEventWord = (name) => EVENT_WORDS.get(name) ?? humanize(name);
+
+const HOLD_WORDS = new Map([["in_flight", "moving"], ["cooldown", "in cooldown"]]);
+
+/** Why balancing may not move a shard. */
+export const formatHold = (hold) => HOLD_WORDS.get(hold) ?? humanize(hold);

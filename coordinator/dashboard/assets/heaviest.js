@@ -1,10 +1,9 @@
 // The sortable table of the heaviest shards. The leader selects them, and the page only sorts.
 
 import { blankRow, byId, link, renderList, setText, setVisible } from "./dom.js";
-import { formatInteger, formatNumber, formatPercent, humanize } from "./format.js";
+import { formatHold, formatInteger, formatNumber, formatPercent } from "./format.js";
 
 const collator = new Intl.Collator("en", { numeric: true });
-const HOLDS = { in_flight: "moving", cooldown: "in cooldown" };
 
 export class HeaviestTable {
   #headings = document.querySelectorAll("#heaviest-card th");
@@ -29,7 +28,7 @@ export class HeaviestTable {
     if (!placement) return this.show({ executors: [], heaviest: [], shards: 0 });
     const loads = new Map(placement.executors.map((executor) => [executor.executor, executor.load]));
     this.#rows = placement.heaviest.map((shard) => ({
-      ...shard, share: shard.load / loads.get(shard.executor) || 0, hold: HOLDS[shard.hold] ?? humanize(shard.hold),
+      ...shard, share: shard.load / loads.get(shard.executor) || 0, hold: formatHold(shard.hold),
     }));
     setVisible(byId("heaviest-card"), this.#rows.length > 0);
     setText(byId("heaviest-count"), `${formatInteger(this.#rows.length)} of ${formatInteger(placement.shards)}`);

@@ -5,7 +5,7 @@ import { fleetUnit } from "./format.js";
 
 const POINTS_KEPT = 4000; // 12 h at one per minute, 1 h at one per 5 s, and live points
 const HISTORY_MS = 13 * 3600000;
-const MOVES = new Set(["handoff_started", "shards_placed"]);
+const MOVES = new Set(["handoff_finished", "shards_placed"]);
 
 export class LoadHistory {
   #loads = new Map();

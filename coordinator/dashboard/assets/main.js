@@ -6,6 +6,7 @@ import { Chart } from "./chart.js";
 import { asCounts, hasLoads } from "./counts.js";
 import { Dialog } from "./dialog.js";
 import { byId, setVisible } from "./dom.js";
+import { showDrains } from "./drains.js";
 import { showFailing } from "./failing.js";
 import { AUTO_CALCULATE_SHARDS_MAX, Feed } from "./feed.js";
 import { HeaviestTable } from "./heaviest.js";
@@ -15,11 +16,12 @@ import { Login } from "./login.js";
 import { PlacementMap } from "./map.js";
 import { busiest, showNamespaces } from "./namespaces.js";
 import { recordReport, showNodes } from "./nodes.js";
+import { atOwners } from "./owners.js";
 import { showPools } from "./pools.js";
 import { LIVE_MS, Readings } from "./readings.js";
 import { loadedKeys } from "./search.js";
 import { describeLive, findStaleness, showCardAges, showStatus } from "./status.js";
-import { EventsTable, ExecutorsTable, showCapacity, showDrains, showPlan } from "./tables.js";
+import { EventsTable, ExecutorsTable, showCapacity, showPlan } from "./tables.js";
 import { showHolds, showLastMove, showLeader, showTiles } from "./tiles.js";
 
 const SUBJECT_TOPICS = ["shard", "executor", "job"];
@@ -58,7 +60,8 @@ const events = new EventsTable(open, () => feed.loadOlderEvents());
 
 // Each function draws the views of one topic of the namespace. Without a body, it empties them.
 const VIEWS = {
-  placement(placement) {
+  placement(body) {
+    const placement = body && atOwners(body);
     const drawn = placement && !hasLoads(placement) ? asCounts(placement) : placement;
     state.drawn = drawn;
     if (drawn) state.history.addPlacement(drawn);
@@ -81,7 +84,7 @@ const VIEWS = {
     events.show(log);
     drawChart();
   },
-  drains: (body) => showDrains(body?.drains ?? null, { endpoint: api.endpoint, namespace: address.namespace }),
+  drains: (body) => showDrains(body, { endpoint: api.endpoint, namespace: address.namespace }),
   jobs: (body) => showJobs(body?.jobs ?? [], open),
   plan: drawCalculations,
   capacity: drawCalculations,
@@ -103,7 +106,7 @@ function drawCalculations() {
 
 function onReading(reading) {
   const { topic, body, error } = reading;
-  if (needsAnotherToken(reading)) return signOut(error);
+  if (needsAnotherToken(reading)) return askForToken(error);
   // A node without a leader may have lost its state, so its list cannot show that a namespace is gone.
   if (topic === "namespaces" && reading.isCutOff && readings.body(topic)) return;
   if (!readings.add(reading)) return;
@@ -177,6 +180,7 @@ function drawStatus() {
     : { level: "lost", label: "Signed out", message: `${state.signedOut} Sign in to see the cluster.`.trim() };
   showStatus(byId("status"), byId("banner"), signedOut ?? staleness ?? describeLive(cluster, state.reports, api));
   setVisible(byId("sign-in"), signedOut !== null);
+  setVisible(byId("sign-out"), api.hasToken);
   byId("fleet").classList.toggle("stale", staleness !== null);
   byId("nodes-card").classList.toggle("stale", Boolean(error) || readings.ageMs("cluster") > LIVE_MS);
   showLeader(cluster, error instanceof UnreachableError, api);
@@ -195,11 +199,20 @@ function needsAnotherToken({ error, namespace }) {
   return error?.status === 401 || (error?.status === 429 && !readings.body("cluster") && !readings.body("namespaces"));
 }
 
-function signOut(error) {
+function askForToken(error) {
   if (error.status !== 401) state.signedOut = `Access was refused: ${error.message}.`;
   else state.signedOut = api.hasToken ? "The token was not accepted. It may be mistyped, expired or revoked." : "";
   forgetAll();
   login.ask(state.signedOut);
+}
+
+// The next reader may be someone else, so the address and the entered text go too.
+function signOut() {
+  state.signedOut = "";
+  forgetAll();
+  address.selectNamespace("", { isDefault: true });
+  for (const id of ["find-key", "executors-filter"]) byId(id).value = "";
+  byId("sign-in").focus();
 }
 
 function forgetAll() {
@@ -214,12 +227,14 @@ function signIn(token) {
   state.signedOut = null;
   forgetAll();
   api.token = token;
+  drawStatus();
   feed.start();
 }
 
 // Startup
 
 for (const id of ["sign-in", "empty-sign-in"]) byId(id).addEventListener("click", () => login.ask());
+byId("sign-out").addEventListener("click", signOut);
 byId("namespace").addEventListener("change", (event) => address.selectNamespace(event.target.value));
 byId("chart-older").addEventListener("click", () => feed.loadOlderEvents());
 byId("chart-table").addEventListener("toggle", () => chart.draw());

@@ -4,7 +4,7 @@
 // It uses a canvas to stay fast with a thousand executors. A readout describes the selected cell,
 // and Enter or a click opens it.
 
-import { fleetUnit, formatCount, formatInteger, formatNumber, formatPercent, humanize, unitFor } from "./format.js";
+import { fleetUnit, formatCount, formatHold, formatInteger, formatNumber, formatPercent, unitFor } from "./format.js";
 import { byId, el, renderList, setText } from "./dom.js";
 import { hasPools } from "./pools.js";
 
@@ -49,11 +49,12 @@ export class PlacementMap {
       compare(a.pool, b.pool) || b.utilisation - a.utilisation || compare(a.executor, b.executor));
     this.#groups = groupByPool(this.#columns, placement);
     const { format } = fleetUnit(placement);
+    const byUse = [...placement.executors].sort((a, b) => b.utilisation - a.utilisation);
+    const describe = ({ executor, utilisation }) => `${executor} at ${format(utilisation)}`;
     const summary = placement.executors.length === 0
       ? "No executor has joined."
       : `${formatCount(placement.executors.length, "executor")}, ${hasPools(placement) ? "by pool and " : ""}hottest first: ` +
-        `${placement.hottest_executor} at ${format(placement.hottest)}, ` +
-        `${placement.coldest_executor} at ${format(placement.coldest)}. Arrow keys select a shard ` +
+        `${describe(byUse[0])}, ${describe(byUse.at(-1))}. Arrow keys select a shard ` +
         "and Enter opens it. The Executors table has the same data.";
     this.#canvas.setAttribute("aria-label", `Placement map. ${summary}`);
     this.draw();
@@ -87,7 +88,8 @@ export class PlacementMap {
     ctx.setTransform(scale, 0, 0, scale, 0, 0);
     ctx.clearRect(0, 0, width, HEIGHT);
     const palette = readPalette();
-    const upper = Math.max(1e-9, this.#placement.hottest * 1.06) /
+    const highest = Math.max(this.#placement.hottest, ...this.#columns.map((executor) => executor.utilisation));
+    const upper = Math.max(1e-9, highest * 1.06) /
       (hasPools(this.#placement) ? 1 - LABEL_PX / HEIGHT : 1);
     this.#cells = [];
     const step = width / Math.max(1, this.#columns.length);
@@ -242,11 +244,12 @@ export class PlacementMap {
       : `load ${formatNumber(executor.load)}`;
     const pool = hasPools(this.#placement) ? ` in pool ${executor.pool}` : "";
     const executorText = `${executor.executor}${pool} — ` +
-      join(!isByCount && used, formatCount(executor.shards, "shard"), executor.status !== "active" && executor.status);
+      join(!isByCount && used, formatCount(executor.shards, "shard"),
+        executor.strays > 0 && `${formatInteger(executor.strays)} running but not owned`, executor.status !== "active" && executor.status);
     const share = executor.load > 0 ? ` (${formatPercent(cell.load / executor.load)} of the executor's load)` : "";
     const shardText = cell.key === null
       ? join(formatCount(cell.shards, isByCount ? "more shard" : "lighter shard"), !isByCount && formatNumber(cell.load))
-      : join(cell.key, !isByCount && `load ${formatNumber(cell.load)}${share}`, humanize(cell.mark));
+      : join(cell.key, !isByCount && `load ${formatNumber(cell.load)}${share}`, formatHold(cell.mark));
     setText(this.#readout, executor.shards === 0 ? executorText : `${executorText} · ${shardText}`);
   }
 

@@ -1,12 +1,11 @@
-// Renders API responses as tables: executors, events, drains, plan and capacity.
+// Renders API responses as tables: executors, events, plan and capacity.
 
-import { adaptCommands, endCommands, renderOffer } from "./commands.js";
 import { REMOVALS, formatRoute, formatWhy } from "./events.js";
 import {
   fleetUnit, formatCount, formatDuration, formatEventWord, formatInteger, formatNumber, formatPercent,
-  formatPlacedWork, formatTime, formatUse, humanize, unitFor,
+  formatTime, formatUse, humanize, unitFor,
 } from "./format.js";
-import { blankRow, byId, el, link, patchChildren, renderList, setText, setVisible, setWidth } from "./dom.js";
+import { blankRow, byId, el, link, renderList, setText, setVisible, setWidth } from "./dom.js";
 import { hasPools } from "./pools.js";
 
 const PAGE_SIZE = 25;
@@ -140,11 +139,12 @@ function showTraffic([local, forwarded, errors, keys, unsaved], traffic, hasUnsa
   unsaved.classList.toggle("bad", hasUnsavedHold && traffic?.unsaved_s > 0);
 }
 
-function showShards(cell, { shards, max_shards: ceiling, failing, starting }) {
-  const notes = [failing && `${formatInteger(failing)} failing`, starting && `${formatInteger(starting)} starting`]
-    .filter(Boolean).join(", ");
+function showShards(cell, { shards, max_shards: ceiling, failing, starting, outgoing, incoming, strays }) {
+  const notes = [
+    [failing, "failing"], [starting, "starting"], [outgoing, "leaving"], [incoming, "arriving"], [strays, "running but not owned"],
+  ].filter(([count]) => count).map(([count, what]) => `${formatInteger(count)} ${what}`).join(", ");
   setText(cell, formatUse(shards, ceiling) + (notes && ` (${notes})`));
-  cell.classList.toggle("bad", failing > 0 || shards > (ceiling ?? Infinity));
+  cell.classList.toggle("bad", failing > 0 || strays > 0 || shards > (ceiling ?? Infinity));
 }
 
 function showUse(cell, used, ceiling) {
@@ -202,43 +202,6 @@ const EVENT_FILTERS = {
 };
 const MOVES = new Set(
   ["shards_placed", "handoff_started", "handoff_finished", "handoff_aborted", "handoff_overdue", "move_ordered"]);
-
-const DRAIN_RESULTS = { lost: "state may be lost", failing: "shards fail", starting: "shards are starting" };
-
-/** `drains` is null until they arrive. `context` has the endpoint and the namespace for commands. */
-export function showDrains(drains, context) {
-  setVisible(byId("drains-none"), drains?.length === 0);
-  renderList(byId("drains"), drains ?? [], () => {
-    const bar = el("span", { class: "bar wide", "aria-hidden": "true" }, el("span"));
-    return el("li", {}, el("div", { class: "row" }, el("strong"), el("span", { class: "badge" })),
-      bar, el("p"), el("p"), el("p", { class: "quiet" }), el("div"));
-  }, (item, drain) => {
-    const [head, bar, progress, warnings, reason, commands] = item.children;
-    setText(head.firstChild, drain.target.replace("/", " "));
-    const result = DRAIN_RESULTS[drain.result];
-    setText(head.lastChild, result ? `${drain.state}, ${result}` : drain.state);
-    head.lastChild.className = `badge ${result ? drain.result : drain.state}`;
-    setText(warnings, adaptCommands(drain.warnings.join(" · "), context.endpoint));
-    setVisible(warnings, drain.warnings?.length > 0);
-    const counts = [[drain.shards_starting, "starting"], [drain.shards_failing, "failing"], [drain.shards_lost, "may have lost state"]]
-      .filter(([count]) => count).map(([count, what]) => `, ${formatInteger(count)} ${what}`).join("");
-    const total = drain.shards_moved + drain.shards_left;
-    setWidth(bar.firstChild, total === 0 ? 1 : drain.shards_moved / total);
-    const blocked = drain.blocked.length
-      ? ` · blocked: ${drain.blocked.slice(0, 5).map((shard) => `${shard.key} (${humanize(shard.reason)})`).join(", ")}`
-      : "";
-    const waiting = drain.waiting?.length
-      ? ` · waiting for ${drain.waiting.slice(0, 3).map(formatPlacedWork).join("; ")}`
-      : "";
-    setText(progress,
-      `${formatCount(drain.shards_left, "shard")} left, ${formatInteger(drain.shards_moved)} moved${counts}${blocked}${waiting}`);
-    setText(reason, `since ${formatTime(new Date(drain.since))} by ${drain.by || "unknown"}` +
-      `${drain.finished_at ? `, done at ${formatTime(new Date(drain.finished_at))}` : ""}` +
-      `${drain.until ? `, expires at ${formatTime(new Date(drain.until))}` : ""}` +
-      `${drain.reason ? ` — ${drain.reason}` : ""}`);
-    patchChildren(commands, endCommands("drain", drain.target, context).map(renderOffer));
-  }, (drain) => drain.id);
-}
 
 // Empty the card of a calculation, and say why.
 function showAbsence(topic, text) {

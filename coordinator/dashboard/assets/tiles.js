@@ -2,7 +2,7 @@
 
 import { adaptCommands } from "./commands.js";
 import { byId, el, renderList, setText, setTextWithCode, setVisible } from "./dom.js";
-import { isFailover } from "./events.js";
+import { findLastMove } from "./events.js";
 import { formatAge, formatCount, formatEventWord, formatInteger, formatPercent, humanize } from "./format.js";
 import { displayStatus } from "./tables.js";
 
@@ -57,7 +57,7 @@ export function showTiles(placement) {
   setText(byId("tile-balancer-more"), why);
   byId("tile-balancer-more").classList.toggle("bad", Boolean(placement.blocked) && held !== "off");
   const moves = Object.entries(placement.moves).map(([cause, number]) => `${formatInteger(number)} ${humanize(cause)}`);
-  setText(byId("map-moves"), moves.length ? `Automatic moves since the last election: ${moves.join(", ")}.` : "");
+  setText(byId("map-moves"), moves.length ? `Automatic moves begun since the last election: ${moves.join(", ")}.` : "");
 }
 
 export function showHolds(holds, endpoint) {
@@ -69,11 +69,10 @@ export function showHolds(holds, endpoint) {
   }, (hold) => `${hold.kind} ${hold.reason}`);
 }
 
-/** `nowMs` is the time by the cluster's clock. A shard's first placement is not a move. */
+/** `nowMs` is the time by the cluster's clock. */
 export function showLastMove(log, nowMs) {
   if (!log?.cursor) return clearTiles("move");
-  const last = log.events.findLast((event, index, events) =>
-    event.kind === "handoff_finished" || event.kind === "handoff_started" || isFailover(event, index, events));
+  const last = findLastMove(log.events);
   setText(byId("tile-move"), last ? formatAge(Math.max(0, (nowMs - Date.parse(last.at)) / 1000)) : "–");
   setText(byId("tile-move-more"), last ? describeMove(last) : "none recorded");
 }

@@ -23,6 +23,7 @@ from tests.api.namespaces import (
     create_uneven_namespace,
     report_lasting_event_loop_lag,
 )
+from tests.waiting import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
@@ -162,9 +163,32 @@ async def test_heaviest_shards_include_those_beyond_an_executors_cells(
     }
     ns_path = await create_namespace_with_pinned_loads(api, loads)
     assert (await get_placement(api, ns_path))["heaviest"] == [
-        {"key": f"k{load}", "executor": executor, "load": load, "hold": "pinned"}
+        {"key": f"k{load}", "executor": executor, "owner": executor, "load": load, "hold": "pinned"}
         for executor, load in (("e2", 9), ("e2", 8), ("e2", 7), ("e1", 6))
     ]
+
+
+async def test_a_moving_shard_counts_at_its_next_owner_except_in_owned(api: ApiClient):
+    ns_path = await create_namespace_with_pinned_loads(
+        api, {"e1": {"k1": 1, "k2": 2}, "e2": {"k4": 4}, "e3": {"k8": 8}}
+    )
+    await api.post(f"{ns_path}/shards/k2/pin", {"executor": "e2"})
+
+    async def placement_during_the_move() -> Any:
+        placement = await get_placement(api, ns_path)
+        return placement if placement["in_flight"] else None
+
+    placement = await until(placement_during_the_move)
+    source, target, other = placement["executors"]
+    assert [(one["shards"], one["load"]) for one in (source, target)] == [(1, 1), (2, 6)]
+    assert [
+        [one["owned"][field] for field in ("shards", "load", "outgoing", "incoming")]
+        for one in (source, target)
+    ] == [[2, 3, 1, 0], [1, 4, 0, 1]]
+    assert list(cells_by_key(source["owned"])) == ["k2", "k1"]
+    assert other["owned"] is None
+    (moving,) = (one for one in placement["heaviest"] if one["key"] == "k2")
+    assert (moving["owner"], moving["executor"]) == ("e1", "e2")
 
 
 async def test_an_executor_with_lasting_event_loop_lag_is_marked_as_saturated(api: ApiClient):

@@ -4,8 +4,9 @@ import pytest
 
 from coordinator.api.admin import drain_views
 from coordinator.core.planner import run_to_completion
-from tests.api.client import ApiClient
+from tests.api.client import ApiClient, namespace_name
 from tests.api.namespaces import create_namespace_with_owned_shard
+from tests.waiting import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
@@ -40,3 +41,26 @@ async def test_a_drain_that_a_loss_ends_during_the_read_has_its_warning(
 
     assert drain["state"] == "drained"
     assert any("state may be lost" in warning for warning in drain["warnings"])
+
+
+@pytest.mark.parametrize("kind", ["host", "zone"])
+async def test_a_drained_target_is_in_use_elsewhere_until_it_is_drained_there(api: ApiClient, kind):
+    """An executor without shards counts too, because it can get some at any time."""
+    here, there = await api.create_namespace(), await api.create_namespace()
+    name = f"{kind}-of-{namespace_name(here)}"
+    await api.join(there, "e1", **{kind: name})
+    await api.post(f"{here}/{kind}s/{name}/drain")
+
+    body = (await api.get(f"{here}/drains")).body
+    use = {"namespace": namespace_name(there), "shards": 0, "is_draining": False}
+    assert body["elsewhere"] == [
+        {"target": f"{kind}/{name}", "namespace_count": 1, "namespaces": [use]}
+    ]
+    assert not body["has_hidden_namespaces"]
+
+    await api.post(f"{there}/executors/e1/drain", {"force": True})
+
+    async def is_unused() -> bool:
+        return (await api.get(f"{here}/drains")).body["elsewhere"] == []
+
+    await until(is_unused)

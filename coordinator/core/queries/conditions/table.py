@@ -219,7 +219,7 @@ CONDITIONS: Final = (
         alert=None,
         remedies={
             "drain_blocked": "Unpin its shards, or add an executor that may run them: see `{ctl}"
-            " drain list` and `drain show ID`.",
+            " drain list` and `{ctl} drain show ID`.",
             "moved_shards_fail": "Fix the error in `{ctl} shard list --health failing`, or undrain."
             " Otherwise, the drain moves further shards every 5 minutes.",
         },
@@ -230,8 +230,8 @@ CONDITIONS: Final = (
         Severity.BLOCKING,
         alert=None,
         remedies={
-            "restoring": "If `shardctl backup restore` was interrupted, run it again. To continue"
-            " without the rest of the backup, run `{ctl} backup abandon`.",
+            "restoring": "If the restore was interrupted, run `shardctl backup restore FILE` again."
+            " To continue without the rest of the backup, run `{ctl} backup abandon`.",
             "not_joined": "Start each of them once the process that it replaces has stopped. After"
             " the wait, other executors get the shards, which then run twice if an old process"
             " still runs them. If none does, you can import again with `--join-timeout 1s`.",
@@ -280,9 +280,9 @@ CONDITIONS: Final = (
             "max_memory": "`{ctl} executor list` shows each executor's memory. Add executors, or"
             " give them more memory and raise their memory_limit or max_memory, or the policy's"
             " max_memory_per_executor. If a shard is smaller at its start, run `{ctl} shard drain"
-            " KEY` and `undrain` it. With memory_limit, sizes are estimates that include memory"
-            " which the shards share, such as a model or a cache: load that before the executor"
-            " joins, or remove the option.",
+            " KEY --reason TEXT`, and then `{ctl} shard undrain KEY`. With memory_limit, sizes are"
+            " estimates that include memory which the shards share, such as a model or a cache:"
+            " load that before the executor joins, or remove the option.",
         },
     ),
     Condition(
@@ -292,7 +292,7 @@ CONDITIONS: Final = (
         Alert("ShardsMisplaced", "ticket", for_minutes=15),
         {
             "misplaced": "They move when an eligible executor has room: see `{ctl} pool list` and"
-            " `executor list`."
+            " `{ctl} executor list`."
         },
     ),
     Condition(
@@ -354,8 +354,8 @@ CONDITIONS: Final = (
             "pinned": "Run `{ctl} shard unpin KEY`.",
             "cooldown": "Wait, or lower balancer.cooldown_s.",
             "busy": "If the work is long polls, name them in the middleware's `long_polls`, or let"
-            " them wait outside `in_use()`. Otherwise wait for it to end. `{ctl} shard move` moves"
-            " a shard even if it is busy.",
+            " them wait outside `in_use()`. Otherwise wait for it to end. `{ctl} shard move KEY"
+            " --to EXECUTOR` moves a shard even if it is busy.",
             "budget": "Wait, or raise the limits on moves that you have set. For faster fine"
             " tuning, raise balancer.move_budget_ratio and set balancer.budget_scope=tuning.",
             "no_target": "Add, undrain or uncordon an executor: see `{ctl} executor list`. If one"
