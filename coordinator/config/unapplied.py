@@ -2,19 +2,20 @@
 
 The settings only create a namespace. Applying them later would undo operators' changes, and the
 policy would depend on which node leads. A difference is therefore reported, with its command.
+
+Only the fields that the settings list are compared. A line that was deleted looks the same as a
+value from an operator or a backup, which a command with the default would erase.
 """
 
 import dataclasses
 import shlex
 from collections.abc import Iterator
-from dataclasses import replace
 from typing import Any
 
 import msgspec
 
 from coordinator.config.policy import merged
 from coordinator.config.settings import NamespaceSettings
-from coordinator.core.model.policy import Policy
 from coordinator.core.model.types import Namespace
 
 
@@ -23,29 +24,13 @@ def describe_unapplied(config: NamespaceSettings, info: Namespace) -> str:
     start = f"the settings of namespace {info.name} apply only when it is created"
     if (config.kind, config.shard_count or 0) != (info.kind, info.shard_count):
         return f"{start}, and its kind or shard_count differs; correct them, or use a new namespace"
-    differences = [*_differences(info.policy, merged(_unlisted_values(info), config.policy))]
+    differences = [*_differences(info.policy, merged(info.policy, config.policy))]
     if not differences:
         return ""
     used = ", ".join(f"{path}={_text(value)}" for path, value, _ in differences)
     options = (shlex.quote(f"{path}={_text(value)}") for path, _, value in differences)
     command = " --set ".join([f"shardctl namespace update {info.name}", *options])
     return f"{start}, so it still has {used}; correct them, or apply them with `{command}`"
-
-
-def _unlisted_values(info: Namespace) -> Policy:
-    """Return the policy that stands for the fields that the settings do not list.
-
-    If nobody has changed the policy, a value other than the default comes from a line that has been
-    deleted, so the default is meant. Otherwise an operator may have set it.
-    """
-    if info.policy_version > 1:
-        return info.policy
-    default, used = Policy(), info.policy.balancer
-    # These two follow from other fields; see `with_implied_fields`.
-    balancer = replace(
-        default.balancer, fixed_limits=used.fixed_limits, budget_scope=used.budget_scope
-    )
-    return replace(default, balancer=balancer)
 
 
 def _differences(used: Any, wanted: Any, prefix: str = "") -> Iterator[tuple[str, object, object]]:

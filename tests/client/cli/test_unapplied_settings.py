@@ -37,7 +37,6 @@ async def notices(node):
     ("policy", "field"),
     [
         (FIRST.replace("continue", "stop"), "on_lease_loss=stop"),
-        ("", "on_lease_loss=stop"),  # the line is deleted
         (
             FIRST + 'balancer.mode = "off"\nlease_ttl_s = "1m"',
             "lease_ttl_s=60.0 --set balancer.mode=off",
@@ -62,6 +61,19 @@ async def test_an_operators_change_of_a_field_that_the_file_omits_is_no_notice(n
     async with Operator(node.settings.api_url) as operator:
         await operator.change_policy("rooms", {"lease_ttl_s": 20})
     assert await notices(node) == []
+
+
+async def test_a_restored_field_that_the_file_omits_is_no_notice(node):
+    """Like a restore, this creates a namespace with a policy that nobody has updated since."""
+    policy = {"pools": [{"name": "eu", "prefixes": ["eu/"], "zones": ["eu"]}], "lease_ttl_s": 20}
+    async with Operator(node.settings.api_url) as operator:
+        await operator.create_namespace("restored", kind="open", policy=policy)
+    listed = '[namespaces.restored]\nkind = "open"\n'
+    edit(node, listed)
+    assert await notices(node) == []
+    edit(node, listed + "policy.lease_ttl_s = 30")
+    (notice,) = await notices(node)
+    assert notice.endswith("`shardctl namespace update restored --set lease_ttl_s=30.0`")
 
 
 async def test_an_edit_of_the_kind_is_named(node):
