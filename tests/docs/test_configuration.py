@@ -43,8 +43,9 @@ To override a key, set `SHARD_COORDINATOR__SECTION__KEY`, for example
 for `[log]`, the contents of certificate and token files, and a `node.peers` that lists the current
 members. A [reload](../deployment.md#on-machines) applies those.
 
-`storage.dir = ""` keeps the state [only in memory](../guarantees.md#node-failures). To ask for that
-with a variable, include the two quotes in its value. An empty variable is refused.
+`storage.dir` is relative to the working directory; each start logs its absolute path.
+`""` keeps the state [only in memory](../guarantees.md#node-failures). In a variable, include the
+two quotes: an empty one is refused.
 
 | Key | Type | Default |
 |---|---|---|
@@ -58,8 +59,7 @@ has examples for three kinds of workload.
 
 If a node's settings differ from an existing namespace, the node logs `settings_not_applied` at its
 start and at each reload, and `shardctl cluster check` prints a notice. Both name the fields, and
-the command that applies them. A line that you delete is noticed only while nobody has updated the
-policy.
+the command that applies them. Deleting a line changes nothing.
 
 | Key | Type | Default | Description |
 |---|---|---|---|

@@ -98,8 +98,17 @@ def open_journal(folder: str, node: str) -> "JournalFile":
     path = Path(folder) / FILE_NAME
     lock = _lock(Path(folder))
     try:
-        if not path.exists():
+        if path.exists():
+            logger.info("journal_found node=%s dir=%r", node, str(path.parent.resolve()))
+        else:
             _create(path, node)
+            logger.info(
+                "journal_created node=%s dir=%r advice=%s",
+                node,
+                str(path.parent.resolve()),
+                "this folder is new, so the node starts without state; if it has run before, check"
+                " storage.dir and the working directory",
+            )
         return JournalFile(path, node, lock)
     except BaseException:
         os.close(lock)

@@ -9,6 +9,7 @@ folder whose syncs cost nothing.
 import functools
 import shutil
 import sqlite3
+from pathlib import Path
 
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
@@ -59,6 +60,18 @@ def test_a_new_journal_is_empty_and_then_returns_its_commits(tmp_path):
             *make_entries(first=2, count=2),
             *make_entries(first=4, count=1, term=3),
         ]
+
+
+def test_each_start_logs_the_absolute_folder_and_whether_it_is_new(tmp_path, monkeypatch, caplog):
+    caplog.set_level("INFO")
+    for folder, event in [("a", "created"), ("a", "found"), ("b", "created")]:
+        (tmp_path / folder).mkdir(exist_ok=True)
+        monkeypatch.chdir(tmp_path / folder)
+        caplog.clear()
+        with opened_journal(Path("data")):
+            (message,) = caplog.messages
+        assert message.startswith(f"journal_{event} ")
+        assert f"dir='{tmp_path / folder / 'data'}'" in message
 
 
 def test_commits_survive_a_kill(tmp_path):
