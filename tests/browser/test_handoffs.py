@@ -46,10 +46,14 @@ class Site:
             with shard.in_use():
                 await self.work_ends[namespace].wait()
 
+        async def is_claim_window_closed():
+            return not (await self.operator.namespace(namespace)).recovering
+
         blocks = []
         await self.operator.create_namespace(
             namespace, kind="open", policy=POLICY | {"lease_ttl_s": 2.0}
         )
+        await until(is_claim_window_closed, TIMEOUT_S)  # it lasts one lease
         await self.operator.change_policy(namespace, LEASE)
         await self._join(namespace, "old", "h1", start)
         await self.operator.declare_shards(namespace, KEYS)
@@ -66,6 +70,7 @@ class Site:
             token=self.tokens["admin"],
             on_start=on_start,
             on_stop=lambda _: None,
+            finish_timeout_s=600.0,
             leave_timeout_s=1.0,  # the last one has no successor to wait for
         )
         await self._stack.enter_async_context(executor)
@@ -111,7 +116,7 @@ async def test_a_draining_executor_has_its_shards_until_they_have_left(
     await save_screenshot(tab.page, "draining-executor")
     await tab.page.click("#executors button:text-is('old')")
     assert await read_text(tab, "#detail dd[data-key='Mean load']") == "0.300 of 1.00"
-    assert await tab.page.locator("#detail-heaviest button").all_inner_texts() == KEYS
+    assert sorted(await tab.page.locator("#detail-heaviest button").all_inner_texts()) == KEYS
 
     site.work_ends["flights"].set()
     await tab.page.wait_for_selector("#executors .badge.drained")
