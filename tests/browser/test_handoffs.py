@@ -75,9 +75,9 @@ class Site:
         )
         await self._stack.enter_async_context(executor)
 
-    async def open(self, open_tab, token="admin"):
+    async def open(self, open_tab, label="admin"):
         tab = await open_tab(f"{self.url}/#ns=flights")
-        await sign_in(tab, self.tokens[token])
+        await sign_in(tab, self.tokens[label])
         await wait_until_live(tab)
         return tab
 

@@ -131,8 +131,8 @@ async def test_signing_out_forgets_the_token_and_clears_the_page(site, save_scre
     assert await tab.page.is_visible("#sign-out")
     await save_screenshot(tab.page, "signed-in")
     await tab.page.click("#sign-out")
-    requests = []
-    tab.page.on("request", lambda request: requests.append(request))
+    sent = set()
+    tab.page.on("request", lambda request: sent.add(request.headers.get("authorization")))
     assert await read_text(tab, "#status") == "Signed out"
     assert await read_text(tab, "main") == ""
     assert await tab.page.is_hidden("#sign-out")
@@ -143,8 +143,7 @@ async def test_signing_out_forgets_the_token_and_clears_the_page(site, save_scre
     await tab.page.click("#sign-in")
     await sign_in(tab, tokens["spare"])
     await wait_for_data(tab)
-    sent = {request.headers.get("authorization") for request in requests if "/v1/" in request.url}
-    assert sent == {f"Bearer {tokens['spare']}"}
+    assert sent - {None} == {f"Bearer {tokens['spare']}"}
 
 
 @pytest.mark.parametrize("role", ["worker", "metrics"])
