@@ -19,8 +19,18 @@ class RunContext(Protocol):
     def add_generator(self, generator: AsyncGenerator[Any, Any]) -> None:
         """Note an async generator at its first iteration."""
 
-    def add_thread_call(self, call: Future[None], func: Any, result: asyncio.Future[Any]) -> None:
-        """Note a call in a pool. It is done when the function has ended, or cannot begin."""
+    def add_thread_call(
+        self,
+        call: Future[None],
+        func: Any,
+        result: asyncio.Future[Any],
+        *,
+        is_awaited: bool = False,
+    ) -> None:
+        """Note a call in a pool. It is done when the function has ended, or cannot begin.
+
+        With `is_awaited`, the current task waits for the call, though not through `result`.
+        """
 
 
 current_run: Final = contextvars.ContextVar[RunContext | None]("shard_run", default=None)

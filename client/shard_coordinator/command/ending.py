@@ -2,8 +2,11 @@
 
 Only the stop signal tells how long a command needs. A stop that has begun cannot be withdrawn, so
 it would have to kill a slow command. A balancing move therefore sends the signal before its stop
-begins, and the command's end counts as the shard's work. If that takes long, the leader withdraws
-the move, and the command starts again here once it has ended.
+begins, and the command's end counts as the shard's work.
+
+The move is not withdrawn if that takes long. A command that has got its signal may do no more work,
+and may never end, so balancing would put one shard after another out of service. After a minute,
+the stop begins, with its usual time until SIGKILL.
 """
 
 import threading
@@ -19,6 +22,7 @@ class CommandEnding(Use):
     """The time from a command's stop signal to its end, for as long as nothing requires a stop."""
 
     may_be_connection = False
+    may_make_busy = False
 
     def __init__(self, activity: Activity, on_begin: Callable[[], object]) -> None:
         """`on_begin` is called in any thread, when the command must get its signal."""
@@ -29,18 +33,13 @@ class CommandEnding(Use):
 
     @property
     def is_work(self) -> bool:
-        """Whether a move waits for it. A required stop has its own limit for the command."""
-        return not self._activity.is_wanted
+        """Whether a move waits for it. The stop itself has its own limit for the command."""
+        return not self.ends_with_stop
 
     @property
     def ends_with_stop(self) -> bool:
         """Whether the stop that cancels the command's task is due."""
-        return self._activity.is_wanted
-
-    @property
-    def may_make_busy(self) -> bool:  # type: ignore[override]
-        """Whether balancing has waited long enough, and chooses another shard."""
-        return self._activity.age_s(self) >= MOVE_WAIT_S
+        return self._activity.is_wanted or self._activity.age_s(self) >= MOVE_WAIT_S
 
     @property
     def what(self) -> str:

@@ -65,7 +65,7 @@ class StopOptions(NamedTuple):
 
     @property
     def timeout_s(self) -> float:
-        """The time until SIGKILL. Unless it is the user's own, only a required stop has it."""
+        """The time until SIGKILL. Unless it is the user's own, balancing adds `MOVE_WAIT_S`."""
         return STOP_TIMEOUT_S if self.own_timeout_s is None else self.own_timeout_s
 
 
@@ -93,7 +93,7 @@ async def run_command(
         command: The program and its arguments. No shell is used.
         stop_timeout_s: The time between SIGTERM and SIGKILL, unless the lease ends earlier.
             Children are signalled after their parents, so a stop can take twice as long. By
-            default it is 10 s, but a balancing move never kills the command.
+            default it is 10 s, but a balancing move first waits for a minute.
         ends_when_wanted: End the command as soon as `shard.is_wanted_elsewhere` is true. A task
             with `stops_itself=True` otherwise lets it finish.
         **options: `env`, `cwd`, `stdout` and `stderr`, as for `subprocess.Popen`.
@@ -170,7 +170,6 @@ class _Run:
         self._kill_at = self._timer_at = -math.inf
         self._terminated_at = math.inf  # when the stop began
         self._limited_at = math.inf  # when its timeout did
-        self._has_warned = False
         self.was_stopped = False  # asked to stop before it exited by itself
         self.was_asked = False  # by the request to its task, so it must not start again
         self.was_ended_for_move = False  # by a balancing move, whose stop has yet to begin
@@ -265,7 +264,6 @@ class _Run:
         if has_exited:
             return messages.ENDED in self._reported or self._kill_group()
         self._stop_if_due()
-        self._warn_if_slow()
         self._send_deadlines()
         if system_now_s() > self._kill_at + _SUPERVISOR_PATIENCE_S:
             self._supervisor.kill()
@@ -288,13 +286,6 @@ class _Run:
             _log.info("command_restarts shard=%r epoch=%d", shard.key, shard.epoch)
             self._stop(is_required=False)
 
-    def _warn_if_slow(self) -> None:
-        is_slow = system_now_s() >= self._terminated_at + MOVE_WAIT_S
-        if is_slow and self._limited_at == math.inf and not self._has_warned:
-            self._has_warned = True
-            hint = "it starts again once it has ended; if it never does, set a stop timeout"
-            _log.warning("command_still_stopping shard=%r hint=%s", self._shard.key, hint)
-
     def _add_load(self) -> None:
         # A measurement is too low if a process ends during it, and the next one makes up for that.
         if (cpu_s := self._reported.get(messages.CPU, -1.0)) >= self._cpu_s:
@@ -302,10 +293,11 @@ class _Run:
             self._cpu_s = cpu_s
 
     def _stop(self, *, is_required: bool) -> None:
-        """Send the stop signal once. Only a required stop or the user's timeout ends in a kill."""
+        """Send the stop signal once. If nothing requires the stop, its timeout begins later."""
         if is_required or self._stop_options.own_timeout_s is not None:
             self._limited_at = min(self._limited_at, system_now_s())
         else:
+            self._limited_at = min(self._limited_at, system_now_s() + MOVE_WAIT_S)
             self._ending.begin()
         if self._terminated_at == math.inf:
             self._terminated_at = system_now_s()

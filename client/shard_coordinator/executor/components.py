@@ -134,9 +134,9 @@ class Components:
         # Heartbeats do not report that wait, so it counts toward the time for the release.
         waits.move_wait_s = lambda: max(earlier(), min(move_wait_s(), stops.release_timeout_s / 3))
 
-    def end_messages_at(self, at: float) -> None:
-        """Let no WebSocket's message delay a stop beyond that time."""
-        self.runner.waits.messages_end_at = at
+    def end_messages_at(self, at: float, backlogs_at: float = math.inf) -> None:
+        """Let no WebSocket's message delay a stop beyond `at`, nor a backlog beyond its time."""
+        self.runner.waits.messages_end_at, self.runner.waits.backlogs_end_at = at, backlogs_at
 
     def connect_watchdog(self, watchdog: LoopWatchdog) -> None:
         """Report what the watchdog finds. It is created once the event loop runs."""

@@ -25,6 +25,7 @@ _LEASE_MARGIN_S: Final = 0.1  # so that a task ends before the next owner starts
 _REPEAT_MIN_S: Final = 0.05  # a loop that catches every cancellation must not use a whole core
 _ABANDONED_THREAD_S: Final = 15.0  # less than the time for an exit
 _THREAD_S: Final = 300.0
+_LEADER_FIRST_S: Final = 3.0  # in a move, the leader gives up first, and reports a failed stop
 HEALTH_GRACE_S: Final = 15.0  # as for the leader, a shorter failure of `health` changes nothing
 
 
@@ -85,7 +86,7 @@ def stop_deadlines(
     repeat_at = min(cancellation_lost_at + limits.repeat_s, last_at)
     return Deadlines(
         ask_at=min(finish_at - _RETURN_S, limits.exit_began_at),
-        close_at=min(finish_at, limits.exit_began_at + exit_work_s / 2),
+        close_at=min(finish_at, limits.exit_began_at + min(exit_work_s, limits.finish_s) / 2),
         interrupt_at=min(
             max(finish_at, late_work_ends_at), limits.exit_began_at + exit_work_s, save_at
         ),
@@ -109,6 +110,11 @@ def unhealthy_deadlines(
     return UnhealthyDeadlines(
         close_at=since + work_s / 2, interrupt_at=max(since + work_s, began_at + work_s / 2)
     )
+
+
+def next_owner_deadline(stop_began_at: float, release_timeout_s: float, lease_s: float) -> float:
+    """Return when a stop has taken so long that the leader would have started the next owner."""
+    return stop_began_at + release_timeout_s + lease_s + _LEADER_FIRST_S
 
 
 def thread_deadline(abandoned_at: float, timed_out_at: float, cancelled_at: float) -> float:

@@ -211,11 +211,13 @@ class Activity:
         "flushes",
         "has_block_failed",
         "has_only_refused",
+        "has_only_threads",
         "holds_messages",
         "is_kept",
         "is_wanted",
         "last_worker",
         "on_begin",
+        "on_only_threads",
         "scope",
         "waits_for_job",
         "was_requested",
@@ -255,6 +257,9 @@ class Activity:
         """Whether a list of keys keeps the shard, however long it is idle."""
         self.on_begin: Callable[[], object] = lambda: None
         """Called in the thread of each request, once `requests` includes it."""
+        self.has_only_threads = False
+        """Whether a stop has no code left to run, and only waits for calls in threads."""
+        self.on_only_threads: Callable[[], object] = lambda: None
         self.waits_for_job = False
         """Whether its stop waits for a job's thread, which may go on for any time."""
         self.was_unlisted = False
@@ -272,6 +277,11 @@ class Activity:
         self._saves = count
         self.notify()
 
+    def note_only_threads(self) -> None:
+        """Set `has_only_threads`, which lets another stop begin. Call this on the event loop."""
+        self.has_only_threads = True
+        self.on_only_threads()
+
     def own_scope(self) -> ShardTaskScope | None:
         """Return the scope of the running code if it belongs to this shard's task."""
         return None if self.scope is None else self.scope.of_caller()
@@ -287,6 +297,13 @@ class Activity:
         for use in self.requests():
             if isinstance(use, Block) and task and use.worker == weakref.ref(task):
                 use.is_held = True
+
+    def blocks_with_state(self) -> set["Block"]:
+        """Return the open blocks of `Stored.use`, and those around them or inside them."""
+        blocks = {use for use in self.requests() if isinstance(use, Block)}
+        uses = {block for block in blocks if block.what == STATE_USE}
+        inner = {block for block in blocks if not uses.isdisjoint(block.enclosing)}
+        return blocks & uses.union(inner, *(use.enclosing for use in uses))
 
     def awaited_requests(self) -> dict[object, float]:
         """Return the requests that can end before the stop code runs, and when each began."""
@@ -516,7 +533,7 @@ class Block(Use):
         self._what: Final = what
         self._is_cancelled = False
         self._of_request: Final = request_blocks.get()
-        self.is_held = False  # by a generator across its `yield`, a clean-up or a paused loop
+        self.is_held = False  # across a `yield`, or by a clean-up, a paused loop or a store
         self.scope = activity.own_scope()
         self._task = current_task()
         self.is_in_thread: Final = self._task is None
@@ -525,8 +542,10 @@ class Block(Use):
         """Returns its task, or the task that has sent it to a thread, if that is known."""
         self.callers: object = None  # where it was entered, if its run compares blocks
         self.enclosing: tuple[Block, ...] = ()
-        """In a shard's task: the open blocks inside which it, or its task or thread, began."""
-        if self.scope is not None:
+        """The open blocks inside which it, or its task or thread, began.
+
+        They are known in a shard's task, and in a shard that has an open store and no task."""
+        if self.scope is not None or (activity.flushes and activity.scope is None):
             self.enclosing = tuple(filter(activity.is_open, _open_blocks.get()))
             _open_blocks.set((*self.enclosing, self))
         run: object = current_run.get()

@@ -306,8 +306,8 @@ async def test_an_exit_beside_an_endless_backlog_saves_within_ten_seconds(
         if request_s:
             rooms.send_requests(0.1, lambda: asyncio.sleep(request_s))
         if has_state_generator:
-            rooms.executor._components.end_messages_at(lease_now_s() + 8.25)
-        assert await rooms.stop("exit") < 8.7
+            rooms.executor._components.end_messages_at(lease_now_s() + 8.25, lease_now_s() + 5)
+        assert 4 < await rooms.stop("exit") < (6.6 if has_state_generator else 8.7)
         assert not rooms.shards.counts.errors
     assert caplog.text.count("websocket_backlog_dropped") == 1
 

@@ -11,6 +11,7 @@ import pytest
 
 from shard_coordinator import Executor, blocking, run_command
 from shard_coordinator.command import ending, runner
+from shard_coordinator.executor.shards import work
 from tests.waiting import until
 
 pytestmark = [pytest.mark.long, pytest.mark.asyncio(loop_scope="session")]
@@ -92,15 +93,16 @@ async def test_the_next_owner_starts_once_the_job_has_finished(fleet, options):
         assert not await fleet.events("stop_failed")
 
 
-async def test_a_long_job_withdraws_the_move_and_its_command_starts_again(fleet, monkeypatch):
-    monkeypatch.setattr(ending, "MOVE_WAIT_S", 0.5)
-    async with fleet.moving():
-        await until(lambda: fleet.events("handoff_aborted"))
-        await asyncio.sleep(1)
-        fleet.finish_jobs()
-        await until(lambda: fleet.log().count("a runs") >= 3)
-        assert fleet.log().index("a finished") > 2
-        assert not await fleet.events("stop_failed")
+@pytest.mark.parametrize("options", [{}, {"stops_itself": True, "ends_when_wanted": True}])
+async def test_a_command_that_never_ends_is_killed_and_its_shard_moves(fleet, monkeypatch, options):
+    for module in (ending, runner):
+        monkeypatch.setattr(module, "MOVE_WAIT_S", 3)
+    monkeypatch.setattr(work, "_BALANCE_WAIT_S", 1)
+    async with fleet.moving(**options):
+        await until(lambda: "b runs" in fleet.log())
+        assert fleet.log()[2:] == ["a asked", "b runs"]
+        assert not await fleet.events("handoff_aborted")
+        assert "TimeoutExpired" in (await fleet.events("stop_failed"))[0].detail
 
 
 async def test_the_users_own_timeout_also_limits_a_balancing_move(fleet):
@@ -119,8 +121,7 @@ async def test_an_exit_kills_a_command_for_which_balancing_was_waiting(fleet):
         assert ["TimeoutExpired" in detail for detail in details] == [True, True], details
 
 
-async def test_a_drain_kills_a_command_for_which_balancing_was_waiting(fleet, monkeypatch):
-    monkeypatch.setattr(ending, "MOVE_WAIT_S", 0.5)
+async def test_a_drain_kills_a_command_for_which_balancing_was_waiting(fleet):
     async with fleet.moving():
         await fleet.operator.drain_executor(fleet.namespace, "a", reason="test")
         await until(lambda: fleet.log().count("b runs") == 2)

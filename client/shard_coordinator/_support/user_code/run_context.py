@@ -73,12 +73,12 @@ def install_hooks() -> None:
 def begin_measuring() -> None:
     """Install the hooks that measured code needs, and mark the current context as its own."""
     install_hooks()
-    anyio_hook.install()
     is_measured.set(True)
 
 
 def install_pool_hook() -> None:
-    """Install only the wrapper of `run_in_executor`."""
+    """Install only the wrappers of `run_in_executor` and of anyio's `run_sync`."""
+    anyio_hook.install()
     loop: Any = asyncio.get_running_loop()
     # Setting a default executor instead would replace the program's own, which cannot be read.
     if not isinstance(loop.run_in_executor, _Hook):

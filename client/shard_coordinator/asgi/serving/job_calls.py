@@ -61,6 +61,8 @@ class JobCalls:
     async def wait(self, shard: Shard, *, with_state: bool = False) -> None:
         """Wait until no job runs for the shard, or none that takes its state."""
         shard.activity.waits_for_job = True
+        if not with_state and self._has_job(shard, with_state=False):  # the state has been saved
+            shard.activity.note_only_threads()
         try:
             await shard.activity.wait_until(lambda: not self._has_job(shard, with_state=with_state))
         finally:

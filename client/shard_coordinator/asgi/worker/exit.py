@@ -86,10 +86,11 @@ class WorkerExit:
         self._began_at = lease_now_s()
         return True
 
-    async def before_leaving(self, end_messages_at: Callable[[float], None]) -> None:
+    async def before_leaving(self, end_messages_at: Callable[[float, float], None]) -> None:
         """Wait until the executor should leave."""
         await self.begun.wait()
-        end_messages_at(self._limits.save_at(self._began_at))
+        limits, began_at = self._limits, self._began_at
+        end_messages_at(limits.save_at(began_at), began_at + limits.backlogs_s)
         if not self.signals.is_holding:
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self.lifespan_ended.wait(), _LAST_REQUESTS_S)

@@ -19,7 +19,7 @@ class PoolCall:
     """A function that runs in a pool."""
 
     name: str
-    result: weakref.ref[asyncio.Future[Any]]
+    result: weakref.ref[asyncio.Future[Any]]  # or the task that awaits it, if anyio hides it
     is_from_clean_up: bool
     abandoned_at: float = NEVER  # since when no task has awaited it
     has_outlasted_a_wait: bool = False

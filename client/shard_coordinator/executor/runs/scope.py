@@ -74,6 +74,7 @@ class Scope(Generic[M]):
         self._began_at: Final = self._clock()
         self._timed_out_at = -NEVER
         self._cancelled_at = NEVER
+        self._threads_end_at = NEVER
         self._has_clean_up_raised = False
         self._all_ended: asyncio.Event | None = None
         self._alarm: Final = Alarm(self.review)
@@ -149,9 +150,14 @@ class Scope(Generic[M]):
             error.__traceback__ = None
 
     def add_thread_call(
-        self, call: Future[None], func: object, result: asyncio.Future[Any]
+        self,
+        call: Future[None],
+        func: object,
+        result: asyncio.Future[Any],
+        *,
+        is_awaited: bool = False,
     ) -> None:
-        """Note a call in a thread pool."""
+        """Note a call in a thread pool. See `RunContext`."""
         name = name_of(func)
         if self.ending is Ending.COMPLETE:
             self._name_late_work(call, name)
@@ -173,6 +179,8 @@ class Scope(Generic[M]):
         watch_waits(result, self._note_wait_ended)
         if (task := current_task()) is not None and task in self._members:
             watch_waits(task, self._note_wait_ended)  # as in `shield(to_thread(...))`
+            if is_awaited:
+                record.result = weakref.ref(task)
 
     def _note_wait_ended(self, future: asyncio.Future[Any]) -> None:
         """Note that a task no longer waits for a call's result, or for the task that awaits it.
@@ -180,9 +188,10 @@ class Scope(Generic[M]):
         Only the first such wait counts. A library may watch its endless call in each request.
         """
         member, now = self._members.get(cast("asyncio.Task[Any]", future)), self._clock()
-        result = future if member is None else member.awaited
+        results = (future, future if member is None else member.awaited)
         for call, record in self._thread_calls.copy().items():
-            if result is not None and record.result() is result and not record.has_outlasted_a_wait:
+            result = record.result()
+            if result is not None and result in results and not record.has_outlasted_a_wait:
                 record.has_outlasted_a_wait = True
                 if now >= self._stopped_at:
                     record.abandoned_at = now
@@ -208,7 +217,14 @@ class Scope(Generic[M]):
     def _threads_awaited_until(self) -> float:
         calls = self._thread_calls.copy().values()
         times = [call.abandoned_at for call in calls if self._is_awaited(call)]
-        return thread_deadline(max(times, default=-NEVER), self._timed_out_at, self._cancelled_at)
+        until = thread_deadline(max(times, default=-NEVER), self._timed_out_at, self._cancelled_at)
+        return min(until, self._threads_end_at)
+
+    def limit_thread_waits(self, ends_at: float) -> None:
+        """End the wait for threads by then, unless the program has asked for it."""
+        if not self._owns_all_children:
+            self._threads_end_at = ends_at
+        self.note_change()
 
     def _is_awaited(self, call: PoolCall) -> bool:
         """Whether the run's end waits for the call.
@@ -337,7 +353,7 @@ class Scope(Generic[M]):
                 member.cancel()
             raise
         finally:
-            self.ending = Ending.COMPLETE
+            self.ending, self._shard.activity.has_only_threads = Ending.COMPLETE, False
             self._alarm.set(NEVER)
         if self._survivors is not None:
             for survivor in list(self._members) or self._open_generators():
@@ -389,8 +405,11 @@ class Scope(Generic[M]):
         if self.ending < Ending.CLEANING_UP:
             return []
         awaited, threads_until = self._awaited(), self._threads_awaited_until()
-        if self._all_ended is not None and not awaited and now >= threads_until:
-            self._all_ended.set()
+        if self._all_ended is not None and not awaited:
+            if now >= threads_until:
+                self._all_ended.set()
+            elif not (self._owns_all_children and self._open_generators()):  # they may yet save
+                self._shard.activity.note_only_threads()
         cut_at = self._deadlines(cancelled_at=self._cancelled_at).cut_at
         if awaited and now >= cut_at:
             key, why = self._shard.key, why_lease_ends(self._shard)

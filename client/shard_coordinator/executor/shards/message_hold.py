@@ -138,13 +138,14 @@ class MessageHold:
         *,
         is_exiting: bool,
         backlogs_since: float | None = None,
+        backlogs_until: float = NEVER,
         hurried_at: float = -math.inf,
     ) -> None:
         """Hold every socket, and let its message be work if it has time, at most until then.
 
         The time for backlogs counts from `backlogs_since`, or else from the beginning of the hold.
         It is `NEVER` unless the move is required. In the first stage, that time does not begin
-        before `hurried_at`.
+        before `hurried_at`. It ends by `backlogs_until`.
         """
         sockets = self._sockets()
         if not self.is_active:
@@ -158,8 +159,9 @@ class MessageHold:
         since = self.began_at if backlogs_since is None else backlogs_since
         self._is_required = since < NEVER
         since = max(since, min(hurried_at, self._served_until))
+        backlogs_until = min(backlogs_until, since + MESSAGE_S, until)
         for socket in sockets:
-            socket.limit_backlog(min(since + MESSAGE_S, until), admits_slow=has_time)
+            socket.limit_backlog(backlogs_until, admits_slow=has_time)
         if self._is_serving and not self._may_serve(now, has_time=has_time):
             self._end_serving(now)
         self.serves_all = self._is_serving and any(one.outlasts_a_message for one in sockets)

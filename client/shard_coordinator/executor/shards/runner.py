@@ -17,6 +17,7 @@ from shard_coordinator._support.user_code.callbacks import catch_callback, error
 from shard_coordinator._support.user_code.pacing import Pacer
 from shard_coordinator._support.user_code.redaction import redacted
 from shard_coordinator._support.waiters import Waiters
+from shard_coordinator.executor.deadlines import next_owner_deadline
 from shard_coordinator.executor.runs.code import ShardCode
 from shard_coordinator.executor.shards.events import (
     Acknowledge,
@@ -553,6 +554,8 @@ class ShardRunner:
     def _begin_stop(self, shard: ShardRun) -> None:
         self.stops.take(shard.handle, self._clock())
         shard.begin_stop()
+        release_s, lease_s = self.stops.release_timeout_s, shard.state.lease.ttl_s
+        shard.limit_thread_waits(next_owner_deadline(self._clock(), release_s, lease_s))
         self._spawn(self._stop(shard))
 
     def _spawn(
@@ -584,6 +587,7 @@ class ShardRunner:
         handle = Shard(self._namespace, state, self._clock)
         handle.activity.is_kept = partial(self.is_kept, key)
         handle.activity.on_begin = partial(self._used.add, key)
+        handle.activity.on_only_threads = self._timer_changed.set  # which begins the due stops
         self._shards[key] = ShardRun(handle, state, self._code, self.failures, self._work_changed)
         self.held.note_run(self._shards[key])
         if self.memory is not None:
@@ -672,6 +676,8 @@ class ShardRunner:
         began_at = self._clock()
         exception = await catch_callback(shard.stop(), self._code.on_stop or shard.stop, handle)
         if self.jobs is not None:
+            if handle.activity.work():  # a job that could not be cancelled
+                handle.activity.note_only_threads()
             await self.jobs.stop(handle)
         self.pauses.stops.append(self._clock() - began_at)
         error = None if exception is None else error_text(exception)

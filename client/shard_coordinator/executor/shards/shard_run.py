@@ -235,6 +235,11 @@ class ShardRun:
         self._leave_queue(Stage.STOPPING)
         self.revoke()
 
+    def limit_thread_waits(self, ends_at: float) -> None:
+        """Wait for the calls in threads that the stop cuts at most until then."""
+        if self._run is not None:
+            self._run.scope.limit_thread_waits(ends_at)
+
     def _leave_queue(self, stage: Stage) -> None:
         self.stage = stage
         self.handle.activity.unwatch(self._alarm.wake)
@@ -254,7 +259,11 @@ class ShardRun:
         if self._restart is not None and self._restart.cancel():
             await asyncio.wait({self._restart})
         if self._run is not None:
-            await self._run.stop()
+            try:
+                await self._run.stop()
+            finally:
+                if self._wait is not None:
+                    self._wait.interrupt_spared()
         elif self._code.on_stop is not None:  # the shard was only prepared
             await run_callback(self._code.on_stop, self.handle)
 

@@ -20,7 +20,8 @@ class StopQueue:
 
     Shards that the coordinator waits for go first, in the order of its requests. Otherwise the
     most recently used shard goes first. Those that have only refused requests go last, because they
-    probably have nothing to save. A stop that has hung no longer delays others.
+    probably have nothing to save. A stop no longer delays others once it has hung, or only waits
+    for threads.
     """
 
     def __init__(self, slots: int) -> None:
@@ -137,7 +138,11 @@ class StopQueue:
     ) -> Iterator[Shard]:
         """Yield shards for the free slots, skipping those whose thread is in use."""
         hung_after_s = min(self.release_timeout_s, self._hurried_s)
-        active = [shard for shard, at in self._began_at.items() if now - at < hung_after_s]
+        active = [
+            shard
+            for shard, at in self._began_at.items()
+            if now - at < hung_after_s and not shard.activity.has_only_threads
+        ]
         for needed in filter(None, map(thread_of, self._began_at)):
             needed.mark_if_hung(hung_after_s)
         if (free := self._slots - len(active) - len(ahead)) <= 0:

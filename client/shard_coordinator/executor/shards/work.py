@@ -16,12 +16,16 @@ for one room after another. The stop then needs a second moment without work.
 A stop that has begun cannot be withdrawn, and loses the changes that it cannot save. An unhealthy
 worker may well be unable to save, and would notice that only a second after a change. Its stores
 therefore save once before the stop begins. If that fails, the changes are work, and the stop waits.
+
+The short default limit exists for blocks that only the stop code ends. A cancellation inside
+`Stored.use` would leave half of a change, which the store would save. So that limit *spares* such a
+block, and those around it or inside it. The stop code begins, and the closing store waits for it.
 """
 
 import enum
 import logging
 import math
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Final
 
 from msgspec import UNSET
@@ -42,7 +46,7 @@ from shard_coordinator.executor.deadlines import (
 )
 from shard_coordinator.executor.runs.task_scope import TaskScope
 from shard_coordinator.executor.shards.message_hold import MessageHold, Socket
-from shard_coordinator.ownership.activity import Activity, Use
+from shard_coordinator.ownership.activity import Activity, Block, Use
 from shard_coordinator.ownership.shard import Shard, lease_ends_at
 from shard_coordinator.wire.protocol import Work
 
@@ -90,6 +94,7 @@ class WorkWait:
         self._declined_until = -math.inf
         self._is_reported = False
         self._has_flushed = False
+        self._spared: Final[set[Block]] = set()
         self._move_wait_s: Final = waits.move_wait_s()
         self.follow_task()
 
@@ -112,6 +117,8 @@ class WorkWait:
         self._waits.forget(self._shard)
         if self._task is not None:
             self._task.set_move_queued(is_queued=False)
+        for block in self._spared:
+            block.is_held = False
         self._hold.release()
         self._end_pause()
 
@@ -175,8 +182,21 @@ class WorkWait:
     def _interrupt_late(self, work: Mapping[object, float], now: float) -> bool:
         """Interrupt the work that is out of time. Return whether that was all."""
         late = [use for use, at in work.items() if now >= self._interrupt_at(use, at)]
-        self._waits.interrupt(late)
+        if late:
+            self._interrupt(late, has_lease=now < self._deadlines().save_at)
         return len(late) == len(work)
+
+    def _interrupt(self, uses: Collection[object], *, has_lease: bool) -> None:
+        """Interrupt these, but leave a use of stored state to its store if that has the time."""
+        if has_lease and self._waits.has_short_default:
+            for block in self._activity.blocks_with_state().intersection(uses):
+                block.is_held = True
+                self._spared.add(block)
+        self._waits.interrupt(use for use in uses if use not in self._spared)
+
+    def interrupt_spared(self) -> None:
+        """Cancel the spared blocks that have outlasted the stop code."""
+        self._waits.interrupt(filter(self._activity.is_open, self._spared))
 
     def review(self, now: float, *, has_turn: bool) -> Step:
         """Return the next step of the stop, and pause or close its shard for that step."""
@@ -267,6 +287,7 @@ class WorkWait:
             until=min(interrupt_at, self._waits.messages_end_at),
             is_exiting=exit_began_at < NEVER,
             backlogs_since=min(limited_since, exit_began_at),  # an exit may be killed soon after
+            backlogs_until=self._waits.backlogs_end_at,
             hurried_at=min(exit_began_at, unhealthy_at, self._closed_at),
         )
 
@@ -350,6 +371,8 @@ class WorkWait:
             return Work(0, 0.0, "the stop of another shard has failed")
         work = self._activity.work()
         if self._required_at == NEVER:
+            if any(map(self._activity.is_open, list(self._activity.commands))):
+                return None  # a withdrawal cannot take a command's stop signal back
             work = {use: at for use, at in work.items() if _may_make_busy(use)}
         if not work:
             return None
@@ -414,7 +437,7 @@ class WorkWait:
             for use in connections:
                 use.disconnect(now)
             if now >= interrupted_at:
-                self._waits.interrupt(uses)
+                self._interrupt(uses, has_lease=now < deadlines.save_at)
             elif now >= self._notice_by():
                 self._waits.interrupt(socket for socket in sockets if socket.has_missed_close)
             next_at = interrupt_at if interrupted_at == NEVER else interrupted_at + CLEANUP_S
@@ -450,6 +473,8 @@ class WorkWaits:
         self.limits = StopLimits(finish_s=_FINISH_S if limit_s is None else limit_s)
         self.messages_end_at = NEVER
         """When an exit must save, whatever WebSockets are doing."""
+        self.backlogs_end_at = NEVER
+        """When an exit drops the messages that WebSockets have queued, so that it can save."""
         self.failing_since, self.unhealthy_requests_s = NEVER, math.inf
         """Since when `health` has failed, and how long a move then waits for requests."""
         self.move_wait_s: Callable[[], float] = lambda: 0.0
@@ -462,6 +487,11 @@ class WorkWaits:
         """Called when another stop waits for long work."""
         self._waits: Final[dict[Shard, WorkWait]] = {}
         self._drained_at = math.inf
+
+    @property
+    def has_short_default(self) -> bool:
+        """Whether the limit is neither the user's, nor was extended."""
+        return not self._is_limit_given and self.limits.finish_s == _FINISH_S
 
     def extend(self, limit_s: float) -> None:
         """Let stops wait for at least so long, unless the user has set a limit."""

@@ -190,3 +190,97 @@ async def test_a_poller_that_holds_its_stored_cursor_delays_no_move(event):
         assert await service.stop(event) < 1
         await asyncio.sleep(3)
         assert interruptions(service.cluster) == 0
+
+
+@pytest.mark.parametrize(("begins_s", "is_admitted"), [(2.3, True), (2.7, False), (4.8, False)])
+async def test_an_exit_admits_blocks_for_half_of_its_wait(begins_s, is_admitted):
+    async def late_request():
+        await asyncio.sleep(begins_s)
+        assert bool(service.executor.owned("0")) == is_admitted
+        if is_admitted:
+            await service.request(3600)
+
+    async with serving() as service:
+        *_, stop_s = await asyncio.gather(
+            service.request(3600), late_request(), service.stop("exit")
+        )
+        assert stop_s < (7.5 if is_admitted else 5.5)
+
+
+class Bank:
+    """A generator that opens a store, whose transfers change a value in two steps."""
+
+    def __init__(self, cluster, **options):
+        self.rows = {}
+        self.accounts = Stored(self._load, self._save)
+        self.executor = Executor(cluster.endpoints, namespace="test", name="a", **options)
+        self.executor.shard(self._run)
+
+    async def _load(self, _shard, _key):
+        return []
+
+    async def _save(self, _shard, key, value):
+        self.rows[key] = list(value)
+
+    async def _run(self, shard):
+        async with self.accounts.open(shard):
+            yield
+
+    async def transfer(self, shard, around_call=contextlib.nullcontext):
+        async with self.accounts.use(shard) as account:
+            account.value.append("debit")
+            with around_call():
+                await asyncio.sleep(7)
+            account.value.append("credit")
+
+    async def in_a_block(self, shard):
+        with shard.in_use():
+            await self.transfer(shard)
+
+    async def in_a_child_of_a_block(self, shard):
+        with shard.in_use():
+            await asyncio.gather(self.transfer(shard))
+
+    async def around_a_block(self, shard):
+        await self.transfer(shard, shard.in_use)
+
+    async def before_endless_work(self, shard):
+        with shard.in_use():
+            await self.transfer(shard)
+            await forever()
+
+
+async def stop_during(request, event, **options):
+    """Return the request's result, and the row at the next owner's start."""
+    async with LocalCluster(shard_count=1, policy={"balancer": {"mode": "off"}}) as cluster:
+        bank = Bank(cluster, **options)
+        async with bank.executor as a:
+            await cluster.until(a.running)
+            async with new_executor(cluster, "b", forever) as b:
+                task = asyncio.create_task(request(bank, a.owned("0")))
+                await asyncio.sleep(0.1)
+                if event == "drain":
+                    await cluster.operator().drain_executor("test", "a", reason="test")
+                else:
+                    await a.leave()
+                await cluster.until(b.running)
+                assert task.done()
+                return task.exception(), bank.rows["0"]
+
+
+@pytest.mark.parametrize("event", ["drain", "exit"])
+@pytest.mark.parametrize(
+    "form", [Bank.transfer, Bank.in_a_block, Bank.in_a_child_of_a_block, Bank.around_a_block]
+)
+async def test_the_default_limit_cuts_no_use_of_a_store(form, event):
+    assert await stop_during(form, event) == (None, ["debit", "credit"])
+
+
+async def test_a_block_that_outlasts_its_use_of_a_store_ends_before_the_next_owner_starts():
+    error, row = await stop_during(Bank.before_endless_work, "drain")
+    assert (type(error), row) == (LeaseLost, ["debit", "credit"])
+
+
+async def test_the_users_own_limit_also_applies_to_a_use_of_a_store():
+    error, row = await stop_during(Bank.transfer, "drain", finish_timeout_s=5)
+    assert (type(error), row) == (LeaseLost, ["debit"])
