@@ -210,6 +210,7 @@ class Activity:
         "finished_at",
         "flushes",
         "has_block_failed",
+        "has_had_block",
         "has_only_refused",
         "has_only_threads",
         "holds_messages",
@@ -239,6 +240,8 @@ class Activity:
         """Whether a stop holds the further messages of its WebSockets, so that new ones wait."""
         self.blocks_done, self.block_done_at = 0, -math.inf
         """How many `in_use` blocks have succeeded since a run last failed, and when one did."""
+        self.has_had_block = False
+        """Whether the program has ever called `Shard.in_use`."""
         self.has_block_failed = False
         """Whether the last of the run's blocks to end has raised an error."""
         self.last_worker: object = None

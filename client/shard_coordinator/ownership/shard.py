@@ -252,6 +252,7 @@ class Shard:
         one more, because it may have taken an item.
         """
         activity = self.activity
+        activity.has_had_block = True
         block = Block(activity, what)
         scope = block.scope
         if scope is None:

@@ -133,6 +133,7 @@ def not_ready(state):
         (not_found, {"idle_timeout_s": 600}, 503),
         (not_found, {"policy": {"idle_shard_ttl_s": 600}}, 503),
         (not_found, {"min_idle_s": 120}, 503),
+        (not_ready, {}, 503),
     ],
 )
 async def test_a_key_that_was_never_found_ends_only_if_the_program_says_nothing(

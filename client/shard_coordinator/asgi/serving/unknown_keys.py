@@ -68,7 +68,7 @@ class UnknownKeys:
         """Follow a request that has ended."""
         scope = self._scopes.get(shard)
         # A generator may be computing what its handlers do not find yet, and must keep the result.
-        if exchange.is_not_found and scope is not None and not scope.has_running_work:
+        if exchange.is_not_found and scope is not None and not scope.has_background_tasks:
             self._not_found.pop(shard, None)
             self._not_found[shard] = None
         else:
@@ -101,7 +101,8 @@ class UnknownKeys:
     def _unused(self, shards: list[Shard]) -> list[Shard]:
         unused: list[Shard] = []
         for shard in filter(self._scopes.__contains__, shards):
-            if shard.activity.is_kept() or self._scopes[shard].has_running_work:
+            may_work = shard.activity.has_had_block or self._scopes[shard].has_background_tasks
+            if may_work or shard.activity.is_kept():
                 self.forget(shard)
             elif shard.activity.idle_s >= NOT_FOUND_S and not shard.activity.is_closed:
                 unused.append(shard)

@@ -123,7 +123,7 @@ class Scope(Generic[M]):
         """Decide whether a new task is a child."""
 
     @property
-    def has_running_work(self) -> bool:
+    def has_background_tasks(self) -> bool:
         """Whether a task or a pool's call that the run has started is still running."""
         return bool(self._members or self._thread_calls)
 

@@ -9,6 +9,7 @@ import logging
 import math
 from collections import deque
 from collections.abc import Callable
+from itertools import islice
 from typing import Final
 
 from shard_coordinator import errors
@@ -63,10 +64,10 @@ class IdleOffers:
                 self._advise()
                 await asyncio.sleep(self._heartbeats.interval_s)
                 continue
-            shards = self._idle_shards()
-            if shards or has_offered:  # an empty offer withdraws the last one
-                has_offered = bool(shards)
-                await self._offer(shards)
+            self._update()
+            if self._idle or has_offered:  # an empty offer withdraws the last one
+                has_offered = bool(self._idle)
+                await self._offer()
             else:
                 await asyncio.sleep(_POLL_S)
 
@@ -90,22 +91,21 @@ class IdleOffers:
                 "max_shards is reached; pass `min_idle_s` if unused keys may end to make room",
             )
 
-    def _idle_shards(self) -> list[Shard]:
-        """Return the least recently used ones that still may end, as many as fit in an offer."""
-        now, retirements = self._clock(), self._retirements
+    def _update(self) -> None:
+        """Search again if that is due, and drop the first shards until one still may end."""
+        now = self._clock()
         if now >= self._search_at:  # it visits every shard, so a large executor searches less often
             self._search_at = now + self._runner.live_count / SHARDS_PER_S
-            self._idle = deque(retirements.idle_shards(math.inf, is_room_short=True))
-        first: list[tuple[Shard, float]] = []
-        while self._idle and len(first) < _OFFERED_MAX:
-            shard, used_at = self._idle.popleft()
-            if shard.activity.used_at == used_at and retirements.may_end_early(shard):
-                first.append((shard, used_at))
-        self._idle.extendleft(reversed(first))
-        return [shard for shard, _ in first]
+            self._idle = deque(self._retirements.idle_shards(math.inf, is_room_short=True))
+        while self._idle and not self._may_end(*self._idle[0]):
+            self._idle.popleft()
 
-    async def _offer(self, shards: list[Shard]) -> None:
-        idle_s = [round(shard.activity.idle_s, 3) for shard in shards]
+    def _may_end(self, shard: Shard, used_at: float) -> bool:
+        return shard.activity.used_at == used_at and self._retirements.may_end_early(shard)
+
+    async def _offer(self) -> None:
+        now, first = self._clock(), islice(self._idle, _OFFERED_MAX)
+        idle_s = [round(now - at, 3) for shard, at in first if shard.activity.used_at == at]
         offer = IdleOffer(self._heartbeats.incarnation, len(self._idle), idle_s)
         call = calls.offer_idle(self._profile.namespace, self._profile.name, offer)
         try:
@@ -115,5 +115,7 @@ class IdleOffers:
             _log.debug("idle_offer_failed executor=%s error=%s", self._profile.name, error)
             await asyncio.sleep(_RETRY_S)
             return
-        if not (count and await self._retirements.end_early(self._idle_shards(), count)):
+        self._update()
+        shards = (shard for shard, used_at in self._idle if self._may_end(shard, used_at))
+        if not (count and await self._retirements.end_early(shards, count)):
             await asyncio.sleep(_POLL_S)

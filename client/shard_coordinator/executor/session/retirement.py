@@ -10,7 +10,7 @@ import contextlib
 import logging
 import math
 from collections.abc import Callable, Iterable, Mapping
-from itertools import chain
+from itertools import chain, filterfalse
 from operator import itemgetter
 from typing import Final
 
@@ -132,7 +132,8 @@ class RetirementReporter:
     async def end_early(self, shards: Iterable[Shard], count: int) -> bool:
         """End up to `count` of these idle shards, in their order. Return whether to go on now."""
         self._saved_first = dict.fromkeys(filter(self._runner.holds, self._saved_first))
-        candidates = dict.fromkeys(chain(filter(self.may_end_early, self._saved_first), shards))
+        others = filterfalse(self._saved_first.__contains__, shards)
+        candidates = chain(filter(self.may_end_early, self._saved_first), others)
         batch: dict[Shard, float] = {}
         for shard in self._next_batch(candidates):
             if len(batch) == count:

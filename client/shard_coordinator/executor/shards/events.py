@@ -18,7 +18,7 @@ class AssignmentSet:
     """An executor's complete assignments at one cursor."""
 
     cursor: Cursor
-    entries: Mapping[str, tuple[int, DesiredState]]  # key -> (epoch, desired state)
+    entries: dict[str, tuple[int, DesiredState]]  # key -> (epoch, desired state)
     causes: Mapping[str, str] = field(default_factory=dict)  # of the releases that have one
 
     def runs(self, key: str, since: Cursor) -> bool:
