@@ -12,6 +12,7 @@ read, and another search follows.
 A stop waits for one backlog of each socket. In a large room, some socket would always have another.
 """
 
+import enum
 import math
 from typing import Final
 
@@ -25,27 +26,41 @@ _REFILL_MAX_S: Final = 0.25
 _SEARCH_S: Final = 2 * _REFILL_MAX_S
 
 
+class _Arrival(enum.Enum):
+    """Whether the server's next message would belong to the backlog."""
+
+    NONE = enum.auto()
+    ARRIVING = enum.auto()  # it would, because the handler has not yet had to wait for one
+    AWAITING_MORE = enum.auto()  # it would if it arrives before `_awaited_until`
+
+
+class _End(enum.Enum):
+    """What a stop's search has shown of the backlog's last message."""
+
+    UNKNOWN = enum.auto()
+    BEYOND_INBOX = enum.auto()
+    FOUND = enum.auto()
+
+
 class Backlog:
     """The messages of one socket that have arrived before its handler was ready for them."""
 
     def __init__(self) -> None:
         self.unread = 0
         """How many of the messages in the inbox belong to it."""
-        self.is_finished = False
-        """Whether the stop has found its last message."""
+        self._arrival, self._awaited_until = _Arrival.NONE, -math.inf
+        self._end = _End.UNKNOWN
         self._began_at = -math.inf  # when the current or last backlog was noticed
-        self._expected_until = -math.inf  # a message that arrives before then belongs to it
         self._queued_at = -math.inf  # when a message last turned out to be queued
         self._message_s = 0.0  # how long the handler takes for one
         self._search_until = -math.inf
         self._found = 0  # the unread messages that a search has found
         self._searched_at, self._searched_count = -math.inf, 0  # at the end of that search
         self._long_at = math.inf
-        self._exceeds_inbox = False
 
     def is_open(self, now: float) -> bool:
         """Whether the handler has yet to get some of its messages, or more may arrive."""
-        return self.unread > 0 or now < self._expected_until
+        return self.unread > 0 or self.wait_left_s(now) > 0
 
     def is_long(self, now: float) -> bool:
         """Whether what a search has found takes longer than one message may, or has no end."""
@@ -56,39 +71,43 @@ class Backlog:
         if self._found:  # the lifetime mean misses slower messages, and the waits for turns
             begun = max(1, self._searched_count - self._found)
             message_s = max(message_s, (now - self._searched_at) / begun)
-        has_no_end = self._is_certain and not self.is_finished and now >= self._began_at + MESSAGE_S
+        is_old = now >= self._began_at + MESSAGE_S
+        has_no_end = is_old and self._is_certain and self._end is not _End.FOUND
         return has_no_end or self.unread * message_s >= MESSAGE_S
 
     @property
     def _is_certain(self) -> bool:
-        return self._found > 0 or self._exceeds_inbox
+        return self._found > 0 or self._end is _End.BEYOND_INBOX
 
     @property
     def needs_search(self) -> bool:
         """Whether a stop does not know if the next message is the last."""
-        return not self.is_finished and self._found <= 1
+        return self._end is not _End.FOUND and self._found <= 1
 
     def wait_left_s(self, now: float) -> float:
         """Return for how much longer a further message would belong to it."""
-        return max(0.0, self._expected_until - now)
+        if self._arrival is _Arrival.AWAITING_MORE:
+            return max(0.0, self._awaited_until - now)
+        return math.inf if self._arrival is _Arrival.ARRIVING else 0.0
 
     def begin_wait(self, now: float) -> None:
         """Record that the handler waits for the server."""
-        if self._expected_until == math.inf:
+        if self._arrival is _Arrival.ARRIVING:
             duration_s = self._queued_at - self._began_at + self.unread * self._message_s
             refill_s = _REFILL_SHARE * duration_s
-            self._expected_until = now + min(max(_REFILL_MIN_S, refill_s), _REFILL_MAX_S)
+            self._arrival = _Arrival.AWAITING_MORE
+            self._awaited_until = now + min(max(_REFILL_MIN_S, refill_s), _REFILL_MAX_S)
 
     def record_arrival(self, now: float, unread: int, waited_s: float, *, was_queued: bool) -> None:
         """Record a message from the server, after which the inbox has `unread` messages."""
-        if self.is_finished:
+        if self._end is _End.FOUND:
             return
         # A busy server returns even queued messages slowly, but still faster than they are handled.
         if was_queued or (unread > 2 and waited_s < self._message_s):
             if not self.is_open(now):
-                self._began_at, self._exceeds_inbox = now, False
-            self._queued_at, self._expected_until = now, math.inf
-        if now < self._expected_until:
+                self._began_at, self._end = now, _End.UNKNOWN
+            self._queued_at, self._arrival = now, _Arrival.ARRIVING
+        if self.wait_left_s(now) > 0:
             self.unread = unread
 
     def take_message(self) -> None:
@@ -111,6 +130,13 @@ class Backlog:
         self._long_at = min(self._long_at, long_at) if self._is_certain else long_at
         self.unread = self._found = unread
         self._searched_at, self._searched_count = now, unread
-        self._exceeds_inbox = is_full and not is_complete
-        self.is_finished = is_complete or not (is_full or self.wait_left_s(now))
-        self._expected_until = -math.inf if self.is_finished else math.inf
+        if is_complete or not (is_full or self.wait_left_s(now)):
+            self._end, self._arrival = _End.FOUND, _Arrival.NONE
+        else:
+            self._end = _End.BEYOND_INBOX if is_full else _End.UNKNOWN
+            self._arrival = _Arrival.ARRIVING
+
+    def forget_end(self) -> None:
+        """Let later messages belong to it again, because the stop was withdrawn."""
+        if self._end is _End.FOUND:
+            self._end = _End.UNKNOWN

@@ -456,7 +456,8 @@ class SocketExchange(Exchange, Socket):
     def release(self) -> None:
         """Undo `hold`."""
         if self.phase in _HOLDING:
-            self.phase, self._backlog.is_finished = Phase.SERVING, False
+            self.phase = Phase.SERVING
+            self._backlog.forget_end()
             self._writes.limit(None)
             self._released.set_result(None)
 
