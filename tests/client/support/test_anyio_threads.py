@@ -73,7 +73,8 @@ async def test_a_later_tracer_is_neither_wrapped_nor_removed():
 
 
 async def test_anyio_is_not_imported_but_found_later_and_restored_at_the_end(monkeypatch):
-    monkeypatch.delitem(sys.modules, "anyio.to_thread")
+    for name in ("anyio", "anyio.to_thread"):
+        monkeypatch.delitem(sys.modules, name)
     async with LocalCluster(shard_count=1) as cluster:
         async with executor_with(cluster, "a", wait_forever) as executor:
             await cluster.until(executor.running)
@@ -83,6 +84,13 @@ async def test_anyio_is_not_imported_but_found_later_and_restored_at_the_end(mon
             await cluster.advance(5)
             assert to_thread.run_sync is not ORIGINAL
         assert to_thread.run_sync is ORIGINAL
+
+
+def test_the_first_call_is_wrapped_although_anyio_loads_its_modules_on_first_use(monkeypatch):
+    monkeypatch.delitem(sys.modules, "anyio.to_thread")
+    monkeypatch.setattr(anyio, "to_thread", to_thread)  # the import replaces it
+    anyio_hook.install()
+    assert hasattr(anyio.to_thread.run_sync, "__wrapped__")
 
 
 async def test_the_hook_stays_while_another_loop_has_an_executor():

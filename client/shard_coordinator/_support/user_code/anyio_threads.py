@@ -11,6 +11,7 @@ own function is back, as when a tracer has restored it.
 
 import contextlib
 import functools
+import importlib
 import sys
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
@@ -21,6 +22,7 @@ from shard_coordinator._support.contexts import current_run, on_pool_call
 from shard_coordinator._support.green_threads import running_loop
 from shard_coordinator._support.user_code.thread_cpu import charged_as_caller
 
+_PACKAGE: Final = "anyio"
 _MODULE: Final = "anyio.to_thread"
 _ABANDONING_OPTIONS: Final = ("abandon_on_cancel", "cancellable")  # the second is the older name
 
@@ -93,8 +95,10 @@ class _AnyioHook:
         self._wrapper: Any = None
 
     def install(self) -> None:
-        """Wrap the function, if the program has imported it."""
+        """Wrap the function, if the program has imported anyio."""
         module: Any = sys.modules.get(_MODULE)
+        if module is None and _PACKAGE in sys.modules:  # it would load the module at the first call
+            module = importlib.import_module(_MODULE)
         function = getattr(module, "run_sync", None)  # another thread may be importing the module
         if function is None or function is self._wrapper:
             return

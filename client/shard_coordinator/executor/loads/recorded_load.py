@@ -69,7 +69,7 @@ class RecordedLoad:
 
     def measure(self, now: float) -> None:
         """Read the recorder. Call `take` before the next call."""
-        anyio_hook.install()  # anyio imports its modules on first use, maybe after the last start
+        anyio_hook.install()  # the program may have imported anyio after the last start
         is_old = now >= self._limit_read_at + _LIMIT_INTERVAL_S
         has_worked = self.loop_busy_s >= self._limit_read_busy_s + _LIMIT_BUSY_S
         if self._read_limit is not None and (is_old or has_worked):
