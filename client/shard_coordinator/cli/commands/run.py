@@ -106,7 +106,7 @@ def _parse_signal(_context: click.Context, _option: click.Parameter, text: str) 
     "--stop-timeout",
     type=DURATION,
     help="Time between that signal and SIGKILL, unless the lease ends earlier. By default it is"
-    f" {STOP_TIMEOUT_S:g}s, but a balancing move never kills the command.",
+    f" {STOP_TIMEOUT_S:g}s, but a balancing move first waits for a minute.",
 )
 @click.option(
     "--lock-dir",
