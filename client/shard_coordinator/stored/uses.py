@@ -20,6 +20,10 @@ from shard_coordinator.ownership.store_reports import VALUE_LOST
 E = TypeVar("E")  # the record of a key
 
 PAUSE_S: Final = 0.1  # how long new uses wait while a snapshot waits for the running ones
+_ASSIGNED: Final = (
+    "assigning to `shard_state` saves nothing; change its value in place, or assign to"
+    " `request.state.stored.value`"
+)
 
 
 @dataclass(eq=False, slots=True)
@@ -43,6 +47,20 @@ class KeyUse(Generic[E]):
     is_interrupted: bool = False  # its changes can no longer be saved, so it must end in an error
     is_cancelled: bool = False  # its task was cancelled for that reason
     request_state: dict[str, Any] | None = None  # ASGI's `scope["state"]`, under the middleware
+    has_value: bool = False  # user code has got the shared value through it
+    has_blocks: bool = False  # of `transaction`
+    is_copy_changed: Callable[[], bool] | None = None  # examines the copy of its last block
+
+    @property
+    def has_only_blocks(self) -> bool:
+        """Whether all its changes were made in transactions, each of which awaits its own save."""
+        return self.has_blocks and not self.has_value
+
+    def require_unassigned(self, value: object) -> None:
+        """Raise TypeError if its request has put something else in the place of the key's value."""
+        state = self.request_state
+        if state is not None and dict.get(state, "shard_state", value) is not value:
+            raise TypeError(_ASSIGNED)
 
     def interrupt(self) -> None:
         """Cancel the use, unless it awaits a call, whose result tells it."""
@@ -116,6 +134,12 @@ class Uses(Generic[E]):
 
     def _running(self) -> Iterator[KeyUse[E]]:
         return (use for use in self._all if use.task is not None)
+
+    def show_to_requests(self, value: object) -> None:
+        """Make a value that has replaced the key's the `shard_state` of all its requests."""
+        for use in self:
+            if use.request_state is not None:
+                use.request_state["shard_state"] = value
 
     def add(self, use: KeyUse[E]) -> None:
         """Record a use."""

@@ -18,6 +18,7 @@ from collections.abc import Hashable
 from typing import Final, NamedTuple
 
 from shard_coordinator._support.clock import lease_now_s
+from shard_coordinator._support.held_slot import release_slot
 from shard_coordinator._support.log_throttle import LogThrottle
 from shard_coordinator.asgi.admission.slot_order import Account, SlotOrder
 from shard_coordinator.asgi.admission.slot_requests import (
@@ -211,11 +212,12 @@ class Slots:
         request = scope.pop(SLOT_REQUEST)
         if request.outcome is Outcome.GRANTED:
             release = scope[RELEASE_SLOT] = functools.partial(self._release, request)
-            use = SlotUse(receive, send, release)
+            use, token = SlotUse(receive, send, release), release_slot.set(release)
             try:
                 await handler(scope, use.receive, use.send)
             finally:
                 self._release(request)
+                release_slot.reset(token)
             return
         if request.outcome is Outcome.OVERLOADED:
             self._report_overload(scope)

@@ -42,6 +42,7 @@ from shard_coordinator.executor.runs.scope import Scope as RunScope
 from shard_coordinator.executor.runs.threads import in_one_thread
 from shard_coordinator.ownership.load import LoadRecorder
 from shard_coordinator.ownership.shard import Shard
+from shard_coordinator.stored.transactions.blocks import open_blocks
 from shard_coordinator.wire.hashing import is_left_over
 
 _log: Final = logging.getLogger("shard_coordinator.asgi")
@@ -224,6 +225,7 @@ class LocalShards:
         else:
             exchange = Exchange(scope, send, busy)
         shard.activity.begin(exchange)
+        blocks_token = open_blocks.set(())  # a block may have called the application in its task
         try:
             if isinstance(state, _LOADS_PER_REQUEST):
                 await measure(state.serve(app, scope, receive, exchange.send))
@@ -236,6 +238,7 @@ class LocalShards:
             if not _absorb(error, exchange, shard, scope):
                 raise
         finally:
+            open_blocks.reset(blocks_token)
             charge.end()
             shard.activity.end(exchange)
             if shard.activity.has_only_refused is not False:

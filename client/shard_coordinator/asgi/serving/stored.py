@@ -32,6 +32,7 @@ from shard_coordinator.stored.health import HealthTracker, StoreHealth
 from shard_coordinator.stored.late_saves import SlowWrites
 from shard_coordinator.stored.request_keys import RequestKeys
 from shard_coordinator.stored.stores import limits_of, open_shard, use_for_job, watched_cache
+from shard_coordinator.stored.transactions.request_state import RequestState
 from shard_coordinator.stored.uses import KeyUse
 from shard_coordinator.stored.values import StoredValue
 from shard_coordinator.wire.hashing import is_left_over, shard_for
@@ -104,14 +105,15 @@ class StoredKeys:
 
     async def serve(self, app: App, scope: Scope, receive: Receive, send: Send) -> None:
         """Load the request's key, and run the application."""
-        state, response = scope["state"], None
-        shard, writes = state["shard"], is_write(scope)
+        shard, writes, response = scope["state"]["shard"], is_write(scope), None
         waits = self._holds_writes if writes else self._holds_reads and may_wait(scope)
         use: KeyUse[Entry] = KeyUse(
             is_changing=writes and LONG_POLL not in scope,
             is_read=not (writes or waits) and scope["type"] == "http",
             may_confirm=not waits,
         )
+        state = scope["state"] = RequestState(scope["state"])
+        state.use = use
         try:
             key = self._key_of(scope, shard)
             may_delete = scope.get("method") == "DELETE"

@@ -1,0 +1,1 @@
+"""`StoredValue.transaction`: blocks that change a key one at a time, wholly or not at all."""

@@ -1,0 +1,172 @@
+"""The steps of one block that run on the event loop: its turn, its copy, its commit and its save.
+
+A block belongs to the use of its `StoredValue`. That use is interrupted, and told of conflicts, as
+it is without a block.
+"""
+
+import contextvars
+from typing import Any, Final
+
+from shard_coordinator._support.contexts import job_attempt
+from shard_coordinator._support.held_slot import release_slot
+from shard_coordinator.errors import Contended, Misdirected, OutcomeUnknown, TimedOut, Unavailable
+from shard_coordinator.stored import calls
+from shard_coordinator.stored.backends import UnsavableError
+from shard_coordinator.stored.cache import Cache
+from shard_coordinator.stored.entries import Entry, Phase
+from shard_coordinator.stored.transactions.drafts import ConflictError, Draft
+from shard_coordinator.stored.uses import KeyUse
+
+_SLOT_FOR_SAVE_S: Final = 1.0  # after that, a key that cannot be saved no longer delays others
+
+open_blocks: Final = contextvars.ContextVar[tuple["Block", ...]]("open_blocks", default=())
+"""The blocks inside which the running code, or its task or thread, began. Some may have ended."""
+
+
+def draft_around(entry: Entry) -> Draft | None:
+    """Return the draft of the key's open block, if the running code is inside that."""
+    for block in open_blocks.get():
+        if block.entry is entry and (draft := block.draft) is not None:
+            return draft
+    return None
+
+
+def drop_draft_around(entry: Entry) -> None:
+    """Leave a block that has deleted its key with nothing to commit."""
+    for block in open_blocks.get():
+        if block.entry is entry:
+            block.draft = None
+
+
+class Block:
+    """Call `begin`, then `commit` unless the block has raised, and in any case `end`."""
+
+    __slots__ = (
+        "_cache",
+        "_has_changed",
+        "_has_turn",
+        "_use",
+        "_was_delaying",
+        "draft",
+        "entry",
+        "opener",
+    )
+
+    def __init__(self, cache: Cache, use: KeyUse[Entry], opener: object) -> None:
+        self.opener: Final = opener
+        """Its task, or the ID of its thread."""
+        self.entry = use.entry
+        self.draft: Draft | None = None
+        """Set while its changes can still be committed."""
+        self._cache: Final = cache
+        self._use: Final = use
+        self._has_turn = self._was_delaying = self._has_changed = False
+
+    async def begin(self) -> Draft:
+        """Wait for the turn, and copy the value."""
+        cache, use = self._cache, self._use
+        # Only the copy changes from now on, so no snapshot has to wait for this use.
+        self._was_delaying = use.delays_snapshots
+        use.entry.uses.stop_delaying(use)
+        use.has_blocks = True
+        await self._take_turn()
+        if not use.is_own:
+            await cache.refresh(use.entry.run, use.entry.key)
+        if use.entry.phase is Phase.ENDED and use.has_only_blocks and not use.is_interrupted:
+            await cache.move_to_new_entry([use])  # it has nothing of the old value to lose
+        self.entry = use.entry
+        self._require_live()
+        if cache.saver.refuses(self.entry, is_read=False):
+            text = f"the transaction on key {self.entry.key!r} did not begin: a save is overdue"
+            raise Unavailable(text) from self.entry.error
+        self.entry.require_readable()
+        self.draft = Draft(self.entry.value)
+        return self.draft
+
+    async def _take_turn(self) -> None:
+        entry, timeout_s = self.entry, self._cache.limits.timeout_s
+        try:
+            await entry.run.turns.take(entry.key, timeout_s, on_wait=release_slot.get())
+        except TimeoutError:
+            raise TimedOut(
+                f"the transaction on key {entry.key!r} did not begin within {timeout_s:g} s: those"
+                " before it are slow, or one of them waits for this one, as by calling its own key"
+            ) from None
+        self._has_turn = True
+
+    def _require_live(self) -> None:
+        calls.keep_or_raise(self._cache, self.entry)
+        if self._use.is_interrupted:  # a thread cannot be cancelled
+            raise Misdirected(f"shard {self.entry.run.shard.key!r} is stopping")
+
+    async def commit(self) -> None:
+        """Make the copy's changes in the shared value, and wait for their save."""
+        entry, use = self.entry, self._use
+        draft, self.draft = self.draft, None
+        if draft is None:
+            return
+        self._require_live()
+        use.require_unassigned(entry.value)
+        try:
+            use.is_copy_changed = draft.apply(entry.value, self._accept).is_changed
+        except ConflictError as conflict:
+            raise Contended(
+                f"the transaction on key {entry.key!r} changed nothing, because it and code outside"
+                f" any transaction have both changed {conflict}; try again, or use one there too"
+            ) from None
+        if use.has_only_blocks:
+            use.saved_after = entry.numbers.queued
+        # The next blocks can then share this write. But if other shards write the key too, a
+        # conflict would fail them all.
+        if use.is_own:
+            self._release_turn()
+        # A block that has only read may have seen the unsaved changes of the one before it.
+        if self._has_changed or self._cache.saver.differs(entry):
+            await self._save()
+
+    def _accept(self, value: Any) -> None:
+        """Refuse what cannot be saved, or the key would lose the unsaved changes of others too."""
+        entry, former = self.entry, self.entry.value
+        entry.assign(value)
+        try:
+            entry.codec.check(value, entry.snapshot())
+        except Exception as error:
+            if type(error) is not RuntimeError:  # that means that a thread has changed a dict
+                entry.assign(former)
+                raise UnsavableError(entry.key, error) from error
+        self._has_changed = True
+        if value is not former:
+            entry.uses.show_to_requests(value)
+
+    async def _save(self) -> None:
+        timer = None
+        if (release := release_slot.get()) is not None:
+            timer = self._cache.loop.call_later(_SLOT_FOR_SAVE_S, release)
+        try:
+            while not await self._try_to_save():
+                pass
+        finally:
+            if timer is not None:
+                timer.cancel()
+
+    async def _try_to_save(self) -> bool:
+        """A job waits beyond `timeout_s`, because its retry would make the change again."""
+        try:
+            await calls.save(self._cache, self._use)
+        except OutcomeUnknown:
+            if job_attempt.get() is None or self.entry.phase is Phase.ENDED:
+                raise
+            return False
+        return True
+
+    def _release_turn(self) -> None:
+        if self._has_turn:
+            self._has_turn = False
+            self.entry.run.turns.release(self.entry.key)
+
+    def end(self) -> None:
+        """Drop the copy, and let the next block begin."""
+        self.draft = None
+        self._release_turn()
+        if self._was_delaying and self._use.task is not None:
+            self._use.entry.uses.delay_snapshots(self._use)
