@@ -22,13 +22,14 @@ import pytest
 
 from shard_coordinator import Misdirected
 from shard_coordinator._support import private_folder
-from shard_coordinator.asgi.link import unix
-from shard_coordinator.asgi.link.identity import Credentials, Purpose, WorkerNumber
+from shard_coordinator.asgi import ShardMiddleware
+from shard_coordinator.asgi.link import identity, unix
+from shard_coordinator.asgi.link.identity import Credentials, Purpose, WorkerNumber, claim_port
 from shard_coordinator.asgi.link.peers import PeerClient
 from shard_coordinator.asgi.link.wire import Wire
 from tests.asgi.workers import WebWorkers, executor_name
 from tests.client.cluster import NAMESPACE
-from tests.ports import free_port
+from tests.ports import free_port, free_port_pair
 from tests.waiting import until
 
 
@@ -41,6 +42,36 @@ def test_a_replacement_gets_the_number_of_the_worker_that_exited():
     assert other_service.value == 0
     for number in (second, other_service, replacement):
         number.close()
+
+
+def test_a_port_is_claimed_once_for_each_address_and_network(monkeypatch, tmp_path):
+    def claim(host, lowest):
+        return stack.enter_context(contextlib.closing(claim_port(host, lowest))).value
+
+    with contextlib.ExitStack() as stack:
+        # Two processes, whose two middlewares have the worker numbers 0 and 1.
+        assert [claim("::1", 7100 + number) for number in (0, 1, 1, 0)] == [7100, 7101, 7102, 7103]
+        assert claim("::1", 7200) == 7200
+        assert claim("127.0.0.1", 7100) == 7100
+        monkeypatch.setattr(identity, "_NETWORK_NAMESPACE", tmp_path)  # as in another container
+        assert claim("::1", 7100) == 7100
+
+
+async def test_two_middlewares_of_one_application_share_a_fixed_port(workers, monkeypatch):
+    async def has_both_ports():
+        rows = [row for name in (NAMESPACE, "other") for row in await operator.executors(name)]
+        return {urlsplit(row.address).port for row in rows} == {port, port + 1}
+
+    port, operator, app = free_port_pair(), workers.operator, workers.build_app("a")
+    monkeypatch.setenv("SHARDCTL_PEER_PORT", str(port))
+    monkeypatch.setenv("SHARDCTL_ADVERTISE_PORT", str(port))
+    await operator.create_namespace("other")
+    app.add_middleware(ShardMiddleware, **workers.join_options("a"), key="/k/{key}")
+    other = workers.join_options("b") | {"namespace": "other"}
+    app.add_middleware(ShardMiddleware, **other, key="/other/{key}")
+    await workers.serve("a", app)
+    assert await workers.who_serves("/k/1", via="a") == "a"
+    await until(has_both_ports)
 
 
 def test_a_lock_folder_that_other_users_can_write_to_is_refused():

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Final
 from urllib.parse import urlsplit
 
-_PORT_MAX: Final = 65535
+PORT_MAX: Final = 65535
 _HOST_NAME: Final = re.compile(r"[\w-]+(\.[\w-]+)*\.?", re.ASCII)
 _FINGERPRINT_BYTES: Final = 32
 
@@ -63,18 +63,18 @@ def endpoint_of(address: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class PeerAddress:
-    """See `ShardMiddleware` for their meanings. A port is that of worker 0, or 0 if unset."""
+    """See `ShardMiddleware` for their meanings. A port is a machine's first, or 0 if unset."""
 
     peer_host: str | None = None
     peer_port: int = 0
     advertise_host: str | None = None
     advertise_port: int = 0
 
-    def ports(self, worker_number: int) -> tuple[int, int]:
+    def ports(self, offset: int) -> tuple[int, int]:
         """Return the port that a worker opens and the one that it advertises, or 0 for each."""
         return (
-            self.peer_port and self.peer_port + worker_number,
-            self.advertise_port and self.advertise_port + worker_number,
+            self.peer_port and self.peer_port + offset,
+            self.advertise_port and self.advertise_port + offset,
         )
 
 
@@ -126,6 +126,6 @@ def _host(text: str, name: str, *, allows_any: bool) -> str | None:
 
 
 def _port(text: str, name: str) -> int:
-    if text and not (text.isascii() and text.isdigit() and int(text) <= _PORT_MAX):
-        raise ValueError(f"{name} must be a port number up to {_PORT_MAX}, got {text!r}")
+    if text and not (text.isascii() and text.isdigit() and int(text) <= PORT_MAX):
+        raise ValueError(f"{name} must be a port number up to {PORT_MAX}, got {text!r}")
     return int(text or 0)

@@ -9,6 +9,7 @@ import os
 import ssl
 import tempfile
 from datetime import UTC, datetime
+from pathlib import Path
 from typing import Final
 from urllib.parse import quote
 
@@ -20,10 +21,11 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey,
 from shard_coordinator._support.forks import register_after_fork
 from shard_coordinator._support.private_folder import private_folder
 from shard_coordinator._support.secret_values import Secret, SecretBytes
-from shard_coordinator.asgi.link.addresses import WorkerAddress
+from shard_coordinator.asgi.link.addresses import PORT_MAX, WorkerAddress
 from shard_coordinator.network.tls_contexts import StandardContext
 
 _WORKERS_MAX: Final = 4096
+_NETWORK_NAMESPACE: Final = Path("/proc/self/ns/net")
 
 
 class Purpose(bytes, enum.Enum):
@@ -40,20 +42,21 @@ class WorkerNumber:
     Servers do not number their workers. A file lock does, so a replacement gets the same name.
     """
 
-    def __init__(self, service: str) -> None:
+    def __init__(self, service: str, numbers: range = range(_WORKERS_MAX)) -> None:
         self._prefix: Final = private_folder() / quote(service, safe="")
         self._file: int | None = None
-        self.value = -1
+        self._numbers: Final = numbers
+        self.value = numbers.start - 1
         register_after_fork(self, WorkerNumber.close)
         self.advance()
 
     def advance(self) -> None:
         """Change to the next free number."""
         self.close()
-        for number in range(self.value + 1, _WORKERS_MAX):
+        for number in range(self.value + 1, self._numbers.stop):
             if self._lock(number):
                 return
-        raise OSError(f"all {_WORKERS_MAX} worker numbers in {self._prefix.parent} are in use")
+        raise OSError(f"all numbers of {self._prefix} up to {self._numbers.stop - 1} are in use")
 
     def restore(self) -> None:
         """Lock the number again if its file was deleted, or a new worker would take it too."""
@@ -78,6 +81,18 @@ class WorkerNumber:
         file, self._file = self._file, None
         if file is not None:
             os.close(file)
+
+
+def claim_port(host: str, lowest: int) -> WorkerNumber:
+    """Return the first port from `lowest` on that no other worker of this machine has claimed.
+
+    The worker's number is not enough, because each middleware of a process counts from 0. Trying
+    ports until one opens would hide a clash with another program, and leave the firewall's range.
+    """
+    network = 0
+    with contextlib.suppress(OSError):  # containers may share the lock files, but not their ports
+        network = _NETWORK_NAMESPACE.stat().st_ino
+    return WorkerNumber(f"port {network} {host}", range(lowest, PORT_MAX + 1))
 
 
 class Credentials:

@@ -27,7 +27,7 @@ from shard_coordinator.asgi.incoming import serve_forwarded
 from shard_coordinator.asgi.link.addresses import PeerAddress
 from shard_coordinator.asgi.link.channels import Link
 from shard_coordinator.asgi.link.health import TICK_S
-from shard_coordinator.asgi.link.identity import Credentials, WorkerNumber
+from shard_coordinator.asgi.link.identity import Credentials, WorkerNumber, claim_port
 from shard_coordinator.asgi.link.own_ip import local_ip
 from shard_coordinator.asgi.link.peers import PeerClient
 from shard_coordinator.asgi.link.repair import LinkRepair
@@ -129,6 +129,7 @@ class Worker:
             else parse_endpoints(settings.endpoints, has_tls=False)
         )
         self._number: Final = WorkerNumber(f"{settings.namespace}+{self._prefix}")
+        self._port: WorkerNumber | None = None  # if it is fixed
         self.peers: Final = PeerClient(self._credentials)
         self._repair: Final = LinkRepair(self.router, self.peers)
         self._survey: Final = SlotSurvey(self.router, self.peers)
@@ -367,6 +368,8 @@ class Worker:
             if self._has_own_loads:
                 self._discard_measurements()
             self._number.restore()
+            if self._port is not None:
+                self._port.restore()
             if any(listener.is_closed for listener in self._listeners or ()):
                 self._leave()
             if self.is_leaving:
@@ -455,14 +458,18 @@ class Worker:
 
     async def _listen(self, server: PeerServer) -> str:
         address, host = self._settings.address, await self._find_host()
-        port, advertise_port = address.ports(self._number.value)
+        port = advertise_port = 0
+        if address.peer_port:
+            self._port = claim_port(host, address.peer_port + self._number.value)
+            self._resources.callback(self._port.close)
+            port, advertise_port = address.ports(self._port.value - address.peer_port)
         try:
             return await server.listen(host, port, address.advertise_host, advertise_port)
         except OSError as error:
             raise OSError(
                 f"worker {self.name} cannot open its private port {port} on {host} ({error}); check"
                 " `peer_host` and `peer_port`, or SHARDCTL_PEER_HOST and SHARDCTL_PEER_PORT. Each"
-                " further worker of a machine takes the next higher port"
+                " further worker or middleware of a machine takes the next higher port"
             ) from error
 
     async def _find_host(self) -> str:
