@@ -19,6 +19,8 @@ from coordinator import __version__
 from coordinator.__main__ import main as server_main
 from coordinator.api.routes import ROUTES
 from coordinator.config.settings import Settings, SettingsError, parse_settings
+from shard_coordinator.executor import shutdown
+from shard_coordinator.executor.executor import LEAVE_TIMEOUT_S
 
 ROOT = Path(__file__).parents[1]
 CONFIGS = ROOT / "configs"
@@ -229,6 +231,36 @@ def test_the_commented_lines_tell_the_worker_the_memory_limit_of_its_container()
     assert container["resources"]["limits"] == {
         "memory": container["resources"]["requests"]["memory"]
     }
+
+
+# The time between SIGTERM and SIGKILL.
+
+SAVES_S = LEAVE_TIMEOUT_S + shutdown._OVERTIME_S
+EXIT_S = SAVES_S + shutdown._REPORT_TIMEOUT_S + shutdown._DEREGISTER_TIMEOUT_S
+
+
+@pytest.mark.parametrize(
+    ("path", "before_number"),
+    [
+        ("configs/web/counts.service", "TimeoutStopSec="),
+        ("configs/web/kubernetes.yaml", "terminationGracePeriodSeconds: "),
+        ("configs/worker/compose.yaml", "stop_grace_period: "),
+        ("configs/worker/kubernetes.yaml", "terminationGracePeriodSeconds: "),
+        ("configs/worker/tenants@.service", "TimeoutStopSec="),
+        ("docs/placement.md", "`terminationGracePeriodSeconds` to "),
+        ("docs/web/web-deployment.md", "--stop-timeout "),
+        ("docs/web/web-deployment.md", "\nAllow "),
+        ("docs/workers/running-work.md", "Let your supervisor wait "),
+        ("docs/workers/worker-deployment.md", "outlasts a crash, and "),
+    ],
+)
+def test_no_worker_is_killed_while_its_exit_may_still_save(path, before_number) -> None:
+    text = (ROOT / path).read_text()
+    (limit_s,) = map(int, re.findall(rf"{before_number}(\d+)", text))
+    pre_stop_s = sum(map(int, re.findall(r"sleep: { seconds: (\d+) }", text)))
+    assert limit_s > pre_stop_s + EXIT_S
+    if path.startswith("configs"):
+        assert f" {SAVES_S:g} s" in text  # in the comment that explains the limit
 
 
 # systemd.

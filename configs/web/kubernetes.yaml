@@ -17,8 +17,8 @@ spec:
     metadata:
       labels: { app: counts }
     spec:
-      # preStop, then 25 s for running work and saves, and 10 s to spare.
-      terminationGracePeriodSeconds: 40
+      # preStop, then up to 145 s for an exit's saves, and 10 s to spare. A quicker one does not wait.
+      terminationGracePeriodSeconds: 160
       automountServiceAccountToken: false
       securityContext:
         runAsNonRoot: true

@@ -30,8 +30,8 @@ x-worker: &worker
   depends_on: [n1, n2, n3]
   # As process 1, a worker would ignore SIGTERM until it has joined.
   init: true
-  # 25 s for running work and saves (leave_timeout_s), and 10 s to spare.
-  stop_grace_period: 35s
+  # An exit may save for 145 s, and 10 s are to spare. A quicker one does not wait.
+  stop_grace_period: 155s
   # For the lock files with which each worker notices the other's crash.
   volumes: ["locks:/var/tmp"]
   healthcheck:

@@ -12,7 +12,7 @@ spec:
   strategy:
     # 10% is one pod for up to 10 replicas. The rollout stops while that many are not ready.
     rollingUpdate: { maxSurge: 10%, maxUnavailable: 0 }
-  # A new pod gets its tenants when an old one leaves, which takes up to 25 s. They must have time
+  # A new pod gets its tenants when an old one leaves, usually within 25 s. They must have time
   # to fail before the next old pod leaves.
   minReadySeconds: 60
   # A pod may wait 300 s for a job's first run, and then for minReadySeconds again.
@@ -21,8 +21,8 @@ spec:
     metadata:
       labels: { app: tenants }
     spec:
-      # 25 s for running work and saves (leave_timeout_s), and 10 s to spare.
-      terminationGracePeriodSeconds: 35
+      # An exit may save for 145 s, and 10 s are to spare. A quicker one does not wait.
+      terminationGracePeriodSeconds: 155
       # As process 1, a worker would ignore SIGTERM until it has joined.
       shareProcessNamespace: true
       automountServiceAccountToken: false

@@ -15,7 +15,6 @@ from urllib.parse import urlsplit
 import pytest
 
 from shard_coordinator import Operator, errors
-from shard_coordinator.executor.executor import LEAVE_TIMEOUT_S
 from tests.dns import StubDns
 from tests.rig.processes import Processes
 from tests.system.doc_scripts import DOCS, documented_script
@@ -113,8 +112,6 @@ async def check_the_web_service_is_admitted(kube: Kubernetes):
         item["spec"] for (kind, name), item in objects.items() if kind == "Pod" and name not in PODS
     )
     (container,) = spec["containers"]
-    pre_stop_s = container["lifecycle"]["preStop"]["sleep"]["seconds"]
-    assert spec["terminationGracePeriodSeconds"] >= pre_stop_s + LEAVE_TIMEOUT_S + 5
     assert container["readinessProbe"]["httpGet"]["path"] == "/ready"
 
     inherited = set()
@@ -143,7 +140,6 @@ async def check_the_workers_are_admitted(kube: Kubernetes):
     objects = await kube.get_objects("deployments,secrets")
     spec = objects["Deployment", "tenants"]["spec"]["template"]["spec"]
     (container,) = spec["containers"]
-    assert spec["terminationGracePeriodSeconds"] >= LEAVE_TIMEOUT_S + 5
     folder = container["volumeMounts"][0]["mountPath"]
     files = {f"{folder}/{name}" for name in volume_files(spec["volumes"][0], objects)}
     assert files == {one["value"] for one in container["env"] if one["name"].endswith("_FILE")}
