@@ -94,6 +94,7 @@ def create_app():
         default={"count": 0},
         save_within_s=float(os.environ.get("SAVE_WITHIN_S", "1")),
         respond_before_save="RESPONDS_FIRST" in os.environ,
+        show_unsaved="SHOWS_UNSAVED" in os.environ,
     )
     limit = {"leave_timeout_s": 25} if "HAS_EXIT_LIMIT" in os.environ else {}
     app.add_middleware(

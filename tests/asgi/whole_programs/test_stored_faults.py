@@ -9,15 +9,13 @@ import json
 import os
 import signal
 import sqlite3
-import tempfile
 import time
-from unittest import mock
 
 import psycopg
 import pytest
 
 from shard_coordinator import Operator, shard_for
-from tests.client.fencing import servers as database_servers
+from tests.asgi import store_databases
 from tests.client.fencing.databases import Database, run_on_databases
 from tests.ports import free_port
 from tests.rig.web_servers import Servers
@@ -29,17 +27,11 @@ pytestmark = [
     run_on_databases("sqlite", "postgresql"),
 ]
 
-SHARED_TEMP = tempfile.gettempdir()  # the database server cannot enter that of a test
 OUTAGE_S = float(os.environ.get("OUTAGE_S", "12"))  # above the store's `timeout_s`
 RESPONDS_FIRST = {"RESPONDS_FIRST": "yes"}
 
 
-@pytest.fixture(scope="module")
-def postgresql():
-    with contextlib.ExitStack() as stack:
-        with mock.patch.object(tempfile, "tempdir", SHARED_TEMP):
-            login = stack.enter_context(database_servers.postgresql())
-        yield login
+postgresql, database = store_databases.postgresql, store_databases.database
 
 
 class Service:
@@ -106,17 +98,6 @@ class Service:
 
 
 @pytest.fixture
-def database(request, kind, tmp_path):
-    is_file = kind == "sqlite"
-    login = {"database": str(tmp_path / "db")} if is_file else request.getfixturevalue(kind)
-    database = Database(kind, login)
-    with database.connections:
-        for table in ("shard_state", "shard_fence"):
-            database.execute(f"DROP TABLE IF EXISTS {table}")
-        yield database
-
-
-@pytest.fixture
 def service(servers, dev_node, http, database):
     return Service(servers, dev_node, http, database)
 
@@ -172,8 +153,8 @@ async def test_a_frozen_former_owner_overwrites_nothing(service: Service):
     assert service.saved() == {"x": 3}
 
 
-async def test_in_an_outage_with_a_drain_writes_fail_and_reads_go_on(service: Service):
-    await service.start("a")
+async def test_in_an_outage_with_a_drain_writes_fail_and_reads_can_go_on(service: Service):
+    await service.start("a", SHOWS_UNSAVED="yes")
     assert await service.count("x", via="a") == 1
     await service.start("b")
     old = await service.owner("x")

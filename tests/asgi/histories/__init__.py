@@ -1,0 +1,1 @@
+"""Random histories of requests to a `SqlStore` under faults, and their check."""
