@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import itertools
 import sqlite3
+import time
 
 import pytest
 
@@ -147,6 +148,11 @@ def after_next_write(monkeypatch, action):
     monkeypatch.setattr(SqlBackend, "_send", send_and_act)
 
 
+def lose_result(backend, writes, sent_at):
+    backend._doubt(writes, sent_at)
+    raise ConnectionError
+
+
 async def test_a_block_does_not_trust_a_write_whose_result_is_late(user, monkeypatch):
     async def overtake(_backend, _writes, result):
         await bob.add("order")
@@ -165,15 +171,39 @@ async def test_a_write_that_another_has_replaced_is_not_called_discarded(user, m
     async def overtake(backend, writes, _result):
         await bob.add("order")
         if result == "lost":
-            backend._doubt(writes, until=0.0)
-            raise ConnectionError
+            lose_result(backend, writes, began_at)
         return 1, await backend._read(list(writes.values()))  # as if it had written a batch in part
 
-    ann, bob = await user("ann"), await user("bob")
+    ann, bob, began_at = await user("ann"), await user("bob"), time.monotonic()
     after_next_write(monkeypatch, overtake)
     with pytest.raises(OutcomeUnknown, match="may or may not"):
         await ann.add("order")
     assert await ann.add("order", 0) == 2
+
+
+@pytest.mark.parametrize("is_deletion", [False, True])
+async def test_the_retry_of_a_write_undoes_nothing_that_came_later(user, monkeypatch, is_deletion):
+    async def overtake(backend, writes, _result):
+        await (bob.add("order", 5) if is_deletion else delete(bob, "order"))
+        lose_result(backend, writes, began_at)
+
+    ann, bob, began_at = await user("ann"), await user("bob"), time.monotonic()
+    await ann.add("order", int(is_deletion))
+    after_next_write(monkeypatch, overtake)
+    with pytest.raises(OutcomeUnknown, match="may or may not"):
+        await (delete(ann, "order") if is_deletion else ann.add("order"))
+    assert await bob.add("order", 0) == (5 if is_deletion else 0)
+
+
+async def test_an_insert_is_retried_after_an_earlier_deletion(user, monkeypatch):
+    async def fail(backend, writes, _result):
+        lose_result(backend, writes, time.monotonic() + 3600)  # as if it had been sent much later
+
+    ann = await user("ann")
+    await ann.add("order")
+    await delete(ann, "order")
+    after_next_write(monkeypatch, fail)
+    assert await ann.add("order") == 1
 
 
 @pytest.mark.parametrize("key", ["order", "ann/cart"])

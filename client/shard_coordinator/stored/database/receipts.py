@@ -1,6 +1,7 @@
 """What a `SqlStore` knows about a key's row, and what it concludes from the result of a write."""
 
 import enum
+import math
 import secrets
 from dataclasses import dataclass, field
 from typing import Final
@@ -23,6 +24,7 @@ class Receipt:
     text_hash: int = 0  # of the value in `seen`, to notice an edit that kept the version
     loaded: tuple[Row | None, int] = field(init=False)  # `seen` and `text_hash` at the load
     shard_epoch: int = field(init=False)  # at the load
+    first_sent_at: float = math.inf  # the `time.monotonic()` of the first write in doubt
     lost_version: int = 0  # the highest version that the database has confirmed and then lost
 
     def __post_init__(self) -> None:
@@ -41,6 +43,21 @@ class Receipt:
             self.epoch = self.shard_epoch
         elif self.epoch >= 0:
             self.epoch = -1 - secrets.randbelow(_RANDOM_EPOCHS)
+
+    @property
+    def is_shared_row(self) -> bool:
+        """Whether the row's last writer is a shard that does not own the key."""
+        return self.seen is not None and self.seen.epoch < 0
+
+    @property
+    def may_undo_deletion(self) -> bool:
+        """Whether the next write repeats an insert, whose row another shard may have deleted."""
+        return self.is_in_doubt and self.seen is None and self.epoch < 0
+
+    def doubt(self, sent_at: float) -> None:
+        """Record a write whose outcome is unknown."""
+        if not self.is_in_doubt:
+            self.is_in_doubt, self.first_sent_at = True, sent_at
 
     def confirm(self, row: Row | None, text: bytes | None) -> None:
         """Record the row's present state."""

@@ -28,6 +28,7 @@ from shard_coordinator.stored.database.databases import (
     StalledError,
     TooLargeError,
 )
+from shard_coordinator.stored.database.deletions import may_be_deleted_since, record_deletion
 from shard_coordinator.stored.database.marks import Marks
 from shard_coordinator.stored.database.pool import Pool
 from shard_coordinator.stored.database.read_queue import ReadQueue
@@ -223,7 +224,20 @@ class SqlBackend:
         # After a deletion, versions begin again, so a delayed write could match the row.
         if group[first] == DELETION and self._may_arrive(first.key):
             return {first: TimeoutError("the deletion waits for an earlier write to expire")}
-        return await self._write_and_judge(group)
+        if group[first] == DELETION and first.receipt.is_shared_row:
+            await self._run(lambda table, _: record_deletion(table, first.key))
+        outcomes = await self._reject_deleted(group)
+        if rest := {entry: text for entry, text in group.items() if entry not in outcomes}:
+            outcomes |= await self._write_and_judge(rest)
+        return outcomes
+
+    async def _reject_deleted(self, entries: Iterable[Entry]) -> dict[Entry, Exception | None]:
+        """Return a conflict for each insert whose repetition could undo a deletion."""
+        since = {e.key: e.receipt.first_sent_at for e in entries if e.receipt.may_undo_deletion}
+        if not since:
+            return {}
+        keys = await self._run(lambda table, _: may_be_deleted_since(table, since))
+        return {e: changed_outside(e.key, e.run.shard.epoch) for e in entries if e.key in keys}
 
     async def _write_and_judge(self, group: dict[Entry, bytes]) -> dict[Entry, Exception | None]:
         writes = {entry: next_write(entry, snapshot) for entry, snapshot in group.items()}
@@ -255,7 +269,8 @@ class SqlBackend:
                 case Verdict.BLOCKED:
                     outcomes[entry] = _blocked(entry)
         if unexplained > 0:  # a row may have been written, and already replaced by another writer
-            self._doubt([e for e, error in outcomes.items() if isinstance(error, FencedOut)], 0.0)
+            rejected = [entry for entry, error in outcomes.items() if isinstance(error, FencedOut)]
+            self._doubt(rejected, began_at)
         if low_fences:
             await self._run(lambda table, _: table.raise_fences(low_fences))
         return outcomes
@@ -269,7 +284,8 @@ class SqlBackend:
     async def _send(self, writes: dict[Entry, Write]) -> tuple[int, list[Found] | None]:
         """Run the statement. If its outcome is unknown, put the keys in doubt."""
         timeout_s = self._call_s + sum(len(write.text) for write in writes.values()) / _BYTES_PER_S
-        expires_at, was_sent = time.monotonic() + timeout_s, False
+        began_at, was_sent = time.monotonic(), False
+        expires_at = began_at + timeout_s
 
         def write(table: Table, _deadline: float) -> tuple[int, list[Found] | None]:
             nonlocal was_sent
@@ -280,7 +296,7 @@ class SqlBackend:
             return await self._pool.run(write, timeout_s)
         except RefusedError:
             if len(writes) > 1:  # SQLite's RAISE(FAIL) keeps the rows before the refused one
-                self._doubt(writes, until=0.0)
+                self._doubt(writes, began_at)
             raise
         except StalledError:  # it was not sent
             raise
@@ -288,14 +304,14 @@ class SqlBackend:
             # After a timeout or a cancellation, the thread may be about to send it.
             may_be_sent = was_sent or isinstance(error, TimeoutError | asyncio.CancelledError)
             if may_be_sent:
-                self._doubt(writes, expires_at + 2 * LOCK_WAIT_S)
+                self._doubt(writes, began_at, until=expires_at + 2 * LOCK_WAIT_S)
             raise
 
-    def _doubt(self, entries: Iterable[Entry], until: float) -> None:
+    def _doubt(self, entries: Iterable[Entry], sent_at: float, *, until: float = 0.0) -> None:
         now, earlier = time.monotonic(), self._may_arrive_until
         self._may_arrive_until = {key: at for key, at in earlier.items() if at > now}
         for entry in entries:
-            entry.receipt.is_in_doubt = True
+            entry.receipt.doubt(sent_at)
             entry.numbers.doubt()
             self._may_arrive_until[entry.key] = max(until, earlier.get(entry.key, 0.0))
 

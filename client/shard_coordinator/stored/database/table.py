@@ -162,6 +162,10 @@ class Table:
         self._clock_offset_s = float(now) - time.monotonic()
         return [_found(*row[3:]) for row in sorted(rows, key=lambda row: int(row[2]))]
 
+    def server_ms(self, monotonic_s: float) -> int:
+        """Return the server's time at that moment. It is early by the delay of the last read."""
+        return int(1000 * (monotonic_s + self._clock_offset_s))
+
     def _lookup(self, table: str, alias: str, condition: str) -> str:
         """Join by the primary key, whatever the statistics say about the table."""
         if self._kind == "postgresql":
