@@ -28,7 +28,7 @@ _log: Final = logging.getLogger(__name__)
 _OFFERED_MAX: Final = 100  # in one request
 _TIMEOUT_S: Final = 4.0  # the leader responds within 2 s
 _RETRY_S: Final = 0.5
-_POLL_S: Final = 0.05  # while no shard is idle, or none can stop at once
+_POLL_S: Final = 0.05  # between offers, so that the keys that arrive meanwhile share one report
 
 
 class IdleOffers:
@@ -117,5 +117,6 @@ class IdleOffers:
             return
         self._update()
         shards = (shard for shard, used_at in self._idle if self._may_end(shard, used_at))
-        if not (count and await self._retirements.end_early(shards, count)):
+        were_refused = count and await self._retirements.end_early(shards, count)
+        if not were_refused:  # otherwise the waiting keys still need their places
             await asyncio.sleep(_POLL_S)

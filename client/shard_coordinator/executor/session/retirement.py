@@ -130,7 +130,7 @@ class RetirementReporter:
         return is_idle and not (shard in self._refused or activity.is_closed or activity.is_kept())
 
     async def end_early(self, shards: Iterable[Shard], count: int) -> bool:
-        """End up to `count` of these idle shards, in their order. Return whether to go on now."""
+        """End up to `count` of these idle shards, in order. Return whether some were refused."""
         self._saved_first = dict.fromkeys(filter(self._runner.holds, self._saved_first))
         others = filterfalse(self._saved_first.__contains__, shards)
         candidates = chain(filter(self.may_end_early, self._saved_first), others)
@@ -144,7 +144,7 @@ class RetirementReporter:
                 batch[shard] = self._min_idle_s
         kept = await self._end_idle(batch, is_early=True)
         self._refused.update(kept or ())
-        return bool(batch) and kept is not None
+        return bool(kept)
 
     async def end_unused(
         self, shards: list[Shard], idle_s: float, *, only_new: bool
