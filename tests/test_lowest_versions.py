@@ -69,12 +69,8 @@ def test_the_tests_pass_with_the_lowest_versions(environ, tests):
 
 
 def test_the_demo_finds_no_fault_with_the_lowest_versions(environ, tmp_path):
-    command = [
-        Path(sys.executable).with_name("shard-coordinator"),
-        "demo",
-        "--seconds=20",
-        "--json",
-    ]
+    program = Path(sys.executable).with_name("shard-coordinator")
+    command = [program, "demo", "--seconds=40", "--json"]
     result = subprocess.run(
         command, cwd=tmp_path, env=environ, capture_output=True, text=True, check=False
     )

@@ -40,4 +40,4 @@ def _resolve(host: dict[str, str]) -> list[dict[str, str]]:
     except OSError:
         return [host]  # its own attempt reports that, and the other hosts are still tried
     flags = socket.NI_NUMERICHOST | socket.NI_NUMERICSERV  # keeps the interface of an IPv6 address
-    return [host | {"hostaddr": socket.getnameinfo(one[4], flags)[0]} for one in found]  # type: ignore[arg-type]
+    return [host | {"hostaddr": socket.getnameinfo(one[4], flags)[0]} for one in found]
