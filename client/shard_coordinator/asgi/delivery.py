@@ -24,7 +24,7 @@ from shard_coordinator.asgi.admission.slot_requests import (
     SlotRequest,
     needs_slot,
 )
-from shard_coordinator.asgi.admission.turn_queue import refuse
+from shard_coordinator.asgi.admission.turn_queue import refuse, runs_without_client
 from shard_coordinator.asgi.base.messages import (
     SERVER_PATH,
     App,
@@ -32,7 +32,6 @@ from shard_coordinator.asgi.base.messages import (
     Scope,
     Send,
     is_long_poll,
-    is_write,
     prepend,
 )
 from shard_coordinator.asgi.base.responses import UNAVAILABLE, respond
@@ -116,7 +115,7 @@ class Delivery:
         """Deliver a request that cannot run here at present."""
         receive = client.receive
         portable = self._scope_for_owner(scope, worker.lifespan)
-        if is_write(scope):
+        if runs_without_client(scope):
             await client.keep_body()  # it may wait for its key here, or for a turn in the owner
         # A small body goes with the request, which saves a round trip between the workers.
         first = await client.receive_small_body() if has_small_body(scope) else None
@@ -277,7 +276,7 @@ class Delivery:
 
         Raises `Unavailable` if the shard runs nowhere yet, so that `_retry` can try again.
         """
-        if client.has_left and not is_write(scope):
+        if client.has_left and (SLOT_REQUEST in scope or not runs_without_client(scope)):
             raise ClientLeftError
         if worker.router.is_parked(key):
             worker.shards.unknown.record_parked(key)

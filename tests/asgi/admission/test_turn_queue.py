@@ -58,6 +58,10 @@ async def in_chunks(body):
         yield body[offset : offset + 10_000]
 
 
+def is_digest(request):
+    return request.path.endswith("/digest")
+
+
 async def abandon(workers, requests, via):
     """Disconnect the clients, and wait until the server has noticed."""
     connections = workers._servers[via].server.server_state.connections
@@ -97,16 +101,20 @@ def bodies_read(monkeypatch):
 
 
 @each_entry
-@pytest.mark.parametrize("slots", [None, 10])
-async def test_a_read_whose_client_has_left_never_runs(workers: WebWorkers, via, slots):
-    await start_both(workers, max_concurrent_requests=slots)
+@pytest.mark.parametrize("kind", ["GET", "with slots", "poll by POST"])
+async def test_a_read_whose_client_has_left_never_runs(workers: WebWorkers, via, kind):
+    slots = 10 if kind == "with slots" else None
+    await start_both(workers, max_concurrent_requests=slots, long_polls=is_digest)
     with no_turns(workers["a"]) as queue:
-        request = asyncio.create_task(workers.get("/k/x/bytes?count=1", via=via))
+        if kind == "poll by POST":
+            request = post(workers, b"next", via)
+        else:
+            request = asyncio.create_task(workers.get("/k/x/bytes?count=1", via=via))
         await until(lambda: queue._late_count)
         request.cancel()
         await until(lambda: not queue._late_count)
     assert await workers.who_serves("/k/x", via=via) == "a"
-    assert "bytes called" not in workers.events
+    assert not {"digest called", "bytes called"} & set(workers.events)
     assert not workers["a"].counts.errors
     assert not queue._late_bytes
 

@@ -24,7 +24,7 @@ from shard_coordinator._support.log_throttle import LogThrottle
 from shard_coordinator.asgi.admission.client_watch import ON_BODY_READ, SMALL_BODY_BYTES, Client
 from shard_coordinator.asgi.admission.turns import Turns, Waiter
 from shard_coordinator.asgi.base.counts import RequestCounts
-from shard_coordinator.asgi.base.messages import App, Scope, Send, is_write
+from shard_coordinator.asgi.base.messages import App, Scope, Send, is_long_poll, is_write
 from shard_coordinator.asgi.base.responses import UNAVAILABLE, respond
 from shard_coordinator.asgi.servers.body_limit import stated_length
 from shard_coordinator.ownership.shard import Shard
@@ -41,6 +41,11 @@ _BUFFERED_BYTES: Final = 256 * 1024  # about as much of a large body as servers 
 _LATE_S: Final = 0.5
 _CHECK_S: Final = 0.1
 _LOG_INTERVAL_S: Final = 10.0
+
+
+def runs_without_client(scope: Scope) -> bool:
+    """Whether it is a write. A declared poll is none, and could take a message for nobody."""
+    return is_write(scope) and not is_long_poll(scope)
 
 
 class _Request(Waiter):
@@ -83,7 +88,7 @@ class TurnQueue:
         follows_key: bool = False,
     ) -> bool:
         """Wait for a turn. Return False if the request is `REFUSED`, or must follow its key."""
-        if client is not None and is_write(scope):
+        if client is not None and runs_without_client(scope):
             await client.keep_body()
         request = _Request(shard, scope, client, follows_key=follows_key)
         self._new[request] = lease_now_s() + _LATE_S
@@ -131,7 +136,7 @@ class TurnQueue:
     def _may_drop(self, request: _Request) -> bool:
         """Whether the request should not run if its client has left."""
         is_crowded = self._late_bytes + self._unseen_bytes > _CROWDED_BYTES
-        return is_crowded or not is_write(request.scope)
+        return is_crowded or not runs_without_client(request.scope)
 
     def _count_read_body(self, request: _Request, client: Client) -> None:
         """A body without a length counts once it has been read, or found to be large."""
@@ -164,7 +169,7 @@ class TurnQueue:
 
     async def _watch(self, request: _Request, client: Client) -> None:
         if await client.client_left() and self._may_drop(request):
-            if is_write(request.scope):
+            if runs_without_client(request.scope):
                 self._report_overload("abandoned_write_dropped", request)
             self._refuse(request)
 
