@@ -56,7 +56,8 @@ class ExecutorColumn(Struct, frozen=True, kw_only=True):
     traffic: TrafficView | None  #: Its requests, if it is a web worker.
     cells: list[Cell]
     """Its heaviest shards in descending order, as `[key, load, hold]`. The hold says why a shard
-    cannot move: `pinned`, `in_flight`, `busy`, `cooldown`, `unmeasured`, or empty if it can."""
+    cannot move: `pinned`, `in_flight`, `failing`, `failed_stop`, `busy`, `cooldown`, `unmeasured`,
+    or empty if it can."""
     failing_cells: list[str]  #: The keys in `cells` whose shards are failing.
     rest: int  #: Number of its shards that are not in `cells`.
     rest_load: float  #: Total load of the shards that are not in `cells`.

@@ -28,7 +28,7 @@ STOPS: Final[Mapping[str, str]] = {
     StopReason.BELOW_HIGH_MARK: "no executor is above the high mark or on its way to the low mark",
     StopReason.BELOW_START_GAP: "no move gains enough to reach balancer.start_gap",
     StopReason.NOTHING_WORTH_IT: "the imbalance exceeds the gap, but no move is worth its cost",
-    StopReason.BUDGET: "more moves would help, but the move budget or a handoff limit is reached",
+    StopReason.BUDGET: "more moves would help, but a limit on moves is reached",
 }
 
 SKIPS: Final[Mapping[str, str]] = {
@@ -53,24 +53,33 @@ RESAMPLING: Final = (
     "fine tuning takes a new sample of the loads, as is usual after a relief or a change of load"
 )
 
+_HELPFUL: Final = "the shards whose moves would help"  # in a swap, also those of the target
+
 BLOCKS: Final[Mapping[str, str]] = {
     BlockedReason.FLOOR: "its shards are too heavy for any move to help; use larger executors",
     BlockedReason.CAPACITY: "the other executors are too full to take any of its shards",
-    BlockedReason.PINNED: "its shards are pinned",
-    BlockedReason.COOLDOWN: "its shards were moved recently and are in cooldown",
-    BlockedReason.BUSY: "its shards have running work, which balancing never interrupts",
+    BlockedReason.PINNED: f"{_HELPFUL} are pinned",
+    BlockedReason.COOLDOWN: f"{_HELPFUL} were moved recently and are in cooldown",
+    BlockedReason.BUSY: f"{_HELPFUL} have running work, which balancing never interrupts",
     BlockedReason.BUDGET: "the move budget is used up, or too many handoffs are in flight",
+    BlockedReason.RAMP_UP: "the less loaded executors take shards gradually, because they are new"
+    " or near their memory limit",
+    BlockedReason.IN_FLIGHT: f"{_HELPFUL} are still moving or starting",
+    BlockedReason.FAILING: f"{_HELPFUL} have failing tasks or jobs",
+    BlockedReason.FAILED_STOP: "recent stops have failed, so those shards stay, and others move one"
+    " at a time until stops work",
     BlockedReason.NO_TARGET: "no less loaded executor can receive its shards",
     BlockedReason.CEILING: "the less loaded executors are at their shard or memory ceilings",
     BlockedReason.MEMORY: "the less loaded executors are near the memory limit of their containers",
-    BlockedReason.STALE_DATA: "its shards are not measured yet",
+    BlockedReason.STALE_DATA: f"{_HELPFUL} are not measured yet",
 }
 
 _REJECTIONS: Final[Mapping[RejectionRule, str]] = {
     RejectionRule.SOURCE_WAITS: "{source} is unresponsive, evicted or restarting",
     RejectionRule.PINNED: "an operator pinned the shard",
-    RejectionRule.IN_FLIGHT: "the shard is being moved already, its task is failing, or its last"
-    " stop has failed",
+    RejectionRule.IN_FLIGHT: "the shard is being moved already, or is still starting",
+    RejectionRule.FAILING: "its task or job is failing",
+    RejectionRule.FAILED_STOP: "its last stop has failed",
     RejectionRule.BUSY: "it has running work, or a move was just withdrawn for such work",
     RejectionRule.UNMEASURED: "its load was never reported",
     RejectionRule.COOLDOWN: "it was moved recently and is in cooldown{rest}",

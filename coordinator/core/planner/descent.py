@@ -88,14 +88,16 @@ _REASONS = {
     # Temporary holds come first, so they are reported in preference to pins.
     ShardHold.COOLDOWN: BlockedReason.COOLDOWN,
     ShardHold.UNMEASURED: BlockedReason.STALE_DATA,
-    ShardHold.IN_FLIGHT: BlockedReason.BUDGET,
+    ShardHold.IN_FLIGHT: BlockedReason.IN_FLIGHT,
+    ShardHold.FAILED_STOP: BlockedReason.FAILED_STOP,
+    ShardHold.FAILING: BlockedReason.FAILING,
     ShardHold.BUSY: BlockedReason.BUSY,
     ShardHold.PINNED: BlockedReason.PINNED,
 }
 
 
 def explain_blocked(
-    descent: GreedySearch, threshold: float
+    descent: GreedySearch, threshold: float, budget_reason: BlockedReason
 ) -> Generator[None, None, BlockedExecutor]:
     """Find the restriction that keeps the hottest source from shedding load.
 
@@ -104,7 +106,7 @@ def explain_blocked(
     state = descent.state
     executor = state.hottest_source()
     if _find_step(descent, state, threshold):
-        return BlockedExecutor(executor, BlockedReason.BUDGET)
+        return BlockedExecutor(executor, budget_reason)
     for hold, reason in _REASONS.items():
         yield
         if _find_step(descent, state.with_rules(_free_or(hold)), threshold):

@@ -16,9 +16,11 @@ class ShardHold(StrEnum):
 
     PINNED = "pinned"
     COOLDOWN = "cooldown"
-    IN_FLIGHT = "in_flight"
+    IN_FLIGHT = "in_flight"  # until its start has completed
     UNMEASURED = "unmeasured"
     BUSY = "busy"
+    FAILING = "failing"
+    FAILED_STOP = "failed_stop"
 
 
 class MoveReason(StrEnum):
@@ -50,6 +52,10 @@ class BlockedReason(StrEnum):
     PINNED = "pinned"
     COOLDOWN = "cooldown"
     BUDGET = "budget"  # the move budget or a handoff limit is exhausted
+    RAMP_UP = "ramp_up"  # the colder executors take shards only gradually
+    IN_FLIGHT = "in_flight"  # its shards are still moving or starting
+    FAILING = "failing_shards"  # its shards have failing tasks or jobs
+    FAILED_STOP = "failed_stop"  # stops have failed, so its shards stay or move one at a time
     NO_TARGET = "no_target"  # every colder executor is closed or banned
     STALE_DATA = "stale_data"  # its shards are not measured yet
     BUSY = "busy"  # its shards have running work
@@ -321,6 +327,8 @@ class PlanOptions:
     stop_gap: float
     budget: int
     """Maximum number of moves. A swap counts as two."""
+    budget_reason: BlockedReason = BlockedReason.BUDGET
+    """What keeps `budget` from being larger."""
     per_executor: int | None = None
     """Maximum handoffs per executor, including those in progress."""
     ramps: Mapping[str, RampAllowance] = field(default_factory=dict)

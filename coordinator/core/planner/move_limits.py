@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from math import ceil, floor
 
-from coordinator.core.planner.model import Move, MoveReason, RampAllowance
+from coordinator.core.planner.model import BlockedReason, Move, MoveReason, RampAllowance
 from coordinator.core.planner.steps import Step, make_pair
 from coordinator.core.planner.working_state import WorkingState
 
@@ -65,6 +65,8 @@ class MoveLimiter:
         self.actual = actual
         self.moves: list[Move] = []
         self.held_back: list[Move] = []
+        self.obstacles: dict[str, BlockedReason] = {}
+        """By source, what held back its first move."""
         self._per_executor = per_executor
         self._unit = unit
         self._in_flight = [executor.in_flight for executor in actual.executors]
@@ -73,16 +75,19 @@ class MoveLimiter:
     def offer(self, step: Step) -> None:
         """Admit the step if it still helps and the limits allow it; otherwise hold it back."""
         still_helps = make_pair(self.actual, step.source, step.target).is_legal(step.transfer)
-        if not (still_helps and self.admit(step)):
-            self.held_back += self._as_moves(step)
+        if still_helps and self.admit(step):
+            return
+        moves = self._as_moves(step)
+        self.held_back += moves
+        # A step that no longer helps waits for those that were held back before it.
+        earlier = next(iter(self.obstacles.values()), BlockedReason.BUDGET)
+        for move in moves:
+            self.obstacles.setdefault(move.source, self._find_limit(step, moves) or earlier)
 
     def admit(self, step: Step) -> bool:
         """Apply the step if the limits allow it, and return whether they did."""
-        ends = (step.source, step.target)
-        if not all(self.has_room(index, step.moves) for index in ends):
-            return False
-        moves = self._as_moves(step)
-        if not all(self._ramps.has_room(move.target, move.load) for move in moves):
+        ends, moves = (step.source, step.target), self._as_moves(step)
+        if self._find_limit(step, moves):
             return False
         for index in ends:
             self._in_flight[index] += step.moves
@@ -96,6 +101,13 @@ class MoveLimiter:
         """Whether the executor may take part in this many more handoffs."""
         limit = self._per_executor
         return limit is None or self._in_flight[index] + moves <= limit
+
+    def _find_limit(self, step: Step, moves: list[Move]) -> BlockedReason | None:
+        if not all(self.has_room(index, step.moves) for index in (step.source, step.target)):
+            return BlockedReason.BUDGET
+        if not all(self._ramps.has_room(move.target, move.load) for move in moves):
+            return BlockedReason.RAMP_UP
+        return None
 
     def _as_moves(self, step: Step) -> list[Move]:
         """Convert the step to one move, or two for a swap, using the actual loads."""

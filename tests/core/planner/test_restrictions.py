@@ -18,6 +18,7 @@ from coordinator.core.planner import (
     BlockedExecutor,
     BlockedReason,
     PlanShard,
+    RampAllowance,
     ShardHold,
     StopReason,
 )
@@ -55,7 +56,10 @@ def test_a_blocked_hot_executor_causes_no_moves_among_quiet_ones() -> None:
         (ShardHold.PINNED, BlockedReason.PINNED),
         (ShardHold.COOLDOWN, BlockedReason.COOLDOWN),
         (ShardHold.UNMEASURED, BlockedReason.STALE_DATA),
-        (ShardHold.IN_FLIGHT, BlockedReason.BUDGET),  # the shard is already being moved
+        (ShardHold.IN_FLIGHT, BlockedReason.IN_FLIGHT),
+        (ShardHold.BUSY, BlockedReason.BUSY),
+        (ShardHold.FAILING, BlockedReason.FAILING),
+        (ShardHold.FAILED_STOP, BlockedReason.FAILED_STOP),
     ],
 )
 def test_held_shards_count_as_load_and_are_reported_as_the_blocker(
@@ -66,6 +70,20 @@ def test_held_shards_count_as_load_and_are_reported_as_the_blocker(
     assert plan.moves == ()
     assert plan.stop is StopReason.NOTHING_WORTH_IT
     assert plan.before.hottest == "a"
+    assert plan.blocked == BlockedExecutor("a", reason)
+
+
+@pytest.mark.parametrize(
+    ("limit", "reason"),
+    [
+        ({"budget": 0}, BlockedReason.BUDGET),
+        ({"budget": 0, "budget_reason": BlockedReason.FAILED_STOP}, BlockedReason.FAILED_STOP),
+        ({"per_executor": 0}, BlockedReason.BUDGET),
+        ({"ramps": {"b": RampAllowance(count=0)}}, BlockedReason.RAMP_UP),
+    ],
+)
+def test_the_limit_that_was_reached_is_reported_as_the_blocker(limit, reason) -> None:
+    plan = plan_tuning(fleet_with_loads(a=[3, 2, 1], b=[1]), **limit)
     assert plan.blocked == BlockedExecutor("a", reason)
 
 

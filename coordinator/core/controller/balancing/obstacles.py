@@ -18,9 +18,9 @@ def held_shards(
     yield ShardHold.UNMEASURED, unmeasured
     for executor in soft.tasks.executors:
         # Only the verdict moves a failing shard. Any other move would discard its evidence.
-        yield ShardHold.IN_FLIGHT, soft.tasks.failing(namespace, executor)
-    yield ShardHold.IN_FLIGHT, (key for key, one in soft.job_failures.moved.items() if one.source)
-    yield ShardHold.IN_FLIGHT, soft.balancer.failed_moves.held
+        yield ShardHold.FAILING, soft.tasks.failing(namespace, executor)
+    yield ShardHold.FAILING, (key for key, one in soft.job_failures.moved.items() if one.source)
+    yield ShardHold.FAILED_STOP, soft.balancer.failed_moves.held
     yield ShardHold.BUSY, soft.work.busy_keys(now)
     yield ShardHold.PINNED, namespace.pinned
     yield ShardHold.IN_FLIGHT, namespace.in_flight

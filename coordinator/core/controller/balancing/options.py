@@ -22,7 +22,14 @@ from coordinator.core.controller.balancing.relief import relief_inputs
 from coordinator.core.controller.balancing.targets import close_unfit_targets, find_overloaded
 from coordinator.core.controller.placement.ramp_up import FairShare, FillLimit, fill_limits
 from coordinator.core.model.policy import EXECUTOR_LIMIT, TOTAL_LIMIT, BalanceBy, BalancerPolicy
-from coordinator.core.planner import Incremental, PlanOptions, RampAllowance, ShardHold, by_pool
+from coordinator.core.planner import (
+    BlockedReason,
+    Incremental,
+    PlanOptions,
+    RampAllowance,
+    ShardHold,
+    by_pool,
+)
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.balancing.decisions import PlanInputs
 from coordinator.core.tracking.balancing.modes import LEVEL_HOT, OPERATOR, Mode
@@ -58,12 +65,13 @@ def options_for(
     spreading = frozenset(soft.reports.task_runners if policy.quiet_mark is None else ())
     # If a deploy continues, the next executor to leave fills the empty one without extra moves.
     awaits_deploy = bool(spreading) and now < soft.rollout.settled_at
-    vanished = soft.vanished
+    vanished, is_on_trial = soft.vanished, state.failed_moves.is_on_trial
     options = PlanOptions(
         is_urgent=mode.is_urgent,
         start_gap=start_gap,
         stop_gap=_stop_gap(mode, soft, policy, now, by_count=by_count),
         budget=budget,
+        budget_reason=BlockedReason.FAILED_STOP if is_on_trial else BlockedReason.BUDGET,
         per_executor=per_executor,
         load_cost=policy.load_cost,
         quiet_mark=quiet_mark(namespace, soft, policy, by_count=by_count),

@@ -121,8 +121,8 @@ def blocked(seen: Observation) -> Iterator[Finding]:
     held = find_held_by_work(seen) if idle_reason in ("", LISTENING) else None
     if held is not None:
         message = (
-            f"Executor {held.name} is not relieved: {held.busy_shards} of"
-            f" {messages.BLOCKS[BlockedReason.BUSY]}."
+            f"Executor {held.name} is not relieved: {held.busy_shards} of its shards have running"
+            " work, which balancing never interrupts."
         )
         yield Finding(message, BlockedReason.BUSY.value, Severity.NOTICE)
     plan = _last_plan(seen.soft)

@@ -358,6 +358,12 @@ CONDITIONS: Final = (
             " --to EXECUTOR` moves a shard even if it is busy.",
             "budget": "Wait, or raise the limits on moves that you have set. For faster fine"
             " tuning, raise balancer.move_budget_ratio and set balancer.budget_scope=tuning.",
+            "ramp_up": "No action is needed: the moves continue by themselves.",
+            "in_flight": "Wait. If this lasts, see `{ctl} shard list --health starting`.",
+            "failing_shards": "Fix the error: see `{ctl} shard list --health failing`.",
+            "failed_stop": "Repair what the stops need: see `{ctl} events list --kind stop_failed"
+            " -o wide`. A shard whose stop has failed stays for 15 minutes, unless you run `{ctl}"
+            " shard move KEY --to EXECUTOR`.",
             "no_target": "Add, undrain or uncordon an executor: see `{ctl} executor list`. If one"
             " has room, `{ctl} shard show KEY` says why it cannot take a shard.",
             "ceiling": "Add executors or raise the ceilings: see `{ctl} pool list`.",

@@ -56,9 +56,14 @@ class FailedMoves:
         """Whether no voluntary move may begin."""
         return now < self._paused_until
 
+    @property
+    def is_on_trial(self) -> bool:
+        """Whether shards move one at a time, to test whether stops work again."""
+        return self._clean_stops_left > 0
+
     def allowed(self, moves: int) -> int:
         """How many of so many moves may begin after the pause."""
-        return min(moves, 0 if self._open else 1) if self._clean_stops_left else moves
+        return min(moves, 0 if self._open else 1) if self.is_on_trial else moves
 
     def allowed_early_ends(self, now: float, *, unreported: int, slow: int) -> int:
         """How many more early ends may begin, beside those that executors are about to report."""

@@ -3,14 +3,17 @@
 from dataclasses import replace
 
 from coordinator.core.commands import Acknowledge
+from coordinator.core.controller.balancing.options import options_for
 from coordinator.core.model.policy import BalancerMode, BalancerPolicy, Policy
 from coordinator.core.model.shard import Cause
 from coordinator.core.model.types import HandoffStart
+from coordinator.core.planner import BlockedReason
 from coordinator.core.tracking.balancing.failed_moves import HOLD_S, PAUSES, FailedMoves
+from coordinator.core.tracking.balancing.modes import TUNE
 from tests.core import command_builders as cmd
 from tests.core.controller.deploys import shut_down_gracefully
 from tests.core.controller.placement.pools_and_ceilings import hold_messages, reason_for_staying
-from tests.core.controller_world import World
+from tests.core.controller_world import World, fast_balancing_policy
 
 FIRST_TURN = BalancerPolicy().max_in_flight_per_executor
 
@@ -76,6 +79,32 @@ def test_a_shard_whose_save_always_fails_delays_the_others_briefly_and_then_stay
     assert world.shard_count_gap <= 2
     assert world.lost == [broken]
     assert "its last stop has failed" in reason_for_staying(world, broken)
+
+
+def test_a_hot_executor_is_held_by_its_failed_stops_and_not_by_the_budget():
+    world = World(executors=1, shards=4, policy=fast_balancing_policy(), capacity=4.0)
+    world.run_until_settled()
+    failed = world.soft_state.balancer.failed_moves
+    for key in world.owners:
+        failed.record_moves([move(world, key)])
+        failed.record_failure(key, world.epochs[key], world.now)
+    world.add_executor("e2")
+    world.run_for(seconds=120)
+    holds = hold_messages(world)
+    assert "e1 is not relieved: recent stops have failed" in holds["failed_stop"]
+    assert "budget" not in holds
+
+
+def test_a_trial_is_what_limits_the_moves():
+    def reason():
+        options = options_for(TUNE, world.namespace, world.soft_state, world.now, by_count=True)
+        return options.budget_reason
+
+    world = joined_in_an_outage()
+    assert reason() is BlockedReason.FAILED_STOP
+    world.fails = lambda _key: False
+    world.run_for(seconds=60)
+    assert reason() is BlockedReason.BUDGET
 
 
 def test_stops_that_hang_count_as_failed():
