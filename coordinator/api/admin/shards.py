@@ -2,11 +2,13 @@
 
 import asyncio
 import base64
-from collections.abc import AsyncIterator, Iterable
+from array import array
+from collections.abc import AsyncIterator, Callable, Iterable
 from functools import partial
 from heapq import merge, nsmallest
 from itertools import islice
-from typing import Any, Final, NamedTuple
+from operator import methodcaller
+from typing import Any, Final
 
 import msgspec
 from aiohttp import web
@@ -25,6 +27,7 @@ from coordinator.api.dispatch.parameters import (
     time_parameter,
 )
 from coordinator.api.dispatch.route import LeaderForwarding, Parameter
+from coordinator.api.http.listings import Listing, SortedKeys
 from coordinator.api.http.problems import ApiError, invalid
 from coordinator.api.http.query import optional_instant_ms
 from coordinator.api.schemas.shards import (
@@ -74,51 +77,71 @@ async def list_shards(ctx: RequestContext[None]) -> web.Response:
     limit = int(ctx.query.get("limit", PAGE_DEFAULT))
     by_load = ctx.query.get("sort") == "load"
     position = _decode_page_token(ctx.query.get("page", ""), by_load=by_load)
-    if by_load:
-        keys, total, next_position = await _page_by_load(ctx, int(position or "0"), limit)
+    listing = await _listing(ctx, by_load=by_load, first_page=None if position else limit)
+    if by_load or not position:
+        index = int(position or "0")
     else:
-        keys, total, next_position = await _page_by_key(ctx, position, limit)
-    await asyncio.sleep(0)  # the last slice of the scan was as long as the page will be
-    namespace, soft = ctx.namespace, soft_state_if_leader(ctx)
-    page = _matching(ctx, map(namespace.shards.get, keys))  # they may have changed since the scan
+        index = await listing.index_after(position, _key_rank(ctx))
+    page: list[Shard] = []
+    # Shards may have changed since the scan. Clients take an empty page for the end of the list.
+    while not page and (keys := await listing.between(index, index + limit)):
+        await asyncio.sleep(0)  # the last slice of the scan was as long as the page will be
+        page = _matching(ctx, map(ctx.namespace.shards.get, keys))
+        index += len(keys)
+        position = str(index) if by_load else keys[-1]
+    soft = soft_state_if_leader(ctx)
     response = ShardsResponse(
         shards=[_shard_view(ctx, soft, shard) for shard in page],
-        total=total,
-        next_page=None if next_position is None else _encode_page_token(next_position),
+        total=listing.total,
+        next_page=_encode_page_token(position) if index < listing.total else None,
     )
-    return ctx.respond_read(response, namespace)
+    return ctx.respond_read(response, ctx.namespace)
 
 
-class _Page(NamedTuple):
-    keys: list[str]
-    total: int
-    next_position: str | None
+async def _listing(ctx: RequestContext[None], *, by_load: bool, first_page: int | None) -> Listing:
+    """Return the matching keys, or only those of a first page of this size.
+
+    Many readers want no second page, so the first one sorts little and keeps nothing. A list must
+    have every shard that existed at its first page. No listing from before that page is therefore
+    used, nor one from an earlier term, since when another leader may have served it.
+    """
+    info, soft = ctx.namespace.info, soft_state_if_leader(ctx)
+    term_start = None if soft is None else soft.began_at
+    filters = tuple(map(ctx.query.get, ("executor", "state", "health")))
+    query = (info.name, info.created_revision, term_start, by_load, filters)
+    if first_page is None:
+        listing = ctx.app.listings.keep(query)
+    else:
+        ctx.app.listings.discard(query)
+        listing = Listing()
+    await listing.load(partial(_sort_by_load if by_load else _sort_by_key, ctx, first_page))
+    return listing
 
 
-async def _page_by_key(ctx: RequestContext[None], position: str, limit: int) -> _Page:
-    width = len(str(ctx.namespace.info.shard_count))  # padding sorts fixed shards by number
-    after = position and position.zfill(width)
-    keys: list[str] = []
-    total = remaining = 0
+async def _sort_by_key(ctx: RequestContext[None], limit: int | None) -> SortedKeys:
+    runs, total, rank = [], 0, _key_rank(ctx)
     async for shards in _scan(ctx):
-        later = [shard.key for shard in shards if shard.key.zfill(width) > after]
-        keys = nsmallest(limit, keys + later, key=lambda key: key.zfill(width))
-        total, remaining = total + len(shards), remaining + len(later)
-    return _Page(keys, total, keys[-1] if remaining > limit else None)
-
-
-async def _page_by_load(ctx: RequestContext[None], start: int, limit: int) -> _Page:
-    runs, total, end = [], 0, start + limit
-    async for shards in _scan(ctx):
-        runs.append(nsmallest(end, map(partial(_load_order, soft_state_if_leader(ctx)), shards)))
+        runs.append(nsmallest(limit or len(shards), [shard.key for shard in shards], key=rank))
         total += len(shards)
-    keys = []
-    for number, (_, key) in enumerate(islice(merge(*runs), end)):
-        if number >= start:
-            keys.append(key)
-        elif (number + 1) % SCAN_SHARDS == 0:
-            await asyncio.sleep(0)
-    return _Page(keys, total, str(end) if end < total else None)
+    return SortedKeys(islice(merge(*runs, key=rank), limit), total)
+
+
+def _key_rank(ctx: RequestContext[None]) -> Callable[[str], str]:
+    """Padding sorts the keys of a fixed namespace by number."""
+    return methodcaller("zfill", len(str(ctx.namespace.info.shard_count)))
+
+
+async def _sort_by_load(ctx: RequestContext[None], limit: int | None) -> SortedKeys:
+    runs, total = [], 0
+    async for shards in _scan(ctx):
+        pairs = map(partial(_load_order, soft_state_if_leader(ctx)), shards)
+        run = nsmallest(limit or len(shards), [*pairs])
+        # Keeping the pairs would take five times the memory.
+        runs.append(
+            zip(array("d", (rank for rank, _ in run)), [key for _, key in run], strict=True)
+        )
+        total += len(shards)
+    return SortedKeys((key for _, key in islice(merge(*runs), limit)), total)
 
 
 async def _scan(ctx: RequestContext[None]) -> AsyncIterator[list[Shard]]:

@@ -9,10 +9,12 @@ action is accepted but not finished.
 
 import asyncio
 from collections import Counter
+from unittest.mock import Mock
 
 import pytest
 
 from coordinator.api.admin import shards as shard_routes
+from coordinator.api.http import listings
 from tests.api.client import ApiClient
 from tests.api.namespaces import build_shard_report, create_namespace_with_e1_and_e2
 from tests.waiting import until
@@ -91,6 +93,67 @@ async def test_a_large_listing_does_not_block_the_loop(api: ApiClient, monkeypat
         turn += 1
     assert await reading == keys
     assert max(scanned_by_turn.values()) < 50  # a slice and a page
+
+
+async def read_page(api, ns_path, page, query="sort=key"):
+    body = (await api.get(f"{ns_path}/shards?limit=2&{query}&page={page}")).body
+    return [shard["key"] for shard in body["shards"]], body["next_page"]
+
+
+async def read_from(api, ns_path, page, query="sort=key"):
+    """Read pages as the kit does, which stops at an empty one."""
+    seen = []
+    while page is not None:
+        keys, page = await read_page(api, ns_path, page, query)
+        seen += keys
+        page = page if keys else None
+    return seen
+
+
+@pytest.mark.parametrize("query", ["sort=key", "sort=load", "state=vacant"])
+@pytest.mark.parametrize(("is_kept", "scans"), [(True, 2), (False, 10)])
+async def test_later_pages_share_one_scan(api: ApiClient, monkeypatch, query, is_kept, scans):
+    ns_path, keys = await api.create_namespace(), [f"k{number:02}" for number in range(20)]
+    await api.post(f"{ns_path}/shards", {"keys": keys})
+    scan = Mock(wraps=shard_routes._scan)
+    monkeypatch.setattr(shard_routes, "_scan", scan)
+    monkeypatch.setattr(listings, "SLICE_KEYS", 3)
+    if not is_kept:  # as if each page came from another leader
+        monkeypatch.setattr(listings.Listings, "keep", lambda *_: listings.Listing())
+    assert await read_from(api, ns_path, "", query) == keys
+    assert scan.call_count == scans
+
+
+async def test_a_list_has_the_shards_that_another_readers_listing_lacks(api: ApiClient):
+    ns_path = await api.create_namespace()
+    await api.post(f"{ns_path}/shards", {"keys": [*"abcdef"]})
+    await read_from(api, ns_path, "")
+    await api.post(f"{ns_path}/shards", {"keys": ["g"]})
+    assert await read_from(api, ns_path, "") == [*"abcdefg"]
+
+
+async def test_a_list_continues_past_a_page_of_shards_that_no_longer_match(api: ApiClient):
+    ns_path, query = await api.create_namespace(), "state=vacant"
+    await api.post(f"{ns_path}/shards", {"keys": [*"abcdefgh"]})
+    _, page = await read_page(api, ns_path, "", query)
+    _, page = await read_page(api, ns_path, page, query)
+    await api.post(f"{ns_path}/shards/e/drain")
+    await api.request("DELETE", f"{ns_path}/shards/f")
+    assert await read_from(api, ns_path, page, query) == ["g", "h"]
+
+
+async def test_only_the_most_recently_used_listings_are_kept(monkeypatch):
+    monkeypatch.setattr(listings, "LISTINGS_MAX", 2)
+    kept = listings.Listings()
+    first, second = kept.keep("a"), kept.keep("b")
+    assert kept.keep("a") is first
+    kept.keep("c")
+    assert kept.keep("a") is first
+    monkeypatch.setattr(listings, "IDLE_S", 0.0)
+    renewed = kept.keep("b")
+    assert renewed is not second
+    await asyncio.sleep(0.001)  # its timer is due earlier
+    assert kept.keep("b") is not renewed
 
 
 async def test_shards_filter_by_owner_and_state(api: ApiClient):
