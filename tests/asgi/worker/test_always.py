@@ -88,6 +88,32 @@ async def test_the_keys_of_a_function_start_and_end_and_others_are_left_alone(
     assert running()["t2"] == epoch
 
 
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("rows", "problem"),
+    [(None, "the keys could not be read: PermissionError: no access"), ([""], "skipped")],
+)
+async def test_the_check_names_a_problem_of_the_list_while_it_lasts(workers, rows, problem):
+    def tenants():
+        if rows is None:
+            raise PermissionError("no access")
+        return rows
+
+    async def warnings():
+        holds = await workers.operator.holds()
+        return [hold for hold in holds if hold.kind == "executor_warning"]
+
+    async def has_no_warning():
+        return not await warnings()
+
+    await workers.start("a", always=tenants)
+    (hold,) = await until(warnings)
+    assert problem in hold.message
+    assert hold.needs_attention
+    rows = ["t1"]
+    await until(has_no_warning)
+
+
 @pytest.mark.parametrize(
     ("options", "message"),
     [

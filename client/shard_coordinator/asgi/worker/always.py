@@ -54,6 +54,10 @@ class Always:
             return True
         return key in self._constant or (self._followed is not None and self._followed.keeps(key))
 
+    def problems(self) -> str:
+        """Describe why the shards do not follow the list, or return nothing."""
+        return "" if self._followed is None else self._followed.problems.text()
+
     async def follow(self, router: Router, local_shards: Callable[[], Iterable[Shard]]) -> None:
         """Create the listed shards, and end the removed ones."""
         self._followed = PartialList(self._source, router, local_shards)

@@ -301,6 +301,9 @@ class Worker:
         if shard_count is not None:
             self._spawn(start_all(shard_count, self.router, needs_all))
 
+    def _list_problems(self) -> str:
+        return "" if self._always is None else self._always.problems()
+
     def _is_kept(self, key: str) -> bool:
         return self._always is not None and self._always.keeps(key)
 
@@ -520,6 +523,7 @@ class Worker:
         )
         components = executor._components  # noqa: SLF001 - part of the kit
         components.connect_kept_keys(self._is_kept)
+        components.heartbeats.body.warning = self._list_problems
         if not self._settings.has_bounded_keys:
             components.acks.new_timeout_s = FAILING_S
         if self._health_check is not None:
