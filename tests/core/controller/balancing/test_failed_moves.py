@@ -82,7 +82,7 @@ def test_a_shard_whose_save_always_fails_delays_the_others_briefly_and_then_stay
 
 
 def test_a_hot_executor_is_held_by_its_failed_stops_and_not_by_the_budget():
-    world = World(executors=1, shards=4, policy=fast_balancing_policy(), capacity=4.0)
+    world = World(executors=1, shards=4, policy=fast_balancing_policy())
     world.run_until_settled()
     failed = world.soft_state.balancer.failed_moves
     for key in world.owners:
