@@ -37,6 +37,7 @@ COMMANDS: Final = {
     "capacity": ("bench.capacity.command", "the nodes' CPU at rest, and the largest fleet"),
     "web": ("bench.web.command", "the ASGI middleware, compared with Redis and PostgreSQL"),
     "stored": ("bench.web.stored", "`SqlStore` with ever new keys, compared with Redis"),
+    "values": ("bench.values", "a stored value's checks, compared with its serialisation"),
 }
 """The module and summary of each command. Modules are imported on use: some need extras."""
 

@@ -102,6 +102,7 @@ ARGUMENTS_BY_BENCHMARK: Final = {
         for table, (_, parts) in WEB_TABLES.items()
     },
     "stored": Arguments(full="", quick="--rounds 1 --new-keys 300 --many-keys 1000"),
+    "values": Arguments(full="", quick="--rounds 1"),
 }
 
 PRINTED_ONLY: Final = {

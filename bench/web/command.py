@@ -19,7 +19,6 @@ fails on a wrong or lost count, and the other parts still run.
 - handoff: how long requests wait while their key moves to another worker
 - first: the latency of the first request for a key, with and without `shard_count`
 - new: throughput when every request is for a new key
-- large: what reads and changes of a 20 MB value cost a worker
 - memory: a worker's memory and garbage collection pauses with 10,000 keys
 - max-bytes: by how much a worker grows for each byte of `max_bytes`, for six kinds of values
 """
@@ -60,10 +59,6 @@ TABLES: Final[dict[str, tuple[str, Mapping[str, Part]]]] = {
     "rooms": ("Messages to a room", workloads.ROOMS),
     "outages": ("A counter in a generator", {"crash": crash.measure, "handoff": handoff.measure}),
     "keys": ("A counter", {"first": keys.measure_first_requests, "new": keys.measure_new_keys}),
-    "large": (
-        "One value in a `SqlStore` that responds first",
-        {"large": values.measure_large_value},
-    ),
     "memory": ("Keys in one worker", {"memory": values.measure_memory}),
     "max-bytes": ("Values in a full `SqlStore`", {"max-bytes": cache_growth.measure}),
 }

@@ -31,9 +31,7 @@ class Sizes:
     rate_key_counts: tuple[int, ...] = (500, 100, 25, 5)
     """The keys that share the requests of `rates`. The most still fit the workers' `max_bytes`."""
     paced_turn_s: float = 4.0
-    """How long each side of `rates` and each case of `large` is measured in a round."""
-    large_value_bytes: int = 20_000_000
-    """The size of the value in `large`."""
+    """How long each side of `rates` is measured in a round."""
     kept_key_count: int = 10_000
     """The keys that the worker of `memory` holds. This is the default `max_keys`."""
     cache_sizes_mib: tuple[int, ...] = (16, 64)
@@ -53,7 +51,6 @@ QUICK: Final = Sizes(
     saves_s=0.2,
     rate_key_counts=(20, 5),
     paced_turn_s=1.0,
-    large_value_bytes=1_000_000,
     kept_key_count=200,
     cache_sizes_mib=(1,),
     move_count=10,

@@ -1,11 +1,9 @@
 """An application with values of `VALUE_BYTES` in a `SqlStore`, which reports its own pauses.
 
-It responds before the save. With `HAS_NAN`, one number in each value is NaN.
+It responds before the save.
 """
 
-import asyncio
 import gc
-import math
 import os
 import time
 from dataclasses import dataclass
@@ -17,15 +15,12 @@ from fastapi import FastAPI, Request
 from bench.web.apps import stored_app, with_probes
 
 _ITEM_BYTES: Final = 100
-_TIMER_S: Final = 0.005
 
 
 @dataclass(slots=True)
 class Pauses:
     """The longest pauses since the last report, in seconds."""
 
-    event_loop_s: float = 0.0
-    """By how much a timer was late. A pause can be longer by up to the timer's period."""
     collection_s: float = 0.0
 
 
@@ -35,26 +30,12 @@ class PauseWatch:
     def __init__(self) -> None:
         self._longest = Pauses()
         self._collection_began_at = 0.0
-        self._due_at: float | None = None
         gc.callbacks.append(self._on_collection)
 
     def report(self) -> Pauses:
-        """Return the longest pauses since the last call. The first call starts the timer."""
-        if self._due_at is None:
-            self._on_timer()
-        self._note_lateness()
-        longest, self._longest, self._due_at = self._longest, Pauses(), time.monotonic()
+        """Return the longest pauses since the last call."""
+        longest, self._longest = self._longest, Pauses()
         return longest
-
-    def _on_timer(self) -> None:
-        self._note_lateness()
-        self._due_at = time.monotonic() + _TIMER_S
-        asyncio.get_running_loop().call_later(_TIMER_S, self._on_timer)
-
-    def _note_lateness(self) -> None:
-        if self._due_at is not None:
-            late_s = time.monotonic() - self._due_at
-            self._longest.event_loop_s = max(self._longest.event_loop_s, late_s)
 
     def _on_collection(self, phase: str, _details: object) -> None:
         if phase == "start":
@@ -64,7 +45,7 @@ class PauseWatch:
             self._longest.collection_s = max(self._longest.collection_s, pause_s)
 
 
-def new_value(size_bytes: int, *, has_nan: bool = False) -> dict[str, Any]:
+def new_value(size_bytes: int) -> dict[str, Any]:
     """Return a value whose JSON has about this size.
 
     Each item contains a list, because the garbage collector skips a dict of strings and numbers.
@@ -79,16 +60,13 @@ def new_value(size_bytes: int, *, has_nan: bool = False) -> dict[str, Any]:
         }
         for index in range(size_bytes // _ITEM_BYTES)
     ]
-    if has_nan:
-        items[0]["price"] = math.nan
     return {"count": 0, "items": items}
 
 
 def stored_values() -> FastAPI:
     """`POST /count/KEY` changes a value, and `GET` only reads its count."""
-    size_bytes, has_nan = int(os.environ["VALUE_BYTES"]), "HAS_NAN" in os.environ
     # Decoded values share no strings or numbers, like those that are loaded from a database.
-    packed = msgspec.msgpack.encode(new_value(size_bytes, has_nan=has_nan))
+    packed = msgspec.msgpack.encode(new_value(int(os.environ["VALUE_BYTES"])))
     limits = {"respond_before_save": True, "max_bytes": 64 << 20}
     app, watch = stored_app(lambda: msgspec.msgpack.decode(packed), **limits), PauseWatch()
 

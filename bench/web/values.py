@@ -1,89 +1,23 @@
-"""Measures what a large value, and many keys in memory, cost one worker with a `SqlStore`."""
+"""Measures what many keys in memory cost one worker with a `SqlStore`."""
 
 import asyncio
-import time
-from statistics import median
-from typing import Final, NamedTuple
+from typing import Final
 
 import msgspec
 
 from bench.samples import Samples
-from bench.web.client import CounterClient, CounterResponse, require_consecutive_counts
+from bench.web.client import CounterClient, require_consecutive_counts
 from bench.web.keys import CLIENT_COUNT, send_batch
-from bench.web.servers import App, AppServer, resident_bytes, running_app, running_apps
+from bench.web.servers import App, resident_bytes, running_app
 from bench.web.sizes import Sizes
 from bench.web.stores import wait_until_saved
 from bench.web.value_app import Pauses
-from tests.rig.cpu import cpu_s
 from tests.rig.web_servers import WAIT_S, Servers
 
 SMALL_BYTES: Final = 100
 KEPT_VALUE_BYTES: Final = (SMALL_BYTES, 5_000)
 """10,000 values of the larger size stay below the default `max_bytes`."""
-BETWEEN_REQUESTS_S: Final = 0.1
-_KEY: Final = "value"
 _MEMORY_COLUMN: Final = "Worker's memory"
-
-
-class Case(NamedTuple):
-    """One row of the table for a large value."""
-
-    row: str
-    server: AppServer
-    is_change: bool
-
-
-async def measure_large_value(launcher: Servers, sizes: Sizes, samples: Samples) -> None:
-    """Use one key about ten times a second. Each kind of value has a server of its own."""
-    size = sizes.large_value_bytes
-    apps = [_app(SMALL_BYTES), _app(size), _app(size, has_nan=True)]
-    async with running_apps(launcher, apps, workers=1) as (small, large, with_nan):
-        # Neighbours use different servers, so that no case includes the last saves of another.
-        cases = [
-            Case(f"{_size_text(SMALL_BYTES)}: changed", small, is_change=True),
-            Case(f"{_size_text(size)}: read", large, is_change=False),
-            Case(f"{_size_text(size)} with one NaN: read", with_nan, is_change=False),
-            Case(f"{_size_text(size)}: changed", large, is_change=True),
-            Case(f"{_size_text(size)} with one NaN: changed", with_nan, is_change=True),
-        ]
-        changes: dict[AppServer, list[CounterResponse]] = {case.server: [] for case in cases}
-        for server, responses in changes.items():
-            async with asyncio.timeout(WAIT_S), server.connect_clients(1) as (client,):
-                responses.append(await client.increment(_KEY))
-            await wait_until_saved(server.store, 1)
-        for _ in range(sizes.rounds):
-            for case in cases:
-                await _run_case(case, changes[case.server], sizes, samples)
-        for responses in changes.values():
-            require_consecutive_counts(responses)
-
-
-async def _run_case(
-    case: Case, changes: list[CounterResponse], sizes: Sizes, samples: Samples
-) -> None:
-    async def use_for(client: CounterClient, duration_s: float) -> list[float]:
-        latencies_s, ends_at = [], time.monotonic() + duration_s
-        while (began_at := time.monotonic()) < ends_at:
-            if case.is_change:
-                changes.append(await client.increment(_KEY))
-            else:
-                await client.call("GET", f"/count/{_KEY}")
-            latencies_s.append(time.monotonic() - began_at)
-            await asyncio.sleep(BETWEEN_REQUESTS_S)
-        return latencies_s
-
-    async with asyncio.timeout(WAIT_S), case.server.connect_clients(1) as (client,):
-        pid = client.worker_pid
-        await use_for(client, sizes.saves_s / 2)  # until the first serialisation is due
-        await _read_pauses(client)
-        cpu_before_s, began_at = cpu_s([pid]), time.monotonic()
-        latencies_s = await use_for(client, sizes.paced_turn_s)
-        pauses = await _read_pauses(client)
-        percent = 100 * (cpu_s([pid]) - cpu_before_s) / (time.monotonic() - began_at)
-    samples.add(case.row, "CPU, of one core", percent, "%")
-    samples.add(case.row, "Longest block of the event loop", pauses.event_loop_s, "s")
-    samples.add(case.row, "Latency, p50", median(latencies_s), "s")
-    samples.add(case.row, _MEMORY_COLUMN, resident_bytes(pid) / 1e6, "MB")
 
 
 async def measure_memory(launcher: Servers, sizes: Sizes, samples: Samples) -> None:
@@ -118,12 +52,10 @@ async def _read_pauses(client: CounterClient, *, collect: bool = False) -> Pause
     return msgspec.json.decode(await client.call("POST", f"/pauses?collect={collect}"), type=Pauses)
 
 
-def _app(size_bytes: int, *, has_nan: bool = False) -> App:
-    variables = {"VALUE_BYTES": str(size_bytes)} | ({"HAS_NAN": "1"} if has_nan else {})
-    return App("value_app:stored_values", key_prefix="/count/", variables=tuple(variables.items()))
+def _app(size_bytes: int) -> App:
+    variables = (("VALUE_BYTES", str(size_bytes)),)
+    return App("value_app:stored_values", key_prefix="/count/", variables=variables)
 
 
 def _size_text(size_bytes: int) -> str:
-    if size_bytes >= 1_000_000:
-        return f"{size_bytes / 1e6:g} MB"
     return f"{size_bytes / 1e3:g} KB" if size_bytes >= 1_000 else f"{size_bytes} bytes"

@@ -116,14 +116,12 @@ async def test_an_open_loop_sends_while_earlier_requests_are_unanswered():
 
 
 @pytest.mark.parametrize("size_bytes", [5_000, 1_000_000])
-def test_a_value_has_the_stated_size_and_at_most_one_nan(size_bytes):
-    for has_nan in (False, True):
-        text = json.dumps(new_value(size_bytes, has_nan=has_nan), separators=(",", ":"))
-        assert len(text) == pytest.approx(size_bytes, rel=0.01)
-        assert text.count("NaN") == has_nan
+def test_a_value_has_the_stated_size(size_bytes):
+    text = json.dumps(new_value(size_bytes), separators=(",", ":"))
+    assert len(text) == pytest.approx(size_bytes, rel=0.01)
 
 
-async def test_a_blocked_event_loop_and_a_collection_are_reported(monkeypatch):
+def test_a_collection_is_reported(monkeypatch):
     monkeypatch.setattr(value_app, "gc", SimpleNamespace(callbacks=[]))
     monkeypatch.setattr(value_app, "time", clock := SimpleNamespace(monotonic=lambda: 0.0))
     watch = value_app.PauseWatch()
@@ -132,8 +130,7 @@ async def test_a_blocked_event_loop_and_a_collection_are_reported(monkeypatch):
     on_collection("start", {})
     clock.monotonic = lambda: 0.25
     on_collection("stop", {})
-    clock.monotonic = lambda: 1.0
-    assert watch.report() == value_app.Pauses(event_loop_s=1.0, collection_s=0.25)
+    assert watch.report() == value_app.Pauses(collection_s=0.25)
     assert watch.report() == value_app.Pauses()
 
 

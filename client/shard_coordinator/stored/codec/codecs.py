@@ -19,15 +19,18 @@ from shard_coordinator.stored.codec.differences import (
 )
 from shard_coordinator.stored.codec.field_warnings import FieldWarnings
 from shard_coordinator.stored.codec.fingerprints import fingerprint
+from shard_coordinator.stored.codec.parts import SEQUENCES, parts_of
 
 _log: Final = logging.getLogger("shard_coordinator.stored")
 
 _BYTES_TAG: Final = "$base64"
+LARGE_BYTES: Final = 8 << 10
+"""A smaller snapshot is always checked by a whole load."""
 # orjson converts these without telling us, so only a load finds them. That costs five times as
 # much as a snapshot. A large value is therefore checked at its first write, and then rarely.
 _CONVERTED_BY_ORJSON: Final = (tuple, uuid.UUID, enum.Enum)
-_LARGE_BYTES: Final = 8 << 10
 _LARGE_WRITES_PER_CHECK: Final = 64
+_FEW_CONVERSIONS: Final = 64  # with more, one load of the value is faster than one of each
 
 Converter = Callable[[Any], Any]
 
@@ -72,8 +75,11 @@ class UserCodec(Codec):
 
     def check(self, value: Any, snapshot: bytes) -> None:
         """See `Codec`. It also raises if the snapshot cannot be loaded."""
-        loaded = self.decode(snapshot)
-        has_differences = self._warn_of_differences(value, loaded)
+        self.check_loaded(value, snapshot, self.decode(snapshot))
+
+    def check_loaded(self, value: Any, snapshot: bytes, loaded: Any) -> None:
+        """Do the part of `check` that follows the load."""
+        has_differences = self.warn_of_differences(value, loaded)
         if has_differences or MASK in snapshot:  # the value's own `==` may ignore its secrets
             require_true_row(value, loaded, [])
 
@@ -81,9 +87,10 @@ class UserCodec(Codec):
         """See `Codec`."""
         with contextlib.suppress(Exception):  # user code; `check` raises it before any write
             if is_comparable(value):
-                self._warn_of_differences(value, self.decode(snapshot))
+                self.warn_of_differences(value, self.decode(snapshot))
 
-    def _warn_of_differences(self, value: Any, loaded: Any) -> bool:
+    def warn_of_differences(self, value: Any, loaded: Any) -> bool:
+        """Name each part that the load has changed, and return whether there is one."""
         found = list(differences(value, loaded, []))
         for path, part in found:
             self._warnings.warn(path, f"a {type(part).__name__}")
@@ -144,14 +151,22 @@ class PlainJson(Codec):
         hint = "it will be loaded as plain JSON; pass `type=` to SqlStore to keep its type"
         self._warnings: Final = warnings or FieldWarnings("value_saved_in_json_form", hint)
         self._has_converted = False
+        self._nested_count = 0
+        """The most converted parts of any snapshot that may have had a dict or a secret."""
         self._writes = 0
 
     def encode(self, value: Any) -> bytes:
         """See `Codec`."""
-        return json_values.encode(value, self._on_conversion)
+        count_before, self._nested_count = self._nested_count, 0
+        try:
+            return json_values.encode(value, self._on_conversion)
+        finally:
+            self._nested_count = max(self._nested_count, count_before)
 
-    def _on_conversion(self, path: json_values.Path, what: str) -> None:
+    def _on_conversion(self, path: json_values.Path, what: str, part: Any) -> None:
         self._has_converted = True
+        if self._nested_count <= _FEW_CONVERSIONS and not _is_flat(part):
+            self._nested_count += 1
         self._warnings.warn(path, what)
 
     def decode(self, snapshot: bytes) -> Any:
@@ -165,13 +180,26 @@ class PlainJson(Codec):
 
     def check(self, value: Any, snapshot: bytes) -> None:
         """See `Codec`."""
-        if self._has_converted:
+        if self._nested_count > _FEW_CONVERSIONS or (self._has_converted and MASK in snapshot):
             require_true_row(value, self.decode(snapshot), [])
-        if len(snapshot) < _LARGE_BYTES or self._writes % _LARGE_WRITES_PER_CHECK == 0:
+        elif self._nested_count:  # `encode` has seen the keys of the dicts outside these parts
+            json_values.encode(value, _require_true_form)
+        if len(snapshot) < LARGE_BYTES or self._writes % _LARGE_WRITES_PER_CHECK == 0:
             for path, part in differences(value, self.decode(snapshot), []):
                 if isinstance(part, _CONVERTED_BY_ORJSON):
                     self._warnings.warn(path, f"a {type(part).__name__}")
         self._writes += 1
+
+
+def _is_flat(part: Any) -> bool:
+    """Whether the part can have no dict and no secret in it."""
+    if isinstance(part, SEQUENCES):
+        return json_values.JSON_SCALARS.issuperset(map(type, part))
+    return parts_of(part) is None
+
+
+def _require_true_form(path: json_values.Path, _what: str, part: Any) -> None:
+    require_true_row(part, json_values.decode(json_values.encode(part)), path)
 
 
 class JsonOrBytes(PlainJson):

@@ -5,9 +5,9 @@ import math
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
-from shard_coordinator.stored.codec.json_values import Path, colliding_keys, path_text
+from shard_coordinator.stored.codec.contents import digest_of
+from shard_coordinator.stored.codec.json_values import JSON_SCALARS, Path, colliding_keys, path_text
 from shard_coordinator.stored.codec.parts import (
-    JSON_SCALARS,
     MISSING,
     find_step,
     is_container,
@@ -19,6 +19,9 @@ from shard_coordinator.stored.codec.parts import (
 MASK: Final = b"**********"
 """What Pydantic writes in place of a secret."""
 
+_FEW_PARTS: Final = 32  # with more, it pays to look for an exact copy first
+_PARTS_PER_ITEM_MAX: Final = 256  # or else each item is compared by itself
+
 Ids = tuple[int, ...]
 """The `id` of each value that encloses a part, which may refer back to one of them."""
 
@@ -27,7 +30,7 @@ def differences(
     value: Any, loaded: Any, path: Path, enclosing: Ids = ()
 ) -> Iterator[tuple[Path, Any]]:
     """Yield the path and the content of each part that the load has dropped, changed or added."""
-    if id(value) in enclosing or _is_equal(value, loaded):
+    if id(value) in enclosing or is_equal(value, loaded):
         return
     parts, loaded_parts = parts_of(value), parts_of(loaded)
     if parts is None or loaded_parts is None or isinstance(value, set | frozenset):
@@ -50,10 +53,11 @@ def is_comparable(value: Any) -> bool:
     if isinstance(value, enum.Enum) or parts_of(value) is not None:
         return True
     kind: Any = type(value)
-    return kind.__eq__ is not object.__eq__ and _is_equal(value, value)
+    return kind.__eq__ is not object.__eq__ and is_equal(value, value)
 
 
-def _is_equal(value: Any, loaded: Any) -> bool:
+def is_equal(value: Any, loaded: Any) -> bool:
+    """Like `==`, but it never raises, and NaN equals NaN."""
     try:
         return bool(value == loaded) or (math.isnan(value) and math.isnan(loaded))
     except Exception:  # noqa: BLE001 - the value's own `==`, or not a number
@@ -75,6 +79,8 @@ def require_true_row(value: Any, loaded: Any, path: Path, enclosing: Ids = ()) -
     parts, loaded_parts = parts_of(value), parts_of(loaded)
     if parts is None or loaded_parts is None or id(value) in enclosing:
         return
+    if len(parts) > _FEW_PARTS and _is_exact_copy(value, loaded, len(parts) * _PARTS_PER_ITEM_MAX):
+        return
     if isinstance(value, Mapping) and len(loaded_parts) < len(parts):
         _require_distinct_keys(value, path)
     for step, part in list(parts.items()):
@@ -85,6 +91,11 @@ def require_true_row(value: Any, loaded: Any, path: Path, enclosing: Ids = ()) -
             require_true_row(
                 part, loaded_parts[loaded_step], [*path, step], (*enclosing, id(value))
             )
+
+
+def _is_exact_copy(value: Any, loaded: Any, parts_max: int) -> bool:
+    digest = digest_of(value, parts_max)
+    return digest is not None and digest == digest_of(loaded, parts_max)
 
 
 def _is_masked(value: Any, loaded: Any) -> bool:

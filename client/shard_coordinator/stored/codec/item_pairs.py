@@ -6,7 +6,8 @@ from collections.abc import Callable, Hashable, Mapping
 from typing import Any
 
 from shard_coordinator.stored.codec import json_values
-from shard_coordinator.stored.codec.parts import JSON_SCALARS, parts_of, step_text
+from shard_coordinator.stored.codec.json_values import JSON_SCALARS
+from shard_coordinator.stored.codec.parts import parts_of, step_text
 
 Items = Mapping[int, Any]  # by index
 

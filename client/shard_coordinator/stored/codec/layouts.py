@@ -12,8 +12,8 @@ from typing import Any, Final, NamedTuple
 
 from shard_coordinator.stored.codec import json_values
 from shard_coordinator.stored.codec.item_pairs import pair_with_json
+from shard_coordinator.stored.codec.json_values import JSON_CONTAINERS, JSON_SCALARS
 from shard_coordinator.stored.codec.parts import (
-    JSON_SCALARS,
     MISSING,
     SEQUENCES,
     find_step,
@@ -22,7 +22,6 @@ from shard_coordinator.stored.codec.parts import (
     without_root_model,
 )
 
-_JSON_CONTAINERS: Final = {dict, list}
 _flatten: Final = chain.from_iterable
 
 
@@ -149,12 +148,12 @@ def forms_by_step(column: Column) -> list[dict[Any, Any]]:
 def _nested_by_class(column: Column) -> Iterator[Column]:
     """Split the column, and leave out the parts that are no records or containers in JSON."""
     form_kinds = set(map(type, column.forms))
-    if form_kinds.isdisjoint(_JSON_CONTAINERS):
+    if form_kinds.isdisjoint(JSON_CONTAINERS):
         return
     groups = [column]
     if len(form_kinds) > 1 or len(set(map(type, column.parts))) > 1:
         kinds = list(zip(map(type, column.parts), map(type, column.forms), strict=True))
-        nested = [kind for kind in dict.fromkeys(kinds) if kind[1] in _JSON_CONTAINERS]
+        nested = [kind for kind in dict.fromkeys(kinds) if kind[1] in JSON_CONTAINERS]
         groups = [_select(column, list(map(kind.__eq__, kinds))) for kind in nested]
     for group in groups:
         first = group.parts[0]

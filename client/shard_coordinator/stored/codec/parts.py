@@ -16,10 +16,10 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from shard_coordinator.stored.codec import json_values
+from shard_coordinator.stored.codec.json_values import JSON_SCALARS
 
 SEQUENCES: Final = (list, tuple, deque, set, frozenset)
 MISSING: Final = object()
-JSON_SCALARS: Final = {str, int, float, bool, type(None)}
 _CLASSES_MAX: Final = 1024
 
 
@@ -110,6 +110,18 @@ def declared_steps(kind: Any) -> frozenset[Any]:
         return frozenset(range(len(steps)) if config.array_like else steps)
     aliases = map(_aliases, _pydantic_fields(kind).values())
     return frozenset(steps).union(getattr(kind, "model_computed_fields", ()), *aliases)
+
+
+@functools.lru_cache(maxsize=_CLASSES_MAX)
+def attributes_of(kind: Any) -> tuple[str, ...] | None:
+    """Return the attributes that hold all of a record's parts, or None for any other class."""
+    if issubclass(kind, msgspec.Struct):
+        return tuple(kind.__struct_fields__)
+    if hasattr(kind, "model_fields"):  # Pydantic
+        private = ["__pydantic_private__"] if kind.__private_attributes__ else []
+        return (*map(sys.intern, kind.model_fields), "__pydantic_extra__", *private)
+    names = _field_names(kind)
+    return None if names is None else tuple(sys.intern(str(name)) for name in names)
 
 
 def _pydantic_fields(kind: Any) -> dict[str, Any]:

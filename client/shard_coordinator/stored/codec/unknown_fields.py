@@ -89,6 +89,13 @@ class UnknownFields:
             if lost := names - saved:
                 self._on_loss(self._loaded_layout.path(container), _listed(lost))
 
+    def of_root(self, value: Any) -> dict[Any, Any] | None:
+        """Return the fields if they all belong to this loaded value itself, and none to a part."""
+        root = self._loaded_layout.root
+        if value is root and self._layout.root is root and len(self._loaded_contents) == 1:
+            return self._contents.get(id(root))
+        return None
+
     def add_to(self, value: Any, data: Any, only: Container[Field] | None = None) -> None:
         """Add all fields, or only some, to the JSON form of the value as it is now."""
         layout = Layout(value, data)

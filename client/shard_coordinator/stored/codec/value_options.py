@@ -65,6 +65,6 @@ def _copier(codec: Codec, default: Any) -> Callable[[], Any]:
     return functools.partial(codec.decode, snapshot)
 
 
-def _refuse_default(path: json_values.Path, what: str) -> None:
+def _refuse_default(path: json_values.Path, what: str, _part: Any) -> None:
     field = json_values.path_text(path)
     raise TypeError(f"`default` is not JSON serializable: {field} is {what}; pass `type` too")
