@@ -135,6 +135,15 @@ def test_a_snapshot_is_refused_although_a_thread_has_repaired_the_value():
         key.codec.check(key.value, snapshot)
 
 
+def test_a_snapshot_is_refused_although_a_thread_has_removed_the_wrong_item():
+    key = Key(Table, table() | {"rows": rows()[:384]})  # its last piece is full
+    key.value.rows.append(Row.model_construct(count=-1))
+    snapshot = key.codec.encode(key.value)
+    key.value.rows.pop()
+    with pytest.raises(ValueError, match="greater than or equal"):
+        key.codec.check(key.value, snapshot)
+
+
 @pytest.mark.parametrize("is_changed", [False, True])
 @pytest.mark.parametrize(
     ("spoil", "path"),
@@ -283,6 +292,7 @@ def test_an_item_that_the_load_omits_is_named(caplog):
     key.value.rows[-1].count = -1
     key.use()
     assert f"field=value['rows'][{COUNT - 1}] " in caplog.text
+    assert key.loads[-1] == len(key.saved)
 
 
 def test_a_value_with_infinity_is_loaded_whole(caplog):
