@@ -130,6 +130,19 @@ async def test_a_stop_that_is_out_of_time_saves_after_the_jobs_thread(workers, k
     assert job.events == ["begin", "end", "save", "close"]
 
 
+async def test_the_thread_of_one_keys_job_delays_no_other_keys_save(workers):
+    job = LongJob(kind="stateless")
+    options = job.options | {"always": ["x", "y"], "max_concurrent_callbacks": 1}
+    await workers.start("a", finish_timeout_s=0.1, **options)
+    try:
+        await until(lambda: job.events.count("begin") == 2)
+        for key in "xy":
+            await workers.operator.drain_shard(NAMESPACE, key, reason="test")
+        await until(lambda: job.events.count("save") == 2, within_s=20)  # a stop hangs after 30 s
+    finally:
+        job.may_end.set()
+
+
 async def test_a_job_that_does_not_take_the_state_delays_no_save(workers):
     job = LongJob(kind="stateless")
     await workers.start("a", finish_timeout_s=0.1, **job.options)
