@@ -65,7 +65,9 @@ class IdleOffers:
                 await asyncio.sleep(self._heartbeats.interval_s)
                 continue
             self._update()
-            if self._idle or has_offered:  # an empty offer withdraws the last one
+            # The leader takes few shards at once, so it must not choose one that cannot stop now.
+            can_stop = self._retirements.next_batch(s for s, _ in islice(self._idle, _OFFERED_MAX))
+            if can_stop or (has_offered and not self._idle):  # an empty offer withdraws the last
                 has_offered = bool(self._idle)
                 await self._offer()
             else:

@@ -135,7 +135,7 @@ class RetirementReporter:
         others = filterfalse(self._saved_first.__contains__, shards)
         candidates = chain(filter(self.may_end_early, self._saved_first), others)
         batch: dict[Shard, float] = {}
-        for shard in self._next_batch(candidates):
+        for shard in self.next_batch(candidates):
             if len(batch) == count:
                 break
             if _save_changes(shard):
@@ -155,7 +155,7 @@ class RetirementReporter:
         """
         if only_new and (restarted := [s for s in shards if self._runner.may_be_restart(s.epoch)]):
             return restarted
-        batch = dict.fromkeys(self._next_batch(shards), idle_s)
+        batch = dict.fromkeys(self.next_batch(shards), idle_s)
         return await self._end_idle(batch, only_new=only_new) or []
 
     def _sweep_at(self, ttl_s: float) -> float:
@@ -180,7 +180,7 @@ class RetirementReporter:
         holds = self._runner.holds
         self._finished = {shard: at for shard, at in self._finished.items() if holds(shard)}
         due = [shard for shard, at in self._finished.items() if at <= now and self._is_done(shard)]
-        batch = self._next_batch(sorted(due, key=lambda shard: shard.activity.idle_s))
+        batch = self.next_batch(sorted(due, key=lambda shard: shard.activity.idle_s))
         kept = await self._send(batch, is_idle=False)
         for shard in batch:
             self._finished[shard] = self._clock() + (_RETRY_S if kept is None else RELEASE_WAIT_S)
@@ -222,7 +222,7 @@ class RetirementReporter:
     async def _report_idle(self, ttl_s: float) -> None:
         if self._clock() >= self._sweep_at(ttl_s):
             self._sweep(ttl_s)
-        while candidates := self._next_batch(self._idle):
+        while candidates := self.next_batch(self._idle):
             is_early = candidates[0] in self._early  # a report has shards of only one kind
             candidates = [shard for shard in candidates if (shard in self._early) == is_early]
             idle_s = {shard: self._idle.pop(shard) for shard in candidates}
@@ -263,7 +263,7 @@ class RetirementReporter:
                 "max_shards or memory_limit leaves no room, so the least recently used keys end",
             )
 
-    def _next_batch(self, shards: Iterable[Shard]) -> list[Shard]:
+    def next_batch(self, shards: Iterable[Shard]) -> list[Shard]:
         """Return those shards whose stop could begin at once."""
         now = self._clock()
         self._reported = {s: at for s, at in self._reported.items() if now < at and s.may_act()}

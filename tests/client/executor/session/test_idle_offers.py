@@ -6,11 +6,13 @@
 import asyncio
 import contextlib
 import math
+from unittest.mock import create_autospec
 
 import pytest
 
 from shard_coordinator import blocking, errors
 from shard_coordinator._support.outcomes import outcome_of
+from shard_coordinator.executor.session.retirement import RetirementReporter
 from shard_coordinator.testing import LocalCluster
 
 
@@ -154,6 +156,27 @@ async def test_slow_saves_that_work_soon_run_together():
         await fleet.create(new)
         await fleet.cluster.until(lambda: set(new) <= set(fleet.starts))
         assert fleet.cluster.now() - began_at < 6
+
+
+async def test_an_executor_whose_stops_are_busy_leaves_the_next_one_to_others():
+    async with fleet_with(max_shards=2, min_idle_s=0.5, max_concurrent_callbacks=1) as fleet:
+        await fleet.use(*"1234")
+        owners = fleet.cluster.owners()
+        await fleet.use(*sorted(owners, key=owners.get), pause_s=3)
+        fleet.save_s = {key: 15 for key, owner in owners.items() if owner == "a"}
+        await fleet.use("new")
+        assert [owners[key] for key in fleet.stops] == ["a", "b"]
+
+
+async def test_an_early_end_does_not_check_every_idle_shard(monkeypatch):
+    async with fleet_with(max_shards=100, min_idle_s=0.5) as fleet:
+        await fleet.create(range(200))
+        await asyncio.sleep(5)
+        may_end = create_autospec(RetirementReporter.may_end_early)
+        may_end.side_effect = RetirementReporter.may_end_early
+        monkeypatch.setattr(RetirementReporter, "may_end_early", may_end)
+        await fleet.use("new", pause_s=0)
+        assert 0 < may_end.call_count < 100
 
 
 async def test_one_broken_shard_pauses_the_others_only_once():

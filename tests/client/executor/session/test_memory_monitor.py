@@ -240,6 +240,15 @@ async def test_keys_end_early_only_with_an_idle_timeout(web_worker):
         assert fleet.running == set("abc")
 
 
+async def test_min_idle_s_allows_early_ends_but_only_after_that_time(web_worker):
+    async with web_worker(idle_timeout_s=None, min_idle_s=15) as (fleet, serving):
+        await crawl(serving, "abc")
+        fleet.processes["a"].other = 120 * MIB
+        await asyncio.sleep(10)
+        assert fleet.stops == []
+        await fleet.cluster.until(lambda: fleet.stops)
+
+
 async def test_declared_shards_stay_and_do_not_shield_the_others(web_worker):
     async with web_worker() as (fleet, serving):
         await fleet.cluster.declare(*"abcdef")
