@@ -70,9 +70,9 @@ def test_the_least_recently_used_shards_end_for_those_without_a_place(policy, wa
 
 
 def test_a_place_is_taken_once_unless_its_executor_does_nothing():
-    world = full_world()
+    world = full_world(max_shards_per_executor=5)
     offer(world, e1=[20], e2=[30])
-    declare(world, "a")
+    declare(world, *"abc")
     assert take(world) == {"e2": 1}
     assert take(world) == {}
     world.now += OFFER_S
