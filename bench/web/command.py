@@ -14,6 +14,9 @@ fails on a wrong or lost count, and the other parts still run.
   owner, and with one caller
 - commit-large, commit-sqlite, commit-def, commit-unchanged: the same with values of 200 KB, with
   SQLite, with `def` handlers, and with requests that change nothing
+- transaction, transaction-hot: `stored.transaction()`, compared with `SELECT ... FOR UPDATE`
+- transaction-plain: the same with 100 callers on one key, compared with changes in place
+- transaction-large: what a transaction on a value of 1 MB costs, compared with a save
 - rooms, rooms-proxy: messages to WebSocket rooms, compared with Redis's pub/sub
 - crash: how long keys are unavailable after their worker is killed
 - handoff: how long requests wait while their key moves to another worker
@@ -42,7 +45,7 @@ from bench.cli import (
     run_benchmark,
 )
 from bench.samples import Samples
-from bench.web import cache_growth, crash, handoff, keys, rates, values, workloads
+from bench.web import cache_growth, crash, handoff, keys, rates, transactions, values, workloads
 from bench.web.sizes import QUICK, Sizes
 from tests.rig.owner_proxy import HAPROXY
 from tests.rig.results import print_progress
@@ -56,6 +59,8 @@ TABLES: Final[dict[str, tuple[str, Mapping[str, Part]]]] = {
     "documents": ("Changes to a document", workloads.DOCUMENTS),
     "rates": ("Changes per key and second", {"rates": rates.measure}),
     "commits": ("Committed writes", workloads.COMMITS),
+    "transactions": ("Transactions", transactions.COMPARISONS),
+    "copies": ("One change", {"transaction-large": transactions.measure_large_values}),
     "rooms": ("Messages to a room", workloads.ROOMS),
     "outages": ("A counter in a generator", {"crash": crash.measure, "handoff": handoff.measure}),
     "keys": ("A counter", {"first": keys.measure_first_requests, "new": keys.measure_new_keys}),

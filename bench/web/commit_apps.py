@@ -23,6 +23,8 @@ _LOCK: Final = "SELECT pg_advisory_xact_lock(0);"  # the workers start at the sa
 _CREATE: Final = "CREATE TABLE IF NOT EXISTS counts (key TEXT PRIMARY KEY, count BIGINT)"
 _UPDATE: Final = "UPDATE counts SET count = count + 1 WHERE key = {} RETURNING count"
 _INSERT: Final = "INSERT INTO counts VALUES ({}, 0) ON CONFLICT DO NOTHING"
+_LOCK_ROW: Final = "SELECT count FROM counts WHERE key = $1 FOR UPDATE"
+_SET: Final = "UPDATE counts SET count = $2 WHERE key = $1"
 _CREATE_DOCUMENTS: Final = (  # a `SqlStore` uses lz4 too
     "CREATE TABLE IF NOT EXISTS documents"
     " (key TEXT PRIMARY KEY, count BIGINT, items JSONB COMPRESSION lz4)"
@@ -68,6 +70,34 @@ def postgresql_counter() -> FastAPI:
     async def check(name: str) -> object:
         found = await app.state.pool.fetchval("SELECT count FROM counts WHERE key = $1", name)
         return {"name": name, "count": found, "worker": os.getpid()}
+
+    return with_probes(app)
+
+
+def row_lock_counter() -> FastAPI:
+    """A counter that locks and reads its row in a transaction, and then writes what it computes."""
+    app, insert = _asyncpg_app(_CREATE), _INSERT.format("$1")
+
+    @app.post("/count/{name}", response_model=None)
+    async def count(name: str) -> object:
+        async with app.state.pool.acquire() as connection, connection.transaction():
+            while (old_count := await connection.fetchval(_LOCK_ROW, name)) is None:
+                await connection.execute(insert, name)
+            await connection.execute(_SET, name, old_count + 1)
+        return {"name": name, "count": old_count + 1, "worker": os.getpid()}
+
+    return with_probes(app)
+
+
+def transaction_counter() -> FastAPI:
+    """The web guide's counter, which changes its value in a block."""
+    app = stored_app(default={"count": 0})
+
+    @app.post("/count/{name}", response_model=None)
+    async def count(name: str, request: Request) -> object:
+        async with request.state.stored.transaction() as counter:
+            counter["count"] += 1
+        return {"name": name, "count": counter["count"], "worker": os.getpid()}
 
     return with_probes(app)
 

@@ -47,13 +47,13 @@ class Increments:
         sizes: Sizes,
         *,
         key_count: int | None = None,
-        has_one_caller: bool = False,
+        caller_count: int = CLIENT_COUNT,
         saved_within_s: float | None = None,
     ) -> None:
         """With `saved_within_s`, the middleware's `SqlStore` must then have every count."""
         self._server: Final = server
         self._keys: Final = [f"key-{n}" for n in range(sizes.warm_key_count)][:key_count]
-        self._caller_count: Final = 1 if has_one_caller else CLIENT_COUNT
+        self._caller_count: Final = caller_count
         self._saved_within_s: Final = saved_within_s if server.app.key_prefix else None
         self._random: Final = random.Random(0)
         self._responses: Final[list[CounterResponse]] = []
@@ -62,7 +62,7 @@ class Increments:
     async def callers(self, key_count: int | None = None) -> AsyncIterator[Sequence[Caller]]:
         """With `key_count`, the callers use only that many of the keys."""
         keys = self._keys[:key_count]
-        async with self._server.connect_clients(CLIENT_COUNT) as clients:
+        async with self._server.connect_clients(max(CLIENT_COUNT, self._caller_count)) as clients:
             if not self._responses:  # starts every key
                 self._responses.extend([await clients[0].increment(key) for key in self._keys])
             yield [

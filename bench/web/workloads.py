@@ -91,7 +91,7 @@ COMMITS: Final = {
         "Routed to the owner", _COMMITTED, _UPDATE, _SAVED, has_proxy=True
     ),
     "commit-single": _compare_briefly(
-        "One caller", _COMMITTED, _UPDATE, partial(_SAVED, has_one_caller=True)
+        "One caller", _COMMITTED, _UPDATE, partial(_SAVED, caller_count=1)
     ),
     "commit-large": _compare_briefly(
         "Values of 200 KB",

@@ -137,6 +137,55 @@ async def test_a_block_reads_the_key_while_another_block_has_it(user):
         assert await ann.add("order", 0) == 2
 
 
+async def add_in_block(counter, meanwhile=None):
+    async with counter.transaction():
+        found = counter.value
+        await (meanwhile or asyncio.sleep(0))
+        counter.value = found + 1
+    return found + 1
+
+
+async def test_each_transaction_reads_the_key_and_can_be_repeated_after_a_conflict(user):
+    ann, bob = await user("ann"), await user("bob")
+    async with ann.use("order") as counter:
+        await bob.add("order")
+        assert await add_in_block(counter) == 2
+        with pytest.raises(FencedOut):
+            await add_in_block(counter, bob.add("order", 10))
+        assert await add_in_block(counter) == 13
+    assert await bob.add("order", 0) == 13
+
+
+async def test_a_transaction_does_not_hide_the_loss_of_an_earlier_change(user):
+    ann, bob = await user("ann"), await user("bob")
+    with pytest.raises(FencedOut):  # noqa: PT012
+        async with ann.use("order") as counter:
+            counter.value += 10
+            await bob.add("order")
+            await add_in_block(counter)
+    assert await bob.add("order", 0) == 1
+
+
+async def test_the_transactions_of_several_shards_count_once_or_are_told_to_repeat(user):
+    async def add_once(who):
+        while True:
+            with contextlib.suppress(FencedOut):
+                async with who.use("order") as counter:
+                    return await add_in_block(counter)
+
+    users = [await user(name) for name in ("ann", "bob")]
+    counts = await asyncio.gather(*map(add_once, users * 15))
+    assert sorted(counts) == list(range(1, 31))
+
+
+async def test_a_key_that_can_only_be_read_has_no_transaction(user):
+    ann, bob = await user("ann"), await user("bob")
+    await bob.add("bob")
+    async with ann.use("bob") as counter:
+        with pytest.raises(Misdirected, match="another shard"):
+            await add_in_block(counter)
+
+
 def after_next_write(monkeypatch, action):
     """Call the action between the next statement's commit and the use of its result."""
     send = SqlBackend._send

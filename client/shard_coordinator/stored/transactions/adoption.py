@@ -46,7 +46,7 @@ class Adoption:
         if not (is_part := may_be_parts(children)):
             return children
         self._adopted.update(self._originals)
-        for child in unseen([*compress(children, is_part)], self._adopted).values():
+        for child in unseen([*compress(children, is_part)], self._adopted):
             self._adopt(child)
         return [*map(self._adopted.get, map(id, children), children)]
 

@@ -17,7 +17,7 @@ from shard_coordinator.stored.entries import Entry, Phase
 from shard_coordinator.stored.transactions.drafts import ConflictError, Draft
 from shard_coordinator.stored.uses import KeyUse
 
-_SLOT_FOR_SAVE_S: Final = 1.0  # after that, a key that cannot be saved no longer delays others
+_SLOT_FOR_SAVE_S: Final = 1.0  # a block keeps its slot until the key's unsaved change is so old
 
 open_blocks: Final = contextvars.ContextVar[tuple["Block", ...]]("open_blocks", default=())
 """The blocks inside which the running code, or its task or thread, began. Some may have ended."""
@@ -102,18 +102,9 @@ class Block:
     async def commit(self) -> None:
         """Make the copy's changes in the shared value, and wait for their save."""
         entry, use = self.entry, self._use
-        draft, self.draft = self.draft, None
-        if draft is None:
+        if self.draft is None:
             return
-        self._require_live()
-        use.require_unassigned(entry.value)
-        try:
-            use.is_copy_changed = draft.apply(entry.value, self._accept).is_changed
-        except ConflictError as conflict:
-            raise Contended(
-                f"the transaction on key {entry.key!r} changed nothing, because it and code outside"
-                f" any transaction have both changed {conflict}; try again, or use one there too"
-            ) from None
+        self._apply(self.draft)
         if use.has_only_blocks:
             use.saved_after = entry.numbers.queued
         # The next blocks can then share this write. But if other shards write the key too, a
@@ -123,6 +114,18 @@ class Block:
         # A block that has only read may have seen the unsaved changes of the one before it.
         if self._has_changed or self._cache.saver.differs(entry):
             await self._save()
+
+    def _apply(self, draft: Draft) -> None:
+        entry, self.draft = self.entry, None
+        self._require_live()
+        self._use.require_unassigned(entry.value)
+        try:
+            self._use.is_copy_changed = draft.apply(entry.value, self._accept).is_changed
+        except ConflictError as conflict:
+            raise Contended(
+                f"the transaction on key {entry.key!r} changed nothing, because it and code outside"
+                f" any transaction have both changed {conflict}; try again, or use one there too"
+            ) from None
 
     def _accept(self, value: Any) -> None:
         """Refuse what cannot be saved, or the key would lose the unsaved changes of others too."""
@@ -141,7 +144,8 @@ class Block:
     async def _save(self) -> None:
         timer = None
         if (release := release_slot.get()) is not None:
-            timer = self._cache.loop.call_later(_SLOT_FOR_SAVE_S, release)
+            left_s = _SLOT_FOR_SAVE_S - self._cache.saver.unsaved_s(self.entry)
+            timer = self._cache.loop.call_later(left_s, release)
         try:
             while not await self._try_to_save():
                 pass

@@ -91,8 +91,8 @@ class Draft:
         """Whether nothing in the value can be changed in place, as in a number."""
         return self._given is self._original
 
-    def _copy(self, shape: Shape, parts: list[Any], parent: _Batch | None) -> None:
-        """Make shallow clones."""
+    def _copy(self, shape: Shape, parts: list[Any], parent: _Batch | None) -> list[Any]:
+        """Return shallow clones."""
         if shape is TUPLE:
             items = [*chain.from_iterable(parts)]
             self._clones_of([*compress(items, may_be_parts(items))], parent)
@@ -104,13 +104,16 @@ class Draft:
         for start in range(0, len(parts), _BATCH_PARTS):
             span = slice(start, start + _BATCH_PARTS)
             self._batches.append(_Batch(shape, parts[span], clones[span], parent))
+        return clones
 
     def _clones_of(self, objects: list[Any], parent: _Batch | None) -> list[Any]:
         """Return the clone of each part, and each leaf itself."""
-        groups = by_shape([*unseen(objects, self._clones).values()])
+        groups = by_shape(unseen(objects, self._clones))
         # Tuples come last, because they copy their items at once, which may be in another group.
         for shape, parts in sorted(groups, key=lambda group: group[0] is TUPLE):
-            self._copy(shape, parts, parent)
+            clones = self._copy(shape, parts, parent)
+            if len(parts) == len(objects):  # as in most lists of records
+                return clones
         return [*map(self._clones.get, map(id, objects), objects)]
 
     def _fill(self, batch: _Batch) -> None:
@@ -124,7 +127,7 @@ class Draft:
             owners = chain.from_iterable(map(repeat, batch.clones, before.sizes))
             names = before.names or chain.from_iterable(map(range, before.sizes))
             shape.put_all(compress(owners, is_part), compress(names, is_part), children)
-        batch.given = Reading(shape, batch.clones)
+        batch.given = before.with_children_of(batch.clones)
 
     def apply(self, shared: Any, accept: Callable[[Any], object]) -> DeadCopy:
         """Make all the copy's changes in the value that the key has now, or none of them.

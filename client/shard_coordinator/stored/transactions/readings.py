@@ -24,9 +24,16 @@ class Reading:
     def __init__(self, shape: Shape, parts: list[Any]) -> None:
         views = shape.views(parts)
         self.shape: Final = shape
-        self.sizes: Final = [*map(len, views)]
-        self.names: Final = [*_flatten(views)] if shape.has_names else []
-        self.children: Final = [*_flatten(map(dict.values, views) if shape.has_names else views)]
+        self.sizes = [*map(len, views)]
+        self.names = [*_flatten(views)] if shape.has_names else []
+        self.children = _children_of(shape, views)
+
+    def with_children_of(self, parts: list[Any]) -> "Reading":
+        """Return the reading of parts that have the same names and sizes as in this one."""
+        reading = Reading(self.shape, [])
+        reading.sizes, reading.names = self.sizes, self.names
+        reading.children = _children_of(self.shape, self.shape.views(parts))
+        return reading
 
     def fields(self, index: int) -> Any:
         """Return one part's fields, as a dict or a list."""
@@ -63,6 +70,10 @@ class Reading:
         return [parts[index] for index in self.changed_in(Reading(self.shape, parts))]
 
 
+def _children_of(shape: Shape, views: list[Any]) -> list[Any]:
+    return [*_flatten(map(dict.values, views) if shape.has_names else views)]
+
+
 def are_identical(first: Iterable[Any], second: Iterable[Any]) -> bool:
     """Whether two series of equal length have the same objects."""
     return all(map(is_, first, second))
@@ -95,12 +106,12 @@ def by_shape(objects: list[Any]) -> Iterator[tuple[Shape, list[Any]]]:
         yield shape, objects if len(kinds) == 1 else [*compress(objects, is_of_kind)]
 
 
-def unseen(objects: list[Any], seen: dict[int, Any]) -> dict[int, Any]:
-    """Return the objects by their `id`, without those whose `id` is in `seen`."""
+def unseen(objects: list[Any], seen: dict[int, Any]) -> list[Any]:
+    """Return each of the objects once, unless its `id` is in `seen`."""
     found = dict(zip(map(id, objects), objects, strict=True))
     for known in found.keys() & seen.keys():
         del found[known]
-    return found
+    return [*found.values()]
 
 
 def parts_in(value: Any) -> dict[int, Any]:
@@ -108,7 +119,7 @@ def parts_in(value: Any) -> dict[int, Any]:
     found: dict[int, Any] = {}
     level = [value]
     while new := unseen([*compress(level, may_be_parts(level))], found):
-        found |= new
-        readings = (Reading(shape, parts) for shape, parts in by_shape([*new.values()]))
+        found.update(zip(map(id, new), new, strict=True))
+        readings = (Reading(shape, parts) for shape, parts in by_shape(new))
         level = [*_flatten(reading.children for reading in readings)]
     return found

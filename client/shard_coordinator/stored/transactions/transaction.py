@@ -114,10 +114,7 @@ class Transaction(Generic[T]):
         if is_nested or self._block is not None:
             raise RuntimeError(f"key {entry.key!r} is already in a transaction; pass its copy on")
         warn_of_changed_copy(use)
-        shard = entry.run.shard
-        # A stop admits no new work, but it waits for an open use, such as a WebSocket's clean-up.
-        is_awaited = use.task is not None and shard.activity.is_stopping
-        self._work = _NO_WORK if is_awaited else shard.in_use(STATE_USE)
+        self._work = _NO_WORK if _is_awaited(use, opener) else entry.run.shard.in_use(STATE_USE)
         self._work.__enter__()
         self._block = Block(self._cache, use, opener)
         return self._block
@@ -150,6 +147,15 @@ class Transaction(Generic[T]):
                 self._work.__exit__(None, None, None)
             else:
                 self._work.__exit__(type(error), error, error.__traceback__)
+
+
+def _is_awaited(use: KeyUse[Entry], opener: object) -> bool:
+    """Whether the shard's stop waits for the block, although that is not counted as work itself."""
+    is_in_running_write = use.request_state is not None and use.is_changing and opener is use.task
+    # A stop admits no new work, but it waits for an open use, such as a WebSocket's clean-up.
+    return is_in_running_write or (
+        use.task is not None and use.entry.run.shard.activity.is_stopping
+    )
 
 
 def warn_of_changed_copy(use: KeyUse[Entry]) -> None:

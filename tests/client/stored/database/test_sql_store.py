@@ -43,6 +43,26 @@ async def test_the_table_has_the_documented_format_and_no_row_for_a_read(db, url
 
 
 @on_all_databases
+async def test_transactions_are_saved_one_after_the_other_and_not_by_a_former_owner(db, url):
+    async def add(succeeds, meanwhile):
+        async with store.use(shard, "k") as stored, stored.transaction() as counter:
+            found = counter["count"]
+            await meanwhile
+            counter["count"] = found + 1
+            if not succeeds:
+                raise KeyError
+
+    store, shard = SqlStore(url, default={"count": 0}, timeout_s=TIMEOUT_S), shard_at(1)
+    async with store.open(shard), owner(url, 2) as successor:
+        blocks = (add(number % 2, asyncio.sleep(0)) for number in range(40))
+        await asyncio.gather(*blocks, return_exceptions=True)
+        assert rows(db)[0][2] == '{"count":20}'
+        with pytest.raises(FencedOut):
+            await add(True, successor("k", 5))
+    assert rows(db)[0][2] == '{"count":25}'
+
+
+@on_all_databases
 async def test_many_keys_and_odd_ones_come_back_unchanged(url):
     keys = ["a", "A", "a ", "é", "e", "😀" * 64, "x" * 256, "' OR 1 --", "%s ? {}", "1", "01"]
     keys += [f"key-{number}" for number in range(1200)]
