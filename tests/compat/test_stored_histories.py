@@ -28,7 +28,7 @@ def is_promised(anomaly):
 @run_on_databases("sqlite", "postgresql")
 async def test_a_rolling_deploy_loses_nothing(servers, dev_node, http, database, release_dir):
     run = Run(servers, dev_node, http, database, shard_count=8)
-    async with run.under_load(f"--app-dir={release_dir / 'client'}"):
+    async with run.under_load(release_dir):
         released = list(run.workers)
         async with http.get(f"{servers.urls[released[0]]}/kit") as response:
             assert Path(await response.json()).is_relative_to(release_dir)

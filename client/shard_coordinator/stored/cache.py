@@ -108,7 +108,7 @@ class Cache:
     def _attach(self, use: KeyUse[Entry], entry: Entry) -> None:
         use.entry, use.known_error = entry, None
         use.began_after = use.saved_after = entry.numbers.queued
-        if use.is_own:
+        if use.is_own and not entry.is_own:
             entry.mark_own()
         entry.uses.add(use)
         entry.uses.delay_snapshots(use)

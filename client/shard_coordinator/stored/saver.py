@@ -191,7 +191,9 @@ class Saver:
 
         A waiter that has timed out or was cancelled stays in its list until the write is confirmed.
         """
-        return self._last_waiters(entry) is not None
+        return (
+            entry in self._await_write or entry in self._responses or entry in self._await_snapshot
+        )
 
     def _last_waiters(self, entry: Entry) -> list[Waiter] | None:
         before_snapshot = self._responses.get(entry) or self._await_snapshot.get(entry)

@@ -21,6 +21,7 @@ from tests.asgi.histories import app
 from tests.asgi.histories.check import Call, Outcome
 from tests.asgi.histories.cuts import CuttingProxy
 from tests.ports import free_port
+from tests.rig.releases import ROOT
 from tests.waiting import until
 
 SEED = os.environ.get("HISTORY_SEED", "0")
@@ -58,11 +59,11 @@ class Run:
         self._numbers = itertools.count()
 
     @contextlib.asynccontextmanager
-    async def under_load(self, *options):
-        """Start three workers with these options of uvicorn. At the end, all workers leave."""
+    async def under_load(self, tree=ROOT):
+        """Start three workers with the kit of that source tree. At the end, all workers leave."""
         async with contextlib.AsyncExitStack() as stack:
             await self._prepare(stack)
-            await asyncio.gather(*(self.start_worker(*options) for _ in range(3)))
+            await asyncio.gather(*(self.start_worker(tree) for _ in range(3)))
             async with asyncio.TaskGroup() as requests:
                 load = requests.create_task(self._load(requests))
                 await self.wait_for_answers()
@@ -83,14 +84,14 @@ class Run:
         kind = {"kind": "fixed", "shard_count": count} if count else {"kind": "open"}
         await self.operator.create_namespace(app.NAMESPACE, **kind, policy=policy)
 
-    async def start_worker(self, *options):
+    async def start_worker(self, tree=ROOT):
         name = f"w{next(self._numbers)}"
         await self.servers.start_uvicorn(
             name,
             free_port(),
             f"{app.__name__}:create_app",
             "--factory",
-            *options,
+            f"--app-dir={tree / 'client'}",  # the installed kit would lack a planted bug
             WORKER=name,
             STORE_URL=self._url,
             STORE_OPTIONS=json.dumps({"timeout_s": _TIMEOUT_S, "max_keys": 12}),

@@ -184,7 +184,7 @@ class StoredResponse:
         if keys is None:
             return
         scope[AWAITS_SAVE] = True
-        slot_timer = self._release_slot(keys, is_end=is_end)
+        slot_timer = self._release_slot(keys, is_end=is_end) if RELEASE_SLOT in scope else None
         try:
             if keys.is_write:
                 await keys.save(is_success=self._is_success)
@@ -212,8 +212,7 @@ class StoredResponse:
 
         A stream still has its work to do, which the slots limit. So it gets a timer instead.
         """
-        if (release := self._scope.get(RELEASE_SLOT)) is None:
-            return None
+        release = self._scope[RELEASE_SLOT]
         if is_end:
             release()
             return None
