@@ -82,11 +82,13 @@ async def test_a_read_waits_for_the_keys_of_its_blocks(has_generator, is_edited,
 
     async with service_of(has_generator=has_generator) as service:
         await service.call(use_cart, "GET")
-        service.database.edited |= {"k/cart"} if is_edited else set()
-        service.database.delay_s = WRITE_S
-        write = asyncio.create_task(service.call(use_cart))
-        await asyncio.sleep(0)
-        reply, _ = await service.call(use_cart, "GET"), await write
+        service.database.is_down = True
+        replies = asyncio.gather(service.call(use_cart), after(0.1, service.call(use_cart, "GET")))
+        await service.cluster.until(lambda: service.database.writes)
+        service.database.edited |= {"k/cart"} if is_edited else set()  # the retry finds that
+        await asyncio.sleep(2 * WRITE_S)
+        service.database.is_down = False
+        _, reply = await replies
     assert (reply.status, reply.saved[0]) == ((503, {}) if is_edited else (200, {"k/cart": 1}))
 
 
