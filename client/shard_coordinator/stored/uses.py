@@ -56,6 +56,11 @@ class KeyUse(Generic[E]):
         """Whether all its changes were made in transactions, each of which awaits its own save."""
         return self.has_blocks and not self.has_value
 
+    @property
+    def is_running_write(self) -> bool:
+        """Whether it is an HTTP write, and no poll, whose handler has not responded yet."""
+        return self.request_state is not None and self.is_changing
+
     def require_unassigned(self, value: object) -> None:
         """Raise TypeError if its request has put something else in the place of the key's value."""
         state = self.request_state

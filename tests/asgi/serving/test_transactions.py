@@ -14,7 +14,7 @@ from shard_coordinator import Executor, SqlStore, Stored
 from shard_coordinator._support.log_throttle import LogThrottle
 from shard_coordinator.asgi import Jobs, ShardMiddleware
 from shard_coordinator.asgi.admission.slots import Slots
-from shard_coordinator.stored.transactions import transaction
+from shard_coordinator.stored.transactions import mistakes
 from shard_coordinator.testing import LocalCluster
 from tests.asgi.serving.stored_service import WRITE_S, Database, add, read, service_of
 from tests.waiting import until
@@ -252,7 +252,7 @@ async def test_a_def_dependency_commits_and_is_warned_of(workers, serve, caplog,
             yield counter
 
     app = FastAPI()
-    monkeypatch.setattr(transaction, "_log_throttle", LogThrottle(0))
+    monkeypatch.setattr(mistakes, "_log_throttle", LogThrottle(0))
 
     @app.post("/k")
     def handler(counter: Annotated[dict, Depends(atomic, scope="function")]):

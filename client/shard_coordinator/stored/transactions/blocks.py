@@ -15,6 +15,7 @@ from shard_coordinator.stored.backends import UnsavableError
 from shard_coordinator.stored.cache import Cache
 from shard_coordinator.stored.entries import Entry, Phase
 from shard_coordinator.stored.transactions.drafts import ConflictError, Draft
+from shard_coordinator.stored.transactions.mistakes import check_copy_soon
 from shard_coordinator.stored.uses import KeyUse
 
 _SLOT_FOR_SAVE_S: Final = 1.0  # a block keeps its slot until the key's unsaved change is so old
@@ -172,5 +173,6 @@ class Block:
         """Drop the copy, and let the next block begin."""
         self.draft = None
         self._release_turn()
+        check_copy_soon(self._use)
         if self._was_delaying and self._use.task is not None:
             self._use.entry.uses.delay_snapshots(self._use)

@@ -2,37 +2,23 @@
 
 import asyncio
 import contextlib
-import logging
 import threading
 from collections.abc import Awaitable, Callable, Coroutine
 from types import TracebackType
 from typing import Any, Final, Generic, NoReturn, TypeVar
 
-from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator._support.green_threads import running_loop
-from shard_coordinator._support.log_throttle import LogThrottle
 from shard_coordinator.ownership.activity import STATE_USE
 from shard_coordinator.stored.cache import Cache
 from shard_coordinator.stored.entries import Entry
+from shard_coordinator.stored.transactions import mistakes
 from shard_coordinator.stored.transactions.blocks import Block, open_blocks
 from shard_coordinator.stored.transactions.drafts import Draft
 from shard_coordinator.stored.uses import KeyUse
 
 T = TypeVar("T")
 
-_log: Final = logging.getLogger("shard_coordinator.stored")
-
-_LOG_INTERVAL_S: Final = 60.0
-_log_throttle: Final = LogThrottle(_LOG_INTERVAL_S)
-
 _NO_WORK: Final = contextlib.nullcontext()
-_CHANGED_AFTERWARDS: Final = (
-    "a transaction's copy was changed after its block, and that is not saved; use another block"
-)
-_SPANS_CALLS: Final = (
-    "a block began and ended in different calls, so `shard_state` was not its copy, and no response"
-    " waits for it; in FastAPI, make the dependency `async`"
-)
 
 
 class Transaction(Generic[T]):
@@ -109,14 +95,14 @@ class Transaction(Generic[T]):
     def _prepare(self, opener: object) -> Block:
         """Return a new block, which counts as running work from now on."""
         use, entry = self._use, self._use.entry
-        self._enclosing = tuple(one for one in open_blocks.get() if one.draft is not None)
-        is_nested = any(one.entry is entry and one.opener == opener for one in self._enclosing)
+        enclosing = tuple(one for one in open_blocks.get() if one.draft is not None)
+        is_nested = any(one.entry is entry and one.opener == opener for one in enclosing)
         if is_nested or self._block is not None:
             raise RuntimeError(f"key {entry.key!r} is already in a transaction; pass its copy on")
-        warn_of_changed_copy(use)
+        mistakes.check_copy(use)
         self._work = _NO_WORK if _is_awaited(use, opener) else entry.run.shard.in_use(STATE_USE)
         self._work.__enter__()
-        self._block = Block(self._cache, use, opener)
+        self._block, self._enclosing = Block(self._cache, use, opener), enclosing
         return self._block
 
     def _show(self, block: Block, draft: Draft) -> T:
@@ -130,7 +116,7 @@ class Transaction(Generic[T]):
         if block in open_blocks.get():
             open_blocks.set(self._enclosing)
         else:
-            _warn("transaction_spans_calls", block.entry.key, _SPANS_CALLS)
+            mistakes.warn_of_other_context(block.entry.key)
         return block
 
     def _end_from_thread(self, block: Block, error: BaseException | None) -> None:
@@ -151,23 +137,10 @@ class Transaction(Generic[T]):
 
 def _is_awaited(use: KeyUse[Entry], opener: object) -> bool:
     """Whether the shard's stop waits for the block, although that is not counted as work itself."""
-    is_in_running_write = use.request_state is not None and use.is_changing and opener is use.task
+    if use.is_running_write and opener is use.task:
+        return True
     # A stop admits no new work, but it waits for an open use, such as a WebSocket's clean-up.
-    return is_in_running_write or (
-        use.task is not None and use.entry.run.shard.activity.is_stopping
-    )
-
-
-def warn_of_changed_copy(use: KeyUse[Entry]) -> None:
-    """Log it if the copy of the use's last block has been changed since."""
-    is_changed, use.is_copy_changed = use.is_copy_changed, None
-    if is_changed is not None and is_changed():
-        _warn("transaction_copy_changed", use.entry.key, _CHANGED_AFTERWARDS)
-
-
-def _warn(event: str, key: str, hint: str) -> None:
-    if _log_throttle.allows(lease_now_s(), event):
-        _log.warning("%s key=%r hint=%r", event, key, hint)
+    return use.task is not None and use.entry.run.shard.activity.is_stopping
 
 
 class _UseStoredValue:

@@ -2,13 +2,15 @@
 
 import asyncio
 import threading
+import weakref
 from dataclasses import dataclass, field
 
 import pytest
 
 from shard_coordinator import Contended, Misdirected, OutcomeUnknown, TimedOut, Unavailable
 from shard_coordinator._support.log_throttle import LogThrottle
-from shard_coordinator.stored.transactions import transaction
+from shard_coordinator.stored.request_keys import RequestKeys
+from shard_coordinator.stored.transactions import mistakes
 from tests.client.stored.counters import DeletingStore, opened
 
 
@@ -131,6 +133,23 @@ async def test_a_turn_that_does_not_come_fails_only_its_own_block(keys):
     assert (slow, type(late), await add(keys)) == (0, TimedOut, 1)
 
 
+async def test_a_block_of_a_use_that_was_interrupted_changes_nothing(keys, store):
+    async def add_late(stored):
+        async with stored.transaction() as counter:
+            counter["count"] += 1
+            await asyncio.sleep(1)
+
+    with pytest.raises(Misdirected):  # noqa: PT012
+        async with keys.use() as stored:
+            block = asyncio.create_task(add_late(stored))
+            await asyncio.sleep(0.5)
+            RequestKeys(stored, is_write=True).cancel_request()
+            await asyncio.sleep(5)
+    with pytest.raises(Misdirected):
+        await block
+    assert (await count(keys), store.values) == (0, {})
+
+
 async def test_a_nested_block_raises_and_a_new_task_gets_its_own_turn(keys):
     async with keys.use() as stored, stored.transaction() as counter:
         with pytest.raises(RuntimeError, match="already in a transaction"):
@@ -194,13 +213,23 @@ async def test_a_block_works_after_its_use_has_ended_and_its_key_was_dropped(sto
     ids=["copy", "taken", "new"],
 )
 async def test_a_later_change_of_the_copy_is_logged(keys, caplog, monkeypatch, change, is_logged):
-    monkeypatch.setattr(transaction, "_log_throttle", LogThrottle(0))
+    monkeypatch.setattr(mistakes, "_log_throttle", LogThrottle(0))
     async with keys.use() as stored:
         stored.value["list"] = [[]]
         async with stored.transaction() as copy:
             taken, copy["new"] = copy["list"].pop(), (new := [])
         change(copy, taken, new)
     assert ("transaction_copy_changed key='k'" in caplog.text) is is_logged
+
+
+async def test_a_long_use_lets_go_of_its_copy(keys):
+    async with keys.use() as stored:
+        stored.value["order"] = Order("A")
+        async with stored.transaction() as copy:
+            order = weakref.ref(copy["order"])
+        del copy
+        await asyncio.sleep(2)
+        assert order() is None
 
 
 async def test_threads_take_turns_with_tasks(used):
