@@ -189,7 +189,7 @@ def build_components(
         return heartbeats.incarnation
 
     def timeout_of_failing_key(key: str, epoch: int) -> float | None:
-        if runner.is_kept(key) or not heartbeats.response.accepts_unused:
+        if runner.is_kept(key):
             return None
         # The leader would take a failed restart for a shard that has never started, and remember
         # that. It gets the timeout with the next failure, which is in another assignment.

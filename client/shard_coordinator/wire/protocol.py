@@ -226,7 +226,6 @@ class Acks(Struct, frozen=True, omit_defaults=True):
     idle: list[EpochRef] = []  # running shards to retire
     finished: list[EpochRef] = []
     failed_stops: list[FailedStop] = []
-    is_repeat: bool = False  # these failed stops were counted before
     is_early: bool = False  # `idle` ends for lack of room
     only_new: bool = False  # of `idle`, only the shards in their first assignment end
 
@@ -333,7 +332,6 @@ class AcksAnswer(Struct, frozen=True):
 
     cursor: str = ""
     kept: list[str] = []  # the idle and finished shards that are exempt from retirement
-    repeat_failed_stops: bool = False  # they were counted, but the cluster cannot store them yet
 
 
 class IdleOfferAnswer(Struct, frozen=True):

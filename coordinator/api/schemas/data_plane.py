@@ -13,7 +13,6 @@ from coordinator.core.model.reports import (
 )
 
 ExecutorName = Annotated[str, Meta(pattern=r"^[A-Za-z0-9][A-Za-z0-9._:@-]{0,127}$(?!\n)")]
-Incarnation = IncarnationId
 SchedulingStatus = Literal["active", "cordoned", "draining", "drained"]
 
 

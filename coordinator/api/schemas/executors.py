@@ -5,8 +5,8 @@ from typing import Literal
 from msgspec import UNSET, Struct, UnsetType
 
 from coordinator.api.schemas.actions import Lifetime, Reason
-from coordinator.api.schemas.data_plane import Incarnation, SchedulingStatus
-from coordinator.core.model.reports import ProcessSignals
+from coordinator.api.schemas.data_plane import SchedulingStatus
+from coordinator.core.model.reports import IncarnationId, ProcessSignals
 from coordinator.core.queries.drains import Result
 
 
@@ -30,7 +30,7 @@ class EvictRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
 
     reason: Reason = ""
     force: bool = False  #: Skip the lease wait. If the process still runs, shards get two owners.
-    incarnation: Incarnation | None = None
+    incarnation: IncarnationId | None = None
     """The incarnation to evict, by default the current one. Returns 409 if it was replaced."""
 
 

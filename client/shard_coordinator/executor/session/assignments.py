@@ -1,7 +1,6 @@
 """Background tasks that poll for assignments and send acknowledgements."""
 
 import asyncio
-import contextlib
 import logging
 import random
 from collections.abc import Callable, Iterable
@@ -40,8 +39,6 @@ from shard_coordinator.wire.protocol import (
 )
 
 _log: Final = logging.getLogger("shard_coordinator.assignments")
-
-_REPEAT_S: Final = 5.0  # between attempts to get events for failed stops
 
 # A poll's duration limits how long a release request goes unnoticed when the polled node is
 # partitioned or paused. So it is a small part of the release timeout, within these bounds.
@@ -262,7 +259,6 @@ class AckSender:
         # Holds the latest epoch per shard and outcome, so the assigned shards bound its size. A
         # failed stop precedes its release, so whoever waits for the release sees the failure.
         self._pending: dict[tuple[Outcome | str, str], Acknowledge | FailedStop] = {}
-        self._unrecorded: list[FailedStop] = []  # the newest of those that have no event yet
         self._rejected_at: float | None = None  # when a proxy first rejected the current batch
         self._has_pending: Final = asyncio.Event()
         self._has_reported: Final = asyncio.Event()
@@ -288,7 +284,7 @@ class AckSender:
         while True:
             if not self._pending:
                 self._has_pending.clear()
-                await (self._repeat_unrecorded() if self._unrecorded else self._has_pending.wait())
+                await self._has_pending.wait()
                 continue
             batch = [*islice(self._pending.values(), ACKS_MAX)]
             try:
@@ -322,19 +318,6 @@ class AckSender:
             self._rejected_at = self._connection.answered_at
         return self._connection.reached_at <= self._rejected_at
 
-    async def _repeat_unrecorded(self) -> None:
-        """Send the failed stops again after a pause, unless other work arrives."""
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(_REPEAT_S):
-                await self._has_pending.wait()
-                return
-        acks = Acks(self._incarnation(), failed_stops=self._unrecorded, is_repeat=True)
-        call = calls.acks(self._profile.namespace, self._profile.name, acks)
-        with contextlib.suppress(errors.ShardCoordinatorError):
-            response = await self._connection.once(call, timeout_s=_ACK_TIMEOUT_S)
-            if not decoded_answer(call, response).repeat_failed_stops:
-                self._unrecorded = []
-
     async def _send(self, batch: list[Acknowledge | FailedStop]) -> None:
         steps = [ack for ack in batch if isinstance(ack, Acknowledge)]
         failed_stops = [ack for ack in batch if isinstance(ack, FailedStop)]
@@ -350,9 +333,7 @@ class AckSender:
             failed_stops=failed_stops,
         )
         call = calls.acks(self._profile.namespace, self._profile.name, acks)
-        response = await self._connection.once(call, timeout_s=_ACK_TIMEOUT_S)
-        if failed_stops and decoded_answer(call, response).repeat_failed_stops:
-            self._unrecorded = [*self._unrecorded, *failed_stops][-ACKS_MAX:]
+        await self._connection.once(call, timeout_s=_ACK_TIMEOUT_S)
 
     def _failed_start(self, ack: Acknowledge) -> FailedStart:
         idle_s = self._idle_timeout_s(ack.key, ack.epoch)
