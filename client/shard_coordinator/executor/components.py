@@ -9,9 +9,10 @@ import math
 import random
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, Protocol
 
 from shard_coordinator.executor.crashes.name_lock import NameLock
+from shard_coordinator.executor.loads.container_memory import ContainerMemory
 from shard_coordinator.executor.loads.job_slots import JobSlots
 from shard_coordinator.executor.loads.process_monitor import BacklogCallback, ProcessMonitor
 from shard_coordinator.executor.loads.recorded_load import RecordedLoad
@@ -42,6 +43,29 @@ from shard_coordinator.wire.traffic import Traffic
 _MOVE_COST_MAX_S: Final = 86_400
 
 
+class Refusal(Protocol):
+    """A check whose failure makes the executor take no shards."""
+
+    on_change: Callable[[], object]
+
+    def refusal(self) -> str:
+        """Return the reason, or ""."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class WebWorker:
+    """What a web worker gives to each of its executors. It outlasts one that is evicted."""
+
+    is_kept: Callable[[str], bool]  # whether `always` lists a key
+    warning: Callable[[], str]
+    new_timeout_s: float  # after which a key that has never started ends; 0 for never
+    health_check: HealthCheck | None
+    unhealthy_requests_s: float  # what a move gives requests while that check fails
+    file_check: Refusal | None
+    slots: tuple[RequestSlots, Callable[[], float]] | None  # with the wait that a move needs
+    stored_move_wait_s: Callable[[], float] | None  # None unless a `Stored` is all the state
+
+
 @dataclass(frozen=True, slots=True)
 class Components:
     """The internal components of one executor."""
@@ -61,6 +85,19 @@ class Components:
     def lock(self) -> NameLock | None:
         """The lock that proves this process's exit."""
         return self.heartbeats.lock
+
+    def connect_task(self) -> None:
+        """Declare that each shard runs a task, for whose work its stop waits."""
+        self.runner.waits.extend(FINISH_TIMEOUT_S)
+        self.heartbeats.body.runs_tasks = True
+
+    def connect_lock(self, lock: NameLock | None) -> None:
+        """Prove this process's exit with a lock that was taken on entry."""
+        self.heartbeats.lock = lock
+
+    def connect_container(self, container: ContainerMemory | None) -> None:
+        """Report the container's memory, which is measured from the entry on."""
+        self.heartbeats.body.container = container
 
     def connect_jobs(
         self,
@@ -88,15 +125,27 @@ class Components:
     ) -> None:
         """Let the list of `Executor(keys=...)` decide which shards run, and report it."""
         self.runner.reconciler.may_start = may_start
-        self.connect_kept_keys(lambda _key: True)
+        self.runner.is_kept = lambda _key: True
         self.heartbeats.body.warning = warning
         self.heartbeats.body.list_notice = notice
         self.heartbeats.body.key_list = report
         self.heartbeats.body.on_key_list_response = on_response
 
-    def connect_kept_keys(self, is_kept: Callable[[str], bool]) -> None:
-        """Let a list of keys or the middleware name the shards that must not end when idle."""
-        self.runner.is_kept = is_kept
+    def connect_web_worker(self, worker: WebWorker) -> None:
+        """Add what the middleware knows about its keys, its requests and its store."""
+        body = self.heartbeats.body
+        self.runner.is_kept = worker.is_kept
+        body.warning = worker.warning
+        self.acks.new_timeout_s = worker.new_timeout_s
+        if worker.health_check is not None:
+            self.connect_health_check(worker.health_check, requests_s=worker.unhealthy_requests_s)
+        if (check := worker.file_check) is not None:
+            body.refusal, check.on_change = check.refusal, self.heartbeats.send_now
+        if worker.slots is not None:
+            self.connect_request_slots(*worker.slots)
+        if worker.stored_move_wait_s is not None:
+            self.retirements.is_state_stored = True
+            self.add_move_wait(worker.stored_move_wait_s)
 
     def connect_health_check(self, check: HealthCheck, *, requests_s: float = math.inf) -> None:
         """Report the check's results. While it fails, a move gives requests only `requests_s`."""
@@ -121,11 +170,6 @@ class Components:
         monitor.request_slots, slots.on_change = slots, self.heartbeats.send_now
         if monitor.recorded is not None:
             monitor.recorded.slots = slots
-        self.add_move_wait(move_wait_s)
-
-    def connect_stored_state(self, move_wait_s: Callable[[], float]) -> None:
-        """Declare that a `Stored` is all the state, and let moves wait for its slow saves."""
-        self.retirements.is_state_stored = True
         self.add_move_wait(move_wait_s)
 
     def add_move_wait(self, move_wait_s: Callable[[], float]) -> None:

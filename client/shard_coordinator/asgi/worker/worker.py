@@ -49,6 +49,7 @@ from shard_coordinator.asgi.worker.readiness import (
     has_never_reached_store,
 )
 from shard_coordinator.asgi.worker.slot_survey import SlotSurvey
+from shard_coordinator.executor.components import WebWorker
 from shard_coordinator.executor.executor import LEAVE_TIMEOUT_S, Executor
 from shard_coordinator.executor.key_lists.creation import router_access
 from shard_coordinator.executor.loads.request_slots import RequestSlots
@@ -501,7 +502,7 @@ class Worker:
                 _log.warning("join_failed executor=%s error=%s", self.name, error)
                 await asyncio.sleep(_RETRY_S)
 
-    async def _join(self, address: str) -> None:
+    def _build_executor(self, address: str) -> Executor:
         limits = self._settings.limits
         options = dict(self._settings.executor_options)
         if limits.leave_s > LEAVE_TIMEOUT_S:  # a limit that is passed would also cut slow saves
@@ -521,29 +522,39 @@ class Worker:
             traffic=self._traffic,
             **options,
         )
-        components = executor._components  # noqa: SLF001 - part of the kit
-        components.connect_kept_keys(self._is_kept)
-        components.heartbeats.body.warning = self._list_problems
-        if not self._settings.has_bounded_keys:
-            components.acks.new_timeout_s = FAILING_S
-        if self._health_check is not None:
-            components.connect_health_check(self._health_check, requests_s=limits.exit_work_s)
-        if (check := self.shards.file_check) is not None:
-            heartbeats = components.heartbeats
-            heartbeats.body.refusal, check.on_change = check.refusal, heartbeats.send_now
-        if (slots := self.shards.slots) is not None:
-            self._slot_reports = RequestSlots(
-                slots.count, take_held_time=slots.take_held_time, waiting=lambda: slots.waiting
-            )
-            components.connect_request_slots(self._slot_reports, slots.move_wait_s)
-        if self.shards.stored is not None:
-            components.connect_stored_state(self.shards.stored.move_wait_s)
+        executor._components.connect_web_worker(self._describe())  # noqa: SLF001 - part of the kit
         executor.shard(self.shards.run_shard)
         if jobs is not None:
             jobs.add_to(executor)
         self.counts.count_cancelled_clean_up = executor.count_interruption
         if header := self._settings.owner_header:
             self.shards.owner_header = header.lower().encode(), quote(self.name).encode()
+        return executor
+
+    def _describe(self) -> WebWorker:
+        stored, slots = self.shards.stored, None
+        if (limited := self.shards.slots) is not None:
+            self._slot_reports = RequestSlots(
+                limited.count,
+                take_held_time=limited.take_held_time,
+                waiting=lambda: limited.waiting,
+            )
+            slots = self._slot_reports, limited.move_wait_s
+        return WebWorker(
+            is_kept=self._is_kept,
+            warning=self._list_problems,
+            new_timeout_s=0.0 if self._settings.has_bounded_keys else FAILING_S,
+            health_check=self._health_check,
+            unhealthy_requests_s=self._settings.limits.exit_work_s,
+            file_check=self.shards.file_check,
+            slots=slots,
+            stored_move_wait_s=None if stored is None else stored.move_wait_s,
+        )
+
+    async def _join(self, address: str) -> None:
+        """Run one executor, until the worker exits or the executor fails."""
+        executor, check = self._build_executor(address), self.shards.file_check
+        components = executor._components  # noqa: SLF001 - part of the kit
         ending = asyncio.create_task(
             self.shards.unknown.make_room(
                 components.retirements, lambda: components.heartbeats.response.needs_room
