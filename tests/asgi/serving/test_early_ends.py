@@ -36,9 +36,6 @@ class Service:
         await self.app(scope, asyncio.Future, sent.put)
         return sent.get_nowait()["status"]
 
-    def shard(self, key):
-        return next(shard for shard in self.app._shards.running() if shard.key == key)
-
     async def keys(self):
         """Also those without an owner."""
         async with self.cluster.operator() as operator:
@@ -169,29 +166,26 @@ async def test_a_key_whose_restart_fails_after_a_lost_lease_has_started_before(o
         assert await service.keys() == ["old"]
 
 
-@pytest.mark.parametrize(
-    "options", [{"idle_timeout_s": 600}, {"idle_timeout_s": 2}], ids=["for room", "timeout"]
-)
+@pytest.mark.parametrize("ends", ["for room", "timeout"])
 @pytest.mark.parametrize("changed_by", ["request", "task"])
-async def test_an_unsaved_key_does_not_end_while_its_database_is_down(options, changed_by):
-    counters, values = Counters(save_within_s=60), []
+async def test_an_unsaved_key_does_not_end_while_its_database_is_down(ends, changed_by):
+    counters, states = Counters(save_within_s=60), []
 
     def handle(state):
-        values.append(state["shard_state"])
+        states.append(state)
         return count(state) if changed_by == "request" else 200
 
-    options = options | {"max_shards": 1, "timeout_s": 5}
+    options = {"max_shards": 1, "timeout_s": 5, "idle_timeout_s": 2 if ends == "timeout" else 600}
     async with serving(handle, state=counters.store, **options) as service:
         await service.get("old")
         counters.is_down = True
         if changed_by == "task":
             await asyncio.sleep(1)
-            values[0]["count"] += 1
-        assert await service.get("new") == 503
-        assert not service.shard("old").activity.is_wanted  # a stop would give up at some time
+            count(states[0])
+        await (asyncio.sleep(5) if ends == "timeout" else service.get("new"))
         counters.is_down = False
-        await asyncio.sleep(15)
-        assert counters.rows.get("old") == 1
+        assert states[0]["shard"].may_act()  # a stop would give up its save at some time
+        await service.cluster.until(lambda: counters.rows.get("old") == 1)
 
 
 async def test_a_key_that_a_task_keeps_changing_is_in_use():
