@@ -18,7 +18,7 @@ from shard_coordinator import FencedOut, SqlStore
 from shard_coordinator.asgi import Jobs, ShardMiddleware
 
 NAMESPACE = "lists"
-JOB_KEYS = [f"job{number}" for number in range(12)]
+JOB_KEYS = [f"job{number}" for number in range(60)]  # so that some are due during each fault
 
 
 def element_of(request):

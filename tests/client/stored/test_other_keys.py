@@ -197,6 +197,13 @@ def after_next_write(monkeypatch, action):
     monkeypatch.setattr(SqlBackend, "_send", send_and_act)
 
 
+@contextlib.contextmanager
+def raises_unknown():
+    with pytest.raises((FencedOut, OutcomeUnknown)) as raised:
+        yield
+    assert raised.type is OutcomeUnknown
+
+
 def lose_result(backend, writes, sent_at):
     backend._doubt(writes, sent_at)
     raise ConnectionError
@@ -225,7 +232,7 @@ async def test_a_write_that_another_has_replaced_is_not_called_discarded(user, m
 
     ann, bob, began_at = await user("ann"), await user("bob"), time.monotonic()
     after_next_write(monkeypatch, overtake)
-    with pytest.raises(OutcomeUnknown, match="may or may not"):
+    with raises_unknown():
         await ann.add("order")
     assert await ann.add("order", 0) == 2
 
@@ -239,7 +246,7 @@ async def test_the_retry_of_a_write_undoes_nothing_that_came_later(user, monkeyp
     ann, bob, began_at = await user("ann"), await user("bob"), time.monotonic()
     await ann.add("order", int(is_deletion))
     after_next_write(monkeypatch, overtake)
-    with pytest.raises(OutcomeUnknown, match="may or may not"):
+    with raises_unknown():
         await (delete(ann, "order") if is_deletion else ann.add("order"))
     assert await bob.add("order", 0) == (5 if is_deletion else 0)
 
@@ -258,7 +265,7 @@ async def test_an_insert_is_retried_after_an_earlier_deletion(user, monkeypatch)
 @pytest.mark.parametrize("key", ["order", "ann/cart"])
 async def test_a_change_that_another_block_has_saved_is_not_called_discarded(user, tmp_path, key):
     ann = await user("ann")
-    with pytest.raises(OutcomeUnknown, match="may or may not"):  # noqa: PT012
+    with raises_unknown():
         async with ann.use(key) as counter:
             counter.value += 1
             async with ann.use(key) as other:
