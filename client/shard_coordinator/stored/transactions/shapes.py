@@ -22,7 +22,8 @@ MISSING: Final = object()
 """The child of a field that does not exist."""
 SCALARS: Final = frozenset({str, int, float, bool, bytes, type(None)})
 
-_CONSTANTS: Final = (
+_CACHED_TYPES: Final = 1024
+_CONSTANTS: Final[tuple[type, ...]] = (
     *SCALARS,
     enum.Enum,
     type,
@@ -159,7 +160,9 @@ class _Record(Shape):
         return clones
 
     def views(self, parts: list[Any]) -> list[Any]:
-        views = [vars(part).copy() if self._has_dict else {} for part in parts]
+        views: list[dict[str, Any]] = [
+            vars(part).copy() if self._has_dict else {} for part in parts
+        ]
         for name, slot in self._slots.items():
             for view, part in zip(views, parts, strict=True):
                 try:  # noqa: SIM105 - `suppress` would take most of the time
@@ -206,11 +209,13 @@ _BY_BASE: Final = {
 }
 
 
-@functools.lru_cache(maxsize=1024)
 def shape_of(kind: Any) -> Shape | None:
     """Return the shape of a type's objects, or None if they are leaves."""
-    if kind in _EXACT:
-        return _EXACT[kind]
+    return _EXACT.get(kind) or _shape_of_other(kind)
+
+
+@functools.lru_cache(maxsize=_CACHED_TYPES)
+def _shape_of_other(kind: Any) -> Shape | None:
     module = kind.__module__.partition(".")[0]
     if kind is object or issubclass(kind, _CONSTANTS) or module in _SHARED_MODULES:
         return None
@@ -225,7 +230,7 @@ def shape_of(kind: Any) -> Shape | None:
     return _Record(kind) if is_record and not hasattr(kind, "__del__") else _OPAQUE
 
 
-def _is_hashed_by_value(kind: type) -> bool:
+def _is_hashed_by_value(kind: Any) -> bool:
     return kind.__hash__ not in (None, object.__hash__)
 
 
