@@ -93,11 +93,20 @@ async def test_the_next_owner_starts_once_the_job_has_finished(fleet, options):
         assert not await fleet.events("stop_failed")
 
 
-@pytest.mark.parametrize("options", [{}, {"stops_itself": True, "ends_when_wanted": True}])
+async def run_and_clean_up(shard, **options):
+    try:
+        await run_command(shard, **options)
+    finally:
+        await asyncio.sleep(1)
+
+
+@pytest.mark.parametrize(
+    "options", [{}, {"run": run_and_clean_up, "stops_itself": True, "ends_when_wanted": True}]
+)
 async def test_a_command_that_never_ends_is_killed_and_its_shard_moves(fleet, monkeypatch, options):
     for module in (ending, runner):
         monkeypatch.setattr(module, "MOVE_WAIT_S", 3)
-    monkeypatch.setattr(work, "_BALANCE_WAIT_S", 1)
+    monkeypatch.setattr(work, "_BALANCE_WAIT_S", 3)
     async with fleet.moving(**options):
         await until(lambda: "b runs" in fleet.log())
         assert fleet.log()[2:] == ["a asked", "b runs"]

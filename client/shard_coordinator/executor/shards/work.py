@@ -37,6 +37,7 @@ from shard_coordinator.executor.deadlines import (
     LONG_WORK_S,
     MESSAGE_S,
     NEVER,
+    OWN_END_S,
     SOON_S,
     Deadlines,
     StopLimits,
@@ -94,6 +95,7 @@ class WorkWait:
         self._declined_until = -math.inf
         self._is_reported = False
         self._has_flushed = False
+        self._command_ended_at = -math.inf
         self._spared: Final[set[Block]] = set()
         self._move_wait_s: Final = waits.move_wait_s()
         self.follow_task()
@@ -247,6 +249,12 @@ class WorkWait:
                 end()
         return self._activity.work()
 
+    def _waits_for_command(self, now: float) -> bool:
+        """Whether a command is ending, or has just ended, so that its task has yet to return."""
+        is_ending = any(map(self._activity.is_open, list(self._activity.commands)))
+        self._command_ended_at = NEVER if is_ending else min(self._command_ended_at, now)
+        return now < self._command_ended_at + OWN_END_S
+
     def _report_if_long(self, now: float) -> None:
         if not self._is_reported and self.describe(now) is not None:
             self._is_reported = True
@@ -371,8 +379,8 @@ class WorkWait:
             return Work(0, 0.0, "the stop of another shard has failed")
         work = self._activity.work()
         if self._required_at == NEVER:
-            if any(map(self._activity.is_open, list(self._activity.commands))):
-                return None  # a withdrawal cannot take a command's stop signal back
+            if self._waits_for_command(now):
+                return None  # a withdrawal cannot take its stop signal back
             work = {use: at for use, at in work.items() if _may_make_busy(use)}
         if not work:
             return None
