@@ -32,6 +32,9 @@ routes: Final = RouteTable()
 SLICE_SHARDS: Final = 500
 LIMIT: Final = 100
 LIMIT_MAX: Final = 10_000
+_SURPLUS_RATIO: Final = 1.5
+"""The worst shards are sorted again at this multiple of the limit. Sorting them after every slice
+would cost the limit times the number of slices."""
 
 
 @routes.read(f"{NS}/jobs", "jobs.list", JobList, leader=LeaderForwarding.REQUIRED)
@@ -70,8 +73,9 @@ async def list_job_shards(ctx: RequestContext[None]) -> web.Response:
         exists |= bool(of_job)
         total += len(matching)
         worst += ((status.worst_first(), status) for status in matching)
-        worst.sort(key=itemgetter(0))  # quick, because all but the new ones are in order
-        del worst[limit:]
+        if len(worst) > limit * _SURPLUS_RATIO:
+            worst = sorted(worst, key=itemgetter(0))[:limit]
+    worst = sorted(worst, key=itemgetter(0))[:limit]
     if not exists:
         raise ApiError("job_not_found", f"no executor has a job named {job[:128]!r}")
     shards = await collect_in_slices(job_shard_view(status) for _, status in worst)
