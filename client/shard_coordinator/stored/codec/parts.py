@@ -23,6 +23,13 @@ MISSING: Final = object()
 _CLASSES_MAX: Final = 1024
 
 
+Plan = dict[str, "Plan"] | type[list[Any]] | type[dict[Any, Any]] | None
+"""The containers of a type in which each item loads the same, at any time and beside any others.
+
+It is `list` or `dict` for such a container, the plans of its fields for a record, and else None.
+"""
+
+
 class FieldName(str):
     """A step that a type declares, unlike a dict's key, which is data."""
 

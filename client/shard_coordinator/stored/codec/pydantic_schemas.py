@@ -1,16 +1,10 @@
 """Reads from a Pydantic model's core schema where user code takes part in a save or a load."""
 
-import typing
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
 from shard_coordinator.stored.codec.json_values import has_stock_method
-
-Plan = dict[str, "Plan"] | type[list[Any]] | type[dict[Any, Any]] | None
-"""The containers of a type in which each item loads the same, at any time and beside any others.
-
-It is `list` or `dict` for such a container, the plans of its fields for a model, and else None.
-"""
+from shard_coordinator.stored.codec.parts import Plan
 
 Schema = Mapping[str, Any]
 
@@ -37,21 +31,26 @@ def has_serializer(kind: type) -> bool:
     return any("serialization" in node for node in nodes)
 
 
-def plan_for(kind: Any) -> Plan:
-    """Return the plan of a model, or of a list or dict of models."""
-    container = typing.get_origin(kind)
-    model = (
-        typing.get_args(kind)[-1] if container in (list, dict) and typing.get_args(kind) else kind
-    )
-    if not all(has_stock_method(model, name) for name in ("model_dump", "model_validate_json")):
-        return None
-    schema = model.__pydantic_core_schema__
-    if not model.__pydantic_complete__:
-        return None
-    definitions = {node["ref"]: node for node in _nodes(schema, {}) if _text(node, "ref")}
-    if model is kind:
-        return _plan(schema, definitions, {})
-    return container if _is_declarative(schema, definitions) else None
+def model_plan(kind: Any) -> Plan:
+    """Return the plan of a Pydantic model, or None for any other class."""
+    schema = _stock_schema(kind)
+    return None if schema is None else _plan(schema, _definitions(schema), {})
+
+
+def is_declarative_model(kind: Any) -> bool:
+    """Whether this is a Pydantic model whose saves and loads run no user code."""
+    schema = _stock_schema(kind)
+    return schema is not None and _is_declarative(schema, _definitions(schema))
+
+
+def _stock_schema(kind: Any) -> Any:
+    """Return the schema if it is built, and if no overridden method can depart from it."""
+    is_stock = all(has_stock_method(kind, name) for name in ("model_dump", "model_validate_json"))
+    return kind.__pydantic_core_schema__ if is_stock and kind.__pydantic_complete__ else None
+
+
+def _definitions(schema: Schema) -> Schema:
+    return {node["ref"]: node for node in _nodes(schema, {}) if _text(node, "ref")}
 
 
 def _plan(schema: Schema, definitions: Schema, models: dict[type, Plan]) -> Plan:
@@ -72,8 +71,10 @@ def _plan(schema: Schema, definitions: Schema, models: dict[type, Plan]) -> Plan
         return {name: plan for name, plan in plans.items() if plan} or None
     if "min_length" in schema or "max_length" in schema:
         return None
-    container = _CONTAINERS.get(schema["type"])
-    return container if container and _is_declarative(schema, definitions) else None
+    has_models = any(_text(node, "type") == "model" for node in _nodes(schema, definitions))
+    if has_models and _is_declarative(schema, definitions):  # other items load fast enough
+        return _CONTAINERS.get(schema["type"])
+    return None
 
 
 def _has_dependent_fields(schema: Schema, definitions: Schema) -> bool:
@@ -91,11 +92,7 @@ def _has_dependent_fields(schema: Schema, definitions: Schema) -> bool:
 def _is_declarative(schema: Schema, definitions: Schema) -> bool:
     for node in _nodes(schema, definitions):
         kind = _text(node, "type")
-        if kind is None:
-            continue
-        if kind not in _DECLARATIVE or _has_hook(node):
-            return False
-        if kind == "model" and not has_stock_method(node.get("cls"), "__eq__"):
+        if kind is not None and (kind not in _DECLARATIVE or _has_hook(node)):
             return False
     return True
 

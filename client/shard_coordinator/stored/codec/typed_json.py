@@ -13,7 +13,9 @@ from shard_coordinator.stored.codec.annotations import classes_in
 from shard_coordinator.stored.codec.codecs import Codec
 from shard_coordinator.stored.codec.differences import differences
 from shard_coordinator.stored.codec.field_warnings import FieldWarnings
-from shard_coordinator.stored.codec.pydantic_schemas import Plan, has_serializer, plan_for
+from shard_coordinator.stored.codec.parts import Plan
+from shard_coordinator.stored.codec.plans import plan_for
+from shard_coordinator.stored.codec.pydantic_schemas import has_serializer
 from shard_coordinator.stored.codec.typed_keys import KeyWithUnknownFields, TypedCodec, TypedKey
 from shard_coordinator.stored.codec.unknown_fields import UnknownFields, has_more
 

@@ -12,7 +12,7 @@ from shard_coordinator.stored.codec.codecs import LARGE_BYTES, Codec, UserCodec
 from shard_coordinator.stored.codec.contents import digest_of
 from shard_coordinator.stored.codec.differences import MASK, differences, is_comparable
 from shard_coordinator.stored.codec.partial_loads import PartialLoader
-from shard_coordinator.stored.codec.pydantic_schemas import Plan
+from shard_coordinator.stored.codec.parts import Plan
 from shard_coordinator.stored.codec.unknown_fields import Field, UnknownFields
 
 _NO_SNAPSHOTS: Final = (b"", b"")

@@ -5,6 +5,7 @@ import copy
 import dataclasses
 import datetime as dt
 import decimal
+import enum
 import itertools
 import json
 import math
@@ -15,7 +16,7 @@ import msgspec
 import pydantic
 import pytest
 
-from shard_coordinator.stored.codec import json_values
+from shard_coordinator.stored.codec import json_values, partial_loads
 from shard_coordinator.stored.codec.codecs import PlainJson
 from shard_coordinator.stored.codec.contents import digest_of
 from shard_coordinator.stored.codec.typed_json import TypedJson
@@ -56,6 +57,18 @@ class Box:
     content: Any
 
 
+@dataclasses.dataclass(slots=True)
+class Line:
+    count: int
+    note: Any = dataclasses.field(compare=False)
+
+
+@dataclasses.dataclass
+class Order:
+    rows: list[Line] | None
+    table: Table | None = None
+
+
 class Key:
     """Calls a codec as a store does, and notes the size of each text that is loaded."""
 
@@ -65,6 +78,7 @@ class Key:
         self.codec, self.saved = self.typed.for_key(self.value, text)
         decode, self.loads = self.typed.decode, []
         self.typed.decode = lambda text: self.loads.append(len(text)) or decode(text)
+        self.codec.check(self.value, self.saved)  # a key's first load is whole
         self.use()
 
     def use(self):
@@ -94,6 +108,8 @@ def table():
         (Table, table() | {"later": 1}, lambda value: value.rows[7]),
         (Shop, {"table": table()}, lambda value: value.table.rows[7]),
         (list[Row], rows(), lambda value: value[7]),
+        (Order, {"rows": rows()}, lambda value: value.rows[7]),
+        (Order, {"rows": None, "table": table()}, lambda value: value.table.rows[7]),
         (pydantic.RootModel[list[Row]], rows(), lambda value: value.root[7]),
     ],
 )
@@ -107,6 +123,20 @@ def test_a_change_loads_only_its_piece_and_a_read_loads_nothing(kind, row, find,
     key.use()
     key.use()
     assert (key.loads, "not_fully_saved" in caplog.text) == ([], False)
+
+
+def test_pieces_are_given_up_while_all_change_and_are_used_again_afterwards(monkeypatch):
+    key, calls = Key(Order, {"rows": rows()}), []
+    monkeypatch.setattr(partial_loads, "digest_of", lambda *a: calls.append(1) or digest_of(*a))
+    for _ in range(5):
+        calls.clear()
+        key.value.rows.insert(0, key.value.rows.pop())
+        key.use()
+    assert calls == []
+    for _ in range(20):
+        key.value.rows[0].count += 1
+        key.use()
+    assert sum(key.loads) < len(key.saved) / 5
 
 
 @pytest.mark.parametrize("field", ["rows", "by_number"])
@@ -231,26 +261,66 @@ def test_a_rule_about_all_items_sees_all_of_them(kind):
         key.use()
 
 
-def test_a_validator_sees_an_unchanged_item_again():
+@dataclasses.dataclass
+class Limited(Order):
+    def __post_init__(self):
+        at_most_count(self.rows)
+
+
+class Guarded(Order):
+    rows = property(
+        lambda self: self.kept, lambda self, rows: setattr(self, "kept", at_most_count(rows))
+    )
+
+
+Short = dataclasses.make_dataclass(
+    "Short", [("rows", Annotated[list[Line], msgspec.Meta(max_length=COUNT)])]
+)
+
+
+@pytest.mark.parametrize("kind", [Limited, Guarded, Short])
+def test_a_dataclass_with_a_rule_about_all_items_sees_all_of_them(kind):
+    key = Key(kind, {"rows": rows()})
+    key.value.rows.append(Line(0, None))
+    with pytest.raises((ValueError, AssertionError), match=str(COUNT)):
+        key.use()
+
+
+@pytest.mark.parametrize("user_code", ["field", "item", "post init", "enum"])
+def test_a_validator_sees_an_unchanged_item_again(user_code):
     expired = set()
 
     def require_valid(count):
         assert count not in expired, "expired"
         return count
 
+    class Level(enum.IntEnum):
+        LOW = 0
+
+        @classmethod
+        def _missing_(cls, count):
+            level = int.__new__(cls, count)
+            level._name_, level._value_ = "OTHER", require_valid(count)
+            return level
+
     count = Annotated[int, pydantic.AfterValidator(require_valid)]
-    item = pydantic.create_model("Item", count=(count, ...), note=(str, ...))
-    key = Key(with_rows(list[item]), table())
+    model = pydantic.create_model("Item", count=(count, ...), note=(str, ...))
+    item = {
+        "post init": type("Valid", (Line,), {"__post_init__": lambda x: require_valid(x.count)}),
+        "enum": dataclasses.make_dataclass("Leveled", [("count", Level), ("note", str)]),
+    }.get(user_code, model)
+    outer = dataclasses.make_dataclass("Outer", [("rows", list[item])])
+    key = Key(with_rows(list[item]) if user_code == "field" else outer, {"rows": rows()})
     expired.add(300)
-    key.value.count += 1
-    with pytest.raises(ValueError, match="expired"):
+    key.value.rows[0].note = "changed"
+    with pytest.raises((ValueError, AssertionError), match=r"expired|enum value 300"):
         key.use()
 
 
 def test_items_that_have_passed_in_one_field_are_checked_in_another():
-    positive = list[pydantic.PositiveInt]
-    kind = pydantic.create_model("Numbers", free=(list[int], ...), positive=(positive, ...))
-    key = Key(kind, {"free": list(range(3000)), "positive": []})
+    positive = pydantic.create_model("Positive", __base__=Row, count=(pydantic.PositiveInt, ...))
+    kind = pydantic.create_model("Two", free=(list[Row], ...), positive=(list[positive], ...))
+    key = Key(kind, {"free": rows(), "positive": []})
     key.value.positive = key.value.free.copy()
     with pytest.raises(ValueError, match="greater than 0"):
         key.use()
@@ -264,14 +334,17 @@ def test_a_key_that_collides_with_a_checked_one_is_refused():
         key.use()
 
 
-def test_an_item_with_its_own_equality_is_checked_again():
-    class Alike(Row):
-        def __eq__(self, _other):
-            return True
+def test_an_item_that_differs_from_its_load_is_loaded_again():
+    key = Key(Table, table())
+    key.value.rows[300].hidden = 0
+    key.use()
+    key.value.count += 1
+    key.use()
+    assert sum(key.loads) > len(key.saved) / 50
 
-        __hash__ = None
 
-    key = Key(with_rows(list[Alike]), table())
+def test_an_item_whose_equality_ignores_a_secret_is_checked_again():
+    key = Key(Order, {"rows": rows()})
     key.value.rows[300].note = Login(password="x")
     for _ in range(2):
         with pytest.raises(ValueError, match="asterisks"):
@@ -296,8 +369,8 @@ def test_an_item_that_the_load_omits_is_named(caplog):
 
 
 def test_a_value_with_infinity_is_loaded_whole(caplog):
-    key = Key(with_rows(list[float]), {"rows": [0.5] * 3000})
-    key.value.rows[7] = math.inf
+    key = Key(Order, {"rows": rows()})
+    key.value.rows[7].note = math.inf
     key.use()
     assert (key.codec.decode(key.saved), caplog.text) == (key.value, "")
 
