@@ -94,6 +94,8 @@ def _is_declarative(schema: Schema, definitions: Schema) -> bool:
         kind = _text(node, "type")
         if kind is not None and (kind not in _DECLARATIVE or _has_hook(node)):
             return False
+        if isinstance(node.get("validation_alias"), list):  # an unknown field may feed it
+            return False
     return True
 
 
