@@ -189,6 +189,32 @@ async def test_a_job_waits_for_its_blocks_save_and_is_not_repeated():
     assert (sorted(runs), database.counts()) == (["0", "1"], {"0": 1, "1": 1})
 
 
+@pytest.mark.usefixtures("virtual_time")
+async def test_a_task_with_a_loop_of_blocks_moves_with_whole_changes():
+    async def count(shard):
+        async with store.open(shard), store.use(shard) as stored:
+            while True:
+                async with stored.transaction() as counter:
+                    counter["count"] += 1
+                    await asyncio.sleep(0.5)
+                    counter["again"] = counter["count"]
+                confirmed.append((shard.epoch, counter["count"]))
+
+    async with LocalCluster(shard_count=1) as cluster, contextlib.AsyncExitStack() as stack:
+        database, confirmed = Database(), []
+        store = Stored(database.load, database.save)
+        for name in "ab":
+            executor = Executor(cluster.endpoints, namespace="test", name=name)
+            executor.task(count)
+            await stack.enter_async_context(executor)
+            await asyncio.sleep(10)
+        await cluster.operator().drain_executor("test", "a", reason="test")
+        await asyncio.sleep(10)
+    epochs, counts = zip(*confirmed, strict=True)
+    assert (len(set(epochs)), counts) == (2, tuple(range(1, len(counts) + 1)))
+    assert database.values["0"] == {"count": counts[-1], "again": counts[-1]}
+
+
 @pytest.fixture
 def serve(workers, tmp_path):
     """Serves an application with a counter. Its `saved` returns the row's value."""
