@@ -172,7 +172,7 @@ RESPONSES: list[tuple[Record, Record]] = [
 @pytest.mark.parametrize(("client", "node"), REQUESTS, ids=[node.__name__ for _, node in REQUESTS])
 def test_nodes_can_decode_every_client_request(client: Record, node: Record) -> None:
     sent, read = wire_fields(client), wire_fields(node)
-    assert sent.keys() == read.keys()
+    assert sent.keys() == read.keys() - {"is_repeat"}  # only a leader below format 7 asks for it
     for name in sent:
         assert sent[name].json_types <= read[name].json_types, name
         if read[name].is_required:
